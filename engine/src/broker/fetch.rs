@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use walrus_common::records::RecordFormat;
 use walrus_common::types::Offset;
 use walrus_metadata::state::SegmentAt;
 use walrus_store::Segment;
@@ -14,6 +15,11 @@ use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::reader::{Limits, Read, ReadError};
 use crate::log::partition::{Partition, Route, reader};
 use crate::log::read::read_elsewhere;
+use crate::log::read_committed::read_committed;
+use crate::log::transactions::wait_stable_past;
+
+/// How long a fetch without a wait may skip markers and aborted records before it responds without a record.
+const SKIP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What the metrics need to know about a fetch. The connection records them, because it may repeat or discard a read.
 #[derive(Default)]
@@ -38,14 +44,23 @@ impl Broker {
         };
         let reply_bytes_max = context.reply_bytes_max;
         let max_bytes = if context.origin == Origin::Node { max_bytes.min(reply_bytes_max) } else { max_bytes };
-        let limits = Limits { offset, max_records, max_bytes, reply_bytes_max, form };
+        let mut limits = Limits { offset, max_records, max_bytes, reply_bytes_max, form };
         let wait = Duration::from_millis(wait_ms.unwrap_or(0).min(self.log.config.max_fetch_wait_ms));
         let deadline = Instant::now() + wait;
         let leader_deadline = deadline + Duration::from_millis(self.log.config.request_timeout_ms);
         let timed_out = || Instant::now() >= leader_deadline || self.log.lease.is_isolated();
         loop {
             let observed = partition.route_and_last();
-            let read = reader::read_for_consumer(&self.log.read_budget, partition, limits, context.zero_copy).await;
+            let read = self.read_once(partition, limits, context).await;
+            if let Ok(Read { next_offset, count: 0, .. }) = read
+                && next_offset > limits.offset
+            {
+                if Instant::now() >= deadline + SKIP_TIMEOUT.saturating_sub(wait) {
+                    return Ok(BrokerResponse::Records(Read { next_offset, ..Read::default() }));
+                }
+                limits.offset = next_offset;
+                continue;
+            }
             let at_tail = match &read {
                 Ok(read) => read.count == 0 && max_records > 0,
                 Err(error) => matches!(error, ReadError::PastTail(_)),
@@ -64,29 +79,24 @@ impl Broker {
                         return Ok(fetched(read, context));
                     }
                     let since = Instant::now();
-                    let woken = self.wait_for_data(partition, read.next_offset, deadline).await;
+                    let woken = self.wait_for_data(partition, read.next_offset, form, deadline).await;
                     *waited += since.elapsed();
                     woken?;
                 }
-                Err(ReadError::PastTail(rejection) | ReadError::Rejected(rejection)) => return Err(rejection),
+                Err(error @ (ReadError::PastTail(_) | ReadError::Rejected(_) | ReadError::Transactional)) => {
+                    return Err(error.into());
+                }
                 Err(ReadError::TooLarge { bytes }) => return Ok(BrokerResponse::TooLarge { bytes }),
                 Err(ReadError::Elsewhere { .. }) if context.origin == Origin::Node => {
                     return Ok(BrokerResponse::NotLeader);
                 }
-                Err(ReadError::Elsewhere { number, sealed: true, rejection }) => {
-                    return match read_elsewhere(&self.log, partition, number, limits, rejection).await {
-                        Ok(read) => Ok(BrokerResponse::Records(read)),
-                        Err(ReadError::TooLarge { bytes }) => Ok(BrokerResponse::TooLarge { bytes }),
-                        Err(error) => Err(error.into()),
-                    };
-                }
-                Err(ReadError::Elsewhere { sealed: false, rejection, .. }) => {
+                Err(ReadError::Elsewhere { rejection, .. }) => {
                     let route = partition.chain().route();
                     if route == Route::Deleted {
                         return Err(BrokerError::unknown_topic(&partition.name));
                     }
                     let wait = deadline.saturating_duration_since(Instant::now());
-                    let wait_ms = wait_ms.map(|_| wait.as_millis() as u64);
+                    let (offset, wait_ms) = (limits.offset, wait_ms.map(|_| wait.as_millis() as u64));
                     let request =
                         BrokerRequest::Fetch { topic: &partition.name, offset, max_records, max_bytes, wait_ms, form };
                     if let Route::Node(node_id) = route {
@@ -107,6 +117,28 @@ impl Broker {
                     let _ = tokio::time::timeout(RETRY_INTERVAL, changed).await;
                 }
             }
+        }
+    }
+
+    /// Reads from the local replica, or a sealed segment from another node.
+    async fn read_once(
+        &self,
+        partition: &Arc<Partition>,
+        limits: Limits,
+        context: RequestContext,
+    ) -> Result<Read, ReadError> {
+        let read = match reader::read_for_consumer(&self.log.read_budget, partition, limits, context.zero_copy).await {
+            // Another node reads a sealed segment itself, unless it has to wait here for an open transaction in it.
+            Err(ReadError::Elsewhere { number, sealed: true, rejection })
+                if context.origin == Origin::Client || partition.is_transactional() =>
+            {
+                read_elsewhere(&self.log, partition, number, limits, rejection).await
+            }
+            read => read,
+        };
+        match read {
+            Err(ReadError::Transactional) => Box::pin(read_committed(&self.log, partition, limits)).await,
+            read => read,
         }
     }
 
@@ -146,10 +178,19 @@ impl Broker {
         &self,
         partition: &Arc<Partition>,
         offset: Offset,
+        form: RecordFormat,
         deadline: Instant,
     ) -> Result<(), BrokerError> {
+        let readable = async {
+            // At the high watermark, the next record may be outside any transaction.
+            if form == RecordFormat::Plain && partition.is_transactional() && offset < partition.tail() {
+                Box::pin(wait_stable_past(&self.log, partition, offset)).await;
+            } else {
+                reader::wait_past(partition, offset).await;
+            }
+        };
         tokio::select! {
-            () = reader::wait_past(partition, offset) => {}
+            () = readable => {}
             () = tokio::time::sleep_until(deadline) => {}
             () = self.log.lease.isolated() => {}
         }

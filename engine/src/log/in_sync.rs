@@ -136,6 +136,11 @@ impl ReplicaStates {
     pub fn high_watermark(&self, partition_id: PartitionId) -> Option<Offset> {
         self.led.get(&partition_id).map(|led| led.high_watermark)
     }
+
+    /// Returns the last stable offset of a transactional partition, if its leader reported one.
+    pub fn last_stable_offset(&self, partition_id: PartitionId) -> Option<Offset> {
+        self.led.get(&partition_id)?.last_stable_offset
+    }
 }
 
 #[cfg(test)]
@@ -166,6 +171,7 @@ mod tests {
         let led = LedPartition {
             uid: SegmentUid { partition_id, number: 2 },
             high_watermark: Offset(1),
+            last_stable_offset: None,
             record_bytes: 1,
             lagging: vec![NodeId(3)],
         };

@@ -17,6 +17,7 @@ pub mod in_sync;
 pub mod lifecycle;
 pub mod partition;
 pub mod read;
+pub mod read_committed;
 pub mod replication;
 pub mod rpc;
 pub mod rules;

@@ -127,6 +127,7 @@ async fn read_sealed(
                     return Ok(Some(Read { next_offset, count, chunks: vec![records.into()] }));
                 }
                 Ok(Ok((ReplicaResponse::TooLarge { bytes }, _))) => return Err(ReadError::TooLarge { bytes }),
+                Ok(Ok((ReplicaResponse::Transactional, _))) => return Err(ReadError::Transactional),
                 Ok(_) => {}
                 // The node may be paused or merely slow.
                 Err(_) => {

@@ -121,6 +121,7 @@ fn partition_row(snapshot: &Snapshot, state: &State, info: &PartitionInfo) -> Va
         })
     };
     let earlier = info.segments.len().saturating_sub(SEGMENTS_MAX);
+    let stable = snapshot.states.last_stable_offset(info.id);
     let gaps = info.lost.iter().rev().take(GAPS_MAX);
     json!({
         "index": info.index,
@@ -130,6 +131,8 @@ fn partition_row(snapshot: &Snapshot, state: &State, info: &PartitionInfo) -> Va
         "gaps": gaps.map(|gap| json!([gap.from.to_string(), gap.next.to_string(), gap.exact])).collect::<Value>(),
         "first_offset": first.to_string(),
         "next_offset": end.to_string(),
+        "last_stable_offset": stable.map(|stable| stable.to_string()),
+        "has_open_transaction": stable.is_some() && stable < snapshot.states.high_watermark(info.id),
         "records": info.records_between(first, end),
         "bytes": info.segments.sealed_bytes() + snapshot.open_bytes(info),
         "earlier_segments": earlier,

@@ -115,6 +115,12 @@ function partitionHealth({ leader, losses, gaps, under_replicated }) {
   return under_replicated ? pill("warning", "under-replicated") : pill("good", "healthy");
 }
 
+function lastStable({ last_stable_offset, has_open_transaction }) {
+  if (!has_open_transaction) return last_stable_offset ?? quiet("–");
+  const help = "Consumers with read_committed wait here. `walrus-cli transaction list` shows the transaction.";
+  return [pill("c0", "open transaction", help), " ", last_stable_offset];
+}
+
 function legend(partitions) {
   const leaders = new Set(partitions.flatMap((partition) => partition.segments.map((segment) => segment.leader)));
   return [
@@ -157,6 +163,7 @@ export function topicPage(view) {
         ["Replicas", "", (partition) => replicas(partition, topic.replicas)],
         ["Segment chain, oldest first", "wide", (partition) => chain(view.name, partition)],
         ["First offset", "number", (partition) => partition.first_offset],
+        ...(partitions.some((it) => it.last_stable_offset) ? [["Last stable offset", "number", lastStable]] : []),
         ["Next offset", "number", (partition) => partition.next_offset],
         ["Size", "number", (partition) => size(partition.bytes)],
       ]),

@@ -10,6 +10,7 @@ use walrus_client::ClientConfig;
 use crate::admin::cluster::ClusterCommand;
 use crate::admin::group::GroupCommand;
 use crate::admin::topic::TopicCommand;
+use crate::admin::transaction::TransactionCommand;
 use crate::failure::Failure;
 use crate::records::{ConsumeArgs, ProduceArgs};
 use crate::security::acl::AclCommand;
@@ -63,7 +64,7 @@ pub(crate) struct Args {
 }
 
 /// The commands that destroy data. They are never suggested as the correction of a typo.
-const DESTRUCTIVE: [&str; 5] = ["decommission", "delete", "delete-group", "leave", "trim"];
+const DESTRUCTIVE: [&str; 6] = ["abort", "decommission", "delete", "delete-group", "leave", "trim"];
 
 impl Args {
     /// Parses the arguments of this process, or prints the usage error and exits.
@@ -131,6 +132,9 @@ pub(crate) enum Command {
     /// Manage consumer groups and cursors, and show their lag
     #[command(subcommand)]
     Group(GroupCommand),
+    /// Inspect and abort the transactions of Kafka producers
+    #[command(subcommand)]
+    Transaction(TransactionCommand),
     /// Check the cluster's health, and manage its nodes
     #[command(subcommand)]
     Cluster(ClusterCommand),
@@ -163,6 +167,7 @@ impl Command {
             Command::Produce(args) => args.run(session),
             Command::Consume(args) => args.run(session),
             Command::Group(command) => command.run(session),
+            Command::Transaction(command) => command.run(session),
             Command::Cluster(command) => command.run(session),
             Command::User(command) => command.run(session),
             Command::Acl(command) => command.run(session),

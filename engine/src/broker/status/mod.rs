@@ -132,6 +132,8 @@ pub async fn topics(broker: &Broker, session: &Session) -> Vec<u8> {
                 "topic": &*partition.name,
                 "first_offset": chain.first_offset,
                 "next_offset": next_offset,
+                "transactional": chain.transactions.is_some(),
+                "last_stable_offset": states.last_stable_offset(partition.id),
                 "leader_node": if is_stale { Value::Null } else { leader(broker, &chain) },
                 "segments": chain.segments.len(),
                 "in_sync": in_sync,

@@ -25,6 +25,7 @@ use crate::log::partition::cursors::{COMMIT_INTERVAL, Cursor, Cursors, Position,
 use crate::log::partition::read_ahead::ReadAhead;
 use crate::log::partition::reader::{Limits, Read, ReadError};
 use crate::log::read::read_anywhere;
+use crate::log::read_committed::read_committed;
 use crate::log::time_search::first_since;
 
 /// Number of bytes that a cursor reads ahead.
@@ -81,8 +82,8 @@ fn commit_wait(groups: &Groups) -> Duration {
     Duration::from_millis(groups.log.config.request_timeout_ms).max(2 * COMMIT_INTERVAL)
 }
 
-/// Returns a group's next record and its offset, or `None` at the high watermark. Fails with [`CursorError::TooLarge`]
-/// if the record exceeds `reply_bytes_max`.
+/// Returns a group's next record and its offset, or `None` at the high watermark or an open transaction. Fails with
+/// [`CursorError::TooLarge`] if the record exceeds `reply_bytes_max`.
 pub async fn next(
     groups: &Arc<Groups>,
     partition: &Arc<Partition>,
@@ -119,7 +120,7 @@ pub async fn next(
 /// The result of one attempt to deliver a record.
 enum Turn {
     Record(Offset, Bytes),
-    /// The cursor is at the high watermark.
+    /// The cursor is at the high watermark or at an open transaction.
     Nothing {
         may_be_new: bool,
     },
@@ -167,13 +168,23 @@ async fn take_turn(
                 return Ok(Turn::Nothing { may_be_new: position.at.offset == Offset::default() });
             };
             position.at.offset = found.first_offset();
+            if found.count == 0 {
+                // The move is kept, so that the skipped offsets are not read again and do not count as lag.
+                groups.committer.record_move(partition, &mut position);
+                if Instant::now() >= deadline {
+                    let text = "the cursor is still skipping the records of aborted transactions; try again";
+                    return Err(BrokerError::new(ErrorKind::NotReady, text).into());
+                }
+                continue;
+            }
             position.ahead = ReadAhead::new(found.buffers().cloned().collect());
         }
         return deliver(groups, partition, &mut position, reply_bytes_max, is_new);
     }
 }
 
-/// Reads records from `offset` on, from any replica. Returns `None` at the high watermark.
+/// Reads records from `offset` on, from any replica. Returns `None` at the high watermark or an open transaction,
+/// and an empty read if it has only skipped markers and aborted records.
 async fn read_ahead(
     groups: &Arc<Groups>,
     partition: &Arc<Partition>,
@@ -185,8 +196,17 @@ async fn read_ahead(
         let offset = offset.max(partition.bounds().0);
         let (max_records, max_bytes, form) = (u64::MAX, READ_AHEAD_BYTES, RecordFormat::Plain);
         let limits = Limits { offset, max_records, max_bytes, reply_bytes_max, form };
-        match read_anywhere(&groups.log, partition, limits).await {
-            Ok(read) => return Ok(Some(read).filter(|read| read.count > 0)),
+        let read = match read_anywhere(&groups.log, partition, limits).await {
+            Err(ReadError::Transactional) => Box::pin(read_committed(&groups.log, partition, limits))
+                .await
+                .map(|read| Some(read).filter(|read| read.next_offset > offset)),
+            read => read.map(|read| Some(read).filter(|read| read.count > 0)),
+        };
+        match read {
+            Ok(read) => return Ok(read),
+            Err(ReadError::Elsewhere { sealed: false, .. }) if !partition.is_led_here() => {
+                return Err(CursorError::NotHere);
+            }
             Err(ReadError::TooLarge { bytes }) => return Err(CursorError::TooLarge { bytes }),
             Err(error) => match BrokerError::from(error) {
                 // Retention deleted the offset during the read.

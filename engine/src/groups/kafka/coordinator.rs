@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use walrus_common::platform::random::random_u64;
 
 use super::messages::{Description, JoinRequest, Joined};
+use super::pending::{PendingOffsets, Verifying};
 use super::rebalance::Group;
 use super::records::{Event, TopicPartition};
 use super::state::{State, tombstones};
@@ -25,6 +26,8 @@ const CLEANUP_BATCH: usize = 32;
 /// Coordinates the groups of one internal partition.
 pub struct Coordinator {
     pub(super) log: Arc<Log>,
+    pub(super) partition: Arc<Partition>,
+    pub(super) verifying: Verifying,
     /// The memory budget shared by the members of all groups on this node.
     memory: Arc<MemoryBudget>,
     pub(super) state: Arc<StateLog<State>>,
@@ -34,8 +37,8 @@ impl Coordinator {
     pub(super) fn new(log: Arc<Log>, partition: Arc<Partition>, memory: Arc<MemoryBudget>) -> Self {
         let (members, bytes_max) = (Arc::clone(&memory), log.config.group_state_bytes / PARTITIONS as usize);
         let empty = move || State::new(Arc::clone(&members), bytes_max);
-        let state = Arc::new(StateLog::new(Arc::clone(&log), partition, SEGMENT_BYTES / 2, empty));
-        Coordinator { log, memory, state }
+        let state = Arc::new(StateLog::new(Arc::clone(&log), Arc::clone(&partition), SEGMENT_BYTES / 2, empty));
+        Coordinator { log, partition, verifying: Verifying::default(), memory, state }
     }
 
     /// Handles `JoinGroup`. Returns once the join phase of the rebalance has ended.
@@ -155,13 +158,13 @@ impl Coordinator {
         self.state.with(|state, now| state.group(name, now).map(|group| group.describe())).await
     }
 
-    /// Deletes a group that has no members.
+    /// Deletes a group that has no members and no pending offsets.
     pub async fn delete(&self, name: &str) -> Result<(), GroupError> {
         self.state
-            .change(|state, now| match state.group(name, now) {
-                Err(_) => Err(GroupError::UnknownGroup),
-                Ok(group) if !group.has_no_members() => Err(GroupError::NotEmpty),
-                Ok(group) => {
+            .change(|state, now| match (state.pending.has_group(name), state.group(name, now)) {
+                (_, Err(_)) => Err(GroupError::UnknownGroup),
+                (has_pending, Ok(group)) if has_pending || !group.has_no_members() => Err(GroupError::NotEmpty),
+                (_, Ok(group)) => {
                     // Clients that read the topic track each offset by its own key.
                     let mut events = tombstones(name, group.offsets.keys());
                     events.push(Event::Deleted { group: name.to_owned() });
@@ -180,8 +183,9 @@ impl Coordinator {
         let due = self.state.with(|state, now| {
             let due = state.groups.iter_mut().filter_map(|(name, group)| {
                 group.tick(now);
-                let has_obsolete = !self.obsolete_offsets(group, cutoff_ms).is_empty();
-                (has_obsolete || group.has_unrecorded_departure() || group.is_unused()).then(|| name.clone())
+                let has_obsolete = !self.obsolete_offsets(name, group, &state.pending, cutoff_ms).is_empty();
+                let is_unused = group.is_unused() && !state.pending.has_group(name);
+                (has_obsolete || group.has_unrecorded_departure() || is_unused).then(|| name.clone())
             });
             Ok(due.collect::<Vec<String>>())
         });
@@ -198,8 +202,9 @@ impl Coordinator {
 
     /// Returns the events of a group's maintenance. A group that loses its last offset is deleted by the next one.
     fn clean_up(&self, state: &mut State, name: &str, cutoff_ms: u64, now: Instant) -> Vec<Event> {
-        let Ok(group) = state.group(name, now) else { return Vec::new() };
-        let mut events = tombstones(name, self.obsolete_offsets(group, cutoff_ms));
+        let Some(group) = state.groups.get_mut(name) else { return Vec::new() };
+        group.tick(now);
+        let mut events = tombstones(name, self.obsolete_offsets(name, group, &state.pending, cutoff_ms));
         if !events.is_empty() {
             tracing::info!(group = ?name, offsets = events.len(), "deleting expired offsets or those of deleted topics");
         }
@@ -210,7 +215,7 @@ impl Coordinator {
     }
 
     /// Returns the partitions whose offsets have expired or that were deleted. May name a partition twice.
-    fn obsolete_offsets<'a>(&self, group: &'a Group, cutoff_ms: u64) -> Vec<&'a TopicPartition> {
+    fn obsolete_offsets<'a>(&self, name: &str, group: &'a Group, pending: &PendingOffsets, cutoff_ms: u64) -> Vec<&'a TopicPartition> {
         let mut obsolete = group.expired_offsets(cutoff_ms);
         self.log.metadata.view(|known| {
             // An id above the number of applied commands belongs to a partition that this node has not seen yet.
@@ -218,6 +223,8 @@ impl Coordinator {
             let deleted = group.offsets.iter().filter(|(_, offset)| is_deleted(offset.partition_id));
             obsolete.extend(deleted.map(|(partition, _)| partition));
         });
+        // A tombstone would also delete the pending offsets.
+        obsolete.retain(|partition| !pending.has(name, partition));
         obsolete
     }
 

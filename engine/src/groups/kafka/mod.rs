@@ -16,6 +16,7 @@ mod member;
 mod members;
 mod messages;
 mod offsets;
+mod pending;
 mod rebalance;
 mod records;
 mod state;
@@ -39,6 +40,7 @@ use crate::log::Log;
 use crate::log::lifecycle::retention::WallClock;
 use crate::log::partition::{Partition, Route};
 use crate::log::state_log::NotLeader;
+use crate::log::transactions::VerifyError;
 use crate::memory::MemoryBudget;
 
 /// The internal topic that stores group state. Some clients rely on this name.
@@ -105,6 +107,8 @@ pub enum GroupError {
     InvalidSessionTimeout,
     /// No ACL allows the client's request on this group.
     Forbidden,
+    /// The transaction coordinator has not confirmed that the group takes part in an ongoing transaction.
+    Transaction(VerifyError),
 }
 
 impl From<NotLeader> for GroupError {

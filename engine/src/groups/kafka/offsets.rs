@@ -38,7 +38,7 @@ impl Coordinator {
                 }
                 let known = state.groups.get(name).map(|group| &group.offsets);
                 let changes = offsets.iter().filter(|(partition, offset)| {
-                    offset.is_some() || known.is_some_and(|known| known.contains_key(partition))
+                    offset.is_some() || state.pending.has(name, partition) || known.is_some_and(|known| known.contains_key(partition))
                 });
                 let event = |(partition, offset)| Event::Offset { group: name.to_owned(), partition, offset };
                 Ok((changes.cloned().map(event).collect(), ()))
@@ -47,7 +47,7 @@ impl Coordinator {
     }
 
     /// Replaces partition ids with names. Drops deleted partitions, and keeps the last value of a repeated one.
-    fn name_partitions<T>(
+    pub(super) fn name_partitions<T>(
         &self,
         by_id: impl Iterator<Item = (PartitionId, T)>,
     ) -> Result<Vec<(TopicPartition, T)>, GroupError> {
@@ -74,10 +74,12 @@ impl Coordinator {
             .change(|state, now| match state.group(name, now) {
                 Err(_) => Err(GroupError::UnknownGroup),
                 Ok(group) if !group.has_no_members() && !is_unread => Err(GroupError::NotEmpty),
-                Ok(group) => {
+                Ok(_) => {
                     tracing::info!(group = ?name, "deleting committed offsets at a client's request");
                     let partitions = partitions.iter().map(|(partition, ())| partition);
-                    Ok((tombstones(name, partitions.filter(|partition| group.offsets.contains_key(partition))), ()))
+                    let (offsets, pending) = (&state.groups[name].offsets, &state.pending);
+                    let known = partitions.filter(|at| offsets.contains_key(at) || pending.has(name, at));
+                    Ok((tombstones(name, known), ()))
                 }
             })
             .await

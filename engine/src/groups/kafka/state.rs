@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use walrus_common::records::kafka::Entry;
 use walrus_metadata::Metadata;
 
+use super::pending::PendingOffsets;
 use super::rebalance::Group;
 use super::records::{Event, LegacyEvent, StoredOffset, TopicPartition};
 use super::{GroupError, Positions};
@@ -27,13 +28,15 @@ pub(super) struct State {
     /// The memory budget shared by the members of all groups on this node.
     members: Arc<MemoryBudget>,
     pub(super) groups: HashMap<String, Group>,
-    /// Memory charged for the groups and their committed offsets.
+    /// Each group in it is also in `groups`.
+    pub(super) pending: PendingOffsets,
+    /// Memory charged for the groups and their committed and pending offsets.
     pub(super) bytes: usize,
     bytes_max: usize,
 }
 
 /// Each record repeats the group's name. Charging for it limits the size of an append to that of the budget.
-fn offset_bytes(group: &str, partition: &TopicPartition, offset: Option<&StoredOffset>) -> usize {
+pub(super) fn offset_bytes(group: &str, partition: &TopicPartition, offset: Option<&StoredOffset>) -> usize {
     offset.map_or(0, |offset| OFFSET_BYTES + group.len() + partition.topic.len() + offset.committed.metadata.len())
 }
 
@@ -50,7 +53,7 @@ pub(super) fn tombstones<'a>(group: &str, partitions: impl IntoIterator<Item = &
 impl State {
     /// Creates a state without groups.
     pub(super) fn new(members: Arc<MemoryBudget>, bytes_max: usize) -> Self {
-        State { members, groups: HashMap::new(), bytes: 0, bytes_max }
+        State { members, groups: HashMap::new(), pending: PendingOffsets::default(), bytes: 0, bytes_max }
     }
 
     /// Returns whether the budget allows this group to exist and to commit these offsets. A request that needs no
@@ -61,7 +64,12 @@ impl State {
             let replaced = offset_bytes(name, partition, group.and_then(|group| group.offsets.get(partition)));
             offset_bytes(name, partition, offset.as_ref()).saturating_sub(replaced)
         };
-        let bytes = group.map_or(GROUP_BYTES + name.len(), |_| 0) + offsets.iter().map(growth).sum::<usize>();
+        self.can_grow(name, offsets.iter().map(growth).sum())
+    }
+
+    /// Returns whether the budget allows this group to exist and to use `bytes` more.
+    pub(super) fn can_grow(&self, name: &str, bytes: usize) -> bool {
+        let bytes = bytes + if self.groups.contains_key(name) { 0 } else { GROUP_BYTES + name.len() };
         bytes == 0 || self.bytes + bytes <= self.bytes_max
     }
 
@@ -75,8 +83,9 @@ impl State {
 
     /// Returns the event that deletes the group if it is unused, or else the one that records its current members.
     pub(super) fn membership_event(&mut self, name: &str, now: Instant) -> Option<Event> {
+        let has_pending = self.pending.has_group(name);
         let group = self.group(name, now).ok()?;
-        if group.is_unused() {
+        if group.is_unused() && !has_pending {
             return Some(Event::Deleted { group: name.to_owned() });
         }
         // During a rebalance the last assignment is obsolete, and the next one will be written.
@@ -120,6 +129,7 @@ impl StateMachine for State {
     fn apply(&mut self, event: Event, now: Instant) {
         match event {
             Event::Offset { group, partition, offset } => {
+                self.pending.set(&group, &partition, Vec::new(), &mut self.bytes);
                 if let Some(known) = self.groups.get_mut(&group) {
                     self.bytes -= offset_bytes(&group, &partition, known.offsets.remove(&partition).as_ref());
                     known.offsets.shrink_to(2 * known.offsets.len() + 1);
@@ -129,11 +139,19 @@ impl StateMachine for State {
                     self.group_or_new(group).offsets.insert(partition, offset);
                 }
             }
+            Event::Pending { group, partition, list } => {
+                if !list.is_empty() {
+                    self.group_or_new(group.clone());
+                }
+                self.pending.set(&group, &partition, list, &mut self.bytes);
+            }
             Event::Assigned { group, assignment } => {
                 let members = Arc::clone(&self.members);
                 self.group_or_new(group).assign(assignment, &members, now);
             }
             Event::Deleted { group } => {
+                // A replay that has skipped corrupt events may have missed the end of a transaction.
+                self.pending.remove_group(&group, &mut self.bytes);
                 if let Some(removed) = self.groups.remove(&group) {
                     let offsets = removed.offsets.iter().map(|(at, offset)| offset_bytes(&group, at, Some(offset)));
                     self.bytes -= GROUP_BYTES + group.len() + offsets.sum::<usize>();
@@ -148,7 +166,7 @@ impl StateMachine for State {
     }
 
     fn event_count(&self) -> u64 {
-        self.groups.values().map(|group| group.offsets.len() as u64 + 1).sum()
+        self.groups.values().map(|group| group.offsets.len() as u64 + 1).sum::<u64>() + self.pending.event_count()
     }
 
     fn events_of(&mut self, name: &str, now: Instant) -> Vec<Event> {
@@ -159,6 +177,7 @@ impl StateMachine for State {
             offset: Some(offset.clone()),
         };
         let mut events: Vec<Event> = group.offsets.iter().map(event).collect();
+        events.extend(self.pending.events_of(name));
         let placeholder = Event::Assigned { group: name.to_owned(), assignment: group.placeholder() };
         events.push(self.membership_event(name, now).unwrap_or(placeholder));
         events

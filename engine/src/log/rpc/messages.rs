@@ -97,6 +97,9 @@ pub struct LedPartition {
     pub uid: SegmentUid,
     /// The first offset that is not committed.
     pub high_watermark: Offset,
+    /// Present if the partition is transactional, which needs `Level::TRANSACTIONS`, and its indexes are loaded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_stable_offset: Option<Offset>,
     /// Average stored size of a record in the open segment, or 0 if it is empty.
     pub record_bytes: u64,
     /// Node ids of the followers that lag in the open segment.
@@ -141,6 +144,8 @@ pub enum ReplicaResponse {
         /// Size of the records.
         bytes: usize,
     },
+    /// The requested values start at a batch of a transaction, so the caller must read the batches instead.
+    Transactional,
     /// Number of leading records that the node holds, or 0 if its disk was replaced.
     Held(u64),
     /// The encoded summary is attached.

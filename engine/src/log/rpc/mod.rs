@@ -209,6 +209,7 @@ async fn records(log: &Log, call: &ReplicaRequest) -> (ReplicaResponse, Bytes) {
             (reply, read.buffers().map(Bytes::as_ref).collect::<Vec<&[u8]>>().concat().into())
         }
         Err(reader::ReadError::TooLarge { bytes }) => (ReplicaResponse::TooLarge { bytes }, Bytes::new()),
+        Err(reader::ReadError::Transactional) => (ReplicaResponse::Transactional, Bytes::new()),
         Err(error) => failed(BrokerError::from(error).text.to_string()),
     }
 }

@@ -8,6 +8,7 @@ use walrus_store::Segment;
 use super::messages::{LedPartition, NodeReport};
 use crate::log::Log;
 use crate::log::partition::Partition;
+use crate::log::transactions::try_last_stable_offset;
 
 /// Returns this node's report.
 pub fn report(log: &Log) -> NodeReport {
@@ -16,7 +17,10 @@ pub fn report(log: &Log) -> NodeReport {
         let lagging = log.led.get(uid).map(|(segment, leading)| leading.lagging(&segment)).unwrap_or_default();
         let average = |open: Segment| segment_spec::record_bytes(open.size_bytes()).checked_div(open.local_end());
         let record_bytes = partition.led_segment().and_then(average).unwrap_or(0);
-        LedPartition { uid, high_watermark: partition.acknowledged_bounds().1, record_bytes, lagging }
+        let high_watermark = partition.acknowledged_bounds().1;
+        let stable = partition.is_transactional().then(|| try_last_stable_offset(partition)).flatten();
+        let last_stable_offset = stable.map(|stable| stable.min(high_watermark));
+        LedPartition { uid, high_watermark, last_stable_offset, record_bytes, lagging }
     };
     NodeReport {
         incarnation_id: log.metadata.incarnation_id(),

@@ -1,23 +1,24 @@
-//! `ListOffsets`: returns a partition's log start offset, its high watermark, or an offset by timestamp.
+//! `ListOffsets`: returns a partition's log start offset, its end, or an offset by timestamp.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::connection::{Connection, Request};
 use super::errors::Code;
-use super::internal_name;
 use super::leader_wait::LeaderWait;
 use super::messages::records::{
     ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic, ListOffsetsTopicResponse,
 };
+use super::{Isolation, internal_name};
 use crate::access::{Operation, Session};
 use crate::broker::{Broker, RETRY_INTERVAL};
 use crate::error::BrokerError;
 use crate::log::partition::{Partition, Route};
 use crate::log::time_search::{first_since, max_timestamp};
+use crate::log::transactions::last_stable_offset;
 use crate::server::connection::Close;
 
-/// The timestamp that requests the high watermark.
+/// The timestamp that requests the high watermark, or the last stable offset for `read_committed`.
 const LATEST: i64 = -1;
 /// The timestamp that requests the log start offset.
 const EARLIEST: i64 = -2;
@@ -30,10 +31,9 @@ const EARLIEST_PENDING_UPLOAD: i64 = -6;
 
 impl Connection {
     pub(super) async fn list_offsets(&mut self, request: Request<'_>) -> Result<(), Close> {
-        // Without transactions, both isolation levels see the same records.
-        let ListOffsetsRequest { topics, .. } = request.decode()?;
+        let ListOffsetsRequest { topics, isolation_level, .. } = request.decode()?;
         let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
-        let topics = self.channel.send_while(Box::pin(find_all(&broker, &session, &topics))).await?;
+        let topics = self.channel.send_while(Box::pin(find_all(&broker, &session, &topics, isolation_level.into()))).await?;
         self.respond(request.header, &ListOffsetsResponse { topics, ..Default::default() });
         Ok(())
     }
@@ -45,6 +45,7 @@ async fn find_all<'a>(
     broker: &Arc<Broker>,
     session: &Session,
     requested: &[ListOffsetsTopic<'a>],
+    isolation: Isolation,
 ) -> Vec<ListOffsetsTopicResponse<'a>> {
     // All partitions share one deadline, because the client has a timeout for the whole request.
     let timeout = Duration::from_millis(broker.log.config.request_timeout_ms);
@@ -55,7 +56,7 @@ async fn find_all<'a>(
         let mut partitions = Vec::new();
         for wanted in &topic.partitions {
             let found = match name.map(|name| internal_name(name, wanted.partition_index)) {
-                Ok(Some(name)) => find(broker, &name, wanted.timestamp, deadline).await,
+                Ok(Some(name)) => find(broker, &name, wanted.timestamp, isolation, deadline).await,
                 Ok(None) => Err(Code::UnknownTopicOrPartition),
                 Err(code) => Err(code),
             };
@@ -74,29 +75,40 @@ async fn find_all<'a>(
 }
 
 /// Returns the timestamp and offset of the first record at or after `time_ms`. Both are −1 if there is none.
-async fn find(broker: &Arc<Broker>, name: &str, time_ms: i64, deadline: LeaderWait) -> OffsetLookup {
+async fn find(broker: &Arc<Broker>, name: &str, time_ms: i64, isolation: Isolation, deadline: LeaderWait) -> OffsetLookup {
     let code = |rejection: BrokerError| Code::from(rejection.kind);
     let partition = broker.log.partition(name).await.map_err(code)?;
     match time_ms {
         EARLIEST | EARLIEST_LOCAL => return Ok((-1, partition.bounds().0.0 as i64)),
-        LATEST => return high_watermark(broker, &partition, deadline).await.map(|high_watermark| (-1, high_watermark)),
+        LATEST => return end(broker, &partition, isolation, deadline).await.map(|end| (-1, end)),
         LATEST_TIERED | EARLIEST_PENDING_UPLOAD => return Ok((-1, -1)),
         MAX_TIMESTAMP | 0.. => {}
         _ => return Err(Code::InvalidRequest),
     }
     // The search ends at the high watermark, which only the leader knows.
-    high_watermark(broker, &partition, deadline).await?;
+    end(broker, &partition, Isolation::ReadUncommitted, deadline).await?;
     let found = match time_ms {
         MAX_TIMESTAMP => max_timestamp(&broker.log, &partition).await,
         _ => first_since(&broker.log, &partition, time_ms).await,
     };
-    Ok(found.map_err(code)?.map_or((-1, -1), |(time_ms, offset)| (time_ms, offset.0 as i64)))
+    let Some((time_ms, offset)) = found.map_err(code)? else { return Ok((-1, -1)) };
+    let offset = offset.0 as i64;
+    let is_visible = isolation == Isolation::ReadUncommitted || offset < end(broker, &partition, isolation, deadline).await?;
+    Ok(if is_visible { (time_ms, offset) } else { (-1, -1) })
 }
 
-async fn high_watermark(broker: &Broker, partition: &Partition, deadline: LeaderWait) -> Result<i64, Code> {
+/// Returns the position of a consumer that has read all that it may.
+async fn end(broker: &Broker, partition: &Partition, isolation: Isolation, deadline: LeaderWait) -> Result<i64, Code> {
     loop {
         if let Some((_, high_watermark)) = broker.offsets(partition) {
-            return Ok(partition.chain().end_of_records(high_watermark).0 as i64);
+            let end = partition.chain().end_of_records(high_watermark);
+            if isolation == Isolation::ReadUncommitted || !partition.is_transactional() {
+                return Ok(end.0 as i64);
+            }
+            let stable = last_stable_offset(&broker.log, partition).await.map_err(|rejection| Code::from(rejection.kind))?;
+            if broker.log.knows_tail(partition) {
+                return Ok(end.min(stable).0 as i64);
+            }
         }
         let route = partition.chain().route();
         match route {

@@ -53,3 +53,18 @@ pub(super) fn frame_bytes(prefix: [u8; 4], bytes_max: usize) -> Option<usize> {
     let bytes = u32::from_be_bytes(prefix) as usize;
     (FRAME_BYTES_MIN..=bytes_max).contains(&bytes).then_some(bytes)
 }
+
+/// Which records a consumer reads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Isolation {
+    /// All records up to the high watermark.
+    ReadUncommitted,
+    /// The records up to the last stable offset. The consumer drops those of aborted transactions.
+    ReadCommitted,
+}
+
+impl From<i8> for Isolation {
+    fn from(level: i8) -> Self {
+        if level == 0 { Isolation::ReadUncommitted } else { Isolation::ReadCommitted }
+    }
+}

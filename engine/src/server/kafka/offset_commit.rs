@@ -1,7 +1,7 @@
-//! The APIs for a group's committed offsets: `OffsetCommit`, `OffsetFetch` and `OffsetDelete`.
+//! The APIs for a group's committed offsets: `OffsetCommit`, `TxnOffsetCommit`, `OffsetFetch` and `OffsetDelete`.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 
 use walrus_common::types::{PartitionId, split_partition};
 
@@ -16,9 +16,13 @@ use super::messages::offsets::{
     OffsetFetchRequest, OffsetFetchRequestTopic, OffsetFetchResponse, OffsetFetchResponseGroup,
     OffsetFetchResponsePartition, OffsetFetchResponseTopic,
 };
+use super::messages::transactions::{
+ TxnOffsetCommitRequest, TxnOffsetCommitResponse, TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic,
+};
 use super::wire::Reader;
 use crate::access::{Operation, Resource, audit};
 use crate::groups::kafka::{Committed, Description, GroupError};
+use crate::log::transactions::Producer;
 use crate::server::connection::Close;
 
 /// Maximum size of the metadata string of a committed offset, as in Kafka.
@@ -36,16 +40,9 @@ impl Connection {
                 _ => self.check_topic(topic.name, Operation::Read),
             };
             let partitions = topic.partitions.iter().map(|partition| {
-                let metadata = partition.committed_metadata.unwrap_or_default();
-                let error_code = match name.map(|name| self.partition_id(name, partition.partition_index)) {
-                    Err(code) => code,
-                    Ok(None) => Code::UnknownTopicOrPartition,
-                    Ok(Some(_)) if metadata.len() > METADATA_BYTES_MAX => Code::OffsetMetadataTooLarge,
-                    Ok(Some(id)) => {
-                        offsets.push((id, Committed { offset: partition.committed_offset, metadata: metadata.into() }));
-                        Code::None
-                    }
-                };
+                let (offset, metadata) = (partition.committed_offset, partition.committed_metadata);
+                let checked = self.check_offset(name, partition.partition_index, offset, metadata);
+                let error_code = checked.map(|offset| offsets.push(offset)).err().unwrap_or_default();
                 OffsetCommitResponsePartition { partition_index: partition.partition_index, error_code }
             });
             topics.push(OffsetCommitResponseTopic { name: topic.name.echo(), partitions: partitions.collect() });
@@ -66,39 +63,98 @@ impl Connection {
         Ok(())
     }
 
-    /// Without transactions, all offsets are stable. Only groups of KIP-848 check the member id and epoch.
+    pub(super) async fn txn_offset_commit(&mut self, request: Request<'_>) -> Result<(), Close> {
+        let sent: TxnOffsetCommitRequest<'_> = request.decode()?;
+        let (mut offsets, mut topics) = (Vec::new(), Vec::new());
+        let transactional_id = sent.transactional_id.transactional_id(&self.channel.session, Operation::Write);
+        let allowed = transactional_id.map_err(|(code, _)| code).and_then(|transactional_id| {
+            let found = self.coordinator(sent.group_id, Operation::Read).map_err(|error| Code::from(&error))?;
+            Ok((transactional_id, found))
+        });
+        for topic in &sent.topics {
+            let name = allowed.as_ref().map_err(|code| *code).and_then(|_| self.check_topic(topic.name, Operation::Read));
+            let partitions = topic.partitions.iter().map(|partition| {
+                let (offset, metadata) = (partition.committed_offset, partition.committed_metadata);
+                let checked = self.check_offset(name, partition.partition_index, offset, metadata);
+                let error_code = checked.map(|offset| offsets.push(offset)).err().unwrap_or_default();
+                TxnOffsetCommitResponsePartition { partition_index: partition.partition_index, error_code }
+            });
+            topics.push(TxnOffsetCommitResponseTopic { name: topic.name.echo(), partitions: partitions.collect() });
+        }
+        if let Ok((transactional_id, (coordinator, group))) = allowed
+            && !offsets.is_empty()
+        {
+            let (member_id, generation) = (sent.member_id, sent.generation_id_or_member_epoch);
+            let member =
+                (generation >= 0 || !member_id.is_empty()).then_some((member_id, sent.group_instance_id, generation));
+            let producer = Producer { id: sent.producer_id, epoch: sent.producer_epoch };
+            let committing = coordinator.commit_in_transaction(group, member, (transactional_id, producer), &offsets);
+            let done = self.channel.send_while(Box::pin(committing)).await?;
+            let partitions = topics.iter_mut().flat_map(|topic| &mut topic.partitions);
+            partitions.filter(|valid| valid.error_code == Code::None).for_each(|valid| valid.error_code = code(&done));
+        }
+        self.respond(request.header, &TxnOffsetCommitResponse { topics, ..Default::default() });
+        Ok(())
+    }
+
+    /// Validates one partition of a commit.
+    fn check_offset(
+        &self,
+        topic: Result<&str, Code>,
+        index: i32,
+        offset: i64,
+        metadata: Option<&str>,
+    ) -> Result<(PartitionId, Committed), Code> {
+        let id = self.partition_id(topic?, index).ok_or(Code::UnknownTopicOrPartition)?;
+        let metadata = metadata.unwrap_or_default();
+        if metadata.len() > METADATA_BYTES_MAX {
+            return Err(Code::OffsetMetadataTooLarge);
+        }
+        Ok((id, Committed { offset, metadata: metadata.into() }))
+    }
+
+    /// Only groups of KIP-848 check the member id and epoch.
     pub(super) async fn offset_fetch(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let OffsetFetchRequest { group_id, topics, groups, .. } = request.decode()?;
+        let OffsetFetchRequest { group_id, topics, groups, require_stable } = request.decode()?;
         let mut response = OffsetFetchResponse::default();
         if request.header.version < 8 {
-            let group = self.offsets_of(group_id, topics).await?;
+            let group = self.offsets_of(group_id, topics, require_stable).await?;
             (response.topics, response.error_code) = (group.topics, group.error_code);
         }
         // Repeating a large group must not multiply the size of the response.
         let mut seen = HashSet::new();
         for group in groups {
             if seen.insert(group.group_id) {
-                response.groups.push(self.offsets_of(group.group_id, group.topics).await?);
+                response.groups.push(self.offsets_of(group.group_id, group.topics, require_stable).await?);
             }
         }
         self.respond(request.header, &response);
         Ok(())
     }
 
-    /// Returns a group's offsets in the requested partitions, or all its offsets.
+    /// Returns a group's offsets in the requested partitions, or all its offsets. With `require_stable`, a partition
+    /// that has a pending offset gets an error, and the client retries until the transaction has ended.
     async fn offsets_of<'a>(
         &mut self,
         group_id: Guarded<'a>,
         requested: Option<Vec<OffsetFetchRequestTopic<'a>>>,
+        require_stable: bool,
     ) -> Result<OffsetFetchResponseGroup<'a>, Close> {
         let found = match self.coordinator(group_id, Operation::Describe) {
-            Ok((coordinator, group)) => self.channel.send_while(Box::pin(coordinator.offsets(group))).await?,
+            Ok((coordinator, group)) => {
+                let reading = async {
+                    let unstable = if require_stable { coordinator.unstable_partitions(group).await? } else { HashSet::new() };
+                    Ok((coordinator.offsets(group).await?, unstable))
+                };
+                self.channel.send_while(Box::pin(reading)).await?
+            }
             Err(GroupError::Forbidden) => Err(GroupError::Forbidden),
             // Java consumers rediscover the coordinator after this error, but give up on `COORDINATOR_NOT_AVAILABLE`.
             Err(_) => Err(GroupError::NotCoordinator),
         };
         let error_code = code(&found);
-        let found = found.unwrap_or_default();
+        let (mut found, unstable) = found.unwrap_or_default();
+        found.retain(|id, _| !unstable.contains(id));
         let check = |topic: OffsetFetchRequestTopic<'a>| {
             let allowed = match error_code {
                 Code::None => self.check_topic(topic.name, Operation::Describe).map(drop),
@@ -109,7 +165,7 @@ impl Connection {
         let requested: Vec<(Cow<'a, str>, Vec<i32>, _)> = match requested {
             Some(topics) => topics.into_iter().map(check).collect(),
             None => {
-                self.partitions_in(&found).into_iter().map(|(name, indexes)| (name.into(), indexes, Ok(()))).collect()
+                self.partitions_in(found.keys().chain(&unstable)).into_iter().map(|(name, indexes)| (name.into(), indexes, Ok(()))).collect()
             }
         };
         // Repeating a partition with large metadata must not multiply the size of the response.
@@ -118,12 +174,14 @@ impl Connection {
             let partition_id = |index| allowed.ok().and_then(|()| self.partition_id(&name, index));
             indexes.retain(|index| partition_id(*index).is_none_or(|id| seen.insert(id)));
             let partitions = indexes.into_iter().map(|partition_index| {
-                let committed = partition_id(partition_index).and_then(|id| found.get(&id));
+                let id = partition_id(partition_index);
+                let committed = id.and_then(|id| found.get(&id));
+                let is_unstable = id.is_some_and(|id| unstable.contains(&id));
                 OffsetFetchResponsePartition {
                     partition_index,
                     committed_offset: committed.map_or(-1, |committed| committed.offset),
                     metadata: committed.map(|committed| committed.metadata.clone()).unwrap_or_default(),
-                    error_code: allowed.err().unwrap_or_default(),
+                    error_code: if is_unstable { Code::UnstableOffsetCommit } else { allowed.err().unwrap_or_default() },
                     ..Default::default()
                 }
             });
@@ -183,11 +241,10 @@ impl Connection {
         self.channel.broker.log.partitions.get(&internal_name(topic, index)?).map(|found| found.id)
     }
 
-    /// Returns the partitions that have a committed offset in `offsets`, grouped by topic. Omits the topics that the
-    /// client may not describe.
-    fn partitions_in(&self, offsets: &HashMap<PartitionId, Committed>) -> Vec<(String, Vec<i32>)> {
+    /// Groups partitions by topic. Omits the topics that the client may not describe.
+    fn partitions_in<'a>(&self, ids: impl Iterator<Item = &'a PartitionId>) -> Vec<(String, Vec<i32>)> {
         let mut by_topic: BTreeMap<String, Vec<i32>> = BTreeMap::new();
-        for id in offsets.keys() {
+        for id in ids {
             if let Some(found) = self.channel.broker.log.partitions.by_id(*id) {
                 let (topic, number) = split_partition(&found.name);
                 by_topic.entry(topic.to_owned()).or_default().push(number as i32);

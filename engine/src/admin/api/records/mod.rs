@@ -180,17 +180,19 @@ impl Api {
         sources.sort_by_key(|source| Reverse(source.stored.end.since(source.from)));
         let active = sources.iter().take(TAIL_PARTITIONS_MAX).filter(|source| source.from < source.stored.end).count();
         let waiting = sources.split_off(active);
-        let mut new = 0;
         for source in sources.iter_mut() {
-            let lost = source.gaps.iter().map(|gap| gap.next.since(gap.from.max(source.from)));
-            new += source.stored.end.since(source.from).saturating_sub(lost.sum());
-            (source.stored.start, source.from) = (source.from, source.stored.end);
+            (source.stored.start, source.from, source.to) = (source.from, source.stored.end, source.stored.end);
         }
         let (records_max, bytes) = (PAGE_ROWS as u64, TAIL_BYTES / active.max(1) as u64);
         self.read_all(sources, Plan { is_backward: true, time_ms: None, records_max, bytes, limits: PREVIEW }).await;
         let rows = merge(sources, true);
+        // Counting the offsets that were read would include the markers of transactions.
+        let left_out = |Source { stored, to, gaps, messages, .. }: &Source| {
+            let lost = gaps.iter().map(|gap| gap.next.min(*to).since(gap.from.max(stored.start)));
+            to.since(stored.start).saturating_sub(lost.sum()) + messages.len() as u64
+        };
+        let skipped: u64 = sources.iter().map(left_out).sum();
         sources.extend(waiting);
-        let skipped = new.saturating_sub(rows.len() as u64);
         json!({ "rows": rows, "skipped": skipped, "after": positions(sources, |source| source.from) })
     }
 

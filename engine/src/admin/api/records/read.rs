@@ -123,7 +123,8 @@ fn decode(
     for (header, batch) in read.buffers().flat_map(|chunk| kafka::batches(chunk)) {
         let base = Offset(header.base_offset as u64);
         let mut records = RecordReader::new(&header, batch, decoder);
-        let mut is_readable = true;
+        // A marker has no record to show.
+        let mut is_readable = !header.is_control();
         while is_readable {
             if next >= range.end || messages.len() as u64 == count {
                 return (messages, next);

@@ -7,6 +7,7 @@ pub(crate) mod group;
 mod partitions;
 mod position;
 pub(crate) mod topic;
+pub(crate) mod transaction;
 
 use serde::de::DeserializeOwned;
 

@@ -21,6 +21,10 @@ pub(super) struct Partition {
     pub(super) name: String,
     pub(super) first_offset: u64,
     pub(super) next_offset: u64,
+    #[serde(default)]
+    transactional: bool,
+    /// `None` unless the partition is transactional and its leader knows the offset.
+    pub(super) last_stable_offset: Option<u64>,
     leader_node: Option<NodeId>,
     in_sync: Vec<NodeId>,
     pub(super) fully_replicated: bool,
@@ -71,6 +75,13 @@ impl Partitions {
     /// Returns each partition with its topic and index, in that order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&str, i32, &Partition)> {
         self.0.iter().map(|((topic, index), partition)| (topic.as_str(), *index, partition))
+    }
+
+    /// Returns the available partitions of a topic that may have an open transaction.
+    pub(super) fn unstable(&self, topic: &str) -> Vec<i32> {
+        let partitions = self.0.range((topic.to_owned(), 0)..=(topic.to_owned(), i32::MAX));
+        let unstable = partitions.filter(|(_, it)| it.transactional && it.last_stable_offset != Some(it.next_offset) && !it.is_unavailable());
+        unstable.map(|((_, index), _)| *index).collect()
     }
 
     /// Warns if the offsets of a topic that `is_shown` are unreliable.

@@ -1,6 +1,6 @@
-//! Reads the partitions of a topic on a background thread, so that fetching overlaps with the caller's work.
+//! Reads the committed records of a topic on a background thread, so that fetching overlaps with the caller's work.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
@@ -9,13 +9,13 @@ use bytes::Bytes;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::FetchRequest;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
-use kafka_protocol::messages::fetch_response::PartitionData;
+use kafka_protocol::messages::fetch_response::{AbortedTransaction, PartitionData};
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use walrus_client::ClientConfig;
 use walrus_common::records::kafka::{Decoder, DecoderLimits, Header, RecordView, batches, has_checksum, views};
 
 use crate::failure::Failure;
-use crate::kafka::{Backoff, Cluster, EARLIEST, KafkaError, LATEST, To, check, topic_name};
+use crate::kafka::{Backoff, Cluster, EARLIEST, KafkaError, LATEST, READ_COMMITTED, To, check, topic_name};
 
 /// The end of a range that has none.
 pub(super) const ENDLESS: i64 = i64::MAX;
@@ -33,7 +33,8 @@ const QUIET_OUTAGE: Duration = Duration::from_secs(3);
 /// The offsets to read, by partition.
 pub(super) type Ranges = BTreeMap<i32, Range<i64>>;
 
-/// Complete batches of one partition. The first and the last one may have records outside `offsets`.
+/// Complete batches of one partition, without markers and aborted batches. The first and the last one may have records
+/// outside `offsets`.
 #[derive(Debug)]
 pub(super) struct Chunk {
     pub(super) partition: i32,
@@ -249,6 +250,7 @@ impl Fetcher<'_> {
             let request = FetchRequest::default()
                 .with_max_wait_ms(wait_ms)
                 .with_min_bytes(1)
+                .with_isolation_level(READ_COMMITTED)
                 .with_max_bytes(FETCH_BYTES)
                 .with_topics(vec![
                     FetchTopic::default().with_topic(topic_name(&self.name)).with_partitions(partitions),
@@ -303,7 +305,8 @@ impl Fetcher<'_> {
             (bytes, next) = (bytes + batch.len(), end_of(&header).clamp(next, range.end));
         }
         if next > range.start {
-            chunks.push(Chunk { partition, offsets: range.start..next, batches: records.slice(..bytes) });
+            let batches = committed(records.slice(..bytes), data.aborted_transactions.unwrap_or_default());
+            chunks.push(Chunk { partition, offsets: range.start..next, batches });
             range.start = next;
         } else if range.end != ENDLESS && data.high_watermark <= range.start {
             // The end moves back if the cluster loses records. They would never arrive.
@@ -311,6 +314,28 @@ impl Fetcher<'_> {
         }
         Ok(())
     }
+}
+
+/// Removes the markers and the batches of aborted transactions.
+fn committed(records: Bytes, mut aborted: Vec<AbortedTransaction>) -> Bytes {
+    if aborted.is_empty() && !batches(&records).any(|(header, _)| header.is_control()) {
+        return records;
+    }
+    aborted.sort_by_key(|transaction| transaction.first_offset);
+    let mut aborted = aborted.into_iter().peekable();
+    // The producers whose current transaction is aborted.
+    let (mut aborting, mut kept) = (BTreeSet::new(), Vec::with_capacity(records.len()));
+    for (header, batch) in batches(&records) {
+        while let Some(transaction) = aborted.next_if(|transaction| transaction.first_offset < end_of(&header)) {
+            aborting.insert(transaction.producer_id.0);
+        }
+        if header.is_control() {
+            aborting.remove(&header.producer().id);
+        } else if !(header.is_transactional() && aborting.contains(&header.producer().id)) {
+            kept.extend_from_slice(batch);
+        }
+    }
+    kept.into()
 }
 
 impl Round {
@@ -324,10 +349,10 @@ impl Round {
     }
 }
 
-/// Returns the offsets that each of `partitions` holds now.
+/// Returns the offsets that each of `partitions` holds now, up to its first open transaction.
 pub(super) fn stored_ranges(cluster: &mut Cluster, topic: &str, partitions: &[i32]) -> Result<Ranges, KafkaError> {
     let starts = cluster.offsets(topic, partitions, EARLIEST)?;
-    let ends = cluster.offsets(topic, partitions, LATEST)?;
+    let ends = cluster.stable_offsets(topic, partitions)?;
     Ok(partitions.iter().copied().zip(starts.into_iter().zip(ends).map(|(start, end)| start..end)).collect())
 }
 

@@ -1,12 +1,15 @@
 //! `fetch`: prints the records of one partition, read over the text protocol.
 
 use std::io::{self, BufWriter, Write};
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use serde::Deserialize;
 use serde_json::{Value, json};
 use walrus_client::protocol::{Retry, SeekTo};
 use walrus_client::{Reader, ReaderConfig};
+use walrus_metadata::state::Loss;
 
 use super::{bad_offset, parse_offset};
 use crate::failure::Failure;
@@ -14,6 +17,14 @@ use crate::session::Session;
 
 /// How long to wait for a partition leader when only it knows the answer. See [`Failure::NoLeader`].
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A partition's offset gaps, as of the last `STATE`.
+#[derive(Default, Deserialize)]
+struct Gaps {
+    possible_loss: Vec<Loss>,
+    /// The high watermark at that time.
+    next_offset: u64,
+}
 
 impl Session {
     /// Prints records up to the current high watermark. With `follow`, keeps printing new ones.
@@ -27,7 +38,7 @@ impl Session {
         self.interrupted.store(false, Ordering::Relaxed);
         let (offset, end) = self.resolve_offset(topic, offset)?;
         let mut left = max_records.unwrap_or(u64::MAX);
-        let mut expected = offset;
+        let (mut expected, mut gaps) = (offset, Gaps::default());
         let wait = if follow { Duration::from_millis(250) } else { Duration::ZERO };
         let config = ReaderConfig { offset, max_records: left, wait, ..ReaderConfig::default() };
         let mut reader = Reader::open(self.config.clone(), topic, config)?;
@@ -42,21 +53,19 @@ impl Session {
                 }
                 batch => batch?,
             };
-            if batch.records.is_empty() && !follow {
+            // An empty reply that advances has skipped markers or aborted records.
+            if batch.next_offset <= expected && !follow {
                 break;
             }
             let first = batch.first_offset();
-            if first > expected && !batch.records.is_empty() {
-                let lost = format!("records from offset {expected} on may be lost; the next one is at offset {first}");
-                self.output.note(&lost);
+            if first > expected {
+                self.report_gaps(topic, expected..first, &mut gaps);
             }
             for (index, record) in batch.records.iter().enumerate().take(usize::try_from(left).unwrap_or(usize::MAX)) {
                 self.output.record(&mut out, Some(first + index as u64), record)?;
             }
             left = left.saturating_sub(batch.records.len());
-            if !batch.records.is_empty() {
-                expected = batch.next_offset;
-            }
+            expected = batch.next_offset;
             // Stop at the original end, or a busy partition would be read forever.
             if !follow && end.is_some_and(|end| expected >= end) {
                 break;
@@ -70,6 +79,22 @@ impl Session {
             }
         }
         Ok(out.flush()?)
+    }
+
+    /// Reports the lost records among offsets that a reply has skipped. The others are markers and aborted records.
+    fn report_gaps(&mut self, topic: &str, skipped: Range<u64>, gaps: &mut Gaps) {
+        if gaps.next_offset < skipped.end {
+            let Some(current) = self.state(topic).ok().and_then(|state| serde_json::from_value(state).ok()) else {
+                let (from, next) = (skipped.start, skipped.end);
+                let text = format!("skipped from offset {from} to {next}; the records may be lost or aborted");
+                return self.output.note(&text);
+            };
+            *gaps = current;
+        }
+        for gap in gaps.possible_loss.iter().filter(|gap| gap.from.0 < skipped.end && gap.next.0 > skipped.start) {
+            let (from, next) = (gap.from.0.max(skipped.start), gap.next);
+            self.output.note(&format!("records from offset {from} on may be lost; the next one is at offset {next}"));
+        }
     }
 
     /// Returns the start offset, and the partition's high watermark if its leader reported one.

@@ -4,20 +4,24 @@
 //! |---|---|---|
 //! | committed offset | version 1: group, topic, partition | version 3, or null once it is deleted |
 //! | group | version 2: group | version 3, or null once it is deleted |
+//! | pending offsets | version 2000: group, topic, partition | Walrus's own, or null once there are none |
 //!
-//! These are the last versions without tagged fields, which the most tools can read.
+//! These are the last versions without tagged fields, which the most tools can read. Tools skip keys that they do not
+//! know, so they see the offset of a transaction only once it has committed.
 
 use bytes::{Buf, BufMut};
 use walrus_common::records::kafka::Entry;
 use walrus_common::types::PartitionId;
 
-use super::{Assigned, Assignment, Committed, Event, StoredOffset, TopicPartition};
+use super::{Assigned, Assignment, Committed, Event, PendingOffset, StoredOffset, TopicPartition};
+use crate::log::transactions::TransactionNumber;
 
 /// Maximum length of a string in a record.
 const STRING_BYTES_MAX: usize = i16::MAX as usize;
 
 const OFFSET_KEY: i16 = 1;
 const GROUP_KEY: i16 = 2;
+const PENDING_KEY: i16 = 2000;
 const VALUE_VERSION: i16 = 3;
 const NO_LEADER_EPOCH: i32 = -1;
 /// The record header that holds [`StoredOffset::partition_id`], for which Kafka's value has no field.
@@ -27,8 +31,12 @@ impl Event {
     /// Returns the record that stores the event.
     pub(in crate::groups::kafka) fn encode(&self) -> Entry {
         let (mut key, mut headers) = (Vec::new(), Vec::new());
-        let (Event::Offset { group, .. } | Event::Assigned { group, .. } | Event::Deleted { group }) = self;
-        key.put_i16(if matches!(self, Event::Offset { .. }) { OFFSET_KEY } else { GROUP_KEY });
+        let (kind, group) = match self {
+            Event::Offset { group, .. } => (OFFSET_KEY, group),
+            Event::Pending { group, .. } => (PENDING_KEY, group),
+            Event::Assigned { group, .. } | Event::Deleted { group } => (GROUP_KEY, group),
+        };
+        key.put_i16(kind);
         put_string(&mut key, Some(group));
         let value = match self {
             Event::Offset { partition, offset, .. } => {
@@ -37,6 +45,11 @@ impl Event {
                 let id = offset.as_ref().map(|offset| offset.partition_id.0.to_string().into_bytes());
                 headers.extend(id.map(|id| (PARTITION_ID_HEADER.to_vec(), id)));
                 offset.as_ref().map(encode_offset)
+            }
+            Event::Pending { partition, list, .. } => {
+                put_string(&mut key, Some(&partition.topic));
+                key.put_u32(partition.index);
+                (!list.is_empty()).then(|| encode_pending(list))
             }
             Event::Assigned { assignment, .. } => Some(encode_assignment(assignment)),
             Event::Deleted { .. } => None,
@@ -57,6 +70,10 @@ impl Event {
                 let partition = TopicPartition { topic: string(key)?, index: key.try_get_u32().ok()? };
                 let offset = if let Some(value) = value { Some(decode_offset(value, entry)?) } else { None };
                 Some(Event::Offset { group, partition, offset })
+            }
+            (PENDING_KEY, value) => {
+                let partition = TopicPartition { topic: string(key)?, index: key.try_get_u32().ok()? };
+                Some(Event::Pending { group, partition, list: decode_pending(value.unwrap_or_default())? })
             }
             (GROUP_KEY, Some(value)) => Some(Event::Assigned { group, assignment: decode_assignment(value)? }),
             (GROUP_KEY, None) => Some(Event::Deleted { group }),
@@ -81,6 +98,32 @@ fn decode_offset(mut value: &[u8], entry: &Entry) -> Option<StoredOffset> {
     let (offset, _leader_epoch) = (value.try_get_i64().ok()?, value.try_get_i32().ok()?);
     let committed = Committed { offset, metadata: string(&mut value)? };
     Some(StoredOffset { partition_id, committed, time_ms: value.try_get_u64().ok()? })
+}
+
+fn encode_pending(list: &[PendingOffset]) -> Vec<u8> {
+    let mut out = Vec::new();
+    out.put_i16(VALUE_VERSION);
+    for PendingOffset { producer_id, number, offset } in list {
+        out.put_i64(*producer_id);
+        out.put_u64(number.0);
+        out.put_u64(offset.partition_id.0);
+        out.put_i64(offset.committed.offset);
+        put_string(&mut out, Some(&offset.committed.metadata));
+        out.put_u64(offset.time_ms);
+    }
+    out
+}
+
+fn decode_pending(mut value: &[u8]) -> Option<Vec<PendingOffset>> {
+    let mut list = Vec::new();
+    while !value.is_empty() {
+        let (producer_id, number) = (value.try_get_i64().ok()?, TransactionNumber(value.try_get_u64().ok()?));
+        let partition_id = PartitionId(value.try_get_u64().ok()?);
+        let committed = Committed { offset: value.try_get_i64().ok()?, metadata: string(&mut value)? };
+        let offset = StoredOffset { partition_id, committed, time_ms: value.try_get_u64().ok()? };
+        list.push(PendingOffset { producer_id, number, offset });
+    }
+    Some(list)
 }
 
 fn encode_assignment(assignment: &Assignment) -> Vec<u8> {
@@ -193,7 +236,13 @@ mod tests {
         let offset_value: &[u8] = b"\0\x03\0\0\0\0\0\0\0\x07\xff\xff\xff\xff\0\x01m\0\0\0\0\0\0\0\x09";
         let group_value: &[u8] = b"\0\x03\0\x01x\0\0\0\x06\xff\xff\0\x01a\0\0\0\0\0\0\0\x09\0\0\0\x01\
             \0\x01a\xff\xff\0\x01c\0\x04/::1\0\0\0\x05\0\0\0\x04\0\0\0\x01S\0\0\0\x01P";
+        let list = vec![PendingOffset { producer_id: 5, number: TransactionNumber(6), offset: offset.clone().unwrap() }];
+        let pending_key: &[u8] = b"\x07\xd0\0\x01g\0\x01t\0\0\0\x02";
+        let pending_value: &[u8] = b"\0\x03\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\x28\
+            \0\0\0\0\0\0\0\x07\0\x01m\0\0\0\0\0\0\0\x09";
         for (event, key, value) in [
+            (Event::Pending { group: group(), partition: partition(), list }, pending_key, Some(pending_value)),
+            (Event::Pending { group: group(), partition: partition(), list: Vec::new() }, pending_key, None),
             (Event::Offset { group: group(), partition: partition(), offset }, offset_key, Some(offset_value)),
             (Event::Offset { group: group(), partition: partition(), offset: None }, offset_key, None),
             (Event::Assigned { group: group(), assignment }, group_key, Some(group_value)),

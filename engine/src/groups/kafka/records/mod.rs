@@ -12,12 +12,15 @@ use walrus_metadata::state::State;
 
 pub(super) use self::encoding::subscribed_topics;
 pub(super) use self::legacy::LegacyEvent;
+use crate::log::transactions::TransactionNumber;
 
 /// A durable change to a group. Each is one record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Event {
-    /// An offset was committed, or deleted if it is `None`.
+    /// An offset was committed, or deleted if it is `None`. This also clears the partition's pending offsets.
     Offset { group: String, partition: TopicPartition, offset: Option<StoredOffset> },
+    /// The offsets that open transactions have written for a partition, oldest first. Needs `Level::TRANSACTIONS`.
+    Pending { group: String, partition: TopicPartition, list: Vec<PendingOffset> },
     /// A rebalance has completed, or the group has become empty.
     Assigned { group: String, assignment: Assignment },
     /// The group was deleted.
@@ -53,6 +56,15 @@ impl StoredOffset {
     pub(super) fn new(partition_id: PartitionId, committed: Committed, time_ms: u64) -> Option<Self> {
         (committed.offset >= 0).then_some(StoredOffset { partition_id, committed, time_ms })
     }
+}
+
+/// An offset that takes effect if its transaction commits.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct PendingOffset {
+    pub(super) producer_id: i64,
+    pub(super) number: TransactionNumber,
+    /// A negative offset deletes the committed one.
+    pub(super) offset: StoredOffset,
 }
 
 /// A group's committed offset in one partition.

@@ -1,6 +1,7 @@
 //! Reads records by offset from local replicas, across segments and up to the high watermark.
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -48,8 +49,8 @@ impl Default for ReadBudget {
 /// Consecutive records in the requested format.
 #[derive(Debug, Default)]
 pub struct Read {
-    /// The offset after the last record. For an empty read, this is the requested offset, or the high watermark if only
-    /// lost records lie in between.
+    /// The offset after the last record. For an empty read, this is the requested offset, or a later one if only lost
+    /// records, markers or aborted records lie in between. The caller must then continue there.
     pub next_offset: Offset,
     /// Number of records. Kafka batches are returned whole, so the first may start before the requested offset.
     pub count: u64,
@@ -58,7 +59,7 @@ pub struct Read {
 }
 
 impl Read {
-    /// Returns the offset of the first record, which is past the requested offset if records were lost there.
+    /// Returns the offset of the first record, which is past the requested offset if the read skipped some.
     pub fn first_offset(&self) -> Offset {
         self.next_offset - self.count
     }
@@ -93,6 +94,8 @@ pub enum ReadError {
         /// Size of the records.
         bytes: usize,
     },
+    /// A read of values starts at a batch of a transaction. [`crate::log::read_committed`] must serve it.
+    Transactional,
     /// The read was rejected, and trying another node would not help.
     Rejected(BrokerError),
 }
@@ -106,6 +109,7 @@ impl From<ReadError> for BrokerError {
             ReadError::TooLarge { bytes } => {
                 BrokerError::new(ErrorKind::Overloaded, format!("not enough memory for a response of {bytes} bytes"))
             }
+            ReadError::Transactional => BrokerError::new(ErrorKind::Internal, "the read reached a transaction"),
         }
     }
 }
@@ -153,8 +157,10 @@ async fn read_as(
     }
     // A request for many partitions must not monopolize its thread.
     tokio::task::coop::consume_budget().await;
-    if let Ok(read) = read_local(partition, limits, Access::Cached, &mut Decoder::default()) {
-        return Ok(read);
+    if let read @ (Ok(_) | Err(ReadError::Transactional)) =
+        read_local(partition, limits, Access::Cached, &mut Decoder::default())
+    {
+        return read;
     }
     let lag_bytes = entry.segment.as_ref().map_or(0, |segment| segment.bytes_from(next_offset - entry.base_offset));
     let is_backfill = is_consumer && (entry.sealed_count.is_some() || lag_bytes > BACKFILL_LAG_BYTES);
@@ -313,13 +319,7 @@ fn read_segment(
             // Consumers must never skip records silently.
             return Err(corrupt(format!("segment {number}: record {expected} is missing")));
         }
-        let is_complete = read.add(batch, entry.base_offset, limits, decoder).map_err(|error| match error {
-            PayloadError::TooLarge(bytes) => ReadError::TooLarge { bytes },
-            PayloadError::Unreadable(error) => {
-                corrupt(format!("failed to decompress record {}: {error}", read.next_offset))
-            }
-        })?;
-        if !is_complete {
+        if !read.add(batch, entry.base_offset, limits, decoder)? {
             break;
         }
     }
@@ -336,13 +336,21 @@ impl Read {
         base_offset: Offset,
         limits: Limits,
         decoder: &mut Decoder,
-    ) -> Result<bool, PayloadError> {
+    ) -> Result<bool, ReadError> {
         let start = base_offset + batch.base_index;
         let records = match (batch.form, limits.form) {
             (RecordFormat::Plain, RecordFormat::Kafka) => {
                 Bytes::from(kafka::from_payloads(to_convert(&batch), batch.count, start, batch.time_ms)).into()
             }
-            (RecordFormat::Kafka, RecordFormat::Plain) => return self.add_payloads(&batch, start, limits, decoder),
+            (RecordFormat::Kafka, RecordFormat::Plain) => {
+                let bytes = to_convert(&batch);
+                let ordinary = kafka::batches(bytes).take_while(|(header, _)| !header.is_transactional());
+                let bytes = &bytes[..ordinary.map(|(header, _)| header.total_bytes).sum()];
+                if bytes.is_empty() {
+                    return if self.count == 0 { Err(ReadError::Transactional) } else { Ok(false) };
+                }
+                return self.add_payloads(bytes, start..start + batch.count, limits, decoder);
+            }
             _ => batch.records,
         };
         self.count += batch.count;
@@ -351,29 +359,35 @@ impl Read {
         Ok(true)
     }
 
-    /// Adds the record values of Kafka batches that begin at offset `start`. Returns false if only some were added. A
-    /// read stops before an offset that has no record.
-    fn add_payloads(
+    /// Adds the record values of Kafka batches that begin at `offsets.start`. Returns false unless the read has
+    /// reached `offsets.end`. A read stops before an offset that has no record.
+    pub(in crate::log) fn add_payloads(
         &mut self,
-        batch: &ReadBatch<RecordBytes>,
-        start: Offset,
+        batches: &[u8],
+        offsets: Range<Offset>,
         limits: Limits,
         decoder: &mut Decoder,
-    ) -> Result<bool, PayloadError> {
-        let (skip, max_bytes) = (self.next_offset - start, limits.max_bytes.saturating_sub(self.bytes()));
+    ) -> Result<bool, ReadError> {
+        let (skip, max_bytes) = (self.next_offset - offsets.start, limits.max_bytes.saturating_sub(self.bytes()));
         if self.count > 0 && max_bytes == 0 {
             return Ok(false);
         }
         let reserved_bytes = if self.count == 0 { limits.reply_bytes_max } else { 0 };
         let limits = PayloadLimits { max_records: limits.max_records - self.count, max_bytes, reserved_bytes };
-        let found = kafka::payloads(to_convert(batch), skip, limits, decoder)?;
+        let found = kafka::payloads(batches, skip, limits, decoder).map_err(|error| match error {
+            PayloadError::TooLarge(bytes) => ReadError::TooLarge { bytes },
+            PayloadError::Unreadable(error) => {
+                let text = format!("failed to decompress record {}: {error}", self.next_offset);
+                ReadError::Rejected(BrokerError::new(ErrorKind::Corrupt, text))
+            }
+        })?;
         if self.count > 0 && found.next - found.count > skip {
             return Ok(false);
         }
         self.count += found.count;
-        self.next_offset = start + found.next;
+        self.next_offset = offsets.start + found.next;
         self.chunks.extend((found.count > 0).then(|| Bytes::from(found.list).into()));
-        Ok(found.next == batch.count)
+        Ok(self.next_offset == offsets.end)
     }
 }
 

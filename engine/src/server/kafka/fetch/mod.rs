@@ -1,5 +1,6 @@
 //! `Fetch`: reads record batches from several partitions, and waits for new records if there are too few.
 
+mod read;
 mod wait;
 
 use std::pin::pin;
@@ -7,29 +8,30 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 use walrus_common::records::RecordFormat;
 use walrus_common::types::{Offset, PartitionId};
 use walrus_store::RecordBytes;
 
+use self::read::{code_of, read};
 use self::wait::{Unread, wait_for_bytes, wait_for_data};
 use super::authorize::require;
 use super::connection::{Connection, Header, Request};
 use super::errors::Code;
-use super::internal_name;
 use super::leader_wait::LeaderWait;
 use super::messages::records::{
-    FetchRequest, FetchResponse, FetchTopic, FetchablePartitionResponse, FetchableTopicResponse,
+    AbortedTransaction, FetchRequest, FetchResponse, FetchTopic, FetchablePartitionResponse, FetchableTopicResponse,
 };
 use super::topic_ids::{find_topic, first_partition_id};
 use super::wire::Records;
+use super::{Isolation, internal_name};
 use crate::access::quotas::QuotaKind;
 use crate::access::{Operation, Resource, Session};
-use crate::broker::forward::messages::BrokerRequest;
-use crate::broker::{Broker, BrokerResponse, Origin, RequestContext};
+use crate::broker::Broker;
 use crate::error::ErrorKind;
 use crate::log::partition::reader::Read;
-use crate::log::partition::{Partition, Route};
+use crate::log::partition::Partition;
+use crate::log::transactions::try_last_stable_offset;
 use crate::metrics::Counters;
 use crate::server::connection::Close;
 use crate::server::reply_memory::ReplyMemory;
@@ -52,6 +54,7 @@ struct FetchPartition<'a> {
     index: i32,
     offset: i64,
     max_bytes: usize,
+    isolation: Isolation,
 }
 
 impl FetchPartition<'_> {
@@ -66,6 +69,7 @@ struct Fetch<'a> {
     wait: Duration,
     min_bytes: usize,
     max_bytes: usize,
+    isolation: Isolation,
     /// The partitions of all topics, in request order.
     partitions: Vec<FetchPartition<'a>>,
 }
@@ -75,7 +79,11 @@ struct PartitionData {
     code: Code,
     /// The offset after the last committed record, as far as this node knows.
     high_watermark: i64,
+    /// −1 if this node does not know it yet.
+    last_stable_offset: i64,
     first: i64,
+    /// The aborted transactions in `records`, for a `read_committed` consumer.
+    aborted: Vec<AbortedTransaction>,
     records: Vec<RecordBytes>,
     /// How to read `records` again.
     source: Option<Source>,
@@ -85,17 +93,18 @@ struct PartitionData {
 
 impl PartitionData {
     fn error(code: Code) -> Self {
-        PartitionData { code, high_watermark: -1, first: -1, records: Vec::new(), source: None, next: None }
+        PartitionData { code, high_watermark: -1, last_stable_offset: -1, first: -1, aborted: Vec::new(), records: Vec::new(), source: None, next: None }
     }
 
     /// Builds the entry for a successful read from `offset`.
     fn read(partition: Arc<Partition>, offset: Offset, max_bytes: usize, read: Read) -> Self {
-        let (first, end) = {
+        let (first, end, is_transactional) = {
             let chain = partition.chain();
-            (chain.first_offset, chain.end_of_records(chain.last().end_offset()))
+            (chain.first_offset, chain.end_of_records(chain.last().end_offset()), chain.transactions.is_some())
         };
         // The client may have read records that were lost since. Never report a high watermark below its position.
         let high_watermark = end.max(if read.count > 0 { read.next_offset } else { offset });
+        let stable = if is_transactional { try_last_stable_offset(&partition) } else { Some(high_watermark) };
         let source = (read.count > 0).then(|| Source {
             partition: Arc::clone(&partition.name),
             offset,
@@ -107,7 +116,9 @@ impl PartitionData {
         PartitionData {
             code: Code::None,
             high_watermark: high_watermark.0 as i64,
+            last_stable_offset: stable.map_or(-1, |stable| stable.min(high_watermark).0 as i64),
             first: first.0 as i64,
+            aborted: Vec::new(),
             records: read.chunks,
             source,
             next,
@@ -124,17 +135,17 @@ impl PartitionData {
         }
     }
 
-    /// Returns true if the read stopped before the high watermark, so that waiting would not enlarge the response.
-    fn is_truncated(&self) -> bool {
-        let next = self.next.as_ref().map_or(self.high_watermark, |(_, next)| next.0 as i64);
-        next < self.high_watermark
+    /// Returns true if the consumer could have read further, so that waiting would not enlarge the response.
+    fn is_truncated(&self, isolation: Isolation) -> bool {
+        let end = if isolation == Isolation::ReadCommitted { self.last_stable_offset } else { self.high_watermark };
+        self.next.as_ref().is_some_and(|(_, next)| (next.0 as i64) < end)
     }
 }
 
 impl<'a> Fetch<'a> {
     /// `names` are the resolved topic ids. It is empty if the request has names itself.
     fn new(request: &FetchRequest<'a>, names: &'a [Result<Arc<str>, Code>], session: &Session) -> Self {
-        let mut partitions = Vec::new();
+        let (mut partitions, isolation) = (Vec::new(), Isolation::from(request.isolation_level));
         for (position, topic) in request.topics.iter().enumerate() {
             let (name, topic_id) = match names.get(position) {
                 None => (topic.topic.topic(session, Operation::Read).map_err(|(code, _)| code), None),
@@ -150,12 +161,14 @@ impl<'a> Fetch<'a> {
                 index: wanted.partition,
                 offset: wanted.fetch_offset,
                 max_bytes: wanted.partition_max_bytes.max(0) as usize,
+                isolation,
             }));
         }
         Fetch {
             wait: Duration::from_millis(request.max_wait_ms.max(0) as u64),
             min_bytes: request.min_bytes.max(0) as usize,
             max_bytes: request.max_bytes.max(0) as usize,
+            isolation,
             partitions,
         }
     }
@@ -212,7 +225,7 @@ impl Connection {
             // A closing Java consumer sends a fetch without partitions and waits for the response.
             let is_enough = found.is_empty()
                 || bytes >= min_bytes
-                || found.iter().any(|found| found.code != Code::None || bytes > 0 && found.is_truncated());
+                || found.iter().any(|found| found.code != Code::None || bytes > 0 && found.is_truncated(fetch.isolation));
             if !is_enough && Instant::now() < deadline && !broker.log.shutdown.is_stopping() {
                 memory = ReplyMemory::default();
                 let missing = min_bytes - bytes;
@@ -223,7 +236,7 @@ impl Connection {
                 let unread = (missing > 1).then(|| fetch.partitions.iter().zip(&found).map(unread).collect()).flatten();
                 let next: Vec<_> = found.into_iter().filter_map(|found| found.next).collect();
                 let since = Instant::now();
-                self.channel.send_while(Box::pin(wait_for_data(&broker, &next, deadline))).await?;
+                self.channel.send_while(Box::pin(wait_for_data(&broker, &next, fetch.isolation, deadline))).await?;
                 if let Some(unread) = unread {
                     self.channel.send_while(Box::pin(wait_for_bytes(&broker, unread, missing, deadline))).await?;
                 }
@@ -268,18 +281,18 @@ fn encode(
     counters: &Counters,
     header: Header,
     topics: &[FetchTopic<'_>],
-    found: Vec<PartitionData>,
+    mut found: Vec<PartitionData>,
     throttle_time_ms: i32,
 ) -> Vec<Part> {
-    let mut unused = found.iter();
+    let mut unused = found.iter_mut();
     let responses = topics.iter().map(|topic| {
         let partitions =
             topic.partitions.iter().zip(unused.by_ref()).map(|(wanted, found)| FetchablePartitionResponse {
                 partition_index: wanted.partition,
                 error_code: found.code,
                 high_watermark: found.high_watermark,
-                // Without transactions, the last stable offset equals the high watermark.
-                last_stable_offset: found.high_watermark,
+                last_stable_offset: found.last_stable_offset,
+                aborted_transactions: std::mem::take(&mut found.aborted),
                 log_start_offset: found.first,
                 records: Records { bytes: found.bytes() },
                 ..Default::default()
@@ -348,108 +361,4 @@ async fn read_all(
 fn is_from_topic(broker: &Broker, id: PartitionId, found: &PartitionData) -> bool {
     found.next.as_ref().is_none_or(|(partition, _)| partition.id >= id)
         && broker.log.metadata.view(|state| state.partition_by_id(id).is_some())
-}
-
-/// Reads one partition. `capacity` is the space left in the response in bytes, or `None` if it is full.
-async fn read(
-    broker: &Arc<Broker>,
-    wanted: &FetchPartition<'_>,
-    capacity: Option<usize>,
-    leader_wait: LeaderWait,
-    zero_copy: bool,
-) -> PartitionData {
-    let name = wanted.topic.and_then(|topic| internal_name(topic, wanted.index).ok_or(Code::UnknownTopicOrPartition));
-    let name = match name {
-        Ok(name) => name,
-        Err(code) => return PartitionData::error(code),
-    };
-    let Ok(offset) = u64::try_from(wanted.offset).map(Offset) else {
-        return PartitionData::error(Code::OffsetOutOfRange);
-    };
-    let partition = match broker.log.partition(&name).await {
-        Ok(partition) => partition,
-        Err(rejection) => return PartitionData::error(code_of(rejection.kind)),
-    };
-    if offset >= partition.tail()
-        && (!broker.log.lease.is_valid() || !is_led_here(broker, &partition, leader_wait).await)
-    {
-        // Another node may have newer records. Fail quickly, because the other partitions may have records to return.
-        return PartitionData::error(Code::NotLeaderOrFollower);
-    }
-    let Some(bytes_left) = capacity else {
-        // Skip the read: it might go to another node, only to be discarded.
-        return PartitionData::read(partition, offset, 0, Read { next_offset: offset, count: 0, chunks: Vec::new() });
-    };
-    let (max_records, max_bytes) = (u64::MAX, wanted.max_bytes.min(bytes_left));
-    let request =
-        BrokerRequest::Fetch { topic: &name, offset, max_records, max_bytes, wait_ms: None, form: RecordFormat::Kafka };
-    // Another node sends the records in Kafka format, in which short text records are larger.
-    let reply_bytes_max = 2 * broker.log.config.max_frame_bytes;
-    let context = RequestContext { origin: Origin::Client, reply_bytes_max, leader_deadline: None, zero_copy };
-    let read = match broker.handle(request, context).await {
-        Ok(BrokerResponse::Records(read)) => read,
-        Ok(_) => return PartitionData::error(Code::NotLeaderOrFollower),
-        Err(rejection) => return PartitionData::error(code_of(rejection.kind)),
-    };
-    if read.count == 0 && matches!(partition.chain().route(), Route::Node(_)) {
-        // Consumers must wait for new records at the leader.
-        return PartitionData::error(Code::NotLeaderOrFollower);
-    }
-    PartitionData::read(partition, offset, max_bytes, read)
-}
-
-/// Returns a code that is valid in a fetch response. Java consumers treat any other as fatal, even a retriable one.
-fn code_of(kind: ErrorKind) -> Code {
-    match kind.into() {
-        code @ (Code::OffsetOutOfRange | Code::UnknownTopicOrPartition | Code::NotLeaderOrFollower) => code,
-        _ => Code::StorageError,
-    }
-}
-
-/// Returns true if this node leads the partition, waiting briefly if it has no leader. The fetch is not forwarded to
-/// another leader, because the client would then learn neither the new leader nor its own lag.
-async fn is_led_here(broker: &Broker, partition: &Partition, leader_wait: LeaderWait) -> bool {
-    if partition.chain().route() == Route::Wait && leader_wait.is_over(&broker.log, partition) {
-        return false;
-    }
-    let route = partition.wait_for(|chain| Some(chain.route()).filter(|route| *route != Route::Wait));
-    timeout_at(leader_wait.deadline, route).await.is_ok_and(|route| route == Route::Here)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn transient_errors_map_to_codes_that_consumers_retry() {
-        for kind in [ErrorKind::Overloaded, ErrorKind::Timeout, ErrorKind::DiskFull, ErrorKind::Corrupt] {
-            assert_eq!(code_of(kind), Code::StorageError);
-        }
-        assert_eq!(code_of(ErrorKind::NotReady), Code::NotLeaderOrFollower);
-        assert_eq!(code_of(ErrorKind::UnknownTopic), Code::UnknownTopicOrPartition);
-    }
-
-    /// Such a node does not know the high watermark. If it forwarded the fetch, the client would seem to have no lag.
-    #[cfg(not(feature = "sim"))]
-    #[test]
-    fn a_node_without_a_replica_redirects_consumers_to_the_leader() {
-        use walrus_common::types::TopicSettings;
-
-        use crate::node::test_nodes::{Running, eventually};
-
-        let dirs = [tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory")];
-        let nodes = Running::start_cluster(&[dirs[0].path(), dirs[1].path()]);
-        let mut client = nodes[0].client();
-        client.register("t", TopicSettings { replicas: Some(1), ..TopicSettings::default() }).expect("is registered");
-        client.put("t", b"x").expect("is stored");
-        let partition = |node: &Running| eventually("it knows the topic", || node.log().partitions.get("t"));
-        let leader = eventually("a node leads", || nodes.iter().position(|node| partition(node).is_led_here()));
-        let code_of = |node: &Running| {
-            let wanted = FetchPartition { topic: Ok("t"), topic_id: None, index: 0, offset: 0, max_bytes: 1000 };
-            let leader_wait = LeaderWait::new(ROLLOVER_TIMEOUT, 1);
-            node.runtime.block_on(read(node.broker(), &wanted, Some(1000), leader_wait, true)).code
-        };
-        assert_eq!(code_of(&nodes[leader]), Code::None);
-        assert_eq!(code_of(&nodes[1 - leader]), Code::NotLeaderOrFollower);
-    }
 }

@@ -15,6 +15,8 @@ use walrus_store::Segment;
 use crate::broker::Broker;
 use crate::log::partition::reader::wait_past;
 use crate::log::partition::{Partition, Route};
+use crate::log::transactions::wait_stable_past;
+use crate::server::kafka::Isolation;
 
 /// Pause after an append that was not enough. Each check visits all partitions of the request.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
@@ -78,7 +80,7 @@ pub(super) async fn wait_for_bytes(broker: &Broker, partitions: Vec<Unread>, min
         (may_wait && total_bytes < min_bytes && !tails.is_empty()).then_some(tails)
     };
     while let Some(tails) = check() {
-        wait_for_data(broker, &tails, deadline).await;
+        wait_for_data(broker, &tails, Isolation::ReadUncommitted, deadline).await;
         if check().is_none() {
             return;
         }
@@ -87,8 +89,9 @@ pub(super) async fn wait_for_bytes(broker: &Broker, partitions: Vec<Unread>, min
 }
 
 /// Waits until a partition may have a record at its offset, the deadline passes or the broker stops.
-pub(super) async fn wait_for_data(broker: &Broker, next: &[(Arc<Partition>, Offset)], deadline: Instant) {
-    let mut more: Vec<_> = next.iter().map(|(partition, offset)| Box::pin(wait_past(partition, *offset))).collect();
+pub(super) async fn wait_for_data(broker: &Broker, next: &[(Arc<Partition>, Offset)], isolation: Isolation, deadline: Instant) {
+    let mut more: Vec<_> =
+        next.iter().map(|(partition, offset)| Box::pin(wait_readable(broker, partition, *offset, isolation))).collect();
     let any = poll_fn(|cx| {
         let is_any = more.iter_mut().any(|more| more.as_mut().poll(cx).is_ready());
         if is_any { Poll::Ready(()) } else { Poll::Pending }
@@ -97,5 +100,14 @@ pub(super) async fn wait_for_data(broker: &Broker, next: &[(Arc<Partition>, Offs
         () = any => {}
         () = tokio::time::sleep_until(deadline) => {}
         () = broker.log.shutdown.stopping() => {}
+    }
+}
+
+async fn wait_readable(broker: &Broker, partition: &Partition, offset: Offset, isolation: Isolation) {
+    // The rollover that makes a partition transactional ends the other wait.
+    if isolation == Isolation::ReadCommitted && partition.is_transactional() {
+        Box::pin(wait_stable_past(&broker.log, partition, offset)).await;
+    } else {
+        wait_past(partition, offset).await;
     }
 }

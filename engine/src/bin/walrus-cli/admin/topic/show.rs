@@ -10,6 +10,7 @@ use serde::Serialize;
 
 use super::settings::{self, FLUSH, RETENTION_BYTES, RETENTION_MS, Setting, Settings};
 use crate::admin::partitions::{Disks, Partitions};
+use crate::admin::transaction::load::{Open, open_in};
 use crate::failure::Failure;
 use crate::kafka::{Cluster, To};
 use crate::output::table::{self, Table, or_dash, print_fields};
@@ -42,6 +43,8 @@ struct PartitionRow {
     in_sync: Vec<i32>,
     first_offset: Option<u64>,
     next_offset: Option<u64>,
+    /// Absent for a partition that has never had a transaction.
+    last_stable_offset: Option<u64>,
     records: u64,
     bytes: Option<u64>,
 }
@@ -52,6 +55,7 @@ struct Description {
     summary: Summary,
     settings: Settings,
     partition_details: Vec<PartitionRow>,
+    open_transactions: Vec<Open>,
 }
 
 impl Summary {
@@ -100,6 +104,7 @@ fn rows(
             in_sync: ids(&partition.isr_nodes),
             first_offset: offsets.map(|it| it.first_offset),
             next_offset: offsets.map(|it| it.next_offset),
+            last_stable_offset: offsets.and_then(|it| it.last_stable_offset),
             records: offsets.map_or(0, |it| it.records_from(0)),
             bytes: sizes.map(|sizes| sizes.get(&(name(topic), index)).copied().unwrap_or(0)),
         }
@@ -169,7 +174,11 @@ pub(super) fn describe(session: &mut Session, topic: &str, all_settings: bool) -
     let partition_details = rows(&described, &partitions, disks.bytes_by_partition().as_ref());
     let summary = Summary::new(&described, &partition_details, Some(&settings));
     settings.retain(|_, setting| all_settings || setting.source == "topic");
-    let description = Description { summary, settings, partition_details };
+    let open_transactions = open_in(&mut cluster, topic, &partitions.unstable(topic)).unwrap_or_else(|error| {
+        session.output.note(&format!("the open transactions are not shown: {error}"));
+        Vec::new()
+    });
+    let description = Description { summary, settings, partition_details, open_transactions };
     Ok(if session.output.is_json() { session.output.json(&description) } else { description.print(&session.output) }?)
 }
 
@@ -214,6 +223,18 @@ impl Description {
                 or_dash(row.bytes.map(show_size)),
                 problem.into(),
             ]);
+        }
+        writeln!(io::stdout())?;
+        table.print(output)?;
+        if self.open_transactions.is_empty() { Ok(()) } else { self.print_transactions(output) }
+    }
+
+    fn print_transactions(&self, output: &Output) -> io::Result<()> {
+        let mut table = Table::new(&[">PARTITION", ">LAST-STABLE", ">OPEN-TRANSACTION-FROM", ">PRODUCER"]);
+        for open in &self.open_transactions {
+            let row = self.partition_details.iter().find(|row| row.partition == open.partition);
+            let stable = or_dash(row.and_then(|row| row.last_stable_offset));
+            table.row(&[open.partition.to_string(), stable, open.first_offset.to_string(), open.producer_id.to_string()]);
         }
         writeln!(io::stdout())?;
         table.print(output)

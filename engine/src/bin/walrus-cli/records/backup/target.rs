@@ -15,7 +15,7 @@ use super::manifest::Topic;
 use super::restore::read_partition;
 use super::{Progress, UNFINISHED_RESTORE};
 use crate::failure::Failure;
-use crate::kafka::{Cluster, KafkaError, To, check, settings, text};
+use crate::kafka::{Cluster, KafkaError, LATEST, To, check, settings, text};
 use crate::records::offsets::{self, Committed, Offsets};
 use crate::records::reader::{Chunk, ChunkDecoder, Event, Reader, all_partitions, stored_ranges};
 use crate::records::writer::{REQUEST_BYTES, REQUEST_OVERHEAD_BYTES, Writer};
@@ -107,7 +107,9 @@ impl<'a> Target<'a> {
             )));
         }
         let ranges = stored_ranges(cluster, name, &all_partitions(&topic))?;
-        let lengths: Vec<u64> = ranges.values().map(|range| range.end.abs_diff(range.start)).collect();
+        // The records of an open transaction lie beyond the ranges, and are foreign too.
+        let ends = cluster.offsets(name, &all_partitions(&topic), LATEST)?;
+        let lengths: Vec<u64> = ranges.values().zip(ends).map(|(range, end)| end.abs_diff(range.start)).collect();
         if let Some(index) = (0..count).find(|&index| lengths[index] > backup.partitions[index].file.records) {
             return Err(target.foreign_records(index));
         }
