@@ -11,6 +11,7 @@ mod layers;
 mod lifecycle;
 mod limits;
 mod metrics;
+mod read_committed;
 mod security;
 mod status;
 mod storage;

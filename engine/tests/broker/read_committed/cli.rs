@@ -1,0 +1,58 @@
+//! `walrus-cli` reads committed records, and shows and aborts open transactions.
+
+use std::process::{Command, Stdio};
+
+use serde_json::{Value, json};
+use walrus_testkit::eventually;
+
+use super::{start, write_mixed};
+use crate::support::TestBroker;
+
+/// Returns the stdout and stderr of a command that must succeed.
+#[track_caller]
+fn run(broker: &TestBroker, line: &str) -> (String, String) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_walrus-cli"));
+    command.args(["--addr", &broker.address().to_string()]).args(line.split(' ')).stdin(Stdio::null());
+    let output = command.output().expect("walrus-cli runs");
+    let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).expect("text"));
+    assert!(output.status.success(), "`{line}` failed: {stderr}");
+    (stdout, stderr)
+}
+
+#[track_caller]
+fn json(broker: &TestBroker, line: &str) -> Value {
+    serde_json::from_str(&run(broker, &format!("--json {line}")).0).expect("one JSON value")
+}
+
+#[test]
+fn consume_fetch_and_backup_take_only_committed_records() {
+    let (broker, dir) = (start(4), tempfile::tempdir().expect("a directory"));
+    write_mixed(&broker);
+    let committed = "before\nb1\nb2\na1\n";
+    assert_eq!(run(&broker, "consume t").0, committed);
+    assert_eq!(run(&broker, "consume t --last 3").0, "b1\nb2\na1\n");
+    let (fetched, notes) = run(&broker, "fetch t");
+    assert_eq!((fetched.as_str(), notes.as_str()), (committed, ""), "skipped offsets are no loss");
+    run(&broker, &format!("topic backup t --to {}", dir.path().display()));
+    run(&broker, &format!("topic restore t --from {} --as copy", dir.path().display()));
+    assert_eq!(run(&broker, "consume copy").0, committed);
+}
+
+#[test]
+fn an_open_transaction_is_shown_and_can_be_aborted() {
+    let broker = start(1000);
+    let mut open = write_mixed(&broker);
+    let listed = json(&broker, "transaction list");
+    assert_eq!(listed, json!({ "transactions": [json(&broker, "transaction describe b")], "orphans": [] }));
+    assert_eq!(listed["transactions"][0]["partitions"], json!(["t/0"]));
+    assert_eq!(json(&broker, "transaction list --all")["transactions"][0]["state"], "CompleteCommit");
+    let described = eventually("the report is current", || {
+        Some(json(&broker, "topic describe t")).filter(|it| it["partition_details"][0]["last_stable_offset"] == 10)
+    });
+    assert_eq!(described["open_transactions"][0]["producer_id"], open.id);
+    assert_eq!(json(&broker, "transaction abort --orphans t")["aborted"], json!([]), "it has a coordinator");
+
+    run(&broker, "transaction abort b");
+    assert_eq!(open.try_end(true), 90, "PRODUCER_FENCED");
+    assert_eq!(run(&broker, "consume t --offset 9").0, "after\n");
+}

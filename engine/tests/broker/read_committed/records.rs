@@ -1,0 +1,154 @@
+//! Kafka's `read_committed` consumers and the text protocol see exactly the committed records.
+
+use std::collections::BTreeSet;
+
+use kafka_protocol::messages::fetch_response::PartitionData;
+use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
+use kafka_protocol::messages::{FetchRequest, ListOffsetsRequest};
+use walrus_testkit::eventually;
+use walrus_testkit::frames::name;
+use walrus_testkit::text::{RawClient, parse_fetched};
+
+use super::{COMMITTED, Producer, TOPIC, start, write_mixed};
+use crate::kafka::client::{Client, fetch_request, records};
+
+type Values = Vec<(u64, String)>;
+
+fn fetch(client: &mut Client, offset: u64, max_bytes: i32) -> PartitionData {
+    let mut request = fetch_request(TOPIC, offset as i64, 0).with_isolation_level(1);
+    request.topics[0].partitions[0].partition_max_bytes = max_bytes;
+    let mut fetch = || client.call(&request, 11).responses.remove(0).partitions.remove(0);
+    let found = eventually("the partition has a leader", || Some(fetch()).filter(|found| found.error_code != 6));
+    assert_eq!(found.error_code, 0);
+    found
+}
+
+/// Reads to the end as Kafka's clients do: the aborted list applies only to the response that carries it.
+fn consume(client: &mut Client, mut offset: u64, max_bytes: i32) -> Values {
+    let mut values = Vec::new();
+    loop {
+        let (found, start) = (fetch(client, offset, max_bytes), offset);
+        let (mut listed, mut aborting) = (found.aborted_transactions.clone().unwrap_or_default(), BTreeSet::new());
+        for record in records(&found) {
+            aborting.extend(listed.extract_if(.., |it| it.first_offset <= record.offset).map(|it| it.producer_id.0));
+            if record.control {
+                aborting.remove(&record.producer_id);
+            } else if record.offset as u64 >= start && !aborting.contains(&record.producer_id) {
+                let value = String::from_utf8_lossy(&record.value.unwrap_or_default()).into_owned();
+                values.push((record.offset as u64, value));
+            }
+            offset = record.offset as u64 + 1;
+        }
+        if offset == start {
+            return values;
+        }
+    }
+}
+
+/// Reads to the end with `FETCH`.
+fn consume_text(client: &mut RawClient, mut offset: u64, limits: &str) -> Values {
+    let mut values = Vec::new();
+    loop {
+        client.send(format!("FETCH {TOPIC} {offset} {limits}"));
+        let (next, found) = parse_fetched(&client.receive());
+        if found.is_empty() {
+            return values;
+        }
+        let first = next - found.len() as u64;
+        values.extend((first..).zip(found.into_iter().map(|value| String::from_utf8(value).expect("text"))));
+        offset = next;
+    }
+}
+
+fn committed_from(offset: u64) -> Values {
+    COMMITTED.iter().filter(|(at, _)| *at >= offset).map(|(at, value)| (*at, (*value).to_owned())).collect()
+}
+
+fn list_offset(client: &mut Client, time: i64, isolation: i8) -> i64 {
+    let partition = ListOffsetsPartition::default().with_timestamp(time);
+    let topic = ListOffsetsTopic::default().with_name(name(TOPIC)).with_partitions(vec![partition]);
+    let found = client.call(&ListOffsetsRequest::default().with_isolation_level(isolation).with_topics(vec![topic]), 7);
+    assert_eq!(found.topics[0].partitions[0].error_code, 0);
+    found.topics[0].partitions[0].offset
+}
+
+#[test]
+fn both_protocols_read_the_committed_records_from_any_offset_also_after_a_restart() {
+    for segment_entries in [3, 1000] {
+        let mut broker = start(segment_entries);
+        write_mixed(&broker);
+        for has_restarted in [false, true] {
+            if has_restarted {
+                broker.restart();
+            }
+            let (mut kafka, mut text) = (Client::connect(&broker), broker.client());
+            for offset in 0..=10 {
+                for max_bytes in [1, 1 << 20] {
+                    assert_eq!(consume(&mut kafka, offset, max_bytes), committed_from(offset), "from {offset}");
+                }
+                for limits in ["1", "100 1", "100"] {
+                    assert_eq!(consume_text(&mut text, offset, limits), committed_from(offset), "from {offset}");
+                }
+            }
+            let behind = fetch(&mut kafka, 11, 1 << 20);
+            assert_eq!((behind.last_stable_offset, behind.high_watermark, records(&behind).len()), (10, 12, 0));
+            assert_eq!((list_offset(&mut kafka, -1, 1), list_offset(&mut kafka, -1, 0)), (10, 12));
+            assert_eq!(kafka.fetch_all(TOPIC, 0).len(), 12, "read_uncommitted sees every offset");
+        }
+    }
+}
+
+#[test]
+fn a_search_by_time_stops_at_an_open_transaction() {
+    let broker = start(1000);
+    let (mut producer, mut client) = (Producer::new(&broker, "a"), Client::connect(&broker));
+    producer.send(&["open"]);
+    assert_eq!((list_offset(&mut client, 0, 1), list_offset(&mut client, 0, 0)), (-1, 0));
+    producer.commit();
+    assert_eq!(list_offset(&mut client, 0, 1), 0);
+}
+
+#[test]
+fn a_cursor_skips_to_the_open_transaction_and_has_no_lag_at_the_end() {
+    let broker = start(1000);
+    let (mut open, mut client) = (write_mixed(&broker), broker.client());
+    let mut get = |count| (0..count).map(|_| client.call("GET t c")).collect::<Vec<_>>();
+    assert_eq!(get(5), ["OK before", "OK b1", "OK b2", "OK a1", "EMPTY"]);
+    open.abort();
+    assert_eq!(get(2), ["OK after", "EMPTY"]);
+    eventually("the cursor is past the marker", || (client.json("GROUPS t")[0]["lag"] == 0).then_some(()));
+}
+
+#[test]
+fn long_polls_wait_for_the_end_of_the_transaction() {
+    let broker = start(1000);
+    let (mut a, mut b) = (Producer::new(&broker, "a"), Producer::new(&broker, "b"));
+    a.send(&["x"]);
+    let (mut kafka, mut text) = (Client::connect(&broker), broker.client());
+    kafka.send(&fetch_request(TOPIC, 0, 60_000).with_isolation_level(1), 11);
+    text.send("FETCH t 0 10 1000 60000");
+    // None of this moves the last stable offset.
+    b.send(&["b"]).commit();
+    a.abort();
+    let found = kafka.receive::<FetchRequest>(11).responses.remove(0).partitions.remove(0);
+    assert_eq!((found.last_stable_offset, records(&found).len()), (4, 4));
+    assert_eq!(parse_fetched(&text.receive()), (2, vec![b"b".to_vec()]));
+}
+
+/// Batches of this size are sent from their files, and each fills the read-ahead of a cursor.
+#[test]
+fn a_long_aborted_transaction_of_large_batches_is_skipped() {
+    let broker = start(1000);
+    let (mut producer, large) = (Producer::new(&broker, "a"), "x".repeat(200_000));
+    for _ in 0..12 {
+        producer.send(&[&large]);
+    }
+    producer.abort();
+    producer.send(&[&large]).commit();
+    let expected = [(13, large.clone())];
+    assert!(consume(&mut Client::connect(&broker), 0, 1 << 20) == expected);
+    assert!(consume_text(&mut broker.client(), 0, "10") == expected);
+    let mut client = broker.client();
+    assert!(client.call("GET t") == format!("OK {large}"));
+    assert_eq!(client.call("GET t"), "EMPTY");
+}
