@@ -134,6 +134,8 @@ impl Node {
             never = starting => match never {},
         };
         let broker = Arc::new(broker);
+        let offset_markers = Arc::downgrade(&broker.consumers);
+        broker.log.transactions.set_offset_markers(offset_markers);
         log_limits(&broker);
         listeners::log(&broker.log.config, &listeners, &broker.log.metadata.peer_address());
         let mut internal = vec![

@@ -17,6 +17,7 @@ const ENGINE: &[&str] = &[
     "access",
     "metrics",
     "groups",
+    "log/read_committed",
     "log/transactions",
     "log/state_log",
     "log/append",

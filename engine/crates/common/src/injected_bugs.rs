@@ -35,6 +35,8 @@ pub enum Bug {
     RecoveredTwice,
     /// After a restart, a node deletes replicas that its stale metadata does not list yet.
     RemovedByStaleMetadata,
+    /// The rewrite of a consumer group's log omits the offsets of open transactions.
+    RewriteOmitsPending,
     /// A recovery seals a segment at the high watermark that one replica knows.
     SealAtOneHighWatermark,
     /// A node serves the high watermark because its lease is valid, although the metadata names another leader. Its
@@ -59,7 +61,7 @@ pub enum Bug {
 }
 
 /// All bugs, with their command-line names.
-pub const ALL: [(&str, Bug); 24] = [
+pub const ALL: [(&str, Bug); 25] = [
     ("acked-by-one", Bug::AckedByOne),
     ("copied-before-all-replied", Bug::CopiedBeforeAllReplied),
     ("crash-forgotten", Bug::CrashForgotten),
@@ -74,6 +76,7 @@ pub const ALL: [(&str, Bug); 24] = [
     ("producers-forgotten", Bug::ProducersForgotten),
     ("recovered-twice", Bug::RecoveredTwice),
     ("removed-by-stale-metadata", Bug::RemovedByStaleMetadata),
+    ("rewrite-omits-pending", Bug::RewriteOmitsPending),
     ("seal-at-one-high-watermark", Bug::SealAtOneHighWatermark),
     ("high-watermark-by-lease-only", Bug::HighWatermarkByLeaseOnly),
     ("unfetched-replica-listed", Bug::UnfetchedReplicaListed),

@@ -215,7 +215,13 @@ impl Coordinator {
     }
 
     /// Returns the partitions whose offsets have expired or that were deleted. May name a partition twice.
-    fn obsolete_offsets<'a>(&self, name: &str, group: &'a Group, pending: &PendingOffsets, cutoff_ms: u64) -> Vec<&'a TopicPartition> {
+    fn obsolete_offsets<'a>(
+        &self,
+        name: &str,
+        group: &'a Group,
+        pending: &PendingOffsets,
+        cutoff_ms: u64,
+    ) -> Vec<&'a TopicPartition> {
         let mut obsolete = group.expired_offsets(cutoff_ms);
         self.log.metadata.view(|known| {
             // An id above the number of applied commands belongs to a partition that this node has not seen yet.

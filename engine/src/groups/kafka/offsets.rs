@@ -38,7 +38,9 @@ impl Coordinator {
                 }
                 let known = state.groups.get(name).map(|group| &group.offsets);
                 let changes = offsets.iter().filter(|(partition, offset)| {
-                    offset.is_some() || state.pending.has(name, partition) || known.is_some_and(|known| known.contains_key(partition))
+                    offset.is_some()
+                        || state.pending.has(name, partition)
+                        || known.is_some_and(|known| known.contains_key(partition))
                 });
                 let event = |(partition, offset)| Event::Offset { group: name.to_owned(), partition, offset };
                 Ok((changes.cloned().map(event).collect(), ()))

@@ -144,9 +144,10 @@ impl Coordinator {
         let verified = self.log.transactions.verify(verification).await.pop();
         let number = verified.unwrap_or(Err(VerifyError::Unavailable)).map_err(GroupError::Transaction)?;
         let time_ms = now_ms();
-        let offsets = self.name_partitions(offsets.iter().map(|(id, committed)| {
-            (*id, StoredOffset { partition_id: *id, committed: committed.clone(), time_ms })
-        }))?;
+        let offsets =
+            self.name_partitions(offsets.iter().map(|(id, committed)| {
+                (*id, StoredOffset { partition_id: *id, committed: committed.clone(), time_ms })
+            }))?;
         self.state
             .change(|state, now| {
                 // Another leader may have received the marker.

@@ -49,6 +49,7 @@ pub(super) fn requirement(api: Api) -> Requirement {
         | Api::ConsumerGroupHeartbeat
         | Api::LeaveGroup
         | Api::OffsetCommit
+        | Api::TxnOffsetCommit
         | Api::OffsetFetch
         | Api::OffsetDelete
         | Api::ListGroups

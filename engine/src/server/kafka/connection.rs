@@ -288,6 +288,7 @@ impl Connection {
             Api::ConsumerGroupHeartbeat => self.consumer_group_heartbeat(request),
             Api::LeaveGroup => self.leave_group(request).await,
             Api::OffsetCommit => self.offset_commit(request).await,
+            Api::TxnOffsetCommit => self.txn_offset_commit(request).await,
             Api::OffsetFetch => self.offset_fetch(request).await,
             Api::OffsetDelete => self.offset_delete(request).await,
             Api::ListGroups => self.list_groups(request).await,

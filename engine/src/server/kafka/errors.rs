@@ -6,6 +6,7 @@ use super::wire::{Encode, Writer};
 use crate::access::ResourceType;
 use crate::error::{BrokerError, ErrorKind};
 use crate::groups::kafka::GroupError;
+use crate::log::transactions::VerifyError;
 use crate::metrics::Label;
 
 /// A Kafka error code.
@@ -70,6 +71,7 @@ pub(super) enum Code {
     NoReassignmentInProgress = 85,
     GroupSubscribedToTopic = 86,
     InvalidRecord = 87,
+    UnstableOffsetCommit = 88,
     ResourceNotFound = 91,
     DuplicateResource = 92,
     UnacceptableCredential = 93,
@@ -178,6 +180,10 @@ impl From<&GroupError> for Code {
             GroupError::TooManyOffsets => Code::InvalidCommitOffsetSize,
             GroupError::InvalidSessionTimeout => Code::InvalidSessionTimeout,
             GroupError::Forbidden => Code::GroupAuthorizationFailed,
+            GroupError::Transaction(VerifyError::Fenced) => Code::InvalidProducerEpoch,
+            GroupError::Transaction(VerifyError::UnknownProducer) => Code::InvalidProducerIdMapping,
+            GroupError::Transaction(VerifyError::NotInTransaction) => Code::InvalidTxnState,
+            GroupError::Transaction(VerifyError::Unavailable) => Code::CoordinatorNotAvailable,
         }
     }
 }

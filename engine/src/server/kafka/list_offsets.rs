@@ -33,7 +33,8 @@ impl Connection {
     pub(super) async fn list_offsets(&mut self, request: Request<'_>) -> Result<(), Close> {
         let ListOffsetsRequest { topics, isolation_level, .. } = request.decode()?;
         let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
-        let topics = self.channel.send_while(Box::pin(find_all(&broker, &session, &topics, isolation_level.into()))).await?;
+        let topics =
+            self.channel.send_while(Box::pin(find_all(&broker, &session, &topics, isolation_level.into()))).await?;
         self.respond(request.header, &ListOffsetsResponse { topics, ..Default::default() });
         Ok(())
     }
@@ -75,7 +76,13 @@ async fn find_all<'a>(
 }
 
 /// Returns the timestamp and offset of the first record at or after `time_ms`. Both are −1 if there is none.
-async fn find(broker: &Arc<Broker>, name: &str, time_ms: i64, isolation: Isolation, deadline: LeaderWait) -> OffsetLookup {
+async fn find(
+    broker: &Arc<Broker>,
+    name: &str,
+    time_ms: i64,
+    isolation: Isolation,
+    deadline: LeaderWait,
+) -> OffsetLookup {
     let code = |rejection: BrokerError| Code::from(rejection.kind);
     let partition = broker.log.partition(name).await.map_err(code)?;
     match time_ms {
@@ -93,19 +100,26 @@ async fn find(broker: &Arc<Broker>, name: &str, time_ms: i64, isolation: Isolati
     };
     let Some((time_ms, offset)) = found.map_err(code)? else { return Ok((-1, -1)) };
     let offset = offset.0 as i64;
-    let is_visible = isolation == Isolation::ReadUncommitted || offset < end(broker, &partition, isolation, deadline).await?;
+    let is_visible =
+        isolation == Isolation::ReadUncommitted || offset < end(broker, &partition, isolation, deadline).await?;
     Ok(if is_visible { (time_ms, offset) } else { (-1, -1) })
 }
 
 /// Returns the position of a consumer that has read all that it may.
-async fn end(broker: &Broker, partition: &Partition, isolation: Isolation, deadline: LeaderWait) -> Result<i64, Code> {
+async fn end(
+    broker: &Broker,
+    partition: &Arc<Partition>,
+    isolation: Isolation,
+    deadline: LeaderWait,
+) -> Result<i64, Code> {
     loop {
         if let Some((_, high_watermark)) = broker.offsets(partition) {
             let end = partition.chain().end_of_records(high_watermark);
             if isolation == Isolation::ReadUncommitted || !partition.is_transactional() {
                 return Ok(end.0 as i64);
             }
-            let stable = last_stable_offset(&broker.log, partition).await.map_err(|rejection| Code::from(rejection.kind))?;
+            let stable =
+                last_stable_offset(&broker.log, partition).await.map_err(|rejection| Code::from(rejection.kind))?;
             if broker.log.knows_tail(partition) {
                 return Ok(end.min(stable).0 as i64);
             }

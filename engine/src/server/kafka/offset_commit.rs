@@ -17,7 +17,7 @@ use super::messages::offsets::{
     OffsetFetchResponsePartition, OffsetFetchResponseTopic,
 };
 use super::messages::transactions::{
- TxnOffsetCommitRequest, TxnOffsetCommitResponse, TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic,
+    TxnOffsetCommitRequest, TxnOffsetCommitResponse, TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic,
 };
 use super::wire::Reader;
 use crate::access::{Operation, Resource, audit};
@@ -72,7 +72,8 @@ impl Connection {
             Ok((transactional_id, found))
         });
         for topic in &sent.topics {
-            let name = allowed.as_ref().map_err(|code| *code).and_then(|_| self.check_topic(topic.name, Operation::Read));
+            let name =
+                allowed.as_ref().map_err(|code| *code).and_then(|_| self.check_topic(topic.name, Operation::Read));
             let partitions = topic.partitions.iter().map(|partition| {
                 let (offset, metadata) = (partition.committed_offset, partition.committed_metadata);
                 let checked = self.check_offset(name, partition.partition_index, offset, metadata);
@@ -143,7 +144,8 @@ impl Connection {
         let found = match self.coordinator(group_id, Operation::Describe) {
             Ok((coordinator, group)) => {
                 let reading = async {
-                    let unstable = if require_stable { coordinator.unstable_partitions(group).await? } else { HashSet::new() };
+                    let unstable =
+                        if require_stable { coordinator.unstable_partitions(group).await? } else { HashSet::new() };
                     Ok((coordinator.offsets(group).await?, unstable))
                 };
                 self.channel.send_while(Box::pin(reading)).await?
@@ -164,9 +166,11 @@ impl Connection {
         };
         let requested: Vec<(Cow<'a, str>, Vec<i32>, _)> = match requested {
             Some(topics) => topics.into_iter().map(check).collect(),
-            None => {
-                self.partitions_in(found.keys().chain(&unstable)).into_iter().map(|(name, indexes)| (name.into(), indexes, Ok(()))).collect()
-            }
+            None => self
+                .partitions_in(found.keys().chain(&unstable))
+                .into_iter()
+                .map(|(name, indexes)| (name.into(), indexes, Ok(())))
+                .collect(),
         };
         // Repeating a partition with large metadata must not multiply the size of the response.
         let mut seen = HashSet::new();
@@ -181,7 +185,11 @@ impl Connection {
                     partition_index,
                     committed_offset: committed.map_or(-1, |committed| committed.offset),
                     metadata: committed.map(|committed| committed.metadata.clone()).unwrap_or_default(),
-                    error_code: if is_unstable { Code::UnstableOffsetCommit } else { allowed.err().unwrap_or_default() },
+                    error_code: if is_unstable {
+                        Code::UnstableOffsetCommit
+                    } else {
+                        allowed.err().unwrap_or_default()
+                    },
                     ..Default::default()
                 }
             });

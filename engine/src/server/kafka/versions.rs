@@ -62,6 +62,7 @@ apis! {
     DeleteTopics = 20, versions 0..=6, flexible from 4;
     DeleteRecords = 21, versions 0..=2, flexible from 2;
     InitProducerId = 22, versions 0..=5, flexible from 2;
+    TxnOffsetCommit = 28, versions 0..=3, flexible from 3;
     DescribeAcls = 29, versions 0..=3, flexible from 2;
     CreateAcls = 30, versions 0..=3, flexible from 2;
     DeleteAcls = 31, versions 0..=3, flexible from 2;
@@ -103,6 +104,7 @@ impl Api {
             | Api::AlterClientQuotas
             | Api::DescribeUserScramCredentials
             | Api::AlterUserScramCredentials => level >= Level::ACCESS,
+            Api::TxnOffsetCommit => level >= Level::TRANSACTIONS,
             _ => true,
         }
     }

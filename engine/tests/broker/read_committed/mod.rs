@@ -7,7 +7,8 @@ mod records;
 
 use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
 use kafka_protocol::messages::{
-    AddPartitionsToTxnRequest, DescribeTransactionsRequest, EndTxnRequest, FindCoordinatorRequest, InitProducerIdRequest, TransactionalId,
+    AddPartitionsToTxnRequest, DescribeTransactionsRequest, EndTxnRequest, FindCoordinatorRequest,
+    InitProducerIdRequest, TransactionalId,
 };
 use kafka_protocol::protocol::StrBytes;
 use walrus_testkit::eventually;
@@ -66,8 +67,9 @@ impl Producer {
                 AddPartitionsToTxnTopic::default().with_name(name(TOPIC)).with_partitions(vec![0]),
             ]);
         let client = &mut self.client;
-        let added =
-            retry(|| client.call(&add, 3).results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code);
+        let added = retry(|| {
+            client.call(&add, 3).results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code
+        });
         assert_eq!(added, 0);
         let mut batch = idempotent_batch(values, (self.id, self.epoch, self.sequence)).to_vec();
         // Set the transactional attribute, which the checksum covers.

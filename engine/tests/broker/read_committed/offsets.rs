@@ -53,9 +53,7 @@ impl Producer {
 }
 
 fn commit_plainly(client: &mut Client, index: i32, offset: i64) {
-    let partition = OffsetCommitRequestPartition::default()
-        .with_partition_index(index)
-        .with_committed_offset(offset);
+    let partition = OffsetCommitRequestPartition::default().with_partition_index(index).with_committed_offset(offset);
     let topic = OffsetCommitRequestTopic::default().with_name(name(TOPIC)).with_partitions(vec![partition]);
     let request = OffsetCommitRequest::default().with_group_id(text(GROUP).into()).with_topics(vec![topic]);
     assert_eq!(retry(|| client.call(&request, 7).topics[0].partitions[0].error_code), 0);
@@ -134,7 +132,8 @@ fn a_pending_offset_survives_a_rewrite_of_the_log() {
         commit_plainly(&mut producer.client, 1, 0);
         let partitions = broker.client().json("TOPICS");
         let mut rows = partitions.as_array().expect("a list").iter();
-        rows.any(|row| row["topic"].to_string().contains("__consumer_offsets") && row["first_offset"] != 0).then_some(())
+        rows.any(|row| row["topic"].to_string().contains("__consumer_offsets") && row["first_offset"] != 0)
+            .then_some(())
     });
     broker.restart();
     assert_eq!(committed(&broker, true), UNSTABLE);

@@ -80,7 +80,9 @@ impl Partitions {
     /// Returns the available partitions of a topic that may have an open transaction.
     pub(super) fn unstable(&self, topic: &str) -> Vec<i32> {
         let partitions = self.0.range((topic.to_owned(), 0)..=(topic.to_owned(), i32::MAX));
-        let unstable = partitions.filter(|(_, it)| it.transactional && it.last_stable_offset != Some(it.next_offset) && !it.is_unavailable());
+        let unstable = partitions.filter(|(_, it)| {
+            it.transactional && it.last_stable_offset != Some(it.next_offset) && !it.is_unavailable()
+        });
         unstable.map(|((_, index), _)| *index).collect()
     }
 

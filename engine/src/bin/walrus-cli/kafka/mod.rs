@@ -102,9 +102,14 @@ impl Cluster {
     }
 
     /// Makes one attempt to send a request to the coordinator of a transactional id, for use inside [`Cluster::retry`].
-    pub(crate) fn call_transaction_coordinator<R: Request>(&mut self, id: &str, request: &R) -> Result<R::Response, KafkaError> {
+    pub(crate) fn call_transaction_coordinator<R: Request>(
+        &mut self,
+        id: &str,
+        request: &R,
+    ) -> Result<R::Response, KafkaError> {
         const TRANSACTION_KEY: i8 = 1;
-        let found = self.call_any(&FindCoordinatorRequest::default().with_key(text(id)).with_key_type(TRANSACTION_KEY))?;
+        let found =
+            self.call_any(&FindCoordinatorRequest::default().with_key(text(id)).with_key_type(TRANSACTION_KEY))?;
         check(found.error_code, found.error_message.as_deref())?;
         self.call_addr(&address(&found.host, found.port), request)
     }
@@ -147,7 +152,13 @@ impl Cluster {
         self.list_offsets(topic, partitions, LATEST, READ_COMMITTED)
     }
 
-    fn list_offsets(&mut self, topic: &str, partitions: &[i32], timestamp: i64, isolation: i8) -> Result<Vec<i64>, KafkaError> {
+    fn list_offsets(
+        &mut self,
+        topic: &str,
+        partitions: &[i32],
+        timestamp: i64,
+        isolation: i8,
+    ) -> Result<Vec<i64>, KafkaError> {
         // The end is read first, so that a record that arrives between the two requests is not skipped.
         let ends = if timestamp >= 0 { self.offsets(topic, partitions, LATEST)? } else { Vec::new() };
         let mut found = BTreeMap::new();
@@ -158,7 +169,10 @@ impl Cluster {
                 let asked = ListOffsetsTopic::default()
                     .with_name(topic_name(topic))
                     .with_partitions(led.into_iter().map(ask).collect());
-                let request = ListOffsetsRequest::default().with_replica_id((-1).into()).with_isolation_level(isolation).with_topics(vec![asked]);
+                let request = ListOffsetsRequest::default()
+                    .with_replica_id((-1).into())
+                    .with_isolation_level(isolation)
+                    .with_topics(vec![asked]);
                 for partition in cluster.call_node(leader, &request)?.topics.iter().flat_map(|it| &it.partitions) {
                     check(partition.error_code, Some(&format!("failed to read the offsets of `{topic}`")))?;
                     found.insert(partition.partition_index, partition.offset);

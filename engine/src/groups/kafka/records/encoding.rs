@@ -236,7 +236,8 @@ mod tests {
         let offset_value: &[u8] = b"\0\x03\0\0\0\0\0\0\0\x07\xff\xff\xff\xff\0\x01m\0\0\0\0\0\0\0\x09";
         let group_value: &[u8] = b"\0\x03\0\x01x\0\0\0\x06\xff\xff\0\x01a\0\0\0\0\0\0\0\x09\0\0\0\x01\
             \0\x01a\xff\xff\0\x01c\0\x04/::1\0\0\0\x05\0\0\0\x04\0\0\0\x01S\0\0\0\x01P";
-        let list = vec![PendingOffset { producer_id: 5, number: TransactionNumber(6), offset: offset.clone().unwrap() }];
+        let list =
+            vec![PendingOffset { producer_id: 5, number: TransactionNumber(6), offset: offset.clone().unwrap() }];
         let pending_key: &[u8] = b"\x07\xd0\0\x01g\0\x01t\0\0\0\x02";
         let pending_value: &[u8] = b"\0\x03\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\x28\
             \0\0\0\0\0\0\0\x07\0\x01m\0\0\0\0\0\0\0\x09";

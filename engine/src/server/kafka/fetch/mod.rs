@@ -29,8 +29,8 @@ use crate::access::quotas::QuotaKind;
 use crate::access::{Operation, Resource, Session};
 use crate::broker::Broker;
 use crate::error::ErrorKind;
-use crate::log::partition::reader::Read;
 use crate::log::partition::Partition;
+use crate::log::partition::reader::Read;
 use crate::log::transactions::try_last_stable_offset;
 use crate::metrics::Counters;
 use crate::server::connection::Close;
@@ -93,7 +93,16 @@ struct PartitionData {
 
 impl PartitionData {
     fn error(code: Code) -> Self {
-        PartitionData { code, high_watermark: -1, last_stable_offset: -1, first: -1, aborted: Vec::new(), records: Vec::new(), source: None, next: None }
+        PartitionData {
+            code,
+            high_watermark: -1,
+            last_stable_offset: -1,
+            first: -1,
+            aborted: Vec::new(),
+            records: Vec::new(),
+            source: None,
+            next: None,
+        }
     }
 
     /// Builds the entry for a successful read from `offset`.
@@ -225,7 +234,9 @@ impl Connection {
             // A closing Java consumer sends a fetch without partitions and waits for the response.
             let is_enough = found.is_empty()
                 || bytes >= min_bytes
-                || found.iter().any(|found| found.code != Code::None || bytes > 0 && found.is_truncated(fetch.isolation));
+                || found
+                    .iter()
+                    .any(|found| found.code != Code::None || bytes > 0 && found.is_truncated(fetch.isolation));
             if !is_enough && Instant::now() < deadline && !broker.log.shutdown.is_stopping() {
                 memory = ReplyMemory::default();
                 let missing = min_bytes - bytes;

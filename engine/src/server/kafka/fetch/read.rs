@@ -117,7 +117,9 @@ impl Reading<'_> {
         // The offsets of a gap must not count as records.
         let start = partition.chain().locate(self.offset).map(|(_, start)| start);
         let read = match start {
-            Some(start) if (stable..=partition.tail()).contains(&start) => Read { next_offset: start, ..Read::default() },
+            Some(start) if (stable..=partition.tail()).contains(&start) => {
+                Read { next_offset: start, ..Read::default() }
+            }
             // The read reports an offset that is out of range.
             _ => self.records(stable.since(start.unwrap_or(self.offset))).await?,
         };
@@ -188,7 +190,14 @@ mod tests {
         let partition = |node: &Running| eventually("it knows the topic", || node.log().partitions.get("t"));
         let leader = eventually("a node leads", || nodes.iter().position(|node| partition(node).is_led_here()));
         let code_of = |node: &Running| {
-            let wanted = FetchPartition { topic: Ok("t"), topic_id: None, index: 0, offset: 0, max_bytes: 1000, isolation: Isolation::ReadUncommitted };
+            let wanted = FetchPartition {
+                topic: Ok("t"),
+                topic_id: None,
+                index: 0,
+                offset: 0,
+                max_bytes: 1000,
+                isolation: Isolation::ReadUncommitted,
+            };
             let leader_wait = LeaderWait::new(ROLLOVER_TIMEOUT, 1);
             node.runtime.block_on(read(node.broker(), &wanted, Some(1000), leader_wait, false)).code
         };

@@ -89,7 +89,12 @@ pub(super) async fn wait_for_bytes(broker: &Broker, partitions: Vec<Unread>, min
 }
 
 /// Waits until a partition may have a record at its offset, the deadline passes or the broker stops.
-pub(super) async fn wait_for_data(broker: &Broker, next: &[(Arc<Partition>, Offset)], isolation: Isolation, deadline: Instant) {
+pub(super) async fn wait_for_data(
+    broker: &Broker,
+    next: &[(Arc<Partition>, Offset)],
+    isolation: Isolation,
+    deadline: Instant,
+) {
     let mut more: Vec<_> =
         next.iter().map(|(partition, offset)| Box::pin(wait_readable(broker, partition, *offset, isolation))).collect();
     let any = poll_fn(|cx| {
@@ -103,7 +108,7 @@ pub(super) async fn wait_for_data(broker: &Broker, next: &[(Arc<Partition>, Offs
     }
 }
 
-async fn wait_readable(broker: &Broker, partition: &Partition, offset: Offset, isolation: Isolation) {
+async fn wait_readable(broker: &Broker, partition: &Arc<Partition>, offset: Offset, isolation: Isolation) {
     // The rollover that makes a partition transactional ends the other wait.
     if isolation == Isolation::ReadCommitted && partition.is_transactional() {
         Box::pin(wait_stable_past(&broker.log, partition, offset)).await;

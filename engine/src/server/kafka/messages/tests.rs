@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use super::{access, cluster, configs, groups, offsets, partitions, records, sasl, topics};
+use super::{access, cluster, configs, groups, offsets, partitions, records, sasl, topics, transactions};
 use crate::server::kafka::versions::{Api, SERVED};
 use crate::server::kafka::wire::declared::{Declared, Field, Type};
 
@@ -39,6 +39,9 @@ fn declarations(api: Api) -> [Type; 2] {
         Api::ListGroups => pair::<groups::ListGroupsRequest<'_>, groups::ListGroupsResponse<'_>>(),
         Api::DeleteGroups => pair::<groups::DeleteGroupsRequest<'_>, groups::DeleteGroupsResponse<'_>>(),
         Api::OffsetCommit => pair::<offsets::OffsetCommitRequest<'_>, offsets::OffsetCommitResponse<'_>>(),
+        Api::TxnOffsetCommit => {
+            pair::<transactions::TxnOffsetCommitRequest<'_>, transactions::TxnOffsetCommitResponse<'_>>()
+        }
         Api::OffsetFetch => pair::<offsets::OffsetFetchRequest<'_>, offsets::OffsetFetchResponse<'_>>(),
         Api::OffsetDelete => pair::<offsets::OffsetDeleteRequest<'_>, offsets::OffsetDeleteResponse<'_>>(),
         Api::Metadata => pair::<topics::MetadataRequest<'_>, topics::MetadataResponse>(),

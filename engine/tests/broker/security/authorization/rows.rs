@@ -209,6 +209,15 @@ fn offsets() -> Vec<Row> {
     };
     vec![
         Row::kafka(&[(Read, G), (Read, T)], |_| commit_request("g", "t")),
+        Row::kafka(&[(Write, TransactionalId("x")), (Read, G), (Read, T)], |_| {
+            let partition = m::txn_offset_commit_request::TxnOffsetCommitRequestPartition::default();
+            let topic = m::txn_offset_commit_request::TxnOffsetCommitRequestTopic::default().with_name(name("t"));
+            m::TxnOffsetCommitRequest::default()
+                .with_transactional_id(string("x").into())
+                .with_group_id(group())
+                .with_topics(vec![topic.with_partitions(vec![partition])])
+        })
+        .fails_with("49"),
         Row::kafka(&[(Describe, G), (Describe, T)], move |at| fetch(at.version, false)),
         Row::kafka(&[(Describe, G), (Describe, T)], move |at| fetch(at.version, true)).since(2).shows("\"t\""),
         Row::kafka(&[(Delete, G), (Read, T)], |_| {

@@ -234,7 +234,12 @@ impl Description {
         for open in &self.open_transactions {
             let row = self.partition_details.iter().find(|row| row.partition == open.partition);
             let stable = or_dash(row.and_then(|row| row.last_stable_offset));
-            table.row(&[open.partition.to_string(), stable, open.first_offset.to_string(), open.producer_id.to_string()]);
+            table.row(&[
+                open.partition.to_string(),
+                stable,
+                open.first_offset.to_string(),
+                open.producer_id.to_string(),
+            ]);
         }
         writeln!(io::stdout())?;
         table.print(output)

@@ -35,9 +35,10 @@ pub(super) struct Transaction {
 
 impl From<TransactionState> for Transaction {
     fn from(found: TransactionState) -> Self {
-        let partitions = found.topics.iter().flat_map(|topic| {
-            topic.partitions.iter().map(|index| format!("{}/{index}", topic.topic.as_str()))
-        });
+        let partitions = found
+            .topics
+            .iter()
+            .flat_map(|topic| topic.partitions.iter().map(|index| format!("{}/{index}", topic.topic.as_str())));
         let is_open = OPEN_STATES.contains(&found.transaction_state.as_str());
         Transaction {
             transactional_id: found.transactional_id.to_string(),
@@ -123,7 +124,11 @@ pub(super) fn transaction(cluster: &mut Cluster, id: &str) -> Result<Transaction
 }
 
 /// Returns the open transactions in some partitions of a topic. Makes one attempt.
-pub(in crate::admin) fn open_in(cluster: &mut Cluster, topic: &str, partitions: &[i32]) -> Result<Vec<Open>, KafkaError> {
+pub(in crate::admin) fn open_in(
+    cluster: &mut Cluster,
+    topic: &str,
+    partitions: &[i32],
+) -> Result<Vec<Open>, KafkaError> {
     let mut found = Vec::new();
     if partitions.is_empty() {
         return Ok(found);

@@ -107,7 +107,14 @@ fn list(session: &mut Session, cluster: &mut Cluster, all: bool) -> Result<(), F
             many => count(many as u64, "partition"),
         };
         let (age, timeout) = (or_dash(it.started_ms.map(age)), show_ms(it.timeout_ms.into()));
-        table.row(&[it.transactional_id.clone(), it.state.clone(), it.producer_id.to_string(), age, timeout, partitions]);
+        table.row(&[
+            it.transactional_id.clone(),
+            it.state.clone(),
+            it.producer_id.to_string(),
+            age,
+            timeout,
+            partitions,
+        ]);
     }
     for it in &orphans {
         let dash = || "-".to_owned();
@@ -187,7 +194,8 @@ fn write_abort_marker(cluster: &mut Cluster, orphan: &Open) -> Result<(), KafkaE
     if !load::open_in(cluster, &orphan.topic, &[orphan.partition])?.contains(orphan) {
         return Ok(());
     }
-    let failed = format!("failed to abort the transaction of producer {} in `{}`", orphan.producer_id, orphan.partition_name());
+    let failed =
+        format!("failed to abort the transaction of producer {} in `{}`", orphan.producer_id, orphan.partition_name());
     for (leader, led) in by_leader(&cluster.try_topic(&orphan.topic)?, [orphan.partition])? {
         let topic = WritableTxnMarkerTopic::default().with_name(topic_name(&orphan.topic)).with_partition_indexes(led);
         let marker = WritableTxnMarker::default()
