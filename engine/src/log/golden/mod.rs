@@ -13,7 +13,10 @@ fn calls() {
 
 #[test]
 fn call_replies() {
-    golden::check::<ReplicaResponse>(include_str!("level1/call_replies.json"));
+    golden::check::<ReplicaResponse>(concat!(
+        include_str!("level1/call_replies.json"),
+        include_str!("level2/call_replies.json")
+    ));
 }
 
 #[test]

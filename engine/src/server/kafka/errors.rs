@@ -167,7 +167,9 @@ impl From<&GroupError> for Code {
     fn from(error: &GroupError) -> Self {
         match error {
             GroupError::NotCoordinator => Code::NotCoordinator,
-            GroupError::NoCoordinator => Code::CoordinatorNotAvailable,
+            GroupError::NoCoordinator | GroupError::Transaction(VerifyError::Unavailable) => {
+                Code::CoordinatorNotAvailable
+            }
             GroupError::UnknownMember => Code::UnknownMemberId,
             GroupError::IllegalGeneration => Code::IllegalGeneration,
             GroupError::Rebalancing => Code::RebalanceInProgress,
@@ -183,7 +185,6 @@ impl From<&GroupError> for Code {
             GroupError::Transaction(VerifyError::Fenced) => Code::InvalidProducerEpoch,
             GroupError::Transaction(VerifyError::UnknownProducer) => Code::InvalidProducerIdMapping,
             GroupError::Transaction(VerifyError::NotInTransaction) => Code::InvalidTxnState,
-            GroupError::Transaction(VerifyError::Unavailable) => Code::CoordinatorNotAvailable,
         }
     }
 }
