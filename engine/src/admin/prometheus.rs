@@ -294,6 +294,11 @@ fn storage(out: &mut Scrape, broker: &BrokerMetrics, log: &Log) {
         "Time from closing a segment until the next one has a leader",
         [(Labels::new(), &log.rollovers)],
     );
+    out.gauge(
+        "walrus_unstable_records",
+        "Records that open transactions hold back in the partitions that this node leads",
+        crate::log::transactions::unstable_records(log),
+    );
 }
 
 fn raft(out: &mut Scrape, raft: &RaftMetrics) {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
-use walrus_common::records::kafka::{self, Decoder, EntireRecord, RecordReader};
+use walrus_common::records::kafka::{self, Decision, Decoder, EntireRecord, RecordReader};
 use walrus_common::records::{RecordFormat, Records};
 use walrus_metadata::StoppedMetadata;
 use walrus_metadata::state::{Phase, State};
@@ -80,6 +80,9 @@ fn dump_file(printer: &mut Printer<impl Write>, path: &Path, with_records: bool)
         let first = kafka::Header::read(bytes).filter(|_| header.form == RecordFormat::Kafka);
         let offset = first.map(|first| first.base_offset as u64).or(base_offset.map(|base| base + header.base_index));
         printer.batch(position, header, offset)?;
+        if header.form == RecordFormat::Kafka {
+            printer.transactions(bytes)?;
+        }
         if with_records && let Err(error) = printer.records(header, bytes, offset, &mut decoder)? {
             let records = Some(header.base_index..header.base_index + u64::from(header.count));
             let finding = Finding::damage(path, format!("failed to decode the records: {error}"));
@@ -136,6 +139,25 @@ impl<W: Write> Printer<W> {
         self.line("batch", fields)
     }
 
+    /// Prints the transactional batches and the markers among Kafka record batches.
+    fn transactions(&mut self, bytes: &[u8]) -> io::Result<()> {
+        for (inner, batch) in kafka::batches(bytes).filter(|(inner, _)| inner.is_transactional()) {
+            let (kind, detail) = match inner.is_control().then(|| Decision::of_marker(&batch[kafka::HEADER_BYTES..])) {
+                Some(Decision::Commit) => ("marker", ("decision", json!("commit"))),
+                Some(Decision::Abort) => ("marker", ("decision", json!("abort"))),
+                None => ("transactional", ("count", json!(inner.span()))),
+            };
+            let fields = [
+                ("offset", json!(inner.base_offset)),
+                detail,
+                ("producer_id", json!(inner.producer().id)),
+                ("producer_epoch", json!(inner.producer().epoch)),
+            ];
+            self.line(kind, fields)?;
+        }
+        Ok(())
+    }
+
     /// Prints the records of a verified batch that starts at `offset`. The inner error is a failure to decode them.
     fn records(
         &mut self,
@@ -157,7 +179,8 @@ impl<W: Write> Printer<W> {
         let (mut base, mut decoded) = (0, Ok(()));
         for (inner, batch) in kafka::batches(bytes) {
             let mut reader = RecordReader::new(&inner, batch, decoder);
-            loop {
+            // A marker has a line of its own.
+            while !inner.is_control() {
                 match reader.next_entire() {
                     Ok(Some(record)) => print(base + record.delta, &record)?,
                     Ok(None) => break,

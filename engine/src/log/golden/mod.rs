@@ -2,6 +2,7 @@
 
 use super::replication::messages::{Message, Open};
 use super::rpc::messages::{ReplicaRequest, ReplicaResponse};
+use super::transactions::peers;
 use walrus_common::golden;
 use walrus_common::types::{Epoch, PartitionId, SegmentUid};
 use walrus_metadata::state::SegmentAt;
@@ -17,6 +18,12 @@ fn call_replies() {
         include_str!("level1/call_replies.json"),
         include_str!("level2/call_replies.json")
     ));
+}
+
+#[test]
+fn transaction_calls() {
+    golden::check::<peers::Request>(include_str!("level2/transaction_requests.json"));
+    golden::check::<peers::Response>(include_str!("level2/transaction_responses.json"));
 }
 
 #[test]

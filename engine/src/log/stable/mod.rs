@@ -69,7 +69,7 @@ pub async fn open_transactions(log: &Arc<Log>, partition: &Arc<Partition>) -> Re
                 return Ok(OpenTransactions::new());
             }
             if let Some(inherited) = partition.transactions().inherited(&chain) {
-                let (base_offset, mut walk) = (chain.last().base_offset, Walk::new(NO_RECORDS));
+                let (base_offset, mut walk) = (chain.last().base_offset, Walk::new(ONLY_OPEN));
                 walk.open.clone_from(&inherited);
                 chain.with_open_index(|index, committed| walk.add_segment(index, base_offset, committed));
                 return Ok(walk.open);
@@ -80,7 +80,7 @@ pub async fn open_transactions(log: &Arc<Log>, partition: &Arc<Partition>) -> Re
 }
 
 /// The range of a walk that follows all transactions, but needs only the open ones.
-const NO_RECORDS: Range<Offset> = Offset(u64::MAX)..Offset(u64::MAX);
+const ONLY_OPEN: Range<Offset> = Offset(u64::MAX)..Offset(u64::MAX);
 
 /// Finds the transactions that are open at the start of the last segment. The chain may change meanwhile, so the caller
 /// checks the result and calls again if needed.
@@ -93,7 +93,7 @@ async fn load_inherited(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<()
         let Some(bounds) = chain.transactions.filter(|_| state.inherited(&chain).is_none()) else { return Ok(()) };
         (chain.id(), bounds.stable_before.max(chain.first_offset))
     };
-    let mut walk = Walk::new(NO_RECORDS);
+    let mut walk = Walk::new(ONLY_OPEN);
     loop {
         let part = part_at(&partition.chain(), offset);
         match part {
@@ -191,3 +191,6 @@ fn part_at(chain: &Chain, offset: Offset) -> Part {
         _ => Part::Gap { next: chain.segments[next].base_offset },
     }
 }
+
+#[cfg(all(test, not(feature = "sim")))]
+mod tests;

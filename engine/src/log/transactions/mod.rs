@@ -120,6 +120,16 @@ pub async fn outcomes(
     }
 }
 
+/// Returns the number of offsets from the last stable offset to the high watermark, in all partitions led here.
+pub fn unstable_records(log: &Log) -> u64 {
+    let unstable = |partition: &Arc<Partition>| {
+        let high_watermark = partition.tail();
+        try_last_stable_offset(partition).map_or(0, |stable| high_watermark.since(stable))
+    };
+    let partitions = log.partitions.all();
+    partitions.iter().filter(|partition| partition.is_transactional() && partition.is_led_here()).map(unstable).sum()
+}
+
 /// A producer that has written to a partition recently, or has a transaction open there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProducerDescription {
@@ -151,3 +161,6 @@ pub async fn describe_producers(
     }
     if log.knows_tail(partition) { Ok(described.into_values().collect()) } else { Err(BrokerError::no_leader()) }
 }
+
+#[cfg(all(test, not(feature = "sim")))]
+mod tests;

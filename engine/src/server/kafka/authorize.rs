@@ -39,6 +39,7 @@ pub(super) fn requirement(api: Api) -> Requirement {
         | Api::DeleteTopics
         | Api::CreatePartitions
         | Api::DeleteRecords
+        | Api::DescribeProducers
         | Api::DescribeConfigs
         | Api::AlterConfigs
         | Api::IncrementalAlterConfigs
@@ -67,6 +68,7 @@ pub(super) fn requirement(api: Api) -> Requirement {
         Api::ListPartitionReassignments => OnCluster(Describe, Connection::reject_list_reassignments),
         Api::AlterPartitionReassignments => OnCluster(Alter, Connection::reject_alter_reassignments),
         Api::ElectLeaders => OnCluster(Alter, Connection::reject_elect_leaders),
+        Api::WriteTxnMarkers => OnCluster(Alter, Connection::reject_write_txn_markers),
         Api::UpdateFeatures => OnCluster(Alter, Connection::reject_update_features),
     }
 }

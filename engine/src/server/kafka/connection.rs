@@ -295,6 +295,8 @@ impl Connection {
             Api::DescribeGroups => self.describe_groups(request).await,
             Api::DeleteGroups => self.delete_groups(request).await,
             Api::DeleteRecords => self.delete_records(request).await,
+            Api::DescribeProducers => self.describe_producers(request).await,
+            Api::WriteTxnMarkers => self.write_txn_markers(request).await,
             Api::DescribeAcls => self.describe_acls(request).await,
             Api::CreateAcls => self.create_acls(request).await,
             Api::DeleteAcls => self.delete_acls(request).await,

@@ -63,6 +63,8 @@ apis! {
     DeleteRecords = 21, versions 0..=2, flexible from 2;
     InitProducerId = 22, versions 0..=5, flexible from 2;
     TxnOffsetCommit = 28, versions 0..=3, flexible from 3;
+    /// Only for aborts by an operator.
+    WriteTxnMarkers = 27, versions 1..=1, flexible from 1;
     DescribeAcls = 29, versions 0..=3, flexible from 2;
     CreateAcls = 30, versions 0..=3, flexible from 2;
     DeleteAcls = 31, versions 0..=3, flexible from 2;
@@ -84,6 +86,7 @@ apis! {
     DescribeQuorum = 55, versions 0..=2, flexible from 0;
     UpdateFeatures = 57, versions 0..=2, flexible from 0;
     DescribeCluster = 60, versions 0..=2, flexible from 0;
+    DescribeProducers = 61, versions 0..=0, flexible from 0;
     /// Always rejected. It is listed because librdkafka otherwise waits for it without reporting an error.
     ConsumerGroupHeartbeat = 68, versions 0..=1, flexible from 0;
 }
@@ -104,7 +107,7 @@ impl Api {
             | Api::AlterClientQuotas
             | Api::DescribeUserScramCredentials
             | Api::AlterUserScramCredentials => level >= Level::ACCESS,
-            Api::TxnOffsetCommit => level >= Level::TRANSACTIONS,
+            Api::TxnOffsetCommit | Api::DescribeProducers | Api::WriteTxnMarkers => level >= Level::TRANSACTIONS,
             _ => true,
         }
     }

@@ -125,6 +125,7 @@ fn every_version_of_the_other_apis_gets_a_well_formed_response() {
     check::<messages::DescribeClusterRequest>(client);
     check::<messages::DescribeConfigsRequest>(client);
     check::<messages::DescribeLogDirsRequest>(client);
+    check::<messages::DescribeProducersRequest>(client);
     check::<messages::DescribeQuorumRequest>(client);
     check::<messages::ElectLeadersRequest>(client);
     check::<messages::IncrementalAlterConfigsRequest>(client);
@@ -132,6 +133,7 @@ fn every_version_of_the_other_apis_gets_a_well_formed_response() {
     check::<messages::ListPartitionReassignmentsRequest>(client);
     check::<messages::OffsetDeleteRequest>(client);
     check::<messages::UpdateFeaturesRequest>(client);
+    check::<messages::WriteTxnMarkersRequest>(client);
 }
 
 #[test]

@@ -77,7 +77,7 @@ enum Progress {
     /// Writing records back until a write quorum holds them all.
     WritingBack,
     /// Ready to be sealed.
-    Decided(Closing),
+    Decided(Box<Closing>),
 }
 
 /// A segment to fence, and the disk id that its replica set lists for the node.
@@ -308,7 +308,7 @@ fn may_ask_again(states: &mut HashMap<SegmentUid, State>, node_id: NodeId, segme
 fn record_write_back(states: &mut HashMap<SegmentUid, State>, uid: SegmentUid, closing: Option<Closing>) {
     let Some(state) = states.get_mut(&uid) else { return };
     if let Some(closing) = closing {
-        state.progress = Progress::Decided(closing);
+        state.progress = Progress::Decided(Box::new(closing));
     } else {
         state.failing_since.get_or_insert_with(Instant::now);
         // A source may have lost records since it responded, so fence all replicas again.
@@ -325,7 +325,7 @@ fn decide(log: &Arc<Log>, states: &mut HashMap<SegmentUid, State>, tasks: &mut J
         let Some(end) = end_of(log, state) else { continue };
         if let Some(closing) = close_at_once(state, end) {
             if end.count == 0 || !state.waits_for_others(end, tasks) {
-                state.progress = Progress::Decided(closing);
+                state.progress = Progress::Decided(Box::new(closing));
             }
             continue;
         }
@@ -334,7 +334,7 @@ fn decide(log: &Arc<Log>, states: &mut HashMap<SegmentUid, State>, tasks: &mut J
         }
         if state.is_unrepairable() {
             tracing::error!(segment = %state.recovery.spec.uid, "failed to restore a write quorum; sealing with the existing replicas");
-            state.progress = Progress::Decided(close_without_quorum(state, end));
+            state.progress = Progress::Decided(Box::new(close_without_quorum(state, end)));
             continue;
         }
         state.progress = Progress::WritingBack;
@@ -443,7 +443,7 @@ fn propose(log: &Arc<Log>, states: &HashMap<SegmentUid, State>, tasks: &mut Join
         Progress::Decided(closing) => {
             let replica = log.replicas.get(closing.segment.uid);
             let max_time_ms = replica.map_or(i64::MAX, |replica| replica.segment.max_time_ms(closing.count));
-            Some(Closing { max_time_ms: Some(max_time_ms), ..closing.clone() })
+            Some(Closing { max_time_ms: Some(max_time_ms), ..Closing::clone(closing) })
         }
         _ => None,
     });

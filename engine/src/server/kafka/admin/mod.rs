@@ -4,5 +4,6 @@ mod cluster;
 mod configs;
 pub(super) mod features;
 mod partitions;
+mod producers;
 mod reassignments;
 pub(super) mod topics;

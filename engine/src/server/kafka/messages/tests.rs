@@ -51,6 +51,12 @@ fn declarations(api: Api) -> [Type; 2] {
             pair::<partitions::CreatePartitionsRequest<'_>, partitions::CreatePartitionsResponse<'_>>()
         }
         Api::DeleteRecords => pair::<partitions::DeleteRecordsRequest<'_>, partitions::DeleteRecordsResponse<'_>>(),
+        Api::DescribeProducers => {
+            pair::<transactions::DescribeProducersRequest<'_>, transactions::DescribeProducersResponse<'_>>()
+        }
+        Api::WriteTxnMarkers => {
+            pair::<transactions::WriteTxnMarkersRequest<'_>, transactions::WriteTxnMarkersResponse<'_>>()
+        }
         Api::DescribeLogDirs => pair::<partitions::DescribeLogDirsRequest<'_>, partitions::DescribeLogDirsResponse>(),
         Api::ElectLeaders => pair::<partitions::ElectLeadersRequest<'_>, partitions::ElectLeadersResponse<'_>>(),
         Api::AlterPartitionReassignments => pair::<

@@ -164,3 +164,35 @@ message! {
         transaction_state: &'a str,
     }
 }
+
+message! {
+    request WriteTxnMarkersRequest<'a> {
+        markers: Vec<WritableTxnMarker<'a>>,
+    }
+    request WritableTxnMarker<'a> {
+        producer_id: i64,
+        producer_epoch: i16,
+        transaction_result: bool,
+        topics: Vec<WritableTxnMarkerTopic<'a>>,
+        coordinator_epoch: i32,
+    }
+    request WritableTxnMarkerTopic<'a> {
+        name: &'a str,
+        partition_indexes: Vec<i32>,
+    }
+    response WriteTxnMarkersResponse<'a> {
+        markers: Vec<WritableTxnMarkerResult<'a>>,
+    }
+    response WritableTxnMarkerResult<'a> {
+        producer_id: i64,
+        topics: Vec<WritableTxnMarkerTopicResult<'a>>,
+    }
+    response WritableTxnMarkerTopicResult<'a> {
+        name: &'a str,
+        partitions: Vec<WritableTxnMarkerPartitionResult>,
+    }
+    response WritableTxnMarkerPartitionResult {
+        partition_index: i32,
+        error_code: Code,
+    }
+}

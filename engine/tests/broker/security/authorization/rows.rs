@@ -102,6 +102,18 @@ fn records() -> Vec<Row> {
             let topic = DeleteRecordsTopic::default().with_name(name("t")).with_partitions(vec![partition]);
             m::DeleteRecordsRequest::default().with_topics(vec![topic])
         }),
+        Row::kafka(&[(Read, T)], |_| {
+            let topic = m::describe_producers_request::TopicRequest::default().with_partition_indexes(vec![0]);
+            m::DescribeProducersRequest::default().with_topics(vec![topic.with_name(name("t"))])
+        }),
+        // The producer has no open transaction.
+        Row::kafka(&[(Alter, Cluster)], |_| {
+            use m::write_txn_markers_request::{WritableTxnMarker, WritableTxnMarkerTopic};
+            let topic = WritableTxnMarkerTopic::default().with_name(name("t")).with_partition_indexes(vec![0]);
+            m::WriteTxnMarkersRequest::default()
+                .with_markers(vec![WritableTxnMarker::default().with_topics(vec![topic])])
+        })
+        .fails_with("48"),
     ]
 }
 

@@ -5,7 +5,7 @@
 use std::os::unix::fs::FileExt;
 
 use proptest::prelude::*;
-use walrus_common::records::kafka::RecordBatch;
+use walrus_common::records::kafka::{Decision, Producer, RecordBatch};
 use walrus_common::types::{Durability, Epoch, Offset, PartitionId, SegmentUid};
 
 use super::*;
@@ -140,4 +140,71 @@ fn appending_scanning_and_reading_the_footer_give_the_same_summary() {
     file.read_exact_at(&mut footer, file.metadata().unwrap().len() - FOOTER_BYTES as u64).unwrap();
     file.write_all_at(&[0xaa], Footer::decode(&footer).unwrap().data_end + 30).unwrap();
     assert_eq!(segment.summary().unwrap(), Summary::default(), "a corrupt summary is not used");
+}
+
+/// Returns a transactional batch of producer `id`.
+fn transactional_batch((id, kind): (i64, u8), index: u64) -> Vec<u8> {
+    // The largest batches are written without a copy.
+    let mut batch = record_batch(id, index, if kind == 2 { 40_000 } else { 10 });
+    batch[22] |= 16;
+    let crc = Crc::of(&batch[21..]);
+    batch[17..21].copy_from_slice(&crc.to_be_bytes());
+    batch
+}
+
+/// Appends a batch for each producer id and kind: 0 aborts, 1 commits, and the others are data. Returns the index after
+/// each number of batches.
+fn append_transactions(segment: &Segment, batches: &[(i64, u8)]) -> Vec<TransactionIndex> {
+    let (mut indexes, mut marker) = (vec![TransactionIndex::default()], Vec::new());
+    for (index, &(id, kind)) in (0..).zip(batches) {
+        let data = transactional_batch((id, kind), index);
+        let batch = match [Decision::Abort, Decision::Commit].get(usize::from(kind)) {
+            Some(decision) => RecordBatch::marker(Producer { id, epoch: 1 }, *decision, 0, &mut marker),
+            None => RecordBatch::parse(&data).unwrap(),
+        };
+        segment.try_append_batch(batch, Offset(0)).unwrap();
+        segment.wait_local_end_blocking(index + 1).unwrap();
+        indexes.push(segment.with_transactions(|index, _| index.clone()));
+    }
+    indexes
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(8))]
+    #[test]
+    fn appending_cutting_scanning_and_reading_the_footer_give_the_same_transaction_index(
+        batches in proptest::collection::vec((0..3i64, 0..6u8), 1..60),
+        sealed in any::<prop::sample::Index>(),
+    ) {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(StoreConfig::new(dir.path())).unwrap();
+        let segment = store.create(SPEC);
+        let appended = append_transactions(&segment, &batches);
+        let decisions = appended[batches.len()].ended_from(0).iter().map(|ended| ended.decision as u8);
+        prop_assert!(decisions.eq(batches.iter().map(|(_, kind)| *kind).filter(|kind| *kind < 2)));
+        for (count, expected) in (0..).zip(&appended) {
+            let cut = segment.inner().summarizer.lock().summary(count);
+            prop_assert_eq!(cut.transactions(), expected);
+            prop_assert_eq!(Summary::decode(&cut.encode()), Some(cut));
+        }
+        store.shutdown();
+        drop((segment, store));
+
+        let (store, count) = (Store::open(StoreConfig::new(dir.path())).unwrap(), sealed.index(batches.len()) + 1);
+        let index_of = |segment: &Segment| segment.summary().unwrap().into_transactions();
+        prop_assert_eq!(&index_of(&store.sealed(SPEC, count as u64)), &appended[count], "there is no footer yet");
+        let (segment, _) = store.recover(SPEC).unwrap();
+        prop_assert_eq!(&index_of(&segment), &appended[batches.len()]);
+        segment.seal(count as u64).unwrap();
+        let mut finished = Box::pin(segment.finished());
+        prop_assert!(block_on(|cx| finished.as_mut().poll(cx)));
+        prop_assert_eq!(&index_of(&segment), &appended[count]);
+    }
+}
+
+#[test]
+fn a_summary_without_transactions_has_the_encoding_of_level_1() {
+    let mut summarizer = Summarizer::new(&Budget::new(0));
+    summarizer.add([&stored(&[5])[..]]);
+    assert_eq!(summarizer.summary(1).encode().len(), 16 + (4 + 16) + (4 + 26));
 }

@@ -5,7 +5,7 @@ use crate::identity::Identity;
 use crate::raft::compression::pack;
 use crate::raft::types::Entry;
 use crate::rpc::{Reply, Request};
-use crate::state::{Command, Outcome};
+use crate::state::{Command, Outcome, PartitionInfo};
 use walrus_common::golden;
 use walrus_common::types::PartitionId;
 
@@ -57,6 +57,11 @@ fn access_in_a_snapshot() {
         include_str!("level2/access_snapshot.json"),
         &["Topic", "Literal", "Read", "Allow"],
     );
+}
+
+#[test]
+fn transactional_partition() {
+    golden::check::<PartitionInfo>(include_str!("level2/partition.json"));
 }
 
 #[test]

@@ -1,0 +1,140 @@
+//! `DescribeProducers` and `WriteTxnMarkers`, with which an operator finds and aborts an orphaned transaction.
+
+use std::sync::Arc;
+
+use crate::access::{Operation, Session, audit};
+use crate::error::BrokerError;
+use crate::groups::kafka;
+use crate::log::Log;
+use crate::log::partition::Partition;
+use crate::log::transactions::{self, Producer, ProducerDescription};
+use crate::server::connection::Close;
+use crate::server::kafka::connection::{Connection, Request};
+use crate::server::kafka::errors::{ApiError, Code, code_and_message};
+use crate::server::kafka::internal_name;
+use crate::server::kafka::messages::transactions::{
+    ActiveProducer, DescribeProducersPartitionResponse, DescribeProducersRequest, DescribeProducersResponse,
+    DescribeProducersTopicResponse, WritableTxnMarker, WritableTxnMarkerPartitionResult, WritableTxnMarkerResult,
+    WritableTxnMarkerTopicResult, WriteTxnMarkersRequest, WriteTxnMarkersResponse,
+};
+
+/// A response lists no further partitions once it has this many producers. A request may repeat a partition.
+const PRODUCERS_MAX: usize = 200_000;
+
+impl Connection {
+    /// Lists the producers of the partitions that this node leads.
+    pub(in crate::server::kafka) async fn describe_producers(&mut self, request: Request<'_>) -> Result<(), Close> {
+        let DescribeProducersRequest { topics: requested } = request.decode()?;
+        let log = Arc::clone(&self.channel.broker.log);
+        let (mut topics, mut listed) = (Vec::new(), 0);
+        for topic in requested {
+            let name = topic.name.topic(&self.channel.session, Operation::Read);
+            let mut partitions = Vec::new();
+            for partition_index in topic.partition_indexes {
+                let mut described = match &name {
+                    Ok(_) if listed >= PRODUCERS_MAX => {
+                        Err((Code::InvalidRequest, "the response is too large; ask for fewer partitions".into()))
+                    }
+                    Ok(name) => self.channel.send_while(Box::pin(describe(&log, name, partition_index))).await?,
+                    Err(denial) => Err(denial.clone()),
+                };
+                let active_producers = described.as_mut().map(std::mem::take).unwrap_or_default();
+                listed += active_producers.len();
+                let (error_code, error_message) = code_and_message(described.map(drop));
+                partitions.push(DescribeProducersPartitionResponse {
+                    partition_index,
+                    error_code,
+                    error_message,
+                    active_producers,
+                });
+            }
+            topics.push(DescribeProducersTopicResponse { name: topic.name.echo(), partitions });
+        }
+        self.respond(request.header, &DescribeProducersResponse { topics, ..Default::default() });
+        Ok(())
+    }
+
+    /// Aborts open transactions without their coordinator. Commits are rejected: only a coordinator may decide one, and
+    /// coordinators do not use this API.
+    pub(in crate::server::kafka) async fn write_txn_markers(&mut self, request: Request<'_>) -> Result<(), Close> {
+        let WriteTxnMarkersRequest { markers } = request.decode()?;
+        let (log, session) = (Arc::clone(&self.channel.broker.log), self.channel.session.clone());
+        let mut codes = Vec::new();
+        for marker in &markers {
+            for topic in &marker.topics {
+                for index in &topic.partition_indexes {
+                    let aborting = Box::pin(abort(&log, &session, marker, topic.name, *index));
+                    codes.push(self.channel.send_while(aborting).await?.err().unwrap_or_default());
+                }
+            }
+        }
+        self.respond(request.header, &marker_response(&markers, codes.into_iter()));
+        Ok(())
+    }
+
+    pub(in crate::server::kafka) fn reject_write_txn_markers(
+        &mut self,
+        request: Request<'_>,
+        (code, _): ApiError,
+    ) -> Result<(), Close> {
+        let WriteTxnMarkersRequest { markers } = request.decode()?;
+        self.respond(request.header, &marker_response(&markers, std::iter::repeat(code)));
+        Ok(())
+    }
+}
+
+async fn find(log: &Log, topic: &str, index: i32) -> Result<Arc<Partition>, BrokerError> {
+    log.partition(&internal_name(topic, index).ok_or_else(|| BrokerError::unknown_topic(topic))?).await
+}
+
+async fn describe(log: &Arc<Log>, topic: &str, index: i32) -> Result<Vec<ActiveProducer>, ApiError> {
+    let error = |rejection: BrokerError| (Code::from(rejection.kind), rejection.text.to_string());
+    let partition = find(log, topic, index).await.map_err(error)?;
+    let active = |ProducerDescription { producer, last_write, open_since }| ActiveProducer {
+        producer_id: producer.id,
+        producer_epoch: producer.epoch.into(),
+        last_sequence: last_write.map_or(-1, |(sequence, _)| sequence),
+        last_timestamp: last_write.map_or(-1, |(_, time_ms)| time_ms as i64),
+        coordinator_epoch: 0,
+        current_txn_start_offset: open_since.map_or(-1, |offset| offset.0 as i64),
+    };
+    Ok(transactions::describe_producers(log, &partition).await.map_err(error)?.into_iter().map(active).collect())
+}
+
+async fn abort(
+    log: &Arc<Log>,
+    session: &Session,
+    marker: &WritableTxnMarker<'_>,
+    topic: &str,
+    index: i32,
+) -> Result<(), Code> {
+    if marker.transaction_result {
+        return Err(Code::InvalidRequest);
+    }
+    if kafka::is_internal(topic) {
+        return Err(Code::InvalidTopic);
+    }
+    let partition = find(log, topic, index).await.map_err(|rejection| Code::from(rejection.kind))?;
+    let producer = Producer { id: marker.producer_id, epoch: marker.producer_epoch };
+    let aborted = transactions::abort_orphan(log, &partition, producer).await;
+    let id = producer.id;
+    audit::outcome(session, "aborted a transaction", format_args!("producer {id} in {topic}/{index}"), &aborted);
+    aborted.map_err(|rejection| rejection.kind.into())
+}
+
+/// Builds a response that has the next of `codes` for each partition of the request.
+fn marker_response<'a>(
+    markers: &[WritableTxnMarker<'a>],
+    mut codes: impl Iterator<Item = Code>,
+) -> WriteTxnMarkersResponse<'a> {
+    let markers = markers.iter().map(|marker| {
+        let topics = marker.topics.iter().map(|topic| {
+            let results = topic.partition_indexes.iter().zip(&mut codes);
+            let partitions = results
+                .map(|(&partition_index, error_code)| WritableTxnMarkerPartitionResult { partition_index, error_code });
+            WritableTxnMarkerTopicResult { name: topic.name, partitions: partitions.collect() }
+        });
+        WritableTxnMarkerResult { producer_id: marker.producer_id, topics: topics.collect() }
+    });
+    WriteTxnMarkersResponse { markers: markers.collect() }
+}
