@@ -24,3 +24,4 @@ pub mod node;
 pub mod server;
 pub mod shutdown;
 pub mod tools;
+pub mod transactions;

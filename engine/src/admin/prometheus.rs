@@ -24,6 +24,7 @@ use crate::broker::Broker;
 use crate::broker::status::{self, BalanceMetrics, BrokerMetrics, GroupLag, ReplicationMetrics, TopicMetrics};
 use crate::log::Log;
 use crate::metrics::{Counters, ProtocolCounters};
+use crate::transactions::Coordinators;
 
 /// Renamed metrics, as (current name, old name). The old names are still exported, so that dashboards keep working.
 const DEPRECATED_NAMES: &[(&str, &str)] = &[
@@ -136,6 +137,7 @@ fn render(broker: &Broker, session: &Session, replication: &ReplicationMetrics) 
     access(&mut out, &broker.buckets);
     topics(&mut out, &broker.log, session);
     lags(&mut out, &status.broker.consumers);
+    transactions(&mut out, &broker.transactions);
     partitions(&mut out, &status.broker, replication);
     storage(&mut out, &status.broker, &broker.log);
     raft(&mut out, &status.raft);
@@ -237,6 +239,27 @@ fn lags(out: &mut Scrape, consumers: &[GroupLag]) {
     };
     gauge("walrus_group_lag", "Records that a group has not read yet", |row| row.lag);
     gauge("walrus_group_members", "Members of a group", |row| row.members);
+}
+
+/// Adds the transactions that this node coordinates.
+fn transactions(out: &mut Scrape, coordinators: &Coordinators) {
+    let (counters, now) = (coordinators.counters(), coordinators.statistics());
+    let outcomes =
+        [("committed", &counters.committed), ("aborted", &counters.aborted), ("timed_out", &counters.timed_out)];
+    let rows = outcomes.into_iter().map(|(outcome, count)| {
+        (vec![("outcome", outcome.to_owned())], ConstCounter::new(count.load(Ordering::Relaxed)))
+    });
+    out.series("walrus_transactions_total", "Transactions that this node has decided", rows);
+    out.gauge("walrus_transactions_ongoing", "Transactions that are not decided yet", now.ongoing);
+    out.gauge("walrus_transactions_completing", "Decided transactions that wait for their markers", now.completing);
+    out.histograms(
+        "walrus_transaction_completion_seconds",
+        "Time from deciding a transaction until its markers are committed",
+        [(Labels::new(), &counters.completion)],
+    );
+    out.gauge("walrus_transactional_ids", "Transactional ids that this node coordinates", now.ids);
+    out.gauge("walrus_transaction_state_bytes", "Memory for transactional ids", now.bytes);
+    out.gauge("walrus_transaction_logs_damaged", "Transaction coordinators that have lost records", now.damaged);
 }
 
 fn partitions(out: &mut Scrape, broker: &BrokerMetrics, replication: &ReplicationMetrics) {

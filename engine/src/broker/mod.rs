@@ -56,6 +56,7 @@ use crate::log::partition::reader::Read;
 use crate::log::partition::{Partition, Route};
 use crate::memory::MemoryBudget;
 use crate::metrics::Counters;
+use crate::transactions;
 
 /// Delay before a retry when there is no metadata change to wait for.
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -70,6 +71,8 @@ pub struct Broker {
     pub groups: Arc<Groups>,
     /// The coordinators of Kafka consumer groups.
     pub consumers: Arc<Coordinators>,
+    /// The coordinators of Kafka transactions.
+    pub transactions: Arc<transactions::Coordinators>,
     /// Forwards requests to other nodes.
     pub forwards: Forwards,
     /// The nodes that forward writes to this one.
@@ -173,6 +176,7 @@ impl Broker {
         Broker {
             groups: Arc::new(Groups::new(Arc::clone(&log), read_ahead)),
             consumers: Arc::new(Coordinators::new(Arc::clone(&log))),
+            transactions: Arc::new(transactions::Coordinators::new(Arc::clone(&log))),
             forwards: Forwards::new(log.peers.clone(), log.metadata.clone()),
             senders: Senders::default(),
             unreachable: UnreachableNodes::default(),

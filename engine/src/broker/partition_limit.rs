@@ -19,7 +19,7 @@ pub(super) struct PartitionLimit {
 
 impl PartitionLimit {
     pub(super) fn new(log: &Log) -> Self {
-        log.metadata.limit_partitions(log.config.max_partitions, kafka::TOPIC);
+        log.metadata.limit_partitions(log.config.max_partitions, &[kafka::TOPIC, kafka::TRANSACTIONS_TOPIC]);
         PartitionLimit { in_flight: Semaphore::new(PARTITIONS_MAX as usize) }
     }
 

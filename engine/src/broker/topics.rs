@@ -23,6 +23,7 @@ use crate::groups::kafka;
 use crate::log::lifecycle::producer_replay;
 use crate::log::rpc::call;
 use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
+use crate::transactions;
 
 /// Like [`register`], on behalf of a client. The client needs Create, or Describe if the topic exists.
 pub async fn register_for(
@@ -108,14 +109,20 @@ pub async fn create(
     Ok(config)
 }
 
+/// Creates the transaction coordinators' internal topic, unless it exists. Clients cannot create it themselves.
+pub async fn create_transaction_log(broker: &Broker) -> Result<(), BrokerError> {
+    let config = config_of(&broker.log.config, transactions::topic_settings(&broker.log.config));
+    propose_creation(broker, kafka::TRANSACTIONS_TOPIC, config).await.map(drop)
+}
+
 fn reject_reserved(name: &str) -> Result<(), BrokerError> {
     if name == kafka::TRANSACTIONS_TOPIC { reject_internal(name) } else { Ok(()) }
 }
 
 /// Creates a topic, and returns false if one with this name exists.
 async fn propose_creation(broker: &Broker, name: &str, config: TopicConfig) -> Result<bool, BrokerError> {
-    // Consumer groups must work in a cluster that is at its limit.
-    let is_exempt = name == kafka::TOPIC;
+    // Consumer groups and transactions must work in a cluster that is at its limit.
+    let is_exempt = kafka::is_internal(name);
     let _reserved =
         if is_exempt { None } else { Some(broker.partition_limit.reserve(&broker.log, config.partitions).await?) };
     let (placement, others) = (Placement::default(), Vec::new());

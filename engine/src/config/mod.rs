@@ -247,6 +247,11 @@ pub struct Config {
     /// gets an equal share.
     #[arg(long, value_name = "BYTES", default_value_t = Config::default().group_state_bytes, help_heading = MEMORY)]
     pub group_state_bytes: usize,
+    /// Memory for transactional ids, about 500 bytes each. Each of the 16 partitions of `__transaction_state` gets an
+    /// equal share.
+    #[arg(long, value_name = "BYTES", default_value_t = Config::default().transaction_state_bytes)]
+    #[arg(help_heading = MEMORY)]
+    pub transaction_state_bytes: usize,
 
     /// Maximum number of client connections. Further ones are rejected.
     #[arg(long, value_name = "COUNT", default_value_t = Config::default().max_connections, help_heading = LIMITS)]
@@ -322,6 +327,7 @@ impl Default for Config {
             read_buffer_bytes: 256 << 10,
             producer_state_bytes: 64 << 20,
             group_state_bytes: 128 << 20,
+            transaction_state_bytes: 128 << 20,
             max_connections: 20_000,
             max_frame_bytes: 8 << 20,
             request_timeout_ms: 5_000,

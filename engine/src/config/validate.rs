@@ -37,6 +37,11 @@ impl Config {
         require(self.producer_state_bytes >= 64 << 10, "--producer-state-bytes", "must be at least 65536")?;
         require(self.group_state_bytes >= 1 << 20, "--group-state-bytes", "must be at least 1 MiB (1048576)")?;
         require(
+            self.transaction_state_bytes >= 1 << 20,
+            "--transaction-state-bytes",
+            "must be at least 1 MiB (1048576)",
+        )?;
+        require(
             (1..=self.group_max_session_timeout_ms).contains(&self.group_min_session_timeout_ms),
             "--group-min-session-timeout-ms",
             "must be at least 1 and at most --group-max-session-timeout-ms",

@@ -136,6 +136,8 @@ impl Node {
         let broker = Arc::new(broker);
         let offset_markers = Arc::downgrade(&broker.consumers);
         broker.log.transactions.set_offset_markers(offset_markers);
+        let verifier = Arc::downgrade(&broker.transactions);
+        broker.log.transactions.set_verifier(verifier);
         log_limits(&broker);
         listeners::log(&broker.log.config, &listeners, &broker.log.metadata.peer_address());
         let mut internal = vec![
@@ -176,6 +178,7 @@ impl Node {
             tokio::spawn(retention::run(Arc::clone(&broker.log))),
             tokio::spawn(expiry::run(Arc::clone(&broker.log))),
             tokio::spawn(Arc::clone(&broker.consumers).run()),
+            tokio::spawn(Arc::clone(&broker.transactions).run()),
             tokio::spawn(producer_replay::run(Arc::clone(&broker.log))),
         ];
         let peer_address = broker.log.metadata.peer_address();

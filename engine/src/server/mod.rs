@@ -100,7 +100,7 @@ async fn accept(listener: TcpListener, port: Arc<Port>, accepted: mpsc::Sender<(
 }
 
 async fn serve(socket: TcpStream, slot: LoginSlot, port: Arc<Port>) {
-    let stopping = port.broker.log.shutdown.stopping();
+    let (stopping, number) = (port.broker.log.shutdown.stopping(), port.broker.transactions.number_connection());
     let admitted = tokio::select! {
         biased;
         () = stopping => None,
@@ -113,6 +113,6 @@ async fn serve(socket: TcpStream, slot: LoginSlot, port: Arc<Port>) {
         protocol @ (Protocol::Text | Protocol::Lines) => {
             text::Connection::new(Channel::new(admitted)).with_lines(protocol == Protocol::Lines).run().await
         }
-        Protocol::Kafka => Box::pin(kafka::Connection::new(Channel::new(admitted)).run()).await,
+        Protocol::Kafka => Box::pin(kafka::Connection::new(Channel::new(admitted), number).run()).await,
     };
 }

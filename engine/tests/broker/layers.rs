@@ -16,6 +16,7 @@ const ENGINE: &[&str] = &[
     "broker",
     "access",
     "metrics",
+    "transactions",
     "groups",
     "log/read_committed",
     "log/transactions",

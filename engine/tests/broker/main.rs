@@ -16,3 +16,4 @@ mod security;
 mod status;
 mod storage;
 mod text;
+mod transaction_coordinator;

@@ -252,6 +252,12 @@ impl Client {
         self.expect_json(&Request::ClusterUpgrade { level })
     }
 
+    /// Makes the transaction coordinators resume whose logs have lost records. This cannot be undone. Returns the names
+    /// of their partitions as JSON.
+    pub fn accept_transaction_loss(&mut self) -> Result<&str, ClientError> {
+        self.expect_json(&Request::ClusterAcceptTransactionLoss)
+    }
+
     /// Checks that the broker responds.
     pub fn ping(&mut self) -> Result<(), ClientError> {
         self.expect_ok(&Request::Ping)
@@ -339,6 +345,7 @@ fn check_names(request: &Request<'_>) -> Result<(), ClientError> {
         | Request::Topics
         | Request::Leave { .. }
         | Request::ClusterStatus
+        | Request::ClusterAcceptTransactionLoss
         | Request::ClusterUpgrade { .. }
         | Request::Ping => return Ok(()),
     };

@@ -13,6 +13,12 @@ pub enum Bug {
     CopiedBeforeAllReplied,
     /// A replica that may have lost its tail in a power failure does not become suspect.
     CrashForgotten,
+    /// A transaction coordinator accepts `EndTxn` on a connection that is older than the transaction.
+    DelayedEndAccepted,
+    /// A coordinator returns an error that rests on uncommitted state.
+    ErrorBeforeCommit,
+    /// A transaction coordinator sends markers before its decision is committed.
+    MarkersBeforeDecision,
     /// A recovery accepts one fewer exact fence response than it needs.
     FewerWitnesses,
     /// A replica keeps its fence epoch only in memory and loses it on restart.
@@ -61,10 +67,13 @@ pub enum Bug {
 }
 
 /// All bugs, with their command-line names.
-pub const ALL: [(&str, Bug); 25] = [
+pub const ALL: [(&str, Bug); 28] = [
     ("acked-by-one", Bug::AckedByOne),
     ("copied-before-all-replied", Bug::CopiedBeforeAllReplied),
     ("crash-forgotten", Bug::CrashForgotten),
+    ("delayed-end-accepted", Bug::DelayedEndAccepted),
+    ("error-before-commit", Bug::ErrorBeforeCommit),
+    ("markers-before-decision", Bug::MarkersBeforeDecision),
     ("fewer-witnesses", Bug::FewerWitnesses),
     ("fence-not-persisted", Bug::FenceNotPersisted),
     ("lease-from-reply", Bug::LeaseFromReply),

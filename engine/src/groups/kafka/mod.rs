@@ -45,7 +45,7 @@ use crate::memory::MemoryBudget;
 
 /// The internal topic that stores group state. Some clients rely on this name.
 pub const TOPIC: &str = "__consumer_offsets";
-/// The name of Kafka's other internal topic. It is reserved, so that no client can put records there.
+/// The internal topic that stores the state of transactions.
 pub const TRANSACTIONS_TOPIC: &str = "__transaction_state";
 /// Number of internal partitions, and thus the maximum number of coordinators. Changing it would rehash the groups.
 const PARTITIONS: u32 = 16;

@@ -45,12 +45,14 @@ pub enum Purpose {
     Console = b'O',
     /// Transaction markers, and questions about the outcomes of transactions.
     Markers = b'M',
+    /// Requests to transaction coordinators.
+    Transactions = b'T',
 }
 
 impl Purpose {
     /// Parses the first byte of a connection.
     pub fn from_byte(byte: u8) -> Option<Self> {
-        [Purpose::Replicate, Purpose::Call, Purpose::Forward, Purpose::Console, Purpose::Markers]
+        [Purpose::Replicate, Purpose::Call, Purpose::Forward, Purpose::Console, Purpose::Markers, Purpose::Transactions]
             .into_iter()
             .find(|purpose| *purpose as u8 == byte)
     }

@@ -32,6 +32,11 @@ pub(super) fn requirement(api: Api) -> Requirement {
         Api::Versions | Api::SaslHandshake | Api::SaslAuthenticate | Api::DescribeCluster => Login,
         Api::Produce
         | Api::InitProducerId
+        | Api::AddPartitionsToTxn
+        | Api::AddOffsetsToTxn
+        | Api::EndTxn
+        | Api::DescribeTransactions
+        | Api::ListTransactions
         | Api::Fetch
         | Api::ListOffsets
         | Api::Metadata

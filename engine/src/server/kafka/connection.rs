@@ -23,6 +23,7 @@ use crate::metrics::Counters;
 use crate::server::connection::{Channel, Close, End, Event};
 use crate::server::gate;
 use crate::server::input::Input;
+use crate::transactions::ConnectionNumber;
 
 /// Maximum size of any request other than `Produce`. It is low because parsed arrays take several times their encoded
 /// size. Committing the offsets of 10,000 partitions needs about a fifth of it.
@@ -123,6 +124,7 @@ impl From<Malformed> for Close {
 /// A Kafka connection, owned by its task.
 pub(in crate::server) struct Connection {
     pub(super) channel: Channel<PendingProduces>,
+    pub(super) number: ConnectionNumber,
     pub(super) leader_deadline: LeaderDeadline,
     pub(super) pending_retries: PendingRetries,
     pub(super) produced_to: ProducedPartitions,
@@ -130,11 +132,12 @@ pub(in crate::server) struct Connection {
 }
 
 impl Connection {
-    pub(in crate::server) fn new(mut channel: Channel<PendingProduces>) -> Self {
+    pub(in crate::server) fn new(mut channel: Channel<PendingProduces>, number: ConnectionNumber) -> Self {
         // Consumers prefetch, and read the response only when the application polls again.
         channel.allows_slow_reader = true;
         Connection {
             channel,
+            number,
             leader_deadline: LeaderDeadline::default(),
             pending_retries: PendingRetries::default(),
             produced_to: ProducedPartitions::default(),
@@ -280,7 +283,12 @@ impl Connection {
             Api::ListOffsets => self.list_offsets(request).await,
             Api::CreateTopics => self.create_topics(request).await,
             Api::DeleteTopics => self.delete_topics(request).await,
-            Api::InitProducerId => self.init_producer_id(request),
+            Api::InitProducerId => self.init_producer_id(request).await,
+            Api::AddPartitionsToTxn => self.add_partitions_to_txn(request).await,
+            Api::AddOffsetsToTxn => self.add_offsets_to_txn(request).await,
+            Api::EndTxn => self.end_txn(request).await,
+            Api::DescribeTransactions => self.describe_transactions(request).await,
+            Api::ListTransactions => self.list_transactions(request).await,
             Api::FindCoordinator => self.find_coordinator(request).await,
             Api::JoinGroup => self.join_group(request).await,
             Api::SyncGroup => self.sync_group(request).await,

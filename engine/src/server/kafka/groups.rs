@@ -15,7 +15,7 @@ use super::messages::groups::{
     ListGroupsRequest, ListGroupsResponse, ListedGroup, MemberResponse, SyncGroupRequest, SyncGroupResponse,
 };
 use super::metadata::address_of;
-use super::produce::init_producer_id::NO_TRANSACTIONS;
+use super::transactions::create_transactions_topic;
 use super::wire::broker_id;
 use crate::access::{Operation, Resource, audit};
 use crate::broker::{Broker, topics};
@@ -60,27 +60,28 @@ impl Connection {
         let broker = Arc::clone(&self.channel.broker);
         let listener = Arc::clone(&self.channel.port.name);
         let mut coordinators = Vec::new();
-        // The outcome of creating the internal topic, which only a client with access to some group may trigger.
-        let mut usable = None;
+        // The outcome of creating the internal topic, which only a client with access to some key may trigger.
+        let mut usable: Option<Result<(), (Code, Option<&str>)>> = None;
         for key in if is_batched { coordinator_keys } else { vec![key] } {
             let session = &self.channel.session;
-            let group = match key_type {
+            let allowed = match key_type {
                 GROUP_KEY => key.group(session, Operation::Describe).map_err(|error| (Code::from(&error), None)),
-                TRANSACTION_KEY => Err(match key.transactional_id(session, Operation::Describe) {
-                    Ok(_) => (NO_TRANSACTIONS, Some("Walrus has no transactions yet")),
-                    Err((code, _)) => (code, None),
-                }),
-                _ => Err((Code::InvalidRequest, Some("Walrus has coordinators only for consumer groups"))),
+                TRANSACTION_KEY => key.transactional_id(session, Operation::Describe).map_err(|(code, _)| (code, None)),
+                _ => Err((Code::InvalidRequest, Some("Walrus has coordinators only for groups and transactions"))),
             };
-            if group.is_ok() && usable.is_none() {
-                usable = Some(self.channel.send_while(Box::pin(create_offsets_topic(&broker))).await?);
-            }
-            let found = match (group, usable) {
-                (Err((code, _)), _) | (_, Some(Err(code))) => Err(code),
-                (Ok(group), _) => self.channel.send_while(Box::pin(coordinator_of(&broker, &listener, group))).await?,
+            let found = async {
+                let key = allowed?;
+                match usable {
+                    Some(usable) => usable?,
+                    None if key_type == GROUP_KEY => {
+                        (*usable.insert(create_offsets_topic(&broker).await.map_err(|code| (code, None))))?;
+                    }
+                    None => (*usable.insert(create_transactions_topic(&broker, request.header.version).await))?,
+                }
+                coordinator_of(&broker, &listener, key_type, key).await.map_err(|code| (code, None))
             };
-            let (key, error_message) = (key.echo(), group.err().and_then(|(_, text)| text));
-            let error_code = found.as_ref().err().copied().unwrap_or_default();
+            let (key, found) = (key.echo(), self.channel.send_while(Box::pin(found)).await?);
+            let (error_code, error_message) = found.as_ref().err().copied().unwrap_or_default();
             let (node_id, host, port) = found.unwrap_or((-1, String::new(), -1));
             coordinators.push(Coordinator { key, node_id, host, port, error_code, error_message });
         }
@@ -343,7 +344,7 @@ fn describe<'a>(group_id: &'a str, found: &'a Result<Description, GroupError>, v
 }
 
 /// Creates `__consumer_offsets` on first use.
-async fn create_offsets_topic(broker: &Broker) -> Result<(), Code> {
+pub(super) async fn create_offsets_topic(broker: &Broker) -> Result<(), Code> {
     if broker.log.partitions.get(kafka::TOPIC).is_none() {
         let made = topics::register(broker, kafka::TOPIC, kafka::topic_settings(&broker.log.config)).await;
         if made.is_err_and(|rejection| rejection.kind != ErrorKind::TopicExists) {
@@ -353,10 +354,19 @@ async fn create_offsets_topic(broker: &Broker) -> Result<(), Code> {
     Ok(())
 }
 
-/// Returns the node id, host and port of a group's coordinator.
-async fn coordinator_of(broker: &Arc<Broker>, listener: &str, group: &str) -> Result<(i32, String, i32), Code> {
-    let partition = broker.consumers.partition_of(group).map_err(|error| Code::from(&error))?;
-    let node_id = match partition.chain().route() {
+/// Returns the node id, host and port of the coordinator of a group or transactional id.
+async fn coordinator_of(
+    broker: &Arc<Broker>,
+    listener: &str,
+    key_type: i8,
+    key: &str,
+) -> Result<(i32, String, i32), Code> {
+    let route = if key_type == GROUP_KEY {
+        broker.consumers.partition_of(key).map_err(|error| Code::from(&error))?.chain().route()
+    } else {
+        broker.transactions.of(key)?.route()
+    };
+    let node_id = match route {
         Route::Here => broker.log.config.node_id,
         Route::Node(node_id) => node_id,
         Route::Wait | Route::Deleted => return Err(Code::CoordinatorNotAvailable),

@@ -24,6 +24,7 @@ mod offset_commit;
 mod produce;
 mod sasl;
 mod topic_ids;
+mod transactions;
 mod versions;
 mod wire;
 

@@ -62,9 +62,13 @@ apis! {
     DeleteTopics = 20, versions 0..=6, flexible from 4;
     DeleteRecords = 21, versions 0..=2, flexible from 2;
     InitProducerId = 22, versions 0..=5, flexible from 2;
-    TxnOffsetCommit = 28, versions 0..=3, flexible from 3;
+    /// Later versions are for brokers.
+    AddPartitionsToTxn = 24, versions 0..=3, flexible from 3;
+    AddOffsetsToTxn = 25, versions 0..=3, flexible from 3;
+    EndTxn = 26, versions 0..=3, flexible from 3;
     /// Only for aborts by an operator.
     WriteTxnMarkers = 27, versions 1..=1, flexible from 1;
+    TxnOffsetCommit = 28, versions 0..=3, flexible from 3;
     DescribeAcls = 29, versions 0..=3, flexible from 2;
     CreateAcls = 30, versions 0..=3, flexible from 2;
     DeleteAcls = 31, versions 0..=3, flexible from 2;
@@ -87,6 +91,8 @@ apis! {
     UpdateFeatures = 57, versions 0..=2, flexible from 0;
     DescribeCluster = 60, versions 0..=2, flexible from 0;
     DescribeProducers = 61, versions 0..=0, flexible from 0;
+    DescribeTransactions = 65, versions 0..=0, flexible from 0;
+    ListTransactions = 66, versions 0..=1, flexible from 0;
     /// Always rejected. It is listed because librdkafka otherwise waits for it without reporting an error.
     ConsumerGroupHeartbeat = 68, versions 0..=1, flexible from 0;
 }
@@ -107,7 +113,14 @@ impl Api {
             | Api::AlterClientQuotas
             | Api::DescribeUserScramCredentials
             | Api::AlterUserScramCredentials => level >= Level::ACCESS,
-            Api::TxnOffsetCommit | Api::DescribeProducers | Api::WriteTxnMarkers => level >= Level::TRANSACTIONS,
+            Api::AddPartitionsToTxn
+            | Api::AddOffsetsToTxn
+            | Api::EndTxn
+            | Api::WriteTxnMarkers
+            | Api::TxnOffsetCommit
+            | Api::DescribeProducers
+            | Api::DescribeTransactions
+            | Api::ListTransactions => level >= Level::TRANSACTIONS,
             _ => true,
         }
     }

@@ -61,6 +61,10 @@ async fn serve(broker: Arc<Broker>, mut connection: DataConnection, number: u64)
             ended = admin::peers::serve(&broker, connection.stream) => ended,
             () = stopped => Ok(()),
         },
+        Some(Purpose::Transactions) => tokio::select! {
+            ended = broker.transactions.serve(connection.stream) => ended,
+            () = stopped => Ok(()),
+        },
         Some(purpose) => tokio::select! {
             ended = serve_log(&broker, purpose, connection.stream, number) => ended,
             () = stopped => Ok(()),

@@ -24,7 +24,9 @@ pub(super) fn authorize(session: &Session, request: Request<'_>) -> Result<(), B
         Request::State { topic } | Request::Groups { topic } => on_topic(Describe, topic),
         Request::Delete { topic } => on_topic(Delete, topic),
         Request::Metrics | Request::ClusterStatus => session.require(Describe, Cluster),
-        Request::Leave { .. } | Request::ClusterUpgrade { .. } => session.require(Alter, Cluster),
+        Request::Leave { .. } | Request::ClusterUpgrade { .. } | Request::ClusterAcceptTransactionLoss => {
+            session.require(Alter, Cluster)
+        }
         // `register_for` checks `REGISTER`, whose requirement depends on whether the topic exists. `TOPICS` omits what
         // the client may not describe.
         Request::Register { .. } | Request::Topics | Request::Ping => Ok(()),

@@ -70,6 +70,9 @@ async fn dispatch_authorized(
         Request::Seek { .. } => audit::outcome(session, "set a group's offset", request, &response),
         Request::DeleteGroup { .. } => audit::outcome(session, "deleted a group's offsets", request, &response),
         Request::Leave { .. } => audit::outcome(session, "decommissioned a node", request, &response),
+        Request::ClusterAcceptTransactionLoss => {
+            audit::outcome(session, "accepted the loss of transaction state", request, &response);
+        }
         Request::ClusterUpgrade { .. } => {
             audit::outcome(session, "set the feature level", broker.log.metadata.level(), &response);
         }
@@ -97,6 +100,9 @@ async fn dispatch(
             return broker.decommission(node_id, lost).await.map(|()| BrokerResponse::Done);
         }
         Request::ClusterStatus => return broker.level_status().await.map(|json| BrokerResponse::json(&json)),
+        Request::ClusterAcceptTransactionLoss => {
+            return Box::pin(broker.transactions.accept_loss()).await.map(|resumed| BrokerResponse::json(&resumed));
+        }
         Request::ClusterUpgrade { level } => {
             return broker.raise_level(level).await.map(|json| BrokerResponse::json(&json));
         }

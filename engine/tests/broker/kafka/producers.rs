@@ -1,7 +1,7 @@
 //! Idempotent producers: a batch is stored once, however often it is retried.
 
 use kafka_protocol::messages::delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic};
-use kafka_protocol::messages::{DeleteRecordsRequest, InitProducerIdRequest, TransactionalId};
+use kafka_protocol::messages::{DeleteRecordsRequest, InitProducerIdRequest};
 use walrus_testkit::eventually;
 use walrus_testkit::frames::{idempotent_batch, name};
 
@@ -57,14 +57,6 @@ fn concurrent_retries_of_a_batch_are_stored_once() {
         assert_eq!(offsets, [i64::from(first); 4]);
     }
     assert_eq!(broker.client().fetch_all("t", 0).len(), 20);
-}
-
-#[test]
-fn transactions_are_rejected() {
-    let broker = TestBroker::start();
-    let id = Some(TransactionalId(kafka_protocol::protocol::StrBytes::from_static_str("t")));
-    let rejected = Client::connect(&broker).call(&InitProducerIdRequest::default().with_transactional_id(id), 1);
-    assert_eq!(rejected.error_code, 53, "clients treat this error as fatal");
 }
 
 /// Sends one record with this sequence number. Returns the error code and the offset.

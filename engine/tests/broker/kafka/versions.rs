@@ -108,6 +108,11 @@ fn every_version_of_the_other_apis_gets_a_well_formed_response() {
     }
     let broker = TestBroker::start();
     let client = &mut Client::connect(&broker);
+    check::<messages::AddOffsetsToTxnRequest>(client);
+    check::<messages::AddPartitionsToTxnRequest>(client);
+    check::<messages::EndTxnRequest>(client);
+    check::<messages::DescribeTransactionsRequest>(client);
+    check::<messages::ListTransactionsRequest>(client);
     check::<messages::AlterConfigsRequest>(client);
     check::<messages::AlterClientQuotasRequest>(client);
     check::<messages::AlterUserScramCredentialsRequest>(client);

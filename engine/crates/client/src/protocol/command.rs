@@ -108,6 +108,8 @@ pub enum Request<'a> {
         /// The new level. `None` selects the highest that any node supports.
         level: Option<Level>,
     },
+    /// Makes the transaction coordinators resume whose logs have lost records.
+    ClusterAcceptTransactionLoss,
     /// Checks that the broker responds.
     Ping,
 }
@@ -176,7 +178,9 @@ impl<'a> Request<'a> {
             Request::Topics => Verb::Topics,
             Request::Delete { .. } => Verb::Delete,
             Request::Leave { .. } => Verb::Leave,
-            Request::ClusterStatus | Request::ClusterUpgrade { .. } => Verb::Cluster,
+            Request::ClusterStatus | Request::ClusterUpgrade { .. } | Request::ClusterAcceptTransactionLoss => {
+                Verb::Cluster
+            }
             Request::Ping => Verb::Ping,
         }
     }
@@ -221,6 +225,7 @@ impl fmt::Display for Request<'_> {
             }
             Request::Leave { node_id, lost } => write!(f, " {node_id}{}", if lost { " lost" } else { "" }),
             Request::Seek { topic, group, to } => write!(f, " {topic} {group} {to}"),
+            Request::ClusterAcceptTransactionLoss => f.write_str(" accept-transaction-loss"),
             Request::ClusterStatus => f.write_str(" status"),
             Request::ClusterUpgrade { level: None } => f.write_str(" upgrade"),
             Request::ClusterUpgrade { level: Some(level) } => write!(f, " upgrade {level}"),
@@ -319,6 +324,7 @@ fn parse_text(body: &[u8]) -> Result<Request<'_>, RequestError> {
         }
         Verb::Cluster => match args.required()? {
             b"status" => Request::ClusterStatus,
+            b"accept-transaction-loss" => Request::ClusterAcceptTransactionLoss,
             b"upgrade" => {
                 let level = args.optional_number("the level")?.map(u32::try_from).transpose();
                 let level = level.map_err(|_| RequestError::BadNumber { what: "the level", verb })?;

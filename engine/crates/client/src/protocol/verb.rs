@@ -97,7 +97,11 @@ impl Verb {
             Verb::Topics => ("TOPICS", "TOPICS", "list the topics"),
             Verb::Delete => ("DELETE", "DELETE <topic>", "delete a topic and its records"),
             Verb::Leave => ("LEAVE", "LEAVE <node id> [lost]", "move a node's replicas, then remove the node"),
-            Verb::Cluster => ("CLUSTER", "CLUSTER status|upgrade [level]", "show or raise the cluster's feature level"),
+            Verb::Cluster => (
+                "CLUSTER",
+                "CLUSTER status|upgrade [level]|accept-transaction-loss",
+                "show or raise the feature level, or accept lost transaction state",
+            ),
             Verb::Ping => ("PING", "PING", "check that the broker responds"),
         }
     }

@@ -13,8 +13,8 @@ use crate::state::{Command, State};
 /// Used only on the Raft thread, apart from setting the limit.
 #[derive(Debug, Default)]
 pub(crate) struct PartitionLimit {
-    /// The limit, and the topic whose creation is exempt from it.
-    limit: OnceLock<(usize, &'static str)>,
+    /// The limit, and the topics whose creation is exempt from it.
+    limit: OnceLock<(usize, &'static [&'static str])>,
     /// The partitions of the proposals that are not applied yet.
     reserved: AtomicUsize,
 }
@@ -26,7 +26,9 @@ impl PartitionLimit {
             return Ok(0);
         };
         let added = match command {
-            Command::CreateTopic { name, config, .. } if name != exempt && !state.topics.contains_key(name) => {
+            Command::CreateTopic { name, config, .. }
+                if !exempt.contains(&name.as_str()) && !state.topics.contains_key(name) =>
+            {
                 config.partitions
             }
             Command::AddPartitions { name, partitions, .. } => {
@@ -47,9 +49,9 @@ impl PartitionLimit {
 }
 
 impl Metadata {
-    /// Makes this node reject partitions beyond `limit` while it is the Raft leader, except those of a new topic named
-    /// `exempt`. Only the first call has an effect.
-    pub fn limit_partitions(&self, limit: usize, exempt: &'static str) {
+    /// Makes this node reject partitions beyond `limit` while it is the Raft leader, except those of the new topics
+    /// in `exempt`. Only the first call has an effect.
+    pub fn limit_partitions(&self, limit: usize, exempt: &'static [&'static str]) {
         self.raft_node.partition_limit.limit.get_or_init(|| (limit, exempt));
     }
 }

@@ -25,6 +25,19 @@ fn declarations(api: Api) -> [Type; 2] {
     match api {
         Api::Produce => pair::<records::ProduceRequest<'_>, records::ProduceResponse<'_>>(),
         Api::InitProducerId => pair::<records::InitProducerIdRequest<'_>, records::InitProducerIdResponse>(),
+        Api::AddPartitionsToTxn => {
+            pair::<transactions::AddPartitionsToTxnRequest<'_>, transactions::AddPartitionsToTxnResponse<'_>>()
+        }
+        Api::AddOffsetsToTxn => {
+            pair::<transactions::AddOffsetsToTxnRequest<'_>, transactions::AddOffsetsToTxnResponse>()
+        }
+        Api::EndTxn => pair::<transactions::EndTxnRequest<'_>, transactions::EndTxnResponse>(),
+        Api::DescribeTransactions => {
+            pair::<transactions::DescribeTransactionsRequest<'_>, transactions::DescribeTransactionsResponse<'_>>()
+        }
+        Api::ListTransactions => {
+            pair::<transactions::ListTransactionsRequest<'_>, transactions::ListTransactionsResponse<'_>>()
+        }
         Api::Fetch => pair::<records::FetchRequest<'_>, records::FetchResponse<'_>>(),
         Api::ListOffsets => pair::<records::ListOffsetsRequest<'_>, records::ListOffsetsResponse<'_>>(),
         Api::FindCoordinator => pair::<groups::FindCoordinatorRequest<'_>, groups::FindCoordinatorResponse<'_>>(),

@@ -13,8 +13,8 @@ use kafka_protocol::messages::create_acls_request::AclCreation;
 use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
 use kafka_protocol::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
 use kafka_protocol::messages::{
-    AlterUserScramCredentialsRequest, CreateAclsRequest, DeleteAclsRequest, FindCoordinatorRequest, ListGroupsRequest,
-    OffsetCommitRequest, SaslAuthenticateRequest, SaslHandshakeRequest,
+    AlterUserScramCredentialsRequest, CreateAclsRequest, DeleteAclsRequest, FindCoordinatorRequest,
+    InitProducerIdRequest, ListGroupsRequest, OffsetCommitRequest, SaslAuthenticateRequest, SaslHandshakeRequest,
 };
 use kafka_protocol::protocol::StrBytes;
 use walrus_common::types::NodeId;
@@ -163,6 +163,14 @@ impl Admin {
         eventually("all coordinators run", || self.kafka.call(&ListGroupsRequest::default(), 2).error_code == 0);
     }
 
+    /// Creates the transactional id `x`.
+    fn start_transactions(&mut self) {
+        let find = FindCoordinatorRequest::default().with_key(text("x")).with_key_type(1);
+        eventually("there is a coordinator", || self.kafka.call(&find, 2).error_code == 0);
+        let init = InitProducerIdRequest::default().with_transactional_id(Some(text("x").into()));
+        assert_eq!(self.kafka.call(&init.with_transaction_timeout_ms(1000), 4).error_code, 0);
+    }
+
     fn commit(&mut self, group: &str, topic: &str) {
         assert_eq!(self.kafka.call(&commit_request(group, topic), 7).topics[0].partitions[0].error_code, 0);
     }
@@ -179,7 +187,7 @@ fn start() -> ((TestBroker, SecurityFiles), Admin) {
 /// Returns the non-zero error codes in the `Debug` form of a Kafka response, each once.
 fn error_codes(response: &str) -> Vec<i16> {
     let code = |rest: &str| rest.split([',', ' ']).next().and_then(|code| code.parse().ok()).expect("an error code");
-    let mut codes: Vec<i16> = response.split(" error_code: ").skip(1).map(code).filter(|code| *code != 0).collect();
+    let mut codes: Vec<i16> = response.split("error_code: ").skip(1).map(code).filter(|code| *code != 0).collect();
     codes.sort_unstable();
     codes.dedup();
     codes

@@ -1,6 +1,7 @@
 //! Every request with the ACLs that it needs. The topics `t` and `empty` exist and `new` does not. `g` is a Kafka group
 //! and `c` a cursor.
 
+use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
 use kafka_protocol::messages::alter_partition_reassignments_request::{ReassignablePartition, ReassignableTopic};
 use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
 use kafka_protocol::messages::create_topics_request::CreatableTopic;
@@ -60,12 +61,16 @@ pub fn text() -> Vec<Row> {
         Row::text(&[(Describe, Cluster)], "METRICS"),
         Row::text(&[(Describe, Cluster)], "CLUSTER status"),
         Row::text(&[(Alter, Cluster)], "CLUSTER upgrade"),
+        Row::text(&[(Alter, Cluster)], "CLUSTER accept-transaction-loss"),
         Row::text(&[(Alter, Cluster)], "LEAVE 9").fails_with("BadRequest"),
     ]
 }
 
 pub fn kafka() -> Vec<Row> {
-    [records(), topics(), configs(), groups(), offsets(), cluster(), security()].into_iter().flatten().collect()
+    [records(), topics(), configs(), groups(), offsets(), coordinator(), cluster(), security()]
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 fn group() -> GroupId {
@@ -82,11 +87,6 @@ fn records() -> Vec<Row> {
         }),
         Row::kafka(&[(IdempotentWrite, Cluster)], |_| m::InitProducerIdRequest::default().with_transactional_id(None))
             .or((Write, Topic("*"))),
-        // Transactions are not supported, and the error for that is the same as for a denial.
-        Row::kafka(&[(Write, TransactionalId("x"))], move |_| {
-            m::InitProducerIdRequest::default().with_transactional_id(transaction())
-        })
-        .fails_with("53"),
         Row::kafka(&[(Read, T)], |at| {
             let mut request = fetch_request("t", 0, 0);
             request.topics[0].topic_id = at.topic.topic_id;
@@ -170,6 +170,33 @@ fn configs() -> Vec<Row> {
     ]
 }
 
+/// The transactional id `x` exists, and has another producer id than these requests.
+fn coordinator() -> Vec<Row> {
+    const X: Resource<'static> = TransactionalId("x");
+    let id = || m::TransactionalId::from(string("x"));
+    vec![
+        Row::kafka(&[(Write, X)], move |_| {
+            m::InitProducerIdRequest::default().with_transactional_id(Some(id())).with_transaction_timeout_ms(1000)
+        }),
+        Row::kafka(&[(Write, X), (Write, T)], move |_| {
+            let topic = AddPartitionsToTxnTopic::default().with_name(name("t")).with_partitions(vec![0]);
+            m::AddPartitionsToTxnRequest::default()
+                .with_v3_and_below_transactional_id(id())
+                .with_v3_and_below_topics(vec![topic])
+        })
+        .fails_with("49"),
+        Row::kafka(&[(Write, X), (Read, G)], move |_| {
+            m::AddOffsetsToTxnRequest::default().with_transactional_id(id()).with_group_id(group())
+        })
+        .fails_with("49"),
+        Row::kafka(&[(Write, X)], move |_| m::EndTxnRequest::default().with_transactional_id(id())).fails_with("49"),
+        Row::kafka(&[(Describe, X)], move |_| {
+            m::DescribeTransactionsRequest::default().with_transactional_ids(vec![id()])
+        }),
+        Row::kafka(&[(Describe, X)], |_| m::ListTransactionsRequest::default()).shows("\"x\""),
+    ]
+}
+
 fn groups() -> Vec<Row> {
     let find = |version, key| match version {
         ..4 => m::FindCoordinatorRequest::default().with_key(string(key)),
@@ -177,9 +204,7 @@ fn groups() -> Vec<Row> {
     };
     vec![
         Row::kafka(&[(Describe, G)], move |at| find(at.version, "g")),
-        Row::kafka(&[(Describe, TransactionalId("x"))], move |at| find(at.version, "x").with_key_type(1))
-            .since(1)
-            .fails_with("53"),
+        Row::kafka(&[(Describe, TransactionalId("x"))], move |at| find(at.version, "x").with_key_type(1)).since(1),
         // The session timeout of 0 is invalid, which saves the wait for a rebalance.
         Row::kafka(&[(Read, G)], |_| {
             let protocols = vec![JoinGroupRequestProtocol::default().with_name(string("range"))];

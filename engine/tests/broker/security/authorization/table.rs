@@ -179,6 +179,7 @@ struct Bench {
 impl Bench {
     fn new(mut admin: Admin) -> Self {
         admin.start_coordinators();
+        admin.start_transactions();
         admin.run(&["REGISTER empty"]);
         let mut lines = RawClient::connect(admin.address);
         lines.send_bytes(format!("AUTH {USER} {PASSWORD}\n").as_bytes());

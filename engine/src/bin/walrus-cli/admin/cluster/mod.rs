@@ -7,7 +7,7 @@ mod wait;
 use std::time::Duration;
 
 use clap::Subcommand;
-use serde_json::Value;
+use serde_json::{Value, json};
 use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 
@@ -44,6 +44,8 @@ pub(crate) enum ClusterCommand {
         /// The new feature level; defaults to the highest that any node supports
         level: Option<u32>,
     },
+    /// Resume the transaction coordinators whose logs have lost records; they forget their transactions
+    AcceptTransactionLoss,
 }
 
 impl ClusterCommand {
@@ -55,6 +57,7 @@ impl ClusterCommand {
                 wait::decommission(session, node_id, lost, max_wait)
             }
             ClusterCommand::Upgrade { level } => upgrade(session, level.map(Level)),
+            ClusterCommand::AcceptTransactionLoss => accept_transaction_loss(session),
         }
     }
 }
@@ -65,6 +68,18 @@ pub(crate) fn start_removal(session: &mut Session, node_id: NodeId, lost: bool) 
     session.confirm(&format!("Remove node {node_id} from the cluster{loss}?"))?;
     let client = session.client()?;
     Ok(if lost { client.leave_lost(node_id) } else { client.leave(node_id) }?)
+}
+
+fn accept_transaction_loss(session: &mut Session) -> Result<(), Failure> {
+    session
+        .confirm("Forget the transactions of coordinators that have lost records? Some may stay partly committed.")?;
+    let resumed: Vec<String> = parse_reply(session.client()?.accept_transaction_loss()?)?;
+    let message = if resumed.is_empty() {
+        "no transaction coordinator has lost records".to_owned()
+    } else {
+        format!("resumed the coordinators of {}; now abort the transactions that they left open", resumed.join(", "))
+    };
+    Ok(session.output.done(json!({ "resumed": resumed }), &message)?)
 }
 
 fn upgrade(session: &mut Session, level: Option<Level>) -> Result<(), Failure> {

@@ -1,0 +1,269 @@
+//! The transaction coordinator, which decides whether each of Kafka's transactions commits or aborts.
+//!
+//! ```text
+//! producer ──▶ coordinator (leader of the id's internal partition) ──▶ record: the decisions
+//!                 │ each change is one record in that partition's log
+//!                 ▼
+//!              log::state_log ──▶ committed ──▶ background ──▶ markers ──▶ the participants' leaders
+//!                 ▲                                                               │
+//!                 └───────── peers ◀── verification of a producer's first write ──┘
+//! ```
+//! [`crate::log::transactions`] is the participants' side. `docs/transactions.md` describes the guarantees.
+
+mod background;
+mod batcher;
+mod coordinator;
+#[cfg(test)]
+mod golden;
+mod peers;
+mod record;
+mod state;
+#[cfg(all(test, not(feature = "sim")))]
+mod tests;
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use tokio::task::JoinSet;
+use walrus_common::histogram::Histogram;
+use walrus_common::level::Level;
+use walrus_common::types::{TopicSettings, partition_name};
+
+use self::background::WriteMarkers;
+use self::batcher::Batcher;
+pub use self::coordinator::Coordinator;
+use self::peers::{Remote, Request, Response, Verified};
+pub use self::record::{Phase, Record};
+use crate::config::Config;
+use crate::error::{BrokerError, ErrorKind};
+use crate::groups::kafka::{self, TRANSACTIONS_TOPIC};
+use crate::log::Log;
+use crate::log::partition::{Partition, Route};
+use crate::log::state_log::NotLeader;
+use crate::log::transactions::{BoxFuture, Verification, Verifier, VerifyError};
+
+/// Number of internal partitions. Changing it would rehash the transactional ids.
+const PARTITIONS: u32 = 16;
+/// Segment size of the internal topic. The log is compacted after a segment that is at least half full.
+const SEGMENT_BYTES: u64 = 32 << 20;
+/// The longest timeout that a producer may request: one hour, which is Flink's default.
+const TIMEOUT_MS_MAX: u32 = 3_600_000;
+
+/// Returns the settings with which the internal topic is created. Like the groups' topic, it is fsynced and every node
+/// is a replica. If a power cut could erase a decision, the participants could get opposite markers.
+pub fn topic_settings(config: &Config) -> TopicSettings {
+    TopicSettings { partitions: Some(PARTITIONS), segment_bytes: Some(SEGMENT_BYTES), ..kafka::topic_settings(config) }
+}
+
+/// The reason why a coordinator rejected a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TransactionError {
+    /// Another node coordinates the id, or soon will. The request may have taken effect.
+    NotCoordinator,
+    /// The internal topic does not exist yet, or the coordinator's log has lost records.
+    NoCoordinator,
+    /// The transactional id is unknown, or has another producer id.
+    UnknownProducer,
+    /// The producer's epoch is not the current one.
+    Fenced,
+    /// There is no transaction to end, or it has had the opposite outcome.
+    InvalidState,
+    /// The transaction timeout is not positive, or exceeds the maximum.
+    InvalidTimeout,
+    /// The markers of the previous transaction are still being written.
+    Concurrent,
+    /// A participant is being recovered, so it is not yet known whether it has lost records.
+    Recovering,
+    /// There is no memory for another id or participant.
+    Full,
+    /// The `EndTxn` may be a delayed one. The caller must close the connection, so that a live client retries.
+    OldConnection,
+}
+
+impl From<NotLeader> for TransactionError {
+    fn from(_: NotLeader) -> Self {
+        TransactionError::NotCoordinator
+    }
+}
+
+impl From<TransactionError> for VerifyError {
+    fn from(error: TransactionError) -> Self {
+        match error {
+            TransactionError::UnknownProducer => VerifyError::UnknownProducer,
+            TransactionError::Fenced => VerifyError::Fenced,
+            _ => VerifyError::Unavailable,
+        }
+    }
+}
+
+/// The position of a client connection in the order in which this node accepted them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ConnectionNumber(u64);
+
+/// The transactions that this node has decided since it started.
+#[derive(Debug, Default)]
+pub struct Counters {
+    pub committed: AtomicU64,
+    /// Does not include `timed_out`.
+    pub aborted: AtomicU64,
+    pub timed_out: AtomicU64,
+    /// Time from a decision until all its markers are committed.
+    pub completion: Histogram,
+}
+
+/// The current state of this node's coordinators.
+#[derive(Debug, Default)]
+pub struct Statistics {
+    pub ids: u64,
+    pub ongoing: u64,
+    /// Transactions that are decided, and wait for markers.
+    pub completing: u64,
+    /// Memory charged against `--transaction-state-bytes`.
+    pub bytes: u64,
+    /// Coordinators whose log has lost records.
+    pub damaged: u64,
+}
+
+/// What the coordinators of a node share.
+struct Shared {
+    log: Arc<Log>,
+    markers: Arc<Batcher<WriteMarkers>>,
+    /// Number of client connections so far.
+    connections: AtomicU64,
+    counters: Counters,
+}
+
+impl Shared {
+    fn next_connection(&self) -> ConnectionNumber {
+        ConnectionNumber(self.connections.load(Ordering::SeqCst))
+    }
+}
+
+/// This node's coordinators, one per internal partition. There are none until a client first uses a transaction.
+pub struct Coordinators {
+    shared: Arc<Shared>,
+    remote: Arc<Batcher<Remote>>,
+    by_partition: OnceLock<Vec<Arc<Coordinator>>>,
+}
+
+impl Coordinators {
+    pub fn new(log: Arc<Log>) -> Self {
+        let (markers, remote) =
+            (Batcher::new(WriteMarkers(Arc::clone(&log))), Batcher::new(Remote::new(Arc::clone(&log))));
+        let shared = Arc::new(Shared { log, markers, connections: AtomicU64::new(0), counters: Counters::default() });
+        Coordinators { shared, remote, by_partition: OnceLock::new() }
+    }
+
+    /// Numbers a client connection. Call this before any of its requests is read.
+    pub fn number_connection(&self) -> ConnectionNumber {
+        ConnectionNumber(self.shared.connections.fetch_add(1, Ordering::SeqCst))
+    }
+
+    /// Returns the coordinators of all internal partitions, including those that other nodes lead.
+    pub fn all(&self) -> &[Arc<Coordinator>] {
+        let create = || {
+            let log = Some(&self.shared.log).filter(|log| log.metadata.level() >= Level::TRANSACTIONS)?;
+            let partitions =
+                (0..PARTITIONS).map(|number| log.partitions.get(&partition_name(TRANSACTIONS_TOPIC, number)));
+            let partitions: Vec<Arc<Partition>> = partitions.collect::<Option<_>>()?;
+            let new = |partition| Arc::new(Coordinator::new(Arc::clone(&self.shared), partition));
+            Some(self.by_partition.get_or_init(|| partitions.into_iter().map(new).collect()))
+        };
+        self.by_partition.get().or_else(create).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns a transactional id's coordinator. If another node leads the id's partition, its methods fail with
+    /// [`TransactionError::NotCoordinator`].
+    pub fn of(&self, id: &str) -> Result<Arc<Coordinator>, TransactionError> {
+        let number = crc_fast::crc32_iscsi(id.as_bytes()) % PARTITIONS;
+        self.all().get(number as usize).cloned().ok_or(TransactionError::NoCoordinator)
+    }
+
+    pub fn counters(&self) -> &Counters {
+        &self.shared.counters
+    }
+
+    /// Sums up the state in memory, which may be stale.
+    pub fn statistics(&self) -> Statistics {
+        let mut total = Statistics::default();
+        for coordinator in self.all() {
+            coordinator.state.peek(|state| state.count(&mut total));
+        }
+        total
+    }
+
+    /// Runs the coordinators' background work until the broker stops.
+    pub async fn run(self: Arc<Self>) {
+        let running = async {
+            let mut applied = self.shared.log.applied_here.subscribe();
+            while self.all().is_empty() && applied.changed().await.is_ok() {}
+            self.all().iter().cloned().map(Coordinator::run).collect::<JoinSet<()>>().join_all().await;
+        };
+        tokio::select! {
+            () = running => {}
+            () = self.shared.log.shutdown.stopping() => {}
+        }
+    }
+
+    /// Makes the coordinators on all nodes resume whose logs have lost records, and returns the names of their
+    /// partitions. Fails with `NotReady` if a coordinator cannot be reached; the others resume anyway.
+    pub async fn accept_loss(&self) -> Result<Vec<String>, BrokerError> {
+        self.shared.log.catch_up().await?;
+        let (mut resumed, mut unreachable) = (Vec::new(), Vec::new());
+        for (partition, coordinator) in (0..).zip(self.all()) {
+            let accepted = match coordinator.route() {
+                Route::Node(node_id) => match self.remote.call.ask(node_id, &Request::AcceptLoss { partition }).await {
+                    Some(Response::LossAccepted(accepted)) => accepted,
+                    _ => None,
+                },
+                _ => self.accept_loss_here(partition).await,
+            };
+            match accepted {
+                Some(true) => resumed.push(coordinator.partition.name.to_string()),
+                Some(false) => {}
+                None => unreachable.push(&*coordinator.partition.name),
+            }
+        }
+        if unreachable.is_empty() {
+            return Ok(resumed);
+        }
+        let text = format!("failed to reach the coordinators of {}; try again", unreachable.join(", "));
+        Err(BrokerError::new(ErrorKind::NotReady, text))
+    }
+
+    async fn accept_loss_here(&self, partition: u32) -> Option<bool> {
+        let coordinator = self.all().get(partition as usize).filter(|it| it.route() == Route::Here)?;
+        let is_accepted = coordinator.accept_loss().await.ok()?;
+        if is_accepted {
+            tracing::warn!(partition = %coordinator.partition.name, "accepted the loss of transaction state");
+        }
+        Some(is_accepted)
+    }
+
+    async fn verify_here(&self, request: &Verification) -> Verified {
+        // Waiting for a leader would delay the other requests of the batch.
+        let verified = match self.of(&request.transactional_id) {
+            Ok(coordinator) if coordinator.route() == Route::Here => coordinator.verify(request).await,
+            _ => Err(TransactionError::NotCoordinator),
+        };
+        verified.unwrap_or_else(|error| vec![Err(error.into()); request.partitions.len()])
+    }
+
+    async fn verify_anywhere(&self, request: Verification) -> Verified {
+        let count = request.partitions.len();
+        if self.all().is_empty() && self.shared.log.catch_up().await.is_ok() && self.all().is_empty() {
+            return vec![Err(VerifyError::UnknownProducer); count];
+        }
+        let Ok(Route::Node(node_id)) = self.of(&request.transactional_id).map(|coordinator| coordinator.route()) else {
+            return self.verify_here(&request).await;
+        };
+        let verified = self.remote.submit(node_id, vec![request]).remove(0).await;
+        verified.unwrap_or_else(|_| vec![Err(VerifyError::Unavailable); count])
+    }
+}
+
+impl Verifier for Coordinators {
+    fn verify(&self, request: Verification) -> BoxFuture<'_, Verified> {
+        Box::pin(self.verify_anywhere(request))
+    }
+}

@@ -1,0 +1,108 @@
+//! What other nodes ask a transaction coordinator, over the peer port. Any change to these messages needs a new feature
+//! level. They use the framing of [`crate::log::rpc`].
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use serde::{Deserialize, Serialize};
+use walrus_common::types::NodeId;
+use walrus_peer::frame::read_frame;
+use walrus_peer::rpc::{self, RpcPool};
+use walrus_security::Stream;
+
+use super::Coordinators;
+use super::batcher::{CALLS_MAX, Call};
+use crate::log::Log;
+use crate::log::replication::messages::Purpose;
+use crate::log::rpc::messages::{decode_call, encode_call};
+use crate::log::transactions::{TransactionNumber, Verification, VerifyError};
+
+/// Timeout for a response.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The result of a [`Verification`], for each of its partitions.
+pub(super) type Verified = Vec<Result<TransactionNumber, VerifyError>>;
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) enum Request {
+    Verify(Vec<Verification>),
+    /// Accepts the loss of records in this partition of the internal topic.
+    AcceptLoss {
+        partition: u32,
+    },
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) enum Response {
+    Verified(Vec<Verified>),
+    /// Whether there was a loss to accept, or `None` if the node is not the coordinator.
+    LossAccepted(Option<bool>),
+}
+
+/// Sends requests to the coordinators on other nodes.
+pub(super) struct Remote {
+    log: Arc<Log>,
+    pool: RpcPool,
+}
+
+impl Remote {
+    pub(super) fn new(log: Arc<Log>) -> Self {
+        Remote { pool: RpcPool::new(log.peers.clone(), Purpose::Transactions as u8, CALLS_MAX), log }
+    }
+
+    /// Returns the node's response, or `None` if there is none in time.
+    pub(super) async fn ask(&self, node_id: NodeId, request: &Request) -> Option<Response> {
+        let response = async {
+            // A connection of an older generation may lead to a process that has been replaced.
+            let generation = self.log.peers.generation(node_id);
+            let mut connection = match self.pool.take(node_id).filter(|kept| kept.generation >= generation) {
+                Some(connection) => connection,
+                None => self.pool.connect(node_id).await.ok()?,
+            };
+            let frame = rpc::exchange(&mut connection, &encode_call(request, &[])).await.ok()?;
+            self.pool.keep(connection);
+            decode_call(frame).ok().map(|(response, _)| response)
+        };
+        tokio::time::timeout(self.log.scaled(TIMEOUT), response).await.ok()?
+    }
+}
+
+impl Call for Remote {
+    type Request = Verification;
+    type Response = Verified;
+
+    const BATCH_MAX: usize = 64;
+
+    async fn call(&self, node_id: NodeId, requests: Vec<Verification>) -> Vec<Verified> {
+        match self.ask(node_id, &Request::Verify(requests)).await {
+            Some(Response::Verified(verified)) => verified,
+            _ => Vec::new(),
+        }
+    }
+}
+
+impl Coordinators {
+    /// Responds to another node until it closes the connection.
+    pub async fn serve(&self, mut stream: Stream) -> io::Result<()> {
+        stream.set_nodelay(true)?;
+        let mut input = BytesMut::new();
+        while let Some(frame) = read_frame(&mut stream, &mut input).await? {
+            let response = match decode_call(frame).map_err(io::Error::other)?.0 {
+                Request::Verify(requests) => {
+                    let mut verified = Vec::with_capacity(requests.len());
+                    for request in &requests {
+                        verified.push(self.verify_here(request).await);
+                    }
+                    Response::Verified(verified)
+                }
+                Request::AcceptLoss { partition } => Response::LossAccepted(self.accept_loss_here(partition).await),
+            };
+            stream.send(&encode_call(&response, &[])).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,149 @@
+//! Black-box tests of the transaction coordinator.
+
+use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
+use kafka_protocol::messages::{
+    AddPartitionsToTxnRequest, ApiVersionsRequest, DescribeTransactionsRequest, EndTxnRequest, FindCoordinatorRequest,
+    InitProducerIdRequest, ListTransactionsRequest, ProducerId, TransactionalId,
+};
+use kafka_protocol::protocol::{Request, StrBytes};
+use walrus_testkit::eventually;
+use walrus_testkit::frames::name;
+
+use crate::kafka::client::Client;
+use crate::support::TestBroker;
+
+fn id(text: &str) -> TransactionalId {
+    StrBytes::from_string(text.to_owned()).into()
+}
+
+fn find() -> FindCoordinatorRequest {
+    FindCoordinatorRequest::default().with_key("x".into()).with_key_type(1)
+}
+
+/// Returns a new connection, once all coordinators have loaded their state.
+fn connect(broker: &TestBroker) -> Client {
+    let mut client = Client::connect(broker);
+    eventually("there is a coordinator", || client.call(&find(), 2).error_code == 0);
+    eventually("all coordinators run", || client.call(&ListTransactionsRequest::default(), 0).error_code == 0);
+    let mut client = Client::connect(broker);
+    // The broker has accepted the connection once it responds.
+    client.call(&ApiVersionsRequest::default(), 0);
+    client
+}
+
+fn init_request(name: &str, timeout_ms: i32) -> InitProducerIdRequest {
+    InitProducerIdRequest::default().with_transactional_id(Some(id(name))).with_transaction_timeout_ms(timeout_ms)
+}
+
+/// An instance of the transactional id `x`.
+#[derive(Clone, Copy)]
+struct Producer(ProducerId, i16);
+
+impl Producer {
+    fn init(broker: &TestBroker, timeout_ms: i32) -> Self {
+        assert_eq!(broker.client().call("REGISTER t"), "OK");
+        let given = connect(broker).call(&init_request("x", timeout_ms), 4);
+        assert_eq!(given.error_code, 0);
+        Producer(given.producer_id, given.producer_epoch)
+    }
+
+    /// Adds partition 0 of each topic, and returns the error codes.
+    fn add(self, client: &mut Client, topics: &[&str]) -> Vec<i16> {
+        let topic = |topic: &&str| AddPartitionsToTxnTopic::default().with_name(name(topic)).with_partitions(vec![0]);
+        let request = AddPartitionsToTxnRequest::default()
+            .with_v3_and_below_transactional_id(id("x"))
+            .with_v3_and_below_producer_id(self.0)
+            .with_v3_and_below_producer_epoch(self.1)
+            .with_v3_and_below_topics(topics.iter().map(topic).collect());
+        let results = client.call(&request, 3).results_by_topic_v3_and_below;
+        results.iter().map(|topic| topic.results_by_partition[0].partition_error_code).collect()
+    }
+
+    fn end(self, committed: bool) -> EndTxnRequest {
+        let request = EndTxnRequest::default().with_transactional_id(id("x")).with_committed(committed);
+        request.with_producer_id(self.0).with_producer_epoch(self.1)
+    }
+}
+
+fn state(client: &mut Client) -> String {
+    let request = DescribeTransactionsRequest::default().with_transactional_ids(vec![id("x")]);
+    client.call(&request, 0).transaction_states[0].transaction_state.to_string()
+}
+
+fn markers(broker: &TestBroker) -> u64 {
+    broker.client().json("STATE t")["next_offset"].as_u64().expect("an offset")
+}
+
+/// KAFKA-17754.
+#[test]
+fn a_delayed_commit_does_not_end_the_next_transaction() {
+    let broker = TestBroker::start();
+    let (producer, mut abandoned) = (Producer::init(&broker, 600_000), connect(&broker));
+    assert_eq!(producer.add(&mut abandoned, &["t"]), [0]);
+    let mut current = connect(&broker);
+    assert_eq!(current.call(&producer.end(true), 3).error_code, 0);
+    assert_eq!(producer.add(&mut current, &["t"]), [0]);
+    abandoned.send(&producer.end(true), 3);
+    abandoned.expect_closed();
+    assert_eq!(state(&mut current), "Ongoing");
+    assert_eq!(current.call(&producer.end(false), 3).error_code, 0);
+}
+
+#[test]
+fn the_next_coordinator_continues_a_transaction_and_repeats_its_markers() {
+    // Without the periodic cleanup, the log never says that the markers are written.
+    let mut broker = TestBroker::start_with(|config| config.monitor_check_ms = 3_600_000);
+    let producer = Producer::init(&broker, 600_000);
+    assert_eq!(producer.add(&mut connect(&broker), &["t"]), [0]);
+    broker.restart();
+    assert_eq!(connect(&broker).call(&producer.end(true), 3).error_code, 0);
+    eventually("the marker is written", || markers(&broker) == 1);
+    broker.restart();
+    eventually("the marker is written again", || markers(&broker) == 2);
+    let mut client = connect(&broker);
+    assert_eq!([true, false].map(|commit| client.call(&producer.end(commit), 3).error_code), [0, 48]);
+}
+
+#[test]
+fn a_timeout_does_not_wait_for_the_periodic_cleanup() {
+    let broker = TestBroker::start_with(|config| config.monitor_check_ms = 3_600_000);
+    let (producer, mut client) = (Producer::init(&broker, 50), connect(&broker));
+    assert_eq!(producer.add(&mut client, &["t"]), [0]);
+    eventually("the transaction is aborted", || state(&mut client) == "CompleteAbort");
+    assert_eq!([1, 2].map(|version| client.call(&producer.end(true), version).error_code), [47, 90]);
+    let again = init_request("x", 50).with_producer_id(producer.0).with_producer_epoch(producer.1);
+    assert_eq!(client.call(&again, 4).producer_epoch, 1);
+}
+
+#[test]
+fn no_partition_is_added_if_one_cannot_be() {
+    let broker = TestBroker::start();
+    let (producer, mut client) = (Producer::init(&broker, 600_000), connect(&broker));
+    assert_eq!(producer.add(&mut client, &["t", "missing", "__transaction_state"]), [55, 3, 17]);
+    assert_eq!(state(&mut client), "Empty");
+}
+
+#[test]
+fn new_ids_are_rejected_when_their_memory_is_full() {
+    let broker = TestBroker::start_with(|config| config.transaction_state_bytes = 1 << 20);
+    let (producer, mut client) = (Producer::init(&broker, 600_000), connect(&broker));
+    let long = |number| init_request(&format!("{number:020000}"), 1000);
+    let rejected = (0..17).map(|number| client.call(&long(number), 4).error_code).find(|code| *code != 0);
+    assert_eq!(rejected, Some(44), "POLICY_VIOLATION");
+    assert_eq!(producer.add(&mut client, &["t"]), [0]);
+    assert_eq!(client.call(&init_request("", 1000), 4).error_code, 42);
+}
+
+#[test]
+fn below_their_feature_level_transactions_are_rejected_with_the_remedy() {
+    let broker = TestBroker::start_with(|config| config.levels = "1".parse().expect("a level"));
+    let mut client = Client::connect(&broker);
+    for (version, code) in [(2, 53), (3, 35)] {
+        let found = client.call(&find(), version);
+        assert_eq!(found.error_code, code);
+        assert!(found.error_message.is_some_and(|text| text.contains("walrus-cli cluster upgrade")));
+    }
+    let offered = client.call(&ApiVersionsRequest::default(), 0).api_keys;
+    assert!(offered.iter().all(|api| api.api_key != EndTxnRequest::KEY));
+    assert_eq!(broker.client().call("TOPICS"), "[]");
+}
