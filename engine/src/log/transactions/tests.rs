@@ -26,7 +26,7 @@ impl Cluster {
     fn start(nodes: usize, settings: &str) -> Self {
         let dirs: Vec<TempDir> = (0..nodes).map(|_| tempdir().expect("a directory")).collect();
         let nodes = Running::start_cluster(&dirs.iter().map(TempDir::path).collect::<Vec<_>>());
-        nodes[0].client().call_raw(format!("REGISTER t {settings}").as_bytes()).expect("is registered");
+        nodes[0].client().call_raw(format!("REGISTER t {settings}").trim_end().as_bytes()).expect("is registered");
         Cluster { nodes, sequences: BTreeMap::new(), dirs }
     }
 

@@ -9,9 +9,9 @@
 //! the offsets that records are missing.
 
 use serde::{Deserialize, Serialize};
-use walrus_common::types::Offset;
+use walrus_common::types::{Offset, SegmentUid};
 
-use super::{PartitionInfo, Phase, TopicConfig};
+use super::{Outcome, PartitionInfo, Phase, Replica, State, TopicConfig};
 
 /// Upper bound on the records in one append: a frame is smaller than 4 GiB, and a record takes at least 4 bytes.
 const APPEND_RECORDS_MAX: u64 = 1 << 30;
@@ -37,6 +37,21 @@ impl TopicConfig {
     /// below `segment_entries` and overshoot it.
     pub(super) fn indices_max(&self) -> u64 {
         self.segment_entries.min(SEGMENT_RECORDS_MAX) + APPEND_RECORDS_MAX
+    }
+}
+
+impl State {
+    pub(super) fn record_loss(&mut self, uid: SegmentUid, replicas: &[Replica], count: u64, left: u64) -> Outcome {
+        let changed = self.commands;
+        let Some(partition) = self.partitions.get_mut(&uid.partition_id) else { return Outcome::Stale };
+        let meant = partition.segments.index_of(uid.number).filter(|index| {
+            let segment = &partition.segments[*index];
+            matches!(segment.phase, Phase::Sealed { count: is, .. } if is == count) && segment.replicas == replicas
+        });
+        let Some(index) = meant.filter(|_| left < count) else { return Outcome::Stale };
+        partition.truncate_sealed(index, left);
+        partition.changed = changed;
+        Outcome::Applied(vec![true])
     }
 }
 

@@ -392,19 +392,6 @@ impl State {
         Outcome::Applied(vec![true])
     }
 
-    fn record_loss(&mut self, uid: SegmentUid, replicas: &[Replica], count: u64, left: u64) -> Outcome {
-        let changed = self.commands;
-        let Some(partition) = self.partitions.get_mut(&uid.partition_id) else { return Outcome::Stale };
-        let meant = partition.segments.index_of(uid.number).filter(|index| {
-            let segment = &partition.segments[*index];
-            matches!(segment.phase, Phase::Sealed { count: is, .. } if is == count) && segment.replicas == replicas
-        });
-        let Some(index) = meant.filter(|_| left < count) else { return Outcome::Stale };
-        partition.truncate_sealed(index, left);
-        partition.changed = changed;
-        Outcome::Applied(vec![true])
-    }
-
     pub(crate) fn trim(&mut self, partition_id: PartitionId, upto: Offset) -> Outcome {
         let changed = self.commands;
         let Some(partition) = self.partitions.get_mut(&partition_id) else { return Outcome::Stale };
