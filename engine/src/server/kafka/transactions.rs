@@ -278,7 +278,7 @@ impl Connection {
         };
         let listing = async {
             let mut listed = Vec::new();
-            // A partition without a leader fails the request: Flink aborts only the transactions that it is told about.
+            // A partition without a leader fails the request: Flink aborts only the transactions in the list.
             for coordinator in broker.transactions.all().iter().filter(|it| !matches!(it.route(), Route::Node(_))) {
                 listed.extend(coordinator.list(&select).await?);
             }
