@@ -187,7 +187,8 @@ fn start() -> ((TestBroker, SecurityFiles), Admin) {
 /// Returns the non-zero error codes in the `Debug` form of a Kafka response, each once.
 fn error_codes(response: &str) -> Vec<i16> {
     let code = |rest: &str| rest.split([',', ' ']).next().and_then(|code| code.parse().ok()).expect("an error code");
-    let mut codes: Vec<i16> = response.split("error_code: ").skip(1).map(code).filter(|code| *code != 0).collect();
+    let response = response.replace("partition_error_code", "error_code");
+    let mut codes: Vec<i16> = response.split(" error_code: ").skip(1).map(code).filter(|code| *code != 0).collect();
     codes.sort_unstable();
     codes.dedup();
     codes
