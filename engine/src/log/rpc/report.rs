@@ -8,7 +8,7 @@ use walrus_store::Segment;
 use super::messages::{LedPartition, NodeReport};
 use crate::log::Log;
 use crate::log::partition::Partition;
-use crate::log::transactions::try_last_stable_offset;
+use crate::log::partition::transactions::try_last_stable_offset;
 
 /// Returns this node's report.
 pub fn report(log: &Log) -> NodeReport {

@@ -361,7 +361,7 @@ impl Read {
 
     /// Adds the record values of Kafka batches that begin at `offsets.start`. Returns false unless the read has
     /// reached `offsets.end`. A read stops before an offset that has no record.
-    pub(in crate::log) fn add_payloads(
+    pub(crate) fn add_payloads(
         &mut self,
         batches: &[u8],
         offsets: Range<Offset>,
