@@ -40,7 +40,7 @@ pub enum ErrorKind {
     InvalidConfig,
     /// A record or batch exceeds the topic's size limit. It was not stored.
     MessageTooLarge,
-    /// A record violates one of the topic's other limits. Its batch was not stored.
+    /// A record violates one of the topic's other rules. Its batch was not stored.
     InvalidRecord,
     /// A record's timestamp is outside the range that the topic allows. Its batch was not stored.
     InvalidTimestamp,
@@ -63,6 +63,9 @@ pub enum ErrorKind {
     /// The producer's transaction does not allow the request, which had no effect. Nodes never send this to each other.
     #[serde(skip)]
     InvalidTransactionState,
+    /// The topic's cleanup policy does not allow the request, which had no effect. Nodes never send this to each other.
+    #[serde(skip)]
+    PolicyViolation,
     /// The client has not logged in, or its login has failed. Nodes never send this to each other.
     #[serde(skip)]
     Unauthenticated,

@@ -144,7 +144,7 @@ pub(super) fn config_of(node: &Config, settings: TopicSettings) -> TopicConfig {
     TopicConfig {
         partitions,
         rotation: settings.rotation.unwrap_or(if partitions > 1 { Rotation::Balance } else { Rotation::Always }),
-        compact: false,
+        ignores_retention: false,
         replicas: settings.replicas.unwrap_or(REPLICAS_DEFAULT),
         durability: settings.durability.unwrap_or(node.default_durability),
         acks: settings.acks.unwrap_or_default(),
@@ -266,6 +266,11 @@ async fn wait_until_in_effect(broker: &Arc<Broker>, name: &str) -> Result<(), Br
 pub async fn delete_records(broker: &Broker, name: &str, upto: Option<Offset>) -> Result<Offset, BrokerError> {
     reject_internal(name)?;
     let partition = broker.log.partition(name).await?;
+    let config = partition.config();
+    if config.ignores_retention && config.compaction(broker.log.metadata.level()).is_some() {
+        let text = "a compacted topic keeps the last record of each key; add `delete` to its cleanup.policy first";
+        return Err(BrokerError::new(ErrorKind::PolicyViolation, text));
+    }
     let (first, high_watermark) = broker.offsets(&partition).ok_or_else(BrokerError::no_leader)?;
     let upto = upto.unwrap_or_else(|| partition.chain().end_of_records(high_watermark));
     if upto > high_watermark {

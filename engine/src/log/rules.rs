@@ -1,4 +1,4 @@
-//! Applies a topic's [`AppendRules`] to an append: size limits, timestamps, and the minimum number of replicas.
+//! Applies a topic's [`AppendRules`] to an append: size limits, keys, timestamps, and the minimum number of replicas.
 //!
 //! **Invariant:** a batch that was first appended under `min.insync.replicas` is acknowledged only if that many
 //! replicas have stored it. A client can learn its offsets in three ways, and each has a guard:
@@ -11,6 +11,7 @@
 //!
 //! The write quorum stays a majority, so recovery and reads continue while the minimum cannot be met.
 
+use walrus_common::level::Level;
 use walrus_common::records::kafka::{RecordBatch, TIME_AHEAD_MS_MAX};
 use walrus_common::types::Offset;
 use walrus_metadata::state::{AppendRules, Phase};
@@ -44,6 +45,23 @@ pub fn admit_records<'a>(
     }
     check_size(rules, records.first().map_or(0, |first| first.len()))?;
     Ok(&records[..records.iter().take_while(|record| record.len() <= limit as usize).count()])
+}
+
+/// Rejects a record without a key, for a topic whose policy has `compact`. Below the level of compaction such a topic
+/// keeps all records, and its writers must not fail in the middle of a rolling upgrade.
+#[cold]
+pub(super) fn reject_keyless(log: &Log, is_text: bool) -> Result<(), BrokerError> {
+    if log.metadata.level() < Level::COMPACTION {
+        return Ok(());
+    }
+    let text = if is_text {
+        "a compacted topic needs a key in every record, and text records have none; nothing was stored. Use \
+         `walrus-cli produce` or a Kafka client"
+    } else {
+        "a compacted topic needs a key in every record; nothing was stored. Give each record a key, or remove \
+         `compact` from the topic's cleanup.policy"
+    };
+    Err(BrokerError::new(ErrorKind::InvalidRecord, text))
 }
 
 /// Checks the size and the timestamps of a producer's batch.

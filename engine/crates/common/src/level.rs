@@ -9,7 +9,7 @@
 //! |---|---|
 //! | 1 | Everything up to and including the levels themselves |
 //! | 2 | Unreleased: users, ACLs, quotas; the console's requests to other nodes; hidden cluster id; partition limit |
-//! | | Transactions |
+//! | | Transactions; log compaction |
 //!
 //! CONTRIBUTING.md describes how to put a feature behind a level.
 
@@ -38,6 +38,8 @@ impl Level {
     pub const PARTITION_LIMIT: Level = Level(2);
     /// Kafka's transactions: the coordinator's log, markers, and the requests between coordinators and leaders.
     pub const TRANSACTIONS: Level = Level(2);
+    /// Log compaction: the commands and requests of a pass, and segments that lack some of their records.
+    pub const COMPACTION: Level = Level(2);
 }
 
 impl Default for Level {

@@ -85,7 +85,7 @@ fn topic_row(state: &State, name: &str, totals: &TopicTotals) -> Value {
         "replicas": config.map(|config| state.target_replicas(config)),
         "durability": config.map(|config| config.effective_durability().to_string()),
         "retention_ms": config.and_then(TopicConfig::effective_retention_ms),
-        "retention_bytes": config.and_then(|config| config.retention_bytes.filter(|_| !config.compact)),
+        "retention_bytes": config.and_then(TopicConfig::effective_retention_bytes),
     })
 }
 

@@ -15,7 +15,6 @@ use crate::config::Config;
 pub(super) const UNLIMITED: &str = "9223372036854775807";
 
 const NO_EFFECT: &str = "None.";
-const COMPACTION: &str = "None until compaction is implemented.";
 
 type Check = fn(&str, &Config) -> Result<(), String>;
 type Apply = fn(&mut TopicConfig, Option<&str>, &Config);
@@ -49,8 +48,9 @@ impl Setting {
         Setting { effect, apply, ..self }
     }
 
-    const fn for_compaction(self) -> Self {
-        Setting { effect: COMPACTION, ..self }
+    /// Describes a setting that changes no field of the topic's config.
+    const fn explain(self, effect: &'static str) -> Self {
+        Setting { effect, ..self }
     }
 
     const fn check(self, check: Check) -> Self {
@@ -70,13 +70,16 @@ const CODECS: Kind = Kind::Word(&["producer", "uncompressed", "gzip", "snappy", 
 const POLICIES: Kind = Kind::Words(&["compact", "delete"]);
 const TIMESTAMP_TYPES: Kind = Kind::Word(&["CreateTime", "LogAppendTime"]);
 
-/// The settings that have an effect, then those for compaction, then the rest.
+/// The settings that have an effect, then the rest. [`TopicConfig::compaction`] reads those for compaction.
 pub(super) static SETTINGS: &[Setting] = &[
     setting("cleanup.policy", "log.cleanup.policy", POLICIES, "delete")
-        .effect("Retention applies only with `delete`. `compact` does not remove records yet.", |topic, value, _| {
-            topic.compact = value.is_some_and(|policy| items(policy).all(|item| item != "delete"));
-        })
-        .derive(|topic, _| registered(topic.compact.then_some("compact"))),
+        .effect(
+            "`delete` applies the retention limits. `compact` keeps the last record of each key.",
+            |topic, value, _| {
+                topic.ignores_retention = value.is_some_and(|policy| items(policy).all(|item| item != "delete"));
+            },
+        )
+        .derive(|topic, _| registered(topic.ignores_retention.then_some("compact"))),
     setting("retention.ms", "log.retention.ms", Kind::Long(-1), "-1")
         .effect("Deletes a segment once all its records are this old. -1 keeps them forever.", |topic, value, _| {
             topic.retention_ms = number(value);
@@ -93,9 +96,10 @@ pub(super) static SETTINGS: &[Setting] = &[
         })
         .derive(|topic, defaults| Some(segment_bytes(topic, defaults.node))),
     setting("segment.ms", "log.roll.ms", Kind::Long(1), UNLIMITED)
-        .effect("Age at which a segment rolls over. Unless set, an eighth of `retention.ms`.", |topic, value, _| {
-            topic.segment_ms = number(value);
-        })
+        .effect(
+            "Age at which a segment rolls over. Unless set, an eighth of `retention.ms`, or 7 days with `compact`.",
+            |topic, value, _| topic.segment_ms = number(value),
+        )
         .derive(|topic, _| Some((topic.effective_segment_ms()?.to_string(), Source::Default))),
     setting("min.insync.replicas", "min.insync.replicas", int(1), "2")
         .effect("Replicas that must store an `acks=all` write. A majority always must.", |topic, value, _| {
@@ -143,15 +147,19 @@ pub(super) static SETTINGS: &[Setting] = &[
             topic.append.max_ahead_ms = number(value);
         },
     ),
-    setting("delete.retention.ms", "log.cleaner.delete.retention.ms", Kind::Long(0), "86400000").for_compaction(),
-    setting("max.compaction.lag.ms", "log.cleaner.max.compaction.lag.ms", Kind::Long(1), UNLIMITED).for_compaction(),
-    setting("min.cleanable.dirty.ratio", "log.cleaner.min.cleanable.ratio", Kind::Ratio, "0.5").for_compaction(),
-    setting("min.compaction.lag.ms", "log.cleaner.min.compaction.lag.ms", Kind::Long(0), "0").for_compaction(),
+    setting("delete.retention.ms", "log.cleaner.delete.retention.ms", Kind::Long(0), "86400000")
+        .explain("With `compact`: how long a tombstone stays after it is first compacted."),
+    setting("max.compaction.lag.ms", "log.cleaner.max.compaction.lag.ms", Kind::Long(1), UNLIMITED)
+        .explain("With `compact`: age at which a record is compacted, whatever the ratio."),
+    setting("min.cleanable.dirty.ratio", "log.cleaner.min.cleanable.ratio", Kind::Ratio, "0.5")
+        .explain("With `compact`: share of new data at which a partition is compacted."),
+    setting("min.compaction.lag.ms", "log.cleaner.min.compaction.lag.ms", Kind::Long(0), "0")
+        .explain("With `compact`: how long a sealed segment stays untouched."),
     setting("compression.gzip.level", "compression.gzip.level", Kind::Int(-1, 9), "-1")
         .check(|value, _| if value == "0" { Err("expected 1 to 9, or -1 for the default".into()) } else { Ok(()) }),
     setting("compression.lz4.level", "compression.lz4.level", Kind::Int(1, 17), "9"),
     setting("compression.type", "compression.type", CODECS, "producer")
-        .effect("None. Batches keep the producer's compression.", |_, _, _| {}),
+        .explain("None. Batches keep the producer's compression."),
     setting("compression.zstd.level", "compression.zstd.level", Kind::Int(-131_072, 22), "3"),
     setting("errors.deadletterqueue.group.enable", "", Kind::Boolean, "false"),
     setting("file.delete.delay.ms", "log.segment.delete.delay.ms", Kind::Long(0), "60000"),
@@ -166,12 +174,12 @@ pub(super) static SETTINGS: &[Setting] = &[
     setting("remote.log.copy.disable", "", Kind::Boolean, "false"),
     setting("remote.log.delete.on.disable", "", Kind::Boolean, "false"),
     setting("remote.storage.enable", "", Kind::Boolean, "false")
-        .effect("None. `true` is rejected, because there is no tiered storage.", |_, _, _| {})
+        .explain("None. `true` is rejected, because there is no tiered storage.")
         .check(|value, _| if value == "true" { Err("tiered storage is not supported".into()) } else { Ok(()) }),
     setting("segment.index.bytes", "log.index.size.max.bytes", int(4), "10485760"),
     setting("segment.jitter.ms", "log.roll.jitter.ms", Kind::Long(0), "0"),
     setting("unclean.leader.election.enable", "unclean.leader.election.enable", Kind::Boolean, "false")
-        .effect("None. Recovery waits for the replicas, and reports any possible loss.", |_, _, _| {}),
+        .explain("None. Recovery waits for the replicas, and reports any possible loss."),
 ];
 
 /// Parses a validated number. A negative one means no limit, and gives `None` for an unsigned type.

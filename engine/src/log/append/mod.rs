@@ -301,6 +301,9 @@ fn append_to(
     if segment.is_throttled(Role::Leader) {
         return Err(Blocked::Throttled);
     }
+    if rules.requires_keys && !matches!(payload, Payload::Batch { batch, .. } if batch.contents.has_keys) {
+        rules::reject_keyless(log, !matches!(payload, Payload::Batch { .. }))?;
+    }
     let mut append_time_ms = None;
     let appended = match payload {
         Payload::Records(records, take) | Payload::Forwarded { records, take, .. } => {

@@ -1,5 +1,5 @@
 //! Trims a partition's oldest sealed segments by size, by age, or because `DeleteRecords` removed their records. Also
-//! rolls over segments that have reached `segment.ms`.
+//! rolls over segments that have reached `segment.ms` or `max.compaction.lag.ms`.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -44,17 +44,19 @@ async fn check_periodically(log: &Arc<Log>) {
         let with_deleted = log.metadata.view(with_deleted_records);
         for partition in log.partitions.all() {
             let config = partition.config();
-            if config.retention_ms.is_some() || config.retention_bytes.is_some() || with_deleted.contains(&partition.id)
-            {
+            let has_limit = config.effective_retention_ms().is_some() || config.effective_retention_bytes().is_some();
+            if has_limit || with_deleted.contains(&partition.id) {
                 retain(log, &partition, Some(&clock)).await;
             }
         }
     }
 }
 
-/// Returns true if this node leads the partition, and its open segment has records and has reached `segment.ms`.
+/// Returns true if this node leads the partition, and its open segment has records and has reached its age limit.
 fn has_aged(log: &Log, partition: &Partition, clock: &WallClock) -> bool {
-    let Some(limit) = partition.config().effective_segment_ms() else { return false };
+    let config = partition.config();
+    let max_lag_ms = config.compaction(log.metadata.level()).and_then(|compaction| compaction.max_lag_ms);
+    let Some(limit) = config.effective_segment_ms().into_iter().chain(max_lag_ms).min() else { return false };
     if partition.led_segment().is_none_or(|open| open.committed() == 0) {
         return false;
     }
@@ -71,31 +73,27 @@ fn with_deleted_records(state: &State) -> HashSet<PartitionId> {
 
 /// Enforces size-based retention after a rollover, so that a busy partition does not wait for the next periodic check.
 pub fn rolled_over(log: &Arc<Log>, partition: &Arc<Partition>) {
-    if partition.config().retention_bytes.is_some() {
+    if partition.config().effective_retention_bytes().is_some() {
         let (log, partition) = (Arc::clone(log), Arc::clone(partition));
         tokio::spawn(async move { retain(&log, &partition, None).await });
     }
 }
 
-/// Enforces retention on a partition if this node leads it. Without `clock`, nothing expires by age. Compacted topics
-/// are exempt: they must keep the last record of each key, and currently keep all records.
+/// Enforces retention on a partition if this node leads it. Without `clock`, nothing expires by age.
 async fn retain(log: &Arc<Log>, partition: &Arc<Partition>, clock: Option<&WallClock>) {
-    if partition.config().compact {
-        return;
-    }
     // This includes a leader whose disk is full, which needs retention most.
     let Some(open) = partition.led_segment() else { return };
     let open_bytes = open.size_bytes();
     let open_time_ms = Some(open.max_time_ms(open.committed()));
     // `None` unless the wall clock has been steady for long enough.
-    let now_ms = partition.config().retention_ms.and_then(|limit| clock?.trusted(limit));
+    let now_ms = partition.config().effective_retention_ms().and_then(|limit| clock?.trusted(limit));
     let plan = log.metadata.view(|state| {
         // After a pause, this node may still hold a segment that is already sealed. Its size would count twice.
         let info = state.partition_by_id(partition.id).filter(|info| info.last().number == open.spec().uid.number)?;
         let TopicInfo { config, configured, .. } = state.topic_of(info);
-        let by_size = config.retention_bytes.and_then(|limit| too_large(info, limit, open_bytes));
+        let by_size = config.effective_retention_bytes().and_then(|limit| too_large(info, limit, open_bytes));
         let max_ahead_ms = config.append.max_ahead_ms.unwrap_or(TIME_AHEAD_MS_MAX as u64);
-        let timed = config.retention_ms.zip(now_ms);
+        let timed = config.effective_retention_ms().zip(now_ms);
         let upto = by_size
             .max(timed.and_then(|(limit, now_ms)| too_old(info, limit, max_ahead_ms, now_ms)))
             .max(deleted(info));

@@ -157,6 +157,7 @@ impl From<ErrorKind> for Code {
             ErrorKind::DuplicateSequence => Code::DuplicateSequenceNumber,
             ErrorKind::InvalidProducerEpoch => Code::InvalidProducerEpoch,
             ErrorKind::InvalidTransactionState => Code::InvalidTxnState,
+            ErrorKind::PolicyViolation => Code::PolicyViolation,
             ErrorKind::Timeout | ErrorKind::Overloaded => Code::RequestTimedOut,
             // These are usually disk errors. Clients retry this code, whereas an unknown error is fatal to a producer.
             ErrorKind::DiskFull | ErrorKind::Corrupt | ErrorKind::Internal => Code::StorageError,

@@ -29,9 +29,10 @@ pub(super) fn code(kind: ErrorKind) -> ErrorCode {
         // Clients take `FrameTooLarge` to mean that the connection is closed, so it does not suit `MessageTooLarge`.
         ErrorKind::BadRequest
         | ErrorKind::MessageTooLarge
+        | ErrorKind::InvalidRecord
         // Only Kafka clients cause the remaining ones.
         | ErrorKind::InvalidConfig
-        | ErrorKind::InvalidRecord
+        | ErrorKind::PolicyViolation
         | ErrorKind::InvalidTimestamp
         | ErrorKind::OutOfOrderSequence
         | ErrorKind::DuplicateSequence

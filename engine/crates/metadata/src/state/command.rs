@@ -102,7 +102,7 @@ pub enum ConfigChange {
     RetentionBytes(Option<u64>),
     /// See [`TopicConfig::segment_bytes`].
     SegmentBytes(u64),
-    /// See [`TopicConfig::compact`].
+    /// See [`TopicConfig::ignores_retention`].
     Compact(bool),
 }
 

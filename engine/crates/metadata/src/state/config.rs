@@ -4,9 +4,10 @@
 //! machine only stores the result, so brokers that know different settings still agree on the state.
 
 use std::collections::BTreeMap;
+use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
-use walrus_common::level::is_default;
+use walrus_common::level::{Level, is_default};
 use walrus_common::types::{AckPolicy, Durability, Rotation};
 use walrus_store::format::DATA_START;
 
@@ -15,6 +16,8 @@ pub const SEGMENT_BYTES: &str = "segment.bytes";
 
 /// Retention deletes whole segments. Unless a topic chooses their size and age, it has at least this many.
 const SEGMENTS_KEPT_MIN: u64 = 8;
+/// Compaction never reaches the open segment. Unless a topic chooses an age, that rolls over after a week, as in Kafka.
+const COMPACTED_SEGMENT_MS: u64 = 7 * 24 * 3_600_000;
 
 /// Settings of a topic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,9 +29,10 @@ pub struct TopicConfig {
     /// How the leader of a partition's next segment is chosen.
     #[serde(default)]
     pub rotation: Rotation,
-    /// True if the cleanup policy lacks `delete`. Compaction is not implemented yet, so all records are kept.
-    #[serde(default)]
-    pub compact: bool,
+    /// True if the cleanup policy lacks `delete`, so that the retention limits do not apply. Whether it has `compact`
+    /// is a separate matter; see [`TopicConfig::compaction`].
+    #[serde(default, rename = "compact")]
+    pub ignores_retention: bool,
     /// Replication factor. It is capped at the number of nodes when a segment is opened.
     pub replicas: u32,
     /// The durability with which the topic was created. It never changes, because existing segments depend on it. See
@@ -55,7 +59,8 @@ pub struct TopicConfig {
     pub flush: bool,
     #[serde(default, skip_serializing_if = "is_default")]
     pub append: AppendRules,
-    /// The Kafka settings that are set on the topic, by name. The fields above already reflect them.
+    /// The Kafka settings that are set on the topic, by name. The fields above already reflect them, apart from
+    /// those of [`Compaction`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub overrides: BTreeMap<String, String>,
 }
@@ -76,6 +81,22 @@ pub struct AppendRules {
     pub max_behind_ms: Option<u64>,
     /// Maximum time by which a producer's timestamp may be ahead of the leader's clock.
     pub max_ahead_ms: Option<u64>,
+    /// True if the cleanup policy has `compact`. Only [`TopicConfig::effective_rules`] sets it.
+    #[serde(skip)]
+    pub requires_keys: bool,
+}
+
+/// The settings of a topic that is compacted.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Compaction {
+    /// How long a tombstone stays after the first pass that has seen it.
+    pub delete_retention_ms: u64,
+    /// The share of the sealed bytes, from 0 to 1, that must be new since the last pass before another one starts.
+    pub min_dirty_ratio: f64,
+    /// How long a segment stays untouched after it is sealed.
+    pub min_lag_ms: u64,
+    /// The age of a record at which a pass starts regardless of the ratio. `None`: no limit.
+    pub max_lag_ms: Option<u64>,
 }
 
 fn one() -> u32 {
@@ -90,23 +111,53 @@ impl TopicConfig {
 
     /// Returns the retention time, or `None` if no records expire by age.
     pub fn effective_retention_ms(&self) -> Option<u64> {
-        self.retention_ms.filter(|_| !self.compact)
+        self.retention_ms.filter(|_| !self.ignores_retention)
+    }
+
+    /// Returns the retention size in bytes, or `None` if no records expire by size.
+    pub fn effective_retention_bytes(&self) -> Option<u64> {
+        self.retention_bytes.filter(|_| !self.ignores_retention)
+    }
+
+    /// Returns the compaction settings, or `None` if the topic is not compacted in a cluster at this level.
+    ///
+    /// They are read from `overrides`, where level 1 already stores them, so raising the level needs no migration.
+    /// Still older versions discarded them. Their topics have no such entry, and wait until the policy is set again.
+    pub fn compaction(&self, level: Level) -> Option<Compaction> {
+        (level >= Level::COMPACTION && self.has_compact_policy()).then(|| Compaction {
+            delete_retention_ms: self.parsed("delete.retention.ms").unwrap_or(24 * 3_600_000),
+            min_dirty_ratio: self.parsed("min.cleanable.dirty.ratio").unwrap_or(0.5),
+            min_lag_ms: self.parsed("min.compaction.lag.ms").unwrap_or(0),
+            max_lag_ms: self.parsed("max.compaction.lag.ms").filter(|lag_ms| *lag_ms < i64::MAX as u64),
+        })
+    }
+
+    fn has_compact_policy(&self) -> bool {
+        self.overrides.get("cleanup.policy").is_some_and(|policy| policy.split(',').any(|item| item == "compact"))
+    }
+
+    fn parsed<T: FromStr>(&self, name: &str) -> Option<T> {
+        self.overrides.get(name)?.parse().ok()
     }
 
     /// Returns the size at which a segment rolls over. A size that the topic inherited from the broker shrinks to a
     /// fraction of `retention_bytes`.
     pub fn effective_segment_bytes(&self) -> u64 {
-        match self.retention_bytes {
-            Some(kept) if !self.compact && !self.overrides.contains_key(SEGMENT_BYTES) => {
+        match self.effective_retention_bytes() {
+            Some(kept) if !self.overrides.contains_key(SEGMENT_BYTES) => {
                 self.segment_bytes.min(DATA_START + (kept / SEGMENTS_KEPT_MIN).max(1))
             }
             _ => self.segment_bytes,
         }
     }
 
-    /// Returns the age at which a segment rolls over. The default is a fraction of the retention time.
+    /// Returns the age at which a segment rolls over. The default is a fraction of the retention time, and at most
+    /// a week with the policy `compact`.
     pub fn effective_segment_ms(&self) -> Option<u64> {
-        self.segment_ms.or_else(|| Some((self.effective_retention_ms()? / SEGMENTS_KEPT_MIN).max(1)))
+        self.segment_ms.or_else(|| {
+            let for_retention = self.effective_retention_ms().map(|kept_ms| (kept_ms / SEGMENTS_KEPT_MIN).max(1));
+            for_retention.into_iter().chain(self.has_compact_policy().then_some(COMPACTED_SEGMENT_MS)).min()
+        })
     }
 
     /// Returns the settings as they are shown to an operator: with the values in effect for new segments.
@@ -118,7 +169,8 @@ impl TopicConfig {
 
     /// Returns the rules for appends. As in Kafka, the minimum number of replicas is at most the replication factor.
     pub fn effective_rules(&self) -> AppendRules {
-        AppendRules { min_replicas: self.append.min_replicas.map(|minimum| minimum.min(self.replicas)), ..self.append }
+        let min_replicas = self.append.min_replicas.map(|minimum| minimum.min(self.replicas));
+        AppendRules { min_replicas, requires_keys: self.has_compact_policy(), ..self.append }
     }
 
     /// Returns the number of replicas that must store a record before it is committed, in a segment with this write

@@ -11,7 +11,7 @@ pub fn topic_config(replicas: u32) -> TopicConfig {
     TopicConfig {
         partitions: 1,
         rotation: Rotation::Always,
-        compact: false,
+        ignores_retention: false,
         replicas,
         durability: Durability::PageCache,
         acks: AckPolicy::Quorum,

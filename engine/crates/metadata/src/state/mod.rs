@@ -33,7 +33,7 @@ use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid, parti
 use walrus_security::access::Access;
 
 pub use self::command::{Closing, Command, ConfigChange, CursorCommit, CursorMove, Outcome, Placement, SegmentAt};
-pub use self::config::{AppendRules, SEGMENT_BYTES, TopicConfig};
+pub use self::config::{AppendRules, Compaction, SEGMENT_BYTES, TopicConfig};
 pub use self::gaps::Loss;
 pub use self::nodes::{DEFAULT_LISTENER, NodeInfo};
 pub use self::segments::{ChainVersion, Segments};

@@ -31,7 +31,7 @@ impl TopicConfig {
             ConfigChange::RetentionMs(limit) => self.retention_ms = limit,
             ConfigChange::RetentionBytes(limit) => self.retention_bytes = limit,
             ConfigChange::SegmentBytes(bytes) => self.segment_bytes = bytes,
-            ConfigChange::Compact(compact) => self.compact = compact,
+            ConfigChange::Compact(compact) => self.ignores_retention = compact,
         }
     }
 }

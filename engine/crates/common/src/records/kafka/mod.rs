@@ -25,7 +25,7 @@ pub use self::read::{
 };
 pub use self::transactions::{Decision, MARKER_RECORD_BYTES, Producer};
 pub use self::view::{BatchBuilder, Headers, RecordView, views};
-pub use self::write::from_payloads;
+pub use self::write::{empty_batch, from_payloads};
 use crate::types::Offset;
 
 /// Size of the batch header.
@@ -148,6 +148,11 @@ impl Header {
     /// Returns the number of offsets that the batch spans. It may hold fewer records.
     pub fn span(&self) -> u64 {
         u64::try_from(self.last_delta).map_or(0, |delta| delta + 1)
+    }
+
+    /// Returns true if the batch has no record, because compaction has removed them all.
+    pub fn is_empty(&self) -> bool {
+        self.count == 0
     }
 }
 

@@ -1,4 +1,4 @@
-//! Converts plain records into Kafka record batches.
+//! Converts plain records into Kafka record batches, and writes the batches that stand for removed records.
 
 use bytes::BufMut;
 
@@ -18,6 +18,17 @@ pub fn from_payloads(list: &[u8], count: u64, offset: Offset, time_ms: u64) -> V
     for (delta, payload) in RecordIter::of(list).enumerate() {
         put_record(&mut batch, delta as i64, payload);
     }
+    end_batch(&mut batch, offset);
+    batch
+}
+
+/// Encodes a batch without records, timestamps or a producer that spans `span` offsets, from 1 to 2³¹ − 1.
+pub fn empty_batch(offset: Offset, span: u64) -> Vec<u8> {
+    assert!((1..=i32::MAX as u64).contains(&span), "a batch cannot span {span} offsets");
+    let mut batch = Vec::with_capacity(HEADER_BYTES);
+    begin_batch(&mut batch, 0, span, -1_i64 as u64);
+    // The record count is the last field.
+    batch[HEADER_BYTES - 4..].fill(0);
     end_batch(&mut batch, offset);
     batch
 }

@@ -58,7 +58,7 @@ impl<'a> RecordReader<'a> {
         skip(input, rest)?;
         let length = read_length(input.get_mut())?;
         input.set_limit(length);
-        let Fields { time_delta, offset_delta, value_bytes } = read_fields(input)?;
+        let Fields { time_delta, offset_delta, value_bytes, .. } = read_fields(input)?;
         if value_bytes > input.limit() {
             return Err(io::ErrorKind::InvalidData.into());
         }
@@ -83,6 +83,7 @@ impl<'a> RecordReader<'a> {
 struct Fields {
     time_delta: i64,
     offset_delta: i64,
+    has_key: bool,
     value_bytes: u64,
 }
 
@@ -90,9 +91,9 @@ struct Fields {
 fn read_fields(record: &mut impl BufRead) -> io::Result<Fields> {
     let _attributes = read_byte(record)?;
     let (time_delta, offset_delta) = (read_varlong(record)?, read_varint(record)?);
-    let key_bytes = read_nullable_length(record)?;
-    skip(record, key_bytes)?;
-    Ok(Fields { time_delta, offset_delta, value_bytes: read_nullable_length(record)? })
+    let key_bytes = read_varint(record)?;
+    skip(record, key_bytes.max(0) as u64)?;
+    Ok(Fields { time_delta, offset_delta, has_key: key_bytes >= 0, value_bytes: read_nullable_length(record)? })
 }
 
 /// What validation has found in the records of a batch. Unlike the header, this does not rely on the producer.
@@ -106,14 +107,17 @@ pub struct Contents {
     pub earliest_ms: i64,
     /// The highest timestamp, or −1 if no record has one.
     pub latest_ms: i64,
+    /// False if the key of any record is null.
+    pub has_keys: bool,
 }
 
 impl Contents {
     pub(super) const EMPTY: Self =
-        Contents { bytes: 0, largest_bytes: 0, earliest_ms: i64::MAX, latest_ms: NO_TIMESTAMP };
+        Contents { bytes: 0, largest_bytes: 0, earliest_ms: i64::MAX, latest_ms: NO_TIMESTAMP, has_keys: true };
 
     #[inline]
-    fn add(&mut self, bytes: u64, time_ms: i64) {
+    fn add(&mut self, bytes: u64, time_ms: i64, has_key: bool) {
+        self.has_keys &= has_key;
         self.bytes += bytes as usize;
         self.largest_bytes = self.largest_bytes.max(bytes as u32);
         self.earliest_ms = self.earliest_ms.min(if time_ms == NO_TIMESTAMP { i64::MAX } else { time_ms });
@@ -127,11 +131,11 @@ pub(super) fn validate(mut input: impl BufRead, count: i32, times: Times) -> io:
     for index in 0..i64::from(count) {
         let length = read_length(&mut input)?;
         // Most records are contiguous in memory, and a slice is faster to parse.
-        let (time_delta, unread) = if let Some(mut record) = input.fill_buf()?.get(..length as usize) {
-            let time_delta = validate_record(&mut record, index)?;
+        let (fields, unread) = if let Some(mut record) = input.fill_buf()?.get(..length as usize) {
+            let fields = validate_record(&mut record, index)?;
             let unread = record.len() as u64;
             input.consume(length as usize);
-            (time_delta, unread)
+            (fields, unread)
         } else {
             let mut record = (&mut input).take(length);
             (validate_record(&mut record, index)?, record.limit())
@@ -139,14 +143,14 @@ pub(super) fn validate(mut input: impl BufRead, count: i32, times: Times) -> io:
         if unread > 0 {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        contents.add(length, times.base_ms.wrapping_add(time_delta));
+        contents.add(length, times.base_ms.wrapping_add(fields.time_delta), fields.has_key);
     }
     if input.fill_buf()?.is_empty() { Ok(contents) } else { Err(io::ErrorKind::InvalidData.into()) }
 }
 
-/// Checks one record and returns its time delta.
+/// Checks one record and returns its leading fields.
 #[inline]
-fn validate_record(record: &mut impl BufRead, index: i64) -> io::Result<i64> {
+fn validate_record(record: &mut impl BufRead, index: i64) -> io::Result<Fields> {
     let fields = read_fields(record)?;
     if fields.offset_delta != index {
         return Err(io::ErrorKind::InvalidData.into());
@@ -158,7 +162,7 @@ fn validate_record(record: &mut impl BufRead, index: i64) -> io::Result<i64> {
         let value_bytes = read_nullable_length(record)?;
         skip(record, value_bytes)?;
     }
-    Ok(fields.time_delta)
+    Ok(fields)
 }
 
 #[inline]
