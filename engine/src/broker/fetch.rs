@@ -18,7 +18,7 @@ use crate::log::read::read_elsewhere;
 use crate::log::read_committed::read_committed;
 use crate::log::transactions::wait_stable_past;
 
-/// How long a fetch without a wait may skip markers and aborted records before it responds without a record.
+/// How long a fetch without a wait may skip offsets that have no visible record before it responds without one.
 const SKIP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What the metrics need to know about a fetch. The connection records them, because it may repeat or discard a read.

@@ -8,7 +8,7 @@
 //! are released in the same way. The second read always copies.
 //!
 //! The reply's length has been sent by then, so the second read must return the same bytes. If it does not, because the
-//! records were deleted in the meantime, the connection is closed.
+//! records were deleted or compacted in the meantime, the connection is closed.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, Digest};
-use walrus_common::records::RecordFormat;
+use walrus_common::records::{RecordFormat, kafka};
 use walrus_common::types::Offset;
 use walrus_store::{FileRange, RecordBytes};
 
@@ -142,9 +142,18 @@ impl Part {
                 return None;
             }
             (offset, count) = (read.next_offset, count.saturating_sub(read.count));
+            // Records that were appended since may follow.
+            let mut add = |bytes: &[u8]| all.extend_from_slice(&bytes[..bytes.len().min(self.bytes - all.len())]);
             for chunk in read.buffers() {
-                // Records that were appended since may follow.
-                all.extend_from_slice(&chunk[..chunk.len().min(self.bytes - all.len())]);
+                match form {
+                    RecordFormat::Plain => add(chunk),
+                    // `Fetch` has omitted the empty batches.
+                    RecordFormat::Kafka => {
+                        kafka::batches(chunk)
+                            .filter(|(header, _)| !header.is_empty())
+                            .for_each(|(_, batch)| add(batch));
+                    }
+                }
             }
         }
         let mut rest = &all[..];

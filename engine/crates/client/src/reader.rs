@@ -77,9 +77,10 @@ impl Reader {
     /// Returns the next batch, which is empty if no record arrived within [`ReaderConfig::wait`]. After an error,
     /// calling it again resumes at the same offset.
     ///
-    /// The broker skips the markers and aborted records of transactions, and stops at an open one. A batch can
-    /// therefore start after the requested offset although nothing was lost, and an empty batch is the end of the
-    /// partition only if [`Reader::next_offset`] has not advanced.
+    /// The broker skips the markers and aborted records of transactions, and stops at an open one. It also skips
+    /// the offsets that compaction has removed. A batch can therefore start after the requested offset although
+    /// nothing was lost, and an empty batch is the end of the partition only if [`Reader::next_offset`] has not
+    /// advanced.
     pub fn next_batch(&mut self) -> Result<Fetched<'_>, ClientError> {
         self.input.consume(std::mem::take(&mut self.borrowed_bytes));
         let before = self.input.filled().len();

@@ -12,6 +12,7 @@ use crate::access::{Operation, Resource, Session};
 use crate::admin::routes::{Failure, List};
 use crate::admin::shows_topic;
 use crate::broker::settings::{self, Source};
+use crate::broker::status;
 use crate::groups::kafka;
 
 /// Number of segments that are shown per partition, counted from the newest.
@@ -84,6 +85,7 @@ fn topic_row(state: &State, name: &str, totals: &TopicTotals) -> Value {
         "losses": totals.losses,
         "replicas": config.map(|config| state.target_replicas(config)),
         "durability": config.map(|config| config.effective_durability().to_string()),
+        "is_compacted": config.is_some_and(|config| config.compaction(state.level).is_some()),
         "retention_ms": config.and_then(TopicConfig::effective_retention_ms),
         "retention_bytes": config.and_then(TopicConfig::effective_retention_bytes),
     })
@@ -131,6 +133,7 @@ fn partition_row(snapshot: &Snapshot, state: &State, info: &PartitionInfo) -> Va
         "gaps": gaps.map(|gap| json!([gap.from.to_string(), gap.next.to_string(), gap.exact])).collect::<Value>(),
         "first_offset": first.to_string(),
         "next_offset": end.to_string(),
+        "compacted_offset": status::compacted_offset(state, info).map(|offset| offset.to_string()),
         "last_stable_offset": stable.map(|stable| stable.to_string()),
         "has_open_transaction": stable.is_some() && stable < snapshot.states.high_watermark(info.id),
         "records": info.records_between(first, end),

@@ -19,9 +19,17 @@ import {
 } from "./dom.js";
 import { count, counted, duration, size, time } from "./format.js";
 
-function retention({ retention_ms, retention_bytes }) {
+function retention({ is_compacted, retention_ms, retention_bytes }) {
   const limits = [retention_ms != null && duration(retention_ms), retention_bytes != null && size(retention_bytes)];
-  return limits.filter(Boolean).join(", ") || "unlimited";
+  return [is_compacted && "compacted", ...limits].filter(Boolean).join(", ") || "unlimited";
+}
+
+/** Counts are differences of offsets, and so only an upper bound after compaction. */
+const recordCount = ({ is_compacted, records }) => (is_compacted && records > 0 ? "≤ " : "") + count(records);
+
+function compactedTo({ first_offset, compacted_offset }) {
+  if (compacted_offset === first_offset) return quiet("not yet");
+  return el("span", { title: "Before this offset, each key has at most one record." }, compacted_offset);
 }
 
 function topicHealth({ leaderless, under_replicated, losses }) {
@@ -51,7 +59,7 @@ export function topicsPage(view) {
         ["Health", "", topicHealth],
         ["Partitions", "number", (topic) => count(topic.partitions)],
         ["Replicas", "number", (topic) => count(topic.replicas)],
-        ["Records", "number", (topic) => count(topic.records)],
+        ["Records", "number", recordCount],
         ["Size", "number", (topic) => size(topic.bytes)],
         ["Retention", "", retention],
         ["Durability", "", (topic) => topic.durability],
@@ -74,12 +82,13 @@ export function topicHeader({ name, path }) {
   );
 }
 
-function chain(topic, { index, segments, earlier_segments }) {
+function chain(topic, { index, segments, earlier_segments, compacted_offset }) {
+  const unit = compacted_offset ? "offset" : "record";
   const block = (segment) => {
     const replicas = segment.replicas.map(([node, isHealthy]) => (isHealthy ? node : `${node} (unhealthy)`));
     const title = [
       `Segment ${segment.number}, ${segment.phase}, led by node ${segment.leader}`,
-      `${counted(segment.records, "record")} from offset ${segment.offset}, ${size(segment.bytes)}`,
+      `${counted(segment.records, unit)} from offset ${segment.offset}, ${size(segment.bytes)}`,
       `Replicas: ${replicas.join(", ")}`,
       `Opened ${time(segment.opened_at_ms).slice(0, -4)}`,
     ].join("\n");
@@ -145,7 +154,7 @@ export function topicPage(view) {
     show(
       totals,
       tiles({
-        Records: count(topic.records),
+        Records: recordCount(topic),
         Size: size(topic.bytes),
         Partitions: count(topic.partitions),
         Segments: count(topic.segments),
@@ -163,6 +172,7 @@ export function topicPage(view) {
         ["Replicas", "", (partition) => replicas(partition, topic.replicas)],
         ["Segment chain, oldest first", "wide", (partition) => chain(view.name, partition)],
         ["First offset", "number", (partition) => partition.first_offset],
+        ...(topic.is_compacted ? [["Compacted to", "number", compactedTo]] : []),
         ...(partitions.some((it) => it.last_stable_offset) ? [["Last stable offset", "number", lastStable]] : []),
         ["Next offset", "number", (partition) => partition.next_offset],
         ["Size", "number", (partition) => size(partition.bytes)],

@@ -103,6 +103,11 @@ pub fn high_watermark(states: &ReplicaStates, partition: &Partition) -> Offset {
     partition.acknowledged_bounds().1.max(states.high_watermark(partition.id).unwrap_or_default())
 }
 
+/// Returns the offset before which each key has at most one record, or `None` if the topic is not compacted.
+pub fn compacted_offset(state: &State, info: &PartitionInfo) -> Option<Offset> {
+    state.topic_of(info).config.compaction(state.level).map(|_| info.first_offset())
+}
+
 /// Returns the `TOPICS` response: the offsets, leader and in-sync replicas of each partition, sorted by name. Omits
 /// the topics and groups that `session` may not describe.
 pub async fn topics(broker: &Broker, session: &Session) -> Vec<u8> {
@@ -123,10 +128,12 @@ pub async fn topics(broker: &Broker, session: &Session) -> Vec<u8> {
                     .iter()
                     .filter(|(group, _)| session.allows(Operation::Describe, Resource::Group(group)));
                 let cursors: Value = visible.map(|(group, at)| (group.as_str(), at.offset.0)).collect();
-                Some((states.in_sync(state, info), states.is_under_replicated(state, info), info.lost.clone(), cursors))
+                let (in_sync, is_under_replicated) =
+                    (states.in_sync(state, info), states.is_under_replicated(state, info));
+                Some((in_sync, is_under_replicated, info.lost.clone(), cursors, compacted_offset(state, info)))
             });
-            let (in_sync, is_under_replicated, gaps, cursors) =
-                replication.unwrap_or_else(|| (Vec::new(), false, Vec::new(), json!({})));
+            let (in_sync, is_under_replicated, gaps, cursors, compacted_offset) =
+                replication.unwrap_or_else(|| (Vec::new(), false, Vec::new(), json!({}), None));
             let chain = partition.chain();
             json!({
                 "topic": &*partition.name,
@@ -134,6 +141,7 @@ pub async fn topics(broker: &Broker, session: &Session) -> Vec<u8> {
                 "next_offset": next_offset,
                 "transactional": chain.transactions.is_some(),
                 "last_stable_offset": states.last_stable_offset(partition.id),
+                "compacted_offset": compacted_offset,
                 "leader_node": if is_stale { Value::Null } else { leader(broker, &chain) },
                 "segments": chain.segments.len(),
                 "in_sync": in_sync,

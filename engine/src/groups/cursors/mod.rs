@@ -172,7 +172,7 @@ async fn take_turn(
                 // The move is kept, so that the skipped offsets are not read again and do not count as lag.
                 groups.committer.record_move(partition, &mut position);
                 if Instant::now() >= deadline {
-                    let text = "the cursor is still skipping the records of aborted transactions; try again";
+                    let text = "the cursor is still skipping aborted or compacted records; try again";
                     return Err(BrokerError::new(ErrorKind::NotReady, text).into());
                 }
                 continue;
@@ -184,7 +184,7 @@ async fn take_turn(
 }
 
 /// Reads records from `offset` on, from any replica. Returns `None` at the high watermark or an open transaction,
-/// and an empty read if it has only skipped markers and aborted records.
+/// and an empty read if it has only skipped markers, aborted records and compacted offsets.
 async fn read_ahead(
     groups: &Arc<Groups>,
     partition: &Arc<Partition>,
@@ -200,7 +200,11 @@ async fn read_ahead(
             Err(ReadError::Transactional) => Box::pin(read_committed(&groups.log, partition, limits))
                 .await
                 .map(|read| Some(read).filter(|read| read.next_offset > offset)),
-            read => read.map(|read| Some(read).filter(|read| read.count > 0)),
+            read => read.map(|read| {
+                // A cursor crosses a gap only once a record follows it.
+                let start = || partition.chain().locate(offset).map_or(offset, |(_, start)| start);
+                Some(read).filter(|read| read.count > 0 || read.next_offset > start())
+            }),
         };
         match read {
             Ok(read) => return Ok(read),

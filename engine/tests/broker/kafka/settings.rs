@@ -202,8 +202,9 @@ fn retention_does_not_apply_to_a_compacted_topic() {
     for topic in ["t", "u"] {
         assert_eq!(text.call(format!("REGISTER {topic} retention_ms=100")), "OK");
     }
-    set(&mut Client::connect(&broker), "cleanup.policy", "compact");
-    assert_eq!(text.call("PUT t kept"), "OK");
+    let client = &mut Client::connect(&broker);
+    set(client, "cleanup.policy", "compact");
+    assert_eq!(client.produce("t", batch(&["kept"], Compression::None)).error_code, 0);
     // After two rounds, the retention check has visited every topic.
     for first_offset in 1..=2 {
         assert_eq!(text.call("PUT u soon gone"), "OK");

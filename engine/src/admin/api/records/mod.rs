@@ -119,7 +119,7 @@ impl Api {
             return Err(Failure(StatusCode::SERVICE_UNAVAILABLE, error.text.to_string()));
         }
         let message = sources.first().and_then(|source| source.messages.front()).filter(|found| found.offset == offset);
-        let text = format!("partition {index} has no record at offset {offset}; it may have been deleted");
+        let text = format!("partition {index} has no record at offset {offset}; it may have been deleted or compacted");
         message.map(|message| message.describe(index)).ok_or_else(|| Failure::not_found(text))
     }
 
@@ -224,13 +224,31 @@ impl Source {
         self.to = self.from;
         let count = (plan.bytes / self.record_bytes).clamp(1, plan.records_max);
         if plan.is_backward {
-            let start = step_back(self.from, count, &self.gaps).max(self.stored.start);
-            let (messages, _) = read::read(broker, &self.partition, start..self.from, count, plan.limits).await?;
-            (self.messages, self.to) = (messages.into_iter().rev().collect(), start);
+            self.read_backward(broker, count, plan.limits).await?;
         } else {
             let range = self.from..self.stored.end;
             let (messages, next) = read::read(broker, &self.partition, range, count, plan.limits).await?;
             (self.messages, self.to) = (messages.into(), next);
+        }
+        Ok(())
+    }
+
+    /// Reads the `count` records before `to`, or up to twice as many. Compaction may have removed any number of
+    /// offsets, so the range of a read grows until it holds too many records, and then shrinks.
+    async fn read_backward(&mut self, broker: &Arc<Broker>, count: u64, limits: ClipLimits) -> Result<(), BrokerError> {
+        let (mut width, mut may_grow) = (count, true);
+        while (self.messages.len() as u64) < count && self.to > self.stored.start {
+            let start = step_back(self.to, width, &self.gaps).max(self.stored.start);
+            let (messages, next) = read::read(broker, &self.partition, start..self.to, count, limits).await?;
+            if width > count && messages.len() as u64 == count && next < self.to {
+                (width, may_grow) = (count.max(width / 2), false);
+                continue;
+            }
+            self.messages.extend(messages.into_iter().rev());
+            self.to = start;
+            if may_grow {
+                width = width.saturating_mul(2);
+            }
         }
         Ok(())
     }

@@ -25,6 +25,8 @@ pub(super) struct Partition {
     transactional: bool,
     /// `None` unless the partition is transactional and its leader knows the offset.
     pub(super) last_stable_offset: Option<u64>,
+    /// The offset up to which compaction has got. `None` unless the topic is compacted.
+    pub(super) compacted_offset: Option<u64>,
     leader_node: Option<NodeId>,
     in_sync: Vec<NodeId>,
     pub(super) fully_replicated: bool,

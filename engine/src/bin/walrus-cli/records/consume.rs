@@ -179,7 +179,7 @@ impl Consumer<'_> {
         ranges.values_mut().for_each(|range| range.start = range.start.max(range.end - window));
         let newest = loop {
             let (newest, found) = self.read_newest(count, ranges.clone())?;
-            // A range that includes an offset gap or transactions has fewer records than offsets.
+            // A range has fewer records than offsets if it includes a gap or transactions, or is compacted.
             let mut is_complete = true;
             for (partition, range) in &mut ranges {
                 let floor = stored[partition].start;

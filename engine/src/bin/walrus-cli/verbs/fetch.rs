@@ -53,7 +53,7 @@ impl Session {
                 }
                 batch => batch?,
             };
-            // An empty reply that advances has skipped markers or aborted records.
+            // An empty reply that advances has skipped markers, aborted records or compacted offsets.
             if batch.next_offset <= expected && !follow {
                 break;
             }
@@ -81,12 +81,13 @@ impl Session {
         Ok(out.flush()?)
     }
 
-    /// Reports the lost records among offsets that a reply has skipped. The others are markers and aborted records.
+    /// Reports the lost records among offsets that a reply has skipped. The others are harmless.
     fn report_gaps(&mut self, topic: &str, skipped: Range<u64>, gaps: &mut Gaps) {
         if gaps.next_offset < skipped.end {
             let Some(current) = self.state(topic).ok().and_then(|state| serde_json::from_value(state).ok()) else {
                 let (from, next) = (skipped.start, skipped.end);
-                let text = format!("skipped from offset {from} to {next}; the records may be lost or aborted");
+                let text =
+                    format!("skipped from offset {from} to {next}; the records may be lost, aborted or compacted");
                 return self.output.note(&text);
             };
             *gaps = current;

@@ -1,5 +1,6 @@
 //! `Fetch`: reads record batches from several partitions, and waits for new records if there are too few.
 
+mod holes;
 mod read;
 mod wait;
 
@@ -85,7 +86,7 @@ struct PartitionData {
     /// The aborted transactions in `records`, for a `read_committed` consumer.
     aborted: Vec<AbortedTransaction>,
     records: Vec<RecordBytes>,
-    /// How to read `records` again.
+    /// How to read `records` again. `None` if they are just one empty batch.
     source: Option<Source>,
     /// The partition and offset at which to wait for more records. `None` after an error.
     next: Option<(Arc<Partition>, Offset)>,
@@ -318,7 +319,10 @@ fn encode(
     let (mut parts, mut start) = (Vec::with_capacity(2 * gaps.len() + 1), 0);
     for ((position, _), found) in gaps.into_iter().zip(found.into_iter().filter(|found| found.bytes() > 0)) {
         parts.push(Part::literal(fields.slice(start..position)));
-        parts.push(Part::records(found.records, 0, found.source.expect("a read with records has a source")));
+        match found.source {
+            Some(source) => parts.push(Part::records(found.records, 0, source)),
+            None => parts.extend(found.records.iter().filter_map(RecordBytes::in_memory).cloned().map(Part::literal)),
+        }
         start = position;
     }
     parts.push(Part::literal(fields.slice(start..)));

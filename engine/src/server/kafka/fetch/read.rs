@@ -21,6 +21,9 @@ use crate::server::kafka::leader_wait::LeaderWait;
 use crate::server::kafka::messages::records::AbortedTransaction;
 use crate::server::kafka::{Isolation, internal_name};
 
+/// Maximum number of further reads that look for a record behind empty batches. The consumer continues after them.
+const SKIPS_MAX: usize = 16;
+
 /// Reads one partition. `capacity` is the space left in the response in bytes, or `None` if it is full.
 pub(super) async fn read(
     broker: &Arc<Broker>,
@@ -49,13 +52,14 @@ pub(super) async fn read(
     }
     let max_bytes = capacity.map(|bytes_left| wanted.max_bytes.min(bytes_left));
     let reading = Reading { broker, partition: &partition, offset, max_bytes, zero_copy };
-    let found = match wanted.isolation {
-        Isolation::ReadUncommitted => reading.records(u64::MAX).await.map(|read| reading.entry(read)),
-        Isolation::ReadCommitted => reading.committed(leader_wait).await,
-    };
-    found.unwrap_or_else(PartitionData::error)
+    let mut found = reading.isolated(wanted.isolation, leader_wait).await.unwrap_or_else(PartitionData::error);
+    if found.omit_empty_batches() {
+        found = Box::pin(reading.skip_empty(found, wanted.isolation, leader_wait)).await;
+    }
+    found
 }
 
+#[derive(Clone, Copy)]
 struct Reading<'a> {
     broker: &'a Arc<Broker>,
     partition: &'a Arc<Partition>,
@@ -68,6 +72,29 @@ struct Reading<'a> {
 impl Reading<'_> {
     fn entry(&self, read: Read) -> PartitionData {
         PartitionData::read(Arc::clone(self.partition), self.offset, self.max_bytes.unwrap_or(0), read)
+    }
+
+    async fn isolated(&self, isolation: Isolation, leader_wait: LeaderWait) -> Result<PartitionData, Code> {
+        match isolation {
+            Isolation::ReadUncommitted => self.records(u64::MAX).await.map(|read| self.entry(read)),
+            Isolation::ReadCommitted => self.committed(leader_wait).await,
+        }
+    }
+
+    /// Reads on behind `found`, which is one empty batch. Returns the last empty batch if no record follows.
+    async fn skip_empty(&self, mut found: PartitionData, isolation: Isolation, wait: LeaderWait) -> PartitionData {
+        for _ in 0..SKIPS_MAX {
+            let Some(&(_, offset)) = found.next.as_ref().filter(|_| found.is_truncated(isolation)) else { break };
+            match (Reading { offset, ..*self }).isolated(isolation, wait).await {
+                Ok(later) if !later.records.is_empty() => found = later,
+                // The consumer's next fetch starts at this offset, and gets the error.
+                _ => break,
+            }
+            if !found.omit_empty_batches() {
+                break;
+            }
+        }
+        found
     }
 
     async fn records(&self, max_records: u64) -> Result<Read, Code> {

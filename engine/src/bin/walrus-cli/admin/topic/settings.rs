@@ -15,6 +15,7 @@ use crate::units::{self, show_duration, show_size};
 /// Kafka's code for a value that comes from the broker's flags.
 const SOURCE_BROKER: i8 = 4;
 
+pub(super) const CLEANUP_POLICY: &str = "cleanup.policy";
 pub(super) const RETENTION_MS: &str = "retention.ms";
 pub(super) const RETENTION_BYTES: &str = "retention.bytes";
 /// A limit in either of these makes a topic `synced`.

@@ -8,7 +8,7 @@ use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use kafka_protocol::messages::{BrokerId, ListGroupsRequest};
 use serde::Serialize;
 
-use super::settings::{self, FLUSH, RETENTION_BYTES, RETENTION_MS, Setting, Settings};
+use super::settings::{self, CLEANUP_POLICY, FLUSH, RETENTION_BYTES, RETENTION_MS, Setting, Settings};
 use crate::admin::partitions::{Disks, Partitions};
 use crate::admin::transaction::load::{Open, open_in};
 use crate::failure::Failure;
@@ -26,9 +26,13 @@ struct Summary {
     internal: bool,
     partitions: usize,
     replicas: usize,
+    /// Includes the records that compaction has removed.
     records: u64,
     /// On disk, summed over the replicas. Unknown without Describe on the cluster.
     bytes: Option<u64>,
+    cleanup_policy: Option<String>,
+    /// False if the policy has `compact` but is not in effect yet.
+    compacted: bool,
     retention_ms: Option<u64>,
     retention_bytes: Option<u64>,
     /// Unknown, like the retention, without `DescribeConfigs` on the topic.
@@ -45,6 +49,8 @@ struct PartitionRow {
     next_offset: Option<u64>,
     /// Absent for a partition that has never had a transaction.
     last_stable_offset: Option<u64>,
+    /// Absent unless the topic is compacted.
+    compacted_offset: Option<u64>,
     records: u64,
     bytes: Option<u64>,
 }
@@ -60,6 +66,9 @@ struct Description {
 
 impl Summary {
     fn new(topic: &MetadataResponseTopic, rows: &[PartitionRow], settings: Option<&Settings>) -> Self {
+        let cleanup_policy = settings.and_then(|all| all.get(CLEANUP_POLICY)).map(|policy| policy.value.clone());
+        let deletes = cleanup_policy.as_ref().is_none_or(|policy| policy.contains("delete"));
+        let limit = |name| settings.filter(|_| deletes)?.get(name).and_then(Setting::limit);
         Summary {
             topic: name(topic).into(),
             internal: topic.is_internal,
@@ -67,8 +76,10 @@ impl Summary {
             replicas: rows.iter().map(|row| row.replicas.len()).max().unwrap_or(0),
             records: rows.iter().map(|row| row.records).sum(),
             bytes: rows.iter().map(|row| row.bytes).sum(),
-            retention_ms: settings.and_then(|all| all.get(RETENTION_MS)).and_then(Setting::limit),
-            retention_bytes: settings.and_then(|all| all.get(RETENTION_BYTES)).and_then(Setting::limit),
+            cleanup_policy,
+            compacted: rows.iter().any(|row| row.compacted_offset.is_some()),
+            retention_ms: limit(RETENTION_MS),
+            retention_bytes: limit(RETENTION_BYTES),
             durability: settings.map(|all| if settings::is_synced(all) { "synced" } else { "page-cache" }),
         }
     }
@@ -80,7 +91,17 @@ impl Summary {
         let time = self.retention_ms.map(|ms| show_duration(Duration::from_millis(ms)));
         let size = self.retention_bytes.map(|bytes| format!("{} per partition", show_size(bytes)));
         let limits: Vec<String> = time.into_iter().chain(size).collect();
-        if limits.is_empty() { "unlimited".into() } else { limits.join(" or ") }
+        match (self.compacted, limits.is_empty()) {
+            (false, true) => "unlimited".into(),
+            (false, false) => limits.join(" or "),
+            (true, true) => "compacted".into(),
+            (true, false) => format!("compacted, {}", limits.join(" or ")),
+        }
+    }
+
+    /// Counts are differences of offsets, and so only an upper bound after compaction.
+    fn count(&self, records: u64) -> String {
+        format!("{}{}", if self.compacted && records > 0 { "<=" } else { "" }, thousands(records))
     }
 }
 
@@ -105,6 +126,7 @@ fn rows(
             first_offset: offsets.map(|it| it.first_offset),
             next_offset: offsets.map(|it| it.next_offset),
             last_stable_offset: offsets.and_then(|it| it.last_stable_offset),
+            compacted_offset: offsets.and_then(|it| it.compacted_offset),
             records: offsets.map_or(0, |it| it.records_from(0)),
             bytes: sizes.map(|sizes| sizes.get(&(name(topic), index)).copied().unwrap_or(0)),
         }
@@ -128,7 +150,8 @@ pub(super) fn list(session: &mut Session, internal: bool) -> Result<(), Failure>
     let topics: BTreeMap<&str, &MetadataResponseTopic> =
         metadata.topics.iter().filter(|topic| internal || !topic.is_internal).map(|it| (name(it), it)).collect();
     let names: Vec<&str> = topics.keys().copied().collect();
-    let settings = settings::load(&mut cluster, &names, Some(&[RETENTION_MS, RETENTION_BYTES, FLUSH[0], FLUSH[1]]))?;
+    let shown = [CLEANUP_POLICY, RETENTION_MS, RETENTION_BYTES, FLUSH[0], FLUSH[1]];
+    let settings = settings::load(&mut cluster, &names, Some(&shown))?;
     let disks = Disks::load(&mut cluster, metadata.brokers.iter().map(|node| node.node_id.0), &session.output);
     let (partitions, sizes) = (Partitions::load(session)?, disks.bytes_by_partition());
     let summaries: Vec<Summary> = topics
@@ -154,7 +177,7 @@ pub(super) fn list(session: &mut Session, internal: bool) -> Result<(), Failure>
             it.topic.clone(),
             partitions,
             replicas,
-            thousands(it.records),
+            it.count(it.records),
             or_dash(it.bytes.map(show_size)),
             it.retention(),
         ]);
@@ -173,6 +196,11 @@ pub(super) fn describe(session: &mut Session, topic: &str, all_settings: bool) -
     warn_if_unrestored(&mut cluster, &disks, &session.output, |name| name == topic);
     let partition_details = rows(&described, &partitions, disks.bytes_by_partition().as_ref());
     let summary = Summary::new(&described, &partition_details, Some(&settings));
+    if !summary.compacted && summary.cleanup_policy.as_ref().is_some_and(|policy| policy.contains("compact")) {
+        session.output.note(&format!(
+            "`{topic}` is not compacted yet; run `walrus-cli cluster upgrade`, then set its cleanup.policy again"
+        ));
+    }
     settings.retain(|_, setting| all_settings || setting.source == "topic");
     let open_transactions = open_in(&mut cluster, topic, &partitions.unstable(topic)).unwrap_or_else(|error| {
         session.output.note(&format!("the open transactions are not shown: {error}"));
@@ -189,7 +217,7 @@ impl Description {
             ("TOPIC", summary.topic.clone()),
             ("PARTITIONS", summary.partitions.to_string()),
             ("REPLICAS", summary.replicas.to_string()),
-            ("RECORDS", thousands(summary.records)),
+            ("RECORDS", summary.count(summary.records)),
             ("SIZE", or_dash(summary.bytes.map(|bytes| format!("{} on all replicas", show_size(bytes))))),
             ("RETENTION", summary.retention()),
             ("DURABILITY", or_dash(summary.durability)),
@@ -204,25 +232,27 @@ impl Description {
             writeln!(io::stdout())?;
             table.print(output)?;
         }
-        let mut table =
-            Table::new(&[">PARTITION", ">LEADER", "REPLICAS", "IN-SYNC", ">FIRST", ">NEXT", ">RECORDS", ">SIZE", ""]);
+        let mut columns = vec![">PARTITION", ">LEADER", "REPLICAS", "IN-SYNC", ">FIRST"];
+        columns.extend(summary.compacted.then_some(">COMPACTED-TO"));
+        columns.extend([">NEXT", ">RECORDS", ">SIZE", ""]);
+        let mut table = Table::new(&columns);
         for row in &self.partition_details {
             let problem = match row.leader {
                 None => "no leader",
                 Some(_) if row.in_sync.len() < row.replicas.len() => "under-replicated",
                 Some(_) => "",
             };
-            table.row(&[
+            let mut cells = vec![
                 row.partition.to_string(),
                 or_dash(row.leader),
                 table::list(&row.replicas),
                 table::list(&row.in_sync),
                 or_dash(row.first_offset),
-                or_dash(row.next_offset),
-                thousands(row.records),
-                or_dash(row.bytes.map(show_size)),
-                problem.into(),
-            ]);
+            ];
+            cells.extend(summary.compacted.then(|| or_dash(row.compacted_offset)));
+            let size = or_dash(row.bytes.map(show_size));
+            cells.extend([or_dash(row.next_offset), summary.count(row.records), size, problem.into()]);
+            table.row(&cells);
         }
         writeln!(io::stdout())?;
         table.print(output)?;

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use kafka_protocol::messages::ListGroupsRequest;
 use serde::Deserialize;
 use serde_json::json;
+use walrus_client::Client;
 use walrus_client::protocol::TopicSettings;
 use walrus_common::platform::atomic_file::sync_dir;
 use walrus_metadata::state::TopicConfig;
@@ -50,7 +51,8 @@ impl BackupArgs {
         };
         let offsets = manifest.topics.iter().flat_map(|topic| &topic.partitions).map(|partition| &partition.offsets);
         let progress = Progress::new(session, "Backing up", offsets.map(width).sum());
-        for topic in &mut manifest.topics {
+        for index in 0..manifest.topics.len() {
+            let topic = &mut manifest.topics[index];
             let Some(ranges) = resume(&mut cluster, dir, topic, &progress).map_err(incomplete)? else {
                 let (name, dir) = (&topic.name, dir.display());
                 return Err(Failure::Refused(format!(
@@ -58,6 +60,10 @@ impl BackupArgs {
                 )));
             };
             copy(&mut cluster, dir, topic, ranges, &progress).map_err(incomplete)?;
+            while let Some(ranges) = extend(&mut cluster, &mut manifest.topics[index], &progress).map_err(incomplete)? {
+                manifest.save(dir).map_err(incomplete)?;
+                copy(&mut cluster, dir, &mut manifest.topics[index], ranges, &progress).map_err(incomplete)?;
+            }
         }
         drop(progress);
         manifest.complete(dir).map_err(incomplete)?;
@@ -236,6 +242,50 @@ fn resume(
         Err(KafkaError::NoTopic(_)) => Ok(None),
         current => Ok((current?.topic_id.to_string() == topic.id).then_some(ranges)),
     }
+}
+
+/// Moves the ends of a compacted topic's partitions, and returns the offsets that this adds, if any.
+///
+/// Compaction may have removed a record before it was copied, in favor of one behind the end of the backup. The backup
+/// would then lack that key. Only records in sealed segments replace others, so it is complete once it has all of those.
+fn extend(cluster: &mut Cluster, topic: &mut Topic, progress: &Progress<'_>) -> Result<Option<Ranges>, Failure> {
+    #[derive(Deserialize)]
+    struct State {
+        last_sealed_entry_offset: i64,
+        from_leader: bool,
+    }
+
+    if !topic.settings.get("cleanup.policy").is_some_and(|policy| policy.contains("compact")) {
+        return Ok(None);
+    }
+    match cluster.topic(&topic.name) {
+        Ok(current) if current.topic_id.to_string() == topic.id => {}
+        // The topic was deleted after it had been copied.
+        Ok(_) | Err(KafkaError::NoTopic(_)) => return Ok(None),
+        Err(error) => return Err(error.into()),
+    }
+    let mut client = Client::with_config(progress.session.config.clone())?;
+    let mut behind = Vec::new();
+    for (index, partition) in (0..).zip(&topic.partitions) {
+        let state = client.state(&format!("{}/{index}", topic.name)).ok();
+        let state = state.and_then(|state| serde_json::from_str::<State>(state).ok());
+        // Without the leader's answer, copying more is the safe choice.
+        if state.is_none_or(|state| !state.from_leader || state.last_sealed_entry_offset > partition.offsets.end) {
+            behind.push(index);
+        }
+    }
+    if behind.is_empty() {
+        return Ok(None);
+    }
+    let mut ranges = Ranges::new();
+    for (&index, end) in behind.iter().zip(cluster.stable_offsets(&topic.name, &behind)?) {
+        let offsets = &mut topic.partitions[index as usize].offsets;
+        if end > offsets.end {
+            progress.bar.inc_length(end.abs_diff(offsets.end));
+            ranges.insert(index, std::mem::replace(&mut offsets.end, end)..end);
+        }
+    }
+    Ok(Some(ranges).filter(|ranges| !ranges.is_empty()))
 }
 
 /// Copies `ranges` into the topic's files and fsyncs them.

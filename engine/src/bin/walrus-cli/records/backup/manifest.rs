@@ -51,7 +51,7 @@ pub(super) struct Topic {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Partition {
-    /// The offsets that the partition held when the backup started.
+    /// The offsets that the partition held when the backup started. For a compacted topic, the end may be later.
     pub(super) offsets: Range<i64>,
     pub(super) file: Summary,
 }
