@@ -41,13 +41,12 @@ pub async fn offset_after_corruption(
     if !matches!(error, ReadError::Rejected(rejection) if rejection.kind == ErrorKind::Corrupt) {
         return None;
     }
-    let (number, segment, base_offset, offset) = {
+    let (uid, segment, base_offset, offset) = {
         let chain = partition.chain();
         let (entry, offset) = chain.locate(offset)?;
-        (entry.number, entry.segment.clone()?, entry.base_offset, offset)
+        (entry.uid(partition.id), entry.segment.clone()?, entry.base_offset, offset)
     };
-    let find = |state: &State| state.segment(SegmentUid { partition_id: partition.id, number }).cloned();
-    let info = log.metadata.view(find)?;
+    let info = log.metadata.view(|state| state.segment(uid).cloned())?;
     let Phase::Sealed { count, .. } = info.phase else { return None };
     let index = offset - base_offset;
     for replica in info.replicas.iter().filter(|replica| replica.node_id != log.config.node_id) {
@@ -67,7 +66,8 @@ pub async fn offset_after_corruption(
     }
 }
 
-/// Reads a sealed segment from another node. If the local replica is corrupt, schedules its repair.
+/// Reads a sealed segment from another node, or the file that has replaced it since. The records come from files of
+/// this node's chain. If the local replica is corrupt, schedules its repair.
 pub async fn read_elsewhere(
     log: &Arc<Log>,
     partition: &Partition,
@@ -75,20 +75,31 @@ pub async fn read_elsewhere(
     limits: Limits,
     rejection: BrokerError,
 ) -> Result<Read, ReadError> {
-    let uid = SegmentUid { partition_id: partition.id, number };
-    let replicas = replicas_of(log, uid);
-    let mut read = read_sealed(log, partition, &replicas, limits).await?;
-    // The replica may just have moved to another node.
-    if read.is_none() && log.lease.is_valid() && log.metadata.catch_up().await.is_ok() {
-        let current = replicas_of(log, uid);
-        if current != replicas {
-            read = read_sealed(log, partition, &current, limits).await?;
+    let locate = || {
+        let (uid, swaps) = {
+            let chain = partition.chain();
+            // A merged segment has the number of its first input.
+            let index = chain.segments.partition_point(|entry| entry.number <= number).saturating_sub(1);
+            (chain.segments[index].uid(partition.id), chain.swaps)
+        };
+        (uid, swaps, replicas_of(log, uid))
+    };
+    let first = locate();
+    let mut tried = first.clone();
+    let mut read = read_sealed(log, partition, tried.1, &tried.2, limits).await?;
+    // The replica may just have moved to another node, or compaction may have replaced a file.
+    while read.is_none() && log.lease.is_valid() && log.catch_up().await.is_ok() {
+        if std::mem::replace(&mut tried, locate()) == tried {
+            break;
         }
+        read = read_sealed(log, partition, tried.1, &tried.2, limits).await?;
     }
+    let uid = first.0;
     // Repair finds missing records by itself, so only corruption is reported.
     if read.is_some()
         && matches!(rejection.kind, ErrorKind::Corrupt | ErrorKind::Internal)
-        && let Some(entry) = partition.chain().entry(number)
+        && uid.position() == number
+        && let Some(entry) = partition.chain().entry(uid)
         && entry.segment.is_some()
     {
         let index = limits.offset.since(entry.base_offset);
@@ -103,17 +114,19 @@ fn replicas_of(log: &Log, uid: SegmentUid) -> Vec<NodeId> {
     log.metadata.view(nodes).unwrap_or_default()
 }
 
-/// Reads a sealed segment from any of `replicas`. Returns `None` if none returns records.
+/// Reads a sealed segment from any of `replicas` whose chain has had as many `swaps`. Returns `None` if none returns
+/// records.
 async fn read_sealed(
     log: &Arc<Log>,
     partition: &Partition,
+    swaps: u64,
     replicas: &[NodeId],
     limits: Limits,
 ) -> Result<Option<Read>, ReadError> {
     // The semaphore is never closed.
     let _turn = log.fetches.acquire().await;
     let index = *log.metadata.applied().borrow();
-    let fetch = ReplicaRequest::Records { partition_id: partition.id, limits, index };
+    let fetch = ReplicaRequest::Records { partition_id: partition.id, limits, index, swaps };
     let mut to_ask = replicas.to_vec();
     // This node comes last. It can help only if the replica has just moved here.
     to_ask.sort_by_key(|node_id| (*node_id == log.config.node_id, log.liveness.failed_recently(*node_id)));
@@ -150,14 +163,20 @@ pub enum Needs {
 
 /// Returns a summary of a segment's first `count` records from any replica. If no replica that responds has one, the
 /// result describes fewer records or none, and the caller must read the rest.
-pub async fn summary_anywhere(log: &Arc<Log>, partition: &Partition, number: u64, count: u64, needs: Needs) -> Summary {
+pub async fn summary_anywhere(
+    log: &Arc<Log>,
+    partition: &Partition,
+    uid: SegmentUid,
+    count: u64,
+    needs: Needs,
+) -> Summary {
     let usable = |mut summary: Summary| {
         summary.cut(count);
         if needs == Needs::Producers && summary.producer_batches().is_none() { Summary::default() } else { summary }
     };
-    let mut best = usable(partition.summary(number).await);
-    let (uid, index) = (SegmentUid { partition_id: partition.id, number }, *log.metadata.applied().borrow());
-    let mut has_source = partition.segment(number).is_some();
+    let mut best = usable(partition.summary(uid).await);
+    let index = *log.metadata.applied().borrow();
+    let mut has_source = partition.segment(uid).is_some();
     // A slow node is worth waiting for only if the records would have to come from such a node too.
     for is_patient in [false, true] {
         for node_id in replicas_of(log, uid).into_iter().filter(|node_id| *node_id != log.config.node_id) {

@@ -30,12 +30,18 @@ pub async fn read_committed(log: &Arc<Log>, partition: &Arc<Partition>, limits: 
     let batches = Limits { form: RecordFormat::Kafka, max_records: u64::MAX, reply_bytes_max, ..limits };
     let mut permit = DecoderPermit::default();
     loop {
+        let swaps = partition.swaps();
         let stored = read_anywhere(log, partition, batches).await?;
         if stored.count == 0 {
             return Ok(stored);
         }
         let start = stored.first_offset().max(limits.offset);
-        let outcomes = outcomes(log, partition, start..stored.next_offset).await.map_err(ReadError::Rejected)?;
+        let outcomes = outcomes(log, partition, start..stored.next_offset).await;
+        // Compaction may have removed the markers of the records that were read.
+        if partition.has_swapped_since(swaps) {
+            continue;
+        }
+        let outcomes = outcomes.map_err(ReadError::Rejected)?;
         if outcomes.stable_end <= start {
             let chain = partition.chain();
             if chain.route() == Route::Here {

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::exec;
 use walrus_common::records::{RecordFormat, kafka};
-use walrus_common::types::Offset;
+use walrus_common::types::{Offset, SegmentUid};
 use walrus_metadata::state::{Phase, seal_times};
 
 use super::Log;
@@ -78,8 +78,8 @@ struct Candidate {
     /// No record in the range is better. Includes the start of the range.
     rank: Rank,
     end: Offset,
-    /// The number of the segment, if the range is an entire one whose summary has not been consulted yet.
-    segment: Option<u64>,
+    /// The segment's file, if the range is an entire one whose summary has not been consulted yet.
+    segment: Option<SegmentUid>,
 }
 
 /// A search whose caller reads the records, so that they can come from another node.
@@ -111,7 +111,7 @@ impl<'a> Search<'a> {
                     Phase::Sealed { count, .. } => high_watermark.min(segment.base_offset + count),
                     Phase::Open | Phase::Sealing { .. } => high_watermark,
                 };
-                search.add(segment.base_offset..end, max_ms, Some(segment.number));
+                search.add(segment.base_offset..end, max_ms, Some(segment.uid(info.id)));
             }
         });
         search
@@ -130,8 +130,8 @@ impl<'a> Search<'a> {
                 return Some(Limits { offset: start, max_records, max_bytes, reply_bytes_max: usize::MAX, form });
             }
             self.candidates.pop();
-            if let Some(number) = segment {
-                let summary = summary_anywhere(self.log, self.partition, number, end - start, Needs::Times).await;
+            if let Some(uid) = segment {
+                let summary = summary_anywhere(self.log, self.partition, uid, end - start, Needs::Times).await;
                 for (block, max_ms) in summary.time_blocks() {
                     self.add(start + block.start..start + block.end, max_ms, None);
                 }
@@ -166,7 +166,7 @@ impl<'a> Search<'a> {
         self.best
     }
 
-    fn add(&mut self, offsets: Range<Offset>, max_ms: i64, segment: Option<u64>) {
+    fn add(&mut self, offsets: Range<Offset>, max_ms: i64, segment: Option<SegmentUid>) {
         if !offsets.is_empty() && max_ms >= *self.times.start() {
             self.candidates.push(Candidate { rank: self.rank((max_ms, offsets.start)), end: offsets.end, segment });
         }

@@ -41,7 +41,8 @@ use crate::groups::cursors::checkpoint::{Committer, commit_moved};
 use crate::groups::cursors::expiry;
 use crate::log::Log;
 use crate::log::lifecycle::{
-    balancer, disk_full, producer_replay, readiness, reconciler, removal, repair, retention, rollover, watchdog,
+    balancer, disk_full, producer_replay, readiness, reconciler, removal, repair, retention, rewrite, rollover,
+    watchdog,
 };
 use crate::server::{Listener, LoginThread, peers};
 use crate::{admin, broker, server};
@@ -145,6 +146,7 @@ impl Node {
             tokio::spawn(watchdog::run(Arc::clone(&broker.log))),
             tokio::spawn(disk_full::run(Arc::clone(&broker.log))),
             tokio::spawn(repair::run(Arc::clone(&broker.log))),
+            tokio::spawn(rewrite::run(Arc::clone(&broker.log))),
             tokio::spawn(balancer::run(Arc::clone(&broker.log))),
             tokio::spawn(readiness::run(Arc::clone(&broker.log))),
             tokio::spawn(certificates::run(Arc::clone(&broker))),

@@ -16,7 +16,7 @@ pub(super) fn name_of(partition: &PartitionInfo) -> String {
 /// Returns the metadata of a segment and of its partition.
 pub(super) fn locate(state: &State, uid: SegmentUid) -> Option<(&PartitionInfo, &SegmentInfo)> {
     let partition = state.partition_by_id(uid.partition_id)?;
-    Some((partition, partition.segments.by_number(uid.number)?))
+    Some((partition, partition.segments.by_file(uid)?))
 }
 
 /// A range of offsets or record indices. `next` is the first one after it.

@@ -111,7 +111,7 @@ fn short_replicas(
     for partition in state.partitions.values() {
         for segment in partition.segments.iter().filter(|segment| segment.replicas.contains(local)) {
             let Phase::Sealed { count, .. } = segment.phase else { continue };
-            let uid = SegmentUid { partition_id: partition.id, number: segment.number };
+            let uid = segment.uid(partition.id);
             let scan = scans.get(&uid);
             let held = scan.map_or(0, |scan| scan.records);
             let is_reported = |finding: &Finding| finding.records.as_ref().is_some_and(|records| records.end >= count);

@@ -48,6 +48,10 @@ pub enum Bug {
     /// A node serves the high watermark because its lease is valid, although the metadata names another leader. Its
     /// lease also becomes valid again before it has applied that change.
     HighWatermarkByLeaseOnly,
+    /// The output of a compaction replaces its inputs before its replicas have fsynced it.
+    SwapBeforeSync,
+    /// A read continues although compaction has replaced a segment, and so pairs old records with a new index.
+    ReadMixesChains,
     /// A node is added to a replica set before it has fetched the segment.
     UnfetchedReplicaListed,
     /// A leader appends a verified batch although the marker of its transaction has overtaken it.
@@ -67,7 +71,7 @@ pub enum Bug {
 }
 
 /// All bugs, with their command-line names.
-pub const ALL: [(&str, Bug); 28] = [
+pub const ALL: [(&str, Bug); 30] = [
     ("acked-by-one", Bug::AckedByOne),
     ("copied-before-all-replied", Bug::CopiedBeforeAllReplied),
     ("crash-forgotten", Bug::CrashForgotten),
@@ -88,6 +92,8 @@ pub const ALL: [(&str, Bug); 28] = [
     ("rewrite-omits-pending", Bug::RewriteOmitsPending),
     ("seal-at-one-high-watermark", Bug::SealAtOneHighWatermark),
     ("high-watermark-by-lease-only", Bug::HighWatermarkByLeaseOnly),
+    ("swap-before-sync", Bug::SwapBeforeSync),
+    ("read-mixes-chains", Bug::ReadMixesChains),
     ("unfetched-replica-listed", Bug::UnfetchedReplicaListed),
     ("batch-after-marker", Bug::BatchAfterMarker),
     ("lookup-crosses-gap", Bug::LookupCrossesGap),

@@ -332,18 +332,38 @@ impl fmt::Display for Offset {
     }
 }
 
-/// The cluster-wide identity of a segment. Every batch contains it, so that stale bytes from another file are never
-/// mistaken for this segment's data.
+/// The cluster-wide identity of a segment's file. Every batch contains it, so that stale bytes from another file are
+/// never mistaken for this segment's data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SegmentUid {
     #[serde(rename = "topic_id")]
     pub partition_id: PartitionId,
-    /// Position of the segment in its partition's chain, starting at 1.
+    /// Position of the segment in its partition's chain, starting at 1. In a file that compaction has written, the high
+    /// bits hold [`SegmentUid::rewrite`], so use [`SegmentUid::position`] unless the segment is the last one.
     pub number: u64,
 }
 
 impl SegmentUid {
+    const POSITION_BITS: u32 = 36;
+    /// The largest value of [`SegmentUid::rewrite`].
+    pub const REWRITE_MAX: u32 = (1 << (u64::BITS - Self::POSITION_BITS)) - 1;
+
+    /// Returns the uid of one of the files that can occupy a position in a chain.
+    pub fn rewritten(partition_id: PartitionId, position: u64, rewrite: u32) -> Self {
+        SegmentUid { partition_id, number: position | u64::from(rewrite) << Self::POSITION_BITS }
+    }
+
+    /// Returns the number of the segment in its partition's chain.
+    pub fn position(self) -> u64 {
+        self.number & ((1 << Self::POSITION_BITS) - 1)
+    }
+
+    /// Tells apart the files that compaction writes for one position. It is 0 for the file that a leader has written.
+    pub fn rewrite(self) -> u32 {
+        (self.number >> Self::POSITION_BITS) as u32
+    }
+
     /// Returns the uid of the partition's next segment.
     #[must_use]
     pub fn next(self) -> Self {
@@ -353,6 +373,7 @@ impl SegmentUid {
 
 impl fmt::Display for SegmentUid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:x}/{}", self.partition_id, self.number)
+        write!(f, "{:x}/{}", self.partition_id, self.position())?;
+        if self.rewrite() == 0 { Ok(()) } else { write!(f, "-{}", self.rewrite()) }
     }
 }

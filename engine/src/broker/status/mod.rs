@@ -30,7 +30,7 @@ pub fn partition(broker: &Broker, partition: &Partition) -> Result<PartitionStat
         .view(|state| state.partition_by_id(partition.id).map(|info| describe(state, partition, info)));
     let mut status = status.ok_or_else(|| BrokerError::unknown_topic(name))?;
     let unreadable = broker.log.replicas.unreadable().into_iter().filter(|uid| uid.partition_id == partition.id);
-    status.unreadable_replicas = unreadable.map(|uid| uid.number).collect();
+    status.unreadable_replicas = unreadable.map(walrus_common::types::SegmentUid::position).collect();
     if !name.contains('/') && partition.partitions() > 1 {
         let leaders = |state: &State| state.partitions_of(name).map(|info| info.last().leader).collect();
         status.partition_leaders = Some(broker.log.metadata.view(leaders));

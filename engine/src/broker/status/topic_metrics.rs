@@ -36,7 +36,7 @@ pub fn topic_metrics(log: &Log) -> (Vec<(String, TopicMetrics)>, u64) {
             topic.bytes_out += partition.consumed.bytes();
             if info.last().leader == log.config.node_id {
                 // Look the segment up by number, because the chain may still end with one that is now sealed.
-                let open = partition.segment(info.last().number);
+                let open = partition.segment(info.last().uid(info.id));
                 topic.size_bytes +=
                     info.segments.sealed_bytes() + record_bytes(open.as_ref().map_or(0, Segment::size_bytes));
             }

@@ -47,14 +47,14 @@ impl Backlog {
     /// Records that the local replica of a segment is incomplete.
     pub fn insert(&self, uid: SegmentUid) {
         if let Some(segments) = &mut *self.0.lock() {
-            segments.entry(uid.partition_id).or_default().insert(uid.number);
+            segments.entry(uid.partition_id).or_default().insert(uid.position());
         }
     }
 
     /// Records that nothing is left to fetch for a segment.
     pub fn remove(&self, uid: SegmentUid) {
         if let Some(numbers) = self.0.lock().as_mut().and_then(|segments| segments.get_mut(&uid.partition_id)) {
-            numbers.remove(&uid.number);
+            numbers.remove(&uid.position());
         }
     }
 
@@ -62,7 +62,7 @@ impl Backlog {
     pub fn contains(&self, uid: SegmentUid) -> bool {
         let backlog = self.0.lock();
         let numbers = backlog.as_ref().and_then(|segments| segments.get(&uid.partition_id));
-        numbers.is_some_and(|numbers| numbers.contains(&uid.number))
+        numbers.is_some_and(|numbers| numbers.contains(&uid.position()))
     }
 
     /// Returns the ids of the partitions in which this node lacks data.

@@ -29,38 +29,47 @@ pub(super) fn follow(
     let mut unwanted: Vec<SegmentUid> = Vec::new();
     partition.change(|chain| {
         chain.first_offset = info.first_offset();
-        (chain.transactions, chain.losses) = (info.transactions, info.losses);
+        (chain.transactions, chain.losses, chain.swaps) = (info.transactions, info.losses, info.compaction.swaps);
         let trimmed = chain.segments.partition_point(|entry| entry.number < info.segments[0].number);
         removed.extend(chain.segments.drain(..trimmed));
         let mut old = chain.segments.split_off(chain.segments.partition_point(|entry| entry.number < complete_from));
         for segment in &info.segments {
             if segment.number < complete_from {
-                let entry = chain.entry_mut(segment.number).expect("an earlier pass has added the segment");
-                *entry = follow_segment(log, partition, segment, Some(entry.clone()), &mut unwanted);
+                let index = chain.segments.binary_search_by_key(&segment.number, |entry| entry.number);
+                let entry = &mut chain.segments[index.expect("an earlier pass has added the segment")];
+                let known = (entry.rewrite == segment.rewrite).then(|| entry.clone());
+                let before = std::mem::replace(entry, follow_segment(log, partition, segment, known, &mut unwanted));
+                removed.extend((before.rewrite != segment.rewrite).then_some(before));
                 continue;
             }
-            while old.front().is_some_and(|entry| entry.number < segment.number) {
-                // The segment was sealed without records, or has lost all of them.
-                removed.extend(old.pop_front());
+            let mut entry = None;
+            while let Some(next) = old.pop_front_if(|next| next.number <= segment.number) {
+                if next.uid(info.id) == segment.uid(info.id) {
+                    entry = Some(next);
+                } else {
+                    // The segment was sealed without records, has lost all of them, or was replaced by compaction.
+                    removed.push(next);
+                }
             }
-            let known = old.front().is_some_and(|entry| entry.number == segment.number);
-            let entry = if known { old.pop_front() } else { None };
             chain.segments.push_back(follow_segment(log, partition, segment, entry, &mut unwanted));
         }
         removed.extend(old);
+        let output = info.compaction.output().filter(|output| log.replicas.is_named(&output.replicas));
+        let before = std::mem::replace(&mut chain.output, output.map(|output| output.uid(info.id)));
+        unwanted.extend(before.filter(|uid| chain.output != Some(*uid) && chain.entry(*uid).is_none()));
     });
     if let Some(state) = partition.used_transactions() {
         state.writes().advance_to(info.last().number);
     }
     abandon_unfinished(info, &removed);
-    unwanted.extend(removed.into_iter().map(|entry| SegmentUid { partition_id: partition.id, number: entry.number }));
+    unwanted.extend(removed.into_iter().map(|entry| entry.uid(partition.id)));
     unwanted
 }
 
 /// Returns true if a segment left the chain because it was empty, in which case its successor has the same base offset.
 ///
-/// Otherwise it was trimmed, possibly with records whose producers are still waiting here: after a pause, a node can
-/// learn of the seal and the trim together.
+/// Otherwise it was trimmed or compacted, possibly with records whose producers are still waiting here: after a pause,
+/// a node can learn of the seal and the removal together.
 fn was_empty(info: &PartitionInfo, entry: &SegmentEntry) -> bool {
     let next = info.segments.partition_point(|segment| segment.number <= entry.number);
     next < info.segments.len() && info.segments[next].base_offset == entry.base_offset
@@ -91,6 +100,7 @@ fn follow_segment(
 ) -> SegmentEntry {
     let mut entry = entry.unwrap_or(SegmentEntry {
         number: segment.number,
+        rewrite: segment.rewrite,
         epoch: segment.epoch,
         base_offset: segment.base_offset,
         sealed_count: None,
@@ -103,7 +113,7 @@ fn follow_segment(
         let before = entry.sealed_count.replace(count);
         if before.is_some_and(|before| before != count) {
             // A recorded data loss has shortened the segment, so it needs a new handle.
-            log.replicas.remove(SegmentUid { partition_id: partition.id, number: entry.number });
+            log.replicas.remove(entry.uid(partition.id));
             entry.segment = None;
         }
         let fresh = before.is_none();
@@ -114,7 +124,7 @@ fn follow_segment(
         }
         // Spare a replica that repair is still fetching: it joins the replica set only once it is complete.
         if !named && (fresh || entry.segment.is_some()) {
-            unwanted.push(SegmentUid { partition_id: partition.id, number: entry.number });
+            unwanted.push(entry.uid(partition.id));
             entry.segment = None;
         }
     }
@@ -129,7 +139,7 @@ fn end(
     count: u64,
     replica: Option<Segment>,
 ) -> Option<Segment> {
-    let uid = SegmentUid { partition_id: partition.id, number: segment.number };
+    let uid = segment.uid(partition.id);
     let opened = log.replicas.remove(uid).map(|replica| replica.segment);
     // There can be two handles: recovery reopens a failed replica while producers still wait on the first.
     opened.iter().chain(&replica).for_each(|replica| replica.end_at(count));

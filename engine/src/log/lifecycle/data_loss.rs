@@ -9,7 +9,6 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use walrus_common::types::SegmentUid;
 use walrus_metadata::state::segment_spec::segment_spec;
 use walrus_metadata::state::{Command, Outcome, Phase, SegmentInfo};
 
@@ -22,7 +21,7 @@ use crate::log::rpc::{call, declared_dead};
 /// replica that is not declared dead fails to respond.
 pub async fn record(log: &Arc<Log>, partition: &Partition, info: &SegmentInfo) -> io::Result<bool> {
     let Phase::Sealed { count, .. } = info.phase else { return Ok(false) };
-    let uid = SegmentUid { partition_id: partition.id, number: info.number };
+    let uid = info.uid(partition.id);
     let mut left = 0;
     for replica in &info.replicas {
         let ask = ReplicaRequest::Held {
@@ -44,7 +43,7 @@ pub async fn record(log: &Arc<Log>, partition: &Partition, info: &SegmentInfo) -
     let (from, next) = (info.base_offset + left, info.base_offset + count);
     let command = Command::RecordLoss { uid, replicas: info.replicas.clone(), count, left };
     let outcome = log.metadata.propose(command).await;
-    // Stale: the replicas were deleted or moved since the repair was planned.
+    // Stale: the replicas were deleted, moved or compacted since the repair was planned.
     if !matches!(outcome, Ok(Outcome::Stale)) {
         tracing::error!(partition = %partition.name, segment = %uid, %from, %next, "acknowledged records are lost: no replica holds them");
     }

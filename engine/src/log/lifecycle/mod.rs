@@ -6,6 +6,7 @@
 //! full, old or failed ──▶ rollover ──▶ SealAndOpen
 //! uneven nodes ──▶ balancer ──▶ rollover
 //! sealed ──▶ repair (incomplete, corrupt or missing replicas) ──▶ data_loss (no replica is complete)
+//!        ├─▶ rewrite (compaction replaces the file) ──▶ removal
 //!        └─▶ retention ──▶ removal
 //! ```
 
@@ -22,5 +23,6 @@ pub mod recovery;
 pub mod removal;
 pub mod repair;
 pub mod retention;
+pub mod rewrite;
 pub mod rollover;
 pub mod watchdog;

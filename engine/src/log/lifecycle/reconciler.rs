@@ -243,7 +243,7 @@ fn stop_leading(partition: &Partition) {
 
 /// Returns the segment's spec if this node is in its replica set and has not opened the replica yet.
 fn replica_to_open(log: &Log, partition: &Partition, segment: &SegmentInfo) -> Option<SegmentSpec> {
-    let wanted = log.replicas.is_named(&segment.replicas) && partition.segment(segment.number).is_none();
+    let wanted = log.replicas.is_named(&segment.replicas) && partition.segment(segment.uid(partition.id)).is_none();
     wanted.then(|| segment_spec(partition.id, &partition.config(), segment))
 }
 
@@ -372,8 +372,8 @@ fn remove(log: &Arc<Log>, partition: &Partition) -> Vec<SegmentUid> {
         chain.writing = AppendState::Deleted;
         chain.cursors_here = false;
         // Include the next segment, whose replica may have been recorded in advance.
-        let numbers = chain.segments.iter().map(|entry| entry.number).chain([chain.last().number + 1]);
-        numbers.map(|number| SegmentUid { partition_id: partition.id, number }).collect()
+        let others = [Some(chain.last().uid(partition.id).next()), chain.output.take()];
+        chain.segments.iter().map(|entry| entry.uid(partition.id)).chain(others.into_iter().flatten()).collect()
     });
     for entry in &partition.chain().segments {
         if let Some(segment) = &entry.segment {

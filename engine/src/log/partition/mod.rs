@@ -11,12 +11,13 @@ pub mod traffic;
 pub mod transactions;
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::{Mutex as AsyncMutex, Notify};
 use tokio::time::Instant;
+use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::platform::exec;
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
 use walrus_metadata::state::{AppendRules, PartitionInfo, SegmentAt, TopicConfig, TransactionBounds};
@@ -33,6 +34,8 @@ use crate::error::BrokerError;
 pub struct SegmentEntry {
     /// Sequence number within the partition.
     pub number: u64,
+    /// See [`SegmentUid::rewrite`].
+    pub rewrite: u32,
     /// The latest epoch in the local metadata.
     pub epoch: Epoch,
     /// Offset of its first record.
@@ -44,6 +47,11 @@ pub struct SegmentEntry {
 }
 
 impl SegmentEntry {
+    /// Returns the identity of the segment's file.
+    pub fn uid(&self, partition_id: PartitionId) -> SegmentUid {
+        SegmentUid::rewritten(partition_id, self.number, self.rewrite)
+    }
+
     /// Returns the offset after the last committed record that this node knows to be readable.
     pub fn end_offset(&self) -> Offset {
         let open_end = || self.segment.as_ref().map_or(0, Segment::readable_end);
@@ -100,6 +108,10 @@ pub struct Chain {
     pub transactions: Option<TransactionBounds>,
     /// See [`PartitionInfo::losses`].
     pub losses: u64,
+    /// See [`Partition::swaps`].
+    pub swaps: u64,
+    /// The file that compaction is writing, if this node is one of its replicas.
+    pub output: Option<SegmentUid>,
 }
 
 impl Chain {
@@ -109,19 +121,19 @@ impl Chain {
         &self.segments[self.segments.len() - 1]
     }
 
-    /// Returns the segment with this number.
-    pub fn entry(&self, number: u64) -> Option<&SegmentEntry> {
-        self.segments.get(self.index_of(number)?)
+    /// Returns the segment that has this file, unless compaction has replaced it.
+    pub fn entry(&self, uid: SegmentUid) -> Option<&SegmentEntry> {
+        self.segments.get(self.index_of(uid)?)
     }
 
     /// Like [`Chain::entry`], for changing it.
-    pub fn entry_mut(&mut self, number: u64) -> Option<&mut SegmentEntry> {
-        let index = self.index_of(number)?;
+    pub fn entry_mut(&mut self, uid: SegmentUid) -> Option<&mut SegmentEntry> {
+        let index = self.index_of(uid)?;
         self.segments.get_mut(index)
     }
 
-    fn index_of(&self, number: u64) -> Option<usize> {
-        self.segments.binary_search_by_key(&number, |entry| entry.number).ok()
+    fn index_of(&self, uid: SegmentUid) -> Option<usize> {
+        self.segments.binary_search_by_key(&(uid.position(), uid.rewrite()), |entry| (entry.number, entry.rewrite)).ok()
     }
 
     /// Returns the position of a consumer that has read every record below the high watermark `tail`.
@@ -196,6 +208,8 @@ pub struct Partition {
     /// Held while `producers` is rebuilt from the log.
     pub loading_producers: AsyncMutex<()>,
     transactions: OnceLock<Box<TransactionState>>,
+    /// True while a pass on this node has claimed the partition, or is about to.
+    pub is_compacting: AtomicBool,
     /// The records that this node has appended as the leader.
     pub produced: Traffic,
     /// The records that this node has delivered to consumers.
@@ -210,6 +224,7 @@ impl Partition {
         let first = &info.segments[0];
         let entry = SegmentEntry {
             number: first.number,
+            rewrite: first.rewrite,
             epoch: Epoch::NONE,
             base_offset: first.base_offset,
             sealed_count: None,
@@ -224,6 +239,7 @@ impl Partition {
             producers: Mutex::default(),
             loading_producers: AsyncMutex::default(),
             transactions: OnceLock::new(),
+            is_compacting: AtomicBool::new(false),
             produced: Traffic::default(),
             consumed: Traffic::default(),
             chain: RwLock::new(Chain {
@@ -237,6 +253,8 @@ impl Partition {
                 rollover_since: None,
                 transactions: None,
                 losses: 0,
+                swaps: 0,
+                output: None,
             }),
             changed: Notify::new(),
         }
@@ -376,14 +394,25 @@ impl Partition {
         chain.last().segment.clone().filter(|_| chain.is_led())
     }
 
-    /// Returns the local replica of the segment with this number.
-    pub fn segment(&self, number: u64) -> Option<Segment> {
-        self.chain().entry(number)?.segment.clone()
+    /// Returns how often compaction has replaced segments. A reader that combines records or indexes of several files
+    /// takes this first, and starts over if [`Partition::has_swapped_since`] is true at its end.
+    pub fn swaps(&self) -> u64 {
+        self.chain().swaps
+    }
+
+    /// Returns true unless the chain has the files that it had, on any node, when [`Partition::swaps`] was `swaps`.
+    pub fn has_swapped_since(&self, swaps: u64) -> bool {
+        self.swaps() != swaps && !injected_bugs::is_on(Bug::ReadMixesChains)
+    }
+
+    /// Returns the local replica of a file in the chain.
+    pub fn segment(&self, uid: SegmentUid) -> Option<Segment> {
+        self.chain().entry(uid)?.segment.clone()
     }
 
     /// Returns the summary of the local replica of a segment. It is empty if there is no readable replica.
-    pub async fn summary(&self, number: u64) -> Summary {
-        let Some(segment) = self.segment(number) else { return Summary::default() };
+    pub async fn summary(&self, uid: SegmentUid) -> Summary {
+        let Some(segment) = self.segment(uid) else { return Summary::default() };
         // Reading the records reports any lasting problem.
         exec::spawn_blocking(move || segment.summary()).await.ok().and_then(Result::ok).unwrap_or_default()
     }
@@ -417,6 +446,7 @@ pub(crate) mod tests {
         assert_eq!(end(), Offset(0));
         let next = |number, base_offset, sealed_count| SegmentEntry {
             number,
+            rewrite: 0,
             epoch: Epoch(1),
             base_offset: Offset(base_offset),
             sealed_count,

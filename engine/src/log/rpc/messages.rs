@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
+use walrus_common::level::is_default;
 use walrus_common::records::PREFIX_BYTES;
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
 use walrus_metadata::QuorumStatus;
@@ -52,6 +53,9 @@ pub enum ReplicaRequest {
         limits: Limits,
         /// The sender's applied metadata index. The receiver catches up to it first.
         index: u64,
+        /// The request fails unless the receiver's chain has had as many swaps.
+        #[serde(default, skip_serializing_if = "is_default")]
+        swaps: u64,
     },
     /// Asks how many records of a sealed segment the node's file still holds.
     Held {
@@ -64,6 +68,19 @@ pub enum ReplicaRequest {
     /// Requests the [`walrus_store::Summary`] of the node's replica.
     Summary {
         uid: SegmentUid,
+        /// The sender's applied metadata index. The receiver catches up to it first.
+        index: u64,
+    },
+    /// Appends the attached batches to the output of a compaction.
+    WriteOutput {
+        spec: Spec,
+        /// The sender's applied metadata index. The receiver catches up to it first.
+        index: u64,
+    },
+    /// Succeeds once the node has fsynced all `count` records of a sealed segment or an output. Completes an output.
+    Sync {
+        spec: Spec,
+        count: u64,
         /// The sender's applied metadata index. The receiver catches up to it first.
         index: u64,
     },
@@ -148,6 +165,8 @@ pub enum ReplicaResponse {
     Transactional,
     /// Number of leading records that the node holds, or 0 if its disk was replaced.
     Held(u64),
+    /// The fsync is still in progress, so the caller must repeat [`ReplicaRequest::Sync`].
+    Syncing,
     /// The encoded summary is attached.
     Summary,
     /// The response to [`ReplicaRequest::Report`].

@@ -1,6 +1,7 @@
-//! Request-response calls between nodes, for fencing, write-back, repair and remote reads. The transport is
+//! Request-response calls between nodes, for fencing, write-back, repair, compaction and remote reads. The transport is
 //! [`walrus_peer::rpc`].
 
+mod compaction;
 pub mod messages;
 mod report;
 
@@ -55,7 +56,13 @@ pub async fn call(
     if node_id == log.config.node_id {
         return Ok(answer(log, call, batches).await);
     }
-    let is_slow = matches!(call, ReplicaRequest::Records { .. } | ReplicaRequest::HandOver { .. });
+    let is_slow = matches!(
+        call,
+        ReplicaRequest::Records { .. }
+            | ReplicaRequest::HandOver { .. }
+            | ReplicaRequest::WriteOutput { .. }
+            | ReplicaRequest::Sync { .. }
+    );
     let timeout = if is_slow { RECORDS_TIMEOUT } else { CALL_TIMEOUT };
     let asked = tokio::time::timeout(log.scaled(timeout), ask(log, node_id, &call, batches)).await;
     let answer = asked.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
@@ -124,7 +131,14 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
         ReplicaRequest::Summary { uid, index } => {
             let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.wait_applied(index)).await;
             let Some(partition) = log.partitions.by_id(uid.partition_id) else { return failed("unknown partition") };
-            return (ReplicaResponse::Summary, partition.summary(uid.number).await.encode().into());
+            return (ReplicaResponse::Summary, partition.summary(uid).await.encode().into());
+        }
+        ReplicaRequest::WriteOutput { index, .. } => {
+            let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.wait_applied(index)).await;
+        }
+        ReplicaRequest::Sync { spec, count, index } => {
+            let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.wait_applied(index)).await;
+            return (compaction::sync(log, spec.into(), count).await, Bytes::new());
         }
         ReplicaRequest::Report => return (ReplicaResponse::Report(report(log)), Bytes::new()),
         ReplicaRequest::Quorum => return (ReplicaResponse::Quorum(log.metadata.quorum_status()), Bytes::new()),
@@ -144,6 +158,7 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
         ReplicaRequest::Follow { .. }
         | ReplicaRequest::Records { .. }
         | ReplicaRequest::Summary { .. }
+        | ReplicaRequest::Sync { .. }
         | ReplicaRequest::Report
         | ReplicaRequest::HandOver { .. }
         | ReplicaRequest::Quorum => Ok((ReplicaResponse::Pong, Bytes::new())),
@@ -159,6 +174,9 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
             .map_err(BatchError::from),
         ReplicaRequest::Read { spec, from, max_bytes } => read(&log, spec, from, max_bytes).map_err(BatchError::from),
         ReplicaRequest::WriteBatches { spec } => write_batches(&log, spec, &batches).map(|reply| (reply, Bytes::new())),
+        ReplicaRequest::WriteOutput { spec, .. } => {
+            compaction::write(&log, spec.into(), &batches).map(|reply| (reply, Bytes::new()))
+        }
         ReplicaRequest::Held { spec, disk_id, count } => {
             let held = if disk_id == log.disk_id() {
                 log.store.held(spec.into(), count)
@@ -189,20 +207,17 @@ fn failed(reason: impl Into<String>) -> (ReplicaResponse, Bytes) {
 
 /// Reads records for a node that has no intact replica of them.
 async fn records(log: &Log, call: &ReplicaRequest) -> (ReplicaResponse, Bytes) {
-    let ReplicaRequest::Records { partition_id, limits, index } = *call else {
+    let ReplicaRequest::Records { partition_id, limits, index, swaps } = *call else {
         return failed("expected a request for records");
     };
     // After a timeout, serve the read from the local state.
     let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.wait_applied(index)).await;
     let Some(partition) = log.partitions.by_id(partition_id) else { return failed("unknown partition") };
     let reply_bytes_max = limits.reply_bytes_max;
-    match reader::read(
-        &log.read_budget,
-        &partition,
-        Limits { max_bytes: limits.max_bytes.min(reply_bytes_max), ..limits },
-    )
-    .await
-    {
+    let limits = Limits { max_bytes: limits.max_bytes.min(reply_bytes_max), ..limits };
+    let is_same_chain = !partition.has_swapped_since(swaps);
+    match reader::read(&log.read_budget, &partition, limits).await {
+        _ if !is_same_chain || partition.has_swapped_since(swaps) => failed("compaction has replaced a segment"),
         Ok(read) if read.bytes() > reply_bytes_max => (ReplicaResponse::TooLarge { bytes: read.bytes() }, Bytes::new()),
         Ok(read) => {
             let reply = ReplicaResponse::Records { next_offset: read.next_offset, count: read.count };
@@ -329,23 +344,23 @@ fn trace_fence(log: &Log, segments: &[(Spec, String)], answers: &[Result<FenceRe
 fn is_closed(state: &State, uid: SegmentUid) -> bool {
     match state.partition_by_id(uid.partition_id) {
         None => state.has_assigned(uid.partition_id),
-        Some(partition) => uid.number < partition.last().number,
+        Some(partition) => uid.position() < partition.last().number,
     }
 }
 
 /// Returns the local replica of a segment, whether it is sealed or not.
 fn find(log: &Log, spec: SegmentSpec) -> Result<Segment, StoreError> {
     let is_listed_if_sealed = log.metadata.view(|state| {
-        let segment = state.segment(spec.uid)?;
-        segment.is_sealed().then(|| log.replicas.is_named(&segment.replicas))
+        let is_listed = || state.segment(spec.uid).is_some_and(|segment| log.replicas.is_named(&segment.replicas));
+        is_closed(state, spec.uid).then(is_listed)
     });
-    // The replica has moved away. A handle that outlived its file would pass for complete if the replica moved back.
+    // The replica is gone. A handle that outlived its file would pass for complete if the replica moved back.
     if is_listed_if_sealed == Some(false) {
         return Err(StoreError::Closed);
     }
     if is_listed_if_sealed.is_some()
         && let Some(segment) =
-            log.partitions.by_id(spec.uid.partition_id).and_then(|partition| partition.segment(spec.uid.number))
+            log.partitions.by_id(spec.uid.partition_id).and_then(|partition| partition.segment(spec.uid))
     {
         return Ok(segment);
     }
@@ -373,8 +388,16 @@ fn write_batches(log: &Log, spec: Spec, batches: &Bytes) -> Result<ReplicaRespon
     }
     #[cfg(feature = "sim")]
     let from = segment.local_end();
+    let stored = store_batches(&segment, spec.epoch, batches)?;
+    #[cfg(feature = "sim")]
+    segment.trace_step(walrus_common::sim::steps::Step::Copied { epoch: spec.epoch, from });
+    Ok(ReplicaResponse::Stored { stored, bytes: segment.size_bytes(), disk_id: log.disk_id() })
+}
+
+/// Appends batches to a replica, and returns its local end once they are stored. Blocks.
+fn store_batches(segment: &Segment, epoch: Epoch, batches: &[u8]) -> Result<u64, BatchError> {
     loop {
-        match segment.append_batches(spec.epoch, batches) {
+        match segment.append_batches(epoch, batches) {
             Err(BatchError::Store(StoreError::PoolEmpty)) => std::thread::sleep(Duration::from_millis(1)),
             // After a gap, the response tells the sender where to resume.
             Ok(()) | Err(BatchError::Gap { .. }) => break,
@@ -383,10 +406,7 @@ fn write_batches(log: &Log, spec: Spec, batches: &Bytes) -> Result<ReplicaRespon
     }
     segment.start_writing();
     segment.wait_local_end_blocking(segment.next_index())?;
-    let stored = segment.local_end();
-    #[cfg(feature = "sim")]
-    segment.trace_step(walrus_common::sim::steps::Step::Copied { epoch: spec.epoch, from });
-    Ok(ReplicaResponse::Stored { stored, bytes: segment.size_bytes(), disk_id: log.disk_id() })
+    Ok(segment.local_end())
 }
 
 #[cfg(all(test, not(feature = "sim")))]

@@ -18,7 +18,7 @@ const READ_BYTES: usize = 1 << 20;
 /// The records of a sealed segment.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Sealed {
-    pub(super) number: u64,
+    pub(super) uid: SegmentUid,
     pub(super) base_offset: Offset,
     pub(super) count: u64,
 }
@@ -30,7 +30,7 @@ pub(super) async fn load(
     segment: Sealed,
 ) -> Result<Arc<TransactionIndex>, BrokerError> {
     // A loss can shorten a sealed segment, so the count is part of the key.
-    let key = (SegmentUid { partition_id: partition.id, number: segment.number }, segment.count);
+    let key = (segment.uid, segment.count);
     let cache = &log.transactions.indexes;
     if let Some(index) = cache.get(key) {
         return Ok(index);
@@ -40,7 +40,7 @@ pub(super) async fn load(
     if let Some(index) = cache.get(key) {
         return Ok(index);
     }
-    let summary = summary_anywhere(log, partition, segment.number, segment.count, Needs::Transactions).await;
+    let summary = summary_anywhere(log, partition, segment.uid, segment.count, Needs::Transactions).await;
     let (described, mut index) = (summary.end(), summary.into_transactions());
     add_records(log, partition, segment, described, &mut index).await?;
     let index = Arc::new(index);
@@ -52,7 +52,7 @@ pub(super) async fn load(
 async fn add_records(
     log: &Arc<Log>,
     partition: &Arc<Partition>,
-    Sealed { base_offset, count, .. }: Sealed,
+    Sealed { uid, base_offset, count }: Sealed,
     from: u64,
     index: &mut TransactionIndex,
 ) -> Result<(), BrokerError> {
@@ -60,7 +60,12 @@ async fn add_records(
     while offset < end {
         let (max_records, max_bytes, form) = (end - offset, READ_BYTES, RecordFormat::Kafka);
         let limits = Limits { offset, max_records, max_bytes, reply_bytes_max: usize::MAX, form };
-        let read = match read_anywhere(log, partition, limits).await {
+        let read = read_anywhere(log, partition, limits).await;
+        if partition.chain().entry(uid).is_none() {
+            // The read may have returned the batches of another file.
+            return Err(BrokerError::new(ErrorKind::NotReady, "the records were just removed; try again"));
+        }
+        let read = match read {
             Ok(read) if read.count > 0 && read.first_offset() <= offset => read,
             Ok(_) => return Err(BrokerError::new(ErrorKind::NotReady, "records were just lost; try again")),
             Err(error) => {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use walrus_common::injected_bugs::{self, Bug};
-use walrus_common::types::Offset;
+use walrus_common::types::{Offset, PartitionId};
 
 use self::indexes::Sealed;
 use self::walk::Walk;
@@ -88,20 +88,20 @@ async fn load_inherited(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<()
     let state = partition.transactions();
     // Concurrent callers wait here and then find the result.
     let _loading = state.loading.lock().await;
-    let (id, mut offset) = {
+    let (id, swaps, mut offset) = {
         let chain = partition.chain();
         let Some(bounds) = chain.transactions.filter(|_| state.inherited(&chain).is_none()) else { return Ok(()) };
-        (chain.id(), bounds.stable_before.max(chain.first_offset))
+        (chain.id(), chain.swaps, bounds.stable_before.max(chain.first_offset))
     };
     let mut walk = Walk::new(ONLY_OPEN);
     loop {
-        let part = part_at(&partition.chain(), offset);
+        let part = part_at(partition.id, &partition.chain(), offset);
         match part {
             Part::Sealed(segment) => {
                 match indexes::load(log, partition, segment).await {
                     Ok(index) => walk.add_segment(&index, segment.base_offset, segment.count),
-                    // Retention has deleted the segment meanwhile.
-                    Err(_) if partition.chain().entry(segment.number).is_none() => continue,
+                    // Retention or compaction has deleted the segment meanwhile.
+                    Err(_) if partition.chain().entry(segment.uid).is_none() => continue,
                     Err(error) => return Err(error),
                 }
                 offset = segment.base_offset + segment.count;
@@ -113,7 +113,10 @@ async fn load_inherited(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<()
             Part::Open => break,
         }
     }
-    state.inherit(id, walk.open);
+    // The walk may have seen the records of a transaction, and then the file from which its marker was removed.
+    if !partition.has_swapped_since(swaps) {
+        state.inherit(id, walk.open);
+    }
     Ok(())
 }
 
@@ -136,7 +139,7 @@ pub async fn outcomes_here(
     while !walk.is_done_at(offset) {
         let segment = {
             let chain = partition.chain();
-            match part_at(&chain, offset) {
+            match part_at(partition.id, &chain, offset) {
                 Part::Sealed(segment) => segment,
                 // The caller has read records that are gone now, and their outcome is gone with them.
                 Part::Gap { .. } if offset < chain.segments[0].base_offset || offset == start => {
@@ -180,13 +183,13 @@ enum Part {
 }
 
 /// Unlike [`Chain::locate`], this ignores the log start offset, because a batch may begin before it.
-fn part_at(chain: &Chain, offset: Offset) -> Part {
+fn part_at(partition_id: PartitionId, chain: &Chain, offset: Offset) -> Part {
     let next = chain.segments.partition_point(|entry| entry.base_offset <= offset);
     match next.checked_sub(1).map(|at| &chain.segments[at]) {
         Some(entry) if entry.sealed_count.is_none() => Part::Open,
         Some(entry) if offset < entry.end_offset() => {
-            let (number, base_offset) = (entry.number, entry.base_offset);
-            Part::Sealed(Sealed { number, base_offset, count: entry.end_offset() - base_offset })
+            let (uid, base_offset) = (entry.uid(partition_id), entry.base_offset);
+            Part::Sealed(Sealed { uid, base_offset, count: entry.end_offset() - base_offset })
         }
         _ => Part::Gap { next: chain.segments[next].base_offset },
     }

@@ -140,7 +140,7 @@ fn an_event_is_not_stored_behind_changes_that_its_state_lacks() {
     let (_entered, mut replayed) = (fixture.node.runtime.enter(), paused.replayed.lock());
     let stale = vec![("0".to_owned(), "stale".to_owned())];
     assert!(paused.append(replayed.as_mut().expect("is replayed"), stale, Instant::now()).is_err());
-    assert_eq!(fixture.partition.segment(2).expect("is open").next_index(), 0);
+    assert_eq!(fixture.partition.led_segment().expect("is open").next_index(), 0);
 }
 
 #[test]

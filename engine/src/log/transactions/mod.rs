@@ -99,7 +99,8 @@ pub async fn verify_writes(
 }
 
 /// Returns the outcomes of the records in `range`, which must start at a record. Asks the leader about the records that
-/// this node cannot decide. Fails with a retriable error if an index or the leader is unavailable.
+/// this node cannot decide. Fails with a retriable error if an index or the leader is unavailable. The result holds only
+/// for records that were read from the same files: see [`Partition::swaps`].
 pub async fn outcomes(
     log: &Arc<Log>,
     partition: &Arc<Partition>,
@@ -109,11 +110,18 @@ pub async fn outcomes(
     let route = partition.chain().route();
     match route {
         Route::Node(leader) if here.stable_end == range.start && !range.is_empty() => {
+            let (swaps, Range { start: from, end: to }) = (partition.swaps(), range);
             let index = *log.metadata.applied().borrow();
-            let request = Request::Outcomes { partition_id: partition.id, from: range.start, to: range.end, index };
+            let request = Request::Outcomes { partition_id: partition.id, from, to, index, swaps };
             match peers::call(log, leader, &request).await {
                 Ok(Response::Outcomes(outcomes)) => Ok(outcomes),
-                _ => Err(BrokerError::new(ErrorKind::NotReady, "the partition's leader is unavailable; try again")),
+                response => {
+                    // The leader may have applied a swap first. The caller starts over once this node has applied it.
+                    if response.is_ok() && log.lease.is_valid() {
+                        log.catch_up().await?;
+                    }
+                    Err(BrokerError::new(ErrorKind::NotReady, "the partition's leader is unavailable; try again"))
+                }
             }
         }
         _ => Ok(here),

@@ -35,6 +35,8 @@ pub(in crate::log) enum Request {
         to: Offset,
         /// The sender's applied metadata index. The receiver catches up to it first.
         index: u64,
+        /// The request fails unless the receiver's chain has had as many swaps.
+        swaps: u64,
     },
 }
 
@@ -83,10 +85,11 @@ async fn answer(log: &Arc<Log>, request: Request) -> Option<Response> {
     match request {
         Request::Markers(requests) if requests.len() > MARKERS_MAX => None,
         Request::Markers(requests) => Some(Response::Markers(markers::write_here(log, requests).await)),
-        Request::Outcomes { partition_id, from, to, index } => {
+        Request::Outcomes { partition_id, from, to, index, swaps } => {
             log.wait_applied(index).await;
             let partition = log.partitions.by_id(partition_id)?;
-            outcomes_here(log, &partition, from..to).await.ok().map(Response::Outcomes)
+            let outcomes = outcomes_here(log, &partition, from..to).await.ok()?;
+            (!partition.has_swapped_since(swaps)).then_some(Response::Outcomes(outcomes))
         }
     }
 }

@@ -193,7 +193,10 @@ pub fn node(node: NodeId, step: Step<'_>) {
 
 /// Records a step of a node that concerns one segment.
 pub fn segment(node: NodeId, uid: SegmentUid, step: Step<'_>) {
-    write(&Line { node, topic: Some(uid.partition_id), segment: Some(uid.number), step });
+    // The output of a compaction is not written by the replication protocol.
+    if uid.rewrite() == 0 {
+        write(&Line { node, topic: Some(uid.partition_id), segment: Some(uid.number), step });
+    }
 }
 
 /// Records a step of the replica on `disk`.

@@ -3,7 +3,7 @@
 //! A node has failed when its lease has expired. The Raft leader then proposes `BeginSeal` for every unsealed segment
 //! that the node leads or recovers, which raises the segment's epoch and names a live node to recover it. The same
 //! applies to the segments of a node's earlier incarnation. A node with a full disk is denied lease renewals, so that
-//! its segments move in the same way.
+//! its segments move in the same way. The partitions that such a node has claimed for compaction are released.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use walrus_common::types::{NodeId, SegmentUid};
 use super::placement::LiveNodes;
 use super::{placement, write};
 use crate::raft::RaftNode;
-use crate::state::{Command, Incarnation, Phase, SegmentAt, State};
+use crate::state::{Command, CompactionStep, Incarnation, PartitionInfo, Phase, SegmentAt, State};
 
 /// How often a follower checks whether it leads, in the absence of a notification.
 const LEADERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -75,7 +75,13 @@ async fn check(raft_node: &RaftNode, seen: u64) -> u64 {
     }
     let (segments, recoverers) = raft_node.view.read(|state| orphaned_segments(state, &live, &lost));
     if segments.is_empty() {
-        return applied;
+        let releases = raft_node.view.read(|state| orphaned_claims(state, &lost));
+        if releases.is_empty() {
+            return applied;
+        }
+        // Releasing a claim is always safe, and the next check repeats it if necessary.
+        let _ = timeout(Duration::from_secs(1), write(raft_node, Some(term), releases)).await;
+        return seen;
     }
     let lost: Vec<NodeId> = lost.into_iter().collect();
     tracing::info!(?lost, segments = segments.len(), "sealing the segments of failed or restarted nodes");
@@ -116,11 +122,24 @@ fn full_leaders(state: &State, live: &LiveNodes, full: &BTreeSet<NodeId>) -> BTr
     movable.map(|partition| partition.last().leader).collect()
 }
 
+/// Returns true if the incarnation has failed, or its node has restarted.
+fn is_gone(state: &State, lost: &BTreeSet<NodeId>, Incarnation { node_id, incarnation_id }: Incarnation) -> bool {
+    lost.contains(&node_id) || state.nodes.get(&node_id).is_none_or(|node| node.incarnation_id != incarnation_id)
+}
+
+/// Returns the commands that release the compaction claims of failed or restarted nodes.
+fn orphaned_claims(state: &State, lost: &BTreeSet<NodeId>) -> Vec<Command> {
+    let release = |info: &PartitionInfo| {
+        let (steps, holder) = (info.compaction.steps, info.compaction.claim.as_ref()?.holder);
+        let step = CompactionStep::Release;
+        is_gone(state, lost, holder).then_some(Command::Compact { partition_id: info.id, steps, step })
+    };
+    state.partitions.values().filter_map(release).take(SEALS_MAX).collect()
+}
+
 /// Returns the unsealed segments whose leader or recoverer has failed or restarted, and a new recoverer for each.
 fn orphaned_segments(state: &State, live: &LiveNodes, lost: &BTreeSet<NodeId>) -> (Vec<SegmentAt>, Vec<Incarnation>) {
-    let gone = |node_id: NodeId, incarnation_id: u64| {
-        lost.contains(&node_id) || state.nodes.get(&node_id).is_none_or(|node| node.incarnation_id != incarnation_id)
-    };
+    let gone = |node_id, incarnation_id| is_gone(state, lost, Incarnation { node_id, incarnation_id });
     state
         .partitions
         .values()

@@ -83,7 +83,13 @@ pub(crate) fn applied(state: &State, command: &Command, outcome: &Outcome) {
         if let (Command::SealAndOpen { closings, .. }, Outcome::Applied(_)) = (command, outcome) {
             tracker.deposed = closings.iter().find_map(|closing| leader(state, closing.segment.uid));
         }
-        if matches!(command, Command::SetReplicas { .. } | Command::SealAndOpen { .. } | Command::RecordLoss { .. }) {
+        if matches!(
+            command,
+            Command::SetReplicas { .. }
+                | Command::SealAndOpen { .. }
+                | Command::RecordLoss { .. }
+                | Command::Compact { .. }
+        ) {
             tracker.replica_sets = replica_sets(state);
         }
     });
@@ -96,7 +102,7 @@ fn leader(state: &State, uid: SegmentUid) -> Option<NodeId> {
 
 fn replica_set_change(state: &State, uid: SegmentUid, from: &[Replica]) -> Option<ReplicaSetChange> {
     let partition = state.partition_by_id(uid.partition_id)?;
-    let info = partition.segments.by_number(uid.number)?;
+    let info = partition.segments.by_file(uid)?;
     let Phase::Sealed { count, .. } = info.phase else { return None };
     let new = info.replicas.iter().find(|replica| !from.contains(replica)).map(|replica| replica.node_id);
     let nodes = info.replicas.iter().map(|replica| replica.node_id).collect();
@@ -113,9 +119,7 @@ fn replica_sets(state: &State) -> HashMap<SegmentUid, Vec<Replica>> {
     let segments =
         state.partitions.values().flat_map(|partition| partition.segments.iter().map(move |info| (partition.id, info)));
     let sealed = segments.filter(|(_, info)| matches!(info.phase, Phase::Sealed { .. }));
-    sealed
-        .map(|(partition_id, info)| (SegmentUid { partition_id, number: info.number }, info.replicas.clone()))
-        .collect()
+    sealed.map(|(partition_id, info)| (info.uid(partition_id), info.replicas.clone())).collect()
 }
 
 /// Records that a node deleted its replica, which violates S1 if the replica set still includes it.

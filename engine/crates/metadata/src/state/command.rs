@@ -8,7 +8,7 @@ use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
 use walrus_security::Secret;
 use walrus_security::access::Change;
 
-use super::{CursorInfo, Incarnation, NodeInfo, Replica, TopicConfig};
+use super::{CompactionStep, CursorInfo, Incarnation, NodeInfo, Replica, TopicConfig};
 
 /// Identifies a segment at an epoch. A command that names an outdated epoch is stale.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -213,6 +213,13 @@ pub enum Command {
         /// because the new retention may keep the segments. `None` trims unconditionally.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         configured: Option<u64>,
+    },
+    /// Takes one step of a compaction pass.
+    Compact {
+        partition_id: PartitionId,
+        /// The expected [`CompactionState::steps`](crate::state::CompactionState::steps).
+        steps: u64,
+        step: CompactionStep,
     },
     /// Advances cursors within their current generation.
     CommitCursors { commits: Vec<CursorCommit> },

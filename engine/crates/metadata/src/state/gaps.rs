@@ -44,7 +44,7 @@ impl State {
     pub(super) fn record_loss(&mut self, uid: SegmentUid, replicas: &[Replica], count: u64, left: u64) -> Outcome {
         let changed = self.commands;
         let Some(partition) = self.partitions.get_mut(&uid.partition_id) else { return Outcome::Stale };
-        let meant = partition.segments.index_of(uid.number).filter(|index| {
+        let meant = partition.segments.index_of_file(uid).filter(|index| {
             let segment = &partition.segments[*index];
             matches!(segment.phase, Phase::Sealed { count: is, .. } if is == count) && segment.replicas == replicas
         });
@@ -86,7 +86,7 @@ impl PartitionInfo {
         let bytes = (u128::from(bytes) * u128::from(left) / u128::from(count.max(1))) as u64;
         self.segments.edit(index, |segment| segment.phase = Phase::Sealed { count: left, bytes, at_ms });
         if left == 0 {
-            self.segments.remove(index);
+            self.segments.remove(index..index + 1);
         }
         self.add_gap(Loss { from, next, exact: true });
     }

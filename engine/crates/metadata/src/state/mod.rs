@@ -11,6 +11,7 @@
 //! A segment begins where its predecessor ended, or after a gap if the predecessor lost records (see [`Loss`]).
 
 mod command;
+mod compaction;
 mod config;
 pub mod fixtures;
 mod gaps;
@@ -33,6 +34,7 @@ use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid, parti
 use walrus_security::access::Access;
 
 pub use self::command::{Closing, Command, ConfigChange, CursorCommit, CursorMove, Outcome, Placement, SegmentAt};
+pub use self::compaction::{CLEANED_MAX, Cleaned, CompactionClaim, CompactionState, CompactionStep};
 pub use self::config::{AppendRules, Compaction, SEGMENT_BYTES, TopicConfig};
 pub use self::gaps::Loss;
 pub use self::nodes::{DEFAULT_LISTENER, NodeInfo};
@@ -93,6 +95,9 @@ pub enum Phase {
 pub struct SegmentInfo {
     /// Position in the chain, starting at 1. Never reused within a partition.
     pub number: u64,
+    /// See [`SegmentUid::rewrite`]. 0 unless compaction has written the file.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub rewrite: u32,
     /// Offset of the first record.
     pub base_offset: Offset,
     /// Fences stale writers. Increases with each new segment and with every `BeginSeal`.
@@ -127,6 +132,11 @@ pub struct SegmentInfo {
 }
 
 impl SegmentInfo {
+    /// Returns the identity of the segment's file.
+    pub fn uid(&self, partition_id: PartitionId) -> SegmentUid {
+        SegmentUid::rewritten(partition_id, self.number, self.rewrite)
+    }
+
     pub fn is_sealed(&self) -> bool {
         matches!(self.phase, Phase::Sealed { .. })
     }
@@ -179,6 +189,8 @@ pub struct PartitionInfo {
     /// `None` if the partition has never been part of a transaction.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub transactions: Option<TransactionBounds>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub compaction: CompactionState,
 }
 
 impl PartitionInfo {
@@ -197,7 +209,7 @@ impl PartitionInfo {
     #[must_use]
     pub fn with_segments(&self, segments: Segments) -> Self {
         let (topic, cursors, lost) = (self.topic.clone(), self.cursors.clone(), self.lost.clone());
-        PartitionInfo { topic, segments, cursors, lost, ..*self }
+        PartitionInfo { topic, segments, cursors, lost, compaction: self.compaction.clone(), ..*self }
     }
 
     /// Returns the cursor of a group, or the initial cursor if the group is new.
@@ -286,6 +298,7 @@ impl State {
                     Outcome::Stale
                 }
             }
+            Command::Compact { partition_id, steps, step } => self.compact(*partition_id, *steps, step),
             Command::CommitCursors { commits } => {
                 Outcome::Applied(commits.iter().map(|commit| self.commit_cursors(commit)).collect())
             }
@@ -321,9 +334,9 @@ impl State {
         self.partitions.get(&id)
     }
 
-    /// Returns the segment with this id.
+    /// Returns the segment that has this file, unless compaction has replaced it.
     pub fn segment(&self, uid: SegmentUid) -> Option<&SegmentInfo> {
-        self.partition_by_id(uid.partition_id)?.segments.by_number(uid.number)
+        self.partition_by_id(uid.partition_id)?.segments.by_file(uid)
     }
 
     /// Returns the partition if `at` names its last segment at the current epoch.
@@ -379,7 +392,7 @@ impl State {
         let changed = self.commands;
         let Some(partition) = self.partitions.get_mut(&uid.partition_id) else { return Outcome::Stale };
         let is_meant = |segment: &SegmentInfo| segment.is_sealed() && segment.replicas == from;
-        let meant = partition.segments.index_of(uid.number).filter(|index| is_meant(&partition.segments[*index]));
+        let meant = partition.segments.index_of_file(uid).filter(|index| is_meant(&partition.segments[*index]));
         let Some(index) = meant else { return Outcome::Stale };
         partition.segments.edit(index, |segment| {
             segment.replicas = to.to_vec();
@@ -389,25 +402,6 @@ impl State {
         });
         // An unchanged replica set needs no action from the tasks that watch `changed`.
         partition.changed = if from == to { partition.changed } else { changed };
-        Outcome::Applied(vec![true])
-    }
-
-    pub(crate) fn trim(&mut self, partition_id: PartitionId, upto: Offset) -> Outcome {
-        let changed = self.commands;
-        let Some(partition) = self.partitions.get_mut(&partition_id) else { return Outcome::Stale };
-        let expired = partition
-            .segments
-            .iter()
-            .take_while(
-                |segment| matches!(segment.phase, Phase::Sealed { count, .. } if segment.base_offset + count <= upto),
-            )
-            .count();
-        if expired == 0 {
-            return Outcome::Stale;
-        }
-        partition.segments.trim(expired);
-        partition.drop_passed_gaps();
-        partition.changed = changed;
         Outcome::Applied(vec![true])
     }
 
@@ -458,6 +452,7 @@ pub(crate) fn open_segment(
 ) -> SegmentInfo {
     SegmentInfo {
         number,
+        rewrite: 0,
         base_offset,
         epoch,
         leader: placement.leader,

@@ -1,6 +1,6 @@
 //! Translates a segment's metadata into the [`SegmentSpec`] that the store needs.
 
-use walrus_common::types::{Durability, PartitionId, SegmentUid};
+use walrus_common::types::{Durability, PartitionId};
 use walrus_store::SegmentSpec;
 use walrus_store::format::DATA_START;
 
@@ -15,7 +15,7 @@ pub fn record_bytes(file_bytes: u64) -> u64 {
 /// agree on it, however far each has applied the metadata.
 pub fn segment_spec(partition_id: PartitionId, config: &TopicConfig, segment: &SegmentInfo) -> SegmentSpec {
     SegmentSpec {
-        uid: SegmentUid { partition_id, number: segment.number },
+        uid: segment.uid(partition_id),
         epoch: segment.epoch,
         durability: if segment.flush { Durability::Synced } else { config.durability },
         segment_entries: config.segment_entries,

@@ -39,7 +39,7 @@ impl State {
     /// Returns true if the segment was opened after the last change that this state includes.
     pub fn is_older_than(&self, uid: SegmentUid) -> bool {
         let partition = self.partition_by_id(uid.partition_id);
-        partition.map_or(!self.has_assigned(uid.partition_id), |partition| uid.number > partition.last().number)
+        partition.map_or(!self.has_assigned(uid.partition_id), |partition| uid.position() > partition.last().number)
     }
 
     /// Removes all nodes but `node_id`, and all records that it does not hold.
@@ -56,14 +56,15 @@ impl State {
         self.nodes = BTreeMap::from([(node_id, info)]);
         self.leaving.clear();
         self.declared_dead.clear();
-        // The uids are sorted, so each partition ends up with its highest segment number.
-        let traces: BTreeSet<SegmentUid> = held.files.keys().chain(&held.fenced).copied().collect();
-        let highest: BTreeMap<PartitionId, u64> = traces.iter().map(|uid| (uid.partition_id, uid.number)).collect();
+        // The traces are sorted, so each partition ends up with its highest segment number.
+        let traces = held.files.keys().chain(&held.fenced).map(|uid| (uid.partition_id, uid.position()));
+        let highest: BTreeMap<PartitionId, u64> = traces.collect::<BTreeSet<_>>().into_iter().collect();
         self.commands = self.commands.max(highest.keys().last().map_or(0, |id| id.0)) + COMMANDS_SKIPPED;
 
         let ids: Vec<PartitionId> = self.partitions.keys().copied().collect();
         let reduce = |partition_id| {
             let partition = self.partitions.get_mut(&partition_id).expect("the id was just listed");
+            partition.compaction.claim = None;
             let mut missing = partition.keep_sealed(&replica, held);
             let last = partition.last();
             let uid = SegmentUid { partition_id, number: last.number };
@@ -108,8 +109,7 @@ impl PartitionInfo {
                 .edit(index, |segment| (segment.replicas, segment.incomplete) = (vec![replica.clone()], Vec::new()));
             let segment = &self.segments[index];
             // A segment has one writer, so a file holds a prefix of it even if the node is not listed as a replica.
-            let uid = SegmentUid { partition_id: self.id, number: segment.number };
-            let left = held.files.get(&uid).map_or(0, |(records, _)| *records);
+            let left = held.files.get(&segment.uid(self.id)).map_or(0, |(records, _)| *records);
             if left < count {
                 let (from, next) = (segment.base_offset + left, segment.base_offset + count);
                 match missing.last_mut() {

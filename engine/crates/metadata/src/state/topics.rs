@@ -6,7 +6,7 @@ use std::iter;
 use serde::{Deserialize, Serialize};
 use walrus_common::types::{Epoch, Offset, PartitionId};
 
-use super::{ConfigChange, Outcome, PartitionInfo, Placement, State, TopicConfig, open_segment};
+use super::{ConfigChange, Outcome, PartitionInfo, Phase, Placement, State, TopicConfig, open_segment};
 
 /// A topic: its settings and its partitions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,6 +83,25 @@ impl State {
         Outcome::Created(id)
     }
 
+    pub(crate) fn trim(&mut self, partition_id: PartitionId, upto: Offset) -> Outcome {
+        let changed = self.commands;
+        let Some(partition) = self.partitions.get_mut(&partition_id) else { return Outcome::Stale };
+        let expired = partition
+            .segments
+            .iter()
+            .take_while(
+                |segment| matches!(segment.phase, Phase::Sealed { count, .. } if segment.base_offset + count <= upto),
+            )
+            .count();
+        if expired == 0 {
+            return Outcome::Stale;
+        }
+        partition.segments.trim(expired);
+        partition.drop_passed_gaps();
+        partition.changed = changed;
+        Outcome::Applied(vec![true])
+    }
+
     /// Creates the partitions that a topic lacks according to its settings. Each takes a command number as its id.
     fn create_partitions<'a>(&mut self, name: &str, placements: impl Iterator<Item = &'a Placement>, at_ms: u64) {
         let topic = self.topics.get_mut(name).expect("the caller found the topic");
@@ -100,6 +119,7 @@ impl State {
                 lost: Vec::new(),
                 losses: 0,
                 transactions: None,
+                compaction: super::CompactionState::default(),
                 changed: number,
             };
             topic.partitions.push(partition.id);

@@ -317,15 +317,17 @@ pub(crate) fn list(dir: &Path) -> io::Result<Vec<SegmentUid>> {
 }
 
 pub(crate) fn file_name(uid: SegmentUid) -> String {
-    format!("{:016x}-{:010}.seg", uid.partition_id, uid.number)
+    match uid.rewrite() {
+        0 => format!("{:016x}-{:010}.seg", uid.partition_id, uid.position()),
+        rewrite => format!("{:016x}-{:010}-{rewrite}.seg", uid.partition_id, uid.position()),
+    }
 }
 
 pub(crate) fn parse_name(name: &str) -> Option<SegmentUid> {
     let (partition, number) = name.strip_suffix(".seg")?.split_once('-')?;
-    Some(SegmentUid {
-        partition_id: PartitionId(u64::from_str_radix(partition, 16).ok()?),
-        number: number.parse().ok()?,
-    })
+    let (position, rewrite) = number.split_once('-').unwrap_or((number, "0"));
+    let partition_id = PartitionId(u64::from_str_radix(partition, 16).ok()?);
+    Some(SegmentUid::rewritten(partition_id, position.parse().ok()?, rewrite.parse().ok()?))
 }
 
 /// Returns the bytes available to this process on the file system of `dir`, or 0 if unknown.

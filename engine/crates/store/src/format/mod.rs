@@ -4,7 +4,7 @@
 //! and has a CRC32C (Castagnoli) of the bytes after its CRC field. Structures without a version field use the version
 //! in `store.json`.
 //!
-//! **Segment file** `segments/<partition id, 16 hex digits>-<number, 10 digits>.seg`
+//! **Segment file** `segments/<partition id, 16 hex digits>-<number, 10 digits>[-<rewrite>].seg`
 //!
 //! ```text
 //! 0        4096                          data end                    file end

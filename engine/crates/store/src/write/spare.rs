@@ -40,6 +40,7 @@ pub(crate) fn is_due(spec: &SegmentSpec, before: (u64, u64), after: (u64, u64)) 
         && !is_half_full(before)
         && after.0 >= HALF_BYTES_MIN
         && spec.durability == Durability::PageCache
+        && spec.uid.rewrite() == 0
 }
 
 /// Makes a spare file on a thread of its own, so that writeback continues meanwhile.

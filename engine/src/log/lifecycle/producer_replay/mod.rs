@@ -12,7 +12,7 @@ use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::records::kafka::ProducerSequence;
 use walrus_common::records::{RecordFormat, kafka};
-use walrus_common::types::Offset;
+use walrus_common::types::{Offset, SegmentUid};
 use walrus_metadata::state::Phase;
 
 use crate::error::BrokerError;
@@ -150,7 +150,7 @@ async fn read_sealed(log: &Arc<Log>, partition: &Arc<Partition>, end: Offset) ->
     let mut offset = partition.resume_producers(recent).unwrap_or(fresh_start);
     let written_at = write_times(log, partition, offset.max(partition.bounds().0), end);
     // The last segment whose summary was consulted.
-    let mut consulted = 0;
+    let mut consulted = None;
     loop {
         // Records can be deleted at any time, also those in the middle of a segment.
         let log_start = partition.bounds().0.min(end);
@@ -189,16 +189,21 @@ struct Stretch {
 
 /// Returns the batches from `offset` to the end of its segment, unless that segment's summary does not list them or was
 /// already `consulted`.
-async fn from_summary(log: &Arc<Log>, partition: &Partition, offset: Offset, consulted: &mut u64) -> Option<Stretch> {
-    let (number, base_offset, count) = {
+async fn from_summary(
+    log: &Arc<Log>,
+    partition: &Partition,
+    offset: Offset,
+    consulted: &mut Option<SegmentUid>,
+) -> Option<Stretch> {
+    let (uid, base_offset, count) = {
         let chain = partition.chain();
         let (entry, _) = chain.locate(offset)?;
-        (entry.number, entry.base_offset, entry.sealed_count?)
+        (entry.uid(partition.id), entry.base_offset, entry.sealed_count?)
     };
-    if std::mem::replace(consulted, number) == number {
+    if consulted.replace(uid) == Some(uid) {
         return None;
     }
-    let summary = summary_anywhere(log, partition, number, count, Needs::Producers).await;
+    let summary = summary_anywhere(log, partition, uid, count, Needs::Producers).await;
     let listed = summary.producer_batches().filter(|_| summary.end() == count)?.iter();
     let batches = listed.map(|batch| (base_offset + batch.index, batch.stamp));
     let batches = batches.filter(|(first, stamp)| *first + stamp.count() > offset).collect();

@@ -75,10 +75,11 @@ fn is_leftover(state: &State, uid: SegmentUid, me: &Replica) -> bool {
     let Some(partition) = state.partition_by_id(uid.partition_id) else {
         return state.has_assigned(uid.partition_id);
     };
-    if uid.number >= partition.last().number {
+    if uid.position() >= partition.last().number {
         return false;
     }
-    partition.segments.by_number(uid.number).is_none_or(|segment| !segment.replicas.contains(me))
+    let output = partition.compaction.output().filter(|output| output.uid(partition.id) == uid);
+    partition.segments.by_file(uid).or(output).is_none_or(|segment| !segment.replicas.contains(me))
 }
 
 #[cfg(all(test, not(feature = "sim")))]

@@ -64,7 +64,7 @@ struct RepairState {
     verified: HashSet<SegmentUid>,
     /// When each segment was first seen under-replicated.
     lacking_since: HashMap<SegmentUid, Instant>,
-    /// Segments that another node adopted first. A partial replica may be left here.
+    /// Segments that another node adopted first, or that are gone. A partial replica may be left here.
     abandoned: Vec<SegmentUid>,
     /// When each segment's repair last failed. Retries have the lowest priority, because they may keep failing.
     failed_at: HashMap<SegmentUid, Instant>,
@@ -129,7 +129,7 @@ struct Job {
 
 impl Job {
     fn uid(&self) -> SegmentUid {
-        SegmentUid { partition_id: self.partition_id, number: self.info.number }
+        self.info.uid(self.partition_id)
     }
 
     fn bytes(&self) -> u64 {
@@ -199,6 +199,8 @@ async fn round(log: &Arc<Log>, limits: &Arc<Limits>, memory: &mut RepairState) -
         let Ok((uid, done)) = joined else { continue };
         progressed |= done.is_ok();
         memory.failed_at.remove(&uid);
+        // The repair may have created the file again after compaction or retention removed it.
+        memory.abandoned.extend(log.metadata.view(|state| state.segment(uid).is_none()).then_some(uid));
         match done {
             Ok(true) => {
                 memory.verified.insert(uid);
@@ -267,7 +269,7 @@ fn plan_segment(
     memory: &mut RepairState,
     jobs: &mut Jobs,
 ) -> bool {
-    let (me, uid) = (log.config.node_id, SegmentUid { partition_id: partition.id, number: info.number });
+    let (me, uid) = (log.config.node_id, info.uid(partition.id));
     let failed_at = memory.failed_at.get(&uid);
     if failed_at.is_some_and(|at| at.elapsed() < GRACE || jobs.again.len() >= JOBS_MAX) {
         return false;
@@ -304,7 +306,7 @@ fn turn(log: &Log, state: &State, surviving: &[Replica], uid: SegmentUid) -> u32
     let has = |node_id: &&NodeId| surviving.iter().any(|replica| replica.node_id == **node_id);
     let takes = |node_id: &&NodeId| !has(node_id) && !state.leaving.contains(*node_id);
     let mut ring: Vec<NodeId> = state.nodes.keys().filter(takes).copied().collect();
-    let first = (uid.partition_id.0 + uid.number) as usize % ring.len().max(1);
+    let first = (uid.partition_id.0 + uid.position()) as usize % ring.len().max(1);
     ring.rotate_left(first);
     let staying: Vec<Replica> = surviving.iter().filter(|one| !state.leaving.contains(&one.node_id)).cloned().collect();
     ring.sort_by_key(|node_id| state.replicas_in_rack_of(*node_id, &staying));
@@ -316,7 +318,7 @@ async fn perform(log: &Arc<Log>, limits: &Limits, job: &Job) -> io::Result<bool>
     let Some(partition) = log.partitions.by_id(job.partition_id) else { return Err(io::ErrorKind::NotFound.into()) };
     match job.kind {
         Kind::Check => {
-            let segment = partition.segment(job.info.number).ok_or(io::ErrorKind::NotFound)?;
+            let segment = partition.segment(job.uid()).ok_or(io::ErrorKind::NotFound)?;
             match check(log, limits, &partition, segment, job).await {
                 Ok(true) if job.info.incomplete.contains(&log.config.node_id) => record_complete(log, job).await,
                 checked => checked,
@@ -376,7 +378,7 @@ async fn check(
         log.replicas.close(uid);
         let fresh = open(log, partition, &job.info).await?;
         partition.change(|chain| {
-            if let Some(entry) = chain.entry_mut(job.info.number) {
+            if let Some(entry) = chain.entry_mut(uid) {
                 entry.segment = Some(fresh.clone());
             }
         });

@@ -200,7 +200,7 @@ impl Mover {
 /// Returns the adoption that carries out a move, or `None` if the segment has changed since the move was planned.
 fn job(state: &State, moved: &SegmentMove) -> Option<Job> {
     let partition = state.partition_by_id(moved.uid.partition_id)?;
-    let info = partition.segments.by_number(moved.uid.number)?;
+    let info = partition.segments.by_file(moved.uid)?;
     let is_unchanged = info.replicas.iter().map(|replica| &replica.node_id).eq(&moved.holders);
     (is_unchanged && may_move(state, partition, info)).then(|| {
         let surviving: Vec<_> = info.replicas.iter().filter(|replica| replica.node_id != moved.from).cloned().collect();

@@ -112,7 +112,7 @@ pub(super) async fn repair_reported_corruption(log: &Arc<Log>, limits: &Limits) 
     for (uid, index) in found {
         let Some(partition) = log.partitions.by_id(uid.partition_id) else { continue };
         let info = log.metadata.view(|state| state.segment(uid).cloned());
-        let (Some(segment), Some(info)) = (partition.segment(uid.number), info) else { continue };
+        let (Some(segment), Some(info)) = (partition.segment(uid), info) else { continue };
         // If the corruption extends further, later reads will report it.
         let range = index..index + 1;
         if let Err(error) = repair_ranges(log, limits, &partition, &segment, &info, vec![range]).await {

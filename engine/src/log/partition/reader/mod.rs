@@ -230,6 +230,17 @@ pub struct Limits {
 /// Reads about `max_bytes`, and at least one record if there is one. Corruption at the start offset is an error. Later
 /// corruption or a gap ends the read early.
 fn read_local(partition: &Partition, limits: Limits, access: Access, decoder: &mut Decoder) -> Result<Read, ReadError> {
+    loop {
+        let swaps = partition.swaps();
+        let read = read_chain(partition, limits, access, decoder);
+        // A file may have been deleted during the read, or its successor may span offsets that were read already.
+        if !partition.has_swapped_since(swaps) {
+            return read;
+        }
+    }
+}
+
+fn read_chain(partition: &Partition, limits: Limits, access: Access, decoder: &mut Decoder) -> Result<Read, ReadError> {
     let mut read = Read { next_offset: limits.offset, ..Read::default() };
     for _ in 0..SEGMENTS_MAX {
         if read.count >= limits.max_records {

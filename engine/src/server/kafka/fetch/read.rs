@@ -127,7 +127,14 @@ impl Reading<'_> {
                 return Ok(found);
             }
         }
-        Box::pin(self.stable(leader_wait)).await
+        loop {
+            let swaps = self.partition.swaps();
+            let found = Box::pin(self.stable(leader_wait)).await;
+            // Compaction may have removed the markers of the records that were read.
+            if !self.partition.has_swapped_since(swaps) {
+                return found;
+            }
+        }
     }
 
     /// Reads up to the last stable offset, and lists the aborted transactions.

@@ -101,7 +101,7 @@ impl Layout {
                 let holders = existing.filter_map(|replica| ids.binary_search(&replica.node_id).ok());
                 holders.clone().for_each(|holder| nodes[holder].bytes += bytes);
                 if !is_short_lived && segment.replicas.len() < ids.len() && may_move(state, partition, segment) {
-                    let uid = SegmentUid { partition_id: partition.id, number: segment.number };
+                    let uid = segment.uid(partition.id);
                     segments.push(Sealed { uid, bytes, holders: holders.collect() });
                 }
             }

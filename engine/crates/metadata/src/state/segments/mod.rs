@@ -15,12 +15,12 @@
 use std::collections::{VecDeque, vec_deque};
 use std::fmt;
 use std::iter::Map;
-use std::ops::Index;
+use std::ops::{Index, Range};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::{Deserialize, Serialize, Serializer};
-use walrus_common::types::NodeId;
+use walrus_common::types::{NodeId, SegmentUid};
 
 use super::segment_spec::record_bytes;
 use super::{Phase, Replica, SegmentInfo};
@@ -94,6 +94,16 @@ impl Segments {
     /// Returns the segment with this number.
     pub fn by_number(&self, number: u64) -> Option<&SegmentInfo> {
         self.index_of(number).map(|index| &self[index])
+    }
+
+    /// Returns the index of the segment that has this file, unless compaction has replaced it.
+    pub fn index_of_file(&self, uid: SegmentUid) -> Option<usize> {
+        self.index_of(uid.position()).filter(|index| self[*index].rewrite == uid.rewrite())
+    }
+
+    /// Like [`Segments::index_of_file`], but returns the segment.
+    pub fn by_file(&self, uid: SegmentUid) -> Option<&SegmentInfo> {
+        self.index_of_file(uid).map(|index| &self[index])
     }
 
     /// Groups the segments by `replicas`, `incomplete`, `write_quorum` and whether they are sealed. Returns an
@@ -171,10 +181,11 @@ impl Segments {
         }
     }
 
-    /// Removes any sealed segment. This is rare, so readers simply visit the whole chain again.
-    pub(super) fn remove(&mut self, index: usize) {
-        let removed = self.list.remove(index).expect("the index is in the chain");
-        self.subtract(&removed);
+    /// Removes sealed segments, after a loss or a merge. This is rare, so readers simply visit the whole chain again.
+    pub(super) fn remove(&mut self, indices: Range<usize>) {
+        for segment in self.list.drain(indices).collect::<Vec<_>>() {
+            self.subtract(&segment);
+        }
         self.history = new_history();
     }
 

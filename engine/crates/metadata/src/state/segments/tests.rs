@@ -55,7 +55,7 @@ proptest! {
                 4 => chain.edit(index, |segment| segment.replicas = replicas(node_id)),
                 5 => chain.edit(index, |segment| segment.incomplete = vec![NodeId(node_id)]),
                 6 => chain.trim(index / 2),
-                7 if index + 1 < chain.len() => chain.remove(index),
+                7 if index + 1 < chain.len() => chain.remove(index..index + 1),
                 8 => chain = serde_json::from_value(serde_json::to_value(&chain)?)?,
                 _ => {
                     follow(&mut copy, &chain, std::mem::replace(&mut seen, chain.version()));

@@ -60,8 +60,9 @@ fn access_in_a_snapshot() {
 }
 
 #[test]
-fn transactional_partition() {
-    golden::check::<PartitionInfo>(include_str!("level2/partition.json"));
+fn transactional_and_compacted_partition() {
+    // The fixture of the snapshot has all phases.
+    golden::check_except::<PartitionInfo>(include_str!("level2/partition.json"), &["Sealed"]);
 }
 
 #[test]

@@ -1,0 +1,192 @@
+//! Replaces the files of sealed segments, for compaction. The caller decides what the new files contain.
+//!
+//! ```text
+//! Claim::begin ─▶ confirmed_end ─▶ read ─▶ open_output ─▶ Output::append ─▶ swap ─▶ ... ─▶ finish
+//!                 Sync                                    WriteOutput       Sync           requests to the replicas
+//! ```
+//! *Invariant:* an output enters the chain only after a quorum has fsynced it, and its inputs are deleted only after
+//! that. A pass can therefore stop at any point. Its claim is then released, and the replicas delete its output.
+
+mod output;
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use walrus_common::level::Level;
+use walrus_common::records::RecordFormat;
+use walrus_common::types::{Offset, PartitionId};
+use walrus_metadata::MetadataError;
+use walrus_metadata::state::segment_spec::segment_spec;
+use walrus_metadata::state::{
+    Cleaned, Command, CompactionStep, Incarnation, Outcome, PartitionInfo, Phase, State, TopicConfig,
+};
+
+pub use self::output::Output;
+use self::output::Replicas;
+use crate::error::{BrokerError, ErrorKind};
+use crate::log::Log;
+use crate::log::partition::Partition;
+use crate::log::partition::reader::{Limits, Read};
+use crate::log::read::read_anywhere;
+
+/// Interval between checks for the claims of failed passes.
+const RELEASE_INTERVAL: Duration = Duration::from_millis(if cfg!(feature = "sim") { 100 } else { 1_000 });
+
+/// This incarnation's right to replace the sealed segments of a partition. Drop it after any error.
+pub struct Claim {
+    /// The partition when it was claimed. Swaps do not update it.
+    pub info: PartitionInfo,
+    /// The topic's settings when the partition was claimed.
+    pub config: TopicConfig,
+    log: Arc<Log>,
+    partition: Compacting,
+    /// See [`walrus_metadata::state::CompactionState::steps`].
+    steps: u64,
+    quorum: usize,
+}
+
+/// Keeps [`run`] from releasing the claim of a partition.
+struct Compacting(Arc<Partition>);
+
+impl Drop for Compacting {
+    fn drop(&mut self) {
+        self.0.is_compacting.store(false, Ordering::Release);
+    }
+}
+
+impl Claim {
+    /// Claims a partition. Fails if it is claimed already.
+    pub async fn begin(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<Claim, BrokerError> {
+        if log.metadata.level() < Level::COMPACTION {
+            return Err(MetadataError::LevelTooLow { feature: "compaction", needed: Level::COMPACTION }.into());
+        }
+        let unclaimed = |state: &State| {
+            let compaction = &state.partition_by_id(partition.id)?.compaction;
+            compaction.claim.is_none().then_some(compaction.steps)
+        };
+        let steps = log.metadata.view(unclaimed).filter(|_| !partition.is_compacting.swap(true, Ordering::AcqRel));
+        let steps = steps.ok_or_else(|| not_ready("another pass is compacting the partition"))?;
+        let partition = Compacting(Arc::clone(partition));
+        let id = partition.0.id;
+        propose(log, id, steps, CompactionStep::Claim { holder: incarnation(log) }).await?;
+        let claimed = log.metadata.view(|state| {
+            let info = state.partition_by_id(id).filter(|info| info.compaction.steps == steps + 1)?;
+            let config = state.topic_of(info).config.clone();
+            Some((info.clone(), state.sync_quorum(&config), config))
+        });
+        let (info, quorum, config) = claimed.ok_or_else(interrupted)?;
+        log.wait_reconciled().await;
+        Ok(Claim { info, config, log: Arc::clone(log), partition, steps: steps + 1, quorum })
+    }
+
+    /// Returns the end of the leading sealed segments that a quorum has fsynced. Asks only about those that start below
+    /// `upto`.
+    pub async fn confirmed_end(&self, upto: Offset) -> Offset {
+        let mut end = self.info.segments[0].base_offset;
+        for segment in self.info.segments.iter().take_while(|segment| segment.base_offset < upto) {
+            let Phase::Sealed { count, .. } = segment.phase else { break };
+            // An earlier pass has confirmed its inputs and outputs.
+            if segment.rewrite == 0 && segment.base_offset >= self.info.compaction.cleaned_end {
+                let spec = segment_spec(self.info.id, &self.config, segment);
+                if let Err(error) = Replicas::new(&self.log, spec, &segment.replicas, self.quorum).sync(count).await {
+                    tracing::debug!(segment = %spec.uid, %error, "failed to confirm that a segment is durable");
+                    break;
+                }
+            }
+            end = segment.base_offset + count;
+        }
+        end
+    }
+
+    /// Reads about `max_bytes` of whole Kafka batches, starting with the one that holds `offsets.start`. The offsets
+    /// must lie in one sealed segment. Fails if that record is deleted, lost or unavailable.
+    pub async fn read(&self, offsets: Range<Offset>, max_bytes: usize) -> Result<Read, BrokerError> {
+        let (offset, max_records, form) = (offsets.start, offsets.end - offsets.start, RecordFormat::Kafka);
+        let limits = Limits { offset, max_records, max_bytes, reply_bytes_max: usize::MAX, form };
+        let read = read_anywhere(&self.log, &self.partition.0, limits).await?;
+        if read.count > 0 && read.first_offset() <= offset { Ok(read) } else { Err(interrupted()) }
+    }
+
+    /// Starts an output whose first input is the sealed segment `number`. An earlier output that was not swapped in is
+    /// deleted.
+    pub async fn open_output(&mut self, number: u64) -> Result<Output, BrokerError> {
+        self.step(CompactionStep::OpenOutput { number }).await?;
+        let output = self.log.metadata.view(|state| {
+            let compaction = &state.partition_by_id(self.info.id)?.compaction;
+            compaction.output().filter(|_| compaction.steps == self.steps).cloned()
+        });
+        let output = output.ok_or_else(interrupted)?;
+        let spec = segment_spec(self.info.id, &self.config, &output);
+        Ok(Output::new(Replicas::new(&self.log, spec, &output.replicas, self.quorum), output.base_offset))
+    }
+
+    /// Makes the output durable, and puts it in the place of the segments whose offsets it spans. It must end where a
+    /// segment ends. Returns the size of its file in bytes, once this node reads from it.
+    pub async fn swap(&mut self, output: Output) -> Result<u64, BrokerError> {
+        let (end, bytes, synced) = output.complete().await?;
+        self.step(CompactionStep::Swap { end, bytes, synced }).await?;
+        self.log.wait_reconciled().await;
+        Ok(bytes)
+    }
+
+    /// Records a complete pass, and ends the claim. See [`walrus_metadata::state::CompactionState`].
+    pub async fn finish(mut self, cleaned_end: Offset, cleaned: Vec<Cleaned>) -> Result<(), BrokerError> {
+        self.step(CompactionStep::Finish { cleaned_end, cleaned }).await
+    }
+
+    async fn step(&mut self, step: CompactionStep) -> Result<(), BrokerError> {
+        propose(&self.log, self.info.id, self.steps, step).await?;
+        self.steps += 1;
+        Ok(())
+    }
+}
+
+/// Releases the claims of this incarnation's failed passes, until the broker stops. That includes a claim whose
+/// proposal has timed out and was applied later. The Raft leader releases those of failed and restarted nodes.
+pub async fn run(log: Arc<Log>) {
+    let releasing = async {
+        loop {
+            tokio::time::sleep(RELEASE_INTERVAL).await;
+            let me = incarnation(&log);
+            let is_mine =
+                |info: &&PartitionInfo| info.compaction.claim.as_ref().is_some_and(|claim| claim.holder == me);
+            let claims: Vec<(PartitionId, u64)> = log.metadata.view(|state| {
+                state.partitions.values().filter(is_mine).map(|info| (info.id, info.compaction.steps)).collect()
+            });
+            for (id, steps) in claims {
+                if log.partitions.by_id(id).is_some_and(|partition| !partition.is_compacting.load(Ordering::Acquire)) {
+                    // The next round retries.
+                    let _ = propose(&log, id, steps, CompactionStep::Release).await;
+                }
+            }
+        }
+    };
+    tokio::select! {
+        () = releasing => {}
+        () = log.shutdown.stopping() => {}
+    }
+}
+
+async fn propose(log: &Log, partition_id: PartitionId, steps: u64, step: CompactionStep) -> Result<(), BrokerError> {
+    match log.metadata.propose(Command::Compact { partition_id, steps, step }).await? {
+        Outcome::Applied(_) => Ok(()),
+        _ => Err(interrupted()),
+    }
+}
+
+fn incarnation(log: &Log) -> Incarnation {
+    Incarnation { node_id: log.config.node_id, incarnation_id: log.metadata.incarnation_id() }
+}
+
+fn interrupted() -> BrokerError {
+    not_ready("the partition's claim, settings or segments changed during the pass")
+}
+
+fn not_ready(text: &'static str) -> BrokerError {
+    BrokerError::new(ErrorKind::NotReady, text)
+}
+
+#[cfg(all(test, not(feature = "sim")))]
+mod tests;

@@ -1,0 +1,85 @@
+//! Serves a compaction pass, which may run on another node: stores its output, and confirms that files are durable.
+//!
+//! *Invariant:* an output is written only through a handle that was registered while the chain named the output. The
+//! reconciler changes the chain first, and then adopts or abandons that handle, so a delayed request leaves no file.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use walrus_common::platform::exec;
+use walrus_store::{BatchError, Segment, SegmentSpec, StoreError};
+
+use super::messages::ReplicaResponse;
+use super::store_batches;
+use crate::log::Log;
+
+/// An output must leave this many bytes free, so that it does not fill the disk for producers.
+const HEADROOM_BYTES: u64 = 4 << 20;
+/// How long a request waits for an fsync before it tells the caller to ask again.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Appends batches to the local replica of an output. Blocks.
+pub(super) fn write(log: &Log, spec: SegmentSpec, batches: &Bytes) -> Result<ReplicaResponse, BatchError> {
+    // 0 means that the free space is unknown.
+    let is_full = (1..HEADROOM_BYTES + batches.len() as u64).contains(&log.store.free_bytes());
+    if let Some(error) = log.store.health().write_error().or(is_full.then_some(StoreError::DiskFull)) {
+        return Err(error.into());
+    }
+    let segment = open_output(log, spec)?;
+    let stored = store_batches(&segment, spec.epoch, batches)?;
+    Ok(ReplicaResponse::Stored { stored, bytes: segment.size_bytes(), disk_id: log.disk_id() })
+}
+
+/// Responds with `Pong` once the local replica of an output or a sealed segment holds `count` records durably.
+pub(super) async fn sync(log: &Arc<Log>, spec: SegmentSpec, count: u64) -> ReplicaResponse {
+    match tokio::time::timeout(SYNC_TIMEOUT, make_durable(log, spec, count)).await {
+        Ok(Ok(true)) => ReplicaResponse::Pong,
+        Ok(Ok(false)) => ReplicaResponse::Failed { reason: "the replica is incomplete, or failed to fsync".into() },
+        Ok(Err(error)) => ReplicaResponse::Failed { reason: error.to_string() },
+        Err(_) => ReplicaResponse::Syncing,
+    }
+}
+
+async fn make_durable(log: &Arc<Log>, spec: SegmentSpec, count: u64) -> Result<bool, StoreError> {
+    let sealed = log.partitions.by_id(spec.uid.partition_id).and_then(|partition| partition.segment(spec.uid));
+    let segment = if let Some(sealed) = sealed {
+        sealed
+    } else {
+        let log = Arc::clone(log);
+        let output = blocking(move || open_output(&log, spec)).await?;
+        if output.local_end() != count {
+            return Ok(false);
+        }
+        output.end_at(count);
+        output
+    };
+    if segment.sealed_count() != Some(count) || segment.is_being_finished() && !segment.finished().await {
+        return Ok(false);
+    }
+    let store = log.store.clone();
+    // Writing the footer only logs a failure to fsync the directory.
+    blocking(move || Ok(segment.is_complete()? && store.sync(&[]).map(|()| true)?)).await
+}
+
+/// Returns the local replica of the output that the partition's pass is writing. Blocks.
+fn open_output(log: &Log, spec: SegmentSpec) -> Result<Segment, StoreError> {
+    let partition = log.partitions.by_id(spec.uid.partition_id).ok_or(StoreError::Closed)?;
+    let is_output = || partition.chain().output == Some(spec.uid);
+    if !is_output() {
+        return Err(StoreError::Closed);
+    }
+    let opened = log.replicas.open(spec);
+    if !is_output() {
+        // The reconciler may have looked for the handle before it existed.
+        log.replicas.remove(spec.uid);
+        return Err(StoreError::Closed);
+    }
+    Ok(opened?.segment)
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
+) -> Result<T, StoreError> {
+    exec::spawn_blocking(work).await.unwrap_or(Err(StoreError::Closed))
+}
