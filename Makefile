@@ -88,7 +88,7 @@ CLUSTER = python3 scripts/cluster.py --walrus $(TARGET)/release/walrus $(if $(PO
 
 .DEFAULT_GOAL := help
 .PHONY: help setup build lint clean test test-slow test-sim test-tla test-drivers test-harness test-kafka-clients \
-  test-secure-clients dist test-deploy test-examples test-upgrade fuzz \
+  test-secure-clients test-exactly-once dist test-deploy test-examples test-upgrade fuzz \
   sim sim-bugs trace-check tlc tlc-small tlc-deep tlc-mutants \
   harness probe bench-all bench-baseline bench-micro publish \
   cluster-bootstrap cluster-status cluster-kill cluster-restart cluster-down cluster-test cluster-idle \
@@ -185,6 +185,13 @@ test-secure-clients: ## Run four Kafka clients and Kafka's tools against a secur
 	rm -rf $(SECURE_CLIENTS)/jars
 	mvn -q -B -f scripts/secure_clients/pom.xml dependency:copy-dependencies -DoutputDirectory=$(SECURE_CLIENTS)/jars
 	$(SECURE_CLIENTS)/python/bin/python scripts/secure_clients/run.py --walrus $(TARGET)/debug/walrus --jars $(SECURE_CLIENTS)/jars
+
+EXACTLY_ONCE := $(TARGET)/exactly-once
+test-exactly-once: ## Run Streams, Connect and Flink while nodes are killed, or ONLY=flink (needs Python, Java, Maven)
+	$(PLAIN) build --bin walrus
+	python3 -m venv $(EXACTLY_ONCE)/python
+	$(EXACTLY_ONCE)/python/bin/pip install -q -r scripts/exactly_once/requirements.txt
+	$(EXACTLY_ONCE)/python/bin/python scripts/exactly_once/run.py --walrus $(TARGET)/debug/walrus --work $(EXACTLY_ONCE) $(if $(ONLY),--only $(ONLY))
 
 cluster-bootstrap: build ## Start a local cluster of NODES=3 nodes in .cluster/ (ports from 9091; SECURE=1 for TLS and logins)
 	$(CLUSTER) bootstrap $(if $(NODES),--nodes $(NODES)) $(if $(filter-out 0,$(SECURE)),--secure)

@@ -194,7 +194,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as directory:
         nodes = cluster.Cluster(Path(directory), options.port_offset, options.walrus)
         try:
-            cluster.bootstrap(nodes, 3)
+            cluster.bootstrap(nodes, 3, secure=False)
             address = ",".join(f"{cluster.HOST}:{node.client_port}" for node in nodes.nodes())
             scenario, kills = SCENARIOS[options.scenario]
             problems = scenario(nodes, address, options.kills or kills)

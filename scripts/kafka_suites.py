@@ -1,7 +1,9 @@
 #!/usr/bin/env python3
 """Runs the integration test suites of Kafka client libraries against a Walrus node.
 
-    kafka_suites.py [librdkafka] [franz-go]    fails if a test that kafka_suites.toml lists as passing fails
+    kafka_suites.py [librdkafka] [librdkafka-kip848] [franz-go]
+                                               fails if a test that kafka_suites.toml lists as passing fails
+    kafka_suites.py librdkafka --only 0103     runs only the tests whose names start like this
 
 The sources come from the registries of Rust and Go; they are built once, below --work. Needs a C++ compiler and Go.
 """
@@ -71,29 +73,38 @@ def build_librdkafka(work: Path) -> Path:
     source = next(Path(package["manifest_path"]).parent for package in packages if package["name"] == "rdkafka-sys")
     built = work / source.name
     if not (built / "tests/test-runner").exists():
-        print("building librdkafka and its tests: about five minutes", flush=True)
+        print("building librdkafka and its tests: a few minutes", flush=True)
         shutil.copytree(source / "librdkafka", built, dirs_exist_ok=True)
-        run("./configure", "--disable-ssl", "--disable-gssapi", "--disable-curl", where=built)
+        run("./configure", "--disable-ssl", "--disable-gssapi", "--disable-curl", "--disable-optimization",
+            "--disable-debug-symbols", where=built)
         run("make", "-j", str(os.cpu_count()), "libs", where=built)
         run("make", "-j", str(os.cpu_count()), "test-runner", where=built / "tests")
     return built / "tests"
 
 
-def librdkafka(work: Path, walrus: Path) -> set[str]:
-    """Runs all of librdkafka's tests that need a broker, in their quick form. Returns those that pass."""
+def librdkafka(work: Path, walrus: Path, only: list[str], log_path: Path, group_protocol: str = "classic") -> set[str]:
+    """Runs librdkafka's tests that need a broker, in their quick form. Returns those that pass."""
     tests = build_librdkafka(work)
     (tests / "test.conf").write_text(f"bootstrap.servers={HOST}:{PORT}\n")
     libraries = os.pathsep.join(str(tests.parent / name) for name in ("src", "src-cpp"))
-    environment = {**os.environ, "LD_LIBRARY_PATH": libraries}
-    with broker(walrus), open(work / "librdkafka.log", "w+", errors="replace") as log:
+    environment = {**os.environ, "LD_LIBRARY_PATH": libraries, "TEST_CONSUMER_GROUP_PROTOCOL": group_protocol}
+    if only:
+        # The runner selects tests by their numbers.
+        environment["TESTS"] = ",".join(name[:4] for name in only)
+    with broker(walrus), open(log_path, "w+", errors="replace") as log:
         # Run six at a time, since they mostly wait. Failed tests leak threads, so ignore the exit status.
         subprocess.run(["./test-runner", "-L", "-p6", "-Q", "-E"], cwd=tests, env=environment, stdout=log, stderr=log, timeout=SUITE_S)
         log.seek(0)
         return set(re.findall(r"= Test (\d{4}_\w+) PASSED =", log.read()))
 
 
-def franz_go(work: Path, walrus: Path) -> set[str]:
-    """Runs the tests of franz-go's client except those that need transactions or KIP-848. Returns those that pass."""
+def librdkafka_kip848(work: Path, walrus: Path, only: list[str], log_path: Path) -> set[str]:
+    """Runs librdkafka's tests of consumer groups again, with `group.protocol=consumer`. Returns those that pass."""
+    return librdkafka(work, walrus, only or expected()["librdkafka-kip848"]["passes"], log_path, "consumer")
+
+
+def franz_go(work: Path, walrus: Path, only: list[str], log_path: Path) -> set[str]:
+    """Runs the tests of franz-go's client. Returns those that pass."""
     module, version = work / "franz-go", expected()["franz-go"]["version"]
     module.mkdir(parents=True, exist_ok=True)
     if not (module / "go.mod").exists():
@@ -104,13 +115,13 @@ def franz_go(work: Path, walrus: Path) -> set[str]:
     sources = run("go", "list", "-f", "{{.Dir}}", FRANZ_GO, where=module).stdout.strip()
     with broker(walrus) as address:
         environment = {**os.environ, "KGO_SEEDS": address, "KGO_TEST_RF": "1", "KGO_TEST_RECORDS": "20000"}
-        done = subprocess.run([module / "kgo.test", "-test.v", "-test.skip", "Txn|Test848"], cwd=sources, env=environment,
-                              text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=SUITE_S)
-    (work / "franz-go.log").write_text(done.stdout)
+        done = subprocess.run([module / "kgo.test", "-test.v", "-test.run", f"^({'|'.join(only)})"], cwd=sources,
+                              env=environment, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=SUITE_S)
+    log_path.write_text(done.stdout)
     return set(re.findall(r"^--- PASS: (\w+)", done.stdout, re.MULTILINE))
 
 
-SUITES = {"librdkafka": librdkafka, "franz-go": franz_go}
+SUITES = {"librdkafka": librdkafka, "librdkafka-kip848": librdkafka_kip848, "franz-go": franz_go}
 
 
 def expected() -> dict:
@@ -120,6 +131,7 @@ def expected() -> dict:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("suites", nargs="*", metavar="suite", help=f"one of {', '.join(SUITES)}; all, if none is named")
+    parser.add_argument("--only", nargs="+", default=[], metavar="NAME", help="run only tests whose names start like this")
     parser.add_argument("--walrus", type=Path, default=Path("target/release/walrus"), help="the server to run")
     parser.add_argument("--work", type=Path, default=Path("target/kafka-suites"), help="where the suites are built, and leave their logs")
     options = parser.parse_args()
@@ -128,8 +140,8 @@ def main() -> int:
     work, failed = options.work.resolve(), False
     work.mkdir(parents=True, exist_ok=True)
     for name in options.suites or SUITES:
-        passed = SUITES[name](work, options.walrus.resolve())
-        listed = set(expected()[name]["passes"])
+        passed = SUITES[name](work, options.walrus.resolve(), options.only, work / f"{name}.log")
+        listed = {test for test in expected()[name]["passes"] if test.startswith(tuple(options.only) or "")}
         print(f"{name}: {len(passed & listed)} of {len(listed)} listed tests pass")
         for test in sorted(listed - passed):
             failed = True

@@ -1,0 +1,258 @@
+#!/usr/bin/env python3
+"""Runs exactly-once applications on three nodes while the nodes are killed. Use `make test-exactly-once`.
+
+A producer keeps writing 1, 2, 3, ... for each key, and the application writes one result for each record. Meanwhile
+each node is killed and stays down for a while, then the application is killed, then each node is killed and restarted
+at once, and then all nodes together. Two read_committed consumers must see exactly the expected results, in order:
+one that follows the output during the faults, and one that reads it afterwards.
+"""
+
+import argparse
+import os
+import random
+import shutil
+import signal
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+from pathlib import Path
+from subprocess import Popen
+
+sys.path.append(str(Path(__file__).resolve().parent.parent))
+
+import cluster
+from applications import APPLICATIONS, COMMIT_INTERVAL_MS, INPUT, OUTPUT, SEGMENT_MS, Application, Failure
+from confluent_kafka import (OFFSET_BEGINNING, Consumer, IsolationLevel, KafkaError, KafkaException, Producer,
+                             TopicPartition)
+from confluent_kafka.admin import AdminClient, NewTopic, OffsetSpec
+
+PARTITIONS = 3
+KEYS = [f"key-{number}" for number in range(12)]
+# Each key gets one record per interval.
+INTERVAL_S = 0.1
+# Timeout of each step. It allows for a JVM's start, a session timeout and a transaction timeout on a busy machine.
+TIMEOUT_S = 180
+# Log critical errors only. Otherwise the clients would report every killed node.
+CLIENT = {"log_level": 2, "reconnect.backoff.max.ms": 1000}
+
+
+class Input:
+    """Writes the next number to every key, at a steady rate."""
+
+    def __init__(self, address: str):
+        self.producer = Producer({**CLIENT, "bootstrap.servers": address, "enable.idempotence": True})
+        self.last, self.due, self.stopped = 0, time.monotonic(), False
+
+    def poll(self) -> None:
+        if not self.stopped and time.monotonic() >= self.due:
+            self.last, self.due = self.last + 1, time.monotonic() + INTERVAL_S
+            for key in KEYS:
+                self.producer.produce(INPUT, str(self.last), key, on_delivery=self.on_delivery)
+        self.producer.poll(0)
+
+    @staticmethod
+    def on_delivery(error: KafkaError | None, _record) -> None:
+        if error:
+            raise Failure(f"failed to write the input: {error}")
+
+
+class Output:
+    """Reads the output from its beginning. With read_committed, it checks each record."""
+
+    def __init__(self, address: str, expected: Callable[[int], int], isolation: str = "read_committed"):
+        self.consumer = Consumer({**CLIENT, "bootstrap.servers": address, "group.id": "check", "check.crcs": True,
+                                  "isolation.level": isolation, "enable.auto.commit": False,
+                                  "enable.partition.eof": True, "auto.offset.reset": "error"})
+        self.consumer.assign([TopicPartition(OUTPUT, number, OFFSET_BEGINNING) for number in range(PARTITIONS)])
+        self.expected, self.checks = expected, isolation == "read_committed"
+        self.counts, self.ended = Counter(), set()
+
+    def poll(self) -> None:
+        for record in self.consumer.consume(10_000, INTERVAL_S):
+            if record.error() and record.error().code() == KafkaError._PARTITION_EOF:
+                self.ended.add(record.partition())
+                continue
+            if record.error():
+                raise Failure(f"failed to read the output: {record.error()}")
+            key, value = record.key().decode(), int(record.value())
+            self.counts[key] += 1
+            if self.checks and value != (expected := self.expected(self.counts[key])):
+                raise Failure(f"result {self.counts[key]} of {key} is {value} instead of {expected}, "
+                              f"at offset {record.offset()} of {OUTPUT}-{record.partition()}")
+
+    def has(self, number: int) -> bool:
+        """Returns whether every key has its result for the input `number`."""
+        return all(self.counts[key] >= number for key in KEYS)
+
+    def close(self) -> None:
+        self.consumer.close()
+
+
+class Run:
+    """One application on a healthy cluster of its own."""
+
+    def __init__(self, nodes: cluster.Cluster, processes: dict[cluster.Node, Popen], application: Application):
+        self.nodes, self.processes, self.application = nodes, processes, application
+        self.admin = AdminClient({**CLIENT, "bootstrap.servers": application.address})
+        topics = [NewTopic(name, PARTITIONS, 3, config={"segment.ms": str(SEGMENT_MS)}) for name in (INPUT, OUTPUT)]
+        for created in self.admin.create_topics(topics).values():
+            created.result(TIMEOUT_S)
+        self.input = Input(application.address)
+        self.output = Output(application.address, application.expected)
+
+    def close(self) -> None:
+        self.application.kill()
+        self.output.close()
+
+    def say(self, text: str) -> None:
+        say(self.application.name, f"{text} ({self.output.counts.total()} of {self.input.last * len(KEYS)} results)")
+
+    def wait(self, what: str, condition: Callable[[], bool]) -> None:
+        """Keeps the input and the checks going until `condition` holds."""
+        deadline = time.monotonic() + TIMEOUT_S
+        while not condition():
+            if time.monotonic() > deadline:
+                raise Failure(f"waited {TIMEOUT_S} s for {what}; "
+                              f"{self.output.counts.total()} of {self.input.last * len(KEYS)} results are committed")
+            self.input.poll()
+            self.output.poll()
+            self.application.supervise()
+            for node, process in self.processes.items():
+                if process.poll() is not None:
+                    raise Failure(f"node {node.number} exited with status {process.returncode}:\n{node.log_tail()}")
+
+    def wait_for_progress(self) -> None:
+        """Waits for the results of input that has not been written yet, so that no older transaction can satisfy it."""
+        number = self.input.last + 1
+        self.wait("new results", lambda: self.output.has(number))
+
+    def wait_for_random_phase(self) -> None:
+        """Waits for part of a commit interval. Otherwise each kill would come just after a commit."""
+        end = time.monotonic() + random.uniform(0, 2 * COMMIT_INTERVAL_MS / 1000)
+        self.wait("a moment", lambda: time.monotonic() >= end)
+
+    def has_open_transaction(self) -> bool:
+        """Returns whether a last stable offset of the output is below its high watermark."""
+        latest = {TopicPartition(OUTPUT, number): OffsetSpec.latest() for number in range(PARTITIONS)}
+        ends = [self.admin.list_offsets(latest, isolation_level=level)
+                for level in (IsolationLevel.READ_COMMITTED, IsolationLevel.READ_UNCOMMITTED)]
+        stable, written = (sum(found.result(TIMEOUT_S).offset for found in end.values()) for end in ends)
+        return stable < written
+
+    def freeze_in_transaction(self) -> bool:
+        """Stops the application if it has an open transaction with output. Returns whether it did."""
+        self.wait_for_random_phase()
+        self.application.process.send_signal(signal.SIGSTOP)
+        # A commit that was already sent would end the transaction.
+        time.sleep(COMMIT_INTERVAL_MS / 1000)
+        if not (frozen := self.has_open_transaction()):
+            self.application.process.send_signal(signal.SIGCONT)
+        return frozen
+
+    def start_nodes(self, nodes: list[cluster.Node]) -> None:
+        for node in nodes:
+            self.processes[node] = self.nodes.start(node)
+        numbers = [node.number for node in self.nodes.nodes()]
+        self.wait("a healthy cluster", lambda: not any(cluster.why_unhealthy(node, numbers) for node in self.processes))
+
+    def crash_nodes(self, nodes: list[cluster.Node], stay_down: bool) -> None:
+        self.wait_for_random_phase()
+        self.say(f"killing node {', '.join(str(node.number) for node in nodes)}")
+        kill([self.processes.pop(node) for node in nodes])
+        if stay_down:
+            self.wait_for_progress()
+            self.say("the output advances on two nodes; restarting the third")
+        self.start_nodes(nodes)
+        self.wait_for_progress()
+
+    def crash_application(self) -> None:
+        self.wait("an open transaction", self.freeze_in_transaction)
+        self.say("killing the application in a transaction")
+        self.application.kill()
+        self.application.start()
+        self.wait_for_progress()
+        self.say(self.application.recovery())
+
+    def count_output(self, isolation: str) -> int:
+        with closing(Output(self.application.address, self.application.expected, isolation)) as output:
+            self.wait("the end of the output", lambda: output.poll() or len(output.ended) == PARTITIONS)
+            return output.counts.total()
+
+    def run(self) -> None:
+        nodes = self.nodes.nodes()
+        self.application.start()
+        self.wait_for_progress()
+        for node in nodes:
+            self.crash_nodes([node], stay_down=True)
+        self.crash_application()
+        for node in nodes:
+            self.crash_nodes([node], stay_down=False)
+        self.crash_nodes(nodes, stay_down=False)
+        self.input.stopped = True
+        self.wait("the last results", lambda: self.output.has(self.input.last))
+        written, committed = self.input.last * len(KEYS), self.count_output("read_committed")
+        if not written == committed == self.output.counts.total():
+            raise Failure(f"{written} records have {committed} results; "
+                          f"the consumer that followed them saw {self.output.counts.total()}")
+        aborted = self.count_output("read_uncommitted") - committed
+        say(self.application.name, f"ok: {committed} results are exact, and {aborted} aborted ones stayed hidden")
+
+
+def say(name: str, text: str) -> None:
+    print(f"{time.strftime('%H:%M:%S')} {name}: {text}", flush=True)
+
+
+def kill(processes: list[Popen]) -> None:
+    for process in processes:
+        process.kill()
+    for process in processes:
+        process.wait()
+
+
+def test(name: str, directory: Path, options: argparse.Namespace) -> None:
+    nodes = cluster.Cluster(directory, options.port_offset, options.walrus.resolve())
+    members = [nodes.node(number) for number in (1, 2, 3)]
+    for node in members:
+        node.dir.mkdir(parents=True)
+    address = ",".join(f"{cluster.HOST}:{node.client_port}" for node in members)
+    application = APPLICATIONS[name](directory.with_name(f"{name}-jars"), directory, address, nodes.node(4).admin_port)
+    say(name, "installing")
+    application.install()
+    say(name, "starting three nodes and the application")
+    with ExitStack() as cleanup:
+        processes = {}
+        cleanup.callback(lambda: kill(list(processes.values())))
+        for node in members:
+            processes[node] = nodes.start(node)
+        cluster.wait_healthy(nodes, processes, members)
+        cleanup.enter_context(closing(Run(nodes, processes, application))).run()
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--only", choices=APPLICATIONS, help="run one application instead of all")
+    parser.add_argument("--walrus", type=Path, required=True, help="the server to run")
+    parser.add_argument("--work", type=Path, required=True, help="where the jars are kept, and the logs of failed runs")
+    parser.add_argument("--port-offset", type=int, default=500, help="added to every port, to avoid other clusters")
+    options = parser.parse_args()
+    # The nodes run in sessions of their own, so they would outlive a process that is terminated without cleanup.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
+    # The nodes check `segment.ms` at this interval.
+    os.environ["WALRUS_RETENTION_CHECK_MS"] = "1000"
+    failed = False
+    for name in [options.only] if options.only else APPLICATIONS:
+        directory = options.work.resolve() / name
+        shutil.rmtree(directory, ignore_errors=True)
+        try:
+            test(name, directory, options)
+            shutil.rmtree(directory)
+        except (Failure, cluster.Problem, KafkaException) as failure:
+            failed = True
+            say(name, f"FAILED: {failure}\nThe logs are {directory / name}.log and {directory}/node*/log.")
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
