@@ -234,7 +234,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", choices=APPLICATIONS, help="run one application instead of all")
     parser.add_argument("--walrus", type=Path, required=True, help="the server to run")
-    parser.add_argument("--work", type=Path, required=True, help="where the jars are kept, and the logs of failed runs")
+    parser.add_argument("--work", type=Path, required=True, help="where the jars and the latest logs are kept")
     parser.add_argument("--port-offset", type=int, default=500, help="added to every port, to avoid other clusters")
     options = parser.parse_args()
     # The nodes run in sessions of their own, so they would outlive a process that is terminated without cleanup.
@@ -247,7 +247,6 @@ def main() -> int:
         shutil.rmtree(directory, ignore_errors=True)
         try:
             test(name, directory, options)
-            shutil.rmtree(directory)
         except (Failure, cluster.Problem, KafkaException) as failure:
             failed = True
             say(name, f"FAILED: {failure}\nThe logs are {directory / name}.log and {directory}/node*/log.")
