@@ -191,7 +191,7 @@ Restart(n) ==
   /\ UNCHANGED <<flight, incarnation, seg, high, rd, sus, seeker, stale>>
 
 ---------------------------------------------------------------------------
-\* The leader of a segment (engine/src/log/append.rs)
+\* The leader of a segment (engine/src/log/append/mod.rs)
 
 Segs == 1..(MaxSegments + MaxCrashes + MaxSuspicions)   \* TypeOK makes sure that there are never more
 Led(s) == s <= Len(seg) /\ seg[s].by # NoProcess \* by a live process: a crash resets `by`

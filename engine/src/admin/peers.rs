@@ -79,6 +79,10 @@ pub(super) struct NodeSummary {
     pub bytes_out: u64,
     pub free_bytes: u64,
     pub disk_write_blocked: bool,
+    /// The longest time for which one transaction has held back a partition that the node leads.
+    pub stalled_ms: u64,
+    /// Number of transaction coordinators that have lost records.
+    pub damaged_coordinators: u64,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -199,6 +203,8 @@ fn summary(broker: &Broker) -> NodeSummary {
         bytes_out: counters.bytes_out.load(Ordering::Relaxed),
         free_bytes: log.store.free_bytes(),
         disk_write_blocked: log.store.health().write_error().is_some(),
+        stalled_ms: crate::log::transactions::unstable(log).stalled_for.as_millis() as u64,
+        damaged_coordinators: broker.transactions.statistics().damaged,
     }
 }
 

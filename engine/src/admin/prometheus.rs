@@ -23,6 +23,7 @@ use crate::access::{Session, audit};
 use crate::broker::Broker;
 use crate::broker::status::{self, BalanceMetrics, BrokerMetrics, GroupLag, ReplicationMetrics, TopicMetrics};
 use crate::log::Log;
+use crate::log::transactions::{Unstable, unstable};
 use crate::metrics::{Counters, ProtocolCounters};
 use crate::transactions::Coordinators;
 
@@ -137,7 +138,7 @@ fn render(broker: &Broker, session: &Session, replication: &ReplicationMetrics) 
     access(&mut out, &broker.buckets);
     topics(&mut out, &broker.log, session);
     lags(&mut out, &status.broker.consumers);
-    transactions(&mut out, &broker.transactions);
+    transactions(&mut out, &broker.transactions, &broker.log);
     partitions(&mut out, &status.broker, replication);
     storage(&mut out, &status.broker, &broker.log);
     raft(&mut out, &status.raft);
@@ -241,8 +242,8 @@ fn lags(out: &mut Scrape, consumers: &[GroupLag]) {
     gauge("walrus_group_members", "Members of a group", |row| row.members);
 }
 
-/// Adds the transactions that this node coordinates.
-fn transactions(out: &mut Scrape, coordinators: &Coordinators) {
+/// Adds the transactions that this node coordinates, and those in the partitions that it leads.
+fn transactions(out: &mut Scrape, coordinators: &Coordinators, log: &Log) {
     let (counters, now) = (coordinators.counters(), coordinators.statistics());
     let outcomes =
         [("committed", &counters.committed), ("aborted", &counters.aborted), ("timed_out", &counters.timed_out)];
@@ -260,6 +261,13 @@ fn transactions(out: &mut Scrape, coordinators: &Coordinators) {
     out.gauge("walrus_transactional_ids", "Transactional ids that this node coordinates", now.ids);
     out.gauge("walrus_transaction_state_bytes", "Memory for transactional ids", now.bytes);
     out.gauge("walrus_transaction_logs_damaged", "Transaction coordinators that have lost records", now.damaged);
+    let Unstable { records, stalled_for } = unstable(log);
+    out.gauge("walrus_unstable_records", "Records past the last stable offset of the partitions led here", records);
+    out.gauge(
+        "walrus_last_stable_offset_stalled_seconds",
+        "Longest time for which one transaction has held back a partition led here",
+        stalled_for.as_secs(),
+    );
 }
 
 fn partitions(out: &mut Scrape, broker: &BrokerMetrics, replication: &ReplicationMetrics) {
@@ -316,11 +324,6 @@ fn storage(out: &mut Scrape, broker: &BrokerMetrics, log: &Log) {
         "walrus_rollover_duration_seconds",
         "Time from closing a segment until the next one has a leader",
         [(Labels::new(), &log.rollovers)],
-    );
-    out.gauge(
-        "walrus_unstable_records",
-        "Records that open transactions hold back in the partitions that this node leads",
-        crate::log::transactions::unstable_records(log),
     );
 }
 

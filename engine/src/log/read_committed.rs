@@ -35,6 +35,10 @@ pub async fn read_committed(log: &Arc<Log>, partition: &Arc<Partition>, limits: 
         if stored.count == 0 {
             return Ok(stored);
         }
+        // Another node has skipped a gap, into a segment that this node does not know and so could not look up.
+        if !partition.is_transactional() {
+            return Err(ReadError::Rejected(BrokerError::no_leader()));
+        }
         let start = stored.first_offset().max(limits.offset);
         let outcomes = outcomes(log, partition, start..stored.next_offset).await;
         // Compaction may have removed the markers of the records that were read.

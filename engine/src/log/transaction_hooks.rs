@@ -13,11 +13,14 @@ use walrus_peer::rpc::RpcPool;
 
 use super::partition::Partition;
 use super::partition::index_cache::IndexCache;
-use super::partition::transactions::TransactionNumber;
+use super::partition::transactions::{ENTRY_BYTES, TransactionNumber};
 use super::replication::messages::Purpose;
+use crate::memory::MemoryBudget;
 
 /// Maximum number of idle connections per node.
 const IDLE_MAX: usize = 16;
+/// Number of index entries that the open segments of one leader may use beyond their shares.
+const SPARE_ENTRIES: usize = 1 << 18;
 
 /// The result of an asynchronous trait method.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -83,13 +86,16 @@ pub struct Transactions {
     verifier: OnceLock<Weak<dyn Verifier>>,
     offset_markers: OnceLock<Weak<dyn OffsetMarkers>>,
     pub(super) indexes: IndexCache,
+    /// Keeps a partition with many producers from rolling over constantly where the shares are small.
+    pub(super) spare_entries: Arc<MemoryBudget>,
     pub(super) pool: RpcPool,
 }
 
 impl Transactions {
     pub(super) fn new(peers: Peers) -> Self {
         let (indexes, pool) = (IndexCache::default(), RpcPool::new(peers, Purpose::Markers as u8, IDLE_MAX));
-        Transactions { verifier: OnceLock::new(), offset_markers: OnceLock::new(), indexes, pool }
+        let spare_entries = Arc::new(MemoryBudget::new(0, SPARE_ENTRIES * ENTRY_BYTES));
+        Transactions { verifier: OnceLock::new(), offset_markers: OnceLock::new(), indexes, spare_entries, pool }
     }
 
     /// Sets the verifier. Call this once, before the node accepts connections.

@@ -30,7 +30,7 @@ const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
 /// Maximum number of ids that are aborted or cleaned up with one append.
 const IDS_MAX: usize = 1000;
 
-/// Writes markers to the partitions that a node leads.
+/// Writes markers to the partitions that another node leads.
 pub(super) struct WriteMarkers(pub(super) Arc<Log>);
 
 impl Call for WriteMarkers {
@@ -148,10 +148,17 @@ impl Coordinator {
         }
         let is_hasty = injected_bugs::is_on(Bug::MarkersBeforeDecision);
         self.state.confirm(if is_hasty { last.already_committed() } else { last }).await?;
-        let mut sent = Vec::with_capacity(partitions.len());
+        let log = &self.shared.log;
+        let (local, mut sent) = (by_node.remove(&log.config.node_id).unwrap_or_default(), Vec::new());
         for (node_id, requests) in by_node {
             let partitions: Vec<_> = requests.iter().map(|request| request.segment.uid.partition_id).collect();
             sent.extend(partitions.into_iter().zip(self.shared.markers.submit(node_id, requests)));
+        }
+        // There is no message to share, so these need not queue behind the markers of other transactions.
+        for requests in local.chunks(MARKERS_MAX) {
+            let committed = write_markers(log, log.config.node_id, requests.to_vec()).await;
+            let rejected = requests.iter().zip(committed).filter(|(_, is_committed)| !is_committed);
+            failed.extend(rejected.map(|(request, _)| request.segment.uid.partition_id));
         }
         for (partition, response) in sent {
             if response.await != Ok(true) {

@@ -23,6 +23,7 @@ mod tests;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use tokio::task::JoinSet;
 use walrus_common::histogram::Histogram;
@@ -40,7 +41,7 @@ use crate::groups::kafka::{self, TRANSACTIONS_TOPIC};
 use crate::log::Log;
 use crate::log::partition::{Partition, Route};
 use crate::log::state_log::NotLeader;
-use crate::log::transactions::{BoxFuture, Verification, Verifier, VerifyError};
+use crate::log::transactions::{BoxFuture, Verification, Verifier, VerifyError, unstable};
 
 /// Number of internal partitions. Changing it would rehash the transactional ids.
 const PARTITIONS: u32 = 16;
@@ -197,7 +198,12 @@ impl Coordinators {
         let running = async {
             let mut applied = self.shared.log.applied_here.subscribe();
             while self.all().is_empty() && applied.changed().await.is_ok() {}
-            self.all().iter().cloned().map(Coordinator::run).collect::<JoinSet<()>>().join_all().await;
+            let _coordinators: JoinSet<()> = self.all().iter().cloned().map(Coordinator::run).collect();
+            loop {
+                tokio::time::sleep(Duration::from_millis(self.shared.log.config.monitor_check_ms)).await;
+                // A stall must be timed from its start, also if nobody reads the metrics.
+                unstable(&self.shared.log);
+            }
         };
         tokio::select! {
             () = running => {}

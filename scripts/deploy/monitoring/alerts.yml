@@ -152,6 +152,20 @@ groups:
           summary: "Group {{ $labels.group }} is {{ $value }} records behind in {{ $labels.topic }}, and rising."
           runbook: docs/runbooks.md#a-group-falls-behind
 
+      - alert: WalrusTransactionStuck
+        expr: walrus_last_stable_offset_stalled_seconds > 1200
+        labels: {severity: warning}
+        annotations:
+          summary: "A transaction has held up consumers on {{ $labels.instance }} for {{ $value | humanizeDuration }}."
+          runbook: docs/runbooks.md#a-consumer-gets-no-records-although-its-lag-grows
+
+      - alert: WalrusTransactionStateLost
+        expr: walrus_transaction_logs_damaged > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} transaction coordinator(s) on {{ $labels.instance }} have lost records and stopped."
+          runbook: docs/transactions.md#lost-coordinator-state
+
       - alert: WalrusProducersEvicted
         expr: increase(walrus_producers_evicted_total[15m]) > 0
         labels: {severity: warning}

@@ -18,6 +18,8 @@ use crate::log::partition::Partition;
 
 /// Maximum number of partitions in `/status.json`.
 const STATUS_PARTITIONS_MAX: usize = 200;
+/// An open transaction is a problem after this long. Kafka would have aborted it after 15 minutes.
+const STALLED_MINUTES: u64 = 20;
 
 impl Api {
     pub(in crate::admin) async fn cluster(&self, session: &Session) -> Value {
@@ -129,6 +131,13 @@ fn problems(snapshot: &Snapshot, me: NodeId, not_ready: Option<&str>) -> Vec<Val
             add("critical", format!("The disk of node {id} rejects writes"));
         } else if let Some(reason) = summary.and_then(|summary| summary.not_ready.as_ref()).filter(|_| *id != me) {
             add("warning", format!("Node {id} is not ready: {reason}"));
+        }
+        if summary.is_some_and(|summary| summary.damaged_coordinators > 0) {
+            add("critical", format!("A transaction coordinator on node {id} has lost records and stopped"));
+        }
+        if let Some(minutes) = summary.map(|summary| summary.stalled_ms / 60_000).filter(|it| *it >= STALLED_MINUTES) {
+            let remedy = "run `walrus-cli transaction list`";
+            add("warning", format!("A transaction has held up consumers on node {id} for {minutes} minutes; {remedy}"));
         }
     }
     let mut add_count = |severity: &str, count: usize, one: &str, many: &str| match count {

@@ -17,10 +17,11 @@ use crate::log::partition::transactions::{TransactionNumber, Writes};
 
 /// Maximum number of open transactions per partition.
 const OPEN_MAX: usize = 10_000;
-/// The partitions of a cluster share this many index entries in their open segments. An entry takes about 100 bytes.
+/// The partitions of a cluster share this many index entries in their open segments.
 const ENTRIES_SHARED: usize = 1 << 20;
-/// Bounds of a partition's share. A segment rolls over when it has used that share.
+/// The smallest share of a partition.
 const ENTRIES_MIN: usize = 256;
+/// Maximum number of index entries per segment.
 const ENTRIES_MAX: usize = 1 << 16;
 
 /// The coordinator's confirmation that a partition is part of a producer's ongoing transaction.
@@ -72,7 +73,7 @@ impl Log {
             check_first_batch(&writes, producer, number).map_err(Blocked::Rejected)?;
             let accepted = append_to(self, partition, target, payload)?;
             writes.record_first_batch(producer, number);
-            roll_over_if_full(self, partition, &writes, &accepted);
+            roll_over_if_full(self, partition, &mut writes, &accepted);
             Ok(accepted)
         })
     }
@@ -106,8 +107,8 @@ impl Log {
         let mut buffer = Vec::new();
         let batch = RecordBatch::marker(producer, decision, now_ms(), &mut buffer);
         let accepted = append_to(self, partition, target, Payload::Batch { batch, is_behind: false, acks_all: true })?;
-        writes.record_marker(producer.id, number);
-        roll_over_if_full(self, partition, &writes, &accepted);
+        writes.record_marker(producer.id, number, decision);
+        roll_over_if_full(self, partition, &mut writes, &accepted);
         Ok(accepted)
     }
 }
@@ -166,9 +167,12 @@ fn invalid_state(text: String) -> BrokerError {
 }
 
 /// Bounds the leader's table, and the index that every replica holds in memory until the segment is sealed.
-fn roll_over_if_full(log: &Arc<Log>, partition: &Arc<Partition>, writes: &Writes, accepted: &Accepted) {
-    let entries = writes.entries();
-    if entries >= ENTRIES_MIN && entries >= ENTRIES_MAX.min(ENTRIES_SHARED / log.partitions.count().max(1)) {
+fn roll_over_if_full(log: &Arc<Log>, partition: &Arc<Partition>, writes: &mut Writes, accepted: &Accepted) {
+    if writes.entries() < ENTRIES_MIN {
+        return;
+    }
+    let share = ENTRIES_MIN.max(ENTRIES_SHARED / log.partitions.count().max(1));
+    if writes.entries() >= ENTRIES_MAX || !writes.has_room(share, &log.transactions.spare_entries) {
         rollover::start(log, partition, &accepted.segment, None);
     }
 }

@@ -10,16 +10,24 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex as AsyncMutex;
+use tokio::time::Instant;
 use walrus_common::injected_bugs::{self, Bug};
-use walrus_common::records::kafka::Producer;
+use walrus_common::records::kafka::{Decision, Producer};
 use walrus_common::types::Offset;
 use walrus_store::TransactionIndex;
 
 use super::{Chain, Partition};
+use crate::memory::{MemoryBudget, Reservation};
+
+/// Memory for an entry of an open segment's transaction index, with its part of [`Writes`].
+pub const ENTRY_BYTES: usize = 100;
+/// Number of entries that a segment borrows at once.
+const ENTRIES_PER_LOAN: usize = 256;
 
 /// Counts the transactions of one transactional id. A later transaction has a higher number.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -36,6 +44,8 @@ pub struct TransactionState {
     inherited: Mutex<Option<(ChainId, Arc<OpenTransactions>)>>,
     /// Held while the inherited transactions are loaded.
     pub loading: AsyncMutex<()>,
+    /// The latest argument of [`TransactionState::stalled_for`], and when it was first given.
+    stalled: Mutex<Option<(Offset, Instant)>>,
 }
 
 /// Identifies the sealed records of a chain: only a rollover adds to them, and only a loss changes them.
@@ -46,15 +56,17 @@ pub struct ChainId {
 }
 
 /// What the leader has appended to its open segment, including the records that are not committed.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct Writes {
     segment: u64,
     /// The epoch of each open transaction by producer id, or `None` until the inherited ones are known.
     open: Option<BTreeMap<i64, i16>>,
     /// For each producer id, all transactions with a lower number are over.
     ended_below: BTreeMap<i64, TransactionNumber>,
-    /// Number of markers and first batches, each of which may add an entry to the segment's index.
-    entries: usize,
+    /// Number of aborted transactions, each of which stays in the segment's index.
+    aborts: usize,
+    /// The memory for the entries beyond the partition's share.
+    loans: Vec<Reservation>,
 }
 
 impl TransactionState {
@@ -76,6 +88,14 @@ impl TransactionState {
     /// Stores the transactions that are open at the end of the sealed records of the chain `id`.
     pub fn inherit(&self, id: ChainId, open: OpenTransactions) {
         *self.inherited.lock() = Some((id, Arc::new(open)));
+    }
+
+    /// Notes that an open transaction holds the last stable offset at `stable`. Returns the time since the first such
+    /// call for this offset.
+    pub fn stalled_for(&self, stable: Offset) -> Duration {
+        let mut stalled = self.stalled.lock();
+        stalled.take_if(|(offset, _)| *offset != stable);
+        stalled.get_or_insert_with(|| (stable, Instant::now())).1.elapsed()
     }
 }
 
@@ -112,9 +132,18 @@ impl Writes {
         self.open.as_ref().map_or(0, BTreeMap::len)
     }
 
-    /// Returns an upper bound of the entries in the segment's transaction index.
+    /// Returns about how many entries the segment's transaction index has. Commits add none.
     pub fn entries(&self) -> usize {
-        self.entries
+        2 * self.ended_below.len() + self.aborts
+    }
+
+    /// Returns true if there is memory for more entries. Borrows from `spare` once `share` entries are used.
+    pub fn has_room(&mut self, share: usize, spare: &Arc<MemoryBudget>) -> bool {
+        let is_within = |writes: &Writes| writes.entries() < share + writes.loans.len() * ENTRIES_PER_LOAN;
+        if !is_within(self) {
+            self.loans.extend(spare.try_reserve(ENTRIES_PER_LOAN * ENTRY_BYTES));
+        }
+        is_within(self)
     }
 
     /// Returns true if the transaction's marker, or a batch of a later transaction, is in the segment.
@@ -126,14 +155,13 @@ impl Writes {
     pub fn record_first_batch(&mut self, producer: Producer, number: TransactionNumber) {
         self.open.as_mut().expect("the table was checked before the append").insert(producer.id, producer.epoch);
         self.ended_below.insert(producer.id, number);
-        self.entries += 1;
     }
 
     /// Records a marker. One that an operator asked for has no number.
-    pub fn record_marker(&mut self, producer_id: i64, number: Option<TransactionNumber>) {
-        self.open.as_mut().expect("the table was checked before the append").remove(&producer_id);
+    pub fn record_marker(&mut self, producer_id: i64, number: Option<TransactionNumber>, decision: Decision) {
+        let open = self.open.as_mut().expect("the table was checked before the append").remove(&producer_id);
         self.ended_below.extend(number.map(|number| (producer_id, TransactionNumber(number.0 + 1))));
-        self.entries += 1;
+        self.aborts += usize::from(open.is_some() && decision == Decision::Abort);
     }
 }
 
@@ -188,4 +216,24 @@ pub fn try_last_stable_offset(partition: &Partition) -> Option<Offset> {
         earlier.map(|(_, (_, first))| *first).chain(here).fold(last.base_offset + committed, Offset::min)
     });
     Some(stable.max(bounds.stable_before).max(chain.first_offset))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_producers_and_aborts_use_up_a_segment() {
+        let spare = Arc::new(MemoryBudget::new(0, ENTRIES_PER_LOAN * ENTRY_BYTES));
+        let mut writes = Writes { open: Some(BTreeMap::new()), ..Writes::default() };
+        let mut fits = |decision, number| {
+            writes.record_first_batch(Producer { id: 7, epoch: 0 }, TransactionNumber(number));
+            writes.record_marker(7, Some(TransactionNumber(number)), decision);
+            writes.has_room(10, &spare)
+        };
+        assert!((0..1000).all(|number| fits(Decision::Commit, number)) && spare.used_bytes() == 0);
+        assert_eq!((1000..2000).take_while(|number| fits(Decision::Abort, *number)).count(), 7 + ENTRIES_PER_LOAN);
+        writes.advance_to(1);
+        assert_eq!(spare.used_bytes(), 0);
+    }
 }

@@ -4,7 +4,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::JoinSet;
+use futures_util::future::join_all;
+use tokio::time::Instant;
 use walrus_common::records::kafka::{Decision, Producer};
 use walrus_common::types::{NodeId, PartitionId, SegmentUid};
 use walrus_metadata::state::{PartitionInfo, Phase, SegmentAt};
@@ -65,20 +66,9 @@ pub async fn write_markers(log: &Arc<Log>, node_id: NodeId, requests: Vec<Marker
 
 /// Writes markers concurrently, so that they share fsyncs and none waits for another partition.
 pub(super) async fn write_here(log: &Arc<Log>, requests: Vec<MarkerRequest>) -> Vec<bool> {
-    let (mut committed, mut writes) = (vec![false; requests.len()], JoinSet::new());
-    for (position, request) in requests.into_iter().enumerate() {
-        let log = Arc::clone(log);
-        writes.spawn(async move {
-            (position, tokio::time::timeout(log.scaled(WRITE_TIMEOUT), write_one(&log, request)).await == Ok(true))
-        });
-    }
-    while let Some(written) = writes.join_next().await {
-        // A panic has already been logged.
-        if let Ok((position, is_committed)) = written {
-            committed[position] = is_committed;
-        }
-    }
-    committed
+    let deadline = Instant::now() + log.scaled(WRITE_TIMEOUT);
+    let write = |request| async move { tokio::time::timeout_at(deadline, write_one(log, request)).await == Ok(true) };
+    join_all(requests.into_iter().map(write)).await
 }
 
 async fn write_one(log: &Arc<Log>, request: MarkerRequest) -> bool {

@@ -128,14 +128,26 @@ pub async fn outcomes(
     }
 }
 
-/// Returns the number of offsets from the last stable offset to the high watermark, in all partitions led here.
-pub fn unstable_records(log: &Log) -> u64 {
-    let unstable = |partition: &Arc<Partition>| {
+/// What open transactions hold back in the partitions that this node leads.
+#[derive(Debug, Default)]
+pub struct Unstable {
+    /// Number of offsets from the last stable offsets to the high watermarks.
+    pub records: u64,
+    /// The longest time for which calls of [`unstable`] have found a partition held at the same offset.
+    pub stalled_for: Duration,
+}
+
+/// Measures how far `read_committed` consumers are held back.
+pub fn unstable(log: &Log) -> Unstable {
+    let mut total = Unstable::default();
+    for partition in log.partitions.all().iter().filter(|it| it.is_transactional() && it.is_led_here()) {
         let high_watermark = partition.tail();
-        try_last_stable_offset(partition).map_or(0, |stable| high_watermark.since(stable))
-    };
-    let partitions = log.partitions.all();
-    partitions.iter().filter(|partition| partition.is_transactional() && partition.is_led_here()).map(unstable).sum()
+        if let Some(stable) = try_last_stable_offset(partition).filter(|stable| *stable < high_watermark) {
+            total.records += high_watermark.since(stable);
+            total.stalled_for = total.stalled_for.max(partition.transactions().stalled_for(stable));
+        }
+    }
+    total
 }
 
 /// A producer that has written to a partition recently, or has a transaction open there.

@@ -169,6 +169,24 @@ fn append_transactions(segment: &Segment, batches: &[(i64, u8)]) -> Vec<Transact
     indexes
 }
 
+/// Returns all that readers use of an index.
+fn outcomes(index: &TransactionIndex) -> impl PartialEq + std::fmt::Debug + use<> {
+    let aborted = index.ended_from(0).iter().filter(|ended| ended.decision == Decision::Abort).copied();
+    let first_ends = [0, 1, 2].map(|id| index.first_end(id, u64::MAX));
+    (aborted.collect::<Vec<_>>(), first_ends, index.open_at(u64::MAX).collect::<Vec<_>>())
+}
+
+#[test]
+fn commits_do_not_grow_the_transaction_index() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(StoreConfig::new(dir.path())).unwrap();
+    // Producer 1 also commits transactions that have no batch in this partition.
+    let round = [(0, 3), (1, 3), (0, 1), (1, 1), (1, 1)];
+    let batches = [&round.repeat(20)[..], &[(0, 3), (0, 0)], &round.repeat(20)].concat();
+    let index = append_transactions(&store.create(SPEC), &batches).pop().unwrap();
+    assert_eq!(index.ended_from(0).iter().map(|ended| ended.end).collect::<Vec<_>>(), [2, 3, 101, 199, 200]);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(8))]
     #[test]
@@ -180,17 +198,21 @@ proptest! {
         let store = Store::open(StoreConfig::new(dir.path())).unwrap();
         let segment = store.create(SPEC);
         let appended = append_transactions(&segment, &batches);
-        let decisions = appended[batches.len()].ended_from(0).iter().map(|ended| ended.decision as u8);
-        prop_assert!(decisions.eq(batches.iter().map(|(_, kind)| *kind).filter(|kind| *kind < 2)));
+        // A producer writes again only after its marker is committed.
+        let writes_again = |at: usize| batches[at..].iter().any(|(id, kind)| *id == batches[at].0 && *kind >= 2);
+        let committed = (0..batches.len()).rfind(|at| batches[*at].1 == 1 && writes_again(*at)).map_or(0, |at| at + 1);
         for (count, expected) in (0..).zip(&appended) {
             let cut = segment.inner().summarizer.lock().summary(count);
-            prop_assert_eq!(cut.transactions(), expected);
+            if count >= committed as u64 {
+                prop_assert_eq!(outcomes(cut.transactions()), outcomes(expected));
+            }
             prop_assert_eq!(Summary::decode(&cut.encode()), Some(cut));
         }
         store.shutdown();
         drop((segment, store));
 
-        let (store, count) = (Store::open(StoreConfig::new(dir.path())).unwrap(), sealed.index(batches.len()) + 1);
+        let store = Store::open(StoreConfig::new(dir.path())).unwrap();
+        let count = committed.max(sealed.index(batches.len()) + 1);
         let index_of = |segment: &Segment| segment.summary().unwrap().into_transactions();
         prop_assert_eq!(&index_of(&store.sealed(SPEC, count as u64)), &appended[count], "there is no footer yet");
         let (segment, _) = store.recover(SPEC).unwrap();
@@ -198,7 +220,7 @@ proptest! {
         segment.seal(count as u64).unwrap();
         let mut finished = Box::pin(segment.finished());
         prop_assert!(block_on(|cx| finished.as_mut().poll(cx)));
-        prop_assert_eq!(&index_of(&segment), &appended[count]);
+        prop_assert_eq!(outcomes(&index_of(&segment)), outcomes(&appended[count]));
     }
 }
 

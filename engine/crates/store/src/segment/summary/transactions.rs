@@ -1,12 +1,15 @@
 //! The transaction index of a segment, which is part of its [summary](super::Summary).
 //!
-//! The index is derived from the segment's batches alone, and positions in it are record indices. It lists every
-//! marker, so that it can be cut at any batch without reading the segment again. The leader bounds its size by rolling
-//! the segment over.
+//! The index is derived from the segment's batches alone, and positions in it are record indices. A batch that
+//! it does not list as aborted or open is committed. Its size therefore follows the number of producers and aborts, not
+//! that of commits, and the leader bounds it by rolling the segment over.
 //!
-//! *Invariant:* cutting an index at `count` gives the index of the segment's first `count` records.
+//! *Invariant:* cutting an index at `count` gives the outcomes of the segment's first `count` records, except that a
+//! commit stays a commit once its producer has written again. The coordinator allows that write only after a write
+//! quorum has the marker, so only a loss of data can cut there.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use walrus_common::records::kafka::{Decision, Header, Producer};
 
@@ -25,10 +28,10 @@ pub struct EndedTransaction {
 /// The transactions that have batches or markers in a segment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TransactionIndex {
-    /// In the order of their markers.
+    /// The aborts, each producer's first marker, and its last commit unless a batch follows. In the markers' order.
     ended: Vec<EndedTransaction>,
-    /// The position in `ended` of each producer's first marker, which decides its batches in earlier segments.
-    first_ended: BTreeMap<i64, usize>,
+    /// Each producer's first marker, which decides its batches in earlier segments.
+    first_ended: BTreeMap<i64, (u64, Decision)>,
     /// The epoch and the first index of the batches after each producer's last marker.
     open: BTreeMap<i64, (i16, u64)>,
     /// The first index that [`TransactionIndex::add_gap`] was given. Stored indexes have none.
@@ -50,16 +53,27 @@ impl TransactionIndex {
     }
 
     pub(super) fn add_batch(&mut self, producer: Producer, index: u64) {
-        self.open.entry(producer.id).or_insert((producer.epoch, index));
+        let Entry::Vacant(open) = self.open.entry(producer.id) else { return };
+        open.insert((producer.epoch, index));
+        if let Some((first_end, _)) = self.first_ended.get(&producer.id)
+            && let Some(last) = self.ended.iter().rposition(|ended| ended.producer.id == producer.id)
+            && self.ended[last].decision == Decision::Commit
+            && self.ended[last].end != *first_end
+        {
+            self.ended.remove(last);
+        }
     }
 
     fn add_marker(&mut self, Producer { id, epoch }: Producer, end: u64, decision: Decision) {
         let (epoch, first) = self.open.remove(&id).unwrap_or((epoch, end));
-        self.add_ended(EndedTransaction { producer: Producer { id, epoch }, first, end, decision });
+        // Any other marker decides no batch.
+        if first < end || !self.first_ended.contains_key(&id) {
+            self.add_ended(EndedTransaction { producer: Producer { id, epoch }, first, end, decision });
+        }
     }
 
     pub(super) fn add_ended(&mut self, transaction: EndedTransaction) {
-        self.first_ended.entry(transaction.producer.id).or_insert(self.ended.len());
+        self.first_ended.entry(transaction.producer.id).or_insert((transaction.end, transaction.decision));
         self.ended.push(transaction);
     }
 
@@ -72,7 +86,7 @@ impl TransactionIndex {
         }
     }
 
-    /// Returns the transactions whose markers are at index `from` or later, in that order.
+    /// Returns the transactions whose markers are at index `from` or later, in that order. Omits most commits.
     pub fn ended_from(&self, from: u64) -> &[EndedTransaction] {
         &self.ended[self.ended.partition_point(|transaction| transaction.end < from)..]
     }
@@ -86,12 +100,12 @@ impl TransactionIndex {
 
     /// Returns where and how a transaction from an earlier segment ends, if it does so below index `count`.
     pub fn first_end(&self, producer_id: i64, count: u64) -> Option<(u64, Decision)> {
-        let marker = self.first_ended.get(&producer_id).map(|at| (self.ended[*at].end, self.ended[*at].decision));
+        let marker = self.first_ended.get(&producer_id).copied();
         let ends = marker.into_iter().chain(self.gap.map(|gap| (gap, Decision::Abort)));
         ends.filter(|(end, _)| *end < count).min_by_key(|(end, _)| *end)
     }
 
-    /// Returns the number of transactions.
+    /// Returns the number of listed transactions.
     pub fn len(&self) -> usize {
         self.ended.len() + self.open.len()
     }
@@ -106,6 +120,6 @@ impl TransactionIndex {
         self.open = self.open_at(count).map(|(producer, first)| (producer.id, (producer.epoch, first))).collect();
         let kept = self.ended.len() - self.ended_from(count).len();
         self.ended.truncate(kept);
-        self.first_ended.retain(|_, at| *at < kept);
+        self.first_ended.retain(|_, (end, _)| *end < count);
     }
 }
