@@ -91,6 +91,8 @@ pub(super) struct GroupSummary {
     pub name: String,
     /// Kafka's name for the state, such as `Stable`.
     pub state: String,
+    /// The members' `group.protocol`.
+    pub group_type: String,
     /// The assignment protocol.
     pub protocol: String,
     pub members: usize,
@@ -220,7 +222,8 @@ async fn groups(broker: &Broker) -> Vec<Option<Vec<GroupSummary>>> {
             let committed = |(id, offset)| Some((id, u64::try_from(offset).ok()?));
             let offsets = offsets.remove(&name).into_iter().flatten().filter_map(committed).collect();
             let (state, members) = (group.state.to_owned(), group.members.len());
-            GroupSummary { name, state, protocol: group.protocol, members, offsets }
+            let group_type = group.group_type.name().to_owned();
+            GroupSummary { name, state, group_type, protocol: group.protocol, members, offsets }
         };
         all.push(listed.map(|groups| groups.into_iter().map(summarize).collect()));
     }

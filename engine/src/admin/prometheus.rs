@@ -138,6 +138,7 @@ fn render(broker: &Broker, session: &Session, replication: &ReplicationMetrics) 
     access(&mut out, &broker.buckets);
     topics(&mut out, &broker.log, session);
     lags(&mut out, &status.broker.consumers);
+    groups(&mut out, broker);
     transactions(&mut out, &broker.transactions, &broker.log);
     partitions(&mut out, &status.broker, replication);
     storage(&mut out, &status.broker, &broker.log);
@@ -230,6 +231,14 @@ fn topics(out: &mut Scrape, log: &Log, session: &Session) {
     let sizes = rows.map(|(labels, topic)| (labels, ConstGauge::new(topic.size_bytes)));
     out.series("walrus_topic_size_bytes", "Size of one replica of the partitions that this node leads", sizes);
     out.gauge("walrus_topics_omitted", "Topics left out of the metrics by topic, because of the limit", omitted);
+}
+
+fn groups(out: &mut Scrape, broker: &Broker) {
+    let counts = broker.consumers.group_counts();
+    let rows = counts.iter().map(|(&(group_type, state), &count)| {
+        (vec![("type", group_type.name().to_owned()), ("state", state.to_owned())], ConstGauge::new(count))
+    });
+    out.series("walrus_groups", "Kafka groups that this node coordinates", rows);
 }
 
 /// Adds the lag and size of the Kafka consumer groups that this node coordinates.

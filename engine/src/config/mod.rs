@@ -206,6 +206,10 @@ pub struct Config {
     #[arg(long, value_name = "MS", help_heading = GROUPS)]
     #[arg(default_value_t = Config::default().group_max_session_timeout_ms)]
     pub group_max_session_timeout_ms: u64,
+    /// Session timeout of Kafka consumers with `group.protocol=consumer`, which cannot request one.
+    #[arg(long, value_name = "MS", help_heading = GROUPS)]
+    #[arg(default_value_t = Config::default().group_consumer_session_timeout_ms)]
+    pub group_consumer_session_timeout_ms: u64,
     /// How long an empty Kafka group waits for more members after the first, to avoid one rebalance per member.
     #[arg(long, value_name = "MS", help_heading = GROUPS)]
     #[arg(default_value_t = Config::default().group_initial_rebalance_delay_ms)]
@@ -317,6 +321,7 @@ impl Default for Config {
             group_retention_ms: 7 * 24 * 3_600_000,
             group_min_session_timeout_ms: 6_000,
             group_max_session_timeout_ms: 1_800_000,
+            group_consumer_session_timeout_ms: 45_000,
             group_initial_rebalance_delay_ms: 300,
             max_cursors: 200_000,
             flush_interval_ms: 5_000,

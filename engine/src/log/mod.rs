@@ -11,6 +11,7 @@
 pub mod append;
 pub mod backlog;
 pub mod balance;
+pub mod connections;
 #[cfg(test)]
 mod golden;
 pub mod in_sync;
@@ -106,6 +107,7 @@ pub struct Log {
     /// Durations of the rollovers that this node began.
     pub rollovers: Histogram,
     pub transactions: Transactions,
+    pub connections: connections::ConnectionCounter,
     pub shutdown: Shutdown,
 }
 
@@ -138,6 +140,7 @@ impl Log {
             backlog: Backlog::default(),
             balance: Balance::default(),
             rollovers: Histogram::default(),
+            connections: connections::ConnectionCounter::default(),
             shutdown: Shutdown::default(),
         }
     }

@@ -100,7 +100,7 @@ async fn accept(listener: TcpListener, port: Arc<Port>, accepted: mpsc::Sender<(
 }
 
 async fn serve(socket: TcpStream, slot: LoginSlot, port: Arc<Port>) {
-    let (stopping, number) = (port.broker.log.shutdown.stopping(), port.broker.transactions.number_connection());
+    let (stopping, number) = (port.broker.log.shutdown.stopping(), port.broker.log.connections.accept());
     let admitted = tokio::select! {
         biased;
         () = stopping => None,

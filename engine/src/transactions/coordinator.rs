@@ -14,7 +14,8 @@ use walrus_metadata::state::Phase as SegmentPhase;
 
 use super::record::{Participants, Phase, Record};
 use super::state::{Connections, Event, State};
-use super::{ConnectionNumber, PARTITIONS, SEGMENT_BYTES, Shared, TIMEOUT_MS_MAX, TransactionError};
+use super::{PARTITIONS, SEGMENT_BYTES, Shared, TIMEOUT_MS_MAX, TransactionError};
+use crate::log::connections::ConnectionNumber;
 use crate::log::partition::{Partition, Route};
 use crate::log::state_log::StateLog;
 use crate::log::transactions::{Decision, Marker, Producer, TransactionNumber, Verification, VerifyError};
@@ -38,7 +39,7 @@ impl Coordinator {
         let bytes_max = log.config.transaction_state_bytes / PARTITIONS as usize;
         let empty = {
             let (shared, has_work) = (Arc::clone(&shared), Arc::clone(&has_work));
-            move || State::new(bytes_max, shared.next_connection(), Arc::clone(&has_work))
+            move || State::new(bytes_max, shared.log.connections.upcoming(), Arc::clone(&has_work))
         };
         let state = Arc::new(StateLog::new(log, Arc::clone(&partition), SEGMENT_BYTES / 2, empty));
         Coordinator { shared, partition, state, has_work }
@@ -89,7 +90,8 @@ impl Coordinator {
         let record = self.change(id, self.deadline(), |state| {
             let known = state.get(id)?;
             let record = known.record.add(producer, &added, now_ms())?;
-            known.connections = Connections { adder: Some(connection), first_newer: self.shared.next_connection() };
+            known.connections =
+                Connections { adder: Some(connection), first_newer: self.shared.log.connections.upcoming() };
             Ok(record)
         });
         if let Some(record) = record.await? {

@@ -21,7 +21,7 @@ mod state;
 #[cfg(all(test, not(feature = "sim")))]
 mod tests;
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -97,10 +97,6 @@ impl From<TransactionError> for VerifyError {
     }
 }
 
-/// The position of a client connection in the order in which this node accepted them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ConnectionNumber(u64);
-
 /// The transactions that this node has decided since it started.
 #[derive(Debug, Default)]
 pub struct Counters {
@@ -129,15 +125,7 @@ pub struct Statistics {
 struct Shared {
     log: Arc<Log>,
     markers: Arc<Batcher<WriteMarkers>>,
-    /// Number of client connections so far.
-    connections: AtomicU64,
     counters: Counters,
-}
-
-impl Shared {
-    fn next_connection(&self) -> ConnectionNumber {
-        ConnectionNumber(self.connections.load(Ordering::SeqCst))
-    }
 }
 
 /// This node's coordinators, one per internal partition. There are none until a client first uses a transaction.
@@ -151,13 +139,8 @@ impl Coordinators {
     pub fn new(log: Arc<Log>) -> Self {
         let (markers, remote) =
             (Batcher::new(WriteMarkers(Arc::clone(&log))), Batcher::new(Remote::new(Arc::clone(&log))));
-        let shared = Arc::new(Shared { log, markers, connections: AtomicU64::new(0), counters: Counters::default() });
+        let shared = Arc::new(Shared { log, markers, counters: Counters::default() });
         Coordinators { shared, remote, by_partition: OnceLock::new() }
-    }
-
-    /// Numbers a client connection. Call this before any of its requests is read.
-    pub fn number_connection(&self) -> ConnectionNumber {
-        ConnectionNumber(self.shared.connections.fetch_add(1, Ordering::SeqCst))
     }
 
     /// Returns the coordinators of all internal partitions, including those that other nodes lead.

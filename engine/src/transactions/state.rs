@@ -17,7 +17,8 @@ use walrus_common::types::Offset;
 use walrus_metadata::Metadata;
 
 use super::record::{Phase, Record};
-use super::{ConnectionNumber, Statistics, TIMEOUT_MS_MAX, TransactionError};
+use super::{Statistics, TIMEOUT_MS_MAX, TransactionError};
+use crate::log::connections::ConnectionNumber;
 use crate::log::state_log::StateMachine;
 
 /// Memory charged for a transactional id, not counting its name and participants.

@@ -5,6 +5,7 @@ use walrus_metadata::state::{Command, Outcome, Phase as SegmentPhase};
 
 use super::*;
 use crate::broker::topics;
+use crate::log::connections::ConnectionNumber;
 use crate::log::transactions::{Decision, Producer};
 use crate::node::test_nodes::{RECORDS, Running, eventually};
 
@@ -20,7 +21,7 @@ fn begin(node: &Running) -> (Producer, PartitionId, ConnectionNumber) {
     let settings = TopicSettings { durability: Some(Durability::PageCache), ..TopicSettings::default() };
     node.client().register("t", settings).expect("is registered");
     let (coordinator, partition) = (coordinator(node), node.log().partitions.get("t").expect("exists").id);
-    let connection = node.broker().transactions.number_connection();
+    let connection = node.broker().log.connections.accept();
     let producer = node.runtime.block_on(coordinator.init(ID, None, 600_000, 7)).expect("is initialized");
     node.runtime.block_on(coordinator.add(ID, producer, &[partition], connection)).expect("is added");
     (producer, partition, connection)

@@ -9,7 +9,7 @@
 //! |---|---|
 //! | 1 | Everything up to and including the levels themselves |
 //! | 2 | Unreleased: users, ACLs, quotas; the console's requests to other nodes; hidden cluster id; partition limit |
-//! | | Transactions; log compaction |
+//! | | Transactions; log compaction; the consumer groups of KIP-848 |
 //!
 //! CONTRIBUTING.md describes how to put a feature behind a level.
 
@@ -40,6 +40,8 @@ impl Level {
     pub const TRANSACTIONS: Level = Level(2);
     /// Log compaction: the commands and requests of a pass, and segments that lack some of their records.
     pub const COMPACTION: Level = Level(2);
+    /// The consumer groups of KIP-848 and their records in `__consumer_offsets`.
+    pub const INCREMENTAL_GROUPS: Level = Level(2);
 }
 
 impl Default for Level {

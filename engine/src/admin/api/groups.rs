@@ -193,6 +193,7 @@ impl Group {
             "is_cursor": self.coordinator.is_none(),
             "coordinator": self.coordinator,
             "state": self.summary.state,
+            "group_type": self.summary.group_type,
             "protocol": self.summary.protocol,
             "members": self.summary.members,
             "lag": self.lag(session),

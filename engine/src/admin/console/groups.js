@@ -92,6 +92,7 @@ export function groupPage(view) {
       ? {}
       : {
           Members: count(group.members),
+          Protocol: group.group_type,
           Assignor: visible(group.protocol) || "–",
           Coordinator: nodeBadge(group.coordinator),
         };

@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use walrus_common::platform::random::random_u64;
 
+use super::incremental::Context;
 use super::messages::{Description, JoinRequest, Joined};
 use super::pending::{PendingOffsets, Verifying};
 use super::rebalance::Group;
@@ -36,7 +37,11 @@ pub struct Coordinator {
 impl Coordinator {
     pub(super) fn new(log: Arc<Log>, partition: Arc<Partition>, memory: Arc<MemoryBudget>) -> Self {
         let (members, bytes_max) = (Arc::clone(&memory), log.config.group_state_bytes / PARTITIONS as usize);
-        let empty = move || State::new(Arc::clone(&members), bytes_max);
+        let (node, session) = (Arc::clone(&log), Duration::from_millis(log.config.group_consumer_session_timeout_ms));
+        let empty = move || {
+            let first_connection = node.connections.upcoming();
+            State::new(Context { memory: Arc::clone(&members), session, first_connection }, bytes_max)
+        };
         let state = Arc::new(StateLog::new(Arc::clone(&log), Arc::clone(&partition), SEGMENT_BYTES / 2, empty));
         Coordinator { log, partition, verifying: Verifying::default(), memory, state }
     }
@@ -113,6 +118,12 @@ impl Coordinator {
     /// Handles `LeaveGroup` for members identified by member id or instance id. Returns, for each, whether it was a
     /// member.
     pub async fn leave(&self, name: &str, members: &[(&str, Option<&str>)]) -> Result<Vec<bool>, GroupError> {
+        if self.state.with(|state, _| Ok(state.incremental(name).is_some())).await? {
+            let remove = |state: &mut State, _| {
+                state.incremental(name).map(|group| group.leave(name, members)).ok_or(GroupError::UnknownMember)
+            };
+            return self.state.change(remove).await;
+        }
         let left = self.state.with(|state, now| {
             let group = state.group(name, now)?;
             Ok(members.iter().map(|(id, instance_id)| group.leave(id, *instance_id, now)).collect())
@@ -146,7 +157,7 @@ impl Coordinator {
         let list = |state: &mut State, now: Instant| {
             let known = state.groups.iter_mut().map(|(name, group)| {
                 group.tick(now);
-                (name.clone(), group.describe())
+                (name.clone(), self.description(group))
             });
             Ok(known.collect())
         };
@@ -155,7 +166,14 @@ impl Coordinator {
 
     /// Handles `DescribeGroups` for one group.
     pub async fn describe(&self, name: &str) -> Result<Description, GroupError> {
-        self.state.with(|state, now| state.group(name, now).map(|group| group.describe())).await
+        self.state.with(|state, now| state.group(name, now).map(|group| self.description(group))).await
+    }
+
+    fn description(&self, group: &Group) -> Description {
+        match &group.incremental {
+            Some(incremental) => self.log.metadata.view(|metadata| incremental.describe_as_classic(metadata)),
+            None => group.describe(),
+        }
     }
 
     /// Deletes a group that has no members and no pending offsets.
@@ -176,7 +194,7 @@ impl Coordinator {
 
     /// Runs periodic maintenance. Replays the log if necessary, and records which groups have lost their last member so
     /// that the next coordinator does not wait for it. Deletes obsolete offsets, and empty groups without offsets.
-    /// Drops the whole state if another node has taken over.
+    /// Evicts the expired members of incremental groups. Drops the whole state if another node has taken over.
     ///
     /// Abandoned offsets expire if they are older than `cutoff_ms`.
     pub async fn maintain(&self, cutoff_ms: u64) -> Result<(), GroupError> {
@@ -185,7 +203,8 @@ impl Coordinator {
                 group.tick(now);
                 let has_obsolete = !self.obsolete_offsets(name, group, &state.pending, cutoff_ms).is_empty();
                 let is_unused = group.is_unused() && !state.pending.has_group(name);
-                (has_obsolete || group.has_unrecorded_departure() || is_unused).then(|| name.clone())
+                let has_expired = group.incremental.as_ref().is_some_and(|it| it.has_expired_members(now));
+                (has_obsolete || has_expired || group.has_unrecorded_departure() || is_unused).then(|| name.clone())
             });
             Ok(due.collect::<Vec<String>>())
         });
@@ -208,6 +227,7 @@ impl Coordinator {
         if !events.is_empty() {
             tracing::info!(group = ?name, offsets = events.len(), "deleting expired offsets or those of deleted topics");
         }
+        events.extend(group.incremental.iter().flat_map(|incremental| incremental.evict(name, now)));
         if group.has_unrecorded_departure() || group.is_unused() {
             events.extend(state.membership_event(name, now));
         }

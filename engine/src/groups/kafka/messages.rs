@@ -60,9 +60,28 @@ pub struct Joined {
     pub keeps_assignment: bool,
 }
 
+/// The protocol with which a group's members coordinate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum GroupType {
+    Classic,
+    /// The incremental protocol of KIP-848.
+    Consumer,
+}
+
+impl GroupType {
+    /// Returns the value of `group.protocol` that selects it.
+    pub fn name(self) -> &'static str {
+        match self {
+            GroupType::Classic => "classic",
+            GroupType::Consumer => "consumer",
+        }
+    }
+}
+
 /// A group as `DescribeGroups` reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Description {
+    pub group_type: GroupType,
     /// Kafka's name for the group state, such as `Stable`.
     pub state: &'static str,
     /// The kind of group, such as `consumer`.

@@ -1,17 +1,18 @@
 //! Kafka consumer groups: membership, partition assignment and committed offsets.
 //!
 //! ```text
-//! request ──▶ coordinator (leader of the group's internal partition) ──▶ rebalance: the membership protocol
+//! request ──▶ coordinator (leader of the group's internal partition) ──▶ rebalance, or incremental (KIP-848)
 //!                 │ each durable change is an event in that partition's log
 //!                 ▼
 //!              log::state_log ──▶ committed ──▶ response       the next leader replays the log
 //! ```
-//! A rebalance in progress exists only in memory; after a leader change, the members join again. `tla/Coordinator.tla`
-//! specifies the durable state.
+//! A classic rebalance in progress exists only in memory; after a leader change, the members join again.
+//! `tla/Coordinator.tla` specifies the durable state.
 
 mod coordinator;
 #[cfg(test)]
 mod golden;
+mod incremental;
 mod member;
 mod members;
 mod messages;
@@ -21,7 +22,7 @@ mod rebalance;
 mod records;
 mod state;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,8 +34,9 @@ use walrus_common::types::{Durability, PartitionId, Rotation, TopicSettings, par
 use walrus_metadata::state::{Command, ConfigChange, TopicConfig};
 
 pub use self::coordinator::Coordinator;
-pub use self::messages::{Description, JoinRequest, Joined, MemberDescription};
-pub use self::records::Committed;
+pub use self::incremental::{AWAY_EPOCH, Heartbeat, HeartbeatReply, IncrementalDescription, JOIN_EPOCH, TopicFilter};
+pub use self::messages::{Description, GroupType, JoinRequest, Joined, MemberDescription};
+pub use self::records::{Assignor, Committed, PartitionRef};
 use crate::config::Config;
 use crate::log::Log;
 use crate::log::lifecycle::retention::WallClock;
@@ -105,6 +107,18 @@ pub enum GroupError {
     TooManyOffsets,
     /// The session timeout is outside the configured bounds.
     InvalidSessionTimeout,
+    /// The group has members that use the classic protocol.
+    ClassicGroup,
+    /// A heartbeat has an epoch that the member cannot have. The member must give up its partitions and rejoin.
+    FencedMemberEpoch,
+    /// An offset request has an outdated member epoch. The member may retry with its current one.
+    StaleMemberEpoch,
+    /// A member with the same instance id has not left.
+    UnreleasedInstanceId,
+    /// The regular expression of a subscription is invalid, for this reason.
+    InvalidPattern(String),
+    /// A heartbeat may have been delayed on a connection that the member has abandoned.
+    OldConnection,
     /// No ACL allows the client's request on this group.
     Forbidden,
     /// The transaction coordinator has not confirmed that the group takes part in an ongoing transaction.
@@ -167,6 +181,18 @@ impl Coordinators {
     /// Returns the memory charged for groups and committed offsets.
     pub fn state_bytes(&self) -> usize {
         self.here().iter().map(|coordinator| coordinator.state_bytes()).sum()
+    }
+
+    /// Returns the number of groups that this node coordinates, by type and state.
+    pub fn group_counts(&self) -> BTreeMap<(GroupType, &'static str), u64> {
+        // These series exist even without groups, so that a dashboard shows 0 rather than nothing.
+        let mut counts = BTreeMap::from([GroupType::Classic, GroupType::Consumer].map(|it| ((it, "Stable"), 0)));
+        for coordinator in self.here() {
+            coordinator.state.peek(|state| {
+                state.groups.values().for_each(|group| *counts.entry(group.type_and_state()).or_default() += 1);
+            });
+        }
+        counts
     }
 
     /// Returns the memory charged for members.

@@ -7,6 +7,7 @@ use walrus_common::platform::clock::now_ms;
 use walrus_common::types::PartitionId;
 
 use super::coordinator::Coordinator;
+use super::rebalance::Group;
 use super::records::{Committed, Event, StoredOffset, TopicPartition};
 use super::state::{State, tombstones};
 use super::{GroupError, Positions};
@@ -26,9 +27,7 @@ impl Coordinator {
         self.state
             .change(|state, now| {
                 match (member, state.group(name, now)) {
-                    (Some((member_id, instance_id, generation)), Ok(group)) => {
-                        group.check(member_id, instance_id, generation, now)?;
-                    }
+                    (Some(member), Ok(group)) => self.check_commit(group, member, &offsets, now)?,
                     (Some(_), Err(error)) => return Err(error),
                     (None, Ok(group)) if !group.has_no_members() => return Err(GroupError::UnknownMember),
                     (None, _) => {}
@@ -46,6 +45,21 @@ impl Coordinator {
                 Ok((changes.cloned().map(event).collect(), ()))
             })
             .await
+    }
+
+    /// Checks that a member may commit these offsets.
+    pub(super) fn check_commit<T>(
+        &self,
+        group: &mut Group,
+        (member_id, instance_id, generation): (&str, Option<&str>, i32),
+        offsets: &[(TopicPartition, T)],
+        now: Instant,
+    ) -> Result<(), GroupError> {
+        let Some(incremental) = &group.incremental else { return group.check(member_id, instance_id, generation, now) };
+        self.log.metadata.view(|metadata| {
+            let partitions = offsets.iter().filter_map(|(at, _)| Some((metadata.topics.get(&at.topic)?.id, at.index)));
+            incremental.check_commit(member_id, generation, partitions)
+        })
     }
 
     /// Replaces partition ids with names. Drops deleted partitions, and keeps the last value of a repeated one.

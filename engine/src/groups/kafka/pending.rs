@@ -157,8 +157,8 @@ impl Coordinator {
                 if *write.ended.lock() >= Some(number) {
                     return Err(GroupError::Transaction(VerifyError::NotInTransaction));
                 }
-                if let Some((member_id, instance_id, generation)) = member {
-                    state.group(name, now)?.check(member_id, instance_id, generation, now)?;
+                if let Some(member) = member {
+                    self.check_commit(state.group(name, now)?, member, &offsets, now)?;
                 }
                 let (mut events, mut growth) = (Vec::new(), 0);
                 for (partition, offset) in &offsets {

@@ -11,12 +11,12 @@ use tokio::time::Instant;
 use walrus_common::records::kafka::Entry;
 use walrus_metadata::Metadata;
 
+use super::incremental::{Context, IncrementalGroup};
 use super::pending::PendingOffsets;
 use super::rebalance::Group;
 use super::records::{Event, LegacyEvent, StoredOffset, TopicPartition};
 use super::{GroupError, Positions};
 use crate::log::state_log::StateMachine;
-use crate::memory::MemoryBudget;
 
 /// Memory charged for a group, not counting its name, members and committed offsets.
 const GROUP_BYTES: usize = 1536;
@@ -25,8 +25,7 @@ const OFFSET_BYTES: usize = 160;
 
 /// The groups of one internal partition.
 pub(super) struct State {
-    /// The memory budget shared by the members of all groups on this node.
-    members: Arc<MemoryBudget>,
+    pub(super) context: Context,
     pub(super) groups: HashMap<String, Group>,
     /// Each group in it is also in `groups`.
     pub(super) pending: PendingOffsets,
@@ -52,8 +51,8 @@ pub(super) fn tombstones<'a>(group: &str, partitions: impl IntoIterator<Item = &
 
 impl State {
     /// Creates a state without groups.
-    pub(super) fn new(members: Arc<MemoryBudget>, bytes_max: usize) -> Self {
-        State { members, groups: HashMap::new(), pending: PendingOffsets::default(), bytes: 0, bytes_max }
+    pub(super) fn new(context: Context, bytes_max: usize) -> Self {
+        State { context, groups: HashMap::new(), pending: PendingOffsets::default(), bytes: 0, bytes_max }
     }
 
     /// Returns whether the budget allows this group to exist and to commit these offsets. A request that needs no
@@ -102,6 +101,11 @@ impl State {
         positions.collect()
     }
 
+    /// Returns a group if it exists and uses the incremental protocol.
+    pub(super) fn incremental(&self, name: &str) -> Option<&IncrementalGroup> {
+        self.groups.get(name)?.incremental.as_deref()
+    }
+
     /// Returns an existing group after applying its elapsed deadlines.
     pub(super) fn group(&mut self, name: &str, now: Instant) -> Result<&mut Group, GroupError> {
         let group = self.groups.get_mut(name).ok_or(GroupError::UnknownMember)?;
@@ -146,9 +150,19 @@ impl StateMachine for State {
                 self.pending.set(&group, &partition, list, &mut self.bytes);
             }
             Event::Assigned { group, assignment } => {
-                let members = Arc::clone(&self.members);
-                self.group_or_new(group).assign(assignment, &members, now);
+                let memory = Arc::clone(&self.context.memory);
+                self.group_or_new(group).assign(assignment, &memory, now);
             }
+            Event::Member { group, id, member: Some(member) } => {
+                let context = self.context.clone();
+                self.group_or_new(group).make_incremental().set_member(id, *member, &context, now);
+            }
+            Event::Member { group, id, member: None } => {
+                if let Some(group) = self.groups.get_mut(&group).and_then(|group| group.incremental.as_mut()) {
+                    group.forget_member(&id);
+                }
+            }
+            Event::Epochs { group, epochs } => self.group_or_new(group).set_epochs(epochs, now),
             Event::Deleted { group } => {
                 // A replay that has skipped corrupt events may have missed the end of a transaction.
                 self.pending.remove_group(&group, &mut self.bytes);
@@ -166,7 +180,9 @@ impl StateMachine for State {
     }
 
     fn event_count(&self) -> u64 {
-        self.groups.values().map(|group| group.offsets.len() as u64 + 1).sum::<u64>() + self.pending.event_count()
+        let count =
+            |group: &Group| 1 + group.offsets.len() + group.incremental.as_ref().map_or(0, |it| it.member_count());
+        self.groups.values().map(count).sum::<usize>() as u64 + self.pending.event_count()
     }
 
     fn events_of(&mut self, name: &str, now: Instant) -> Vec<Event> {
@@ -178,6 +194,10 @@ impl StateMachine for State {
         };
         let mut events: Vec<Event> = group.offsets.iter().map(event).collect();
         events.extend(self.pending.events_of(name));
+        if let Some(incremental) = &group.incremental {
+            events.extend(incremental.events(name));
+            return events;
+        }
         let placeholder = Event::Assigned { group: name.to_owned(), assignment: group.placeholder() };
         events.push(self.membership_event(name, now).unwrap_or(placeholder));
         events
@@ -192,11 +212,14 @@ mod tests {
 
     use super::*;
     use crate::groups::kafka::{Committed, JoinRequest};
+    use crate::memory::MemoryBudget;
 
     #[test]
     fn a_compaction_during_a_rebalance_does_not_make_the_group_look_abandoned() {
         let (budget, now) = (Arc::new(MemoryBudget::new(0, 1 << 20)), Instant::now());
-        let [mut here, mut next] = [(); 2].map(|()| State::new(Arc::clone(&budget), 1 << 20));
+        let (session, first_connection) = Default::default();
+        let context = Context { memory: Arc::clone(&budget), session, first_connection };
+        let [mut here, mut next] = [(); 2].map(|()| State::new(context.clone(), 1 << 20));
         let partition = TopicPartition { topic: "t".to_owned(), index: 0 };
         let offset = StoredOffset::new(PartitionId(1), Committed { offset: 1, metadata: String::new() }, 100);
         here.apply(Event::Offset { group: "g".to_owned(), partition, offset }, now);

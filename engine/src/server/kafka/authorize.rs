@@ -53,6 +53,7 @@ pub(super) fn requirement(api: Api) -> Requirement {
         | Api::SyncGroup
         | Api::Heartbeat
         | Api::ConsumerGroupHeartbeat
+        | Api::ConsumerGroupDescribe
         | Api::LeaveGroup
         | Api::OffsetCommit
         | Api::TxnOffsetCommit

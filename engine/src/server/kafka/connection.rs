@@ -19,11 +19,11 @@ use super::{frame_bytes, frame_bytes_max};
 use crate::access::Resource;
 use crate::access::quotas::QuotaKind;
 use crate::error::{BrokerError, ErrorKind};
+use crate::log::connections::ConnectionNumber;
 use crate::metrics::Counters;
 use crate::server::connection::{Channel, Close, End, Event};
 use crate::server::gate;
 use crate::server::input::Input;
-use crate::transactions::ConnectionNumber;
 
 /// Maximum size of any request other than `Produce`. It is low because parsed arrays take several times their encoded
 /// size. Committing the offsets of 10,000 partitions needs about a fifth of it.
@@ -293,7 +293,8 @@ impl Connection {
             Api::JoinGroup => self.join_group(request).await,
             Api::SyncGroup => self.sync_group(request).await,
             Api::Heartbeat => self.heartbeat(request).await,
-            Api::ConsumerGroupHeartbeat => self.consumer_group_heartbeat(request),
+            Api::ConsumerGroupHeartbeat => self.consumer_group_heartbeat(request).await,
+            Api::ConsumerGroupDescribe => self.consumer_group_describe(request).await,
             Api::LeaveGroup => self.leave_group(request).await,
             Api::OffsetCommit => self.offset_commit(request).await,
             Api::TxnOffsetCommit => self.txn_offset_commit(request).await,

@@ -83,8 +83,13 @@ pub(super) enum Code {
     InvalidUpdateVersion = 95,
     UnknownTopicId = 100,
     TransactionalIdNotFound = 105,
+    FencedMemberEpoch = 110,
+    UnreleasedInstanceId = 111,
+    UnsupportedAssignor = 112,
+    StaleMemberEpoch = 113,
     MismatchedEndpointType = 114,
     TransactionAbortable = 120,
+    InvalidRegularExpression = 128,
     RebootstrapRequired = 129,
 }
 
@@ -173,7 +178,7 @@ impl From<ErrorKind> for Code {
 impl From<&GroupError> for Code {
     fn from(error: &GroupError) -> Self {
         match error {
-            GroupError::NotCoordinator => Code::NotCoordinator,
+            GroupError::NotCoordinator | GroupError::OldConnection => Code::NotCoordinator,
             GroupError::NoCoordinator | GroupError::Transaction(VerifyError::Unavailable) => {
                 Code::CoordinatorNotAvailable
             }
@@ -184,7 +189,11 @@ impl From<&GroupError> for Code {
             GroupError::Fenced => Code::FencedInstanceId,
             GroupError::NoCommonProtocol => Code::InconsistentGroupProtocol,
             GroupError::NotEmpty => Code::NonEmptyGroup,
-            GroupError::UnknownGroup => Code::GroupIdNotFound,
+            GroupError::UnknownGroup | GroupError::ClassicGroup => Code::GroupIdNotFound,
+            GroupError::FencedMemberEpoch => Code::FencedMemberEpoch,
+            GroupError::StaleMemberEpoch => Code::StaleMemberEpoch,
+            GroupError::UnreleasedInstanceId => Code::UnreleasedInstanceId,
+            GroupError::InvalidPattern(_) => Code::InvalidRegularExpression,
             GroupError::TooManyMembers => Code::GroupMaxSizeReached,
             GroupError::TooManyOffsets => Code::InvalidCommitOffsetSize,
             GroupError::InvalidSessionTimeout => Code::InvalidSessionTimeout,

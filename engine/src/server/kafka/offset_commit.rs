@@ -57,6 +57,7 @@ impl Connection {
             }
             Err(error) => Err(error),
         };
+        let done = if request.header.version < 9 { done.map_err(without_member_epochs) } else { done };
         let partitions = topics.iter_mut().flat_map(|topic| &mut topic.partitions);
         partitions.filter(|valid| valid.error_code == Code::None).for_each(|valid| valid.error_code = code(&done));
         self.respond(request.header, &OffsetCommitResponse { topics, ..Default::default() });
@@ -90,7 +91,7 @@ impl Connection {
                 (generation >= 0 || !member_id.is_empty()).then_some((member_id, sent.group_instance_id, generation));
             let producer = Producer { id: sent.producer_id, epoch: sent.producer_epoch };
             let committing = coordinator.commit_in_transaction(group, member, (transactional_id, producer), &offsets);
-            let done = self.channel.send_while(Box::pin(committing)).await?;
+            let done = self.channel.send_while(Box::pin(committing)).await?.map_err(without_member_epochs);
             let partitions = topics.iter_mut().flat_map(|topic| &mut topic.partitions);
             partitions.filter(|valid| valid.error_code == Code::None).for_each(|valid| valid.error_code = code(&done));
         }
@@ -114,19 +115,20 @@ impl Connection {
         Ok((id, Committed { offset, metadata: metadata.into() }))
     }
 
-    /// Only groups of KIP-848 check the member id and epoch.
     pub(super) async fn offset_fetch(&mut self, request: Request<'_>) -> Result<(), Close> {
         let OffsetFetchRequest { group_id, topics, groups, require_stable } = request.decode()?;
         let mut response = OffsetFetchResponse::default();
         if request.header.version < 8 {
-            let group = self.offsets_of(group_id, topics, require_stable).await?;
+            let group = self.offsets_of(group_id, None, topics, require_stable).await?;
             (response.topics, response.error_code) = (group.topics, group.error_code);
         }
         // Repeating a large group must not multiply the size of the response.
         let mut seen = HashSet::new();
         for group in groups {
             if seen.insert(group.group_id) {
-                response.groups.push(self.offsets_of(group.group_id, group.topics, require_stable).await?);
+                // Tools send neither a member id nor an epoch.
+                let member = group.member_id.filter(|_| group.member_epoch >= 0).map(|id| (id, group.member_epoch));
+                response.groups.push(self.offsets_of(group.group_id, member, group.topics, require_stable).await?);
             }
         }
         self.respond(request.header, &response);
@@ -138,12 +140,16 @@ impl Connection {
     async fn offsets_of<'a>(
         &mut self,
         group_id: Guarded<'a>,
+        member: Option<(&str, i32)>,
         requested: Option<Vec<OffsetFetchRequestTopic<'a>>>,
         require_stable: bool,
     ) -> Result<OffsetFetchResponseGroup<'a>, Close> {
         let found = match self.coordinator(group_id, Operation::Describe) {
             Ok((coordinator, group)) => {
                 let reading = async {
+                    if let Some((member_id, epoch)) = member {
+                        coordinator.check_member_epoch(group, member_id, epoch).await?;
+                    }
                     let unstable =
                         if require_stable { coordinator.unstable_partitions(group).await? } else { HashSet::new() };
                     Ok((coordinator.offsets(group).await?, unstable))
@@ -261,6 +267,11 @@ impl Connection {
         by_topic.retain(|topic, _| self.channel.session.allows(Operation::Describe, Resource::Topic(topic)));
         by_topic.into_iter().collect()
     }
+}
+
+/// Converts an error for a request whose version does not know `STALE_MEMBER_EPOCH`.
+fn without_member_epochs(error: GroupError) -> GroupError {
+    if error == GroupError::StaleMemberEpoch { GroupError::IllegalGeneration } else { error }
 }
 
 /// Returns the topics that a group's members subscribe to. Returns `None` if the group is empty or does not use the

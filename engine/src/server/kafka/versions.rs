@@ -93,8 +93,9 @@ apis! {
     DescribeProducers = 61, versions 0..=0, flexible from 0;
     DescribeTransactions = 65, versions 0..=0, flexible from 0;
     ListTransactions = 66, versions 0..=1, flexible from 0;
-    /// Always rejected. It is listed because librdkafka otherwise waits for it without reporting an error.
+    /// Listed even below its feature level, because librdkafka otherwise waits for it without reporting an error.
     ConsumerGroupHeartbeat = 68, versions 0..=1, flexible from 0;
+    ConsumerGroupDescribe = 69, versions 0..=1, flexible from 0;
 }
 
 impl Api {
@@ -121,6 +122,7 @@ impl Api {
             | Api::DescribeProducers
             | Api::DescribeTransactions
             | Api::ListTransactions => level >= Level::TRANSACTIONS,
+            Api::ConsumerGroupDescribe => level >= Level::INCREMENTAL_GROUPS,
             _ => true,
         }
     }

@@ -121,6 +121,7 @@ fn every_version_of_the_other_apis_gets_a_well_formed_response() {
     check::<messages::DescribeClientQuotasRequest>(client);
     check::<messages::DescribeUserScramCredentialsRequest>(client);
     check::<messages::AlterPartitionReassignmentsRequest>(client);
+    check::<messages::ConsumerGroupDescribeRequest>(client);
     check::<messages::ConsumerGroupHeartbeatRequest>(client);
     check::<messages::CreatePartitionsRequest>(client);
     check::<messages::DeleteGroupsRequest>(client);

@@ -1,7 +1,7 @@
-//! Pins the JSON of legacy events and of offsets sent between nodes. See [`walrus_common::golden`].
+//! Pins the JSON of stored events and of offsets sent between nodes. See [`walrus_common::golden`].
 
 use super::Positions;
-use super::records::LegacyEvent;
+use super::records::{GroupEpochs, LegacyEvent, StoredMember};
 use walrus_common::golden;
 
 #[test]
@@ -12,4 +12,10 @@ fn events() {
 #[test]
 fn positions() {
     golden::check::<Positions>(include_str!("level1/positions.json"));
+}
+
+#[test]
+fn incremental_groups() {
+    golden::check::<GroupEpochs>(include_str!("level2/epochs.json"));
+    golden::check::<StoredMember>(include_str!("level2/members.json"));
 }

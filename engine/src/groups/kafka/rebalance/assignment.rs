@@ -7,9 +7,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
 
-use super::{Group, Phase, check_capacity};
+use super::{Group, Phase};
 use crate::groups::kafka::GroupError;
-use crate::groups::kafka::member::{Member, member_bytes};
+use crate::groups::kafka::member::{Member, check_capacity, member_bytes};
 use crate::groups::kafka::records::{Assigned, Assignment};
 use crate::memory::MemoryBudget;
 
@@ -65,9 +65,10 @@ impl Group {
         }
     }
 
-    /// Returns the current assignment, or `None` during a rebalance.
+    /// Returns the current assignment, or `None` during a rebalance and if the group is not a classic one.
     pub(in crate::groups::kafka) fn stable_assignment(&self) -> Option<Assignment> {
-        matches!(self.phase, Phase::Stable | Phase::Empty).then(|| self.assignment(None))
+        (self.incremental.is_none() && matches!(self.phase, Phase::Stable | Phase::Empty))
+            .then(|| self.assignment(None))
     }
 
     /// Returns what a compaction stores for a group that is rebalancing: no members, as of now. Without it, the next
@@ -88,6 +89,7 @@ impl Group {
             // A placeholder is meant only for the next coordinator.
             return;
         }
+        self.incremental = None;
         self.complete_pending(now);
         let Assignment { generation, protocol_type, protocol, leader, time_ms, members } = assignment;
         (self.is_occupied, self.assigned_ms) = (!members.is_empty(), time_ms);

@@ -18,6 +18,9 @@ impl Group {
 
     /// Returns the topics whose offsets must be kept, or `None` if all must.
     fn topics_in_use(&self, cutoff_ms: u64) -> Option<HashSet<String>> {
+        if let Some(incremental) = self.incremental.as_ref().filter(|group| group.member_count() > 0) {
+            return Some(incremental.subscribed_topics().cloned().collect());
+        }
         match self.phase {
             Phase::Empty if !self.is_occupied && self.assigned_ms < cutoff_ms => Some(HashSet::new()),
             Phase::Stable if self.protocol_type == "consumer" => {

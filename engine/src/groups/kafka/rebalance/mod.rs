@@ -24,10 +24,11 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::GroupError;
-use super::member::{MEMBER_BYTES, Member, member_bytes};
+use super::incremental::IncrementalGroup;
+use super::member::{MEMBER_BYTES, Member, check_capacity, member_bytes};
 use super::members::Members;
-use super::messages::{Description, JoinRequest, Joined, MemberDescription};
-use super::records::{StoredOffset, TopicPartition};
+use super::messages::{Description, GroupType, JoinRequest, Joined, MemberDescription};
+use super::records::{GroupEpochs, StoredOffset, TopicPartition};
 use crate::memory::MemoryBudget;
 
 /// A pending member id expires after the session timeout, but at most after this time.
@@ -58,10 +59,26 @@ pub(super) struct Group {
     is_occupied: bool,
     /// The time of the last assignment in the log, or 0. Unless the group is occupied, it has been empty since then.
     assigned_ms: u64,
+    /// Present if the group uses the incremental protocol. It then has no classic members.
+    pub(super) incremental: Option<Box<IncrementalGroup>>,
     pub(super) offsets: HashMap<TopicPartition, StoredOffset>,
 }
 
 impl Group {
+    /// Switches to the incremental protocol. Only a replay finds classic members here: their departure was not logged.
+    pub(super) fn make_incremental(&mut self) -> &mut IncrementalGroup {
+        if self.incremental.is_none() {
+            (self.phase, self.members, self.is_occupied) = (Phase::Empty, Members::default(), false);
+        }
+        self.incremental.get_or_insert_default()
+    }
+
+    /// Applies the epochs of an incremental group. They change when a member leaves, so they date an empty group.
+    pub(super) fn set_epochs(&mut self, epochs: GroupEpochs, now: Instant) {
+        self.make_incremental().set_epochs(epochs, now);
+        self.assigned_ms = epochs.time_ms;
+    }
+
     /// Evicts expired members, and ends the join phase if it is due.
     pub(super) fn tick(&mut self, now: Instant) {
         if self.members.expire(now) && !self.is_joining() {
@@ -174,7 +191,8 @@ impl Group {
         new_id: impl FnOnce() -> String,
         now: Instant,
     ) -> Result<(String, Option<i32>), GroupError> {
-        if request.protocols.is_empty() || !self.is_compatible(request) {
+        let has_other_protocol = self.incremental.is_some() && !self.has_no_members();
+        if has_other_protocol || request.protocols.is_empty() || !self.is_compatible(request) {
             return Err(GroupError::NoCommonProtocol);
         }
         let id = self.identify(request, budget, new_id, now)?;
@@ -201,7 +219,7 @@ impl Group {
             memory: budget.force_reserve(bytes.max(held)),
         };
         self.members.insert(id.clone(), member);
-        self.is_occupied = true;
+        (self.is_occupied, self.incremental) = (true, None);
         self.protocol_type.clone_from(&request.protocol_type);
         match self.phase {
             Phase::Empty => self.begin_rebalance(now, initial_delay),
@@ -360,11 +378,11 @@ impl Group {
     }
 
     pub(super) fn member_count(&self) -> usize {
-        self.members.len()
+        self.incremental.as_ref().map_or(self.members.len(), |group| group.member_count())
     }
 
     pub(super) fn has_no_members(&self) -> bool {
-        self.members.is_empty()
+        self.member_count() == 0
     }
 
     /// Returns true if the last member is gone, but the log does not say so yet.
@@ -374,17 +392,26 @@ impl Group {
 
     /// Returns true if the group has no members, pending member ids or committed offsets.
     pub(super) fn is_unused(&self) -> bool {
-        self.members.is_empty() && !self.members.has_pending_ids() && self.offsets.is_empty()
+        self.has_no_members() && !self.members.has_pending_ids() && self.offsets.is_empty()
     }
 
-    /// Returns the group's description for `DescribeGroups`.
-    pub(super) fn describe(&self) -> Description {
+    /// Returns the group's type, and Kafka's name for its state.
+    pub(super) fn type_and_state(&self) -> (GroupType, &'static str) {
+        if let Some(incremental) = &self.incremental {
+            return (GroupType::Consumer, incremental.state());
+        }
         let state = match self.phase {
             Phase::Empty => "Empty",
             Phase::Joining { .. } => "PreparingRebalance",
             Phase::Syncing => "CompletingRebalance",
             Phase::Stable => "Stable",
         };
+        (GroupType::Classic, state)
+    }
+
+    /// Returns the description of a classic group for `DescribeGroups`.
+    pub(super) fn describe(&self) -> Description {
+        let (group_type, state) = self.type_and_state();
         let member = |(id, member): (&String, &Member)| MemberDescription {
             id: id.clone(),
             instance_id: member.instance_id.clone(),
@@ -394,13 +421,14 @@ impl Group {
             partitions: member.partitions.clone(),
         };
         let members = self.members.iter().map(member).collect();
-        Description { state, protocol_type: self.protocol_type.clone(), protocol: self.protocol.clone(), members }
+        Description {
+            group_type,
+            state,
+            protocol_type: self.protocol_type.clone(),
+            protocol: self.protocol.clone(),
+            members,
+        }
     }
-}
-
-/// Checks that the budget allows reservations of `held` bytes to grow to `bytes`.
-fn check_capacity(budget: &Arc<MemoryBudget>, bytes: usize, held: usize) -> Result<(), GroupError> {
-    if bytes <= held || budget.try_reserve(bytes - held).is_some() { Ok(()) } else { Err(GroupError::TooManyMembers) }
 }
 
 #[cfg(test)]

@@ -5,11 +5,14 @@
 //! | committed offset | version 1: group, topic, partition | version 3, or null once it is deleted |
 //! | group | version 2: group | version 3, or null once it is deleted |
 //! | pending offsets | version 2000: group, topic, partition | Walrus's own, or null once there are none |
+//! | member (KIP-848) | version 2001: group, member id | Walrus's own, or null once it is gone |
+//! | epochs (KIP-848) | version 2002: group | Walrus's own |
 //!
 //! These are the last versions without tagged fields, which the most tools can read. Tools skip keys that they do not
 //! know, so they see the offset of a transaction only once it has committed.
 
 use bytes::{Buf, BufMut};
+use serde::Serialize;
 use walrus_common::records::kafka::Entry;
 use walrus_common::types::PartitionId;
 
@@ -22,6 +25,8 @@ const STRING_BYTES_MAX: usize = i16::MAX as usize;
 const OFFSET_KEY: i16 = 1;
 const GROUP_KEY: i16 = 2;
 const PENDING_KEY: i16 = 2000;
+const MEMBER_KEY: i16 = 2001;
+const EPOCHS_KEY: i16 = 2002;
 const VALUE_VERSION: i16 = 3;
 const NO_LEADER_EPOCH: i32 = -1;
 /// The record header that holds [`StoredOffset::partition_id`], for which Kafka's value has no field.
@@ -34,6 +39,8 @@ impl Event {
         let (kind, group) = match self {
             Event::Offset { group, .. } => (OFFSET_KEY, group),
             Event::Pending { group, .. } => (PENDING_KEY, group),
+            Event::Member { group, .. } => (MEMBER_KEY, group),
+            Event::Epochs { group, .. } => (EPOCHS_KEY, group),
             Event::Assigned { group, .. } | Event::Deleted { group } => (GROUP_KEY, group),
         };
         key.put_i16(kind);
@@ -52,6 +59,11 @@ impl Event {
                 (!list.is_empty()).then(|| encode_pending(list))
             }
             Event::Assigned { assignment, .. } => Some(encode_assignment(assignment)),
+            Event::Member { id, member, .. } => {
+                put_string(&mut key, Some(id));
+                member.as_ref().map(encode_json)
+            }
+            Event::Epochs { epochs, .. } => Some(encode_json(epochs)),
             Event::Deleted { .. } => None,
         };
         Entry { key: Some(key), value, headers }
@@ -75,11 +87,22 @@ impl Event {
                 let partition = TopicPartition { topic: string(key)?, index: key.try_get_u32().ok()? };
                 Some(Event::Pending { group, partition, list: decode_pending(value.unwrap_or_default())? })
             }
+            (MEMBER_KEY, value) => {
+                let member = value.map(serde_json::from_slice).transpose().ok()?;
+                Some(Event::Member { group, id: string(key)?, member })
+            }
+            (EPOCHS_KEY, Some(value)) => Some(Event::Epochs { group, epochs: serde_json::from_slice(value).ok()? }),
             (GROUP_KEY, Some(value)) => Some(Event::Assigned { group, assignment: decode_assignment(value)? }),
             (GROUP_KEY, None) => Some(Event::Deleted { group }),
             _ => None,
         }
     }
+}
+
+fn encode_json(value: &impl Serialize) -> Vec<u8> {
+    let mut out = VALUE_VERSION.to_be_bytes().to_vec();
+    serde_json::to_writer(&mut out, value).expect("the stored types have a JSON form");
+    out
 }
 
 fn encode_offset(offset: &StoredOffset) -> Vec<u8> {
@@ -190,7 +213,8 @@ pub(in crate::groups::kafka) fn subscribed_topics(mut metadata: &[u8]) -> Option
     (0..count).map(|_| string(&mut metadata)).collect()
 }
 
-fn put_string(out: &mut Vec<u8>, text: Option<&String>) {
+/// Appends a string in the plain encoding of the Kafka protocol.
+pub(in crate::groups::kafka) fn put_string(out: &mut Vec<u8>, text: Option<&String>) {
     let Some(text) = text else { return out.put_i16(-1) };
     // Requests with longer strings are rejected. A record must stay readable even if one slips through.
     let text = &text[..text.floor_char_boundary(STRING_BYTES_MAX)];

@@ -2,6 +2,7 @@
 //! than a delta, so the latest one wins and repeating one is harmless.
 
 mod encoding;
+mod incremental;
 mod legacy;
 
 use std::net::IpAddr;
@@ -10,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use walrus_common::types::PartitionId;
 use walrus_metadata::state::State;
 
-pub(super) use self::encoding::subscribed_topics;
+pub(super) use self::encoding::{put_string, subscribed_topics};
+pub use self::incremental::{Assignor, GroupEpochs, PartitionRef, PartitionsVersion, StoredMember, Subscription};
 pub(super) use self::legacy::LegacyEvent;
 use crate::log::transactions::TransactionNumber;
 
@@ -23,6 +25,10 @@ pub(super) enum Event {
     Pending { group: String, partition: TopicPartition, list: Vec<PendingOffset> },
     /// A rebalance has completed, or the group has become empty.
     Assigned { group: String, assignment: Assignment },
+    /// A member of an incremental group has changed, or is gone if it is `None`. Needs `Level::INCREMENTAL_GROUPS`.
+    Member { group: String, id: String, member: Option<Box<StoredMember>> },
+    /// The epochs of an incremental group have changed. Needs `Level::INCREMENTAL_GROUPS`.
+    Epochs { group: String, epochs: GroupEpochs },
     /// The group was deleted.
     Deleted { group: String },
 }

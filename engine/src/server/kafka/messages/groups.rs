@@ -166,6 +166,49 @@ impl Encode for Option<Assignment> {
 }
 
 message! {
+    request ConsumerGroupDescribeRequest<'a> {
+        group_ids: Vec<Guarded<'a>>,
+        include_authorized_operations: bool,
+    }
+    response ConsumerGroupDescribeResponse<'a> {
+        throttle_time_ms: i32,
+        groups: Vec<DescribedConsumerGroup<'a>>,
+    }
+    response DescribedConsumerGroup<'a> {
+        error_code: Code,
+        error_message: Option<&'a str>,
+        group_id: &'a str,
+        group_state: &'a str,
+        group_epoch: i32,
+        assignment_epoch: i32,
+        assignor_name: &'a str,
+        members: Vec<DescribedConsumer>,
+        authorized_operations: i32 = i32::MIN,
+    }
+    response DescribedConsumer {
+        member_id: String,
+        instance_id: Option<String>,
+        rack_id: Option<String>,
+        member_epoch: i32,
+        client_id: String,
+        client_host: String,
+        subscribed_topic_names: Vec<String>,
+        subscribed_topic_regex: Option<String>,
+        assignment: DescribedAssignment,
+        target_assignment: DescribedAssignment,
+        member_type: i8 [1..] = -1,
+    }
+    response DescribedAssignment {
+        topic_partitions: Vec<DescribedPartitions>,
+    }
+    response DescribedPartitions {
+        topic_id: Uuid,
+        topic_name: String,
+        partitions: Vec<i32>,
+    }
+}
+
+message! {
     request DescribeGroupsRequest<'a> {
         groups: Vec<Guarded<'a>>,
         include_authorized_operations: bool [3..],

@@ -48,6 +48,9 @@ fn declarations(api: Api) -> [Type; 2] {
         Api::ConsumerGroupHeartbeat => {
             pair::<groups::ConsumerGroupHeartbeatRequest<'_>, groups::ConsumerGroupHeartbeatResponse<'_>>()
         }
+        Api::ConsumerGroupDescribe => {
+            pair::<groups::ConsumerGroupDescribeRequest<'_>, groups::ConsumerGroupDescribeResponse<'_>>()
+        }
         Api::DescribeGroups => pair::<groups::DescribeGroupsRequest<'_>, groups::DescribeGroupsResponse<'_>>(),
         Api::ListGroups => pair::<groups::ListGroupsRequest<'_>, groups::ListGroupsResponse<'_>>(),
         Api::DeleteGroups => pair::<groups::DeleteGroupsRequest<'_>, groups::DeleteGroupsResponse<'_>>(),

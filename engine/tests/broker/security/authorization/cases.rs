@@ -7,8 +7,9 @@ use kafka_protocol::messages::create_topics_request::CreatableTopic;
 use kafka_protocol::messages::delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic};
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::{
-    ApiVersionsRequest, CreatePartitionsRequest, CreateTopicsRequest, DeleteRecordsRequest, DeleteTopicsRequest,
-    DescribeConfigsRequest, DescribeGroupsRequest, FetchRequest, MetadataRequest, ProduceRequest,
+    ApiVersionsRequest, ConsumerGroupDescribeRequest, ConsumerGroupHeartbeatRequest, CreatePartitionsRequest,
+    CreateTopicsRequest, DeleteRecordsRequest, DeleteTopicsRequest, DescribeConfigsRequest, DescribeGroupsRequest,
+    FetchRequest, MetadataRequest, ProduceRequest,
 };
 use kafka_protocol::records::Compression;
 use walrus_security::acl::Operation::{self, Create, Describe, DescribeConfigs, Read, Write};
@@ -229,4 +230,32 @@ fn the_log_names_the_missing_acl_and_who_changed_a_topic() {
     admin.kafka_user().call(&DescribeGroupsRequest::default().with_groups(vec![text("$(id)\n*").into()]), 5);
     let line = broker.logged("--operation Describe --group NAME`");
     assert!(line.contains("$(id)\\n*"), "the name is escaped, and is not part of the command: {line}");
+}
+
+#[test]
+fn a_pattern_matches_only_the_topics_that_the_member_may_describe() {
+    let (_node, mut admin) = start();
+    admin.run(&["REGISTER t", "REGISTER secret"]);
+    admin.start_coordinators();
+    admin.set_acls(&[(Read, Group("g")), (Read, Topic("t"))], &[]);
+    let mut request = ConsumerGroupHeartbeatRequest::default()
+        .with_group_id(text("g").into())
+        .with_member_id(text("a"))
+        .with_rebalance_timeout_ms(60_000)
+        .with_subscribed_topic_regex(Some(text(".*")))
+        .with_topic_partitions(Some(Vec::new()));
+    let mut kafka = admin.kafka_user();
+    let mut assigned_topics = || {
+        let response = kafka.call(&request, 1);
+        request.member_epoch = response.member_epoch;
+        response.assignment.expect("a full heartbeat gets the assignment").topic_partitions.len()
+    };
+    assert_eq!(assigned_topics(), 1);
+    admin.set_acls(&[(Read, Group("g")), (Read, Topic("t")), (Read, Topic("secret"))], &[]);
+    eventually("the other topic is assigned", || assigned_topics() == 2);
+    admin.set_acls(&[(Read, Group("g"))], &[]);
+    let describe = ConsumerGroupDescribeRequest::default().with_group_ids(vec![text("g").into()]);
+    let described = admin.kafka_user().call(&describe, 1).groups.remove(0);
+    assert!(described.members[0].assignment.topic_partitions.is_empty());
+    eventually("both topics are revoked", || assigned_topics() == 0);
 }

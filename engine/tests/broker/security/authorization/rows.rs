@@ -225,7 +225,9 @@ fn groups() -> Vec<Row> {
             let topics = Some(vec![name("t")]);
             m::ConsumerGroupHeartbeatRequest::default().with_group_id(group()).with_subscribed_topic_names(topics)
         })
-        .fails_with("35"),
+        .fails_with("42"),
+        Row::kafka(&[(Describe, G)], |_| m::ConsumerGroupDescribeRequest::default().with_group_ids(vec![group()]))
+            .fails_with("69"),
         Row::kafka(&[(Describe, G)], |_| m::ListGroupsRequest::default()).or((Describe, Cluster)).shows("\"g\""),
         Row::kafka(&[(Describe, G)], |_| m::DescribeGroupsRequest::default().with_groups(vec![group()])),
         Row::kafka(&[(Delete, G)], |_| m::DeleteGroupsRequest::default().with_groups_names(vec![group()])),

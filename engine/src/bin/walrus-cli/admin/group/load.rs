@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Buf;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::describe_groups_response::DescribedGroup;
+use kafka_protocol::messages::list_groups_response::ListedGroup;
 use kafka_protocol::messages::{DescribeGroupsRequest, ListGroupsRequest, OffsetFetchRequest};
 use serde::Serialize;
 
@@ -42,6 +43,8 @@ pub(super) struct Group {
     pub(super) kind: Kind,
     /// Only Kafka groups have a state.
     pub(super) state: Option<String>,
+    /// The `group.protocol` of a Kafka group: `classic` or `consumer`.
+    pub(super) protocol: Option<String>,
     pub(super) members: Vec<Member>,
     pub(super) partitions: Vec<Progress>,
     pub(super) lag: u64,
@@ -70,6 +73,9 @@ pub(super) struct Progress {
 /// Committed offsets by topic and partition.
 type Offsets = BTreeMap<(String, i32), u64>;
 
+/// A Kafka group with its `group.protocol` and its offsets.
+type KafkaGroup = (DescribedGroup, String, Offsets);
+
 impl Group {
     fn new(name: String, kind: Kind, members: Vec<Member>, offsets: &Offsets, all: &Partitions) -> Self {
         let mut owners: BTreeMap<(String, i32), Option<&Member>> =
@@ -92,10 +98,10 @@ impl Group {
         });
         let partitions: Vec<Progress> = progress.collect();
         let lag = partitions.iter().filter_map(|it| it.lag).sum();
-        Group { name, kind, state: None, members, partitions, lag }
+        Group { name, kind, state: None, protocol: None, members, partitions, lag }
     }
 
-    fn kafka(described: &DescribedGroup, offsets: &Offsets, all: &Partitions) -> Self {
+    fn kafka((described, protocol, offsets): &KafkaGroup, all: &Partitions) -> Self {
         let is_consumer = described.protocol_type.as_str() == "consumer";
         let members = described.members.iter().map(|member| Member {
             id: member.member_id.to_string(),
@@ -104,7 +110,7 @@ impl Group {
             assignment: assignment(&member.member_assignment).filter(|_| is_consumer).unwrap_or_default(),
         });
         let group = Group::new(described.group_id.to_string(), Kind::Kafka, members.collect(), offsets, all);
-        Group { state: Some(described.group_state.to_string()), ..group }
+        Group { state: Some(described.group_state.to_string()), protocol: Some(protocol.clone()), ..group }
     }
 
     pub(super) fn topics(&self) -> BTreeSet<&str> {
@@ -153,7 +159,7 @@ impl Groups {
         let cursors = cursors.iter().filter(|(name, _)| is_wanted(name));
         let mut loaded: Vec<Group> = cursors
             .map(|(name, offsets)| Group::new((*name).clone(), Kind::Cursor, Vec::new(), offsets, &partitions))
-            .chain(described.iter().map(|(group, offsets)| Group::kafka(group, offsets, &partitions)))
+            .chain(described.iter().map(|group| Group::kafka(group, &partitions)))
             .collect();
         loaded.sort_by(|a, b| (&a.name, a.kind).cmp(&(&b.name, b.kind)));
         Ok(Groups { cluster, names, loaded, partitions })
@@ -179,14 +185,16 @@ fn kafka_groups(
     cluster: &mut Cluster,
     names: &mut BTreeSet<String>,
     is_wanted: impl Fn(&str) -> bool,
-) -> Result<Vec<(DescribedGroup, Offsets)>, KafkaError> {
+) -> Result<Vec<KafkaGroup>, KafkaError> {
     let mut all = Vec::new();
     for node in cluster.metadata(Some(&[]))?.brokers {
         let node = To::Node(node.node_id.0);
         let listed = cluster.call(node, &ListGroupsRequest::default())?;
         check(listed.error_code, Some(COORDINATOR_MOVING))?;
         names.extend(listed.groups.iter().map(|group| group.group_id.to_string()));
-        let wanted = listed.groups.into_iter().map(|group| group.group_id).filter(|id| is_wanted(id));
+        let is_incremental = |group: &&ListedGroup| group.group_type.eq_ignore_ascii_case("consumer");
+        let incremental: BTreeSet<_> = listed.groups.iter().filter(is_incremental).map(|it| &it.group_id).collect();
+        let wanted = listed.groups.iter().map(|group| group.group_id.clone()).filter(|id| is_wanted(id));
         for group in cluster.call(node, &DescribeGroupsRequest::default().with_groups(wanted.collect()))?.groups {
             // Describe on the cluster lists all groups, but does not allow describing them.
             if group.error_code == ResponseError::GroupAuthorizationFailed.code() {
@@ -206,7 +214,8 @@ fn kafka_groups(
                     Some(((topic.name.to_string(), it.partition_index), u64::try_from(it.committed_offset).ok()?))
                 })
             });
-            all.push((group, offsets.collect()));
+            let protocol = if incremental.contains(&group.group_id) { "consumer" } else { "classic" };
+            all.push((group, protocol.to_owned(), offsets.collect()));
         }
     }
     Ok(all)

@@ -57,6 +57,7 @@ fn list(session: &mut Session) -> Result<(), Failure> {
             json!({
                 "group": group.name,
                 "type": group.kind,
+                "protocol": group.protocol,
                 "state": group.state,
                 "members": group.members.len(),
                 "topics": group.topics(),
@@ -103,6 +104,7 @@ fn describe(session: &mut Session, name: &str) -> Result<(), Failure> {
 
 fn print(group: &Group, output: &Output) -> io::Result<()> {
     let mut fields = vec![("GROUP", group.name.clone()), ("TYPE", group.kind.name().into())];
+    fields.extend(group.protocol.clone().map(|protocol| ("PROTOCOL", protocol)));
     if let Some(state) = &group.state {
         fields.extend([("STATE", state.clone()), ("MEMBERS", group.members.len().to_string())]);
     }

@@ -1,6 +1,9 @@
 //! The consumer group APIs: `FindCoordinator`, group membership, and listing, describing and deleting groups.
 
+mod incremental;
+
 use std::collections::{HashMap, HashSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,11 +11,11 @@ use super::authorize::Guarded;
 use super::connection::{Connection, Request};
 use super::errors::Code;
 use super::messages::groups::{
-    ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, Coordinator, DeletableGroupResult,
-    DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse, DescribedGroup,
-    DescribedGroupMember, FindCoordinatorRequest, FindCoordinatorResponse, HeartbeatRequest, HeartbeatResponse,
-    JoinGroupRequest, JoinGroupResponse, JoinGroupResponseMember, LeaveGroupRequest, LeaveGroupResponse,
-    ListGroupsRequest, ListGroupsResponse, ListedGroup, MemberResponse, SyncGroupRequest, SyncGroupResponse,
+    Coordinator, DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest,
+    DescribeGroupsResponse, DescribedGroup, DescribedGroupMember, FindCoordinatorRequest, FindCoordinatorResponse,
+    HeartbeatRequest, HeartbeatResponse, JoinGroupRequest, JoinGroupResponse, JoinGroupResponseMember,
+    LeaveGroupRequest, LeaveGroupResponse, ListGroupsRequest, ListGroupsResponse, ListedGroup, MemberResponse,
+    SyncGroupRequest, SyncGroupResponse,
 };
 use super::metadata::address_of;
 use super::transactions::create_transactions_topic;
@@ -30,8 +33,6 @@ const NO_PARTITIONS: &[u8] = b"\0\0\0\0\0\0\xff\xff\xff\xff";
 /// The `FindCoordinator` key types.
 const GROUP_KEY: i8 = 0;
 const TRANSACTION_KEY: i8 = 1;
-/// The only type of group. The others belong to newer protocols.
-const CLASSIC: &str = "classic";
 
 pub(super) fn code<T>(result: &Result<T, GroupError>) -> Code {
     result.as_ref().err().map_or(Code::None, Code::from)
@@ -182,26 +183,6 @@ impl Connection {
         Ok(())
     }
 
-    /// Rejects the consumer group protocol of KIP-848, as Kafka does when only classic groups are enabled.
-    pub(super) fn consumer_group_heartbeat(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let ConsumerGroupHeartbeatRequest { group_id, subscribed_topic_names, .. } = request.decode()?;
-        let session = &self.channel.session;
-        let allowed = group_id.group(session, Operation::Read).map_err(|error| Code::from(&error)).and_then(|_| {
-            let mut topics = subscribed_topic_names.iter().flatten();
-            topics.try_for_each(|topic| topic.topic(session, Operation::Describe).map(drop).map_err(|(code, _)| code))
-        });
-        let response = match allowed {
-            Ok(()) => ConsumerGroupHeartbeatResponse {
-                error_code: Code::UnsupportedVersion,
-                error_message: Some("Walrus does not support group.protocol=consumer; use group.protocol=classic"),
-                ..Default::default()
-            },
-            Err(error_code) => ConsumerGroupHeartbeatResponse { error_code, ..Default::default() },
-        };
-        self.respond(request.header, &response);
-        Ok(())
-    }
-
     pub(super) async fn leave_group(&mut self, request: Request<'_>) -> Result<(), Close> {
         let LeaveGroupRequest { group_id, member_id, members } = request.decode()?;
         // Before version 3 a request has one member, whose error is the error of the whole response.
@@ -255,12 +236,14 @@ impl Connection {
         let passes = |filter: &[&str], value: &str| {
             filter.is_empty() || filter.iter().any(|wanted| wanted.eq_ignore_ascii_case(value))
         };
-        all.retain(|(_, described)| passes(&states_filter, described.state) && passes(&types_filter, CLASSIC));
+        all.retain(|(_, described)| {
+            passes(&states_filter, described.state) && passes(&types_filter, described.group_type.name())
+        });
         let groups = all.iter().map(|(group_id, described)| ListedGroup {
             group_id,
             protocol_type: &described.protocol_type,
             group_state: described.state,
-            group_type: CLASSIC,
+            group_type: described.group_type.name(),
         });
         self.respond(
             request.header,
@@ -329,8 +312,7 @@ fn describe<'a>(group_id: &'a str, found: &'a Result<Description, GroupError>, v
         member_id: &member.id,
         group_instance_id: member.instance_id.as_deref(),
         client_id: &member.client_id,
-        // Formatted like a Java `InetAddress` without a host name.
-        client_host: member.address.map(|address| format!("/{address}")).unwrap_or_default(),
+        client_host: client_host(member.address),
         member_metadata: &member.metadata,
         member_assignment: &member.partitions,
     });
@@ -341,6 +323,11 @@ fn describe<'a>(group_id: &'a str, found: &'a Result<Description, GroupError>, v
         members: members.collect(),
         ..dead
     }
+}
+
+/// Formats an address like a Java `InetAddress` without a host name.
+fn client_host(address: Option<IpAddr>) -> String {
+    address.map(|address| format!("/{address}")).unwrap_or_default()
 }
 
 /// Creates `__consumer_offsets` on first use.

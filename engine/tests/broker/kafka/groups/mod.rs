@@ -1,5 +1,7 @@
 //! Consumer groups: rebalancing, static membership and committed offsets.
 
+mod incremental;
+
 use std::thread;
 
 use bytes::Bytes;
@@ -11,10 +13,9 @@ use kafka_protocol::messages::offset_delete_request::{OffsetDeleteRequestPartiti
 use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
 use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
 use kafka_protocol::messages::{
-    ApiVersionsRequest, ConsumerGroupHeartbeatRequest, CreatePartitionsRequest, DeleteGroupsRequest,
-    DescribeGroupsRequest, FindCoordinatorRequest, GroupId, HeartbeatRequest, JoinGroupRequest, JoinGroupResponse,
-    LeaveGroupRequest, ListGroupsRequest, OffsetCommitRequest, OffsetDeleteRequest, OffsetFetchRequest,
-    SyncGroupRequest,
+    CreatePartitionsRequest, DeleteGroupsRequest, DescribeGroupsRequest, FindCoordinatorRequest, GroupId,
+    HeartbeatRequest, JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, ListGroupsRequest, OffsetCommitRequest,
+    OffsetDeleteRequest, OffsetFetchRequest, SyncGroupRequest,
 };
 use kafka_protocol::protocol::StrBytes;
 use kafka_protocol::records::Compression;
@@ -414,21 +415,6 @@ fn session_timeouts_have_the_bounds_of_kafka() {
     // 26 is INVALID_SESSION_TIMEOUT, 79 is MEMBER_ID_REQUIRED.
     for (session_ms, code) in [(-1, 26), (5_999, 26), (6_000, 79), (1_800_000, 79), (1_800_001, 26)] {
         assert_eq!(Member::new(&broker, None).try_join(session_ms).error_code, code, "{session_ms} ms");
-    }
-}
-
-#[test]
-fn the_consumer_group_protocol_is_announced_and_rejected() {
-    let broker = TestBroker::start();
-    let client = &mut Client::connect(&broker);
-    let announced = client.call(&ApiVersionsRequest::default(), 3).api_keys;
-    let heartbeat = announced.iter().find(|api| api.api_key == 68).expect("ConsumerGroupHeartbeat is announced");
-    assert_eq!((heartbeat.min_version, heartbeat.max_version), (0, 1));
-    assert!(announced.iter().all(|api| api.api_key != 69), "admin clients must fall back to DescribeGroups");
-    for version in 0..=1 {
-        let response = client.call(&ConsumerGroupHeartbeatRequest::default().with_group_id(group()), version);
-        assert_eq!(response.error_code, 35, "UNSUPPORTED_VERSION");
-        assert!(response.error_message.is_some_and(|message| message.contains("group.protocol=classic")));
     }
 }
 

@@ -1,0 +1,190 @@
+//! The coordinator's operations on groups of the incremental protocol.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::pattern::{MatchVersion, Matches, TopicFilter};
+use super::{IncrementalDescription, IncrementalGroup, JOIN_EPOCH, TopicInfo, Topics};
+use crate::groups::kafka::records::{Assignor, Event, PartitionRef};
+use crate::groups::kafka::state::State;
+use crate::groups::kafka::{Coordinator, GroupError};
+use crate::log::connections::ConnectionNumber;
+
+/// A `ConsumerGroupHeartbeat` request. A field that is `None` has not changed since the last one.
+#[derive(Debug, Clone, Default)]
+pub struct Heartbeat {
+    pub member_id: String,
+    /// The member's epoch, or one of the values that join and leave.
+    pub epoch: i32,
+    pub instance_id: Option<String>,
+    pub rack_id: Option<String>,
+    pub client_id: String,
+    pub address: Option<IpAddr>,
+    /// The connection on which the request arrived.
+    pub connection: ConnectionNumber,
+    /// How long the member may take to revoke partitions.
+    pub rebalance_ms: Option<u64>,
+    pub topics: Option<BTreeSet<String>>,
+    /// A regular expression for further topics. The empty string removes it.
+    pub pattern: Option<String>,
+    pub assignor: Option<Assignor>,
+    /// The partitions that the member consumes. It must be the empty set if the member joins.
+    pub owned: Option<BTreeSet<PartitionRef>>,
+}
+
+/// A `ConsumerGroupHeartbeat` response.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HeartbeatReply {
+    pub epoch: i32,
+    /// Time until the next heartbeat.
+    pub interval: Duration,
+    /// `None` if the member already has its current assignment.
+    pub assignment: Option<BTreeSet<PartitionRef>>,
+}
+
+impl Coordinator {
+    /// Handles `ConsumerGroupHeartbeat`. After [`GroupError::OldConnection`], the caller must close the connection.
+    ///
+    /// Each step commits its events before the next one runs, and the response follows a step without events. It
+    /// therefore rests on committed state, even if the heartbeat has changed nothing.
+    pub async fn consumer_heartbeat(
+        &self,
+        name: &str,
+        request: &Heartbeat,
+        filter: TopicFilter<'_>,
+    ) -> Result<HeartbeatReply, GroupError> {
+        let matches = self.match_pattern(name, request, filter).await?;
+        let (request_and_matches, topics) = ((request, matches.as_ref()), |topic: &str| self.topic(topic));
+        let is_new = loop {
+            let admitted = self.state.change(|state, now| state.admit(name, request_and_matches, &topics, now));
+            if let Some(is_new) = admitted.await? {
+                break is_new;
+            }
+        };
+        if request.epoch < JOIN_EPOCH {
+            return Ok(HeartbeatReply { epoch: request.epoch, interval: Duration::ZERO, assignment: None });
+        }
+        let mut is_first_step = true;
+        loop {
+            let advanced = self.state.change(|state, now| {
+                let topics = is_first_step.then_some(&topics as Topics<'_>);
+                state.advance(name, request_and_matches, is_new, topics, now)
+            });
+            if let Some(reply) = advanced.await? {
+                return Ok(reply);
+            }
+            is_first_step = false;
+        }
+    }
+
+    /// Returns the topics that match the member's pattern, or `None` if those that it has recorded are current.
+    async fn match_pattern(
+        &self,
+        name: &str,
+        request: &Heartbeat,
+        filter: TopicFilter<'_>,
+    ) -> Result<Option<Matches>, GroupError> {
+        if request.epoch < JOIN_EPOCH {
+            return Ok(None);
+        }
+        let current = self.log.metadata.view(|metadata| MatchVersion::current(metadata, filter));
+        let outdated = self.state.with(|state, _| {
+            if request.epoch == JOIN_EPOCH {
+                return Ok(request.pattern.clone().map(|pattern| (pattern, None)));
+            }
+            let member = state.incremental(name).and_then(|group| group.members.get(&request.member_id));
+            let Some(member) = member else { return Ok(None) };
+            let (subscription, matched_at) = (&member.stored.subscription, member.session.matched_at);
+            let pattern = request.pattern.as_ref().unwrap_or(&subscription.pattern);
+            let is_current = *pattern == subscription.pattern && (pattern.is_empty() || matched_at == Some(current));
+            Ok((!is_current).then(|| (pattern.clone(), matched_at.map(|version| Matches::of(subscription, version)))))
+        });
+        // Matching may be slow, so it runs without the lock on the groups.
+        outdated
+            .await?
+            .map(|(pattern, earlier)| Matches::find(pattern, earlier, &self.log.metadata, filter))
+            .transpose()
+    }
+
+    fn topic(&self, name: &str) -> Option<TopicInfo> {
+        self.log.metadata.view(|metadata| {
+            let topic = metadata.topics.get(name)?;
+            Some(TopicInfo {
+                id: topic.id,
+                partitions: topic.partitions.len() as u32,
+                last_id: *topic.partitions.last()?,
+            })
+        })
+    }
+
+    /// Handles `ConsumerGroupDescribe` for one group. A classic group counts as unknown.
+    pub async fn describe_incremental(&self, name: &str) -> Result<IncrementalDescription, GroupError> {
+        let describe = |state: &mut State, _| {
+            state.incremental(name).map(IncrementalGroup::describe).ok_or(GroupError::UnknownGroup)
+        };
+        self.state.with(describe).await
+    }
+
+    /// Checks the member id and epoch of an `OffsetFetch` request. Classic groups accept any.
+    pub async fn check_member_epoch(&self, name: &str, member_id: &str, epoch: i32) -> Result<(), GroupError> {
+        self.state.with(|state, _| state.incremental(name).map_or(Ok(()), |it| it.check_epoch(member_id, epoch))).await
+    }
+}
+
+impl State {
+    /// Returns the events that admit a heartbeat, and whether they create its member. If members have expired, returns
+    /// the events that evict those and `None` instead, and must be called again.
+    pub(super) fn admit(
+        &mut self,
+        name: &str,
+        (request, matches): (&Heartbeat, Option<&Matches>),
+        topics: Topics<'_>,
+        now: Instant,
+    ) -> Result<(Vec<Event>, Option<bool>), GroupError> {
+        let is_classic = self.group(name, now).is_ok_and(|it| it.incremental.is_none() && !it.has_no_members());
+        if request.epoch == JOIN_EPOCH && is_classic {
+            return Err(GroupError::ClassicGroup);
+        }
+        if request.epoch == JOIN_EPOCH && !self.can_grow(name, 0) {
+            return Err(GroupError::TooManyMembers);
+        }
+        let mut empty = IncrementalGroup::default();
+        let group = self.groups.get_mut(name).and_then(|group| group.incremental.as_deref_mut()).unwrap_or(&mut empty);
+        if group.has_expired_members(now) {
+            return Ok((group.evict(name, now), None));
+        }
+        let is_new = !group.members.contains_key(&request.member_id);
+        Ok((group.admit(name, (request, matches), (&self.context, topics), now)?, Some(is_new)))
+    }
+
+    /// Returns the events of the next step for an admitted heartbeat, or its response if there are none. The targets
+    /// are computed only if `topics` is given.
+    pub(super) fn advance(
+        &mut self,
+        name: &str,
+        (request, matches): (&Heartbeat, Option<&Matches>),
+        is_new: bool,
+        topics: Option<Topics<'_>>,
+        now: Instant,
+    ) -> Result<(Vec<Event>, Option<HeartbeatReply>), GroupError> {
+        let group = self.groups.get_mut(name).and_then(|group| group.incremental.as_deref_mut());
+        let group = group.ok_or(GroupError::UnknownMember)?;
+        match topics.map(|topics| group.retarget(name, (&self.context, topics), now)) {
+            Some(Ok(events)) if !events.is_empty() => return Ok((events, None)),
+            // The other members carry on with their old targets.
+            Some(Err(error)) if is_new => return Err(error),
+            _ => {}
+        }
+        if let Some(event) = group.reconcile(name, request)? {
+            return Ok((vec![event], None));
+        }
+        let reply = group.respond(request, is_new, &self.context, now)?;
+        if let Some(matches) = matches {
+            group.update_session(&request.member_id, |session| session.matched_at = Some(matches.version));
+        }
+        Ok((Vec::new(), Some(reply)))
+    }
+}

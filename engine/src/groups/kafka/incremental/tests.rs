@@ -1,0 +1,185 @@
+//! Runs clients against a group as `tla/Assignment.tla` does: with lost responses, delayed heartbeats and failovers.
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+
+use super::*;
+use crate::groups::kafka::state::State;
+use crate::log::state_log::StateMachine;
+
+const GROUP: &str = "g";
+const MEMBERS: usize = 3;
+const PARTITIONS: u32 = 4;
+
+#[derive(Default)]
+struct Client {
+    epoch: i32,
+    assignment: BTreeSet<PartitionRef>,
+    owns: BTreeSet<PartitionRef>,
+    connection: ConnectionNumber,
+}
+
+struct World {
+    state: State,
+    log: Vec<Event>,
+    clients: [Client; MEMBERS],
+    delayed: Vec<Heartbeat>,
+    connections: u64,
+    now: Instant,
+}
+
+fn empty_state(first_connection: u64) -> State {
+    let (memory, first_connection) = (Arc::new(MemoryBudget::new(0, 1 << 20)), ConnectionNumber(first_connection));
+    State::new(Context { memory, session: Duration::from_hours(1), first_connection }, 1 << 20)
+}
+
+impl World {
+    fn new() -> Self {
+        let (log, clients, delayed) = Default::default();
+        World { state: empty_state(0), log, clients, delayed, connections: 1, now: Instant::now() }
+    }
+
+    fn request(&self, member: usize) -> Heartbeat {
+        let client = &self.clients[member];
+        Heartbeat {
+            member_id: member.to_string(),
+            epoch: client.epoch,
+            connection: client.connection,
+            rebalance_ms: (client.epoch == JOIN_EPOCH).then_some(3_600_000),
+            topics: Some(["t".to_owned()].into()),
+            owned: Some(client.owns.clone()),
+            ..Heartbeat::default()
+        }
+    }
+
+    fn store<R>(&mut self, (events, result): (Vec<Event>, R)) -> R {
+        for event in events {
+            assert_eq!(Event::decode(&event.encode()).as_ref(), Some(&event));
+            self.log.push(event.clone());
+            self.state.apply(event, self.now);
+        }
+        result
+    }
+
+    fn handle(&mut self, request: &Heartbeat) -> Result<HeartbeatReply, GroupError> {
+        let topics = |_: &str| Some(TopicInfo { id: PartitionId(1), partitions: PARTITIONS, last_id: PartitionId(4) });
+        self.now += Duration::from_millis(600);
+        let admitted = self.state.admit(GROUP, (request, None), &topics, self.now)?;
+        let is_new = self.store(admitted).expect("no member expires");
+        loop {
+            let advanced = self.state.advance(GROUP, (request, None), is_new, Some(&topics), self.now)?;
+            if let Some(reply) = self.store(advanced) {
+                return Ok(reply);
+            }
+        }
+    }
+
+    fn heartbeat(&mut self, member: usize) {
+        let (reply, client) = (self.handle(&self.request(member)), &mut self.clients[member]);
+        match reply {
+            Ok(reply) => {
+                client.epoch = reply.epoch;
+                client.owns.extend(reply.assignment.iter().flatten());
+                client.assignment = reply.assignment.unwrap_or(std::mem::take(&mut client.assignment));
+            }
+            Err(GroupError::OldConnection) => self.reconnect(member),
+            Err(_) => *client = Client { connection: client.connection, ..Client::default() },
+        }
+    }
+
+    fn reconnect(&mut self, member: usize) {
+        self.clients[member].connection = ConnectionNumber(self.connections);
+        self.connections += 1;
+    }
+
+    fn release(&mut self, member: usize) {
+        let client = &mut self.clients[member];
+        client.owns.clone_from(&client.assignment);
+    }
+
+    fn fail_over(&mut self, compacts: bool) {
+        if compacts {
+            self.log = self.state.events_of(GROUP, self.now);
+        }
+        self.state = empty_state(self.connections);
+        self.log.iter().for_each(|event| self.state.apply(event.clone(), self.now));
+    }
+
+    fn step(&mut self, action: u8, member: usize) {
+        match action {
+            0..8 => self.heartbeat(member),
+            8..11 => self.release(member),
+            11..13 => {
+                self.delayed.push(self.request(member));
+                self.reconnect(member);
+            }
+            // A delayed heartbeat stays in the list, because it stands for any number of equal ones.
+            13..17 if !self.delayed.is_empty() => {
+                let request = self.delayed[(member + usize::from(action)) % self.delayed.len()].clone();
+                drop(self.handle(&request));
+            }
+            17 => {
+                drop(self.handle(&self.request(member)));
+                self.reconnect(member);
+            }
+            18 => self.fail_over(member == 0),
+            _ => {
+                // An operator removes a member that has stopped.
+                let id = member.to_string();
+                if let Some(left) = self.state.incremental(GROUP).map(|group| group.leave(GROUP, &[(&id, None)])) {
+                    self.store(left);
+                }
+                self.clients[member] = Client::default();
+                self.reconnect(member);
+            }
+        }
+    }
+
+    fn owned(&self) -> Vec<PartitionRef> {
+        self.clients.iter().flat_map(|client| &client.owns).copied().collect()
+    }
+}
+
+proptest! {
+    #[test]
+    fn no_partition_has_two_owners_and_the_group_becomes_stable(steps in vec((0..20u8, 0..MEMBERS), 0..150)) {
+        let mut world = World::new();
+        for (action, member) in steps {
+            world.step(action, member);
+            let owned = world.owned();
+            prop_assert_eq!(owned.len(), owned.iter().collect::<BTreeSet<_>>().len());
+        }
+        for member in (0..MEMBERS).cycle().take(10 * MEMBERS) {
+            world.heartbeat(member);
+            world.release(member);
+        }
+        prop_assert_eq!(world.state.incremental(GROUP).map(IncrementalGroup::state), Some("Stable"));
+        prop_assert_eq!(world.owned().len(), PARTITIONS as usize);
+        let events = world.log.len();
+        (0..MEMBERS).for_each(|member| world.heartbeat(member));
+        prop_assert_eq!(world.log.len(), events, "an unchanged heartbeat writes nothing");
+    }
+}
+
+#[test]
+fn a_new_coordinator_accepts_no_acknowledgement_from_an_older_connection() {
+    let mut world = World::new();
+    let delayed = world.request(0);
+    world.reconnect(0);
+    [0, 1, 1, 0].into_iter().for_each(|member| world.heartbeat(member));
+    assert_eq!((world.clients[0].owns.len(), world.clients[0].assignment.len()), (4, 2));
+    world.fail_over(false);
+    assert_eq!(world.handle(&delayed), Err(GroupError::OldConnection));
+}
+
+#[test]
+fn members_are_limited_by_memory_and_release_it() {
+    let mut world = World::new();
+    let join = |number: usize| Heartbeat { member_id: number.to_string(), ..World::new().request(0) };
+    let admitted = (0..1000).take_while(|number| world.handle(&join(*number)).is_ok()).count();
+    assert!((100..1000).contains(&admitted), "{admitted} members");
+    assert_eq!(world.handle(&join(admitted)), Err(GroupError::TooManyMembers));
+    let evicted = world.state.incremental(GROUP).unwrap().evict(GROUP, world.now + Duration::from_hours(2));
+    world.store((evicted, ()));
+    assert_eq!(world.state.context.memory.used_bytes(), 0);
+}

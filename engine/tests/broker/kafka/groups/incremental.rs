@@ -1,0 +1,276 @@
+//! Consumer groups of KIP-848.
+
+use std::io::Read;
+
+use kafka_protocol::messages::consumer_group_describe_response::DescribedGroup;
+use kafka_protocol::messages::consumer_group_heartbeat_request::TopicPartitions;
+use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
+use kafka_protocol::messages::{ApiVersionsRequest, ConsumerGroupDescribeRequest, ConsumerGroupHeartbeatRequest};
+
+use super::*;
+
+const UNKNOWN_MEMBER_ID: i16 = 25;
+const STALE_MEMBER_EPOCH: i16 = 113;
+
+/// The client side of a member.
+struct Consumer {
+    client: Client,
+    /// The next heartbeat, without the owned partitions.
+    request: ConsumerGroupHeartbeatRequest,
+    assignment: Vec<TopicPartitions>,
+    owned: Vec<TopicPartitions>,
+}
+
+fn connect(broker: &TestBroker) -> Client {
+    Member::new(broker, None).client
+}
+
+/// Starts a broker that has the topic `t` with two partitions.
+fn start(change: impl FnOnce(&mut walrus_engine::config::Config)) -> TestBroker {
+    let broker = TestBroker::start_with(change);
+    assert_eq!(broker.client().call("REGISTER t partitions=2"), "OK");
+    broker
+}
+
+impl Consumer {
+    fn new(broker: &TestBroker, id: &str) -> Self {
+        let request = ConsumerGroupHeartbeatRequest::default()
+            .with_group_id(group())
+            .with_member_id(text(id))
+            .with_rebalance_timeout_ms(60_000)
+            .with_subscribed_topic_names(Some(vec![name("t")]));
+        Consumer { client: connect(broker), request, assignment: Vec::new(), owned: Vec::new() }
+    }
+
+    fn next_request(&self) -> ConsumerGroupHeartbeatRequest {
+        self.request.clone().with_topic_partitions(Some(self.owned.clone()))
+    }
+
+    /// Sends a heartbeat and returns its error code. The member does not act on the assignment yet.
+    fn heartbeat(&mut self) -> i16 {
+        let response = self.client.call(&self.next_request(), 1);
+        if response.error_code == 0 {
+            self.request.member_epoch = response.member_epoch;
+        }
+        if let Some(assignment) = response.assignment {
+            let topics = assignment.topic_partitions.into_iter();
+            let convert = |id, partitions| TopicPartitions::default().with_topic_id(id).with_partitions(partitions);
+            self.assignment = topics.map(|topic| convert(topic.topic_id, topic.partitions)).collect();
+        }
+        response.error_code
+    }
+
+    fn partitions(&self) -> Vec<i32> {
+        self.assignment.iter().flat_map(|topic| topic.partitions.clone()).collect()
+    }
+
+    /// Follows the assignments until one has this many partitions. That one is not acknowledged yet.
+    fn wait_for(&mut self, count: usize) {
+        eventually(&format!("the member has {count} partitions"), || {
+            self.owned = self.assignment.clone();
+            assert_eq!(self.heartbeat(), 0);
+            self.partitions().len() == count
+        });
+    }
+
+    fn acknowledge(&mut self) {
+        self.owned = self.assignment.clone();
+        assert_eq!(self.heartbeat(), 0);
+    }
+
+    fn leave(&mut self, epoch: i32) {
+        self.request.member_epoch = epoch;
+        assert_eq!((self.heartbeat(), self.request.member_epoch), (0, epoch));
+    }
+
+    fn commit(&mut self, epoch: i32, partition: i32, version: i16) -> i16 {
+        let partition = OffsetCommitRequestPartition::default().with_partition_index(partition);
+        let topic = OffsetCommitRequestTopic::default().with_name(name("t")).with_partitions(vec![partition]);
+        let request = OffsetCommitRequest::default()
+            .with_group_id(group())
+            .with_member_id(self.request.member_id.clone())
+            .with_generation_id_or_member_epoch(epoch)
+            .with_topics(vec![topic]);
+        self.client.call(&request, version).topics[0].partitions[0].error_code
+    }
+
+    fn describe(&mut self) -> DescribedGroup {
+        self.client.call(&ConsumerGroupDescribeRequest::default().with_group_ids(vec![group()]), 1).groups.remove(0)
+    }
+}
+
+/// Returns two members. The first has been told to revoke one of its two partitions, and has not done so.
+fn revoking(broker: &TestBroker, rebalance_ms: i32) -> (Consumer, Consumer) {
+    let (mut a, mut b) = (Consumer::new(broker, "a"), Consumer::new(broker, "b"));
+    a.request.rebalance_timeout_ms = rebalance_ms;
+    a.wait_for(2);
+    assert_eq!((a.request.member_epoch, b.heartbeat()), (2, 0));
+    a.wait_for(1);
+    (a, b)
+}
+
+#[test]
+fn a_partition_moves_only_after_its_revocation_even_across_a_restart() {
+    let mut broker = start(|_| {});
+    let (mut a, mut b) = revoking(&broker, 60_000);
+    assert_eq!((a.heartbeat(), a.request.member_epoch, b.heartbeat(), b.partitions()), (0, 2, 0, vec![]));
+    broker.restart();
+    b.client = connect(&broker);
+    assert_eq!((b.heartbeat(), b.partitions(), b.describe().group_state.as_str()), (0, vec![], "Reconciling"));
+    a.client = connect(&broker);
+    a.acknowledge();
+    b.wait_for(1);
+    assert_eq!((a.partitions(), b.partitions()), (vec![0], vec![1]));
+    let group = a.describe();
+    assert_eq!((group.group_state.as_str(), group.assignor_name.as_str(), group.group_epoch), ("Stable", "uniform", 3));
+    assert_eq!(group.members[1].assignment.topic_partitions[0].topic_name, name("t"));
+    b.leave(-1);
+    a.wait_for(2);
+}
+
+#[test]
+fn a_delayed_heartbeat_does_not_acknowledge_a_revocation() {
+    let broker = start(|_| {});
+    let mut abandoned = connect(&broker);
+    let (a, mut b) = revoking(&broker, 60_000);
+    abandoned.send(&a.request.clone().with_topic_partitions(Some(Vec::new())), 1);
+    assert_eq!(abandoned.raw.stream.read(&mut [0]).unwrap_or(0), 0, "the connection is closed");
+    assert_eq!((b.heartbeat(), b.partitions()), (0, vec![]));
+}
+
+#[test]
+fn an_older_epoch_may_commit_only_what_the_member_has_owned_since() {
+    let broker = start(|_| {});
+    let (mut a, mut b) = revoking(&broker, 60_000);
+    assert_eq!(a.commit(2, 1, 9), 0, "the member commits before it revokes");
+    a.acknowledge();
+    b.wait_for(1);
+    assert_eq!([a.commit(2, 0, 9), a.commit(2, 1, 9), a.commit(2, 1, 8)], [0, STALE_MEMBER_EPOCH, 22]);
+    assert_eq!([b.commit(2, 1, 9), b.commit(3, 1, 9), b.commit(4, 1, 9)], [STALE_MEMBER_EPOCH, 0, STALE_MEMBER_EPOCH]);
+    for (id, epoch, code) in [(Some("a"), 3, 0), (Some("a"), 2, 113), (Some("c"), 3, 25), (None, -1, 0)] {
+        let asked = OffsetFetchRequestGroup::default().with_group_id(group()).with_member_id(id.map(text));
+        let request = OffsetFetchRequest::default().with_groups(vec![asked.with_member_epoch(epoch)]);
+        assert_eq!(a.client.call(&request, 9).groups[0].error_code, code);
+    }
+    // The previous epoch stands for a lost response, unless the member owns what it should not.
+    a.request.member_epoch = 2;
+    assert_eq!((a.heartbeat(), a.request.member_epoch), (0, 3));
+    (a.request.member_epoch, a.owned) = (2, b.assignment.clone());
+    assert_eq!(a.heartbeat(), 110);
+}
+
+#[test]
+fn a_member_that_does_not_revoke_in_time_is_evicted_despite_its_heartbeats() {
+    let broker = start(|_| {});
+    let (mut a, mut b) = revoking(&broker, 200);
+    eventually("the member is evicted", || a.heartbeat() == UNKNOWN_MEMBER_ID);
+    b.wait_for(2);
+}
+
+#[test]
+fn a_silent_member_is_evicted_and_its_empty_group_deleted() {
+    let broker = start(|config| config.group_consumer_session_timeout_ms = 1000);
+    let mut a = Consumer::new(&broker, "a");
+    a.wait_for(2);
+    eventually("the group is gone", || a.describe().error_code == 69);
+    assert_eq!(a.heartbeat(), UNKNOWN_MEMBER_ID, "this error makes a client join again");
+}
+
+#[test]
+fn the_successor_of_a_static_member_inherits_its_partitions() {
+    let broker = start(|_| {});
+    let [mut old, mut new] = ["old", "new"].map(|id| Consumer::new(&broker, id));
+    (old.request.instance_id, new.request.instance_id) = (Some(text("i")), Some(text("i")));
+    old.wait_for(2);
+    assert_eq!(new.heartbeat(), 111);
+    old.leave(-2);
+    assert_eq!((new.heartbeat(), new.request.member_epoch, new.partitions()), (0, 2, vec![0, 1]));
+    old.request.member_epoch = 2;
+    assert_eq!(old.heartbeat(), 82);
+    let removed = MemberIdentity::default().with_group_instance_id(Some(text("i")));
+    let left = old.client.call(&LeaveGroupRequest::default().with_group_id(group()).with_members(vec![removed]), 4);
+    assert_eq!((left.members[0].error_code, new.heartbeat()), (0, UNKNOWN_MEMBER_ID));
+}
+
+#[test]
+fn a_pattern_follows_new_growing_and_deleted_topics() {
+    let broker = start(|_| {});
+    let (mut a, mut admin) = (Consumer::new(&broker, "a"), broker.client());
+    (a.request.subscribed_topic_names, a.request.subscribed_topic_regex) = (None, Some(text("t|u.*|__.*")));
+    a.wait_for(2);
+    a.request.subscribed_topic_regex = None;
+    assert_eq!([admin.call("REGISTER tt"), admin.call("REGISTER u1")], ["OK", "OK"]);
+    a.wait_for(3);
+    let grown = CreatePartitionsTopic::default().with_name(name("t")).with_count(4).with_assignments(None);
+    assert_eq!(a.client.call(&CreatePartitionsRequest::default().with_topics(vec![grown]), 1).results[0].error_code, 0);
+    a.wait_for(5);
+    assert_eq!(admin.call("DELETE t"), "OK");
+    a.wait_for(1);
+    a.request.subscribed_topic_regex = Some(text(""));
+    a.wait_for(0);
+}
+
+#[test]
+fn a_group_changes_its_protocol_only_while_it_is_empty_and_keeps_its_offsets() {
+    let mut broker = start(|_| {});
+    let (mut a, mut classic) = (Consumer::new(&broker, "a"), Member::new(&broker, None));
+    classic.join_and_sync();
+    assert_eq!((a.heartbeat(), a.describe().error_code), (69, 69));
+    let leave = LeaveGroupRequest::default().with_group_id(group()).with_member_id(text(&classic.id));
+    assert_eq!(classic.client.call(&leave, 1).error_code, 0);
+    a.wait_for(2);
+    assert_eq!((a.commit(2, 0, 9), Member::new(&broker, None).try_join(10_000).error_code), (0, 23));
+    eventually("the group is listed", || {
+        let listed = a.client.call(&ListGroupsRequest::default().with_types_filter(vec![text("Consumer")]), 5);
+        listed.groups.len() == 1
+    });
+    let described = a.client.call(&DescribeGroupsRequest::default().with_groups(vec![group()]), 5).groups.remove(0);
+    assert_eq!(
+        &described.members[0].member_assignment[..],
+        b"\0\0\0\0\0\x01\0\x01t\0\0\0\x02\0\0\0\0\0\0\0\x01\xff\xff\xff\xff"
+    );
+    let deleted = a.client.call(&DeleteGroupsRequest::default().with_groups_names(vec![group()]), 2);
+    let partitions = vec![OffsetDeleteRequestPartition::default()];
+    let topic = OffsetDeleteRequestTopic::default().with_name(name("t")).with_partitions(partitions);
+    let offsets = a.client.call(&OffsetDeleteRequest::default().with_group_id(group()).with_topics(vec![topic]), 0);
+    assert_eq!((deleted.results[0].error_code, offsets.topics[0].partitions[0].error_code), (68, 86));
+    a.leave(-1);
+    let mut classic = Member::new(&broker, None);
+    classic.join_and_sync();
+    broker.restart();
+    classic.client = connect(&broker);
+    assert_eq!(classic.heartbeat(), 0);
+    let fetched = classic.client.call(&OffsetFetchRequest::default().with_group_id(group()).with_topics(None), 7);
+    assert_eq!(fetched.topics[0].partitions[0].committed_offset, 0);
+}
+
+#[test]
+fn invalid_heartbeats_get_the_errors_of_kafka() {
+    let broker = start(|_| {});
+    let Consumer { mut client, request, .. } = Consumer::new(&broker, "a");
+    for (request, code) in [
+        (request.clone().with_member_id(text("")), 42),
+        (request.clone().with_rebalance_timeout_ms(-1), 42),
+        (request.clone().with_subscribed_topic_names(None), 42),
+        (request.clone().with_member_epoch(-2), 42),
+        (request.clone().with_member_epoch(-3), 42),
+        (request.clone().with_server_assignor(Some(text("sticky"))), 112),
+        (request.clone().with_subscribed_topic_regex(Some(text("(?=a)"))), 128),
+    ] {
+        let response = client.call(&request, 1);
+        assert_eq!((response.error_code, response.error_message.is_some()), (code, true), "{request:?}");
+    }
+    let joined = client.call(&request.with_member_id(text("")), 0);
+    assert!(joined.member_id.is_some_and(|id| !id.is_empty()), "version 0 gets its id from the coordinator");
+}
+
+#[test]
+fn the_protocol_needs_its_feature_level() {
+    let broker = start(|config| config.levels = "1".parse().expect("a level"));
+    let Consumer { mut client, request, .. } = Consumer::new(&broker, "a");
+    let announced = client.call(&ApiVersionsRequest::default(), 3).api_keys;
+    assert_eq!([68, 69].map(|key| announced.iter().any(|api| api.api_key == key)), [true, false]);
+    let response = client.call(&request, 1);
+    assert_eq!(response.error_code, 35);
+    assert!(response.error_message.is_some_and(|message| message.contains("walrus-cli cluster upgrade")));
+}
