@@ -23,6 +23,7 @@ use crate::access::{Session, audit};
 use crate::broker::Broker;
 use crate::broker::status::{self, BalanceMetrics, BrokerMetrics, GroupLag, ReplicationMetrics, TopicMetrics};
 use crate::log::Log;
+use crate::log::compaction::{Cleaner, Counts};
 use crate::log::transactions::{Unstable, unstable};
 use crate::metrics::{Counters, ProtocolCounters};
 use crate::transactions::Coordinators;
@@ -142,6 +143,7 @@ fn render(broker: &Broker, session: &Session, replication: &ReplicationMetrics) 
     transactions(&mut out, &broker.transactions, &broker.log);
     partitions(&mut out, &status.broker, replication);
     storage(&mut out, &status.broker, &broker.log);
+    compaction(&mut out, &broker.cleaner);
     raft(&mut out, &status.raft);
     balance(&mut out, node_of(status.raft.id), &status.broker.balance);
     memory(&mut out, &status.broker);
@@ -334,6 +336,21 @@ fn storage(out: &mut Scrape, broker: &BrokerMetrics, log: &Log) {
         "Time from closing a segment until the next one has a leader",
         [(Labels::new(), &log.rollovers)],
     );
+}
+
+fn compaction(out: &mut Scrape, cleaner: &Cleaner) {
+    let Counts { is_running, passes, failures, input_bytes, read_bytes, written_bytes } = cleaner.counts();
+    out.gauge(
+        "walrus_compaction_dirty_bytes",
+        "Sealed segments that compaction has not covered yet, in the partitions that this node leads",
+        cleaner.dirty_bytes(),
+    );
+    out.gauge("walrus_compaction_running", "1 while this node compacts a partition", u64::from(is_running));
+    out.counter("walrus_compaction_passes", "Compaction passes that this node completed", passes);
+    out.counter("walrus_compaction_failures", "Compaction passes that ended with an error", failures);
+    out.counter("walrus_compaction_input_bytes", "Size of the segments that compaction replaced", input_bytes);
+    out.counter("walrus_compaction_read_bytes", "Records that compaction read to map or to copy them", read_bytes);
+    out.counter("walrus_compaction_written_bytes", "Records that compaction wrote, for one replica", written_bytes);
 }
 
 fn raft(out: &mut Scrape, raft: &RaftMetrics) {

@@ -52,6 +52,7 @@ use crate::groups::cursors::CursorError;
 use crate::groups::kafka::Coordinators;
 use crate::groups::{GroupStatus, Groups, cursors};
 use crate::log::Log;
+use crate::log::compaction::Cleaner;
 use crate::log::partition::reader::Read;
 use crate::log::partition::{Partition, Route};
 use crate::memory::MemoryBudget;
@@ -73,6 +74,8 @@ pub struct Broker {
     pub consumers: Arc<Coordinators>,
     /// The coordinators of Kafka transactions.
     pub transactions: Arc<transactions::Coordinators>,
+    /// Compacts the partitions that this node leads.
+    pub cleaner: Arc<Cleaner>,
     /// Forwards requests to other nodes.
     pub forwards: Forwards,
     /// The nodes that forward writes to this one.
@@ -177,6 +180,7 @@ impl Broker {
             groups: Arc::new(Groups::new(Arc::clone(&log), read_ahead)),
             consumers: Arc::new(Coordinators::new(Arc::clone(&log))),
             transactions: Arc::new(transactions::Coordinators::new(Arc::clone(&log))),
+            cleaner: Arc::new(Cleaner::new(Arc::clone(&log))),
             forwards: Forwards::new(log.peers.clone(), log.metadata.clone()),
             senders: Senders::default(),
             unreachable: UnreachableNodes::default(),

@@ -189,7 +189,11 @@ pub struct Config {
     /// Maximum number of partitions in the cluster, across all topics.
     #[arg(long, value_name = "COUNT", default_value_t = Config::default().max_partitions, help_heading = TOPICS)]
     pub max_partitions: usize,
-    /// Interval between retention checks.
+    /// Maximum rate at which this node reads and writes records to compact partitions.
+    #[arg(long, value_name = "BYTES", help_heading = TOPICS)]
+    #[arg(default_value_t = Config::default().compaction_bytes_per_second)]
+    pub compaction_bytes_per_second: u64,
+    /// Interval between the checks for retention and compaction.
     #[arg(long, visible_alias = "retention-check-ms", value_name = "MS")]
     #[arg(default_value_t = Config::default().monitor_check_ms, help_heading = TOPICS)]
     pub monitor_check_ms: u64,
@@ -317,6 +321,7 @@ impl Default for Config {
             segment_entries: 1_000_000,
             segment_bytes: 1 << 30,
             max_partitions: 50_000,
+            compaction_bytes_per_second: 200_000_000,
             monitor_check_ms: 10_000,
             group_retention_ms: 7 * 24 * 3_600_000,
             group_min_session_timeout_ms: 6_000,

@@ -61,6 +61,7 @@ impl Config {
         require(self.monitor_check_ms >= 1, "--monitor-check-ms", "must be at least 1")?;
         require(self.flush_interval_ms >= 1, "--flush-interval-ms", "must be at least 1")?;
         require(self.writeback_backlog_bytes != Some(0), "--writeback-backlog-bytes", "must be at least 1")?;
+        require(self.compaction_bytes_per_second >= 1, "--compaction-bytes-per-second", "must be at least 1")?;
         require(self.repair_bytes_per_second >= 1, "--repair-bytes-per-second", "must be at least 1")?;
         require((300..=60_000).contains(&self.election_timeout_ms), "--election-timeout-ms", "must be 300 to 60,000")?;
         require(

@@ -11,6 +11,7 @@
 pub mod append;
 pub mod backlog;
 pub mod balance;
+pub mod compaction;
 pub mod connections;
 #[cfg(test)]
 mod golden;

@@ -178,6 +178,7 @@ impl Node {
             tokio::spawn(server::run(listeners, Arc::clone(&broker), login_runtime)),
             tokio::spawn(Committer::run(Arc::clone(&broker.groups))),
             tokio::spawn(retention::run(Arc::clone(&broker.log))),
+            tokio::spawn(Arc::clone(&broker.cleaner).run()),
             tokio::spawn(expiry::run(Arc::clone(&broker.log))),
             tokio::spawn(Arc::clone(&broker.consumers).run()),
             tokio::spawn(Arc::clone(&broker.transactions).run()),

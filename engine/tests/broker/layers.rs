@@ -18,6 +18,7 @@ const ENGINE: &[&str] = &[
     "metrics",
     "transactions",
     "groups",
+    "log/compaction",
     "log/read_committed",
     "log/transactions",
     "log/state_log",

@@ -52,6 +52,18 @@ pub enum Bug {
     SwapBeforeSync,
     /// A read continues although compaction has replaced a segment, and so pairs old records with a new index.
     ReadMixesChains,
+    /// A compaction maps the keys of segments that are not fsynced.
+    CompactsUnsynced,
+    /// A compaction replaces the newest segment first.
+    SwappedNewestFirst,
+    /// A compaction removes a producer's last batch together with its header.
+    ProducerHeaderRemoved,
+    /// A compaction that ends early is recorded as complete, so its tombstones expire.
+    IncompletePassRecorded,
+    /// A compaction maps a transaction although the segments up to its marker are not fsynced.
+    MarkersUnsynced,
+    /// A compaction removes a producer's id from its batches because of later ones that are not committed.
+    UncommittedBatchesListed,
     /// A node is added to a replica set before it has fetched the segment.
     UnfetchedReplicaListed,
     /// A leader appends a verified batch although the marker of its transaction has overtaken it.
@@ -71,7 +83,7 @@ pub enum Bug {
 }
 
 /// All bugs, with their command-line names.
-pub const ALL: [(&str, Bug); 30] = [
+pub const ALL: [(&str, Bug); 36] = [
     ("acked-by-one", Bug::AckedByOne),
     ("copied-before-all-replied", Bug::CopiedBeforeAllReplied),
     ("crash-forgotten", Bug::CrashForgotten),
@@ -94,6 +106,12 @@ pub const ALL: [(&str, Bug); 30] = [
     ("high-watermark-by-lease-only", Bug::HighWatermarkByLeaseOnly),
     ("swap-before-sync", Bug::SwapBeforeSync),
     ("read-mixes-chains", Bug::ReadMixesChains),
+    ("compacts-unsynced", Bug::CompactsUnsynced),
+    ("swapped-newest-first", Bug::SwappedNewestFirst),
+    ("producer-header-removed", Bug::ProducerHeaderRemoved),
+    ("incomplete-pass-recorded", Bug::IncompletePassRecorded),
+    ("markers-unsynced", Bug::MarkersUnsynced),
+    ("uncommitted-batches-listed", Bug::UncommittedBatchesListed),
     ("unfetched-replica-listed", Bug::UnfetchedReplicaListed),
     ("batch-after-marker", Bug::BatchAfterMarker),
     ("lookup-crosses-gap", Bug::LookupCrossesGap),

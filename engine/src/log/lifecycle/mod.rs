@@ -25,4 +25,5 @@ pub mod repair;
 pub mod retention;
 pub mod rewrite;
 pub mod rollover;
+pub mod throttle;
 pub mod watchdog;

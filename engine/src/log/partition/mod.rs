@@ -324,11 +324,16 @@ impl Partition {
     }
 
     /// Prepares the producer table for reading the log, and returns the offset at which to continue. Clears the table
-    /// and returns `None` if it ends before `recent`, or if records that it covers were truncated or lost.
+    /// and returns `None` if it ends before `recent` or a compacted segment, or if records that it covers were truncated
+    /// or lost.
     pub fn resume_producers(&self, recent: Offset) -> Option<Offset> {
         let mut producers = self.producers();
         let chain = self.chain();
         let next = (0..chain.segments.len()).map(|index| chain.opened_at(index)).find(|next| producers.reaches(*next));
+        // Compaction may have removed the later batches of a producer that the table knows. It starts at the oldest
+        // segment, so the others are unchanged if this one is.
+        let original = |next: &Opened| SegmentUid { partition_id: self.id, number: next.number };
+        let next = next.filter(|next| chain.entry(original(next)).is_some());
         drop(chain);
         let offset = next.map(|next| next.base_offset).filter(|offset| *offset >= recent);
         if offset.is_none() {

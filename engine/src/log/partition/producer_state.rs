@@ -219,6 +219,13 @@ impl Producers {
         })
     }
 
+    /// Returns the offsets of the remembered batches of the producers that have written within `idle_max`.
+    pub fn batch_offsets(&self, idle_max: Duration) -> impl Iterator<Item = Offset> {
+        let now = Instant::now();
+        let active = self.by_id.values().filter(move |producer| now.duration_since(producer.used) <= idle_max);
+        active.flat_map(|producer| producer.batches()).map(|batch| batch.offset)
+    }
+
     /// Removes the producers that have not written after `cutoff`.
     pub fn evict(&mut self, cutoff: Instant) {
         self.by_id.retain(|_, producer| producer.used > cutoff);

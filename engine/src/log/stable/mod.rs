@@ -79,6 +79,23 @@ pub async fn open_transactions(log: &Arc<Log>, partition: &Arc<Partition>) -> Re
     }
 }
 
+/// Returns an offset such that every transaction with a record below it has ended in a sealed segment or at a gap.
+pub async fn settled_end(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<Offset, BrokerError> {
+    loop {
+        {
+            let chain = partition.chain();
+            let sealed_end = chain.last().base_offset;
+            if chain.transactions.is_none() {
+                return Ok(sealed_end);
+            }
+            if let Some(inherited) = partition.transactions().inherited(&chain) {
+                return Ok(inherited.values().map(|(_, first)| *first).fold(sealed_end, Offset::min));
+            }
+        }
+        load_inherited(log, partition).await?;
+    }
+}
+
 /// The range of a walk that follows all transactions, but needs only the open ones.
 const ONLY_OPEN: Range<Offset> = Offset(u64::MAX)..Offset(u64::MAX);
 

@@ -160,7 +160,7 @@ fn a_node_without_a_replica_gets_the_summary_from_another_node() {
         let partition = eventually("it knows the seal", || {
             node.log().partitions.get("t").filter(|partition| partition.chain().last().number > 1)
         });
-        let stretch = node.runtime.block_on(from_summary(node.log(), &partition, Offset(0), &mut 0));
+        let stretch = node.runtime.block_on(from_summary(node.log(), &partition, Offset(0), &mut None));
         let last = stretch.expect("a summary").batches.pop().map(|(offset, stamp)| (offset, stamp.last));
         assert_eq!(last, Some((Offset(RECORDS - 1), RECORDS as i32 - 1)));
     }

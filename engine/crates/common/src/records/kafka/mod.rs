@@ -10,6 +10,7 @@
 //! can therefore set the first three fields and store the rest verbatim. Each record's offset and timestamp are varint
 //! deltas from those of the batch. See <https://kafka.apache.org/documentation/#recordbatch>.
 
+pub mod compact;
 mod compression;
 mod entries;
 mod read;

@@ -8,7 +8,7 @@ use crate::types::Offset;
 
 /// Maximum overhead of a record in bytes: lengths, deltas and attributes.
 const RECORD_BYTES_MAX: usize = 16;
-const NO_PRODUCER: [u8; 14] = [0xff; 14];
+pub(super) const NO_PRODUCER: [u8; 14] = [0xff; 14];
 
 /// Encodes a list of payloads ([`crate::records::Records`]) as one uncompressed batch. The records have no keys and
 /// have `time_ms` as their log append time.
@@ -73,7 +73,7 @@ fn zigzag(number: i64) -> u64 {
     ((number << 1) ^ (number >> 63)) as u64
 }
 
-fn varint_bytes(number: i64) -> i64 {
+pub(super) fn varint_bytes(number: i64) -> i64 {
     i64::from((64 - (zigzag(number) | 1).leading_zeros()).div_ceil(7))
 }
 

@@ -3,12 +3,15 @@
 //!
 //! Invariant: a [`Decoder`] never allocates more than its [`DecoderLimits`] allow, even if a stream declares more.
 
+mod encode;
 mod lz4;
 mod zstd;
 
 use std::io::{self, BufRead, Read};
 
 use zlib_rs::{Inflate, InflateFlush, Status};
+
+pub use self::encode::Encoder;
 
 const NONE: i16 = 0;
 const GZIP: i16 = 1;

@@ -166,13 +166,13 @@ fn validate_record(record: &mut impl BufRead, index: i64) -> io::Result<Fields> 
 }
 
 #[inline]
-fn skip(input: &mut impl BufRead, bytes: u64) -> io::Result<()> {
+pub(super) fn skip(input: &mut impl BufRead, bytes: u64) -> io::Result<()> {
     for_each_chunk(input, bytes, |_| {})
 }
 
 /// Consumes exactly `bytes` and passes them to `visit`.
 #[inline]
-fn for_each_chunk(input: &mut impl BufRead, mut bytes: u64, mut visit: impl FnMut(&[u8])) -> io::Result<()> {
+pub(super) fn for_each_chunk(input: &mut impl BufRead, mut bytes: u64, mut visit: impl FnMut(&[u8])) -> io::Result<()> {
     while bytes > 0 {
         let available = input.fill_buf()?;
         let step = available.len().min(bytes as usize);
@@ -198,7 +198,7 @@ fn read_nullable_length(input: &mut impl BufRead) -> io::Result<u64> {
 }
 
 #[inline]
-fn read_byte(input: &mut impl BufRead) -> io::Result<u8> {
+pub(super) fn read_byte(input: &mut impl BufRead) -> io::Result<u8> {
     let byte = *input.fill_buf()?.first().ok_or(io::ErrorKind::UnexpectedEof)?;
     input.consume(1);
     Ok(byte)

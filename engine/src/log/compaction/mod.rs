@@ -1,0 +1,159 @@
+//! Log compaction: removes the records that a newer record with the same key has superseded.
+//!
+//! A partition's leader starts a *pass*, and finishes it even if leadership moves. Each node runs one pass at a time.
+//!
+//! ```text
+//!            clean                     dirty              too young, or in an open transaction
+//! chain   [ 1 ][ 2 ][ 3 ]  │  [    4    ][    5    ]  │  [    6    ][ 7: open ]
+//! map                         key ──▶ newest offset
+//! rewrite [      1'     ]     [    4'   ]                 swapped in one at a time, oldest first
+//! ```
+//!
+//! *Invariant:* a record is removed only if it was aborted, if it is an expired tombstone, or if a later committed record
+//! with its key is fsynced on a write quorum. A pass may end after any step. `tla/Compaction.tla` specifies the protocol,
+//! [`rewrite`](super::lifecycle::rewrite) replaces the files, and `docs/decisions/016-compaction.md` gives the reasons.
+
+mod key_map;
+mod mapper;
+mod pass;
+mod plan;
+mod rewriter;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use walrus_common::platform::clock::now_ms;
+use walrus_common::types::{Offset, PartitionId};
+use walrus_metadata::state::{Compaction, PartitionInfo};
+
+use super::Log;
+use super::lifecycle::retention::WallClock;
+use super::lifecycle::throttle::Throttle;
+use super::partition::Partition;
+
+/// Maximum number of check intervals between the attempts for a partition whose passes keep failing.
+const RETRY_INTERVALS_MAX: u32 = 32;
+
+/// Compacts the partitions that this node leads.
+pub struct Cleaner {
+    log: Arc<Log>,
+    throttle: Throttle,
+    counts: Mutex<Counts>,
+}
+
+/// What a node's cleaner has done since it started.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Counts {
+    /// A pass is in progress.
+    pub is_running: bool,
+    /// Number of complete passes.
+    pub passes: u64,
+    /// Number of passes that ended with an error.
+    pub failures: u64,
+    /// Size of the segments that were replaced.
+    pub input_bytes: u64,
+    /// Bytes read, in both phases.
+    pub read_bytes: u64,
+    /// Bytes written, counted once for all replicas.
+    pub written_bytes: u64,
+}
+
+/// Delays the next attempt after a failure, because every attempt may read the whole partition.
+struct Retry {
+    intervals: u32,
+    at: Instant,
+}
+
+impl Cleaner {
+    /// Creates the cleaner. It does nothing until [`Cleaner::run`].
+    pub fn new(log: Arc<Log>) -> Self {
+        Cleaner { throttle: Throttle::new(log.config.compaction_bytes_per_second), log, counts: Mutex::default() }
+    }
+
+    /// Returns the counters.
+    pub fn counts(&self) -> Counts {
+        *self.counts.lock()
+    }
+
+    /// Returns the size of the sealed segments that no pass has covered, in the compacted partitions that this node
+    /// leads.
+    pub fn dirty_bytes(&self) -> u64 {
+        let dirty_bytes = |partition: &Arc<Partition>| self.with_led(partition, |info, _| plan::dirty_bytes(info));
+        self.log.partitions.all().iter().filter_map(dirty_bytes).sum()
+    }
+
+    /// Runs passes until the broker stops, which interrupts the current one.
+    pub async fn run(self: Arc<Self>) {
+        tokio::select! {
+            () = self.check_periodically() => {}
+            () = self.log.shutdown.stopping() => {}
+        }
+    }
+
+    async fn check_periodically(&self) {
+        let interval = Duration::from_millis(self.log.config.monitor_check_ms);
+        let (mut clock, mut retries) = (WallClock::default(), BTreeMap::<PartitionId, Retry>::new());
+        clock.observe(now_ms(), Instant::now());
+        // Retention rolls segments over at the same interval, and a partition has no leader meanwhile.
+        tokio::time::sleep(interval / 2).await;
+        loop {
+            let passes = self.counts().passes;
+            retries.retain(|id, _| self.log.partitions.by_id(*id).is_some());
+            for partition in self.log.partitions.all() {
+                clock.observe(now_ms(), Instant::now());
+                let retry = retries.get(&partition.id);
+                if retry.is_some_and(|retry| Instant::now() < retry.at)
+                    || !self.is_due(&partition, Offset(u64::MAX), &clock)
+                {
+                    continue;
+                }
+                let intervals = retry.map_or(1, |retry| RETRY_INTERVALS_MAX.min(2 * retry.intervals));
+                if self.compact(&partition, &clock).await {
+                    retries.remove(&partition.id);
+                } else {
+                    retries.insert(partition.id, Retry { intervals, at: Instant::now() + interval * intervals });
+                }
+            }
+            // A pass whose key map was full leaves work for the next one.
+            if self.counts().passes == passes {
+                tokio::time::sleep(interval).await;
+            }
+        }
+    }
+
+    /// Runs one pass, and returns false if it failed.
+    async fn compact(&self, partition: &Arc<Partition>, clock: &WallClock) -> bool {
+        self.counts.lock().is_running = true;
+        let result = pass::run(self, partition, clock).await;
+        let mut counts = self.counts.lock();
+        counts.is_running = false;
+        match &result {
+            Ok(is_complete) => counts.passes += u64::from(*is_complete),
+            Err(error) => {
+                counts.failures += 1;
+                tracing::warn!(partition = %partition.name, %error, "failed to compact; the pass will be repeated");
+            }
+        }
+        result.is_ok()
+    }
+
+    /// Returns true if this node should start a pass that maps nothing after `settled_end`.
+    fn is_due(&self, partition: &Partition, settled_end: Offset, clock: &WallClock) -> bool {
+        let is_due = |info: &PartitionInfo, settings: &Compaction| {
+            info.compaction.claim.is_none() && plan::plan(info, settings, settled_end, clock).is_some()
+        };
+        self.with_led(partition, is_due).unwrap_or(false)
+    }
+
+    /// Calls `read` with a partition's metadata if it is compacted and this node leads it.
+    fn with_led<R>(&self, partition: &Partition, read: impl FnOnce(&PartitionInfo, &Compaction) -> R) -> Option<R> {
+        let settings = partition.config().compaction(self.log.metadata.level()).filter(|_| partition.is_led_here())?;
+        self.log.metadata.view(|state| Some(read(state.partition_by_id(partition.id)?, &settings)))
+    }
+}
+
+#[cfg(all(test, not(feature = "sim")))]
+mod tests;

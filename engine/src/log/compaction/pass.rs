@@ -1,0 +1,277 @@
+//! One pass over a partition: the steps that wait for disks, other nodes and the metadata.
+
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use walrus_common::injected_bugs::{self, Bug};
+use walrus_common::platform::clock::now_ms;
+use walrus_common::platform::{exec, random};
+use walrus_common::records::kafka::{self, Header};
+use walrus_common::types::Offset;
+use walrus_metadata::state::Cleaned;
+
+use super::Cleaner;
+use super::key_map::KEYS_MAX;
+use super::mapper::{AbortedSet, Mapped, Mapper, offsets_of};
+use super::plan::{self, Input, Plan};
+use super::rewriter::Rewriter;
+use crate::error::{BrokerError, ErrorKind};
+use crate::log::lifecycle::producer_replay;
+use crate::log::lifecycle::retention::WallClock;
+use crate::log::lifecycle::rewrite::{Claim, Output};
+use crate::log::partition::Partition;
+use crate::log::partition::reader::Read;
+use crate::log::{Log, stable};
+use crate::memory::decompression::{DecoderPermit, Decoders};
+
+/// Number of bytes per read, and per write to an output.
+const STEP_BYTES: usize = if cfg!(feature = "sim") { 512 } else { 1 << 20 };
+/// A producer that has been idle for this long is forgotten, as in Kafka by default (`producer.id.expiration.ms`).
+const PRODUCER_IDLE_MAX: Duration = Duration::from_hours(24);
+/// Timeout for the batches in the producer state to be committed.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Compacts a partition. Returns false if no pass is due after all, or if this node no longer leads the partition.
+pub(super) async fn run(cleaner: &Cleaner, partition: &Arc<Partition>, clock: &WallClock) -> Result<bool, BrokerError> {
+    let (log, began) = (&cleaner.log, Instant::now());
+    let settled_end = stable::settled_end(log, partition).await?;
+    // An open transaction may hold the dirty segments back for a long time. Finding that out must not need a claim.
+    if !cleaner.is_due(partition, settled_end, clock) {
+        return Ok(false);
+    }
+    let claim = Claim::begin(log, partition).await?;
+    let settings = claim.config.compaction(log.metadata.level());
+    let Some(plan) = settings.and_then(|settings| plan::plan(&claim.info, &settings, settled_end, clock)) else {
+        return Ok(false);
+    };
+    let Some(listed) = listed_batches(log, partition).await? else { return Ok(false) };
+    let mut pass = Pass { cleaner, partition, claim };
+    pass.confirm(&plan).await?;
+    let mapped = pass.map(plan.dirty.clone()).await?;
+    let (end, keys, has_tombstones) = (mapped.range.end, mapped.keys.len(), mapped.has_tombstones);
+    let inputs = plan::inputs_from(&pass.claim.info, Offset(0)).take_while(|input| input.offsets.start < end);
+    let inputs: Vec<Input> = inputs.collect();
+    let input_bytes: u64 = inputs.iter().map(|input| input.bytes).sum();
+    let replaced = pass.replace_all(inputs, Rewriter::new(mapped, plan.expired_end, listed)).await;
+    let output_bytes =
+        if injected_bugs::is_on(Bug::IncompletePassRecorded) { replaced.unwrap_or(0) } else { replaced? };
+
+    // A clock that is behind must not shorten the life of the tombstones.
+    let at_ms = now_ms().max(pass.claim.info.last().opened_at_ms);
+    let before = &pass.claim.info.compaction.cleaned;
+    let cleaned = plan::cleaned_after(before, plan.expired_end, Cleaned { end, at_ms }, has_tombstones);
+    pass.claim.finish(end, cleaned).await?;
+    let (reason, elapsed) = (plan.reason, began.elapsed());
+    tracing::info!(partition = %partition.name, ?reason, %end, keys, input_bytes, output_bytes, ?elapsed, "compacted");
+    Ok(true)
+}
+
+/// Returns the sorted offsets of the batches that the producer state lists, once all of them are committed. Otherwise a
+/// failover could truncate the batches for which earlier ones lost their producer id. Returns `None` unless this node
+/// leads the partition.
+async fn listed_batches(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<Option<Vec<Offset>>, BrokerError> {
+    // The state must cover every segment that the claim has seen.
+    log.wait_reconciled().await;
+    producer_replay::load(log, partition).await?;
+    let (open, base_offset, mut listed) = {
+        let mut producers = partition.producers();
+        let chain = partition.chain();
+        let open = chain.last().segment.clone().filter(|_| chain.is_led() && producers.follow(chain.opened()));
+        let Some(open) = open else { return Ok(None) };
+        (open, chain.last().base_offset, producers.batch_offsets(PRODUCER_IDLE_MAX).collect::<Vec<_>>())
+    };
+    listed.sort_unstable();
+    if let Some(newest) = listed.last().filter(|newest| **newest >= base_offset)
+        && !injected_bugs::is_on(Bug::UncommittedBatchesListed)
+    {
+        let committed =
+            tokio::time::timeout(log.scaled(COMMIT_TIMEOUT), open.wait_committed(*newest - base_offset + 1));
+        committed.await.map_err(|_| not_ready("the latest records are not committed"))??;
+    }
+    Ok(Some(listed))
+}
+
+struct Pass<'a> {
+    cleaner: &'a Cleaner,
+    partition: &'a Arc<Partition>,
+    claim: Claim,
+}
+
+impl Pass<'_> {
+    /// Fails unless a write quorum has fsynced the dirty records. Otherwise a power failure could erase a key's new
+    /// value after its old one was removed.
+    async fn confirm(&mut self, plan: &Plan) -> Result<(), BrokerError> {
+        // A loss anywhere before a transaction's marker would abort it, and the marker may be in any sealed segment.
+        let has_markers = self.claim.info.transactions.is_some() && !injected_bugs::is_on(Bug::MarkersUnsynced);
+        let last = plan::inputs_from(&self.claim.info, plan.dirty.end).last().filter(|_| has_markers);
+        let end = last.map_or(plan.dirty.end, |last| last.offsets.end);
+        if plan.dirty.is_empty()
+            || injected_bugs::is_on(Bug::CompactsUnsynced)
+            || self.claim.confirmed_end(end).await >= end
+        {
+            return Ok(());
+        }
+        Err(not_ready("too few replicas have fsynced the sealed segments"))
+    }
+
+    /// Maps the keys in `dirty`, or as many as the map has capacity for.
+    async fn map(&self, dirty: Range<Offset>) -> Result<Mapped, BrokerError> {
+        let seed = random::random_u128().map_err(|error| internal("failed to seed the key map", &error))?;
+        let mut mapper = Mapper::new(dirty.clone(), KEYS_MAX, seed);
+        let inputs: Vec<Input> = plan::inputs_from(&self.claim.info, dirty.start).collect();
+        for input in inputs {
+            let (mut offset, end) = (self.undeleted(&input).max(dirty.start), input.offsets.end);
+            if offset >= mapper.end() {
+                break;
+            }
+            let aborted = self.aborted(offset..end).await?;
+            while offset < end.min(mapper.end()) {
+                let read = self.read(offset..end).await?;
+                let batches = batches_in(&read, offset..end);
+                let add = |batch: (&Header, &[u8]), permit: &mut _| mapper.add(batch, &aborted, permit).map(|()| true);
+                feed(self.decoders(), &mut batches.as_slice(), add).await?;
+                offset = read.next_offset;
+            }
+        }
+        Ok(exec::block_in_place(|| mapper.finish()))
+    }
+
+    /// Replaces the segments oldest first, so that a marker or a tombstone outlives the records that depend on it. Returns
+    /// the size of the outputs.
+    async fn replace_all(&mut self, mut inputs: Vec<Input>, mut rewriter: Rewriter) -> Result<u64, BrokerError> {
+        if injected_bugs::is_on(Bug::SwappedNewestFirst) {
+            inputs.reverse();
+        }
+        let (mut inputs, mut output_bytes) = (inputs.into_iter().peekable(), 0);
+        while let Some(mut input) = inputs.next() {
+            // Retention may have overtaken the pass.
+            if self.undeleted(&input) == input.offsets.end {
+                continue;
+            }
+            let (mut output, mut input_bytes) = (self.claim.open_output(input.number).await?, 0);
+            rewriter.begin(input.offsets.start);
+            loop {
+                self.copy(&input, &mut rewriter, &mut output).await?;
+                input_bytes += input.bytes;
+                let bytes = output.bytes() + rewriter.out.len() as u64;
+                match inputs.next_if(|next| plan::may_merge(&self.claim.config, input.offsets.end, bytes, next)) {
+                    Some(next) => input = next,
+                    None => break,
+                }
+            }
+            rewriter.fill_to(input.offsets.end);
+            self.write(&mut rewriter, &mut output).await?;
+            output_bytes += self.claim.swap(output).await?;
+            self.cleaner.counts.lock().input_bytes += input_bytes;
+        }
+        Ok(output_bytes)
+    }
+
+    /// Appends what remains of a segment to the output.
+    async fn copy(&self, input: &Input, rewriter: &mut Rewriter, output: &mut Output) -> Result<(), BrokerError> {
+        let (start, end) = (self.undeleted(input), input.offsets.end);
+        let aborted = self.aborted(start..end).await?;
+        let mut offset = rewriter.first_needed(start);
+        while offset < end {
+            let read = self.read(offset..end).await?;
+            let batches = batches_in(&read, offset..end);
+            let mut rest = batches.as_slice();
+            while !rest.is_empty() {
+                let add = |batch: (&Header, &[u8]), permit: &mut _| {
+                    rewriter.add(batch, &aborted, permit).map(|()| rewriter.out.len() < STEP_BYTES)
+                };
+                feed(self.decoders(), &mut rest, add).await?;
+                if rewriter.out.len() >= STEP_BYTES {
+                    self.write(rewriter, output).await?;
+                }
+            }
+            offset = rewriter.first_needed(read.next_offset);
+        }
+        Ok(())
+    }
+
+    /// Returns the first offset of a segment that `DeleteRecords` has not removed, or its end.
+    fn undeleted(&self, input: &Input) -> Offset {
+        self.partition.bounds().0.clamp(input.offsets.start, input.offsets.end)
+    }
+
+    /// Returns the aborted transactions in a part of one segment.
+    async fn aborted(&self, offsets: Range<Offset>) -> Result<AbortedSet, BrokerError> {
+        // Earlier passes have left no transactional batch.
+        if offsets.is_empty() || offsets.end <= self.claim.info.compaction.cleaned_end {
+            return Ok(AbortedSet::default());
+        }
+        let outcomes = stable::outcomes_here(&self.cleaner.log, self.partition, offsets.clone()).await?;
+        if outcomes.stable_end < offsets.end {
+            return Err(not_ready("the outcome of a transaction is not known yet"));
+        }
+        Ok(AbortedSet::new(&outcomes.aborted))
+    }
+
+    async fn read(&self, offsets: Range<Offset>) -> Result<Read, BrokerError> {
+        let read = self.claim.read(offsets, STEP_BYTES).await?;
+        self.cleaner.counts.lock().read_bytes += read.bytes() as u64;
+        self.cleaner.throttle.charge(read.bytes()).await;
+        Ok(read)
+    }
+
+    async fn write(&self, rewriter: &mut Rewriter, output: &mut Output) -> Result<(), BrokerError> {
+        let bytes = rewriter.out.len();
+        output.append(&rewriter.out).await?;
+        rewriter.out.clear();
+        self.cleaner.counts.lock().written_bytes += bytes as u64;
+        self.cleaner.throttle.charge(bytes).await;
+        Ok(())
+    }
+
+    fn decoders(&self) -> &Decoders {
+        &self.cleaner.log.read_budget.decoders
+    }
+}
+
+/// Returns the batches of a read that overlap `offsets`.
+fn batches_in(read: &Read, offsets: Range<Offset>) -> Vec<(Header, &[u8])> {
+    let overlaps = |other: Range<Offset>| other.start < offsets.end && offsets.start < other.end;
+    read.buffers().flat_map(|chunk| kafka::batches(chunk)).filter(|(header, _)| overlaps(offsets_of(header))).collect()
+}
+
+/// Passes batches to `add` and removes them from the front of `batches`, until none is left or `add` returns false.
+/// Repeats a batch for which `add` needs a larger decoder. The decoder is released on return, because producers need it.
+pub(super) async fn feed(
+    decoders: &Decoders,
+    batches: &mut &[(Header, &[u8])],
+    mut add: impl FnMut((&Header, &[u8]), &mut DecoderPermit) -> io::Result<bool>,
+) -> Result<(), BrokerError> {
+    let mut permit = DecoderPermit::default();
+    loop {
+        let fed = exec::block_in_place(|| {
+            while let [(header, batch), rest @ ..] = *batches {
+                let wants_more = add((header, batch), &mut permit)?;
+                *batches = rest;
+                if !wants_more {
+                    break;
+                }
+            }
+            io::Result::Ok(())
+        });
+        match fed {
+            Ok(()) => return Ok(()),
+            Err(_) if permit.needs_upgrade() => decoders.upgrade(&mut permit).await,
+            Err(error) => {
+                let what = format!("failed to rewrite the batch at offset {}", batches[0].0.base_offset);
+                return Err(internal(&what, &error));
+            }
+        }
+    }
+}
+
+fn not_ready(text: &'static str) -> BrokerError {
+    BrokerError::new(ErrorKind::NotReady, text)
+}
+
+fn internal(what: &str, error: &io::Error) -> BrokerError {
+    BrokerError::new(ErrorKind::Internal, format!("{what}: {error}"))
+}

@@ -1,0 +1,151 @@
+//! The second phase of a pass: decides which records remain, and encodes the batches of the outputs.
+//!
+//! *Invariant:* the batches of an output span every offset of its inputs, in order. None is transactional.
+
+use std::io;
+use std::ops::Range;
+
+use walrus_common::injected_bugs::{self, Bug};
+use walrus_common::records::kafka::compact::{ProducerFields, Thinner, for_each_key, put_emptied, put_whole};
+use walrus_common::records::kafka::{Header, empty_batch};
+use walrus_common::types::Offset;
+
+use super::key_map::Digest;
+use super::mapper::{AbortedSet, Mapped, offsets_of};
+use crate::memory::decompression::DecoderPermit;
+
+/// Maximum number of offsets that one batch spans.
+const SPAN_MAX: u64 = i32::MAX as u64;
+
+/// Rewrites batches in the order of their offsets.
+pub(super) struct Rewriter {
+    mapped: Mapped,
+    /// The tombstones below this offset have expired.
+    expired_end: Offset,
+    /// The sorted offsets of the batches that the producer state lists.
+    listed: Vec<Offset>,
+    /// The offset after the last batch that was encoded.
+    next: Offset,
+    /// The encoded batches. The caller removes them when it has stored them.
+    pub(super) out: Vec<u8>,
+    /// The remaining records of the current batch.
+    kept: DeltaSet,
+    thinner: Thinner,
+}
+
+impl Rewriter {
+    pub(super) fn new(mapped: Mapped, expired_end: Offset, listed: Vec<Offset>) -> Self {
+        assert!(expired_end <= mapped.range.start, "only a tombstone that an earlier pass has mapped can expire");
+        let (next, out, kept, thinner) = Default::default();
+        Rewriter { mapped, expired_end, listed, next, out, kept, thinner }
+    }
+
+    /// Starts an output at `base_offset`.
+    pub(super) fn begin(&mut self, base_offset: Offset) {
+        assert!(self.out.is_empty(), "the previous output is complete");
+        self.next = base_offset;
+    }
+
+    /// Returns the first offset from `offset` on whose batch may leave anything behind. The caller need not read the
+    /// batches before that one.
+    pub(super) fn first_needed(&self, offset: Offset) -> Offset {
+        let Mapped { range, newest, irregular, .. } = &self.mapped;
+        if !range.contains(&offset) {
+            return offset;
+        }
+        let listed = self.listed.get(self.listed.partition_point(|listed| *listed < offset)).copied();
+        let irregular = irregular.as_ref().filter(|irregular| offset < irregular.end);
+        let needed =
+            [newest.starting_at(offset).next(), listed, irregular.map(|irregular| irregular.start.max(offset))];
+        needed.into_iter().flatten().fold(range.end, Offset::min)
+    }
+
+    /// Encodes what remains of the next batch. If that fails and the permit needs an upgrade, it may be repeated.
+    pub(super) fn add(
+        &mut self,
+        (header, batch): (&Header, &[u8]),
+        aborted: &AbortedSet,
+        permit: &mut DecoderPermit,
+    ) -> io::Result<()> {
+        let offsets = offsets_of(header);
+        let is_listed = header.stamp.is_some() && self.listed.binary_search(&offsets.start).is_ok();
+        let producer = if is_listed { ProducerFields::Keep } else { ProducerFields::Clear };
+        let kept = if aborted.has_committed_records(header) { self.select(header, batch, permit)? } else { 0 };
+        if kept == 0 && (!is_listed || injected_bugs::is_on(Bug::ProducerHeaderRemoved)) {
+            return Ok(());
+        }
+        self.fill_to(offsets.start);
+        if kept == 0 {
+            put_emptied(header, batch, &mut self.out);
+        } else if kept == header.visible_count() {
+            put_whole(header, batch, producer, &mut self.out);
+        } else {
+            let keep = |delta| self.kept.contains(delta);
+            self.thinner.put_thinned((header, batch), producer, keep, permit.decoder(), &mut self.out)?;
+        }
+        self.next = offsets.end;
+        Ok(())
+    }
+
+    /// Covers the offsets from the last batch up to `end` with empty batches.
+    pub(super) fn fill_to(&mut self, end: Offset) {
+        assert!(self.next <= end, "batches are added in order");
+        while self.next < end {
+            let span = (end - self.next).min(SPAN_MAX);
+            self.out.extend_from_slice(&empty_batch(self.next, span));
+            self.next += span;
+        }
+    }
+
+    /// Finds the records of a committed batch that remain, and returns their number. A batch that cannot be decoded
+    /// remains whole.
+    fn select(&mut self, header: &Header, batch: &[u8], permit: &mut DecoderPermit) -> io::Result<u64> {
+        let Rewriter { mapped, expired_end, kept, .. } = self;
+        let Range { start, end } = offsets_of(header);
+        kept.clear();
+        let is_regular = mapped.irregular.as_ref().is_none_or(|other| end <= other.start || other.end <= start);
+        if is_regular && mapped.range.start <= start && end <= mapped.range.end {
+            let newest = mapped.newest.starting_at(start).take_while(|offset| *offset < end);
+            newest.for_each(|offset| kept.insert((offset - start) as u32));
+            return Ok(kept.len);
+        }
+        let decoded = for_each_key(header, batch, permit.decoder(), &mapped.hasher, |record| {
+            let offset = start + u64::from(record.delta);
+            let has_expired = record.is_tombstone && offset < *expired_end;
+            if record.key.is_none_or(|key| !has_expired && !mapped.keys.supersedes(Digest::of(&key), offset)) {
+                kept.insert(record.delta);
+            }
+        });
+        match decoded {
+            Ok(()) => Ok(kept.len),
+            Err(error) if permit.needs_upgrade() => Err(error),
+            Err(_) => Ok(header.visible_count()),
+        }
+    }
+}
+
+/// A set of the offset deltas in one batch, with one bit for each.
+#[derive(Default)]
+struct DeltaSet {
+    words: Vec<u64>,
+    len: u64,
+}
+
+impl DeltaSet {
+    fn clear(&mut self) {
+        self.words.clear();
+        self.len = 0;
+    }
+
+    /// Adds a delta above all earlier ones.
+    fn insert(&mut self, delta: u32) {
+        let word = delta as usize / 64;
+        self.words.resize(word + 1, 0);
+        self.words[word] |= 1 << (delta % 64);
+        self.len += 1;
+    }
+
+    fn contains(&self, delta: u32) -> bool {
+        self.words.get(delta as usize / 64).is_some_and(|word| word >> (delta % 64) & 1 == 1)
+    }
+}

@@ -1,0 +1,5 @@
+//! Tests of the parts of a pass that need no broker.
+
+mod batches;
+mod planning;
+mod records;
