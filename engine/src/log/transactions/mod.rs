@@ -99,8 +99,8 @@ pub async fn verify_writes(
 }
 
 /// Returns the outcomes of the records in `range`, which must start at a record. Asks the leader about the records that
-/// this node cannot decide. Fails with a retriable error if an index or the leader is unavailable. The result holds only
-/// for records that were read from the same files: see [`Partition::swaps`].
+/// this node cannot decide. Fails with a retriable error if an index or the leader is unavailable. The result holds
+/// only for records that were read from the same files: see [`Partition::swaps`].
 pub async fn outcomes(
     log: &Arc<Log>,
     partition: &Arc<Partition>,

@@ -77,7 +77,7 @@ impl Output {
         Ok(())
     }
 
-    /// Sends the rest, and waits for the fsyncs. Returns the end offset, the size of the file and the nodes that have it.
+    /// Sends the rest, and waits for the fsyncs. Returns the end offset, the file's size and the nodes that have it.
     pub(super) async fn complete(mut self) -> Result<(Offset, u64, Vec<NodeId>), BrokerError> {
         self.close_batch();
         self.send().await?;
