@@ -9,8 +9,8 @@ use walrus_common::platform::exec;
 use walrus_metadata::Metadata;
 use walrus_metadata::state::State;
 
+use crate::groups::kafka::GroupError;
 use crate::groups::kafka::records::{PartitionsVersion, Subscription};
-use crate::groups::kafka::{GroupError, is_internal};
 
 /// Maximum size of a compiled pattern, which limits the time that it takes to match a name.
 const COMPILED_BYTES_MAX: usize = 128 << 10;
@@ -52,7 +52,7 @@ impl Matches {
     }
 
     /// Matches `pattern` against the current topics. `earlier` spares the work for the topics that it has covered.
-    /// The empty pattern matches nothing, and no pattern matches an internal topic.
+    /// The empty pattern matches nothing.
     pub(super) fn find(
         pattern: String,
         earlier: Option<Matches>,
@@ -70,7 +70,7 @@ impl Matches {
         if !pattern.is_empty() {
             exec::block_in_place(|| {
                 let regex = compile(&pattern)?;
-                candidates.retain(|topic| !is_internal(topic) && (filter.allows)(topic) && regex.is_match(topic));
+                candidates.retain(|topic| (filter.allows)(topic) && regex.is_match(topic));
                 Ok::<(), GroupError>(())
             })?;
         }

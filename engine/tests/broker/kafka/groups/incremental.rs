@@ -196,7 +196,7 @@ fn the_successor_of_a_static_member_inherits_its_partitions() {
 fn a_pattern_follows_new_growing_and_deleted_topics() {
     let broker = start(|_| {});
     let (mut a, mut admin) = (Consumer::new(&broker, "a"), broker.client());
-    (a.request.subscribed_topic_names, a.request.subscribed_topic_regex) = (None, Some(text("t|u.*|__.*")));
+    (a.request.subscribed_topic_names, a.request.subscribed_topic_regex) = (None, Some(text("t|u.*")));
     a.wait_for(2);
     a.request.subscribed_topic_regex = None;
     assert_eq!([admin.call("REGISTER tt"), admin.call("REGISTER u1")], ["OK", "OK"]);
