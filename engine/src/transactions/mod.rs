@@ -44,7 +44,8 @@ use crate::log::state_log::NotLeader;
 use crate::log::transactions::{BoxFuture, Verification, Verifier, VerifyError, unstable};
 
 /// Number of internal partitions. Changing it would rehash the transactional ids.
-const PARTITIONS: u32 = 16;
+/// The simulation has fewer, because idle partitions only slow it down.
+const PARTITIONS: u32 = if cfg!(feature = "sim") { 2 } else { 16 };
 /// Segment size of the internal topic. The log is compacted after a segment that is at least half full.
 const SEGMENT_BYTES: u64 = 32 << 20;
 /// The longest timeout that a producer may request: one hour, which is Flink's default.

@@ -53,7 +53,8 @@ impl Client {
         self.reply().await
     }
 
-    async fn read_frame(&mut self, length: fn([u8; 4]) -> u32) -> io::Result<Bytes> {
+    /// Returns the body of the next frame, whose prefix `length` decodes. It has no timeout.
+    pub async fn read_frame(&mut self, length: fn([u8; 4]) -> u32) -> io::Result<Bytes> {
         loop {
             if let Some(prefix) = self.input.first_chunk::<4>() {
                 let length = length(*prefix) as usize;

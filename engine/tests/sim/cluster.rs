@@ -136,6 +136,8 @@ impl Host {
             rack: Some(format!("rack-{}", self.id.0 % FOUNDERS)),
             // Differs between nodes and between starts, so that the lease limit rises and falls.
             lease_timeout_ms: 800 + 200 * ((self.id.0 + self.crashes.get()) % 3),
+            // Only the internal topics use this default. Their logs must roll over and be rewritten.
+            segment_entries: 30,
             flush_interval_ms: FLUSH_INTERVAL_MS,
             // Small enough that the simulated load is throttled now and then.
             writeback_backlog_bytes: Some(1024),

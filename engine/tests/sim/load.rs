@@ -16,6 +16,7 @@ use walrus_testkit::history::{History, Nanos};
 use crate::client::Client;
 use crate::consume::{final_state, read_all, read_by_cursor, read_by_offset};
 use crate::produce::{append, put};
+use crate::transactions::Clients;
 use crate::{configure, idempotent_producer};
 
 const PRODUCERS: u32 = 3;
@@ -106,7 +107,7 @@ pub async fn pause(from_ms: u64, to_ms: u64) {
 }
 
 /// Creates the topics, runs the clients until they are stopped, and then reads all topics.
-pub async fn run(shared: Rc<Shared>) {
+pub async fn run(shared: Rc<Shared>, transactional: Option<Rc<Clients>>) {
     for topic in &shared.topics {
         while !register(shared.any_node(), topic).await.unwrap_or(false) {
             pause(20, 50).await;
@@ -116,25 +117,23 @@ pub async fn run(shared: Rc<Shared>) {
             format!("{}: {:?}, {} records per segment", topic.name, topic.durability, topic.segment_entries),
         );
     }
-    for producer in 1..=PRODUCERS {
-        work(&shared, put(Rc::clone(&shared), producer));
-    }
-    work(&shared, append(Rc::clone(&shared), PRODUCERS + 1));
-    work(&shared, idempotent_producer::produce(Rc::clone(&shared), IDEMPOTENT_PRODUCER));
-    work(&shared, configure::run(Rc::clone(&shared)));
-    for reader in 0..READERS {
-        work(&shared, read_by_offset(Rc::clone(&shared), reader));
-    }
-    for topic in 0..shared.topics.len() {
-        work(&shared, read_by_cursor(Rc::clone(&shared), topic));
+    match &transactional {
+        Some(clients) => clients.roles().into_iter().for_each(|role| {
+            let clients = Rc::clone(clients);
+            work(&shared, async move { clients.run(role).await });
+        }),
+        None => start_record_clients(&shared),
     }
     while !shared.read_all.get() {
         // The request may fail during a fault. It is repeated until the node has left.
         let _ = request_leave(&shared).await;
         pause(20, 30).await;
     }
+    if let Some(clients) = &transactional {
+        clients.read_all().await;
+    }
     for topic in &shared.topics {
-        for node in 1..=shared.nodes.get() {
+        for node in (1..=shared.nodes.get()).filter(|_| transactional.is_none()) {
             let log = read_all(node, topic).await;
             let (records, gaps) = (log.records.len(), log.gaps.len());
             trace::note("clients", format!("node {node} has {records} records of {}, {gaps} gaps", topic.name));
@@ -145,6 +144,21 @@ pub async fn run(shared: Rc<Shared>) {
         topic.history.borrow_mut().final_state = final_state;
     }
     shared.all_read.set(true);
+}
+
+fn start_record_clients(shared: &Rc<Shared>) {
+    for producer in 1..=PRODUCERS {
+        work(shared, put(Rc::clone(shared), producer));
+    }
+    work(shared, append(Rc::clone(shared), PRODUCERS + 1));
+    work(shared, idempotent_producer::produce(Rc::clone(shared), IDEMPOTENT_PRODUCER));
+    work(shared, configure::run(Rc::clone(shared)));
+    for reader in 0..READERS {
+        work(shared, read_by_offset(Rc::clone(shared), reader));
+    }
+    for topic in 0..shared.topics.len() {
+        work(shared, read_by_cursor(Rc::clone(shared), topic));
+    }
 }
 
 fn work(shared: &Rc<Shared>, task: impl Future<Output = ()> + 'static) {

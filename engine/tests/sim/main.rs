@@ -8,7 +8,7 @@
 //! sim --bugs                  check that every injected bug is found
 //! sim --seeds 1000            run 1000 seeds (--first 7 starts at seed 7)
 //! sim --seed 42 [--trace]     run one seed in this process (--trace prints every event)
-//! sim --bug NAME --seeds 20   enable an injected bug and run seeds until it is found
+//! sim --bug NAME --seeds 20   enable an injected bug and run seeds of its workload until it is found
 //! sim --steps DIR --seeds 20  write the traces that `make trace-check` validates against the specification
 //! ```
 
@@ -22,9 +22,12 @@ mod entropy;
 mod faults;
 mod idempotent_producer;
 mod load;
+mod plan;
 mod produce;
 mod run;
 mod seeds;
+mod transactions;
+mod workload;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -86,8 +89,8 @@ fn main() -> ExitCode {
     };
     let succeeded = match (options.seed, options.seeds, &options.bug) {
         (Some(seed), _, _) => run::one(seed, &options),
-        (None, Some(seeds), Some(bug)) => seeds::find_bug(bug, options.first..options.first + seeds),
-        (None, Some(seeds), None) => seeds::run_all(options.first..options.first + seeds, options.steps.as_deref()),
+        (None, Some(seeds), Some(bug)) => seeds::find_bug(bug, options.first, seeds),
+        (None, Some(seeds), None) => seeds::run_all(options.first, seeds, options.steps.as_deref()),
         (None, None, _) if options.bugs => seeds::find_all_bugs(),
         (None, None, _) => seeds::test(),
     };

@@ -17,13 +17,13 @@ use walrus_testkit::checker::{self, Violation};
 
 use crate::Options;
 use crate::cluster::{CLIENTS, FOUNDERS, Host, Loss, network};
-use crate::faults::{FaultLimits, Faults, Rng};
+use crate::faults::{Faults, Rng};
 use crate::idempotent_producer::OUT_OF_ORDER_ERROR;
 use crate::load::{self, IDEMPOTENT_PRODUCER, Shared, Topic};
+use crate::plan::{NODES, Plan};
+use crate::transactions::{self, Clients};
+use crate::workload::Workload;
 
-/// In some runs, the last node joins while faults are being injected.
-const NODES: u64 = 4;
-const TOPICS_MAX: u64 = 3;
 const TICK: Duration = Duration::from_millis(2);
 /// Timeout for the cluster to form.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -44,53 +44,6 @@ const STALL_MAX: Duration = Duration::from_secs(2);
 const WRITE_QUORUM: usize = 2;
 /// Number of trace lines that are printed after a violation.
 const NOTES_SHOWN: usize = 80;
-
-/// The parameters of a run, other than its faults.
-#[derive(Debug)]
-struct Plan {
-    /// The durability and the records per segment of each topic.
-    topics: Vec<(Durability, u64)>,
-    slowest: Duration,
-    /// The rate of each node's clock.
-    rates: Vec<f64>,
-    /// True if clock drift stays within the bound that leases assume.
-    clocks_in_bounds: bool,
-    limits: FaultLimits,
-    /// The last topic becomes idle after a while.
-    has_idle_topic: bool,
-    /// The node that is down in the final phase; see [`Run::continue_with_two_nodes`].
-    away: Option<u64>,
-    /// Disk I/O is delayed during that phase.
-    disks_are_late: bool,
-}
-
-impl Plan {
-    fn draw(rng: &mut Rng) -> Self {
-        // Any machine may lose power if all topics are synced, and in some runs that allow reported losses.
-        let all_synced = rng.below(4) == 0;
-        let limits = FaultLimits { power: all_synced || rng.below(4) == 0, three_nodes: rng.below(4) == 0 };
-        let mut durability =
-            || if all_synced || rng.below(4) == 0 { Durability::Synced } else { Durability::PageCache };
-        let durabilities: Vec<Durability> = (0..TOPICS_MAX).map(|_| durability()).collect();
-        let count = 1 + rng.below(TOPICS_MAX) as usize;
-        let topics = durabilities
-            .into_iter()
-            .take(count)
-            .map(|durability| (durability, [20, 60, 200, 100_000][rng.below(4) as usize]));
-        let topics = topics.collect();
-        let slowest = Duration::from_millis([4, 10, 30][rng.below(3) as usize]);
-        // Leases assume a clock drift of at most 1%. The safety of writes does not depend on that.
-        let clocks_in_bounds = rng.below(3) != 0;
-        let mut rate = || {
-            let (small, wrong) = (rng.below(18), rng.below(4));
-            if clocks_in_bounds { 0.991 + small as f64 / 1000.0 } else { [0.25, 0.6, 1.0, 3.0][wrong as usize] }
-        };
-        let rates = (0..NODES).map(|_| rate()).collect();
-        let has_idle_topic = count > 1 && rng.below(2) == 0;
-        let away = (rng.below(3) == 0).then(|| 1 + rng.below(FOUNDERS));
-        Plan { topics, slowest, rates, clocks_in_bounds, limits, has_idle_topic, away, disks_are_late: false }
-    }
-}
 
 /// Runs one seed and prints the result. Returns false if a guarantee was violated.
 pub fn one(seed: u64, options: &Options) -> bool {
@@ -113,7 +66,7 @@ pub fn one(seed: u64, options: &Options) -> bool {
     let files = tempfile::Builder::new().prefix("walrus-sim").tempdir_in(memory()).expect("a directory for files");
     // Error messages contain paths and are sent to clients, so use relative paths to keep runs deterministic.
     std::env::set_current_dir(files.path()).expect("the directory is there");
-    let outcome = Run::new(seed, Path::new(".")).go();
+    let outcome = Run::new(seed, Path::new(".")).go(options.trace);
     steps::finish().expect("the steps can be written");
     let (hash, events) = trace::digest();
     match outcome {
@@ -154,6 +107,8 @@ struct Run {
     plan: Plan,
     hosts: Vec<Rc<Host>>,
     shared: Rc<Shared>,
+    /// The clients of a transactional workload.
+    transactional: Option<Rc<Clients>>,
     faults: Faults,
     /// For each host as of the last tick: whether it is the Raft leader, and the segments that it appends to.
     seen: Vec<(bool, Vec<(PartitionId, u64)>)>,
@@ -164,8 +119,7 @@ struct Run {
 impl Run {
     fn new(seed: u64, root: &Path) -> Self {
         let mut rng = Rng::new(seed);
-        // Derived from the seed directly, because using the generator would change the runs of all existing seeds.
-        let plan = Plan { disks_are_late: seed.is_multiple_of(2), ..Plan::draw(&mut rng) };
+        let plan = Plan::draw(seed, &mut rng);
         trace::note("plan", format!("{plan:?}"));
         let mut sim = network(seed, TICK, plan.slowest);
         let hosts: Vec<Rc<Host>> =
@@ -176,19 +130,22 @@ impl Run {
         let topics =
             (1..).zip(&plan.topics).map(|(number, (durability, entries))| Topic::new(number, *durability, *entries));
         let shared = Rc::new(Shared::new(topics.collect(), FOUNDERS));
+        let transactional = (plan.workload != Workload::Records).then(|| Rc::new(transactions::clients(&shared)));
         let faults = Faults::new(rng, hosts.clone(), plan.limits);
         let (seen, stalled_since) = (vec![(false, Vec::new()); hosts.len()], vec![None; hosts.len()]);
-        Run { sim, plan, hosts, shared, faults, seen, stalled_since }
+        Run { sim, plan, hosts, shared, transactional, faults, seen, stalled_since }
     }
 
-    fn go(mut self) -> Result<String, Vec<String>> {
+    fn go(mut self, shows_history: bool) -> Result<String, Vec<String>> {
         self.run_until(BOOT_TIMEOUT, "the nodes are one cluster", false, Run::are_one_cluster)?;
-        let shared = Rc::clone(&self.shared);
+        let (shared, transactional) = (Rc::clone(&self.shared), self.transactional.clone());
         self.sim.client(CLIENTS, async move {
-            load::run(shared).await;
+            load::run(shared, transactional).await;
             Ok(())
         });
-        self.run_until(BOOT_TIMEOUT, "a record is acknowledged", false, |run| run.shared.acked_and_sent().0 > 0)?;
+        self.run_until(BOOT_TIMEOUT, "a record is acknowledged", false, |run| {
+            run.acked().iter().any(|count| *count > 0)
+        })?;
         let (rest, end) = (self.sim.elapsed() + IDLE_AFTER, self.sim.elapsed() + FAULT_DURATION);
         self.run_until(FAULT_DURATION, "the first fault phase ends", true, |run| run.sim.elapsed() >= rest)?;
         if let Some(last) = self.shared.topics.last().filter(|_| self.plan.has_idle_topic) {
@@ -210,7 +167,17 @@ impl Run {
         self.faults.heal(&mut self.sim);
         self.shared.read_all.set(true);
         self.run_until(RECOVERY_TIMEOUT, "every node shows all topics", false, |run| run.shared.all_read.get())?;
-        self.verdict()
+        self.verdict(shows_history)
+    }
+
+    /// Returns the number of acknowledged records in each topic that is not idle.
+    fn acked(&self) -> Vec<usize> {
+        let busy = self.shared.topics.iter().enumerate().filter(|(_, topic)| !topic.is_idle.get());
+        let acked = |(index, topic): (usize, &Topic)| match &self.transactional {
+            Some(clients) => clients.history().acked(index),
+            None => topic.history.borrow().acked(),
+        };
+        busy.map(acked).collect()
     }
 
     fn are_one_cluster(&self) -> bool {
@@ -236,12 +203,8 @@ impl Run {
         self.wait_until_stable()?;
         lost.crash(&mut self.sim, Loss::Process);
         lost.restart(&mut self.sim);
-        let busy = |run: &Run| -> Vec<usize> {
-            let topics = run.shared.topics.iter().filter(|topic| !topic.is_idle.get());
-            topics.map(|topic| topic.history.borrow().acked()).collect()
-        };
-        let before = busy(self);
-        let go_on = |run: &Run| busy(run).iter().zip(&before).all(|(now, before)| now > before);
+        let before = self.acked();
+        let go_on = |run: &Run| run.acked().iter().zip(&before).all(|(now, before)| now > before);
         self.run_until(RECOVERY_TIMEOUT, "two nodes accept writes to every topic", false, go_on)?;
         pace(Pace::Usual);
         away.restart(&mut self.sim);
@@ -373,8 +336,18 @@ impl Run {
         topic.durability == Durability::PageCache && others.any(|host| host.possibly_lost().contains(&topic.id.get()))
     }
 
-    fn verdict(self) -> Result<String, Vec<String>> {
+    fn verdict(self, shows_history: bool) -> Result<String, Vec<String>> {
         let mut broken = Vec::new();
+        if let Some(clients) = &self.transactional {
+            let mut history = clients.history();
+            for (partition, topic) in history.partitions.iter_mut().zip(&self.shared.topics) {
+                partition.lost = topic.history.borrow().final_state.lost.clone();
+            }
+            broken.extend(checker::transactions::check(&history).iter().map(ToString::to_string));
+            if shows_history {
+                history.lines().for_each(|line| println!("{line}"));
+            }
+        }
         for topic in &self.shared.topics {
             let violations = checker::check(&topic.history.borrow(), &topic.logs.borrow());
             let has_lost = !topic.history.borrow().final_state.lost.is_empty();
@@ -395,7 +368,11 @@ impl Run {
         }));
         if broken.is_empty() {
             let ((acked, sent), time) = (self.shared.acked_and_sent(), self.sim.elapsed().as_secs_f64());
-            Ok(format!("{acked} of {sent} records acknowledged, {} topics report losses, {time:.1} s", honest.len()))
+            let work = match &self.transactional {
+                Some(clients) => clients.history().summary(),
+                None => format!("{acked} of {sent} records acknowledged"),
+            };
+            Ok(format!("{work}, {} topics report losses, {time:.1} s", honest.len()))
         } else {
             Err(broken)
         }

@@ -1,17 +1,17 @@
 //! Runs many seeds, each in its own process.
 
-use std::ops::Range;
 use std::path::Path;
 use std::process::{Command, Output};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use parking_lot::Mutex;
 use walrus_common::injected_bugs;
 
+use crate::workload::Workload;
+
 /// Number of seeds in a plain `cargo test`.
 const TEST_SEEDS: u64 = 50;
-/// Every injected bug must be found within this many seeds. Most are found within the first twenty.
+/// Every injected bug must be found within this many seeds of its workload. Most are found within the first twenty.
 const BUG_SEEDS: u64 = 1000;
 /// Injected bugs that are quick to find. A plain `cargo test` uses them to check that the simulation can fail at all.
 const QUICK_BUGS: [&str; 3] = ["acked-by-one", "producers-forgotten", "seal-at-one-high-watermark"];
@@ -42,19 +42,16 @@ fn text(output: &Output) -> String {
 }
 
 /// Runs seeds on all processors until `each` returns false.
-fn in_parallel(seeds: Range<u64>, bug: Option<&str>, steps: Option<&Path>, each: impl Fn(u64, Output) -> bool + Sync) {
-    let next = AtomicU64::new(seeds.start);
+fn in_parallel(seeds: &[u64], bug: Option<&str>, steps: Option<&Path>, each: impl Fn(u64, Output) -> bool + Sync) {
+    let remaining = Mutex::new(seeds.iter());
+    let next = || remaining.lock().next().copied();
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
-                loop {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
-                    if seed >= seeds.end {
-                        return;
-                    }
+                while let Some(seed) = next() {
                     if !each(seed, run(seed, bug, steps)) {
-                        next.store(seeds.end, Ordering::Relaxed);
+                        *remaining.lock() = [].iter();
                     }
                 }
             });
@@ -62,11 +59,14 @@ fn in_parallel(seeds: Range<u64>, bug: Option<&str>, steps: Option<&Path>, each:
     });
 }
 
-/// Runs all `seeds` and returns false if any fails. `steps` is the directory for protocol traces.
-pub fn run_all(seeds: Range<u64>, steps: Option<&Path>) -> bool {
+/// Runs `count` seeds and returns false if any fails. `steps` is the directory for protocol traces, which exist only
+/// for [`Workload::Records`]: their specifications have no segments that are trimmed or replaced.
+pub fn run_all(first: u64, count: u64, steps: Option<&Path>) -> bool {
+    let is_wanted = |seed: &u64| steps.is_none() || Workload::of_seed(*seed) == Workload::Records;
+    let seeds: Vec<u64> = (first..).filter(is_wanted).take(count as usize).collect();
     let began = Instant::now();
     let failed = Mutex::new(Vec::new());
-    in_parallel(seeds.clone(), None, steps, |seed, output| {
+    in_parallel(&seeds, None, steps, |seed, output| {
         if !output.status.success() {
             println!("seed {seed}:\n{}", text(&output));
             failed.lock().push(seed);
@@ -74,7 +74,7 @@ pub fn run_all(seeds: Range<u64>, steps: Option<&Path>) -> bool {
         true
     });
     let failed = failed.into_inner();
-    let (count, seconds) = (seeds.end - seeds.start, began.elapsed().as_secs_f64());
+    let seconds = began.elapsed().as_secs_f64();
     println!("simulation: {count} seeds in {seconds:.1} s, {:.0} per minute", count as f64 / seconds * 60.0);
     if !failed.is_empty() {
         println!("simulation: {} of them FAILED: {failed:?}", failed.len());
@@ -82,10 +82,12 @@ pub fn run_all(seeds: Range<u64>, steps: Option<&Path>) -> bool {
     failed.is_empty()
 }
 
-/// Runs seeds with an injected bug until one detects it. Returns false if none does.
-pub fn find_bug(bug: &str, seeds: Range<u64>) -> bool {
+/// Runs up to `count` seeds of an injected bug's workload until one detects it. Returns false if none does.
+pub fn find_bug(bug: &str, first: u64, count: u64) -> bool {
+    let (_, injected) = injected_bugs::ALL.iter().find(|(name, _)| *name == bug).expect("the name was checked");
+    let seeds: Vec<u64> = Workload::for_bug(*injected).seeds(first).take(count as usize).collect();
     let found = Mutex::new(None::<(u64, String)>);
-    in_parallel(seeds.clone(), Some(bug), None, |seed, output| {
+    in_parallel(&seeds, Some(bug), None, |seed, output| {
         // A failure counts only if the seed passes without the bug, which rules out false alarms and a lack of memory.
         if output.status.success() || !run(seed, None, None).status.success() {
             return true;
@@ -98,11 +100,11 @@ pub fn find_bug(bug: &str, seeds: Range<u64>) -> bool {
     });
     let found = found.into_inner();
     let Some((seed, text)) = found else {
-        println!("bug {bug}: NOT found by seeds {seeds:?}");
+        println!("bug {bug}: NOT found by {count} seeds from {first} on");
         return false;
     };
     let property = text.lines().find(|line| line.starts_with("  ")).unwrap_or(&text).trim();
-    let (number, count) = (seed - seeds.start + 1, seeds.end - seeds.start);
+    let number = seeds.partition_point(|earlier| *earlier <= seed);
     println!("bug {bug}: found by seed {seed}, number {number} of {count}: {property}");
     true
 }
@@ -120,15 +122,15 @@ fn is_deterministic(seed: u64) -> bool {
 
 /// Runs the checks of a plain `cargo test`.
 pub fn test() -> bool {
-    let deterministic = (0..2).all(is_deterministic);
-    let succeeded = run_all(0..TEST_SEEDS, None);
-    let found = QUICK_BUGS.iter().all(|name| find_bug(name, 0..BUG_SEEDS));
+    let deterministic = [0, 3].into_iter().all(is_deterministic);
+    let succeeded = run_all(0, TEST_SEEDS, None);
+    let found = QUICK_BUGS.iter().all(|name| find_bug(name, 0, BUG_SEEDS));
     deterministic && succeeded && found
 }
 
 /// Searches for every injected bug. Returns false if any is missed.
 pub fn find_all_bugs() -> bool {
-    let missed = injected_bugs::ALL.iter().filter(|(name, _)| !find_bug(name, 0..BUG_SEEDS)).count();
+    let missed = injected_bugs::ALL.iter().filter(|(name, _)| !find_bug(name, 0, BUG_SEEDS)).count();
     println!("simulation: {} of {} bugs found", injected_bugs::ALL.len() - missed, injected_bugs::ALL.len());
     missed == 0
 }

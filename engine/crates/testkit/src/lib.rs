@@ -14,6 +14,7 @@ pub mod secure;
 pub mod serial;
 mod skipped;
 pub mod text;
+pub mod transactions;
 mod wait;
 
 pub use skipped::skipped;

@@ -50,7 +50,8 @@ pub const TOPIC: &str = "__consumer_offsets";
 /// The internal topic that stores the state of transactions.
 pub const TRANSACTIONS_TOPIC: &str = "__transaction_state";
 /// Number of internal partitions, and thus the maximum number of coordinators. Changing it would rehash the groups.
-const PARTITIONS: u32 = 16;
+/// The simulation has fewer, because idle partitions only slow it down.
+const PARTITIONS: u32 = if cfg!(feature = "sim") { 2 } else { 16 };
 /// Replication factor of the internal topic, which is capped at the number of nodes. Every node is a Raft voter, so
 /// groups survive as many failures as the cluster only if every node is also a replica.
 const REPLICAS: u32 = i16::MAX as u32;

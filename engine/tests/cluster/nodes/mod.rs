@@ -10,4 +10,5 @@ mod paused_leader;
 mod rolling_restart;
 mod rolling_upgrade;
 mod seeds;
+mod transactions;
 mod wrong_clock;

@@ -9,6 +9,7 @@ use walrus_testkit::history::History;
 
 use super::plan::{Cut, Moment, Plan, Target};
 use crate::support::load::Load;
+use crate::support::transactional_load::TransactionalLoad;
 
 /// Holds a node's two journals (72 MiB), the records of a run, and the 1 MiB that each of a hundred topics
 /// preallocates, twice during a rollover.
@@ -19,6 +20,8 @@ const BUSY: &str = "busy";
 const IDLE: &str = "idle";
 /// Never written.
 const EMPTY: &str = "empty";
+/// Written in transactions throughout the run.
+const TRANSACTIONAL: [&str; 2] = ["debits", "credits"];
 /// With an fsync interval below [`SHORT_FSYNC_INTERVAL_MS`], data of this age has certainly been fsynced.
 const SURELY_FLUSHED: Duration = Duration::from_secs(3);
 const SHORT_FSYNC_INTERVAL_MS: u64 = 1_000;
@@ -61,12 +64,14 @@ pub fn run(plan: &Plan) -> Option<Report> {
     let more_topics: Vec<String> = (0..plan.more_topics).map(|number| format!("topic-{number}")).collect();
     let settings = [format!("tier={}", plan.durability), format!("segment_entries={}", plan.segment_entries)];
     let settings = settings.each_ref().map(String::as_str);
-    [BUSY, IDLE, EMPTY].into_iter().for_each(|topic| cluster.register(topic, &settings));
+    [BUSY, IDLE, EMPTY].into_iter().chain(TRANSACTIONAL).for_each(|topic| cluster.register(topic, &settings));
     more_topics.iter().for_each(|topic| cluster.register(topic, &settings));
 
     let idle = write_a_little(&cluster);
     let idle_since = Instant::now();
     let busy = Load::start(&cluster, BUSY);
+    let transactional = TransactionalLoad::start(&cluster, &TRANSACTIONAL);
+    transactional.wait_committed(1);
     let others = (!more_topics.is_empty()).then(|| Load::put_to_each(cluster.addresses(), more_topics));
     let flushed_often = plan.durability == Durability::PageCache && plan.flush_interval_ms < SHORT_FSYNC_INTERVAL_MS;
     if flushed_often {
@@ -78,6 +83,7 @@ pub fn run(plan: &Plan) -> Option<Report> {
     }
     cluster.wait_healthy();
     busy.wait_acked(PROGRESS_RECORDS);
+    transactional.wait_committed(1);
 
     let mut report = Report { cuts: plan.cuts.len() as u64, ..Report::default() };
     let mut histories = vec![(BUSY.to_owned(), busy.finish()), (IDLE.to_owned(), idle)];
@@ -87,6 +93,10 @@ pub fn run(plan: &Plan) -> Option<Report> {
         if plan.durability == Durability::Synced || (topic == IDLE && flushed_often) {
             report.false_reports.extend(cluster.reported_loss(&topic));
         }
+    }
+    report.violations.extend(transactional.finish(&cluster).iter().map(ToString::to_string));
+    if plan.durability == Durability::Synced {
+        report.false_reports.extend(TRANSACTIONAL.iter().filter_map(|topic| cluster.reported_loss(topic)));
     }
     if plan.durability == Durability::Synced || flushed_often {
         report.false_reports.extend(cluster.reported_loss(EMPTY));

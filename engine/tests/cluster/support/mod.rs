@@ -6,4 +6,5 @@ pub mod kafka_client;
 pub mod load;
 pub mod long_run;
 pub mod rng;
+pub mod transactional_load;
 pub mod under_load;

@@ -332,7 +332,8 @@ impl Cluster {
         (!none).then(|| format!("{topic}: unexpectedly reports {number} losses: {which}"))
     }
 
-    fn final_state(&self, topic: &str) -> FinalState {
+    /// Returns the end of a topic, its cursors and its losses.
+    pub fn final_state(&self, topic: &str) -> FinalState {
         let state = self.state(self.running()[0], topic);
         let number = |value: &Value| value.as_u64().expect("a number");
         let cursors = state["cursors"].as_object().expect("groups and positions");

@@ -1,0 +1,182 @@
+//! Reads committed records in both protocols, and the offsets of groups.
+
+use std::time::Duration;
+
+use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
+use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
+use kafka_protocol::messages::{FetchRequest, OffsetFetchRequest, OffsetFetchResponse};
+use walrus_client::protocol::reply::Fetched;
+use walrus_client::protocol::{Reply, Request};
+use walrus_common::types::split_partition;
+
+use super::route::{DELAY_MAX_MS, Route, Target, id_name};
+use super::{Clients, Environment, IDS, OffsetRead, Protocol, Read, records};
+use crate::frames::name;
+use crate::history::Nanos;
+
+/// How long the last stable offset may stay behind after the clients have stopped. It is many transaction timeouts.
+const STABLE_TIMEOUT: Duration = Duration::from_secs(30);
+const BYTES_MAX: i32 = 1 << 20;
+
+struct Consumer<'a, E: Environment> {
+    clients: &'a Clients<E>,
+    partition: usize,
+    leader: Route<'a, E>,
+}
+
+/// The result of a Kafka fetch.
+struct Position {
+    next: u64,
+    last_stable_offset: u64,
+    high_watermark: u64,
+}
+
+impl<'a, E: Environment> Consumer<'a, E> {
+    fn new(clients: &'a Clients<E>, partition: usize) -> Self {
+        Consumer { clients, partition, leader: Route::new(clients, Target::Leader(partition)) }
+    }
+
+    async fn fetch(&mut self, from: u64, max_bytes: i32) -> Option<Position> {
+        let (topic, index) = split_partition(&self.clients.partitions[self.partition]);
+        let wanted = FetchPartition::default()
+            .with_partition(index as i32)
+            .with_fetch_offset(from as i64)
+            .with_partition_max_bytes(max_bytes);
+        let request = FetchRequest::default()
+            .with_isolation_level(1)
+            .with_max_wait_ms(20)
+            .with_min_bytes(1)
+            .with_topics(vec![FetchTopic::default().with_topic(name(topic)).with_partitions(vec![wanted])]);
+        let sent_at = self.clients.environment.now();
+        let mut response = self.leader.try_call(&request, 11, |it| it.responses[0].partitions[0].error_code).await?;
+        let fetched = response.responses.remove(0).partitions.remove(0);
+        let last_stable_offset = u64::try_from(fetched.last_stable_offset).expect("the leader knows the offset");
+        let high_watermark = fetched.high_watermark as u64;
+        let (records, next) = records::committed(fetched, from);
+        let last = Some(last_stable_offset);
+        self.record(Read { records, last_stable_offset: last, ..self.read(Protocol::Kafka, sent_at, from, next) });
+        Some(Position { next, last_stable_offset, high_watermark })
+    }
+
+    /// Sends one `FETCH`, and returns the next offset.
+    async fn fetch_text(&self, stream: &mut E::Stream, from: u64, max_records: u64) -> Option<u64> {
+        let (topic, environment) = (self.clients.partitions[self.partition].as_str(), &self.clients.environment);
+        let (mut frame, sent_at) = (Vec::new(), environment.now());
+        Request::Fetch { topic, offset: from, max_records, max_bytes: None, wait_ms: None }.encode(&mut frame);
+        let body = environment.call(stream, &frame, u32::from_le_bytes).await.ok()?;
+        let Ok(Reply::Payload(payload)) = Reply::parse(&body) else { return None };
+        let fetched = Fetched::parse(payload).expect("a valid reply");
+        // The protocol has no headers, so it cannot identify a tombstone.
+        let values = fetched.with_offsets().filter(|(_, value)| !value.is_empty());
+        let records = values.map(|(offset, value)| (offset, records::write_of_value(value))).collect();
+        let (next, last_stable_offset) = (fetched.next_offset, (fetched.next_offset == from).then_some(from));
+        self.record(Read { records, last_stable_offset, ..self.read(Protocol::Text, sent_at, from, next) });
+        Some(next)
+    }
+
+    /// Returns a read without records that completes now.
+    fn read(&self, protocol: Protocol, sent_at: Nanos, from: u64, next: u64) -> Read {
+        let (partition, completed_at, offsets) = (self.partition, self.clients.environment.now(), from..next);
+        Read { partition, protocol, sent_at, completed_at, offsets, records: Vec::new(), last_stable_offset: None }
+    }
+
+    fn record(&self, read: Read) {
+        self.clients.history().reads.push(read);
+    }
+
+    /// Reads from the start to the high watermark, or to the last stable offset if that is stuck at `deadline`.
+    async fn scan(&mut self, deadline: Nanos) -> Position {
+        let mut from = 0;
+        loop {
+            match self.fetch(from, BYTES_MAX).await {
+                Some(position) if position.next > from => from = position.next,
+                Some(position) if from >= position.high_watermark || self.clients.environment.now() > deadline => {
+                    return position;
+                }
+                _ => self.clients.pause(50, 100).await,
+            }
+        }
+    }
+
+    async fn scan_text(&self, node: u64) {
+        let mut from = 0;
+        loop {
+            if let Ok(mut stream) = self.clients.environment.connect(node).await {
+                while let Some(next) = self.fetch_text(&mut stream, from, 10_000).await {
+                    if next == from {
+                        return;
+                    }
+                    from = next;
+                }
+            }
+            self.clients.pause(20, 50).await;
+        }
+    }
+}
+
+/// Follows a partition, and often reads again from an older offset, which may be inside a transaction or a batch.
+pub(super) async fn follow<E: Environment>(clients: &Clients<E>, partition: usize) {
+    let (mut consumer, mut reached, mut text) = (Consumer::new(clients, partition), 0, None);
+    while !clients.environment.is_stopped() {
+        let from = if clients.one_in(3) { clients.below(reached + 1) } else { reached };
+        let next = if clients.one_in(3) {
+            if text.is_none() || clients.one_in(8) {
+                text = clients.connect_to_any().await;
+            }
+            let Some((_, stream)) = &mut text else {
+                clients.pause(5, 30).await;
+                continue;
+            };
+            let next = consumer.fetch_text(stream, from, clients.one_of(&[2, 100])).await;
+            text = text.filter(|_| next.is_some());
+            next
+        } else {
+            consumer.fetch(from, clients.one_of(&[1, 1000, BYTES_MAX])).await.map(|position| position.next)
+        };
+        reached = reached.max(next.unwrap_or(0));
+        clients.pause(5, 30).await;
+    }
+}
+
+/// Makes one attempt to read a group's stable offset. Returns false if it fails.
+pub(super) async fn read_offset<E: Environment>(clients: &Clients<E>, route: &mut Route<'_, E>, group: usize) -> bool {
+    let (topic, index) = split_partition(&clients.partitions[0]);
+    let topic = OffsetFetchRequestTopic::default().with_name(name(topic)).with_partition_indexes(vec![index as i32]);
+    let request = OffsetFetchRequest::default()
+        .with_group_id(id_name(group).into())
+        .with_topics(Some(vec![topic]))
+        .with_require_stable(true);
+    let code_of = |it: &OffsetFetchResponse| {
+        if it.error_code == 0 { it.topics[0].partitions[0].error_code } else { it.error_code }
+    };
+    let sent_at = clients.environment.now();
+    let Some(response) = route.try_call(&request, 7, code_of).await else { return false };
+    let transaction = usize::try_from(response.topics[0].partitions[0].committed_offset).ok();
+    let read = OffsetRead { group, sent_at, completed_at: clients.environment.now(), transaction };
+    clients.history().offset_reads.push(read);
+    true
+}
+
+/// See [`Clients::read_all`].
+pub(super) async fn read_all<E: Environment>(clients: &Clients<E>) {
+    let environment = &clients.environment;
+    environment.sleep(Duration::from_millis(DELAY_MAX_MS)).await;
+    let deadline = environment.now() + STABLE_TIMEOUT.as_nanos() as Nanos;
+    for partition in 0..clients.partitions.len() {
+        let mut consumer = Consumer::new(clients, partition);
+        consumer.scan(deadline).await;
+        for node in environment.nodes() {
+            consumer.scan_text(node).await;
+        }
+        // A second scan shows whether a value has outlived a tombstone that the first one lacked.
+        let end = consumer.scan(deadline).await;
+        let state = &mut clients.history().partitions[partition];
+        (state.last_stable_offset, state.high_watermark) = (end.last_stable_offset, end.high_watermark);
+    }
+    for group in 0..IDS {
+        let mut route = Route::new(clients, Target::GroupCoordinator(group));
+        while !read_offset(clients, &mut route, group).await {
+            clients.pause(50, 100).await;
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! Transactional producers and `read_committed` consumers that record a [`History`]. The same clients run in the
+//! simulation and against real processes; only their [`Environment`] differs.
+//!
+//! The records have few keys, and some are tombstones, so any of the partitions may be compacted.
+
+mod consumer;
+mod history;
+mod producer;
+mod records;
+mod route;
+
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
+
+pub use self::history::{Decision, History, OffsetRead, Partition, Protocol, Read, Rejection, Transaction, Write};
+use crate::history::Nanos;
+
+/// The network, the clock and the randomness of the clients.
+#[allow(async_fn_in_trait, reason = "no future moves to another thread")]
+pub trait Environment {
+    type Stream;
+
+    async fn connect(&self, node: u64) -> io::Result<Self::Stream>;
+    /// Sends a frame and returns the body of the reply, whose prefix `length` decodes. Fails after a timeout.
+    async fn call(&self, stream: &mut Self::Stream, frame: &[u8], length: fn([u8; 4]) -> u32) -> io::Result<Bytes>;
+    /// Returns at once, and sends the frame after `delay`, like a network that has held it up.
+    fn send_later(&self, stream: Self::Stream, frame: Vec<u8>, delay: Duration);
+    async fn sleep(&self, time: Duration);
+    fn now(&self) -> Nanos;
+    fn random(&self) -> u64;
+    /// Returns the ids of all nodes, including those that are down.
+    fn nodes(&self) -> Vec<u64>;
+    /// Returns true once the clients must stop, even in the middle of a transaction.
+    fn is_stopped(&self) -> bool;
+}
+
+/// One of the concurrent clients.
+#[derive(Debug, Clone, Copy)]
+pub enum Role {
+    /// A producer with the transactional id of this number. It commits offsets for the group of the same number.
+    Transactional(usize),
+    /// Takes over that transactional id now and then.
+    Rival(usize),
+    /// An idempotent producer without transactions.
+    Plain,
+    /// Reads the partition with this index, in both protocols.
+    Consumer(usize),
+}
+
+/// Number of transactional ids, and of groups.
+const IDS: usize = 3;
+
+/// The clients of one run.
+pub struct Clients<E> {
+    environment: E,
+    /// The names in [`History::partitions`].
+    partitions: Vec<String>,
+    history: Mutex<History>,
+}
+
+impl<E: Environment> Clients<E> {
+    /// Creates the clients of partitions that exist and are empty.
+    pub fn new(environment: E, partitions: Vec<Partition>) -> Self {
+        let names = partitions.iter().map(|partition| partition.name.clone()).collect();
+        Clients { environment, partitions: names, history: Mutex::new(History { partitions, ..History::default() }) }
+    }
+
+    /// Returns the roles, all of which the caller must [run](Clients::run) concurrently.
+    pub fn roles(&self) -> Vec<Role> {
+        let consumers = (0..self.partitions.len()).map(Role::Consumer);
+        (0..IDS).map(Role::Transactional).chain([Role::Rival(0), Role::Plain]).chain(consumers).collect()
+    }
+
+    /// Runs one client until the environment stops it. Call [`Clients::read_all`] when all have stopped.
+    pub async fn run(&self, role: Role) {
+        match role {
+            Role::Transactional(id) => drop(producer::transact(self, id, false).await),
+            Role::Rival(id) => drop(producer::transact(self, id, true).await),
+            Role::Plain => drop(producer::produce_plainly(self).await),
+            Role::Consumer(partition) => consumer::follow(self, partition).await,
+        }
+    }
+
+    /// Waits for the open transactions to time out, then reads all partitions through all nodes, and all offsets. It
+    /// retries until they answer.
+    pub async fn read_all(&self) {
+        consumer::read_all(self).await;
+    }
+
+    /// Locks the history.
+    pub fn history(&self) -> MutexGuard<'_, History> {
+        self.history.lock()
+    }
+
+    /// Returns a random number in `0..end`.
+    fn below(&self, end: u64) -> u64 {
+        self.environment.random() % end
+    }
+
+    fn one_in(&self, count: u64) -> bool {
+        self.below(count) == 0
+    }
+
+    fn one_of<T: Copy>(&self, choices: &[T]) -> T {
+        choices[self.below(choices.len() as u64) as usize]
+    }
+
+    async fn pause(&self, from_ms: u64, to_ms: u64) {
+        self.environment.sleep(Duration::from_millis(from_ms + self.below(to_ms - from_ms))).await;
+    }
+
+    async fn connect_to_any(&self) -> Option<(u64, E::Stream)> {
+        let node = self.one_of(&self.environment.nodes());
+        Some((node, self.environment.connect(node).await.ok()?))
+    }
+}

@@ -1,0 +1,31 @@
+//! Coordinators and leaders are killed while transactions are committed, aborted, delayed and fenced.
+
+use walrus_testkit::cluster::Cluster;
+
+use crate::support::transactional_load::TransactionalLoad;
+
+/// Number of committed transactions that counts as progress.
+const PROGRESS: usize = 20;
+
+#[test]
+fn transactions_stay_atomic_while_nodes_are_killed() {
+    let mut cluster = Cluster::start(3);
+    cluster.register("rotating", &["segment_entries=50"]);
+    cluster.register("pair", &["partitions=2", "segment_entries=200", "tier=synced"]);
+    let load = TransactionalLoad::start(&cluster, &["rotating", "pair", "pair/1"]);
+    load.wait_committed(PROGRESS);
+    for victim in cluster.ids() {
+        cluster.node_mut(victim).kill();
+        load.wait_committed(PROGRESS);
+        cluster.start_node(victim);
+        cluster.wait_healthy();
+    }
+    cluster.ids().into_iter().for_each(|id| cluster.node_mut(id).kill());
+    cluster.ids().into_iter().for_each(|id| cluster.start_node(id));
+    cluster.wait_healthy();
+    load.wait_committed(PROGRESS);
+    assert_eq!(load.finish(&cluster), []);
+    for partition in ["rotating", "pair", "pair/1"] {
+        assert_eq!(cluster.reported_loss(partition), None);
+    }
+}

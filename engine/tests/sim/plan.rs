@@ -1,0 +1,66 @@
+//! The cluster and the topics of a run, derived from its seed.
+
+use std::time::Duration;
+
+use walrus_common::types::Durability;
+
+use crate::cluster::FOUNDERS;
+use crate::faults::{FaultLimits, Rng};
+use crate::workload::Workload;
+
+/// In some runs, the last node joins while faults are being injected.
+pub const NODES: u64 = 4;
+const TOPICS_MAX: u64 = 3;
+
+/// The parameters of a run, other than its faults.
+#[derive(Debug)]
+pub struct Plan {
+    pub workload: Workload,
+    /// The durability and the records per segment of each topic.
+    pub topics: Vec<(Durability, u64)>,
+    pub slowest: Duration,
+    /// The rate of each node's clock.
+    pub rates: Vec<f64>,
+    /// True if clock drift stays within the bound that leases assume.
+    pub clocks_in_bounds: bool,
+    pub limits: FaultLimits,
+    /// The last topic becomes idle after a while.
+    pub has_idle_topic: bool,
+    /// The node that is down in the final phase.
+    pub away: Option<u64>,
+    /// Disk I/O is delayed during that phase.
+    pub disks_are_late: bool,
+}
+
+impl Plan {
+    pub fn draw(seed: u64, rng: &mut Rng) -> Self {
+        let workload = Workload::of_seed(seed);
+        let is_transactional = workload != Workload::Records;
+        // Any machine may lose power if all topics are synced, and in some runs that allow reported losses.
+        let all_synced = rng.below(4) == 0;
+        let limits = FaultLimits { power: all_synced || rng.below(4) == 0, three_nodes: rng.below(4) == 0 };
+        let mut durability =
+            || if all_synced || rng.below(4) == 0 { Durability::Synced } else { Durability::PageCache };
+        let durabilities: Vec<Durability> = (0..TOPICS_MAX).map(|_| durability()).collect();
+        let count = (1 + rng.below(TOPICS_MAX) as usize).max(if is_transactional { 2 } else { 1 });
+        // A transaction takes many round trips and writes few records.
+        let (segment_entries, latencies_ms) =
+            if is_transactional { ([8, 20, 50, 100_000], [4, 10, 20]) } else { ([20, 60, 200, 100_000], [4, 10, 30]) };
+        let topics =
+            durabilities.into_iter().take(count).map(|durability| (durability, segment_entries[rng.below(4) as usize]));
+        let topics = topics.collect();
+        let slowest = Duration::from_millis(latencies_ms[rng.below(3) as usize]);
+        // Leases assume a clock drift of at most 1%. The safety of writes does not depend on that, but that of
+        // transactions does.
+        let clocks_in_bounds = rng.below(3) != 0 || is_transactional;
+        let mut rate = || {
+            let (small, wrong) = (rng.below(18), rng.below(4));
+            if clocks_in_bounds { 0.991 + small as f64 / 1000.0 } else { [0.25, 0.6, 1.0, 3.0][wrong as usize] }
+        };
+        let rates = (0..NODES).map(|_| rate()).collect();
+        let has_idle_topic = count > 1 && rng.below(2) == 0 && !is_transactional;
+        let away = (rng.below(3) == 0).then(|| 1 + rng.below(FOUNDERS));
+        let disks_are_late = seed.is_multiple_of(2);
+        Plan { workload, topics, slowest, rates, clocks_in_bounds, limits, has_idle_topic, away, disks_are_late }
+    }
+}
