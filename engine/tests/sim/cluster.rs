@@ -21,6 +21,7 @@ use walrus_engine::node::probe::Probe;
 use crate::client::PORT;
 use crate::clock::SimClock;
 use crate::disk::SimDisk;
+use crate::workload::Workload;
 
 /// The name of the host on which all clients run.
 pub const CLIENTS: &str = "clients";
@@ -45,6 +46,7 @@ pub enum Loss {
 /// A simulated machine.
 pub struct Host {
     pub id: NodeId,
+    workload: Workload,
     root: PathBuf,
     /// Number of crashes so far. Each crash moves the data to a new directory.
     crashes: Cell<u64>,
@@ -62,9 +64,10 @@ pub struct Host {
 }
 
 impl Host {
-    pub fn new(id: u64, root: PathBuf, rate: f64) -> Rc<Self> {
+    pub fn new(id: u64, workload: Workload, root: PathBuf, rate: f64) -> Rc<Self> {
         Rc::new(Host {
             id: NodeId(id),
+            workload,
             root,
             crashes: Cell::new(0),
             disks: RefCell::new(vec![Arc::new(SimDisk::new(id))]),
@@ -117,6 +120,7 @@ impl Host {
         // The founders are the seeds, and the nodes that are added later use `--join`.
         let founders: Vec<String> = (1..=FOUNDERS).map(|id| format!("n{id}:6000")).collect();
         let (seeds, join) = if self.id <= NodeId(FOUNDERS) { (founders, Vec::new()) } else { (Vec::new(), founders) };
+        let is_compacted = self.workload == Workload::Compaction;
         Config {
             node_id: self.id,
             data_dir: self.dir(),
@@ -138,6 +142,8 @@ impl Host {
             lease_timeout_ms: 800 + 200 * ((self.id.0 + self.crashes.get()) % 3),
             // Only the internal topics use this default. Their logs must roll over and be rewritten.
             segment_entries: 30,
+            // The interval at which a node looks for partitions to compact.
+            monitor_check_ms: if is_compacted { 200 } else { Config::default().monitor_check_ms },
             flush_interval_ms: FLUSH_INTERVAL_MS,
             // Small enough that the simulated load is throttled now and then.
             writeback_backlog_bytes: Some(1024),

@@ -1,15 +1,34 @@
-//! An admin client that constantly changes a harmless topic config. Such changes must not restart operations in
-//! progress on the topic, or those would never finish. Occasionally it makes a topic synced for a moment.
+//! An admin client that changes the settings of topics.
 
 use std::io;
 use std::rc::Rc;
 
+use kafka_protocol::messages::{IncrementalAlterConfigsResponse, ResponseHeader};
+use kafka_protocol::protocol::Decodable;
 use walrus_common::types::split_partition;
 use walrus_testkit::frames::{alter_request, frame};
 
 use crate::client::Client;
 use crate::load::{Shared, pause};
 
+/// Makes passes frequent, and lets tombstones expire during a run.
+const COMPACTED: [(&str, &str); 3] =
+    [("cleanup.policy", "compact"), ("min.cleanable.dirty.ratio", "0.01"), ("delete.retention.ms", "600")];
+
+/// Makes all topics compacted.
+pub async fn compact(shared: &Shared) {
+    for topic in &shared.topics {
+        for (setting, value) in COMPACTED {
+            while !alter(shared.any_node(), split_partition(&topic.name).0, setting, Some(value)).await.unwrap_or(false)
+            {
+                pause(20, 50).await;
+            }
+        }
+    }
+}
+
+/// Constantly changes a harmless setting. Such changes must not restart operations in progress on the topic, or those
+/// would never finish. Occasionally it makes a topic synced for a moment.
 pub async fn run(shared: Rc<Shared>) {
     // No segment reaches this size, so the setting has no effect.
     for segment_bytes in (1u64 << 30).. {
@@ -29,7 +48,11 @@ pub async fn run(shared: Rc<Shared>) {
     }
 }
 
-async fn alter(node: u64, topic: &str, setting: &str, value: Option<&str>) -> io::Result<()> {
+/// Returns true if the node confirms the change.
+async fn alter(node: u64, topic: &str, setting: &str, value: Option<&str>) -> io::Result<bool> {
     let request = alter_request(topic, setting, value);
-    Client::connect(node).await?.call_kafka(&frame(&request, 0, 1)).await.map(drop)
+    let mut body = Client::connect(node).await?.call_kafka(&frame(&request, 0, 1)).await?;
+    ResponseHeader::decode(&mut body, 0).map_err(io::Error::other)?;
+    let response = IncrementalAlterConfigsResponse::decode(&mut body, 0).map_err(io::Error::other)?;
+    Ok(response.responses[0].error_code == 0)
 }

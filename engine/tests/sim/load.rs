@@ -17,6 +17,7 @@ use crate::client::Client;
 use crate::consume::{final_state, read_all, read_by_cursor, read_by_offset};
 use crate::produce::{append, put};
 use crate::transactions::Clients;
+use crate::workload::Workload;
 use crate::{configure, idempotent_producer};
 
 const PRODUCERS: u32 = 3;
@@ -55,6 +56,7 @@ impl Topic {
 
 /// State shared between the clients and the driver of the run.
 pub struct Shared {
+    pub workload: Workload,
     pub topics: Vec<Topic>,
     /// Number of nodes that have ever been started. Their ids count from 1.
     pub nodes: Cell<u64>,
@@ -71,9 +73,9 @@ pub struct Shared {
 }
 
 impl Shared {
-    pub fn new(topics: Vec<Topic>, nodes: u64) -> Self {
+    pub fn new(workload: Workload, topics: Vec<Topic>, nodes: u64) -> Self {
         let (leaving, working, stop, read_all, all_read) = Default::default();
-        Shared { topics, nodes: Cell::new(nodes), leaving, working, stop, read_all, all_read }
+        Shared { workload, topics, nodes: Cell::new(nodes), leaving, working, stop, read_all, all_read }
     }
 
     /// Returns the numbers of acknowledged and of sent records, across all topics.
@@ -116,6 +118,9 @@ pub async fn run(shared: Rc<Shared>, transactional: Option<Rc<Clients>>) {
             "clients",
             format!("{}: {:?}, {} records per segment", topic.name, topic.durability, topic.segment_entries),
         );
+    }
+    if shared.workload == Workload::Compaction {
+        configure::compact(&shared).await;
     }
     match &transactional {
         Some(clients) => clients.roles().into_iter().for_each(|role| {

@@ -44,8 +44,11 @@ impl Plan {
         let durabilities: Vec<Durability> = (0..TOPICS_MAX).map(|_| durability()).collect();
         let count = (1 + rng.below(TOPICS_MAX) as usize).max(if is_transactional { 2 } else { 1 });
         // A transaction takes many round trips and writes few records.
-        let (segment_entries, latencies_ms) =
-            if is_transactional { ([8, 20, 50, 100_000], [4, 10, 20]) } else { ([20, 60, 200, 100_000], [4, 10, 30]) };
+        let (segment_entries, latencies_ms) = match workload {
+            Workload::Records => ([20, 60, 200, 100_000], [4, 10, 30]),
+            Workload::Transactions => ([8, 20, 50, 100_000], [4, 10, 20]),
+            Workload::Compaction => ([8, 15, 20, 50], [4, 4, 10]),
+        };
         let topics =
             durabilities.into_iter().take(count).map(|durability| (durability, segment_entries[rng.below(4) as usize]));
         let topics = topics.collect();

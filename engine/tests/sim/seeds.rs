@@ -122,7 +122,7 @@ fn is_deterministic(seed: u64) -> bool {
 
 /// Runs the checks of a plain `cargo test`.
 pub fn test() -> bool {
-    let deterministic = [0, 3].into_iter().all(is_deterministic);
+    let deterministic = [0, 3, 4].into_iter().all(is_deterministic);
     let succeeded = run_all(0, TEST_SEEDS, None);
     let found = QUICK_BUGS.iter().all(|name| find_bug(name, 0, BUG_SEEDS));
     deterministic && succeeded && found

@@ -12,6 +12,7 @@ use walrus_testkit::transactions::{self, Environment, Partition};
 
 use crate::client::Client;
 use crate::load::{Shared, now};
+use crate::workload::Workload;
 
 /// Shorter than many faults, so that requests are repeated while their first attempts are still in the network.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(1200);
@@ -22,7 +23,9 @@ pub struct Simulated(Rc<Shared>);
 
 /// Creates the clients of the run's topics.
 pub fn clients(shared: &Rc<Shared>) -> Clients {
-    let partitions = shared.topics.iter().map(|topic| Partition { name: topic.name.clone(), ..Partition::default() });
+    let is_compacted = shared.workload == Workload::Compaction;
+    let partitions =
+        shared.topics.iter().map(|topic| Partition { name: topic.name.clone(), is_compacted, ..Partition::default() });
     Clients::new(Simulated(Rc::clone(shared)), partitions.collect())
 }
 

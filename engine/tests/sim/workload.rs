@@ -8,12 +8,15 @@ pub enum Workload {
     Records,
     /// Transactional producers and `read_committed` consumers.
     Transactions,
+    /// The same clients, with compacted topics.
+    Compaction,
 }
 
 impl Workload {
     pub fn of_seed(seed: u64) -> Self {
         match seed % 5 {
             3 => Workload::Transactions,
+            4 => Workload::Compaction,
             _ => Workload::Records,
         }
     }
