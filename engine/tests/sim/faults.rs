@@ -66,6 +66,8 @@ pub struct FaultLimits {
     pub power: bool,
     /// The cluster has only three nodes, and one may leave. Two voters cannot survive a disk loss, so none is injected.
     pub three_nodes: bool,
+    /// Multiplies the intervals between random faults.
+    pub calm: u32,
 }
 
 /// The fault schedule of one run.
@@ -130,7 +132,7 @@ impl Faults {
         }
         // Prefer short intervals, because overlapping faults are the most likely to expose bugs.
         let pause = if self.rng.below(3) == 0 { self.rng.ms(300, 1500) } else { self.rng.ms(10, 300) };
-        self.next = now + pause;
+        self.next = now + pause * self.limits.calm;
         self.begin(sim, now);
     }
 

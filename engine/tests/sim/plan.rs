@@ -38,7 +38,9 @@ impl Plan {
         let is_transactional = workload != Workload::Records;
         // Any machine may lose power if all topics are synced, and in some runs that allow reported losses.
         let all_synced = rng.below(4) == 0;
-        let limits = FaultLimits { power: all_synced || rng.below(4) == 0, three_nodes: rng.below(4) == 0 };
+        // A transaction needs several leaders at once, so few would complete between the usual faults.
+        let calm = if is_transactional { 1 + rng.below(3) as u32 } else { 1 };
+        let limits = FaultLimits { power: all_synced || rng.below(4) == 0, three_nodes: rng.below(4) == 0, calm };
         let mut durability =
             || if all_synced || rng.below(4) == 0 { Durability::Synced } else { Durability::PageCache };
         let durabilities: Vec<Durability> = (0..TOPICS_MAX).map(|_| durability()).collect();
@@ -62,7 +64,7 @@ impl Plan {
         };
         let rates = (0..NODES).map(|_| rate()).collect();
         let has_idle_topic = count > 1 && rng.below(2) == 0 && !is_transactional;
-        let away = (rng.below(3) == 0).then(|| 1 + rng.below(FOUNDERS));
+        let away = (rng.below(3) == 0 && !is_transactional).then(|| 1 + rng.below(FOUNDERS));
         let disks_are_late = seed.is_multiple_of(2);
         Plan { workload, topics, slowest, rates, clocks_in_bounds, limits, has_idle_topic, away, disks_are_late }
     }

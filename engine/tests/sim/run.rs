@@ -14,6 +14,7 @@ use walrus_common::{injected_bugs, sim};
 use walrus_metadata::sim::replicas;
 use walrus_metadata::sim::replicas::ReplicaSetChange;
 use walrus_testkit::checker::{self, Violation};
+use walrus_testkit::transactions::Decision;
 
 use crate::Options;
 use crate::cluster::{CLIENTS, FOUNDERS, Host, Loss, network};
@@ -148,6 +149,10 @@ impl Run {
         self.run_until(BOOT_TIMEOUT, "a record is acknowledged", false, |run| {
             run.acked().iter().any(|count| *count > 0)
         })?;
+        if let Some(clients) = self.transactional.clone() {
+            let has_committed = |_: &Run| clients.history().confirmed(Decision::Commit) > 0;
+            self.run_until(BOOT_TIMEOUT, "a transaction is committed", false, has_committed)?;
+        }
         let (rest, end) = (self.sim.elapsed() + IDLE_AFTER, self.sim.elapsed() + FAULT_DURATION);
         self.run_until(FAULT_DURATION, "the first fault phase ends", true, |run| run.sim.elapsed() >= rest)?;
         if let Some(last) = self.shared.topics.last().filter(|_| self.plan.has_idle_topic) {

@@ -35,6 +35,7 @@ impl Workload {
             | Bug::RewriteOmitsPending
             | Bug::StableBeforeMarkerCommitted
             | Bug::VerificationOutlivesSegment => Workload::Transactions,
+            Bug::ReadMixesChains | Bug::SwapBeforeSync => Workload::Compaction,
             _ => Workload::Records,
         }
     }

@@ -88,6 +88,7 @@ pub(crate) fn applied(state: &State, command: &Command, outcome: &Outcome) {
             Command::SetReplicas { .. }
                 | Command::SealAndOpen { .. }
                 | Command::RecordLoss { .. }
+                | Command::Trim { .. }
                 | Command::Compact { .. }
         ) {
             tracker.replica_sets = replica_sets(state);
