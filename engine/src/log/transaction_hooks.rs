@@ -115,6 +115,8 @@ impl Transactions {
             Some(verifier) => verifier.verify(request).await,
             None => Vec::new(),
         };
+        #[cfg(feature = "sim")]
+        walrus_common::sim::delay_sometimes(4, 200).await;
         results.resize(count, Err(VerifyError::Unavailable));
         results
     }

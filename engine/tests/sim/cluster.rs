@@ -141,7 +141,7 @@ impl Host {
             // Differs between nodes and between starts, so that the lease limit rises and falls.
             lease_timeout_ms: 800 + 200 * ((self.id.0 + self.crashes.get()) % 3),
             // Only the internal topics use this default. Their logs must roll over and be rewritten.
-            segment_entries: 30,
+            segment_entries: 12,
             // The interval at which a node looks for partitions to compact.
             monitor_check_ms: if is_compacted { 200 } else { Config::default().monitor_check_ms },
             flush_interval_ms: FLUSH_INTERVAL_MS,

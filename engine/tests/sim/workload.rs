@@ -35,7 +35,14 @@ impl Workload {
             | Bug::RewriteOmitsPending
             | Bug::StableBeforeMarkerCommitted
             | Bug::VerificationOutlivesSegment => Workload::Transactions,
-            Bug::ReadMixesChains | Bug::SwapBeforeSync => Workload::Compaction,
+            Bug::CompactsUnsynced
+            | Bug::IncompletePassRecorded
+            | Bug::MarkersUnsynced
+            | Bug::ProducerHeaderRemoved
+            | Bug::ReadMixesChains
+            | Bug::SwapBeforeSync
+            | Bug::SwappedNewestFirst
+            | Bug::UncommittedBatchesListed => Workload::Compaction,
             _ => Workload::Records,
         }
     }

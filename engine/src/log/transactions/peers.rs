@@ -75,6 +75,8 @@ pub async fn serve(log: &Arc<Log>, mut stream: Stream) -> io::Result<()> {
     let mut input = BytesMut::new();
     while let Some(frame) = read_frame(&mut stream, &mut input).await? {
         let (request, _) = decode_call(frame).map_err(io::Error::other)?;
+        #[cfg(feature = "sim")]
+        walrus_common::sim::delay_sometimes(16, 2000).await;
         let response = tokio::time::timeout(log.scaled(CALL_TIMEOUT), answer(log, request)).await;
         stream.send(&encode_call(&response.ok().flatten().unwrap_or(Response::Unavailable), &[])).await?;
     }

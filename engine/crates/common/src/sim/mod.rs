@@ -39,6 +39,14 @@ pub fn set_elapsed(time: Duration) {
     DRIVER_TIME.set(time);
 }
 
+/// Delays one caller in `one_in` by up to `longest_ms`, as if its message were held up while other connections work. The
+/// simulated network cannot do that: it delays all messages between two nodes alike.
+pub async fn delay_sometimes(one_in: u64, longest_ms: u64) {
+    if random::next().is_multiple_of(one_in) {
+        tokio::time::sleep(Duration::from_millis(random::next() % longest_ms)).await;
+    }
+}
+
 /// The simulated wall clock.
 pub mod clock {
     /// Unix time at the start of the simulation, in milliseconds.

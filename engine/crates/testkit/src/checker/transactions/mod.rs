@@ -9,7 +9,7 @@
 //! | A stable offset is that of the latest transaction that is known to be committed, or of a later one | T1 |
 //! | No transaction is known to be committed before its producer has asked for that | T2 |
 //! | No transaction is known to be committed if `EndTxn` has definitely said otherwise | T3 |
-//! | The last stable offset never goes back, and reaches the high watermark in the end | T4 |
+//! | The last stable offset passes no open transaction, never goes back, and ends at the high watermark | T4 |
 //! | A producer gets a fatal error only if it was fenced or has timed out | protocol |
 //! | Compaction removes only a tombstone, or a record whose key has a later committed one | C1 |
 //! | Once a tombstone is gone, so are the earlier values of its key | C2 |
@@ -42,6 +42,7 @@ pub enum Violation {
     OffsetNeverSent { group: usize, offset: usize },
     OffsetMissing { group: usize, found: Option<usize>, committed: usize },
     StableWentBack { partition: usize, from: u64, to: u64 },
+    StablePassedOpen { partition: usize, offset: u64 },
     Stuck { partition: usize, at: u64 },
     Rejected(Rejection),
 }
@@ -98,6 +99,9 @@ impl fmt::Display for Violation {
             Violation::StableWentBack { partition, from, to } => {
                 write!(f, "T4: the last stable offset of partition {partition} went back from {from} to {to}")
             }
+            Violation::StablePassedOpen { partition, offset } => {
+                write!(f, "T4: the last stable offset of partition {partition} passed the open record at {offset}")
+            }
             Violation::Stuck { partition, at } => {
                 write!(f, "T4: the last stable offset of partition {partition} is stuck at {at}")
             }
@@ -116,7 +120,7 @@ pub fn check(history: &History) -> Vec<Violation> {
         let reads: Vec<&Read> = history.reads.iter().filter(|read| read.partition == index).collect();
         let stored = checker.place_writes(index, &reads);
         checker.check_reads(index, &reads, &stored);
-        checker.check_stable_offset(index, partition, &reads);
+        checker.check_stable_offset(index, partition, &reads, &stored);
     }
     for rejection in &history.rejections {
         // A loss also takes sequence numbers and markers with it.
@@ -312,7 +316,7 @@ impl Checker<'_> {
         }
     }
 
-    fn check_stable_offset(&mut self, partition: usize, state: &Partition, reads: &[&Read]) {
+    fn check_stable_offset(&mut self, partition: usize, state: &Partition, reads: &[&Read], stored: &Stored) {
         if state.last_stable_offset < state.high_watermark {
             self.report(Violation::Stuck { partition, at: state.last_stable_offset });
         }
@@ -325,9 +329,17 @@ impl Checker<'_> {
         for at in 1..reached.len() {
             reached[at].1 = reached[at].1.max(reached[at - 1].1);
         }
+        let reached_before = |time: Nanos| Some(reached[..reached.partition_point(|(at, _)| *at < time)].last()?.1);
+        for (&offset, &write) in stored {
+            // A transaction that commits was certainly open until its producer asked for that.
+            let transaction = self.history.writes[write].transaction;
+            let open_until = self.history.transactions[transaction].commit_sent_at;
+            if self.committed.contains_key(&transaction) && open_until.and_then(reached_before) > Some(offset) {
+                self.report(Violation::StablePassedOpen { partition, offset });
+            }
+        }
         for read in reads {
-            let before = reached[..reached.partition_point(|(at, _)| *at < read.sent_at)].last();
-            if let (Some(&(_, from)), Some(to)) = (before, read.last_stable_offset)
+            if let (Some(from), Some(to)) = (reached_before(read.sent_at), read.last_stable_offset)
                 && to < from
             {
                 self.report(Violation::StableWentBack { partition, from, to });

@@ -125,6 +125,7 @@ fn aborted_open_and_refused_transactions_are_invisible() {
     assert_eq!(check(&history), []);
     let read = &mut history.reads[0];
     (read.records, read.completed_at) = (vec![(1, Some(0)), (2, Some(1)), (3, Some(2))], ASKED - 1);
+    read.last_stable_offset = None;
     history.transactions[2].commit_sent_at = Some(0);
     history.read_offset(Some(3));
     let expected = [
@@ -148,6 +149,16 @@ fn the_last_stable_offset_neither_goes_back_nor_gets_stuck() {
     let expected =
         [Violation::StableWentBack { partition: 0, from: END, to: 8 }, Violation::Stuck { partition: 1, at: 9 }];
     assert_eq!(check(&history), expected);
+}
+
+#[test]
+fn the_last_stable_offset_stops_at_an_open_transaction() {
+    for (stable, expected) in [(5, vec![]), (6, vec![Violation::StablePassedOpen { partition: 0, offset: 5 }])] {
+        let mut history = history(false);
+        let read = history.write(End::Committed, &[(0, 5)]).read(0, &[]);
+        (read.offsets, read.sent_at, read.completed_at, read.last_stable_offset) = (0..5, 0, ASKED - 1, Some(stable));
+        assert_eq!(check(&history), expected);
+    }
 }
 
 #[test]
