@@ -4,6 +4,7 @@
 mod support;
 
 mod admin;
+mod compaction;
 mod config;
 mod fuzz;
 mod kafka;

@@ -8,6 +8,7 @@ pub mod cluster;
 pub mod frames;
 pub mod history;
 pub mod idempotent;
+pub mod keyed;
 pub mod process;
 pub mod runbook;
 pub mod secure;

@@ -10,7 +10,7 @@ use crate::support::TestBroker;
 
 /// Returns the stdout and stderr of a command that must succeed.
 #[track_caller]
-fn run(broker: &TestBroker, line: &str) -> (String, String) {
+pub fn run(broker: &TestBroker, line: &str) -> (String, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_walrus-cli"));
     command.args(["--addr", &broker.address().to_string()]).args(line.split(' ')).stdin(Stdio::null());
     let output = command.output().expect("walrus-cli runs");
@@ -20,7 +20,7 @@ fn run(broker: &TestBroker, line: &str) -> (String, String) {
 }
 
 #[track_caller]
-fn json(broker: &TestBroker, line: &str) -> Value {
+pub fn json(broker: &TestBroker, line: &str) -> Value {
     serde_json::from_str(&run(broker, &format!("--json {line}")).0).expect("one JSON value")
 }
 

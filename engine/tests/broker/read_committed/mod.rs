@@ -1,7 +1,7 @@
 //! What consumers see of transactions: records in both protocols, the offsets of groups, and `walrus-cli`.
 
 #[cfg(feature = "cli")]
-mod cli;
+pub mod cli;
 mod offsets;
 mod records;
 

@@ -2,6 +2,7 @@
 //! node.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+mod compaction;
 mod decommission;
 mod deposed_leader;
 mod failover;

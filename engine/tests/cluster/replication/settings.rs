@@ -14,7 +14,7 @@ use crate::support::kafka_client::{call, connect};
 const REJECTED: i16 = 19;
 const UNDER_REPLICATED: i16 = 20;
 
-fn set(cluster: &Cluster, node: u64, name: &str, value: &str) {
+pub fn set(cluster: &Cluster, node: u64, name: &str, value: &str) {
     let request = alter_request("t", name, Some(value));
     let mut stream = connect(&cluster.node(node).client_address()).unwrap();
     let mut code = || call(&mut stream, &request, 0).unwrap().responses[0].error_code;

@@ -9,6 +9,7 @@ use std::net::TcpStream;
 
 use bytes::Bytes;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
+use kafka_protocol::messages::fetch_response::PartitionData;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
 use kafka_protocol::messages::{FetchRequest, FindCoordinatorRequest, GroupId, MetadataRequest, OffsetCommitRequest};
@@ -54,14 +55,19 @@ impl KafkaClient {
 
     /// Long-polls at `offset` and returns the offset after the last record received.
     pub fn fetch(&mut self, offset: i64) -> Option<i64> {
+        let mut records = self.fetch_within(offset, 30_000)?.records?;
+        let batches = RecordBatchDecoder::decode_all(&mut records).expect("record batches");
+        Some(batches.last()?.records.last()?.offset + 1)
+    }
+
+    /// Fetches at `offset`, and waits up to `wait_ms` for a record.
+    pub fn fetch_within(&mut self, offset: i64, wait_ms: i32) -> Option<PartitionData> {
         self.route(Self::leader)?;
         let partition = FetchPartition::default().with_fetch_offset(offset).with_partition_max_bytes(1 << 20);
         let topic = FetchTopic::default().with_topic(name(&self.topic)).with_partitions(vec![partition]);
-        let request = FetchRequest::default().with_max_wait_ms(30_000).with_min_bytes(1).with_topics(vec![topic]);
+        let request = FetchRequest::default().with_max_wait_ms(wait_ms).with_min_bytes(1).with_topics(vec![topic]);
         let partition = self.call(&request, 11)?.responses.remove(0).partitions.remove(0);
-        self.check(partition.error_code)?;
-        let batches = RecordBatchDecoder::decode_all(&mut partition.records?).expect("record batches");
-        Some(batches.last()?.records.last()?.offset + 1)
+        self.check(partition.error_code).map(|()| partition)
     }
 
     /// Commits an offset at the group's coordinator.

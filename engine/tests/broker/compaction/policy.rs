@@ -1,0 +1,111 @@
+//! What the cleanup policy and its settings keep, remove and reject.
+
+use kafka_protocol::messages::DeleteRecordsRequest;
+use kafka_protocol::messages::delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic};
+use kafka_protocol::records::Compression;
+use walrus_testkit::eventually;
+use walrus_testkit::frames::name;
+use walrus_testkit::keyed::{Table, keyed_batch};
+use walrus_testkit::process::Broker;
+use walrus_testkit::text::{RawClient, append_body};
+
+use super::{compact, offsets, produce, rows_from, set, start, wait_for_offsets, write};
+use crate::kafka::client::Client;
+
+fn delete_records(client: &mut Client, offset: i64) -> i16 {
+    let partition = DeleteRecordsPartition::default().with_offset(offset);
+    let topic = DeleteRecordsTopic::default().with_name(name("t")).with_partitions(vec![partition]);
+    let request = DeleteRecordsRequest::default().with_topics(vec![topic]);
+    eventually("the leader answers", || {
+        Some(client.call(&request, 1).topics[0].partitions[0].error_code).filter(|code| *code != 6)
+    })
+}
+
+#[test]
+fn the_last_record_of_each_key_remains_also_after_a_restart() {
+    let (mut broker, mut client) = start(100);
+    let mut table = Table::default();
+    compact(&mut client);
+    for _ in 0..2 {
+        table.write(30, |batch| produce(&mut client, batch));
+        eventually("the topic is compacted", || {
+            let rows = rows_from(&mut client, 0);
+            table.check(&rows);
+            rows == table.compacted()
+        });
+        broker.restart();
+        client = Client::connect(&broker);
+        assert!(rows_from(&mut client, 0) == table.compacted());
+    }
+    let state = broker.client().json("STATE t");
+    assert_eq!((&state["first_offset"], &state["losses"]), (&0.into(), &0.into()));
+}
+
+#[test]
+fn a_tombstone_stays_for_its_retention_and_then_leaves_an_idle_partition() {
+    let (_broker, mut client) = start(1000);
+    write(&mut client, &["deleted=1", "empty=", "deleted", "other=1"]);
+    compact(&mut client);
+    wait_for_offsets(&mut client, &[1, 2, 3]);
+    write(&mut client, &["other=2"]);
+    wait_for_offsets(&mut client, &[1, 2, 4]);
+    set(&mut client, "delete.retention.ms", "300");
+    wait_for_offsets(&mut client, &[1, 4]);
+}
+
+#[test]
+fn retention_and_trimming_apply_only_once_the_policy_includes_delete() {
+    let (broker, mut client) = start(2);
+    compact(&mut client);
+    set(&mut client, "retention.ms", "1");
+    set(&mut client, "retention.bytes", "1");
+    write(&mut client, &["a=1", "b=1"]);
+    write(&mut client, &["b=2", "c=1"]);
+    wait_for_offsets(&mut client, &[0, 2, 3]);
+    assert_eq!(delete_records(&mut client, 1), 44, "POLICY_VIOLATION");
+
+    set(&mut client, "retention.ms", "3600000");
+    set(&mut client, "retention.bytes", "-1");
+    set(&mut client, "cleanup.policy", "compact,delete");
+    assert_eq!(delete_records(&mut client, 1), 0);
+    write(&mut client, &["c=2"]);
+    eventually("it is still compacted", || rows_from(&mut client, 1).iter().map(|row| row.0).eq([2, 4]));
+    set(&mut client, "retention.ms", "1");
+    eventually("all records expire", || broker.client().json("STATE t")["first_offset"] == 5);
+}
+
+#[test]
+fn records_without_a_key_are_rejected_but_older_ones_are_kept() {
+    let (broker, mut client) = start(1000);
+    let mut text = broker.client();
+    assert_eq!(text.call("PUT t old"), "OK");
+    compact(&mut client);
+    for compression in [Compression::None, Compression::Gzip] {
+        let batch = keyed_batch(&[(Some("k"), Some("v")), (None, Some("v"))], compression, None, 1);
+        eventually("the batch gets INVALID_RECORD", || client.produce("t", batch.clone()).error_code == 87);
+    }
+    for request in [b"PUT t new".to_vec(), append_body("t", &[b"new"])] {
+        let reply = text.call(request);
+        assert!(reply.starts_with("ERR BadRequest a compacted topic needs a key"), "{reply}");
+    }
+    write(&mut client, &["=empty key", "=again"]);
+    wait_for_offsets(&mut client, &[0, 2]);
+    set(&mut client, "cleanup.policy", "delete");
+    assert_eq!(text.call("PUT t new"), "OK");
+}
+
+#[test]
+fn a_topic_is_compacted_only_once_the_feature_level_allows_it() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    drop(Broker::start_in(dir.path(), &["--test-levels", "1"]));
+    let broker = Broker::start_in(dir.path(), &["--monitor-check-ms", "50"]);
+    let (mut text, mut client) = (RawClient::connect(broker.address), Client::over(RawClient::connect(broker.address)));
+    assert_eq!(text.call("REGISTER t segment_entries=2"), "OK");
+    compact(&mut client);
+    write(&mut client, &["k=1", "k=2"]);
+    assert_eq!(text.call("PUT t keyless"), "OK");
+    assert_eq!((offsets(&mut client), text.json("TOPICS")[0]["compacted_offset"].is_null()), (vec![0, 1, 2], true));
+    assert_eq!(text.json("CLUSTER upgrade")["previous_level"], 1);
+    wait_for_offsets(&mut client, &[1, 2]);
+    assert!(text.call("PUT t keyless").starts_with("ERR BadRequest "));
+}
