@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use walrus_common::platform::exec;
+use walrus_common::records::RecordFormat;
 use walrus_common::types::{NodeId, Offset, SegmentUid};
 use walrus_metadata::state::segment_spec::segment_spec;
 use walrus_metadata::state::{Phase, State};
@@ -138,6 +139,12 @@ async fn read_sealed(
             match tokio::time::timeout(timeout, asked).await {
                 Ok(Ok((ReplicaResponse::Records { next_offset, count }, records))) if count > 0 => {
                     return Ok(Some(Read { next_offset, count, chunks: vec![records.into()] }));
+                }
+                // Compaction has removed the records in between.
+                Ok(Ok((ReplicaResponse::Records { next_offset, .. }, _)))
+                    if limits.form == RecordFormat::Plain && next_offset > limits.offset =>
+                {
+                    return Ok(Some(Read { next_offset, ..Read::default() }));
                 }
                 Ok(Ok((ReplicaResponse::TooLarge { bytes }, _))) => return Err(ReadError::TooLarge { bytes }),
                 Ok(Ok((ReplicaResponse::Transactional, _))) => return Err(ReadError::Transactional),

@@ -105,7 +105,7 @@ pub fn high_watermark(states: &ReplicaStates, partition: &Partition) -> Offset {
 
 /// Returns the offset before which each key has at most one record, or `None` if the topic is not compacted.
 pub fn compacted_offset(state: &State, info: &PartitionInfo) -> Option<Offset> {
-    state.topic_of(info).config.compaction(state.level).map(|_| info.first_offset())
+    state.topic_of(info).config.compaction(state.level).map(|_| info.compaction.cleaned_end.max(info.first_offset()))
 }
 
 /// Returns the `TOPICS` response: the offsets, leader and in-sync replicas of each partition, sorted by name. Omits

@@ -49,10 +49,11 @@ impl Default for ReadBudget {
 /// Consecutive records in the requested format.
 #[derive(Debug, Default)]
 pub struct Read {
-    /// The offset after the last record. For an empty read, this is the requested offset, or a later one if only lost
-    /// records, markers or aborted records lie in between. The caller must then continue there.
+    /// The offset after the last record. For an empty read, this is the requested offset, or a later one if only markers
+    /// or lost, aborted or compacted records lie in between. The caller must then continue there.
     pub next_offset: Offset,
-    /// Number of records. Kafka batches are returned whole, so the first may start before the requested offset.
+    /// Number of records. Kafka batches are returned whole, so the first may start before the requested offset, and
+    /// their compacted offsets count too.
     pub count: u64,
     /// The encoded records. Only a zero-copy read leaves any of them in their files.
     pub chunks: Vec<RecordBytes>,
@@ -278,7 +279,8 @@ fn read_chain(partition: &Partition, limits: Limits, access: Access, decoder: &m
         // Do not read the same segment twice: each read returns at least one record, even past the limit.
         let is_over =
             read.bytes() >= limits.max_bytes || entry.sealed_count.is_none() || entry.end_offset() > read.next_offset;
-        if read.count > 0 && is_over {
+        // A read that has only skipped compacted offsets ends too, so that an error always concerns its first offset.
+        if read.count == 0 || is_over {
             break;
         }
     }
@@ -311,8 +313,9 @@ fn read_segment(
     let copied = |batches: Vec<ReadBatch>| batches.into_iter().map(Into::into).collect();
     let batches = match access {
         Access::Cached => Ok(copied(segment.try_read(from, records_left, bytes_left).unwrap_or_default())),
-        Access::Blocking => segment.read(from, records_left, bytes_left).map(copied),
-        Access::ZeroCopy => segment.read_zero_copy(from, records_left, bytes_left, limits.form),
+        // `Fetch` must see the headers in a compacted segment, to omit the empty batches.
+        Access::ZeroCopy if entry.rewrite == 0 => segment.read_zero_copy(from, records_left, bytes_left, limits.form),
+        Access::Blocking | Access::ZeroCopy => segment.read(from, records_left, bytes_left).map(copied),
     };
     let batches = match batches {
         Err(StoreError::Io { error, .. }) if error.kind() == io::ErrorKind::NotFound => return Err(lacking()),
