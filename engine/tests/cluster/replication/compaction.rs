@@ -7,7 +7,7 @@ use walrus_testkit::eventually;
 use walrus_testkit::keyed::{Row, Table, read_rows};
 
 use super::settings::set;
-use super::support::{spawn, start};
+use super::support::{get_all, spawn, start};
 use crate::support::kafka_client::KafkaClient;
 
 fn write(table: &mut Table, client: &mut KafkaClient, batches: usize) {
@@ -32,6 +32,26 @@ fn offsets_at(cluster: &Cluster, node: u64) -> Option<Vec<i64>> {
         }
         offsets.extend(fetched.first_offset() as i64..fetched.next_offset as i64);
         offset = fetched.next_offset;
+    }
+}
+
+#[test]
+fn a_node_without_a_replica_reads_past_removed_offsets() {
+    let cluster = start(3, &["--monitor-check-ms", "100"]);
+    cluster.register("t", &["rotate=always", "replicas=1", "segment_entries=20"]);
+    let (mut table, mut client) = (Table::default(), KafkaClient::new(cluster.addresses(), "t"));
+    write(&mut table, &mut client, 12);
+    // Retention keeps the segments from being merged, so some are left without a record.
+    for (name, value) in
+        [("retention.ms", "3600000"), ("max.compaction.lag.ms", "1"), ("cleanup.policy", "compact,delete")]
+    {
+        set(&cluster, 1, name, value);
+    }
+    eventually("the topic is compacted", || read(&mut client) == table.compacted());
+    let offsets: Vec<i64> = table.compacted().iter().map(|row| row.0).collect();
+    for node in cluster.ids() {
+        assert_eq!(offsets_at(&cluster, node).as_ref(), Some(&offsets), "node {node}");
+        assert_eq!(get_all(&cluster, node, "t", &format!("g{node}")).len(), offsets.len(), "node {node}");
     }
 }
 
