@@ -185,7 +185,7 @@ impl Coordinators {
             let _coordinators: JoinSet<()> = self.all().iter().cloned().map(Coordinator::run).collect();
             loop {
                 tokio::time::sleep(Duration::from_millis(self.shared.log.config.monitor_check_ms)).await;
-                // A stall must be timed from its start, also if nobody reads the metrics.
+                // A stall must be timed from its start, also if no client reads the metrics.
                 unstable(&self.shared.log);
             }
         };
