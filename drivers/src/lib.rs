@@ -102,6 +102,21 @@ pub struct Setup {
     /// that starts creates it. Only `kafka` and `walrus-kafka` support this.
     #[serde(default)]
     pub security_dir: Option<PathBuf>,
+    #[serde(default)]
+    pub usage: Usage,
+}
+
+/// The feature of the Kafka protocol that a run measures. Only librdkafka supports those other than `Plain`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Usage {
+    #[default]
+    Plain,
+    /// Producers write in transactions. Each uses this many transactional ids in turn.
+    Transactions { ids: u32 },
+    /// Records start with a key of [`KEY_BYTES`], and the topics are compacted after the load. The first `records`
+    /// records overwrite each other's keys.
+    Compaction { records: u64 },
 }
 
 /// In a keyed setup, drivers send this many leading bytes of a record as its key, and rejoin key and value when they
@@ -119,7 +134,7 @@ impl Setup {
     }
 
     /// Returns true if records have keys, which spread every producer's records over all partitions. Such a setup needs
-    /// the Kafka protocol, and its producers are idempotent and compress with lz4.
+    /// the Kafka protocol. In a [`Usage::Plain`] run its producers are idempotent and compress with lz4.
     pub fn is_keyed(&self) -> bool {
         self.partitions > 1
     }
@@ -244,10 +259,11 @@ pub trait Session: Send + Sync {
     }
     /// Joins a consumer group that reads all topics of the setup from their start.
     fn join(&self, _group: &str) -> Result<Box<dyn GroupMember + '_>, DriverError> {
-        Err(DriverError::Unavailable {
-            cause: "consumer groups need the Kafka protocol and librdkafka".into(),
-            remedy: "leave this system out of the workload".into(),
-        })
+        Err(needs_librdkafka("consumer groups need"))
+    }
+    /// Turns compaction on for the topics of the setup, and returns without waiting for it.
+    fn start_compaction(&self) -> Result<(), DriverError> {
+        Err(needs_librdkafka("compaction needs"))
     }
     /// Deletes the setup's topics from a server that outlives the run (`System::needs_warmup`). Returns false if the
     /// system does not support that.
@@ -289,6 +305,22 @@ pub trait Producer: Send {
     }
     /// Sends all batched records now, before the run drains.
     fn flush(&mut self) -> Result<(), DriverError>;
+    /// Begins a transaction. The setup must have [`Usage::Transactions`].
+    fn begin_transaction(&mut self) -> Result<(), DriverError> {
+        Err(needs_librdkafka("transactions need"))
+    }
+    /// Commits or aborts the transaction, and waits for the coordinator's response. The caller must have collected the
+    /// acknowledgements of all its records.
+    fn end_transaction(&mut self, _commit: bool) -> Result<(), DriverError> {
+        Err(needs_librdkafka("transactions need"))
+    }
+}
+
+fn needs_librdkafka(subject: &str) -> DriverError {
+    DriverError::Unavailable {
+        cause: format!("{subject} the Kafka protocol and librdkafka"),
+        remedy: "leave this system out of the workload".into(),
+    }
 }
 
 /// Reads records back in order. Used by one thread.

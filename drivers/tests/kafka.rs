@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use walrus_drivers::kafka::{Kafka, KafkaJava};
-use walrus_drivers::{Ack, Consumer, Durability, Server, Session, Setup, System, Tools};
+use walrus_drivers::{Ack, Consumer, Durability, Server, Session, Setup, System, Tools, Usage};
 
 const TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -29,6 +29,7 @@ fn setup(data_dir: &Path) -> Setup {
         retention_bytes: None,
         segment_bytes: None,
         security_dir: None,
+        usage: Usage::Plain,
     }
 }
 

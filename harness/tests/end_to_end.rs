@@ -174,6 +174,18 @@ fn retention_deletes_records_and_the_rest_is_verified() {
 }
 
 #[test]
+fn transactions_and_compaction_are_measured_and_verified() {
+    walrus();
+    for (workload, rows, flag) in [("transactions", 2, "commits_per_s="), ("compaction", 1, "mb_per_cpu_s=")] {
+        let dir = scratch();
+        let succeeded = harness_of("walrus-kafka", dir.path(), workload, &[]).status().unwrap().success();
+        let summary = read(&dir.path().join("results/one/summary.csv"));
+        assert!(succeeded && summary.matches(flag).count() == rows, "{summary}");
+        assert_eq!(column(&summary, "verified"), vec!["true"; rows]);
+    }
+}
+
+#[test]
 fn a_failover_reports_its_pause() {
     let rows = three_nodes("failover");
     assert_three_replicas_verified(&rows);

@@ -55,8 +55,12 @@ pub(super) fn watermarks(
     (topic, partition): (&str, i32),
 ) -> Result<(i64, i64), DriverError> {
     let deadline = Instant::now() + ADMIN_TIMEOUT;
+    let mut is_leader_ready = false;
     loop {
         match client.fetch_watermarks(topic, partition, Duration::from_secs(5)) {
+            // librdkafka sends a request for each offset. If the leader becomes ready between them, it can drop the
+            // error of the first, and return the high watermark twice.
+            Ok((low, high)) if low == high && high > 0 && !is_leader_ready => is_leader_ready = true,
             Ok(offsets) => return Ok(offsets),
             Err(error) if Instant::now() >= deadline => {
                 return Err(kafka_error(&format!("fetching the offsets of {topic}"), &error));

@@ -5,6 +5,7 @@
 //! broker.rs    the broker processes                     session.rs   topics and clients
 //! producer.rs  produce and delivery reports             consumer.rs  reading back
 //! java.rs      the same broker with the Java client
+//! transactions.rs  transactional producers
 //! light/       a minimal client, for rows in which librdkafka would be the limit
 //! unpace.rs    the same congestion control as Walrus
 //! tls.rs       the same certificates, cipher and login for both brokers
@@ -25,6 +26,7 @@ mod producer;
 mod session;
 mod settings;
 mod tls;
+mod transactions;
 #[cfg(target_os = "linux")]
 mod unpace;
 

@@ -184,6 +184,8 @@ pub(super) struct KafkaProducer<'a> {
     names: &'a [String],
     /// Partitions per topic.
     partitions: usize,
+    /// Leading bytes of a record that are sent as its key.
+    key_bytes: usize,
     /// One handle per topic, null until its first record, because librdkafka's threads scan every handle in each
     /// iteration.
     handles: Vec<*mut sys::rd_kafka_topic_t>,
@@ -193,8 +195,20 @@ pub(super) struct KafkaProducer<'a> {
 unsafe impl Send for KafkaProducer<'_> {}
 
 impl<'a> KafkaProducer<'a> {
-    pub(super) fn new(instance: Arc<Instance>, id: u32, names: &'a [String], partitions: usize) -> KafkaProducer<'a> {
-        KafkaProducer { instance, id, names, partitions, handles: vec![ptr::null_mut(); names.len()] }
+    pub(super) fn new(
+        instance: Arc<Instance>,
+        id: u32,
+        names: &'a [String],
+        partitions: usize,
+        has_keys: bool,
+    ) -> Self {
+        let key_bytes = if has_keys { KEY_BYTES } else { 0 };
+        KafkaProducer { instance, id, names, partitions, key_bytes, handles: vec![ptr::null_mut(); names.len()] }
+    }
+
+    /// Returns librdkafka's handle, which is valid for as long as this producer lives.
+    pub(super) fn native_ptr(&self) -> *mut sys::rd_kafka_t {
+        self.instance.client.native_ptr()
     }
 
     /// Creates the handle of a topic that has none yet.
@@ -243,7 +257,7 @@ impl Drop for KafkaProducer<'_> {
 impl Producer for KafkaProducer<'_> {
     fn send(&mut self, topic: usize, sequence_number: u64, record: &[u8]) -> Result<(), DriverError> {
         let (topic, partition) = (topic / self.partitions, topic % self.partitions);
-        let (key, value) = record.split_at(if self.partitions > 1 { KEY_BYTES } else { 0 });
+        let (key, value) = record.split_at(self.key_bytes);
         if self.handles[topic].is_null() {
             self.open_handle(topic)?;
         }

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 
 use rdkafka::ClientConfig;
-use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
+use rdkafka::admin::{AdminClient, AdminOptions, AlterConfig, NewTopic, ResourceSpecifier, TopicReplication};
 use rdkafka::client::{Client, DefaultClientContext};
 use rdkafka::error::RDKafkaErrorCode;
 use rdkafka::groups::GroupInfo;
@@ -18,13 +18,24 @@ use super::consumer::{KafkaConsumer, KafkaGroupMember, watermarks};
 use super::light::{LightConsumer, LightProducer};
 use super::producer::{Instance, KafkaProducer};
 use super::settings::Settings;
+use super::transactions::TransactionalProducer;
 use super::{ADMIN_TIMEOUT, kafka_error};
-use crate::{Consumer, DriverError, GroupMember, Producer, Session, Setup};
+use crate::{Consumer, DriverError, GroupMember, Producer, Session, Setup, Usage};
 
 /// The producer of a keyed setup. It replaces the system's `producer.*` settings, so that every broker gets the same
 /// client. librdkafka sends a request per partition and linger, and a shorter linger would saturate two cores.
 const KEYED_PRODUCER: [(&str, &str); 3] =
     [("enable.idempotence", "true"), ("compression.type", "lz4"), ("linger.ms", "10")];
+
+/// A transactional producer, likewise for every broker. It sends at once, and retries after 1 ms instead of 100 ms.
+const TRANSACTIONAL_PRODUCER: [(&str, &str); 3] =
+    [("linger.ms", "0"), ("socket.nagle.disable", "true"), ("retry.backoff.ms", "1")];
+
+/// The producer of the records that are compacted later. Without compression, the stored bytes are the payload.
+const COMPACTION_PRODUCER: [(&str, &str); 2] = [("enable.idempotence", "true"), ("batch.size", "65536")];
+
+/// The topic settings that start compaction. Replaced segments are deleted at once, which shows when it has ended.
+const COMPACTED_TOPIC: [(&str, &str); 2] = [("cleanup.policy", "compact"), ("file.delete.delay.ms", "0")];
 
 /// A member of a consumer group, likewise for every broker. Offsets are committed every 5 s, librdkafka's default.
 const GROUP_MEMBER: [(&str, &str); 4] = [
@@ -46,6 +57,7 @@ pub(crate) struct KafkaSession {
     /// Settings of new topics, by Kafka's names.
     topic_config: Vec<(&'static str, String)>,
     producers: u32,
+    usage: Usage,
     /// Brokers of the cluster, with ids from 1.
     nodes: i32,
     /// Replication factor of topics whose replicas the cluster places.
@@ -62,9 +74,9 @@ impl KafkaSession {
             .clone()
             .ok_or_else(|| DriverError::System("no address of a Kafka broker in the setup".into()))?;
         let settings = Settings::new(setup)?;
-        if setup.is_keyed() && settings.light()?.is_some() {
+        if (setup.is_keyed() || setup.usage != Usage::Plain) && settings.light()?.is_some() {
             return Err(DriverError::Unavailable {
-                cause: "the light client supports neither keys nor several partitions".into(),
+                cause: "the light client has no keys, transactions or several partitions".into(),
                 remedy: "remove `light` from the row".into(),
             });
         }
@@ -77,6 +89,7 @@ impl KafkaSession {
             partitions: setup.partitions as usize,
             topic_config: limits.into_iter().filter_map(|(name, bytes)| Some((name, bytes?.to_string()))).collect(),
             producers: setup.producers,
+            usage: setup.usage,
             nodes: setup.nodes.cast_signed(),
             replicas: setup.tools.clusters.first().map_or(1, |cluster| cluster.replicas.cast_signed()),
             instances: Mutex::new(vec![None; instances]),
@@ -137,11 +150,29 @@ impl KafkaSession {
         if let Some(instance) = &instances[slot] {
             return Ok(Arc::clone(instance));
         }
-        let config =
-            if self.partitions > 1 { self.config(&KEYED_PRODUCER) } else { self.settings.producer(&self.endpoint) };
+        let config = match self.usage {
+            Usage::Compaction { .. } => self.config(&COMPACTION_PRODUCER),
+            _ if self.partitions > 1 => self.config(&KEYED_PRODUCER),
+            _ => self.settings.producer(&self.endpoint),
+        };
         let made = Arc::new(Instance::new(&config, self.producers)?);
         instances[slot] = Some(Arc::clone(&made));
         Ok(made)
+    }
+
+    fn kafka_producer(&self, instance: Arc<Instance>, id: u32) -> KafkaProducer<'_> {
+        let has_keys = self.partitions > 1 || matches!(self.usage, Usage::Compaction { .. });
+        KafkaProducer::new(instance, id, &self.topics, self.partitions, has_keys)
+    }
+
+    /// Creates producer `id` with `ids` transactional ids. They start with the topic's name, which is the run's own.
+    fn transactional_producer(&self, id: u32, ids: u32) -> Result<TransactionalProducer<'_>, DriverError> {
+        let client = |turn| {
+            let mut config = self.config(&TRANSACTIONAL_PRODUCER);
+            config.set("transactional.id", format!("{}-{id}-{turn}", self.topics[0]));
+            Ok(self.kafka_producer(Arc::new(Instance::new(&config, self.producers)?), id))
+        };
+        TransactionalProducer::new((0..ids).map(client).collect::<Result<_, DriverError>>()?)
     }
 }
 
@@ -180,7 +211,24 @@ impl Session for KafkaSession {
         if let Some(light) = self.settings.light()? {
             return Ok(Box::new(LightProducer::new(&self.endpoint, &self.topics, light)?));
         }
-        Ok(Box::new(KafkaProducer::new(self.instance(id)?, id, &self.topics, self.partitions)))
+        if let Usage::Transactions { ids } = self.usage {
+            return Ok(Box::new(self.transactional_producer(id, ids)?));
+        }
+        Ok(Box::new(self.kafka_producer(self.instance(id)?, id)))
+    }
+
+    fn start_compaction(&self) -> Result<(), DriverError> {
+        // The request resets every setting that it does not name.
+        let settings = self.topic_config.iter().map(|(name, value)| (*name, value.as_str())).chain(COMPACTED_TOPIC);
+        let changes: Vec<AlterConfig<'_>> = (self.topics.iter())
+            .map(|name| AlterConfig { specifier: ResourceSpecifier::Topic(name), entries: settings.clone().collect() })
+            .collect();
+        let results = block_on(self.admin()?.alter_configs(&changes, &AdminOptions::new()))
+            .map_err(|error| kafka_error("turning compaction on", &error))?;
+        match results.into_iter().find_map(Result::err) {
+            Some((topic, code)) => Err(DriverError::System(format!("turning compaction on for {topic:?}: {code}"))),
+            None => Ok(()),
+        }
     }
 
     fn remove_topics(&self) -> Result<bool, DriverError> {
@@ -207,6 +255,7 @@ impl Session for KafkaSession {
         let mut config = self.settings.consumer(&self.endpoint);
         // Fail instead of skipping to the end if retention overtakes the consumer.
         config.set("auto.offset.reset", "error");
+        config.set("isolation.level", "read_committed");
         Ok(Box::new(KafkaConsumer::new(&config, self.partition(topic), at_end)?))
     }
 
@@ -323,6 +372,7 @@ pub(super) mod tests {
             retention_bytes: None,
             segment_bytes: None,
             security_dir: None,
+            usage: Usage::Plain,
         }
     }
 }

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use walrus_drivers::{Ack, Durability, Producer, Server, Session, Setup, System, Tools};
+use walrus_drivers::{Ack, Durability, Producer, Server, Session, Setup, System, Tools, Usage};
 
 pub const TOPICS: usize = 3;
 pub const PRODUCERS: u32 = 2;
@@ -41,6 +41,7 @@ pub fn setup(data_dir: &Path, variant: &[&str]) -> Setup {
         retention_bytes: None,
         segment_bytes: None,
         security_dir: None,
+        usage: Usage::Plain,
     }
 }
 

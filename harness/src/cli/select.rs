@@ -104,6 +104,7 @@ fn obstacle(case: &Case) -> Option<&'static str> {
     match case.kind {
         Kind::Failover => Some("the harness cannot kill a remote broker"),
         Kind::ReadCold => Some("cold reads need control over the brokers' page cache"),
+        Kind::Compaction => Some("the harness cannot see when a remote broker has finished compacting"),
         _ if case.durability == Durability::Synced => Some("a Kafka client can neither request nor observe an fsync"),
         _ if case.has_tls => Some("the harness has no certificate or login for a remote broker"),
         _ if case.nodes > 1 => Some("its three-node cases would repeat other rows, which all use REPLICAS"),

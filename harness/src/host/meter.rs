@@ -82,6 +82,7 @@ impl Meter {
             server_cpu: server.map(|server| server.cpu.saturating_sub(self.server.cpu)),
             written_bytes: holder.write_bytes.saturating_sub(holder_before.write_bytes),
             rss_peak_bytes: holder.rss_peak_bytes,
+            rss_added_bytes: holder.rss_peak_bytes.saturating_sub(holder_before.rss_peak_bytes),
             device_flushes: flushes,
             jit_pct: self.jit.busiest_pct(),
             steal_pct: MachineCpu::read().steal_pct_since(self.machine),
@@ -98,10 +99,12 @@ pub struct Reading {
     server_cpu: Option<Duration>,
     written_bytes: u64,
     rss_peak_bytes: u64,
+    /// The peak, less the resident memory at the start.
+    rss_added_bytes: u64,
     device_flushes: Option<u64>,
     steal_pct: f64,
     /// The JIT compiler's percentage of a JVM server's CPU time.
-    jit_pct: Option<f64>,
+    pub jit_pct: Option<f64>,
     /// Fraction of a core used by the client's busiest thread.
     busiest_thread: Option<f64>,
 }
@@ -131,6 +134,14 @@ impl Reading {
                 row.add_flag("not-warm");
             }
         }
+    }
+
+    /// Adds the flags of a compaction row, whose byte count must already be set.
+    pub fn fill_compaction(&self, row: &mut SummaryRow) {
+        if let Some(cpu) = self.server_cpu {
+            row.add_flag(&format!("mb_per_cpu_s={:.1}", row.payload_bytes_total as f64 / 1e6 / cpu.as_secs_f64()));
+        }
+        row.add_flag(&format!("added_rss_mb={:.1}", self.rss_added_bytes as f64 / 1e6));
     }
 
     /// Returns true if the client used half of the machine, filled its own cores or saturated a thread. Never true for

@@ -76,14 +76,14 @@ pub struct Block {
 
 impl Block {
     /// Returns a key that is equal for the runs that can share a warm broker.
-    pub fn broker<'a>(&self, row: &'a RowName) -> (&'a str, Durability, u32, [bool; 3]) {
+    pub fn broker<'a>(&self, row: &'a RowName) -> (&'a str, Durability, u32, [bool; 4]) {
         let case = &self.case;
         let system = row.system.trim_end_matches("-java");
         (
             system,
             case.durability,
             case.nodes,
-            [row.variant.contains("vanilla"), case.kind == Kind::Failover, case.has_tls],
+            [row.variant.contains("vanilla"), case.kind == Kind::Failover, case.kind == Kind::Compaction, case.has_tls],
         )
     }
 }
@@ -102,7 +102,7 @@ pub struct Plan {
     pub survival: Vec<survival::Round>,
 }
 
-/// Time limit in seconds for writing the records that a read case reads.
+/// Time limit in seconds for writing the records that a case reads or compacts.
 const FIXTURE_S_MAX: f64 = 120.0;
 
 impl Plan {
@@ -124,6 +124,7 @@ impl Plan {
             case.retention_bytes = retention_bytes(case, &profile, throttle);
             // lz4 halves the backlog.
             case.backlog_bytes = if case.kind == Kind::Backlog { 4 * profile.burst_bytes_max } else { 0 };
+            case.fit_compaction(profile.burst_bytes_max);
         }
         let survival = survival_subjects(&profile, options)?;
         if blocks.is_empty() && survival.is_empty() {
@@ -171,6 +172,8 @@ impl Plan {
             Kind::Timed => (profile.timed_s, payload_budget_bytes(profile.timed_s, row)),
             Kind::Tail | Kind::Backlog => (profile.open_warmup_s + profile.open_s, None),
             Kind::Failover => (FAILOVER_S, None),
+            Kind::Transactions => (profile.open_s / 4.0, None),
+            Kind::Compaction => (FIXTURE_S_MAX, case.compaction_payload_bytes()),
         };
         Load {
             record_bytes: case.record_bytes,
@@ -196,7 +199,7 @@ fn retention_bytes(case: &Case, profile: &Profile, throttle: Throttle) -> Option
         let bytes = (throttle.dirty_bytes / case.replicas()).next_multiple_of(128 << 20);
         return Some(bytes.min(bytes_max).max(64 << 20));
     }
-    (case.partitions > 1).then(|| bytes_max.clamp(8 << 20, KEYED_RETENTION_BYTES))
+    (case.partitions > 1 && case.kind != Kind::Transactions).then(|| bytes_max.clamp(8 << 20, KEYED_RETENTION_BYTES))
 }
 
 /// Returns the payload limit that keeps a run of `seconds` within its disk budget.
@@ -347,144 +350,4 @@ fn add_baseline(rows: &mut Vec<RowName>) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
-mod tests {
-    use super::*;
-
-    const THROTTLE: Throttle = Throttle { background_bytes: 2 << 30, dirty_bytes: 4 << 30, point_bytes: 3 << 30 };
-
-    fn plan(profile: &str, workloads: &[&str], systems: &[&str]) -> Plan {
-        let words = |list: &[&str]| list.iter().map(|&word| word.to_owned()).collect();
-        let options = RunOptions {
-            profile: profile.into(),
-            workloads: words(workloads),
-            systems: words(systems),
-            ..RunOptions::default()
-        };
-        Plan::make(&options, THROTTLE).unwrap()
-    }
-
-    #[test]
-    fn chosen_systems_keep_their_ceilings() {
-        let plan = plan("reference", &["writes-burst"], &["walrus", "kafka"]);
-        let names: Vec<&str> = plan.blocks[0].rows.iter().map(|row| row.system.as_str()).collect();
-        assert!(names.contains(&"walrus") && names.contains(&"kafka") && names.contains(&"raw"));
-        assert!(!names.contains(&"rocksdb") && !names.contains(&"null"));
-    }
-
-    #[test]
-    fn the_page_cache_is_warmed_for_all_replicas() {
-        let filled = |workload: &str| {
-            let plan = plan("reference", &[workload], &["kafka"]);
-            let Block { case, rows, .. } = plan.blocks.last().unwrap();
-            page_cache_bytes(case, &plan.load(case, &rows[0])).div_ceil(1 << 20)
-        };
-        let burst = plan("reference", &["writes-burst"], &["walrus"]).burst_bytes >> 20;
-        assert_eq!((filled("writes-burst"), filled("cluster")), (burst, burst));
-        assert!(filled("writes-synced") > 0, "synced writes also go through the page cache");
-        assert_eq!(filled("latency"), 0);
-    }
-
-    #[test]
-    fn sustained_writes_retain_more_than_can_be_dirty_and_last_long_enough() {
-        for (profile, seconds) in [("quick", 30.0), ("baseline", 30.0), ("reference", 120.0)] {
-            let plan = plan(profile, &["sustained"], &["walrus-kafka"]);
-            for Block { case, rows, .. } in &plan.blocks {
-                assert_eq!(plan.load(case, rows.last().unwrap()).seconds, Some(seconds), "{profile}");
-                assert!(case.retention_bytes.unwrap() * case.replicas() >= THROTTLE.dirty_bytes, "{profile}");
-            }
-        }
-        assert_eq!(plan("quick", &["sustained"], &["kafka"]).blocks[0].rows[0].system, "raw");
-    }
-
-    #[test]
-    fn embedded_systems_alone_need_no_networked_ceiling() {
-        let plan = plan("quick", &["writes-burst"], &["rocksdb"]);
-        assert!(plan.blocks[0].rows.iter().all(|row| row.system == "rocksdb"));
-    }
-
-    #[test]
-    fn every_workload_runs_in_every_profile_on_request() {
-        workload::names().for_each(|name| assert!(!plan("quick", &[name], &[]).blocks.is_empty(), "{name}"));
-    }
-
-    #[test]
-    fn a_profile_may_take_some_cases_of_a_workload() {
-        let plan = plan("reference", &["scaling"], &[]);
-        let points: Vec<(u32, u32)> = plan.blocks.iter().map(|b| (b.case.producers, b.case.topics)).collect();
-        assert_eq!(points, [(10, 10), (10, 1000)]);
-    }
-
-    #[test]
-    fn a_custom_system_runs_where_kafka_does() {
-        let workloads = |system: &str| -> Vec<String> {
-            let blocks = plan("quick", &[], &[system]).blocks.into_iter();
-            blocks
-                .filter(|block| block.rows.iter().any(|row| row.system == system))
-                .map(|block| block.workload)
-                .collect()
-        };
-        assert_eq!(workloads("nisshi"), ["writes-burst", "sustained", "read", "read", "typical", "typical"]);
-        assert_eq!(workloads("redis"), ["writes-burst", "read", "read"]);
-    }
-
-    #[test]
-    fn a_block_is_removed_with_its_last_system() {
-        let mut plan = plan("reference", &["writes-burst", "writes-synced"], &["walrus", "nats"]);
-        plan.retain(|row, case| {
-            row.system != "walrus" && (row.system != "nats" || case.durability != Durability::Synced)
-        });
-        let systems = |block: &Block| block.rows.iter().map(|row| row.system.clone()).collect::<Vec<_>>();
-        assert_eq!(plan.blocks.iter().map(systems).collect::<Vec<_>>(), [["raw", "nats"]]);
-    }
-
-    #[test]
-    fn chosen_workloads_keep_the_order_of_the_command_line() {
-        let plan = plan("quick", &["failover", "writes-burst"], &["walrus"]);
-        let names: Vec<&str> = plan.blocks.iter().map(|block| block.workload.as_str()).collect();
-        assert_eq!(names, ["failover", "writes-burst"]);
-    }
-
-    fn with_baseline(profile: &str, systems: &[&str]) -> Result<Plan, String> {
-        let systems = systems.iter().map(|&name| name.to_owned()).collect();
-        let options = RunOptions { profile: profile.into(), systems, has_baseline: true, ..RunOptions::default() };
-        Plan::make(&options, THROTTLE)
-    }
-
-    #[test]
-    fn each_broker_row_runs_before_its_baseline_in_half_of_the_repeats() {
-        for block in with_baseline("baseline", &["walrus"]).unwrap().blocks {
-            assert_eq!(block.repeats, PAIRS);
-            let count = block.rows.len();
-            for (new, row) in block.rows.iter().enumerate().filter(|(_, row)| has_baseline_row(row)) {
-                let baseline_row = RowName { system: BASELINE.into(), ..row.clone() };
-                let old = block.rows.iter().position(|row| *row == baseline_row).unwrap();
-                // `Session` begins each repeat with the next row.
-                let turn = |place: usize, first: usize| (place + count - first) % count;
-                let ahead = (0..count).filter(|&first| turn(new, first) < turn(old, first)).count();
-                assert_eq!(ahead * 2, count, "{row:?}");
-            }
-        }
-    }
-
-    #[test]
-    fn other_systems_get_no_baseline_row() {
-        let plan = with_baseline("quick", &["walrus", "kafka"]).unwrap();
-        let count = |name: &str| plan.blocks[0].rows.iter().filter(|row| row.system == name).count();
-        assert_eq!((count("walrus"), count(BASELINE), count("kafka")), (1, 1, 1));
-    }
-
-    #[test]
-    fn a_baseline_for_the_embedded_engine_is_rejected() {
-        let error = with_baseline("quick", &["walrus-embedded"]).unwrap_err();
-        assert!(error.contains("compiled into the harness"), "{error}");
-    }
-
-    #[test]
-    fn the_baseline_profile_runs_no_ceilings() {
-        let plan = with_baseline("baseline", &["walrus"]).unwrap();
-        assert!(plan.blocks.iter().all(|block| !block.has_ceilings && block.rows.iter().all(|r| r.system != "raw")));
-        let seconds = crate::run::estimate::of_plan(&plan).seconds;
-        assert!(seconds < 2400.0, "{seconds} s");
-    }
-}
+mod tests;

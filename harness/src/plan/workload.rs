@@ -15,17 +15,19 @@
 //! partitions = 16           # with keys, lz4, idempotence and retention (default: 1)
 //! groups = 1                # consumer groups that follow the writes (default: none)
 //! tls = true                # with TLS and a login (default: false)
+//! transactional_ids = 2     # that each producer uses in turn; transactions only (default: 1)
 //! ```
 
 use serde::Deserialize;
-use walrus_drivers::Durability;
+use walrus_drivers::{Durability, KEY_BYTES, Usage};
 
+use crate::results::ALTERNATING;
 use crate::results::csv::LoadMode;
 use crate::worker::load::OPEN_LOOP_BYTES_MAX;
 use crate::worker::record::{COMPRESSION_RATIO, RecordBytes};
 
 /// The built-in workloads.
-const TEXTS: [(&str, &str); 13] = [
+const TEXTS: [(&str, &str); 15] = [
     ("writes-burst", include_str!("../../workloads/writes-burst.toml")),
     ("sustained", include_str!("../../workloads/sustained.toml")),
     ("writes-synced", include_str!("../../workloads/writes-synced.toml")),
@@ -39,10 +41,15 @@ const TEXTS: [(&str, &str); 13] = [
     ("scaling", include_str!("../../workloads/scaling.toml")),
     ("cluster", include_str!("../../workloads/cluster.toml")),
     ("failover", include_str!("../../workloads/failover.toml")),
+    ("transactions", include_str!("../../workloads/transactions.toml")),
+    ("compaction", include_str!("../../workloads/compaction.toml")),
 ];
 
 /// Disk space for segments that are due for deletion. Kafka takes two seconds to delete one, or longer under load.
 const DELETION_DELAY_BYTES: u64 = 8_000_000_000;
+/// The most keys and values that a compaction case compacts, in bytes, and the number of segments that they fill.
+const COMPACTED_BYTES_MAX: u64 = 1 << 30;
+const COMPACTED_SEGMENTS: u64 = 16;
 
 /// What a case measures and when it ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -66,13 +73,19 @@ pub enum Kind {
     ReadCold,
     /// Reads the records back from the page cache.
     ReadWarm,
+    /// Closed loop of transactions, over a quarter of the profile's `open_s`.
+    Transactions,
+    /// Compacts the records after they have been written.
+    Compaction,
 }
 
 impl Kind {
     /// Returns the value of the CSV column `load_mode`.
     pub fn load_mode(self) -> LoadMode {
         match self {
-            Kind::Burst | Kind::Sustained | Kind::Saturation | Kind::Timed => LoadMode::Closed,
+            Kind::Burst | Kind::Sustained | Kind::Saturation | Kind::Timed | Kind::Transactions | Kind::Compaction => {
+                LoadMode::Closed
+            }
             Kind::Failover => LoadMode::Open,
             Kind::Tail | Kind::Backlog => LoadMode::Tail,
             Kind::ReadCold | Kind::ReadWarm => LoadMode::Read,
@@ -112,6 +125,8 @@ pub struct Case {
     pub retention_bytes: Option<u64>,
     /// Volume of the backlog, if there is one. Set by the plan.
     pub backlog_bytes: u64,
+    /// Set by [`Case::fit_compaction`] for a compaction case.
+    pub usage: Usage,
 }
 
 impl Case {
@@ -120,9 +135,35 @@ impl Case {
         u64::from(self.topics * self.partitions * self.nodes.min(3))
     }
 
-    /// Returns an eighth of the retention. That is Walrus's default, and all brokers must roll over alike.
+    /// Returns an eighth of the retention, which is Walrus's default, or a part of the volume that is compacted. All
+    /// brokers must roll over alike.
     pub fn segment_bytes(&self) -> Option<u64> {
-        self.retention_bytes.map(|bytes| bytes / 8)
+        let compacted = self.compacted().map(|(_, bytes)| bytes / COMPACTED_SEGMENTS);
+        self.retention_bytes.map(|bytes| bytes / 8).or(compacted)
+    }
+
+    /// Makes a compaction case compact at most `bytes_max`. Other cases do not change.
+    pub fn fit_compaction(&mut self, bytes_max: u64) {
+        if self.kind == Kind::Compaction {
+            self.usage = Usage::Compaction { records: bytes_max.min(COMPACTED_BYTES_MAX) / self.keyed_record_bytes() };
+        }
+    }
+
+    /// Returns the number of records that are compacted, and the bytes of their keys and values.
+    pub fn compacted(&self) -> Option<(u64, u64)> {
+        let Usage::Compaction { records } = self.usage else { return None };
+        Some((records, records * self.keyed_record_bytes()))
+    }
+
+    /// Returns the bytes of the values that a compaction case writes. No broker compacts its open segment, so the
+    /// records that are compacted are followed by more than a segment of others.
+    pub fn compaction_payload_bytes(&self) -> Option<u64> {
+        let (records, _) = self.compacted()?;
+        Some((records + records / COMPACTED_SEGMENTS * 5 / 4) * self.record_bytes.max as u64)
+    }
+
+    fn keyed_record_bytes(&self) -> u64 {
+        (KEY_BYTES + self.record_bytes.max) as u64
     }
 
     /// Returns the disk space that a run with retention is planned to use.
@@ -148,6 +189,7 @@ impl Case {
             Kind::ReadCold => "cold".to_owned(),
             Kind::ReadWarm => "warm".to_owned(),
             Kind::Tail => "tail".to_owned(),
+            _ if matches!(self.usage, Usage::Transactions { ids: 2.. }) => ALTERNATING.to_owned(),
             _ => String::new(),
         };
         let one = if self.window_bytes.is_none() { "one" } else { "" };
@@ -235,6 +277,8 @@ struct Cases {
     groups: u32,
     #[serde(default)]
     tls: bool,
+    #[serde(default = "one")]
+    transactional_ids: u32,
 }
 
 fn page_cache() -> Durability {
@@ -263,6 +307,10 @@ impl Cases {
         let own = if rates_per_s.is_empty() { &self.rates_per_s[..] } else { rates_per_s };
         let rates: Vec<Option<f64>> =
             if self.kind.has_rate() { own.iter().copied().map(Some).collect() } else { vec![None] };
+        let usage = match self.kind {
+            Kind::Transactions => Usage::Transactions { ids: self.transactional_ids },
+            _ => Usage::Plain,
+        };
         for &producers in &self.producers {
             for &topics in &self.topics {
                 for &record_bytes in &self.record_bytes {
@@ -283,6 +331,7 @@ impl Cases {
                                 has_tls: self.tls,
                                 retention_bytes: None,
                                 backlog_bytes: 0,
+                                usage,
                             });
                         }
                     }

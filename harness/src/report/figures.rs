@@ -39,6 +39,11 @@ impl Figures {
             match case.workload.as_str() {
                 "sustained" => all.latency.extend([Measure::GapMs, Measure::QuietP99Us].into_iter().filter_map(chart)),
                 "typical-backlog" => all.throughput.extend(chart(Measure::DrainPerS)),
+                "transactions" => all.latency.extend(chart(Measure::P99Us).map(|it| with_percentiles(it, view, case))),
+                "compaction" => {
+                    all.cost
+                        .extend([Measure::CompactedMbPerCpuS, Measure::AddedMemoryMb].into_iter().filter_map(chart));
+                }
                 "writes-burst" => {
                     all.cost.extend([Measure::CpuPerMillion, Measure::MemoryMb].into_iter().filter_map(chart));
                 }
@@ -107,7 +112,9 @@ fn figure(view: &View<'_>, case: &RowKey, groups: &[&RowGroup<'_>], measure: Mea
     let sections: Vec<Section> = sections.filter_map(|part| section(view, part, client(part[0]), measure)).collect();
     let is_failover = case.workload.starts_with("failover");
     let what = match measure {
-        Measure::RecordsPerS => String::new(),
+        Measure::RecordsPerS | Measure::CommitsPerS | Measure::CompactedMbPerS => String::new(),
+        Measure::CompactedMbPerCpuS => " per CPU second of the broker".to_owned(),
+        Measure::AddedMemoryMb => ": added memory".to_owned(),
         Measure::DrainPerS => ": drain rate".to_owned(),
         Measure::P99Us => format!(": p99 {}", view::latency_name(case)),
         Measure::QuietP99Us => ": p99 of a quiet topic beside them".to_owned(),

@@ -11,19 +11,22 @@ use crate::results::csv::LoadMode;
 use crate::results::measure::{Caveat, Measure, Ratio, Reading};
 use crate::results::stats::Better;
 use crate::results::units::seconds;
-use crate::results::{RowGroup, RowKey, labels};
+use crate::results::{ALTERNATING, RowGroup, RowKey, labels};
 
 /// More columns do not fit a phone.
 const COLUMNS_MAX: usize = 4;
 /// The workloads that can supply a line at a fixed rate, in order of preference.
 const FIXED_RATE: &[&str] = &["typical", "latency", "everyday"];
-/// The workload over TLS. Most builds cannot run it, so the scorecard does not list its lines as missing.
 const TLS: &[&str] = &["typical-tls"];
+const TRANSACTIONS: &[&str] = &["transactions"];
+const COMPACTION: &[&str] = &["compaction"];
+/// The default run leaves these workloads out, so the scorecard does not list their lines as missing.
+const OPTIONAL: [&[&str]; 3] = [TLS, TRANSACTIONS, COMPACTION];
 
 /// A line's label, the workloads that can supply it, the cases that qualify, and the measure.
 type Source = (&'static str, &'static [&'static str], fn(&RowKey) -> bool, Measure);
 
-const SOURCES: [Source; 12] = [
+const SOURCES: [Source; 18] = [
     ("Burst writes", &["writes-burst"], is_closed, Measure::RecordsPerS),
     ("Sustained writes", &["sustained"], is_closed, Measure::RecordsPerS),
     ("Typical workload", &["typical"], is_closed, Measure::RecordsPerS),
@@ -36,6 +39,12 @@ const SOURCES: [Source; 12] = [
     ("Broker CPU over TLS", TLS, is_closed, Measure::CpuPerMillion),
     ("Peak memory", FIXED_RATE, |case| case.offered_per_s > 0, Measure::MemoryMb),
     ("Failover time", &["failover"], |_| true, Measure::GapMs),
+    ("Transactions", TRANSACTIONS, |case| case.phase.is_empty(), Measure::CommitsPerS),
+    ("Transactions, two ids each", TRANSACTIONS, |case| case.phase == ALTERNATING, Measure::CommitsPerS),
+    ("Commit p99 latency, two ids", TRANSACTIONS, |case| case.phase == ALTERNATING, Measure::P99Us),
+    ("Compaction speed", COMPACTION, |_| true, Measure::CompactedMbPerS),
+    ("Compaction per broker CPU", COMPACTION, |_| true, Measure::CompactedMbPerCpuS),
+    ("Memory added by compaction", COMPACTION, |_| true, Measure::AddedMemoryMb),
 ];
 
 fn is_closed(case: &RowKey) -> bool {
@@ -106,7 +115,7 @@ impl Scorecard {
             };
             match workloads.iter().find_map(of_workload) {
                 Some(line) => card.lines.push(line),
-                None if workloads == TLS => {}
+                None if OPTIONAL.contains(&workloads) => {}
                 None => card.missing.push(label),
             }
         }
@@ -206,7 +215,9 @@ impl Scorecard {
             (!label.is_empty() && case.workload == "typical" && case.offered_per_s > 0).then(|| case.workload.clone()),
             is_like.then(|| view.client(&first.key).name().to_owned()),
             Some(labels::conditions(case).collect::<Vec<_>>().join(", ")).filter(|words| !words.is_empty()),
-            length.filter(|_| measure != Measure::RecordsPerS && first.rows[0].duration_s >= 1.0),
+            length.filter(|_| {
+                measure != Measure::RecordsPerS && case.workload != "compaction" && first.rows[0].duration_s >= 1.0
+            }),
             Some(view::repeats(&groups)),
         ];
         cells.iter().any(Option::is_some).then(|| Line {

@@ -115,6 +115,45 @@ fn tls_follows_plaintext_and_is_never_listed_as_missing() {
 }
 
 #[test]
+fn both_cases_of_transactions_are_shown_and_say_that_only_walrus_fsyncs() {
+    let mut f = Fixture::default();
+    for (system, case, per_s) in [
+        ("walrus-kafka", "p16", 2000),
+        ("kafka", "p16", 500),
+        ("walrus-kafka", "p16-alternating", 2000),
+        ("kafka", "p16-alternating", 2500),
+    ] {
+        f.add(&plain_row("transactions", system, "tuned", 1.0), |row| {
+            row.run_id = format!("transactions.{case}.{}", row.run_id);
+            row.flags = format!("commits_per_s={per_s}");
+        });
+    }
+    let (one, two) = (line(&f, "Transactions"), line(&f, "Transactions, two"));
+    assert_eq!([ratio(&one), ratio(&two)].map(Option::unwrap_or_default), ["4.00 better", "0.80 worse"]);
+    assert!(cell(&one, 1).caveats == [Caveat::BACKOFF] && cell(&two, 1).caveats.is_empty());
+    for line in [one, two, line(&f, "Commit p99")] {
+        assert_eq!(cell(&line, 0).caveats, [Caveat::COORDINATOR_FSYNC]);
+    }
+    let results = load(&f);
+    for text in [page_of(&results), summary(&View::of(&results)), text::terminal(&card(&f))] {
+        assert!(text.contains(Caveat::COORDINATOR_FSYNC.note), "{text}");
+    }
+}
+
+#[test]
+fn compaction_has_ratios_for_speed_and_cpu_but_not_for_memory() {
+    let mut f = Fixture::default();
+    for (system, per_s, flags) in
+        [("walrus-kafka", 1e6, "mb_per_cpu_s=900 added_rss_mb=70"), ("kafka", 5e5, "mb_per_cpu_s=300 added_rss_mb=1")]
+    {
+        f.add(&plain_row("compaction", system, "tuned", per_s), |row| row.flags = flags.into());
+    }
+    let ratios: Vec<String> = card(&f).lines.iter().map(|line| ratio(line).unwrap_or_default()).collect();
+    assert_eq!(ratios, ["2.00 better", "3.00 better", ""]);
+    assert!(page_of(&load(&f)).contains("Compaction per CPU second of the broker"));
+}
+
+#[test]
 fn overlapping_repeats_are_similar() {
     let f = duel(|row| row.records_per_s *= if row.repeat == 3 { 1.5 } else { 1.0 });
     assert_eq!(ratio(&line(&f, "Burst")).as_deref(), Some("1.50 similar"));

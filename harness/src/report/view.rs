@@ -143,6 +143,10 @@ impl<'a> View<'a> {
             Measure::P99Us => {
                 format!("p50 {} · p99.9 {}", median(|row| row.p50_us, human_us), median(|row| row.p999_us, human_us))
             }
+            Measure::CompactedMbPerS => {
+                format!("{} MB in {length}", median(|row| Some(row.payload_bytes_total as f64 / 1e6), thousands))
+            }
+            Measure::AddedMemoryMb => format!("{} MB in all", median(|row| row.peak_rss_mb, thousands)),
             _ => String::new(),
         };
         Some(Reading { spread, text: measure.format(spread.median), detail, caveats: self.caveats(group, measure) })
@@ -152,7 +156,9 @@ impl<'a> View<'a> {
         let key = &group.key;
         let has = |flag: &str| group.rows.iter().any(|row| row.has_flag(flag));
         let is_failover = key.workload.starts_with("failover");
-        let is_speed = matches!(measure, Measure::RecordsPerS | Measure::DrainPerS | Measure::P99Us);
+        let is_speed =
+            matches!(measure, Measure::RecordsPerS | Measure::DrainPerS | Measure::P99Us | Measure::CommitsPerS);
+        let (is_transactional, name) = (key.workload == "transactions", labels::system_name(&key.system));
         let all = [
             // A backlog is drained at full speed, so it is meant to saturate the machine.
             (self.is_saturated(group) && measure != Measure::DrainPerS, Caveat::SATURATED),
@@ -161,7 +167,10 @@ impl<'a> View<'a> {
             (self.results.failed().any(|row| RowKey::of(row) == *key), Caveat::SOME_FAILED),
             (has("client-bound") && is_speed && labels::is_system(&key.system), Caveat::CLIENT_BOUND),
             (has("refused"), Caveat::REFUSED),
-            (measure == Measure::MemoryMb && labels::system_name(&key.system) == "Kafka", Caveat::HEAP),
+            (measure == Measure::MemoryMb && name == "Kafka", Caveat::HEAP),
+            (measure == Measure::AddedMemoryMb && name == "Kafka", Caveat::CLEANER_HEAP),
+            (is_transactional && name == "Walrus" && measure != Measure::MemoryMb, Caveat::COORDINATOR_FSYNC),
+            (measure == Measure::CommitsPerS && name == "Kafka" && key.phase.is_empty(), Caveat::BACKOFF),
             (is_failover && key.has("session"), Caveat::SESSION),
             (key.system == "rocksdb", Caveat::INDEX),
         ];
@@ -185,7 +194,11 @@ impl<'a> View<'a> {
 
 /// Says how a case's latency was measured.
 pub fn latency_name(case: &RowKey) -> &'static str {
-    if case.load_mode == LoadMode::Tail { "end to end" } else { "to the acknowledgement" }
+    match case.load_mode {
+        LoadMode::Tail => "end to end",
+        _ if case.workload == "transactions" => "of a commit",
+        _ => "to the acknowledgement",
+    }
 }
 
 /// Describes the number of repeats: `1 run`, `2 to 3 runs`.

@@ -3,9 +3,9 @@
 use walrus_drivers::walrus::BASELINE;
 use walrus_drivers::{Deployment, Durability};
 
-use crate::results::RowKey;
 use crate::results::csv::SummaryRow;
 use crate::results::units::thousands;
+use crate::results::{ALTERNATING, RowKey};
 
 /// Returns the display name of a system.
 pub(crate) fn system_name(system: &str) -> &str {
@@ -53,6 +53,10 @@ pub(crate) fn workload(workload: &str) -> (&str, &'static str) {
         "scaling" => ("Burst writes", "The same records, spread over a different number of topics or producers."),
         "cluster" => ("Burst writes", "Every replica stores every record, which shows the cost of replication."),
         "failover" => ("Failover", "The leader of a topic is killed while records arrive at a fixed rate."),
+        "transactions" => {
+            ("Transactions", "A transaction writes a record to each of 4 partitions. Every tenth aborts.")
+        }
+        "compaction" => ("Compaction", "One partition, in which each key of 16 bytes was written about ten times."),
         other => (other, ""),
     }
 }
@@ -76,6 +80,7 @@ pub(crate) fn case_title(key: &RowKey) -> String {
         ("read", "warm") => "Reads from the page cache",
         ("read", "cold") => "Reads from the disk",
         ("read", "tail") => "Reads at the end of the log",
+        ("transactions", ALTERNATING) => "Transactions, two ids each",
         ("cluster", _) if key.offered_per_s > 0 => "Fixed rate",
         (name, _) => workload(name).0,
     };

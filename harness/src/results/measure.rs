@@ -30,6 +30,14 @@ pub enum Measure {
     CpuPerMillion,
     /// Peak resident memory in MB.
     MemoryMb,
+    /// Committed transactions per second.
+    CommitsPerS,
+    /// MB of keys and values that are compacted per second.
+    CompactedMbPerS,
+    /// The same per CPU second of the broker.
+    CompactedMbPerCpuS,
+    /// MB by which the resident memory grew during the run, at its peak.
+    AddedMemoryMb,
 }
 
 impl Measure {
@@ -37,6 +45,8 @@ impl Measure {
     pub fn of_case(key: &RowKey) -> Self {
         match key.offered_per_s {
             _ if key.workload.starts_with("failover") => Self::GapMs,
+            _ if key.workload == "transactions" => Self::CommitsPerS,
+            _ if key.workload == "compaction" => Self::CompactedMbPerS,
             0 => Self::RecordsPerS,
             _ => Self::P99Us,
         }
@@ -60,12 +70,23 @@ impl Measure {
             Self::CpuPerMillion if is_embedded => row.cpu_s_per_million_client,
             Self::CpuPerMillion => row.cpu_s_per_million_server,
             Self::MemoryMb => row.peak_rss_mb,
+            Self::CommitsPerS => row.flag_value("commits_per_s"),
+            Self::CompactedMbPerS => Some(row.payload_mb_per_s),
+            Self::CompactedMbPerCpuS => row.flag_value("mb_per_cpu_s"),
+            Self::AddedMemoryMb => row.flag_value("added_rss_mb"),
         }
     }
 
     /// Returns the direction in which this measure improves.
     pub fn better(self) -> Better {
-        if matches!(self, Self::RecordsPerS | Self::DrainPerS) { Better::Higher } else { Better::Lower }
+        match self {
+            Self::RecordsPerS
+            | Self::DrainPerS
+            | Self::CommitsPerS
+            | Self::CompactedMbPerS
+            | Self::CompactedMbPerCpuS => Better::Higher,
+            _ => Better::Lower,
+        }
     }
 
     /// Formats a value with its unit.
@@ -76,7 +97,10 @@ impl Measure {
             Self::GapMs => human_us(value * 1e3),
             Self::ServerCores => format!("{} cores", three_digits(value)),
             Self::CpuPerMillion => format!("{} s per million", three_digits(value)),
-            Self::MemoryMb => format!("{} MB", thousands(value)),
+            Self::MemoryMb | Self::AddedMemoryMb => format!("{} MB", thousands(value)),
+            Self::CommitsPerS => format!("{} commits/s", thousands(value)),
+            Self::CompactedMbPerS => format!("{} MB/s", thousands(value)),
+            Self::CompactedMbPerCpuS => format!("{} MB per CPU s", thousands(value)),
         }
     }
 }
@@ -116,6 +140,20 @@ impl Caveat {
     pub const WRITEBACK: Self = Self::unfit(
         "no fsync",
         "By default Kafka relies on replication. Its loss depends on the kernel's writeback, so there is no ratio.",
+    );
+    pub const COORDINATOR_FSYNC: Self = Self::plain(
+        "fsync",
+        "Each transaction waits for two fsyncs of Walrus's coordinator. Kafka's coordinator does not fsync. Both \
+         acknowledge the records from the page cache.",
+    );
+    pub const BACKOFF: Self = Self::plain(
+        "client backoff",
+        "librdkafka waits 20 ms if Kafka is still writing the markers of the id's previous transaction. Two ids per \
+         producer mostly avoid that, and so does transaction version 2, which librdkafka lacks.",
+    );
+    pub const CLEANER_HEAP: Self = Self::unfit(
+        "in the heap",
+        "Kafka's cleaner works within the Java heap, where it reserves 128 MiB at startup, so there is no ratio.",
     );
     pub const INDEX: Self =
         Self::plain("index", "RocksDB also maintains a searchable index of its keys. A log does not.");

@@ -29,6 +29,8 @@ use self::survival::SurvivalRow;
 
 /// Name of the file with machine, versions and settings.
 pub const ENV_FILE: &str = "env.json";
+/// The word in the run id of a case whose producers alternate between transactional ids.
+pub const ALTERNATING: &str = "alternating";
 
 /// An error while reading results or generating a report.
 #[derive(Debug, thiserror::Error)]
@@ -174,7 +176,7 @@ pub struct RowKey {
     pub system: String,
     /// Keywords joined by `-`.
     pub variant: String,
-    /// `warm`, `cold` or `tail` for reads, otherwise empty.
+    /// `warm`, `cold` or `tail` for reads, [`ALTERNATING`] for such transactions, otherwise empty.
     pub phase: &'static str,
     pub deployment: Deployment,
     pub durability: Durability,
@@ -239,11 +241,11 @@ impl RowKey {
 /// Returns the phase of a read workload. No column holds it, so it is derived from a flag, the workload, the variant,
 /// or the case in the run id (`read.p10-t10-b1024-cold.kafka…`).
 fn phase(row: &SummaryRow) -> &'static str {
-    if !matches!(row.load_mode, LoadMode::Read | LoadMode::Tail) {
-        return "";
-    }
     let case = row.run_id.split('.').nth(1).unwrap_or("");
     let has = |text: &str, word: &str| text.split('-').any(|w| w == word);
+    if !matches!(row.load_mode, LoadMode::Read | LoadMode::Tail) {
+        return if has(case, ALTERNATING) { ALTERNATING } else { "" };
+    }
     ["warm", "cold", "tail"]
         .into_iter()
         .find(|word| row.has_flag(word) || [case, &row.workload, &row.variant].iter().any(|t| has(t, word)))

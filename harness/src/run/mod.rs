@@ -8,6 +8,7 @@
 //! ```
 
 mod backlog;
+mod compaction;
 pub mod estimate;
 pub mod noise;
 pub mod preflight;
@@ -184,6 +185,9 @@ impl Run<'_> {
     }
 
     fn measure(&self, server: &mut MaybeServer, outcome: &mut Outcome) -> Result<(), RunError> {
+        if self.task.case.kind == Kind::Compaction {
+            return self.measure_compaction(server, outcome);
+        }
         let reads = self.task.case.kind.load_mode() == LoadMode::Read;
         let loaded = self.load(server, outcome, reads)?;
         if is_unverifiable(&self.task.row) {

@@ -36,6 +36,12 @@ impl Run<'_> {
             // The killed node's counters are lost, so the totals before and after are not comparable.
             (row.cpu_s_per_million_server, row.disk_bytes_per_payload_byte, row.peak_rss_mb) = (None, None, None);
         }
+        if task.case.kind == Kind::Transactions {
+            row.add_flag(&format!("commits_per_s={:.1}", row.records_per_s / f64::from(task.case.partitions)));
+        }
+        if task.case.kind == Kind::Compaction {
+            reading.fill_compaction(row);
+        }
         if is_saturated(row, self.env.cores) {
             row.add_flag("saturated");
         }
@@ -118,6 +124,9 @@ fn limit(load: &Load, kind: Kind, drained: &Drained) -> Option<&'static str> {
         let extra_s = drained.duration_s - ramp.seconds - load.seconds.unwrap_or(0.0);
         return (ramp.seconds.max(extra_s) >= WAIT_S_MAX).then_some("time-limit");
     }
+    if kind == Kind::Compaction {
+        return None;
+    }
     if kind == Kind::Timed {
         return load.seconds.is_some_and(|seconds| drained.duration_s < 0.95 * seconds).then_some("disk-limit");
     }
@@ -168,10 +177,15 @@ pub(super) fn record_verification(row: &mut SummaryRow, verification: &Verificat
         row.add_flag(&format!("redelivered={}", followed.duplicates));
     }
     let is_idempotent = row.workload.starts_with("typical")
+        || matches!(row.workload.as_str(), "transactions" | "compaction")
         || row.variant.split('-').any(|word| matches!(word, "light" | "idempotent"));
-    let verdict = match verification.duplicates {
-        count if count > 0 && is_idempotent => {
-            Err(format!("{count} records of idempotent producers were stored twice"))
+    let verdict = match (verification.duplicates, verification.unacked_stored) {
+        (count @ 1.., _) if is_idempotent => Err(format!("{count} records of idempotent producers were stored twice")),
+        (_, count @ 1..) if row.workload == "transactions" => Err(format!("{count} aborted records were read")),
+        // Keeping a record violates no guarantee, but the measured time does not cover the whole work.
+        (_, count @ 1..) if row.workload == "compaction" && verification.verdict().is_ok() => {
+            row.error = format!("compaction left {count} overwritten records");
+            return;
         }
         _ => verification.verdict(),
     };
@@ -267,6 +281,20 @@ mod tests {
         };
         assert!(verifies("writes-burst", "tuned"));
         assert!(!verifies("writes-burst", "light-tuned") && !verifies("typical", "tuned"));
+    }
+
+    #[test]
+    fn an_aborted_or_overwritten_record_that_is_read_fails_the_row() {
+        let outcome = |workload| {
+            let mut row = SummaryRow { verified: false, ..plain_row(workload, "kafka", "tuned", 1.0) };
+            let stored = Verification { unacked_stored: 1, ..Verification::default() };
+            record_verification(&mut row, &stored, &Verification::default());
+            (row.is_valid(), row.is_disproved())
+        };
+        assert_eq!(
+            ["typical", "transactions", "compaction"].map(outcome),
+            [(true, false), (false, true), (false, false)]
+        );
     }
 
     #[test]

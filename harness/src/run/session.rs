@@ -288,8 +288,11 @@ fn progress_line(label: &str, row: &SummaryRow) -> String {
     }
     let p99 = row.p99_us.map_or_else(String::new, |us| format!(", p99 {:.2} ms", us / 1000.0));
     let status = if row.verified { "verified" } else { "not verifiable" };
-    let rate = row.records_per_s;
-    format!("{label}: {rate:.0} records/s in {:.2} s{p99}, {status} {}", row.duration_s, row.flags)
+    let rate = match row.flag_value("commits_per_s") {
+        Some(rate) => format!("{rate:.0} transactions/s"),
+        None => format!("{:.0} records/s", row.records_per_s),
+    };
+    format!("{label}: {rate} in {:.2} s{p99}, {status} {}", row.duration_s, row.flags)
 }
 
 /// Returns the order of the rows in a repeat, so that drift in the machine's speed does not always hit the same rows.

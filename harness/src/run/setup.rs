@@ -21,6 +21,7 @@ pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {
     let mut words = variant.clone();
     words.extend((task.case.nodes > 1).then(|| "cluster".to_owned()));
     words.extend(matches!(task.case.kind, Kind::ReadCold | Kind::ReadWarm).then(|| "read".to_owned()));
+    words.extend((task.case.kind == Kind::Compaction).then(|| "compaction".to_owned()));
     let dir = env.tools.systems_dir.as_deref();
     let mut settings = match best_raw {
         Some(table) => table.clone(),
@@ -47,6 +48,7 @@ pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {
         retention_bytes: task.case.retention_bytes,
         segment_bytes: task.case.segment_bytes(),
         security_dir: task.case.has_tls.then(|| env.bench_dir.join("security")),
+        usage: task.case.usage,
     })
 }
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use walrus_drivers::Setup;
+use walrus_drivers::{Setup, Usage};
 
 use crate::error::{RunError, check_stop};
 use crate::plan::profile::natural_deployment;
@@ -100,6 +100,7 @@ fn setup(env: &Env, system: &str, trial: Trial, dir: &Path) -> Result<Setup, Run
         retention_bytes: None,
         segment_bytes: None,
         security_dir: None,
+        usage: Usage::Plain,
     })
 }
 

@@ -79,10 +79,11 @@ impl WarmServers {
         setup.data_dir = running.data_dir.path().to_owned();
         setup.endpoint = Some(server.endpoint().to_owned());
         let started = Instant::now();
-        if running.rehearsed.is_empty() {
+        let is_transactional = task.case.kind == Kind::Transactions;
+        if running.rehearsed.insert(if is_transactional { "transactions" } else { "small requests" }.to_owned()) {
             self.warm_up.rehearse(system, server, &self.warm_up.small_requests(system, setup, &task.load))?;
         }
-        let own = self.warm_up.own_load(system, setup, &task.load)?;
+        let own = self.warm_up.own_load(system, setup, task)?;
         running.warmed_s = 0.0;
         if running.rehearsed.insert(own.key()) {
             self.warm_up.rehearse(system, server, &[own])?;

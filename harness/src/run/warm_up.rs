@@ -11,12 +11,13 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use walrus_drivers::{Server, Setup, System};
+use walrus_drivers::{Server, Setup, System, Usage};
 
 use crate::error::{RunError, check_stop};
 use crate::host::jit::{self, Jit};
 use crate::host::{cores, proc};
 use crate::run::watch::{WORKER_TIMEOUT, wait_ready};
+use crate::run::{Task, compaction};
 use crate::worker::process::Worker;
 use crate::worker::protocol::{Event, Job, Load, Spec};
 
@@ -46,6 +47,8 @@ pub struct WarmUp {
 pub struct Part {
     spec: Spec,
     command: Option<Vec<String>>,
+    /// The bytes to compact after the load, if the row compacts.
+    compacted_bytes: Option<u64>,
 }
 
 impl Part {
@@ -53,7 +56,7 @@ impl Part {
         setup.topics = (0..setup.topics.len().min(10)).map(|topic| format!("warm-{name}-{topic}")).collect();
         let payload_bytes = load.rate_per_s.is_none().then(|| ROUND_BYTES / u64::from(setup.replicas()));
         let load = Load { payload_bytes, has_ramp: false, quiet_per_s: None, kill_at_s: None, ..load };
-        Part { spec: spec(system, setup, Job::Load(load)), command: None }
+        Part { spec: spec(system, setup, Job::Load(load)), command: None, compacted_bytes: None }
     }
 
     /// Returns a text that is equal for parts that apply the same load.
@@ -73,16 +76,26 @@ impl WarmUp {
         if self.window_s > 0.0 { 2.0 * ROUND_BYTES as f64 } else { 0.0 }
     }
 
-    /// Returns the row's own load, shortened to one round and without faults.
-    pub fn own_load(self, system: &dyn System, setup: &Setup, load: &Load) -> Result<Part, RunError> {
-        let load = Load { seconds: Some(self.window_s), ..load.clone() };
-        Ok(Part { command: system.worker_command(setup)?, ..Part::new(system, setup.clone(), load, "own") })
+    /// Returns the row's own load, shortened to one round and without faults. A compaction is rehearsed in full.
+    pub fn own_load(self, system: &dyn System, setup: &Setup, task: &Task) -> Result<Part, RunError> {
+        let load = Load { seconds: Some(self.window_s), ..task.load.clone() };
+        let mut part = Part { command: system.worker_command(setup)?, ..Part::new(system, setup.clone(), load, "own") };
+        if let Some((_, bytes)) = task.case.compacted() {
+            (part.spec.job, part.compacted_bytes) = (Job::Load(task.load.clone()), Some(bytes));
+        }
+        Ok(part)
     }
 
     /// Returns clients that send and fetch few records at a time. Code that runs once per request takes minutes to
     /// become hot with large batches, and seconds with these. A server that will serve many rows meets all kinds of
-    /// client at once, so that it compiles its code only once.
+    /// client at once, so that it compiles its code only once. Transactions are small requests already, and run
+    /// code that the other clients do not reach.
     pub fn small_requests(self, system: &dyn System, setup: &Setup, load: &Load) -> Vec<Part> {
+        let seconds = Some(SMALL_WINDOWS * self.window_s);
+        if matches!(setup.usage, Usage::Transactions { .. }) {
+            let setup = Setup { usage: Usage::Transactions { ids: 2 }, ..setup.clone() };
+            return vec![Part::new(system, setup, Load { seconds, ..load.clone() }, "transactions")];
+        }
         let is_failover = load.kill_at_s.is_some();
         let part = |word: &str, partitions: u32| {
             let topics = if partitions > 1 { 1 } else { setup.nodes.max(2) };
@@ -95,11 +108,12 @@ impl WarmUp {
                 settings: toml::Table::new(),
                 retention_bytes: None,
                 segment_bytes: None,
+                usage: Usage::Plain,
                 ..setup.clone()
             };
             let load = Load {
                 record_bytes: load.record_bytes,
-                seconds: Some(SMALL_WINDOWS * self.window_s),
+                seconds,
                 // Keyed producers always linger, so only a fixed rate makes them send many requests.
                 rate_per_s: (partitions > 1).then_some(KEYED_PER_S),
                 tail: !is_failover,
@@ -122,7 +136,7 @@ impl WarmUp {
         let started = Instant::now();
         let mut is_warm = self.window_s <= 0.0;
         while !is_warm && started.elapsed().as_secs_f64() < self.s_max {
-            is_warm = round(server, parts)?.is_none_or(|pct| pct <= QUIET_PCT);
+            is_warm = round(system, server, parts)?.is_none_or(|pct| pct <= QUIET_PCT);
             let topics = parts.iter().flat_map(|part| part.spec.setup.topics.clone()).collect();
             remove_topics(system, &Setup { topics, ..parts[0].spec.setup.clone() })?;
         }
@@ -131,7 +145,7 @@ impl WarmUp {
 }
 
 /// Runs one round, and returns the compiler's percentage of the server's CPU time.
-fn round(server: &dyn Server, parts: &[Part]) -> Result<Option<f64>, RunError> {
+fn round(system: &dyn System, server: &dyn Server, parts: &[Part]) -> Result<Option<f64>, RunError> {
     let spawn = |part: &Part| Worker::spawn(&part.spec, part.command.clone());
     let mut workers: Vec<Worker> = parts.iter().map(spawn).collect::<Result<_, _>>()?;
     for worker in &workers {
@@ -146,6 +160,9 @@ fn round(server: &dyn Server, parts: &[Part]) -> Result<Option<f64>, RunError> {
     workers.iter_mut().try_for_each(|worker| worker.send("go"))?;
     for worker in &workers {
         while !matches!(worker.receive(WORKER_TIMEOUT, "warming up the server")?, Event::Drained(_)) {}
+    }
+    if let [Part { spec, compacted_bytes: Some(bytes), .. }] = parts {
+        return Ok(compaction::compact(system, &spec.setup, server, *bytes, None)?.1.jit_pct);
     }
     Ok(jit.busiest_pct())
 }

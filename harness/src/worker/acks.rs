@@ -92,7 +92,7 @@ impl AckTracker {
 }
 
 /// Appends `start..end`, merging it with the last range if they are adjacent.
-fn push(ranges: &mut Ranges, start: u64, end: u64) {
+pub(super) fn push(ranges: &mut Ranges, start: u64, end: u64) {
     match ranges.last_mut() {
         Some(last) if last.1 == start => last.1 = end,
         _ if start < end => ranges.push((start, end)),

@@ -52,6 +52,7 @@ pub mod crash_trial;
 mod follow;
 pub mod histogram;
 mod inspect;
+pub mod keys;
 pub mod load;
 pub mod process;
 pub mod protocol;
@@ -144,6 +145,14 @@ fn run_job(spec: &Spec, session: &dyn Session, opening: Instant) -> Result<(), W
         Job::Read { records, threads, passes } => {
             let drained = read::measure(&spec.setup, session, *records, *threads, *passes)?;
             send_event(&Event::Drained(Box::new(drained)))?;
+            settle(session)
+        }
+        Job::Compact => {
+            if ready()? {
+                let started = Instant::now();
+                session.start_compaction()?;
+                send_event(&Event::Settled { seconds: started.elapsed().as_secs_f64() })?;
+            }
             settle(session)
         }
         Job::Remove => {

@@ -47,6 +47,8 @@ pub enum Job {
         /// How often everything is read.
         passes: u32,
     },
+    /// After `go`, turn compaction on for the topics of the setup.
+    Compact,
     /// Remove the topics of the setup from the running server.
     Remove,
     /// After a crash, write one record to each topic and verify the surviving records.
@@ -115,7 +117,7 @@ pub enum Event {
     Ramped,
     /// The last acknowledgement has arrived (or the last record was read).
     Drained(Box<Drained>),
-    /// The response to `settle`.
+    /// The response to `settle`, and the end of a `compact` or `remove` job.
     Settled {
         /// Seconds that it took.
         seconds: f64,
@@ -163,7 +165,7 @@ pub struct Drained {
     /// The records that verification must find (load jobs only).
     #[serde(default, rename = "claims")]
     pub acked_sets: Vec<AckedSet>,
-    /// Latency distribution of the acknowledged records, as pairs of percentile (0–100) and µs.
+    /// Latency distribution of the acknowledged records (or of the commits), as pairs of percentile (0–100) and µs.
     #[serde(default)]
     pub latency_us: Vec<(f64, f64)>,
     /// After `kill_at_s` or the ramp, the longest time that a producer's topic went without an acknowledgement.

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use walrus_drivers::{Consumer, DriverError, Session, Setup};
 
+use super::keys::Keys;
 use super::write::sample;
 use super::{SAMPLE_EVERY, WorkerError, ready};
 use crate::worker::load::Progress;
@@ -47,7 +48,8 @@ where
     })
 }
 
-/// Reads every topic to its end and checks it against the acknowledged records.
+/// Reads every topic to its end and checks it against the acknowledged records. Of those, a compacted topic
+/// must hold the last one of each key.
 pub(super) fn verify(
     setup: &Setup,
     session: &dyn Session,
@@ -56,11 +58,14 @@ pub(super) fn verify(
     kept_min: Option<u64>,
 ) -> Result<Verification, WorkerError> {
     let names = setup.partition_names();
+    let keys = Keys::of(setup);
+    let survivors = keys.map(|keys| [keys.survivors(&acked_sets[0])]);
+    let acked_sets = survivors.as_ref().map_or(acked_sets, |survivors| survivors);
     let (found, all) = mpsc::channel();
     for_each_topic(names.len(), threads, |topic| {
         let read = |is_trimmed| {
             let verifier = TopicVerifier::new(Assignment::of(setup), topic, &names[topic], acked_sets);
-            read_topic(session, topic, verifier, is_trimmed)
+            read_topic(session, topic, verifier, keys, is_trimmed)
         };
         let verification = match kept_min {
             None => read(false)?.finish(),
@@ -89,6 +94,7 @@ fn read_topic(
     session: &dyn Session,
     topic: usize,
     mut verifier: TopicVerifier,
+    keys: Option<Keys>,
     is_trimmed: bool,
 ) -> Result<TopicVerifier, DriverError> {
     let mut consumer = session.consumer(topic, false)?;
@@ -96,7 +102,8 @@ fn read_topic(
     loop {
         let complete = verifier.is_complete() || is_trimmed && verifier.is_complete_after_retention();
         let wait = if complete { EXTRA_WAIT } else { FETCH_WAIT };
-        if consumer.fetch(wait, &mut |record| _ = verifier.accept(record))? > 0 {
+        let mut accept = |record: &[u8]| _ = verifier.accept(keys.map_or(record, |keys| keys.value(record)));
+        if consumer.fetch(wait, &mut accept)? > 0 {
             last_record_at = Instant::now();
         } else if complete || last_record_at.elapsed() > IDLE_TIMEOUT {
             return Ok(verifier);

@@ -1,12 +1,12 @@
 //! Runs loads and their verification against an in-memory broker that can misbehave.
 #![allow(clippy::unwrap_used)]
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use walrus_drivers::{Ack, Consumer, DriverError, GroupMember, Producer, Session, Setup};
+use walrus_drivers::{Ack, Consumer, DriverError, GroupMember, KEY_BYTES, Producer, Session, Setup, Usage};
 
 use super::protocol::Load;
 use super::record::{Checker, Header, Pool, RecordBytes};
@@ -29,6 +29,8 @@ enum Fault {
     Invent,
     /// Stores a record in the wrong partition too.
     Misplace,
+    /// Keeps the records of all aborted transactions.
+    KeepAborted,
 }
 
 #[derive(Default)]
@@ -61,7 +63,7 @@ impl Broker {
         if is_due {
             self.fault_at.store(usize::MAX, Ordering::Relaxed);
             match self.fault {
-                Fault::None => {}
+                Fault::None | Fault::KeepAborted => {}
                 Fault::Lose => _ = log.records.pop_back(),
                 Fault::Alter => log.records[last][40] ^= 1,
                 Fault::Reorder => log.held = log.records.pop_back(),
@@ -89,7 +91,7 @@ impl Session for Broker {
     }
 
     fn producer(&self, _id: u32) -> Result<Box<dyn Producer + '_>, DriverError> {
-        Ok(Box::new(Writer { broker: self, sent: Vec::new() }))
+        Ok(Box::new(Writer { broker: self, sent: Vec::new(), transaction: None }))
     }
 
     fn consumer(&self, topic: usize, _at_end: bool) -> Result<Box<dyn Consumer + '_>, DriverError> {
@@ -109,11 +111,16 @@ impl Session for Broker {
 struct Writer<'a> {
     broker: &'a Broker,
     sent: Vec<Ack>,
+    /// The partitions and records of the open transaction.
+    transaction: Option<Vec<(usize, Vec<u8>)>>,
 }
 
 impl Producer for Writer<'_> {
     fn send(&mut self, topic: usize, first_sequence: u64, record: &[u8]) -> Result<(), DriverError> {
-        self.broker.append(topic, record);
+        match &mut self.transaction {
+            Some(records) => records.push((topic, record.to_vec())),
+            None => self.broker.append(topic, record),
+        }
         self.sent.push(Ack { first_sequence, count: 1, ok: true });
         Ok(())
     }
@@ -124,6 +131,19 @@ impl Producer for Writer<'_> {
     }
 
     fn flush(&mut self) -> Result<(), DriverError> {
+        Ok(())
+    }
+
+    fn begin_transaction(&mut self) -> Result<(), DriverError> {
+        self.transaction = Some(Vec::new());
+        Ok(())
+    }
+
+    fn end_transaction(&mut self, commit: bool) -> Result<(), DriverError> {
+        let records = self.transaction.take().unwrap();
+        if commit || self.broker.fault == Fault::KeepAborted {
+            records.iter().for_each(|(topic, record)| self.broker.append(*topic, record));
+        }
         Ok(())
     }
 }
@@ -159,16 +179,22 @@ impl Consumer for Reader<'_> {
     }
 }
 
-/// Writes a keyed topic with retention. Returns what the groups found, and what reading back found.
-fn run(groups: u32, fault: Fault, fault_at: usize, kept: usize) -> (Verification, Verification) {
-    let setup: Setup = serde_json::from_value(serde_json::json!({
+fn setup() -> Setup {
+    serde_json::from_value(serde_json::json!({
         "data_dir": "", "topics": ["t"], "partitions": PARTITIONS, "retention_bytes": (KEPT - 8) * SIZES.max,
         "tier": "memory", "producers": 2, "one_in_flight": false, "in_flight_bytes": 10_000, "variant": [],
         "settings": {}, "tools": {},
     }))
-    .unwrap();
-    let broker =
-        Broker { partitions: Default::default(), fault, fault_at: fault_at.into(), kept, members: Default::default() };
+    .unwrap()
+}
+
+fn broker(fault: Fault, fault_at: usize, kept: usize) -> Broker {
+    Broker { partitions: Default::default(), fault, fault_at: fault_at.into(), kept, members: Default::default() }
+}
+
+/// Writes a keyed topic with retention. Returns what the groups found, and what reading back found.
+fn run(groups: u32, fault: Fault, fault_at: usize, kept: usize) -> (Verification, Verification) {
+    let (setup, broker) = (setup(), broker(fault, fault_at, kept));
     let payload_bytes = Some((WRITTEN * PARTITIONS * SIZES.max) as u64);
     let load = Load { record_bytes: SIZES, payload_bytes, groups, seconds: Some(60.0), ..Load::default() };
     let drained = write::run(&setup, &broker, &load, || Ok(true)).unwrap();
@@ -208,4 +234,45 @@ fn reading_back_finds_faults_in_the_retained_records() {
     assert_eq!(stored(Fault::Alter).altered, 1);
     assert_eq!(stored(Fault::Reorder).reordered, 1);
     assert_eq!(stored(Fault::Invent).never_sent, 1);
+}
+
+#[test]
+fn only_the_records_of_committed_transactions_count_and_may_be_read() {
+    let stored = |fault| {
+        let setup = Setup { usage: Usage::Transactions { ids: 1 }, retention_bytes: None, ..setup() };
+        let broker = broker(fault, 0, usize::MAX);
+        // The time is up at once. Producer 0 aborts its first transaction, and each producer ends with a commit.
+        let load = Load { record_bytes: SIZES, seconds: Some(0.0), ..Load::default() };
+        let drained = write::run(&setup, &broker, &load, || Ok(true)).unwrap();
+        assert_eq!((drained.records, drained.rejected), (2 * PARTITIONS as u64, 0));
+        read::verify(&setup, &broker, &drained.acked_sets, 2, None).unwrap()
+    };
+    let correct = stored(Fault::None);
+    assert_eq!((correct.verdict(), correct.unacked_stored), (Ok(()), 0));
+    assert_eq!(stored(Fault::KeepAborted).unacked_stored, PARTITIONS as u64);
+}
+
+#[test]
+fn a_compacted_topic_must_hold_exactly_the_last_value_of_each_key() {
+    type Log = VecDeque<Vec<u8>>;
+    let stored = |change: fn(&mut Log, Vec<u8>)| {
+        let usage = Usage::Compaction { records: 1000 };
+        let setup = Setup { usage, producers: 1, partitions: 1, retention_bytes: None, ..setup() };
+        let broker = broker(Fault::None, 0, usize::MAX);
+        let load = Load { record_bytes: SIZES, payload_bytes: Some(1100 * SIZES.max as u64), ..Load::default() };
+        let drained = write::run(&setup, &broker, &load, || Ok(true)).unwrap();
+        {
+            let log = &mut broker.partitions[0].lock().unwrap().records;
+            let (overwritten, mut keys) = (log[0].clone(), HashSet::new());
+            *log = log.drain(..).rev().filter(|record| keys.insert(record[..KEY_BYTES].to_vec())).collect();
+            log.make_contiguous().reverse();
+            change(log, overwritten);
+        }
+        let found = read::verify(&setup, &broker, &drained.acked_sets, 1, None).unwrap();
+        (found.records, found.missing, found.unacked_stored, found.altered)
+    };
+    assert_eq!(stored(|_, _| {}), (200, 0, 0, 0));
+    assert_eq!(stored(|log, _| _ = log.pop_front()), (199, 1, 0, 0));
+    assert_eq!(stored(VecDeque::push_front), (201, 0, 1, 0));
+    assert_eq!(stored(|log, _| log[0][KEY_BYTES - 1] ^= 1), (200, 1, 0, 1), "a value under another key");
 }

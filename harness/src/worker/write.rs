@@ -5,9 +5,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
-use walrus_drivers::{DriverError, Session, Setup};
+use walrus_drivers::{DriverError, Session, Setup, Usage};
 
 use super::follow::Followers;
+use super::keys::Keys;
 use super::ramp::{Observation, Ramp, Step, Totals, WAIT_S_MAX};
 use super::{SAMPLE_EVERY, SAMPLE_OFTEN, WorkerError, send_event};
 use crate::host::proc;
@@ -114,6 +115,9 @@ impl<'a> Job<'a> {
         let Job { setup, load, .. } = self;
         let work = || -> Result<Option<ProducerResult>, DriverError> {
             let mut producer = self.session.producer(id)?;
+            if let Some(keys) = Keys::of(setup) {
+                producer = keys.prepend(producer);
+            }
             let ack_log = load.ack_log.as_deref().map(|path| AckLog::open(path, id)).transpose();
             let ack_log = ack_log.map_err(|source| DriverError::Io { what: "opening the ack log".into(), source })?;
             let pauses_after = load.kill_at_s.or(load.has_closed_ramp().then_some(0.0)).map(Duration::from_secs_f64);
@@ -131,6 +135,9 @@ impl<'a> Job<'a> {
                 ((!setup.one_in_flight).then_some(setup.in_flight_bytes), &self.progress[id as usize]);
             let result = match quiet.or(self.schedule(*start)) {
                 Some(schedule) => producer_loop.run_open(producer.as_mut(), &schedule, limit, progress),
+                None if matches!(setup.usage, Usage::Transactions { .. }) => {
+                    producer_loop.run_transactions(producer.as_mut(), limit, progress)
+                }
                 None => producer_loop.run_closed(producer.as_mut(), window, limit, progress),
             };
             result.inspect_err(|_| limit.abort()).map(Some)

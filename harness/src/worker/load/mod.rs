@@ -7,6 +7,7 @@ pub mod ack_log;
 mod limit;
 mod open_loop;
 mod pauses;
+mod transactions;
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
