@@ -169,6 +169,7 @@ const SECTIONS: &[(&str, &str)] = &[
     ("walrus_topic_records_in_total", "Topics and groups"),
     ("walrus_topics", "Partitions and replication"),
     ("walrus_disk_size_bytes", "Storage"),
+    ("walrus_compaction_dirty_bytes", "Compaction"),
     ("walrus_raft_term", "Raft"),
     ("walrus_balance_handovers_total", "Balancing"),
     ("walrus_connection_buffer_bytes", "Memory and process"),

@@ -9,9 +9,11 @@
 //! rewrite [      1'     ]     [    4'   ]                 swapped in one at a time, oldest first
 //! ```
 //!
-//! *Invariant:* a record is removed only if it was aborted, if it is an expired tombstone, or if a later committed record
-//! with its key is fsynced on a write quorum. A pass may end after any step. `tla/Compaction.tla` specifies the protocol,
-//! [`rewrite`](super::lifecycle::rewrite) replaces the files, and `docs/decisions/016-compaction.md` gives the reasons.
+//! *Invariant:* a record is removed only if it was aborted, if it is an expired tombstone, or if a later committed
+//! record with its key is fsynced on a write quorum. A pass may end after any step.
+//!
+//! `tla/Compaction.tla` specifies the protocol, [`rewrite`](super::lifecycle::rewrite) replaces the files, and
+//! `docs/decisions/016-compaction.md` gives the reasons.
 
 mod key_map;
 mod mapper;

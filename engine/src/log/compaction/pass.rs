@@ -12,6 +12,7 @@ use walrus_common::platform::{exec, random};
 use walrus_common::records::kafka::{self, Header};
 use walrus_common::types::Offset;
 use walrus_metadata::state::Cleaned;
+use walrus_metadata::state::segment_spec::record_bytes;
 
 use super::Cleaner;
 use super::key_map::KEYS_MAX;
@@ -139,8 +140,8 @@ impl Pass<'_> {
         Ok(exec::block_in_place(|| mapper.finish()))
     }
 
-    /// Replaces the segments oldest first, so that a marker or a tombstone outlives the records that depend on it. Returns
-    /// the size of the outputs.
+    /// Replaces the segments oldest first, so that a marker or a tombstone outlives the records that depend on it.
+    /// Returns the size of the outputs.
     async fn replace_all(&mut self, mut inputs: Vec<Input>, mut rewriter: Rewriter) -> Result<u64, BrokerError> {
         if injected_bugs::is_on(Bug::SwappedNewestFirst) {
             inputs.reverse();
@@ -164,7 +165,7 @@ impl Pass<'_> {
             }
             rewriter.fill_to(input.offsets.end);
             self.write(&mut rewriter, &mut output).await?;
-            output_bytes += self.claim.swap(output).await?;
+            output_bytes += record_bytes(self.claim.swap(output).await?);
             self.cleaner.counts.lock().input_bytes += input_bytes;
         }
         Ok(output_bytes)
@@ -239,7 +240,7 @@ fn batches_in(read: &Read, offsets: Range<Offset>) -> Vec<(Header, &[u8])> {
 }
 
 /// Passes batches to `add` and removes them from the front of `batches`, until none is left or `add` returns false.
-/// Repeats a batch for which `add` needs a larger decoder. The decoder is released on return, because producers need it.
+/// Repeats a batch for which `add` needs a larger decoder. Releases the decoder on return, because producers need it.
 pub(super) async fn feed(
     decoders: &Decoders,
     batches: &mut &[(Header, &[u8])],

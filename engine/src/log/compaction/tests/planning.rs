@@ -87,18 +87,20 @@ fn segments_are_merged_if_they_fit_are_adjacent_and_do_not_expire_by_age() {
 
 proptest! {
     #[test]
-    fn frequent_passes_delay_a_tombstone_a_little_and_never_hasten_it(pauses in prop::collection::vec(1..20u64, 1..400)) {
+    fn frequent_passes_delay_tombstones_a_little_and_hasten_none(pauses in prop::collection::vec(1..20u64, 1..400)) {
         const RETENTION_MS: u64 = 1000;
         let (mut cleaned, mut mapped_at_ms, mut now_ms) = (Vec::<Cleaned>::new(), Vec::new(), 0);
         for pause_ms in pauses {
             now_ms += pause_ms;
-            let expired = cleaned.iter().rfind(|pass| now_ms - pass.at_ms >= RETENTION_MS).map_or(Offset(0), |pass| pass.end);
+            let expired = cleaned.iter().rfind(|pass| now_ms - pass.at_ms >= RETENTION_MS);
+            let expired = expired.map_or(Offset(0), |pass| pass.end);
             prop_assert!(mapped_at_ms[..expired.0 as usize].iter().all(|at_ms| now_ms - at_ms >= RETENTION_MS));
             if let Some(oldest) = cleaned.first() {
                 prop_assert!(now_ms - mapped_at_ms[oldest.end.0 as usize - 1] < RETENTION_MS + 20);
             }
             mapped_at_ms.push(now_ms);
-            cleaned = cleaned_after(&cleaned, expired, Cleaned { end: Offset(mapped_at_ms.len() as u64), at_ms: now_ms }, true);
+            let pass = Cleaned { end: Offset(mapped_at_ms.len() as u64), at_ms: now_ms };
+            cleaned = cleaned_after(&cleaned, expired, pass, true);
             prop_assert!(cleaned.len() <= CLEANED_MAX && cleaned.is_sorted_by_key(|pass| pass.end));
             prop_assert!(cleaned.windows(2).all(|pair| pair[1].at_ms - pair[0].at_ms < RETENTION_MS / 4));
         }

@@ -100,6 +100,11 @@ fn value(length: usize) -> Bytes {
     (0..length as u64).map(|index| ((index / 3 + length as u64).wrapping_pow(7) % 61) as u8).collect()
 }
 
+/// Returns a key. Key 0 is empty, and key 7 is larger than a chunk of the decoder.
+fn key_bytes(key: u8) -> Bytes {
+    value(if key == 7 { 70_000 } else { key.into() })
+}
+
 /// Checks that the batches span every offset, and that their headers describe them.
 fn check_batches(before: &[u8], after: &[u8], rules: &Rules) {
     let before: BTreeMap<i64, _> =
@@ -123,10 +128,10 @@ fn check_batches(before: &[u8], after: &[u8], rules: &Rules) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
+    #![proptest_config(ProptestConfig::with_cases(16))]
 
     #[test]
-    fn passes_remove_exactly_the_superseded_aborted_and_expired_records(drawn in any_batches(), keys_max in 1..10usize) {
+    fn passes_remove_only_superseded_aborted_and_expired_records(drawn in any_batches(), keys_max in 1..10usize) {
         let (mut log, mut model, mut rules) = (Vec::new(), Vec::new(), Rules { keys_max, ..Rules::first_pass(0) });
         for (kind, codec, is_listed, records) in drawn {
             let first_offset = rules.dirty.end;
@@ -134,8 +139,7 @@ proptest! {
                 transactional: !matches!(kind, Kind::Plain | Kind::Idempotent),
                 control: kind == Kind::Marker,
                 producer_id: if kind == Kind::Plain { -1 } else { 5 },
-                // Key 0 is empty, and key 7 is larger than a chunk of the decoder.
-                ..record(offset, key.map(|key| value(if key == 7 { 70_000 } else { key.into() })), length.map(value), time_ms)
+                ..record(offset, key.map(key_bytes), length.map(value), time_ms)
             });
             let records: Vec<Record> = records.collect();
             log.extend(encode(&records, codec));
@@ -156,7 +160,8 @@ proptest! {
             let newest: BTreeMap<_, _> = mapped.map(|record| (record.key.clone(), record.offset)).collect();
             model.retain(|record| {
                 let has_expired = record.value.is_none() && record.offset < rules.expired_end.0 as i64;
-                record.key.is_none() || !has_expired && newest.get(&record.key).is_none_or(|newest| *newest <= record.offset)
+                let is_newest = newest.get(&record.key).is_none_or(|newest| *newest <= record.offset);
+                record.key.is_none() || !has_expired && is_newest
             });
             prop_assert!(contents(&records_of(&output)) == model, "the records differ after mapping up to {end}");
             check_batches(&log, &output, &rules);

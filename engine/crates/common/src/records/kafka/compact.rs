@@ -121,8 +121,8 @@ pub struct Thinner {
 }
 
 impl Thinner {
-    /// Appends a batch to `out` that has the same codec and only the records whose offset deltas pass `keep`. There must
-    /// be at least one, and [`for_each_key`] must have accepted the batch.
+    /// Appends a batch to `out` that has the same codec and only the records whose offset deltas pass `keep`. There
+    /// must be at least one, and [`for_each_key`] must have accepted the batch.
     ///
     /// Fails and leaves `out` unchanged if the batch exceeds the decoder's limits, or would grow by more than
     /// [`GROWTH_BYTES_MAX`].
@@ -171,8 +171,8 @@ impl Thinner {
         let totals = input.filter.totals;
         drop(input);
         if codec == ZSTD {
-            // The library's encoder is much younger than its decoder, and the original is about to be deleted. The frame
-            // has a checksum of its content.
+            // The library's encoder is much younger than its decoder, and the original is about to be deleted. The
+            // frame has a checksum of its content.
             io::copy(&mut decoder.open(codec, &out[start..], usize::MAX), &mut io::sink())?;
         }
         Ok(totals)
