@@ -24,6 +24,8 @@ pub(crate) fn write_all(shared: &Shared, segments: &[Arc<Inner>]) {
         }
         match write(segment, count) {
             Ok(()) => ended.lock().push(segment.spec.uid),
+            // A segment that was deleted in the meantime needs no footer.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => segment.end_footer(FooterState::Failed),
             // No data is lost: without a footer, the next open rebuilds the index by scanning.
             Err(error) => {
                 tracing::warn!(segment = %segment.spec.uid, %error, "failed to write the segment footer");
