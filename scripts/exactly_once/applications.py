@@ -89,8 +89,8 @@ class Application:
         if self.process and self.process.poll() is not None:
             raise Failure(f"{self.name} exited with status {self.process.returncode}")
 
-    def recovery(self) -> str:
-        """Describes how the application recovered from its own crash. Raises Failure if it did not."""
+    def recovery(self, results: int) -> str:
+        """Describes how the application recovered from a crash after `results` results, or raises Failure."""
         raise NotImplementedError
 
 
@@ -123,11 +123,13 @@ class Streams(Application):
         self.log_start = self.log.stat().st_size if self.log.exists() else 0
         super().start()
 
-    def recovery(self) -> str:
+    def recovery(self, results: int) -> str:
         restored = sum(map(int, re.findall(rb"^restored (\d+) records", self.log.read_bytes()[self.log_start:], re.M)))
         if not restored:
             raise Failure("streams restored nothing from its changelog")
-        return f"restored {restored} records from the changelog"
+        if restored >= results:
+            raise Failure(f"the changelog was not compacted: streams restored {restored} records for {results} results")
+        return f"restored {restored} records from the compacted changelog"
 
 
 class Connect(Application):
@@ -194,7 +196,7 @@ class Connect(Application):
             if part["state"] == "FAILED":
                 raise Failure(f"the connector or one of its tasks failed: {part['trace'].splitlines()[0]}")
 
-    def recovery(self) -> str:
+    def recovery(self, results: int) -> str:
         return "resumed from its config and offset topics"
 
 
@@ -218,7 +220,7 @@ class Flink(Application):
     def arguments(self) -> list[str]:
         return [INPUT, OUTPUT, self.address]
 
-    def recovery(self) -> str:
+    def recovery(self, results: int) -> str:
         if not self.checkpoint:
             raise Failure("flink left no checkpoint to resume from")
         return f"resumed from checkpoint {self.checkpoint.name}"

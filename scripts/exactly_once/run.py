@@ -170,10 +170,11 @@ class Run:
     def crash_application(self) -> None:
         self.wait("an open transaction", self.freeze_in_transaction)
         self.say("killing the application in a transaction")
+        results = self.output.counts.total()
         self.application.kill()
         self.application.start()
         self.wait_for_progress()
-        self.say(self.application.recovery())
+        self.say(self.application.recovery(results))
 
     def count_output(self, isolation: str) -> int:
         with closing(Output(self.application.address, self.application.expected, isolation)) as output:
@@ -239,8 +240,8 @@ def main() -> int:
     options = parser.parse_args()
     # The nodes run in sessions of their own, so they would outlive a process that is terminated without cleanup.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
-    # The nodes check `segment.ms` at this interval.
-    os.environ["WALRUS_RETENTION_CHECK_MS"] = "1000"
+    # The nodes check `segment.ms` and start compaction at this interval.
+    os.environ["WALRUS_MONITOR_CHECK_MS"] = "1000"
     failed = False
     for name in [options.only] if options.only else APPLICATIONS:
         directory = options.work.resolve() / name
