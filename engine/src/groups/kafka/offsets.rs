@@ -27,8 +27,7 @@ impl Coordinator {
         self.state
             .change(|state, now| {
                 match (member, state.group(name, now)) {
-                    (Some(member), Ok(group)) => self.check_commit(group, member, &offsets, now)?,
-                    (Some(_), Err(error)) => return Err(error),
+                    (Some(member), group) => self.check_commit(group.ok(), member, &offsets, now)?,
                     (None, Ok(group)) if !group.has_no_members() => return Err(GroupError::UnknownMember),
                     (None, _) => {}
                 }
@@ -47,14 +46,19 @@ impl Coordinator {
             .await
     }
 
-    /// Checks that a member may commit these offsets.
+    /// Checks that a member may commit these offsets. `group` is `None` if it does not exist.
     pub(super) fn check_commit<T>(
         &self,
-        group: &mut Group,
+        group: Option<&mut Group>,
         (member_id, instance_id, generation): (&str, Option<&str>, i32),
         offsets: &[(TopicPartition, T)],
         now: Instant,
     ) -> Result<(), GroupError> {
+        // With `group.protocol=consumer`, librdkafka sends a member id even if it assigns its partitions manually.
+        if generation < 0 && group.as_ref().is_none_or(|group| group.has_no_members()) {
+            return Ok(());
+        }
+        let group = group.ok_or(GroupError::UnknownMember)?;
         let Some(incremental) = &group.incremental else { return group.check(member_id, instance_id, generation, now) };
         self.log.metadata.view(|metadata| {
             let partitions = offsets.iter().filter_map(|(at, _)| Some((metadata.topics.get(&at.topic)?.id, at.index)));

@@ -158,7 +158,7 @@ impl Coordinator {
                     return Err(GroupError::Transaction(VerifyError::NotInTransaction));
                 }
                 if let Some(member) = member {
-                    self.check_commit(state.group(name, now)?, member, &offsets, now)?;
+                    self.check_commit(state.group(name, now).ok(), member, &offsets, now)?;
                 }
                 let (mut events, mut growth) = (Vec::new(), 0);
                 for (partition, offset) in &offsets {

@@ -160,6 +160,18 @@ fn an_older_epoch_may_commit_only_what_the_member_has_owned_since() {
 }
 
 #[test]
+fn a_consumer_with_a_member_id_but_no_epoch_commits_only_while_the_group_has_no_members() {
+    let broker = start(|_| {});
+    let (mut manual, mut member) = (Consumer::new(&broker, "manual"), Consumer::new(&broker, "member"));
+    assert_eq!(manual.commit(1, 0, 9), UNKNOWN_MEMBER_ID);
+    assert_eq!([manual.commit(-1, 0, 9), manual.commit(-1, 1, 9)], [0, 0], "the first commit creates the group");
+    member.wait_for(2);
+    assert_eq!([manual.commit(-1, 0, 9), member.commit(-1, 0, 9)], [UNKNOWN_MEMBER_ID, STALE_MEMBER_EPOCH]);
+    member.leave(-1);
+    assert_eq!(manual.commit(-1, 0, 9), 0);
+}
+
+#[test]
 fn a_member_that_does_not_revoke_in_time_is_evicted_despite_its_heartbeats() {
     let broker = start(|_| {});
     let (mut a, mut b) = revoking(&broker, 200);
