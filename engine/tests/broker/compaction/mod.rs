@@ -10,10 +10,11 @@ use bytes::Bytes;
 use kafka_protocol::records::Compression;
 use walrus_common::platform::clock::now_ms;
 use walrus_testkit::eventually;
-use walrus_testkit::frames::alter_request;
+use walrus_testkit::frames::{alter_request, call};
 use walrus_testkit::keyed::{Row, keyed_batch, read_rows};
+use walrus_testkit::text::RawClient;
 
-use crate::kafka::client::Client;
+use crate::kafka::client::{Client, fetch_request};
 use crate::support::TestBroker;
 
 /// Starts a broker with the topic `t`, which is not compacted yet and whose segments have this many records.
@@ -55,8 +56,16 @@ fn write_at(client: &mut Client, records: &[&str], time_ms: i64) {
 }
 
 fn rows_from(client: &mut Client, offset: i64) -> Vec<Row> {
-    let mut fetch = |offset| Some(client.fetch("t", offset, 0)).filter(|fetched| fetched.error_code != 6);
-    read_rows(offset, |offset| eventually("the partition has a leader", || fetch(offset)))
+    let address = client.raw.stream.peer_addr().expect("is connected");
+    let mut fetch = |offset| {
+        let Ok(mut response) = call(&mut client.raw.stream, &fetch_request("t", offset, 0), 11) else {
+            // The broker closes the connection if a file is replaced while it sends a response from it.
+            *client = Client::over(RawClient::connect(address));
+            return None;
+        };
+        Some(response.responses.remove(0).partitions.remove(0)).filter(|fetched| fetched.error_code != 6)
+    };
+    read_rows(offset, |offset| eventually("the leader answers", || fetch(offset)))
 }
 
 fn offsets(client: &mut Client) -> Vec<i64> {

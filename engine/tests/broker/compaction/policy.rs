@@ -4,7 +4,7 @@ use kafka_protocol::messages::DeleteRecordsRequest;
 use kafka_protocol::messages::delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic};
 use kafka_protocol::records::Compression;
 use walrus_testkit::eventually;
-use walrus_testkit::frames::name;
+use walrus_testkit::frames::{name, produce_request};
 use walrus_testkit::keyed::{Table, keyed_batch};
 use walrus_testkit::process::Broker;
 use walrus_testkit::text::{RawClient, append_body};
@@ -82,7 +82,11 @@ fn records_without_a_key_are_rejected_but_older_ones_are_kept() {
     compact(&mut client);
     for compression in [Compression::None, Compression::Gzip] {
         let batch = keyed_batch(&[(Some("k"), Some("v")), (None, Some("v"))], compression, None, 1);
-        eventually("the batch gets INVALID_RECORD", || client.produce("t", batch.clone()).error_code == 87);
+        let response = eventually("the batch gets INVALID_RECORD", || {
+            let mut response = client.call(&produce_request("t", batch.clone(), -1), 8);
+            Some(response.responses.remove(0).partition_responses.remove(0)).filter(|it| it.error_code == 87)
+        });
+        assert!(response.error_message.is_some_and(|text| text.contains("needs a key")));
     }
     for request in [b"PUT t new".to_vec(), append_body("t", &[b"new"])] {
         let reply = text.call(request);

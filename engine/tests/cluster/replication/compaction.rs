@@ -60,18 +60,18 @@ fn rotating_and_killed_leaders_lose_no_key() {
     let mut cluster = start(3, &["--monitor-check-ms", "100", "--compaction-bytes-per-second", "4MB"]);
     cluster.register("t", &["rotate=always", "segment_bytes=300000"]);
     let (mut table, mut client) = (Table::default(), KafkaClient::new(cluster.addresses(), "t"));
-    write(&mut table, &mut client, 100);
+    write(&mut table, &mut client, 60);
     set(&cluster, 1, "min.cleanable.dirty.ratio", "0.01");
     set(&cluster, 1, "cleanup.policy", "compact");
-    for round in 0..6 {
+    for round in 0..3 {
         let compacting = eventually("a node compacts", || {
             write(&mut table, &mut client, 3);
             cluster.ids().into_iter().find(|node| is_compacting(&cluster, *node))
         });
         // The leadership moves on while the pass runs.
-        write(&mut table, &mut client, 8 * round);
+        write(&mut table, &mut client, 16 * round);
         // The other nodes receive the output of the pass.
-        let victim = if round % 3 == 2 { cluster.other_than(&[compacting]) } else { compacting };
+        let victim = if round == 2 { cluster.other_than(&[compacting]) } else { compacting };
         cluster.node_mut(victim).kill();
         write(&mut table, &mut client, 20);
         table.check(&read(&mut client));

@@ -70,6 +70,8 @@ struct PartitionAppend {
     /// The append, until it has completed.
     accepted: Option<(Arc<Partition>, Accepted)>,
     code: Code,
+    /// Which of the topic's rules the batch has violated. The code alone does not tell.
+    message: Option<Arc<str>>,
     /// Offset of the first record, or −1 if the batch was rejected.
     base_offset: i64,
     /// The timestamp that the records were given, or −1 if they keep the producer's.
@@ -78,7 +80,7 @@ struct PartitionAppend {
 
 impl PartitionAppend {
     fn rejected(index: i32, code: Code) -> Self {
-        PartitionAppend { index, accepted: None, code, base_offset: -1, append_time_ms: -1 }
+        PartitionAppend { index, accepted: None, code, message: None, base_offset: -1, append_time_ms: -1 }
     }
 
     fn poll_complete(&mut self, cx: &mut Context<'_>, log: &Arc<Log>) -> Poll<()> {
@@ -271,6 +273,7 @@ impl Connection {
                         append_time_ms: accepted.append_time_ms.map_or(-1, |time_ms| time_ms as i64),
                         accepted: Some((partition, accepted)),
                         code: Code::None,
+                        message: None,
                         base_offset,
                     });
                 }
@@ -279,6 +282,7 @@ impl Connection {
                         index,
                         accepted: None,
                         code: Code::None,
+                        message: None,
                         base_offset: offset.0 as i64,
                         append_time_ms: -1,
                     });
@@ -319,7 +323,11 @@ impl Connection {
             self.leader_deadline.expire(Instant::now());
         }
         tracing::debug!(partition, %rejection, "rejected a record batch");
-        PartitionAppend::rejected(index, rejection.kind.into())
+        let mut rejected = PartitionAppend::rejected(index, rejection.kind.into());
+        if matches!(rejection.kind, ErrorKind::InvalidRecord | ErrorKind::InvalidTimestamp) {
+            rejected.message = Some(Arc::clone(&rejection.text));
+        }
+        rejected
     }
 }
 
@@ -396,6 +404,7 @@ impl Reply {
             error_code: partition.code,
             base_offset: partition.base_offset,
             log_append_time_ms: partition.append_time_ms,
+            error_message: partition.message.as_deref(),
             ..Default::default()
         });
         let responses = self.topics.iter().map(|(name, count)| TopicProduceResponse {
