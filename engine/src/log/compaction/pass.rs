@@ -154,11 +154,12 @@ impl Pass<'_> {
             }
             let (mut output, mut input_bytes) = (self.claim.open_output(input.number).await?, 0);
             rewriter.begin(input.offsets.start);
+            let opened_at_ms = input.opened_at_ms;
             loop {
                 self.copy(&input, &mut rewriter, &mut output).await?;
                 input_bytes += input.bytes;
-                let bytes = output.bytes() + rewriter.out.len() as u64;
-                match inputs.next_if(|next| plan::may_merge(&self.claim.config, input.offsets.end, bytes, next)) {
+                let (end, bytes) = (input.offsets.end, output.bytes() + rewriter.out.len() as u64);
+                match inputs.next_if(|next| plan::may_merge(&self.claim.config, opened_at_ms, end, bytes, next)) {
                     Some(next) => input = next,
                     None => break,
                 }
@@ -167,6 +168,10 @@ impl Pass<'_> {
             self.write(&mut rewriter, &mut output).await?;
             output_bytes += record_bytes(self.claim.swap(output).await?);
             self.cleaner.counts.lock().input_bytes += input_bytes;
+        }
+        if let Some(offset) = rewriter.first_undecodable {
+            let partition = &self.partition.name;
+            tracing::warn!(%partition, %offset, "failed to decode a batch; keeping it and all later tombstones");
         }
         Ok(output_bytes)
     }

@@ -35,13 +35,16 @@ pub(super) struct Input {
     pub(super) offsets: Range<Offset>,
     /// The size of its batches.
     pub(super) bytes: u64,
+    pub(super) opened_at_ms: u64,
+    pub(super) sealed_at_ms: u64,
 }
 
 impl Input {
     fn of(segment: &SegmentInfo) -> Option<Self> {
-        let Phase::Sealed { count, bytes, .. } = segment.phase else { return None };
+        let Phase::Sealed { count, bytes, at_ms: sealed_at_ms } = segment.phase else { return None };
         let offsets = segment.base_offset..segment.base_offset + count;
-        Some(Input { number: segment.number, offsets, bytes: record_bytes(bytes) })
+        let SegmentInfo { number, opened_at_ms, .. } = *segment;
+        Some(Input { number, offsets, bytes: record_bytes(bytes), opened_at_ms, sealed_at_ms })
     }
 }
 
@@ -81,7 +84,7 @@ pub(super) fn plan(
         Reason::DirtyRatio
     } else if end > start && settings.max_lag_ms.is_some_and(is_late) {
         Reason::MaxLag
-    } else if expired_end > info.first_offset() {
+    } else if are_tombstones_due(info, settings.delete_retention_ms, clock) {
         Reason::ExpiredTombstones
     } else {
         return None;
@@ -98,6 +101,17 @@ fn old_enough_end(info: &PartitionInfo, lag_ms: u64, clock: &WallClock) -> Offse
     let ended = SealTimes::of(info, now_ms, lag_ms).ended.into_iter();
     let old = ended.take_while(|(_, sealed_ms)| now_ms.saturating_sub(*sealed_ms) >= lag_ms);
     old.last().map_or(Offset(0), |(end, _)| end)
+}
+
+/// Returns true if expired tombstones justify a pass: all have expired, or some did half the retention time ago.
+///
+/// A pass rewrites the whole partition, and the tombstones that it maps cause another one. If each earlier pass caused
+/// its own, a burst of passes would repeat in every retention period for as long as keys are deleted.
+fn are_tombstones_due(info: &PartitionInfo, retention_ms: u64, clock: &WallClock) -> bool {
+    let cleaned = &info.compaction.cleaned;
+    let have_all_expired = cleaned.last().is_some_and(|last| last.end == expired_end(cleaned, retention_ms, clock));
+    let age_ms = if have_all_expired { retention_ms } else { retention_ms.saturating_add(retention_ms / 2) };
+    expired_end(cleaned, age_ms, clock) > info.first_offset()
 }
 
 /// Returns the end of the last pass whose tombstones have expired.
@@ -128,9 +142,11 @@ pub(super) fn cleaned_after(
     cleaned
 }
 
-/// Returns true if an output of `output_bytes` that ends at `end` may also replace the segment `next`.
-pub(super) fn may_merge(config: &TopicConfig, end: Offset, output_bytes: u64, next: &Input) -> bool {
+/// Returns true if an output of `output_bytes` that ends at `end` may also replace the segment `next`. Its first input
+/// was opened at `opened_at_ms`.
+pub(super) fn may_merge(config: &TopicConfig, opened_at_ms: u64, end: Offset, output_bytes: u64, next: &Input) -> bool {
     let fits = output_bytes + next.bytes <= record_bytes(config.effective_segment_bytes());
-    // Retention deletes whole segments, so each merge would postpone the deletion of the older records.
-    fits && next.offsets.start == end && config.effective_retention_ms().is_none()
+    // Retention deletes whole segments, so a merge postpones the deletion of the older records.
+    let is_brief = |step_ms| next.sealed_at_ms.abs_diff(opened_at_ms) <= step_ms;
+    fits && next.offsets.start == end && config.retention_step_ms().is_none_or(is_brief)
 }

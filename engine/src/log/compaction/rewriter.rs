@@ -22,6 +22,9 @@ pub(super) struct Rewriter {
     mapped: Mapped,
     /// The tombstones below this offset have expired.
     expired_end: Offset,
+    /// The offset of the first batch that could not be decoded. A client may still read it, so the tombstones after it
+    /// do not expire: they may delete its keys.
+    pub(super) first_undecodable: Option<Offset>,
     /// The sorted offsets of the batches that the producer state lists.
     listed: Vec<Offset>,
     /// The offset after the last batch that was encoded.
@@ -36,8 +39,8 @@ pub(super) struct Rewriter {
 impl Rewriter {
     pub(super) fn new(mapped: Mapped, expired_end: Offset, listed: Vec<Offset>) -> Self {
         assert!(expired_end <= mapped.range.start, "only a tombstone that an earlier pass has mapped can expire");
-        let (next, out, kept, thinner) = Default::default();
-        Rewriter { mapped, expired_end, listed, next, out, kept, thinner }
+        let (first_undecodable, next, out, kept, thinner) = Default::default();
+        Rewriter { mapped, expired_end, first_undecodable, listed, next, out, kept, thinner }
     }
 
     /// Starts an output at `base_offset`.
@@ -100,7 +103,7 @@ impl Rewriter {
     /// Finds the records of a committed batch that remain, and returns their number. A batch that cannot be decoded
     /// remains whole.
     fn select(&mut self, header: &Header, batch: &[u8], permit: &mut DecoderPermit) -> io::Result<u64> {
-        let Rewriter { mapped, expired_end, kept, .. } = self;
+        let Rewriter { mapped, expired_end, first_undecodable, kept, .. } = self;
         let Range { start, end } = offsets_of(header);
         kept.clear();
         let is_regular = mapped.irregular.as_ref().is_none_or(|other| end <= other.start || other.end <= start);
@@ -111,7 +114,7 @@ impl Rewriter {
         }
         let decoded = for_each_key(header, batch, permit.decoder(), &mapped.hasher, |record| {
             let offset = start + u64::from(record.delta);
-            let has_expired = record.is_tombstone && offset < *expired_end;
+            let has_expired = record.is_tombstone && offset < *expired_end && first_undecodable.is_none();
             if record.key.is_none_or(|key| !has_expired && !mapped.keys.supersedes(Digest::of(&key), offset)) {
                 kept.insert(record.delta);
             }
@@ -119,7 +122,10 @@ impl Rewriter {
         match decoded {
             Ok(()) => Ok(kept.len),
             Err(error) if permit.needs_upgrade() => Err(error),
-            Err(_) => Ok(header.visible_count()),
+            Err(_) => {
+                first_undecodable.get_or_insert(start);
+                Ok(header.visible_count())
+            }
         }
     }
 }

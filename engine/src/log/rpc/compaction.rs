@@ -3,6 +3,7 @@
 //! *Invariant:* an output is written only through a handle that was registered while the chain named the output. The
 //! reconciler changes the chain first, and then adopts or abandons that handle, so a delayed request leaves no file.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,15 +15,18 @@ use super::messages::ReplicaResponse;
 use super::store_batches;
 use crate::log::Log;
 
-/// An output must leave this many bytes free, so that it does not fill the disk for producers.
-const HEADROOM_BYTES: u64 = 4 << 20;
+/// An output must leave as many bytes free as it has, within these bounds. A large one thus stops long before producers
+/// find the disk full, and a small one can still free space on a disk that is almost full.
+const HEADROOM_BYTES: RangeInclusive<u64> = 4 << 20..=256 << 20;
 /// How long a request waits for an fsync before it tells the caller to ask again.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Appends batches to the local replica of an output. Blocks.
 pub(super) fn write(log: &Log, spec: SegmentSpec, batches: &Bytes) -> Result<ReplicaResponse, BatchError> {
+    let output_bytes = log.replicas.get(spec.uid).map_or(0, |output| output.segment.size_bytes());
+    let headroom_bytes = output_bytes.clamp(*HEADROOM_BYTES.start(), *HEADROOM_BYTES.end());
     // 0 means that the free space is unknown.
-    let is_full = (1..HEADROOM_BYTES + batches.len() as u64).contains(&log.store.free_bytes());
+    let is_full = (1..headroom_bytes + batches.len() as u64).contains(&log.store.free_bytes());
     if let Some(error) = log.store.health().write_error().or(is_full.then_some(StoreError::DiskFull)) {
         return Err(error.into());
     }

@@ -154,10 +154,14 @@ impl TopicConfig {
     /// Returns the age at which a segment rolls over. The default is a fraction of the retention time, and at most
     /// a week with the policy `compact`.
     pub fn effective_segment_ms(&self) -> Option<u64> {
-        self.segment_ms.or_else(|| {
-            let for_retention = self.effective_retention_ms().map(|kept_ms| (kept_ms / SEGMENTS_KEPT_MIN).max(1));
-            for_retention.into_iter().chain(self.has_compact_policy().then_some(COMPACTED_SEGMENT_MS)).min()
-        })
+        let for_compaction = || self.has_compact_policy().then_some(COMPACTED_SEGMENT_MS);
+        self.segment_ms.or_else(|| self.retention_step_ms().into_iter().chain(for_compaction()).min())
+    }
+
+    /// Returns how much time a segment may span without delaying the deletion of its first records too long, or `None`
+    /// if no records expire by age.
+    pub fn retention_step_ms(&self) -> Option<u64> {
+        self.effective_retention_ms().map(|kept_ms| (kept_ms / SEGMENTS_KEPT_MIN).max(1))
     }
 
     /// Returns the settings as they are shown to an operator: with the values in effect for new segments.

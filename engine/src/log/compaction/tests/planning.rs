@@ -77,12 +77,24 @@ fn expired_tombstones_cause_one_pass_in_an_idle_partition() {
 }
 
 #[test]
-fn segments_are_merged_if_they_fit_are_adjacent_and_do_not_expire_by_age() {
+fn the_tombstones_of_a_burst_of_passes_expire_together() {
+    let due_from = |minutes: [u64; 3]| {
+        let mut info = partition(40);
+        let pass = |(minute, end)| Cleaned { end: Offset(end), at_ms: minute * MINUTE_MS };
+        info.compaction.cleaned = minutes.into_iter().zip([20, 30, 40]).map(pass).collect();
+        (10..99).find(|minute| due(&info, SETTINGS, 40, *minute).is_some())
+    };
+    assert_eq!([due_from([5, 6, 7]), due_from([5, 6, 14])], [Some(17), Some(20)]);
+}
+
+#[test]
+fn segments_are_merged_if_they_fit_are_adjacent_and_expire_at_about_the_same_time() {
     let config = TopicConfig { segment_bytes: DATA_START + 250, ..fixtures::topic_config(3) };
-    let next = Input { number: 2, offsets: Offset(10)..Offset(20), bytes: 100 };
-    assert!(may_merge(&config, Offset(10), 150, &next));
-    assert!(!may_merge(&config, Offset(10), 151, &next) && !may_merge(&config, Offset(9), 0, &next));
-    assert!(!may_merge(&TopicConfig { retention_ms: Some(1), ..config }, Offset(10), 0, &next));
+    let next = Input { number: 2, offsets: Offset(10)..Offset(20), bytes: 100, opened_at_ms: 900, sealed_at_ms: 1000 };
+    assert!(may_merge(&config, 0, Offset(10), 150, &next));
+    assert!(!may_merge(&config, 0, Offset(10), 151, &next) && !may_merge(&config, 0, Offset(9), 0, &next));
+    let expiring = TopicConfig { retention_ms: Some(1600), ..config };
+    assert_eq!([799, 800].map(|opened_at_ms| may_merge(&expiring, opened_at_ms, Offset(10), 0, &next)), [false, true]);
 }
 
 proptest! {

@@ -184,6 +184,19 @@ fn a_batch_that_cannot_be_decoded_remains_and_supersedes_nothing() {
 }
 
 #[test]
+fn a_tombstone_does_not_expire_behind_a_batch_that_cannot_be_decoded() {
+    let keyed = |offset, value| record(offset, Some("k".into()), value, 1);
+    let mut broken = encode(&[keyed(1, Some(value(9)))], 0);
+    // The header claims a second record.
+    (broken[26], broken[60]) = (1, 2);
+    seal(&mut broken);
+    let log = [encode(&[keyed(0, None)], 0), broken, encode(&[keyed(3, None)], 0)].concat();
+    let rules = Rules { dirty: Offset(4)..Offset(4), expired_end: Offset(4), ..Rules::first_pass(4) };
+    let counts: Vec<u64> = kafka::batches(&compact(&log, rules).0).map(|(header, _)| header.visible_count()).collect();
+    assert_eq!(counts, [0, 2, 1]);
+}
+
+#[test]
 fn a_batch_with_more_keys_than_can_wait_is_mapped_entirely() {
     let keyed = |offset: i64| record(offset, Some((offset % 40_000).to_string().into()), Some(Bytes::new()), 1);
     let log = encode(&(0..70_000).map(keyed).collect::<Vec<_>>(), 0);
