@@ -20,13 +20,15 @@ impl IncrementalGroup {
         &mut self,
         name: &str,
         (request, matches): (&Heartbeat, Option<&Matches>),
-        (context, topics): (&Context, Topics<'_>),
+        (context, topics): (&Context, &dyn Topics),
         now: Instant,
     ) -> Result<Vec<Event>, GroupError> {
         let (id, known_id) = (&request.member_id, self.identify(request)?.cloned());
-        if self.members.contains_key(id) {
+        if let Some(member) = self.members.get(id) {
+            let owns_all = request.owned.as_ref().map(|all| member.stored.assigned.keys().all(|it| all.contains(it)));
             self.update_session(id, |session| {
                 (session.expires, session.connection) = (now + context.session, request.connection);
+                session.has_confirmed = owns_all.unwrap_or(session.has_confirmed);
             });
         }
         if request.epoch == LEAVE_EPOCH {
@@ -43,7 +45,7 @@ impl IncrementalGroup {
         let has_subscribed = known.is_none_or(|known| known.stored.subscription != next.subscription);
         if has_subscribed {
             // The next target may be a second away, and the member must not get a topic that it has dropped.
-            let ids: BTreeSet<_> = next.subscription.topics().filter_map(|it| Some(topics(it)?.id)).collect();
+            let ids: BTreeSet<_> = next.subscription.topics().filter_map(|it| Some(topics.find(it)?.id)).collect();
             next.target.retain(|(topic, _)| ids.contains(topic));
         }
         if request.epoch == JOIN_EPOCH {
@@ -53,6 +55,10 @@ impl IncrementalGroup {
         }
         if request.owned.as_ref().is_some_and(|owned| !next.revoking.keys().any(|it| owned.contains(it))) {
             next.revoking.clear();
+        }
+        if known.is_some_and(|known| !known.session.has_confirmed) {
+            // If a topic is deleted before the member has looked up its id, librdkafka sees no change to acknowledge.
+            next.revoking.retain(|(topic, _), _| !topics.is_deleted(*topic));
         }
         let replaces = known_id.as_ref().filter(|known_id| *known_id != id);
         if let Some(known) = known.filter(|_| replaces.is_none()) {

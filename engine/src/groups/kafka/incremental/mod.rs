@@ -72,8 +72,12 @@ struct TopicInfo {
     last_id: PartitionId,
 }
 
-/// Finds a topic by name.
-type Topics<'a> = &'a dyn Fn(&str) -> Option<TopicInfo>;
+/// The cluster's topics, as far as this node knows them.
+trait Topics {
+    fn find(&self, name: &str) -> Option<TopicInfo>;
+    /// Returns true if the topic with this id has existed, and no longer does.
+    fn is_deleted(&self, id: PartitionId) -> bool;
+}
 
 struct Member {
     stored: StoredMember,
@@ -93,6 +97,8 @@ struct Session {
     first_trusted: ConnectionNumber,
     /// The connection on which the current assignment was sent.
     sent_on: Option<ConnectionNumber>,
+    /// The member has reported that it owns all of its assigned partitions.
+    has_confirmed: bool,
     /// What the member's pattern was last matched against.
     matched_at: Option<MatchVersion>,
 }
@@ -138,6 +144,7 @@ impl IncrementalGroup {
             connection: ConnectionNumber::default(),
             first_trusted: context.first_connection,
             sent_on: None,
+            has_confirmed: false,
             matched_at: None,
         };
         let mut session = before.as_ref().map_or(new, |(_, session)| *session);
@@ -145,6 +152,7 @@ impl IncrementalGroup {
         session.revoke_by = (!stored.revoking.is_empty()).then_some(revoke_by);
         if let Some((before, _)) = before {
             session.sent_on.take_if(|_| before.assigned != stored.assigned);
+            session.has_confirmed &= stored.assigned.keys().all(|partition| before.assigned.contains_key(partition));
             session.matched_at.take_if(|_| before.subscription.pattern != stored.subscription.pattern);
         }
         self.deadlines.insert((session.deadline(), id.clone()));

@@ -28,7 +28,7 @@ impl IncrementalGroup {
     pub(super) fn retarget(
         &mut self,
         name: &str,
-        (context, topics): (&Context, Topics<'_>),
+        (context, topics): (&Context, &dyn Topics),
         now: Instant,
     ) -> Result<Vec<Event>, GroupError> {
         let is_recent = |time: Option<Instant>| time.is_some_and(|time| now < time + ASSIGN_INTERVAL);
@@ -37,7 +37,7 @@ impl IncrementalGroup {
         }
         self.checked_at = Some(now);
         let existing: BTreeMap<&String, TopicInfo> =
-            self.subscribers.keys().filter_map(|topic| Some((topic, topics(topic)?))).collect();
+            self.subscribers.keys().filter_map(|topic| Some((topic, topics.find(topic)?))).collect();
         let partitions = PartitionsVersion {
             count: existing.values().map(|topic| u64::from(topic.partitions)).sum(),
             highest_id: existing.values().map(|topic| topic.last_id.0).max().unwrap_or(0),

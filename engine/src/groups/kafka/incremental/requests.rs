@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use walrus_common::types::PartitionId;
 
 use super::pattern::{MatchVersion, Matches, TopicFilter};
 use super::{IncrementalDescription, IncrementalGroup, JOIN_EPOCH, TopicInfo, Topics};
@@ -57,9 +58,9 @@ impl Coordinator {
         filter: TopicFilter<'_>,
     ) -> Result<HeartbeatReply, GroupError> {
         let matches = self.match_pattern(name, request, filter).await?;
-        let (request_and_matches, topics) = ((request, matches.as_ref()), |topic: &str| self.topic(topic));
+        let request_and_matches = (request, matches.as_ref());
         let is_new = loop {
-            let admitted = self.state.change(|state, now| state.admit(name, request_and_matches, &topics, now));
+            let admitted = self.state.change(|state, now| state.admit(name, request_and_matches, self, now));
             if let Some(is_new) = admitted.await? {
                 break is_new;
             }
@@ -70,14 +71,24 @@ impl Coordinator {
         let mut is_first_step = true;
         loop {
             let advanced = self.state.change(|state, now| {
-                let topics = is_first_step.then_some(&topics as Topics<'_>);
+                let topics = is_first_step.then_some(self as &dyn Topics);
                 state.advance(name, request_and_matches, is_new, topics, now)
             });
-            if let Some(reply) = advanced.await? {
+            if let Some(reply) = advanced.await.inspect_err(|_| self.forget_response(name, &request.member_id))? {
                 return Ok(reply);
             }
             is_first_step = false;
         }
+    }
+
+    /// Makes the member's next response repeat its assignment. An error has replaced one that may have carried it.
+    fn forget_response(&self, name: &str, id: &str) {
+        self.state.peek(|state| {
+            let group = state.groups.get_mut(name).and_then(|group| group.incremental.as_mut());
+            if let Some(member) = group.and_then(|group| group.members.get_mut(id)) {
+                member.session.sent_on = None;
+            }
+        });
     }
 
     /// Returns the topics that match the member's pattern, or `None` if those that it has recorded are current.
@@ -109,17 +120,6 @@ impl Coordinator {
             .transpose()
     }
 
-    fn topic(&self, name: &str) -> Option<TopicInfo> {
-        self.log.metadata.view(|metadata| {
-            let topic = metadata.topics.get(name)?;
-            Some(TopicInfo {
-                id: topic.id,
-                partitions: topic.partitions.len() as u32,
-                last_id: *topic.partitions.last()?,
-            })
-        })
-    }
-
     /// Handles `ConsumerGroupDescribe` for one group. A classic group counts as unknown.
     pub async fn describe_incremental(&self, name: &str) -> Result<IncrementalDescription, GroupError> {
         let describe = |state: &mut State, _| {
@@ -134,6 +134,23 @@ impl Coordinator {
     }
 }
 
+impl Topics for Coordinator {
+    fn find(&self, name: &str) -> Option<TopicInfo> {
+        self.log.metadata.view(|metadata| {
+            let topic = metadata.topics.get(name)?;
+            Some(TopicInfo {
+                id: topic.id,
+                partitions: topic.partitions.len() as u32,
+                last_id: *topic.partitions.last()?,
+            })
+        })
+    }
+
+    fn is_deleted(&self, id: PartitionId) -> bool {
+        self.log.metadata.view(|metadata| metadata.has_assigned(id) && metadata.partition_by_id(id).is_none())
+    }
+}
+
 impl State {
     /// Returns the events that admit a heartbeat, and whether they create its member. If members have expired, returns
     /// the events that evict those and `None` instead, and must be called again.
@@ -141,7 +158,7 @@ impl State {
         &mut self,
         name: &str,
         (request, matches): (&Heartbeat, Option<&Matches>),
-        topics: Topics<'_>,
+        topics: &dyn Topics,
         now: Instant,
     ) -> Result<(Vec<Event>, Option<bool>), GroupError> {
         let is_classic = self.group(name, now).is_ok_and(|it| it.incremental.is_none() && !it.has_no_members());
@@ -167,7 +184,7 @@ impl State {
         name: &str,
         (request, matches): (&Heartbeat, Option<&Matches>),
         is_new: bool,
-        topics: Option<Topics<'_>>,
+        topics: Option<&dyn Topics>,
         now: Instant,
     ) -> Result<(Vec<Event>, Option<HeartbeatReply>), GroupError> {
         let group = self.groups.get_mut(name).and_then(|group| group.incremental.as_deref_mut());

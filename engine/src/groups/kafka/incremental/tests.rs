@@ -19,6 +19,18 @@ struct Client {
     connection: ConnectionNumber,
 }
 
+struct OneTopic;
+
+impl Topics for OneTopic {
+    fn find(&self, _: &str) -> Option<TopicInfo> {
+        Some(TopicInfo { id: PartitionId(1), partitions: PARTITIONS, last_id: PartitionId(4) })
+    }
+
+    fn is_deleted(&self, _: PartitionId) -> bool {
+        false
+    }
+}
+
 struct World {
     state: State,
     log: Vec<Event>,
@@ -62,12 +74,11 @@ impl World {
     }
 
     fn handle(&mut self, request: &Heartbeat) -> Result<HeartbeatReply, GroupError> {
-        let topics = |_: &str| Some(TopicInfo { id: PartitionId(1), partitions: PARTITIONS, last_id: PartitionId(4) });
         self.now += Duration::from_millis(600);
-        let admitted = self.state.admit(GROUP, (request, None), &topics, self.now)?;
+        let admitted = self.state.admit(GROUP, (request, None), &OneTopic, self.now)?;
         let is_new = self.store(admitted).expect("no member expires");
         loop {
-            let advanced = self.state.advance(GROUP, (request, None), is_new, Some(&topics), self.now)?;
+            let advanced = self.state.advance(GROUP, (request, None), is_new, Some(&OneTopic), self.now)?;
             if let Some(reply) = self.store(advanced) {
                 return Ok(reply);
             }

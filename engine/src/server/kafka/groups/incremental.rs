@@ -70,7 +70,9 @@ impl Connection {
         let session = &self.channel.session;
         let group = sent.group_id.group(session, Operation::Read).map_err(|error| explain(&error))?;
         let topics = sent.subscribed_topic_names.as_ref().map(|names| {
-            names.iter().map(|name| name.topic(session, Operation::Describe).map(str::to_owned)).collect()
+            let checked = names.iter().map(|name| name.topic(session, Operation::Describe).map(str::to_owned));
+            // A name that no topic can have must not keep the member from its other topics.
+            checked.filter(|name| !matches!(name, Err((Code::UnknownTopicOrPartition, _)))).collect()
         });
         let topics: Option<BTreeSet<String>> = Option::<Result<_, ApiError>>::transpose(topics)?;
         if self.channel.broker.log.metadata.level() < Level::INCREMENTAL_GROUPS {

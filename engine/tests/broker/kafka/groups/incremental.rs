@@ -223,6 +223,26 @@ fn a_pattern_follows_new_growing_and_deleted_topics() {
 }
 
 #[test]
+fn a_member_need_not_revoke_a_deleted_topic_that_it_never_reported() {
+    let broker = start(|_| {});
+    let (mut a, mut admin) = (Consumer::new(&broker, "a"), broker.client());
+    assert_eq!((a.heartbeat(), a.partitions()), (0, vec![0, 1]));
+    assert_eq!([admin.call("DELETE t"), admin.call("REGISTER t partitions=3")], ["OK", "OK"]);
+    eventually("the member gets the new topic", || {
+        let assignment = a.client.call(&a.request, 1).assignment;
+        assignment.is_some_and(|it| it.topic_partitions.iter().any(|topic| topic.partitions.len() == 3))
+    });
+}
+
+#[test]
+fn an_impossible_topic_name_does_not_block_a_subscription() {
+    let broker = start(|_| {});
+    let mut a = Consumer::new(&broker, "a");
+    a.request.subscribed_topic_names = Some(vec![name("t/1"), name("t")]);
+    a.wait_for(2);
+}
+
+#[test]
 fn a_group_changes_its_protocol_only_while_it_is_empty_and_keeps_its_offsets() {
     let mut broker = start(|_| {});
     let (mut a, mut classic) = (Consumer::new(&broker, "a"), Member::new(&broker, None));

@@ -15,6 +15,8 @@ use crate::groups::kafka::records::{Assignor, PartitionRef};
 /// Maximum number of partitions that [`balance`] examines. Only large groups whose members have different subscriptions
 /// reach it. They get a valid but less even assignment, and do not block their coordinator.
 const BALANCE_STEPS_MAX: usize = 5_000_000;
+/// [`balance`] remembers a failed search through more partitions than this. The threshold bounds its memory.
+const LONG_SEARCH: usize = 32;
 
 /// A member as the assignors see it.
 pub(super) struct Subscriber<'a> {
@@ -97,15 +99,21 @@ fn balance(members: &[Subscriber<'_>], targets: &mut [Vec<PartitionRef>]) {
     let mut by_load: BTreeSet<(usize, usize)> = targets.iter().map(Vec::len).zip(0..).collect();
     let (mut steps, mut has_moved) = (0, true);
     while std::mem::take(&mut has_moved) {
-        let mut donors = by_load.clone();
+        // Searching a large donor again for each of its moves would use up the steps.
+        let (mut donors, mut failed) = (by_load.clone(), BTreeSet::new());
         while let Some((load, donor)) = donors.pop_last() {
             if steps > BALANCE_STEPS_MAX {
                 return;
             }
             let mut receivers = by_load.iter().take_while(|(smaller, _)| smaller + 2 <= load);
             let found = receivers.find_map(|&(smaller, receiver)| {
+                if failed.contains(&(donor, receiver)) {
+                    steps += 1;
+                    return None;
+                }
                 let position = targets[donor].iter().rposition(|(topic, _)| members[receiver].topics.contains(topic));
                 steps += load - position.unwrap_or(0);
+                failed.extend((position.is_none() && load > LONG_SEARCH).then_some((donor, receiver)));
                 Some((smaller, receiver, position?))
             });
             let Some((smaller, receiver, position)) = found else { continue };

@@ -34,6 +34,14 @@ fn alike(members: usize) -> Vec<BTreeSet<u64>> {
     vec![(0..TOPICS).collect(); members]
 }
 
+#[test]
+fn a_member_that_can_take_nothing_does_not_keep_the_others_uneven() {
+    let (sizes, subscriptions) = ([10_000, 1], [[0, 1].into(), [1].into(), [0].into()]);
+    let before = run(Assignor::Uniform, &sizes, &subscriptions[..2], &Vec::new());
+    let after = run(Assignor::Uniform, &sizes, &subscriptions, &before);
+    assert_eq!(after.iter().map(BTreeSet::len).collect::<Vec<_>>(), [5000, 1, 5000]);
+}
+
 proptest! {
     #[test]
     fn each_subscribed_partition_goes_to_one_subscriber(
