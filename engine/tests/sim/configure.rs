@@ -7,18 +7,15 @@ use kafka_protocol::messages::{IncrementalAlterConfigsResponse, ResponseHeader};
 use kafka_protocol::protocol::Decodable;
 use walrus_common::types::split_partition;
 use walrus_testkit::frames::{alter_request, frame};
+use walrus_testkit::transactions::COMPACTION_SETTINGS;
 
 use crate::client::Client;
 use crate::load::{Shared, pause};
 
-/// Makes passes frequent, and lets tombstones expire during a run.
-const COMPACTED: [(&str, &str); 3] =
-    [("cleanup.policy", "compact"), ("min.cleanable.dirty.ratio", "0.01"), ("delete.retention.ms", "600")];
-
 /// Makes all topics compacted.
 pub async fn compact(shared: &Shared) {
     for topic in &shared.topics {
-        for (setting, value) in COMPACTED {
+        for (setting, value) in COMPACTION_SETTINGS {
             while !alter(shared.any_node(), split_partition(&topic.name).0, setting, Some(value)).await.unwrap_or(false)
             {
                 pause(20, 50).await;

@@ -20,8 +20,8 @@ const BUSY: &str = "busy";
 const IDLE: &str = "idle";
 /// Never written.
 const EMPTY: &str = "empty";
-/// Written in transactions throughout the run.
-const TRANSACTIONAL: [&str; 2] = ["debits", "credits"];
+/// Written in transactions throughout the run. The second is compacted.
+const TRANSACTIONAL: [&str; 2] = ["transfers", "balances"];
 /// With an fsync interval below [`SHORT_FSYNC_INTERVAL_MS`], data of this age has certainly been fsynced.
 const SURELY_FLUSHED: Duration = Duration::from_secs(3);
 const SHORT_FSYNC_INTERVAL_MS: u64 = 1_000;
@@ -54,7 +54,8 @@ impl Report {
 /// Executes `plan`. Returns `None` if the process lacks the required privileges.
 pub fn run(plan: &Plan) -> Option<Report> {
     let flush_interval = plan.flush_interval_ms.to_string();
-    let mut cluster = Cluster::prepare_here(plan.nodes, &["--flush-interval-ms", &flush_interval]);
+    let mut cluster =
+        Cluster::prepare_here(plan.nodes, &["--flush-interval-ms", &flush_interval, "--monitor-check-ms", "500"]);
     for id in cluster.ids() {
         if !cluster.node_mut(id).put_on_machine(DISK) {
             return None;
@@ -70,7 +71,7 @@ pub fn run(plan: &Plan) -> Option<Report> {
     let idle = write_a_little(&cluster);
     let idle_since = Instant::now();
     let busy = Load::start(&cluster, BUSY);
-    let transactional = TransactionalLoad::start(&cluster, &TRANSACTIONAL);
+    let transactional = TransactionalLoad::start(&cluster, &TRANSACTIONAL, TRANSACTIONAL[1]);
     transactional.wait_committed(1);
     let others = (!more_topics.is_empty()).then(|| Load::put_to_each(cluster.addresses(), more_topics));
     let flushed_often = plan.durability == Durability::PageCache && plan.flush_interval_ms < SHORT_FSYNC_INTERVAL_MS;

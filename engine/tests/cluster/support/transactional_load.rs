@@ -13,8 +13,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use walrus_testkit::checker::transactions::{Violation, check};
 use walrus_testkit::cluster::Cluster;
+use walrus_testkit::frames::{alter_request, call};
 use walrus_testkit::history::{Nanos, now};
-use walrus_testkit::transactions::{Clients, Decision, Environment, Partition};
+use walrus_testkit::transactions::{COMPACTION_SETTINGS, Clients, Decision, Environment, Partition};
 use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
 use super::kafka_client::connect;
@@ -29,9 +30,22 @@ pub struct TransactionalLoad {
 }
 
 impl TransactionalLoad {
-    /// Starts the clients of these empty partitions.
-    pub fn start(cluster: &Cluster, partitions: &[&str]) -> Self {
-        let partitions = partitions.iter().map(|name| Partition { name: (*name).to_owned(), ..Partition::default() });
+    /// Starts the clients of these empty partitions. It first turns on compaction for the topic `compacted`, which must
+    /// be one of them. Passes start only every `--monitor-check-ms`.
+    pub fn start(cluster: &Cluster, partitions: &[&str], compacted: &str) -> Self {
+        for (setting, value) in COMPACTION_SETTINGS {
+            let request = alter_request(compacted, setting, Some(value));
+            eventually("the setting is changed", || {
+                let response = call(&mut connect(&cluster.addresses()[0].1).ok()?, &request, 0).ok()?;
+                (response.responses[0].error_code == 0).then_some(())
+            });
+        }
+        let partition = |name: &&str| Partition {
+            name: (*name).to_owned(),
+            is_compacted: *name == compacted,
+            ..Partition::default()
+        };
+        let partitions = partitions.iter().map(partition);
         let stop = Arc::<AtomicBool>::default();
         let environment = Blocking { nodes: cluster.addresses(), rng: Mutex::new(Rng(now())), stop: Arc::clone(&stop) };
         let clients = Arc::new(Clients::new(environment, partitions.collect()));
@@ -47,6 +61,11 @@ impl TransactionalLoad {
         let committed = || self.clients.history().confirmed(Decision::Commit);
         let wanted = committed() + count;
         eventually("transactions are committed", || (committed() >= wanted).then_some(()));
+    }
+
+    /// Waits until a consumer has seen that compaction removes records.
+    pub fn wait_compacted(&self) {
+        eventually("records are compacted away", || (self.clients.history().compacted_away() > 0).then_some(()));
     }
 
     /// Stops the clients and checks their history. All nodes must be running.

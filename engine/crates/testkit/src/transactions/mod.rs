@@ -50,6 +50,10 @@ pub enum Role {
     Consumer(usize),
 }
 
+/// The settings of a compacted topic whose passes are frequent, and whose tombstones expire during a run.
+pub const COMPACTION_SETTINGS: [(&str, &str); 3] =
+    [("cleanup.policy", "compact"), ("min.cleanable.dirty.ratio", "0.01"), ("delete.retention.ms", "600")];
+
 /// Number of transactional ids, and of groups.
 const IDS: usize = 3;
 
