@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::platform::clock::now_ms;
 use walrus_common::types::{NodeId, PartitionId};
 
@@ -146,8 +145,7 @@ impl Coordinator {
         if !is_current {
             return Ok(None);
         }
-        let is_hasty = injected_bugs::is_on(Bug::MarkersBeforeDecision);
-        self.state.confirm(if is_hasty { last.already_committed() } else { last }).await?;
+        self.state.confirm(last).await?;
         let log = &self.shared.log;
         let (local, mut sent) = (by_node.remove(&log.config.node_id).unwrap_or_default(), Vec::new());
         for (node_id, requests) in by_node {

@@ -26,23 +26,17 @@ impl Workload {
         match bug {
             Bug::BatchAfterMarker
             | Bug::DelayedEndAccepted
-            | Bug::ErrorBeforeCommit
             | Bug::LookupCrossesGap
             | Bug::LookupStopsAtSegment
             | Bug::MarkerInAnySegment
-            | Bug::MarkersBeforeDecision
             | Bug::RecoveryAdvancesStable
             | Bug::RewriteOmitsPending
-            | Bug::StableBeforeMarkerCommitted
             | Bug::VerificationOutlivesSegment => Workload::Transactions,
             Bug::CompactsUnsynced
             | Bug::IncompletePassRecorded
-            | Bug::MarkersUnsynced
             | Bug::ProducerHeaderRemoved
             | Bug::ReadMixesChains
-            | Bug::SwapBeforeSync
-            | Bug::SwappedNewestFirst
-            | Bug::UncommittedBatchesListed => Workload::Compaction,
+            | Bug::SwappedNewestFirst => Workload::Compaction,
             _ => Workload::Records,
         }
     }

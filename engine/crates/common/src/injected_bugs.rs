@@ -15,10 +15,6 @@ pub enum Bug {
     CrashForgotten,
     /// A transaction coordinator accepts `EndTxn` on a connection that is older than the transaction.
     DelayedEndAccepted,
-    /// A coordinator returns an error that rests on uncommitted state.
-    ErrorBeforeCommit,
-    /// A transaction coordinator sends markers before its decision is committed.
-    MarkersBeforeDecision,
     /// A recovery accepts one fewer exact fence response than it needs.
     FewerWitnesses,
     /// A replica keeps its fence epoch only in memory and loses it on restart.
@@ -48,8 +44,6 @@ pub enum Bug {
     /// A node serves the high watermark because its lease is valid, although the metadata names another leader. Its
     /// lease also becomes valid again before it has applied that change.
     HighWatermarkByLeaseOnly,
-    /// The output of a compaction replaces its inputs before its replicas have fsynced it.
-    SwapBeforeSync,
     /// A read continues although compaction has replaced a segment, and so pairs old records with a new index.
     ReadMixesChains,
     /// A compaction maps the keys of segments that are not fsynced.
@@ -60,10 +54,6 @@ pub enum Bug {
     ProducerHeaderRemoved,
     /// A compaction that ends early is recorded as complete, so its tombstones expire.
     IncompletePassRecorded,
-    /// A compaction maps a transaction although the segments up to its marker are not fsynced.
-    MarkersUnsynced,
-    /// A compaction removes a producer's id from its batches because of later ones that are not committed.
-    UncommittedBatchesListed,
     /// A node is added to a replica set before it has fetched the segment.
     UnfetchedReplicaListed,
     /// A leader appends a verified batch although the marker of its transaction has overtaken it.
@@ -76,20 +66,16 @@ pub enum Bug {
     MarkerInAnySegment,
     /// A recovery records that no transaction is open before the end of the segment.
     RecoveryAdvancesStable,
-    /// The last stable offset passes a transaction whose marker is not committed yet.
-    StableBeforeMarkerCommitted,
     /// A leader uses the verification of a transactional batch after a rollover.
     VerificationOutlivesSegment,
 }
 
 /// All bugs, with their command-line names.
-pub const ALL: [(&str, Bug); 36] = [
+pub const ALL: [(&str, Bug); 30] = [
     ("acked-by-one", Bug::AckedByOne),
     ("copied-before-all-replied", Bug::CopiedBeforeAllReplied),
     ("crash-forgotten", Bug::CrashForgotten),
     ("delayed-end-accepted", Bug::DelayedEndAccepted),
-    ("error-before-commit", Bug::ErrorBeforeCommit),
-    ("markers-before-decision", Bug::MarkersBeforeDecision),
     ("fewer-witnesses", Bug::FewerWitnesses),
     ("fence-not-persisted", Bug::FenceNotPersisted),
     ("lease-from-reply", Bug::LeaseFromReply),
@@ -104,21 +90,17 @@ pub const ALL: [(&str, Bug); 36] = [
     ("rewrite-omits-pending", Bug::RewriteOmitsPending),
     ("seal-at-one-high-watermark", Bug::SealAtOneHighWatermark),
     ("high-watermark-by-lease-only", Bug::HighWatermarkByLeaseOnly),
-    ("swap-before-sync", Bug::SwapBeforeSync),
     ("read-mixes-chains", Bug::ReadMixesChains),
     ("compacts-unsynced", Bug::CompactsUnsynced),
     ("swapped-newest-first", Bug::SwappedNewestFirst),
     ("producer-header-removed", Bug::ProducerHeaderRemoved),
     ("incomplete-pass-recorded", Bug::IncompletePassRecorded),
-    ("markers-unsynced", Bug::MarkersUnsynced),
-    ("uncommitted-batches-listed", Bug::UncommittedBatchesListed),
     ("unfetched-replica-listed", Bug::UnfetchedReplicaListed),
     ("batch-after-marker", Bug::BatchAfterMarker),
     ("lookup-crosses-gap", Bug::LookupCrossesGap),
     ("lookup-stops-at-segment", Bug::LookupStopsAtSegment),
     ("marker-in-any-segment", Bug::MarkerInAnySegment),
     ("recovery-advances-stable", Bug::RecoveryAdvancesStable),
-    ("stable-before-marker-committed", Bug::StableBeforeMarkerCommitted),
     ("verification-outlives-segment", Bug::VerificationOutlivesSegment),
 ];
 

@@ -85,9 +85,7 @@ async fn listed_batches(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<Op
         (open, chain.last().base_offset, producers.batch_offsets(PRODUCER_IDLE_MAX).collect::<Vec<_>>())
     };
     listed.sort_unstable();
-    if let Some(newest) = listed.last().filter(|newest| **newest >= base_offset)
-        && !injected_bugs::is_on(Bug::UncommittedBatchesListed)
-    {
+    if let Some(newest) = listed.last().filter(|newest| **newest >= base_offset) {
         let committed =
             tokio::time::timeout(log.scaled(COMMIT_TIMEOUT), open.wait_committed(*newest - base_offset + 1));
         committed.await.map_err(|_| not_ready("the latest records are not committed"))??;
@@ -106,7 +104,7 @@ impl Pass<'_> {
     /// value after its old one was removed.
     async fn confirm(&mut self, plan: &Plan) -> Result<(), BrokerError> {
         // A loss anywhere before a transaction's marker would abort it, and the marker may be in any sealed segment.
-        let has_markers = self.claim.info.transactions.is_some() && !injected_bugs::is_on(Bug::MarkersUnsynced);
+        let has_markers = self.claim.info.transactions.is_some();
         let last = plan::inputs_from(&self.claim.info, plan.dirty.end).last().filter(|_| has_markers);
         let end = last.map_or(plan.dirty.end, |last| last.offsets.end);
         if plan.dirty.is_empty()

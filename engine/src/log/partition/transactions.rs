@@ -16,7 +16,6 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::Instant;
-use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::records::kafka::{Decision, Producer};
 use walrus_common::types::Offset;
 use walrus_store::TransactionIndex;
@@ -210,9 +209,8 @@ pub fn try_last_stable_offset(partition: &Partition) -> Option<Offset> {
     };
     let inherited = partition.transactions().inherited(&chain)?;
     let stable = chain.with_open_index(|index, committed| {
-        let decided = if injected_bugs::is_on(Bug::StableBeforeMarkerCommitted) { u64::MAX } else { committed };
-        let earlier = inherited.iter().filter(|(id, _)| index.first_end(**id, decided).is_none());
-        let here = index.open_at(decided).map(|(_, first)| last.base_offset + first);
+        let earlier = inherited.iter().filter(|(id, _)| index.first_end(**id, committed).is_none());
+        let here = index.open_at(committed).map(|(_, first)| last.base_offset + first);
         earlier.map(|(_, (_, first))| *first).chain(here).fold(last.base_offset + committed, Offset::min)
     });
     Some(stable.max(bounds.stable_before).max(chain.first_offset))

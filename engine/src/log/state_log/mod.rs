@@ -16,7 +16,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::Instant;
-use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::platform::clock::now_ms;
 use walrus_common::records::RecordFormat;
 use walrus_common::records::kafka::{self, Entry, RecordBatch};
@@ -264,8 +263,7 @@ impl<S: StateMachine> StateLog<S> {
             }
             self.replay().await?;
         };
-        self.confirm(if injected_bugs::is_on(Bug::ErrorBeforeCommit) { last.already_committed() } else { last })
-            .await?;
+        self.confirm(last).await?;
         Err(error)
     }
 

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::task::JoinSet;
-use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::platform::clock::now_ms;
 use walrus_common::records::{RecordFormat, kafka};
 use walrus_common::types::{NodeId, Offset};
@@ -81,9 +80,7 @@ impl Output {
     pub(super) async fn complete(mut self) -> Result<(Offset, u64, Vec<NodeId>), BrokerError> {
         self.close_batch();
         self.send().await?;
-        if !injected_bugs::is_on(Bug::SwapBeforeSync) {
-            self.replicas.sync(self.end - self.base_offset).await?;
-        }
+        self.replicas.sync(self.end - self.base_offset).await?;
         Ok((self.end, self.file_bytes, self.replicas.nodes))
     }
 

@@ -12,7 +12,6 @@
 //! needed again.
 
 use serde::{Deserialize, Serialize};
-use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::types::{NodeId, Offset, PartitionId, SegmentUid};
 
 use super::{Incarnation, Outcome, PartitionInfo, Phase, Replica, SegmentInfo, State, TopicConfig};
@@ -159,7 +158,7 @@ impl State {
         let incomplete: Vec<NodeId> =
             replicas.iter().map(|replica| replica.node_id).filter(|node_id| !synced.contains(node_id)).collect();
         let is_durable = replicas.len() - incomplete.len() >= self.sync_quorum(&self.topic_of(partition).config);
-        if !is_durable && !injected_bugs::is_on(Bug::SwapBeforeSync) {
+        if !is_durable {
             return None;
         }
         let mut output = SegmentInfo { replicas, incomplete, ..output.clone() };
