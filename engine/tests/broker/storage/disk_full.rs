@@ -45,7 +45,9 @@ fn writes_are_rejected_on_a_full_disk_and_resume_when_space_is_freed() {
 /// Writes 1 MB records until one is rejected with `ERR DiskFull`.
 fn fill_topic(client: &mut RawClient, topic: &str) {
     let body = [format!("PUT {topic} ").into_bytes(), vec![b'x'; 1_000_000]].concat();
-    let rejection = (0..1000).map(|_| client.call(&body)).find(|reply| reply != "OK").expect("the disk is small");
+    // A write that overlaps a slow rollover gets `NotReady`, which a client retries.
+    let is_final = |reply: &String| reply != "OK" && !reply.starts_with("ERR NotReady ");
+    let rejection = (0..1000).map(|_| client.call(&body)).find(is_final).expect("the disk is small");
     assert!(rejection.starts_with("ERR DiskFull "), "{rejection}");
 }
 
