@@ -52,13 +52,19 @@ fn wait_following(cluster: &mut Cluster, after: Option<u64>) {
     });
 }
 
-fn assert_catching_up(cluster: &Cluster) {
-    wait_in_sync(cluster, "t", &[1, 2]);
-    eventually("readiness names the partition", || {
+fn assert_not_ready(cluster: &Cluster) {
+    let reason = eventually("readiness reports the lagging partition", || {
         let (code, reason) = cluster.node(3).admin_get("/readyz")?;
         assert_eq!(code, 503, "node 3 lacks sealed segments");
-        reason.contains("`t`").then_some(())
+        reason.contains("lacks records of 1 partition").then_some(reason)
     });
+    // `/readyz` needs no login, so it must not reveal a topic's name in secure mode.
+    assert_eq!(reason.contains("`t`"), cluster.node(3).security_dir.is_none(), "{reason}");
+}
+
+fn assert_catching_up(cluster: &Cluster) {
+    wait_in_sync(cluster, "t", &[1, 2]);
+    assert_not_ready(cluster);
     let (_, metrics) = cluster.node(3).admin_get("/metrics").expect("responds");
     assert!(metrics.contains("\nwalrus_lagging_partitions 1\n"), "{metrics}");
     assert!(metrics.contains("\nwalrus_under_replicated_partitions 1\n"), "{metrics}");
@@ -105,11 +111,7 @@ fn a_node_that_was_paused_is_not_ready_before_it_has_the_segments_it_missed() {
     });
     cluster.node(3).resume();
     wait_following(&mut cluster, Some(segment));
-    eventually("readiness names the partition", || {
-        let (code, reason) = cluster.node(3).admin_get("/readyz")?;
-        assert_eq!(code, 503, "node 3 lacks sealed segments");
-        reason.contains("`t`").then_some(())
-    });
+    assert_not_ready(&cluster);
 }
 
 #[test]
