@@ -54,9 +54,9 @@ fn many_segments_cost_little_and_do_not_slow_a_rollover() {
 
     for (id, how) in [(2, "SIGTERM"), (3, "SIGKILL")] {
         if how == "SIGTERM" {
-            cluster.node_mut(id).stop()
+            cluster.node_mut(id).stop();
         } else {
-            cluster.node_mut(id).kill()
+            cluster.node_mut(id).kill();
         }
         let began = Instant::now();
         cluster.start_node(id);
