@@ -20,8 +20,8 @@ pub const BUDGET_BYTES: usize = 144 << 20;
 const SMALL_DECODERS: usize = 8;
 /// Enough for the batches that clients send with their default settings.
 const SMALL: DecoderLimits = DecoderLimits { block_bytes: 8 << 20, window_bytes: 1 << 20, output_bytes: 16 << 20 };
-pub(crate) const LARGE: DecoderLimits =
-    DecoderLimits { block_bytes: 64 << 20, window_bytes: 16 << 20, output_bytes: 1 << 30 };
+/// Enough for every batch that the broker accepts.
+pub const LARGE: DecoderLimits = DecoderLimits { block_bytes: 64 << 20, window_bytes: 16 << 20, output_bytes: 1 << 30 };
 
 const _: () = assert!(SMALL_DECODERS * SMALL.memory_bytes() + LARGE.memory_bytes() <= BUDGET_BYTES);
 

@@ -81,7 +81,7 @@ impl MemoryBudget {
     /// Returns a buffer of exactly `length` bytes, if the budget allows it.
     pub fn try_take_exact(self: &Arc<Self>, length: usize) -> Option<Buffer> {
         let reservation = self.try_reserve(length)?;
-        let reused = if length == self.read_bytes { self.lock_free().pop() } else { None };
+        let reused = if length == self.read_bytes { self.free.lock().pop() } else { None };
         // Only new buffers are zeroed. A reused one still holds old data, which reads overwrite.
         Some(Buffer { bytes: reused.unwrap_or_else(|| vec![0; length]), reservation })
     }
@@ -94,10 +94,6 @@ impl MemoryBudget {
         self.overdraft_bytes.compare_exchange(0, bytes, Ordering::Relaxed, Ordering::Relaxed).ok()?;
         let reservation = Reservation { budget: Arc::clone(self), bytes, is_overdraft: true };
         Some(Buffer { bytes: vec![0; bytes], reservation })
-    }
-
-    fn lock_free(&self) -> parking_lot::MutexGuard<'_, Vec<Vec<u8>>> {
-        self.free.lock()
     }
 }
 
@@ -145,7 +141,7 @@ impl Drop for Buffer {
     fn drop(&mut self) {
         let budget = &self.reservation.budget;
         if self.bytes.len() == budget.read_bytes {
-            let mut free = budget.lock_free();
+            let mut free = budget.free.lock();
             if free.len() < FREE_BUFFERS_MAX {
                 free.push(std::mem::take(&mut self.bytes));
             }

@@ -19,6 +19,7 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::{Request, StrBytes};
 use walrus_client::ClientConfig;
+use walrus_engine::config::host_port;
 use walrus_security::Scram;
 
 use connection::Connection;
@@ -31,6 +32,9 @@ pub(crate) const LATEST: i64 = -1;
 
 /// The isolation level that hides open and aborted transactions.
 pub(crate) const READ_COMMITTED: i8 = 1;
+/// The `FindCoordinator` key types.
+const GROUP_KEY: i8 = 0;
+const TRANSACTION_KEY: i8 = 1;
 
 /// Where to send a request.
 #[derive(Debug, Clone, Copy)]
@@ -92,9 +96,7 @@ impl Cluster {
             To::Any => self.retry(|cluster| cluster.call_any(request)),
             To::Node(node) => self.call_node(node, request),
             To::Coordinator(group) => self.retry(|cluster| {
-                let found = cluster.call_any(&FindCoordinatorRequest::default().with_key(text(group)))?;
-                check(found.error_code, found.error_message.as_deref())?;
-                let response = cluster.call_addr(&address(&found.host, found.port), request)?;
+                let response = cluster.call_coordinator(GROUP_KEY, group, request)?;
                 check(coordinator_error(&response), Some("the group's coordinator is unavailable; try again"))?;
                 Ok(response)
             }),
@@ -107,11 +109,18 @@ impl Cluster {
         id: &str,
         request: &R,
     ) -> Result<R::Response, KafkaError> {
-        const TRANSACTION_KEY: i8 = 1;
-        let found =
-            self.call_any(&FindCoordinatorRequest::default().with_key(text(id)).with_key_type(TRANSACTION_KEY))?;
+        self.call_coordinator(TRANSACTION_KEY, id, request)
+    }
+
+    fn call_coordinator<R: Request>(
+        &mut self,
+        key_type: i8,
+        key: &str,
+        request: &R,
+    ) -> Result<R::Response, KafkaError> {
+        let found = self.call_any(&FindCoordinatorRequest::default().with_key(text(key)).with_key_type(key_type))?;
         check(found.error_code, found.error_message.as_deref())?;
-        self.call_addr(&address(&found.host, found.port), request)
+        self.call_addr(&host_port(&found.host, found.port as u16), request)
     }
 
     /// Repeats `attempt` while its error is retriable, for at most the request timeout after its first failure.
@@ -193,7 +202,8 @@ impl Cluster {
             .with_topics(topics.map(|topics| topics.iter().map(named).collect()))
             .with_allow_auto_topic_creation(false);
         let mut response = self.call_any(&request)?;
-        self.nodes = response.brokers.iter().map(|node| (node.node_id.0, address(&node.host, node.port))).collect();
+        self.nodes =
+            response.brokers.iter().map(|node| (node.node_id.0, host_port(&node.host, node.port as u16))).collect();
         for topic in &mut response.topics {
             topic.partitions.sort_by_key(|partition| partition.partition_index);
         }
@@ -278,11 +288,6 @@ pub(crate) fn by_leader(
         }
     }
     Ok(led)
-}
-
-/// Joins a host and a port, with brackets around an IPv6 address.
-pub(crate) fn address(host: &str, port: i32) -> String {
-    if host.contains(':') && !host.starts_with('[') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 /// Returns the error code with which a group response says that the coordinator has moved or is loading, or else 0.

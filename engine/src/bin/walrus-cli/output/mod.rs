@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::Serialize;
 use serde_json::{Value, json};
 use walrus_client::protocol::ErrorCode;
@@ -150,6 +151,15 @@ impl Output {
             _ => writeln!(io::stdout(), "{text}"),
         }
     }
+}
+
+/// Returns true if stdout is a pipe without a reader. On an idle topic no write would fail, so `consume --follow |
+/// head` would otherwise end only at the next record.
+pub(crate) fn is_stdout_closed() -> bool {
+    let stdout = io::stdout();
+    let mut polled = [PollFd::new(&stdout, PollFlags::empty())];
+    poll(&mut polled, Some(&Timespec::default())).is_ok()
+        && polled[0].revents().intersects(PollFlags::ERR | PollFlags::HUP)
 }
 
 /// Wraps `text` in a terminal colour, if colours are on.

@@ -5,13 +5,13 @@ use std::io::{self, Write};
 use std::sync::atomic::Ordering;
 
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::offsets::{self, Committed, Offsets};
 use super::printer::Printer;
 use super::reader::{ChunkDecoder, ENDLESS, Event, Ranges, Reader, all_partitions, stored_ranges};
 use crate::failure::Failure;
 use crate::kafka::Cluster;
+use crate::output::is_stdout_closed;
 use crate::session::Session;
 use crate::units;
 
@@ -227,12 +227,3 @@ impl Consumer<'_> {
 
 /// Formatted records by time, partition and offset.
 type Newest = BTreeMap<(i64, i32, i64), Vec<u8>>;
-
-/// Returns true if stdout is a pipe without a reader. Otherwise `consume --follow | head` would end only at the next
-/// record.
-fn is_stdout_closed() -> bool {
-    let stdout = io::stdout();
-    let mut polled = [PollFd::new(&stdout, PollFlags::empty())];
-    poll(&mut polled, Some(&Timespec::default())).is_ok()
-        && polled[0].revents().intersects(PollFlags::ERR | PollFlags::HUP)
-}

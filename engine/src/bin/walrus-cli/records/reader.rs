@@ -12,7 +12,8 @@ use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::fetch_response::{AbortedTransaction, PartitionData};
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use walrus_client::ClientConfig;
-use walrus_common::records::kafka::{Decoder, DecoderLimits, Header, RecordView, batches, has_checksum, views};
+use walrus_common::records::kafka::{Decoder, Header, RecordView, batches, has_checksum, views};
+use walrus_engine::memory::decompression;
 
 use crate::failure::Failure;
 use crate::kafka::{Backoff, Cluster, EARLIEST, KafkaError, LATEST, READ_COMMITTED, To, check, topic_name};
@@ -50,9 +51,7 @@ pub(super) struct ChunkDecoder {
 
 impl ChunkDecoder {
     pub(super) fn new() -> Self {
-        // The broker accepts no batch that needs more.
-        let limits = DecoderLimits { block_bytes: 64 << 20, window_bytes: 16 << 20, output_bytes: 1 << 30 };
-        ChunkDecoder { decoder: Decoder::new(limits), buffer: Vec::new() }
+        ChunkDecoder { decoder: Decoder::new(decompression::LARGE), buffer: Vec::new() }
     }
 
     /// Calls `visit` with each record of the chunk, its offset and the header of its batch.

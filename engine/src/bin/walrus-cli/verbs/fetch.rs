@@ -13,6 +13,7 @@ use walrus_metadata::state::Loss;
 
 use super::{bad_offset, parse_offset};
 use crate::failure::Failure;
+use crate::output::is_stdout_closed;
 use crate::session::Session;
 
 /// How long to wait for a partition leader when only it knows the answer. See [`Failure::NoLeader`].
@@ -155,14 +156,4 @@ impl Session {
             std::thread::sleep(Duration::from_millis(50));
         }
     }
-}
-
-/// Returns true if the reader of stdout has closed the pipe. Polling detects this on an idle topic, where no write
-/// would fail.
-fn is_stdout_closed() -> bool {
-    use rustix::event::{PollFd, PollFlags, Timespec, poll};
-    let stdout = io::stdout();
-    let mut polled = [PollFd::new(&stdout, PollFlags::empty())];
-    poll(&mut polled, Some(&Timespec::default())).is_ok()
-        && polled[0].revents().intersects(PollFlags::ERR | PollFlags::HUP)
 }

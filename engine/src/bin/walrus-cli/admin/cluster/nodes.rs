@@ -9,11 +9,12 @@ use walrus_client::{Client, ClientConfig};
 use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 use walrus_engine::broker::status::NodeStatus;
+use walrus_engine::config::host_port;
 use walrus_metadata::node_of;
 
 use crate::admin::unexpected_reply;
 use crate::failure::Failure;
-use crate::kafka::{Cluster, To, address, check};
+use crate::kafka::{Cluster, To, check};
 
 /// A node answers `METRICS` from memory, so one that takes longer than this is stalled.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -47,7 +48,8 @@ pub(super) fn endpoints(cluster: &mut Cluster) -> Result<BTreeMap<NodeId, Endpoi
     let response = cluster.call(To::Any, &DescribeClusterRequest::default().with_include_fenced_brokers(true))?;
     check(response.error_code, response.error_message.as_deref())?;
     let endpoints = response.brokers.iter().map(|node| {
-        (NodeId(node.broker_id.0 as u64), Endpoint { address: address(&node.host, node.port), is_down: node.is_fenced })
+        let address = host_port(&node.host, node.port as u16);
+        (NodeId(node.broker_id.0 as u64), Endpoint { address, is_down: node.is_fenced })
     });
     Ok(endpoints.collect())
 }

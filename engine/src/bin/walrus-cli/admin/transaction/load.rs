@@ -7,6 +7,7 @@ use kafka_protocol::messages::describe_producers_request::TopicRequest;
 use kafka_protocol::messages::describe_transactions_response::TransactionState;
 use kafka_protocol::messages::{DescribeProducersRequest, DescribeTransactionsRequest, ListTransactionsRequest};
 use serde::Serialize;
+use walrus_engine::groups::kafka::TRANSACTIONS_TOPIC;
 
 use crate::admin::partitions::Partitions;
 use crate::admin::position::Selection;
@@ -17,7 +18,6 @@ use crate::kafka::{Cluster, KafkaError, To, by_leader, check, text, topic_name};
 pub(super) const ONGOING: &str = "Ongoing";
 /// The states in which a transaction can hold up consumers.
 const OPEN_STATES: [&str; 3] = [ONGOING, "PrepareCommit", "PrepareAbort"];
-const TRANSACTIONS_TOPIC: &str = "__transaction_state";
 
 /// A transactional id as its coordinator knows it. The field names of these types are a public interface.
 #[derive(Debug, Serialize)]

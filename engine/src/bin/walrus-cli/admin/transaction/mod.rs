@@ -73,7 +73,7 @@ fn survey(
     let known = load::transactions(cluster, all)?;
     orphans.retain(|open| !known.iter().any(|transaction| open.belongs_to(transaction)));
     if !orphans.is_empty() {
-        // A transaction that has ended since the first look is no longer listed either.
+        // A transaction that has ended since the first listing is no longer listed either.
         let still_open = load::open_everywhere(cluster, &partitions, only, |error| skipped(session, error));
         orphans.retain(|open| still_open.contains(open));
     }
