@@ -21,7 +21,7 @@ const TEXT_CHARS_MAX: usize = 255;
 /// The same for a description that contains such text. The longest valid ACL fits.
 const DESCRIPTION_CHARS_MAX: usize = 2200;
 /// Maximum number of events per [`WINDOW`] for each of the two kinds of failure. They have separate limits, so that
-/// strangers cannot hide the denials of a user.
+/// unauthenticated clients cannot hide the denials of a user.
 const FAILURES_MAX: u32 = 50;
 const WINDOW: Duration = Duration::from_secs(1);
 

@@ -1,4 +1,4 @@
-//! Accepts the admin port's connections, and keeps strangers from blocking the port.
+//! Accepts the admin port's connections, and keeps unauthenticated clients from blocking the port.
 //!
 //! A new connection has one of the port's [`LoginSlots`], which it can lose to a newer one and which expires. A health
 //! check or a failed login is answered from that slot and ends the connection. The first request that may read the

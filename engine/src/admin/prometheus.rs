@@ -346,11 +346,19 @@ fn compaction(out: &mut Scrape, cleaner: &Cleaner) {
         cleaner.dirty_bytes(),
     );
     out.gauge("walrus_compaction_running", "1 while this node compacts a partition", u64::from(is_running));
-    out.counter("walrus_compaction_passes", "Compaction passes that this node completed", passes);
-    out.counter("walrus_compaction_failures", "Compaction passes that ended with an error", failures);
-    out.counter("walrus_compaction_input_bytes", "Size of the segments that compaction replaced", input_bytes);
-    out.counter("walrus_compaction_read_bytes", "Records that compaction read to map or to copy them", read_bytes);
-    out.counter("walrus_compaction_written_bytes", "Records that compaction wrote, for one replica", written_bytes);
+    out.counter("walrus_compaction_passes_total", "Compaction passes that this node completed", passes);
+    out.counter("walrus_compaction_failures_total", "Compaction passes that ended with an error", failures);
+    out.counter("walrus_compaction_input_bytes_total", "Size of the segments that compaction replaced", input_bytes);
+    out.counter(
+        "walrus_compaction_read_bytes_total",
+        "Records that compaction read to map or to copy them",
+        read_bytes,
+    );
+    out.counter(
+        "walrus_compaction_written_bytes_total",
+        "Records that compaction wrote, for one replica",
+        written_bytes,
+    );
 }
 
 fn raft(out: &mut Scrape, raft: &RaftMetrics) {

@@ -1,5 +1,6 @@
 //! In-process nodes for unit tests that inspect or stall a node.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
@@ -61,8 +62,8 @@ impl Running {
         }
         eventually("all nodes are voters", || {
             let voters = |running: &Running| {
-                let metrics = running.broker().log.metadata.raft_metrics_json();
-                metrics["membership_config"]["membership"]["configs"][0].as_array().map_or(0, Vec::len)
+                let metrics = running.broker().log.metadata.raft_metrics();
+                metrics.membership_config.membership().get_joint_config().first().map_or(0, BTreeSet::len)
             };
             nodes.iter().all(|running| voters(running) == dirs.len()).then_some(())
         });

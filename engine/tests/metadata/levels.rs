@@ -7,7 +7,7 @@ use walrus_common::types::NodeId;
 use walrus_metadata::state::{Command, Outcome};
 use walrus_metadata::{MetadataError, Setup};
 use walrus_security::Scram;
-use walrus_security::access::{Change, Refusal};
+use walrus_security::access::{Change, ChangeError};
 use walrus_security::quota::QuotaKind;
 use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
@@ -103,6 +103,6 @@ fn access_can_be_changed_only_from_level_2() {
 
     raise_to_2(&cluster);
     let results = runtime.block_on(node.change_access(&changes)).expect("is committed");
-    assert!(matches!((&results[1], &results[999]), (Err(Refusal::Invalid(_)), Err(Refusal::NotFound(_)))));
+    assert!(matches!((&results[1], &results[999]), (Err(ChangeError::Invalid(_)), Err(ChangeError::NotFound(_)))));
     assert_eq!((results.iter().flatten().count(), node.access().borrow().quotas.users.len()), (998, 998));
 }

@@ -18,7 +18,7 @@ fn large_noop() -> Command {
 }
 
 fn purged(cluster: &MetadataCluster, node_id: NodeId) -> u64 {
-    cluster.nodes[&node_id].raft_metrics_json()["purged"]["index"].as_u64().unwrap_or(0)
+    cluster.nodes[&node_id].raft_metrics().purged.map_or(0, |id| id.index)
 }
 
 #[test]

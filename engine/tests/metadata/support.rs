@@ -154,10 +154,8 @@ pub fn open(setup: Setup) -> Result<(Metadata, PeerListener), MetadataError> {
 
 /// Returns the Raft ids of the voters as `node` sees them, or nothing during a membership change.
 pub fn voters(node: &Metadata) -> Vec<u64> {
-    let metrics = node.raft_metrics_json();
-    let configs = metrics["membership_config"]["membership"]["configs"].as_array().cloned().unwrap_or_default();
-    match &configs[..] {
-        [one] => one.as_array().into_iter().flatten().filter_map(serde_json::Value::as_u64).collect(),
+    match &node.raft_metrics().membership_config.membership().get_joint_config()[..] {
+        [one] => one.iter().copied().collect(),
         _ => Vec::new(),
     }
 }

@@ -252,7 +252,7 @@ impl Client {
         self.expect_json(&Request::ClusterUpgrade { level })
     }
 
-    /// Makes the transaction coordinators resume whose logs have lost records. This cannot be undone. Returns the names
+    /// Resumes the transaction coordinators whose logs have lost records. This cannot be undone. Returns the names
     /// of their partitions as JSON.
     pub fn accept_transaction_loss(&mut self) -> Result<&str, ClientError> {
         self.expect_json(&Request::ClusterAcceptTransactionLoss)

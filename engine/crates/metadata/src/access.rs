@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use walrus_common::level::Level;
 use walrus_security::Secret;
-use walrus_security::access::{AccessSnapshot, Change, Refusal};
+use walrus_security::access::{AccessSnapshot, Change, ChangeError};
 
 use crate::state::{Command, Outcome};
 use crate::{Metadata, MetadataError};
@@ -22,7 +22,7 @@ impl Metadata {
 
     /// Validates and applies changes in order, and returns one result for each once [`Metadata::access`] shows them on
     /// this node. Fails with `LevelTooLow` below [`Level::ACCESS`]. After another error, some may have been applied.
-    pub async fn change_access(&self, changes: &[Change]) -> Result<Vec<Result<(), Refusal>>, MetadataError> {
+    pub async fn change_access(&self, changes: &[Change]) -> Result<Vec<Result<(), ChangeError>>, MetadataError> {
         if self.level() < Level::ACCESS {
             // Another node may have raised the level just now.
             self.catch_up().await?;
@@ -30,7 +30,7 @@ impl Metadata {
         if self.level() < Level::ACCESS {
             return Err(MetadataError::LevelTooLow { feature: "users, ACLs and quotas", needed: Level::ACCESS });
         }
-        let mut results: Vec<_> = changes.iter().map(|change| change.validate().map_err(Refusal::from)).collect();
+        let mut results: Vec<_> = changes.iter().map(|change| change.validate().map_err(ChangeError::from)).collect();
         let mut valid: Vec<_> = changes.iter().zip(&mut results).filter(|(_, result)| result.is_ok()).collect();
         for chunk in valid.chunks_mut(CHANGES_MAX) {
             let seed = Secret::random()
@@ -40,7 +40,7 @@ impl Metadata {
                 return Err(MetadataError::Unknown);
             };
             for ((change, result), _) in chunk.iter_mut().zip(flags).filter(|(_, is_applied)| !is_applied) {
-                **result = Err(change.refusal());
+                **result = Err(change.skip_reason());
             }
         }
         Ok(results)

@@ -107,7 +107,7 @@ pub struct Setup {
     pub rack: Option<String>,
     /// Listener for other nodes. `None` for a single node that accepts no peers.
     pub listener: Option<DetachedListener>,
-    /// Accepts connections and performs their handshakes, so that strangers cannot delay the Raft thread.
+    /// Accepts connections and performs their handshakes, so that unauthenticated clients cannot delay the Raft thread.
     pub listener_runtime: Handle,
     /// The certificates for all connections between nodes. `None` in open mode.
     pub tls: Option<Tls>,

@@ -222,13 +222,6 @@ impl Metadata {
         self.raft_node.raft.metrics().borrow().clone()
     }
 
-    /// Returns openraft's metrics as JSON, for tests.
-    #[doc(hidden)]
-    pub fn raft_metrics_json(&self) -> serde_json::Value {
-        // Serialization cannot fail: the metrics hold only numbers, strings and maps with numeric keys.
-        serde_json::to_value(self.raft_metrics()).unwrap_or_default()
-    }
-
     /// Proposes a change through the Raft leader, and waits until it is committed and applied *on this node*. After
     /// `NoLeader` or `TooFewNodes` nothing has changed. After `Unknown` the change may still be applied.
     pub async fn propose(&self, command: Command) -> Result<Outcome, MetadataError> {

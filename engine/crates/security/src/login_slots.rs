@@ -1,10 +1,10 @@
 //! Bounds the connections of one port that have not logged in yet.
 //!
-//! A fixed limit alone would let strangers lock everyone out by holding all slots. So a new connection takes the slot
-//! of the oldest one. That one keeps it for at least [`GRACE`], or a flood would evict every client before it could
-//! finish.
+//! A fixed limit alone would let unauthenticated clients lock everyone out by holding all slots. So a new connection
+//! takes the slot of the oldest one. That one keeps it for at least [`GRACE`], or a flood would evict every client
+//! before it could finish.
 //!
-//! Slots bound the memory and descriptors of strangers. In secure mode a pace also bounds their CPU time.
+//! Slots bound the memory and descriptors of unauthenticated clients. In secure mode a pace also bounds their CPU time.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -21,8 +21,8 @@ pub const SLOTS: usize = 1024;
 pub const TIMEOUT: Duration = Duration::from_secs(10);
 /// The age from which a connection can be evicted.
 pub const GRACE: Duration = Duration::from_secs(1);
-/// A paced port accepts one connection per this time that then fails to log in. A shorter time gives strangers more
-/// CPU, and a longer one makes clients wait longer behind them in the kernel's queue.
+/// A paced port accepts one connection per this time that then fails to log in. A shorter time gives unauthenticated
+/// clients more CPU, and a longer one makes clients wait longer behind them in the kernel's queue.
 const PACE: Duration = Duration::from_millis(2);
 /// How much unused pace a port saves up for a burst of connections.
 const BURST: Duration = Duration::from_millis(500);

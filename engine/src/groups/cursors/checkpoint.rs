@@ -175,7 +175,6 @@ async fn commit(groups: &Arc<Groups>, list: Vec<(CommitTarget, Vec<PendingMove>)
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use walrus_common::types::{Epoch, Offset, SegmentUid};
     use walrus_metadata::state::CursorInfo;

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use walrus_common::platform::random::random_u64;
 
 use super::incremental::Context;
 use super::messages::{Description, JoinRequest, Joined};
@@ -15,7 +14,7 @@ use super::pending::{PendingOffsets, Verifying};
 use super::rebalance::Group;
 use super::records::{Event, TopicPartition};
 use super::state::{State, tombstones};
-use super::{GroupError, PARTITIONS, SEGMENT_BYTES};
+use super::{GroupError, PARTITIONS, SEGMENT_BYTES, new_member_id};
 use crate::log::Log;
 use crate::log::partition::Partition;
 use crate::log::state_log::StateLog;
@@ -49,7 +48,7 @@ impl Coordinator {
     /// Handles `JoinGroup`. Returns once the join phase of the rebalance has ended.
     pub async fn join(&self, name: &str, request: &JoinRequest) -> Result<Joined, GroupError> {
         request.validate(&self.log.config)?;
-        let new_id = || format!("{:.64}-{:016x}", request.client_id, random_u64().unwrap_or_default());
+        let new_id = || new_member_id(&request.client_id);
         let joined = self.state.with(|state, now| {
             if !state.has_capacity(name, &[]) {
                 return Err(GroupError::TooManyMembers);
@@ -244,9 +243,7 @@ impl Coordinator {
     ) -> Vec<&'a TopicPartition> {
         let mut obsolete = group.expired_offsets(cutoff_ms);
         self.log.metadata.view(|known| {
-            // An id above the number of applied commands belongs to a partition that this node has not seen yet.
-            let is_deleted = |id| known.has_assigned(id) && known.partition_by_id(id).is_none();
-            let deleted = group.offsets.iter().filter(|(_, offset)| is_deleted(offset.partition_id));
+            let deleted = group.offsets.iter().filter(|(_, offset)| known.is_deleted(offset.partition_id));
             obsolete.extend(deleted.map(|(partition, _)| partition));
         });
         // A tombstone would also delete the pending offsets.

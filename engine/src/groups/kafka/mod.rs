@@ -13,8 +13,6 @@ mod coordinator;
 #[cfg(test)]
 mod golden;
 mod incremental;
-mod member;
-mod members;
 mod messages;
 mod offsets;
 mod pending;
@@ -30,13 +28,14 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
+use walrus_common::platform::random::random_u64;
 use walrus_common::types::{Durability, PartitionId, Rotation, TopicSettings, partition_name, split_partition};
 use walrus_metadata::state::{Command, ConfigChange, TopicConfig};
 
 pub use self::coordinator::Coordinator;
 pub use self::incremental::{AWAY_EPOCH, Heartbeat, HeartbeatReply, IncrementalDescription, JOIN_EPOCH, TopicFilter};
 pub use self::messages::{Description, GroupType, JoinRequest, Joined, MemberDescription};
-pub use self::records::{Assignor, Committed, PartitionRef};
+pub use self::records::{Assignor, Committed, PartitionRef, subscribed_topics};
 use crate::config::Config;
 use crate::log::Log;
 use crate::log::lifecycle::retention::WallClock;
@@ -60,6 +59,8 @@ const SEGMENT_BYTES: u64 = 32 << 20;
 
 /// Memory for the members of all groups that a node coordinates: subscriptions, assignments and pending member ids.
 const MEMBERS_BYTES_MAX: usize = 64 << 20;
+/// Memory charged for a member or a pending member id, not counting its client id, protocols and assignment.
+const MEMBER_BYTES: usize = 1024;
 
 /// Returns whether `name` is an internal topic or one of its partitions. Clients may read those, but not change them.
 pub fn is_internal(name: &str) -> bool {
@@ -77,6 +78,16 @@ pub fn topic_settings(config: &Config) -> TopicSettings {
         segment_bytes: Some(SEGMENT_BYTES),
         ..TopicSettings::default()
     }
+}
+
+/// Returns a new member id, for a client that does not choose its own.
+pub fn new_member_id(client_id: &str) -> String {
+    format!("{client_id:.64}-{:016x}", random_u64().unwrap_or_default())
+}
+
+/// Checks that the budget allows reservations of `held` bytes to grow to `bytes`.
+fn check_capacity(budget: &Arc<MemoryBudget>, bytes: usize, held: usize) -> Result<(), GroupError> {
+    if bytes <= held || budget.try_reserve(bytes - held).is_some() { Ok(()) } else { Err(GroupError::TooManyMembers) }
 }
 
 /// The reason why a group request was rejected. Each variant maps to a Kafka error code.

@@ -184,7 +184,8 @@ impl<O: PendingResponses> Channel<O> {
                     return Ok(Event::Idle);
                 }
                 Filled::NoMemory => {
-                    // A first request keeps its deadline, or strangers could hold their connections indefinitely.
+                    // A first request keeps its deadline, or unauthenticated clients could hold their connections
+                    // indefinitely.
                     let is_first = self.input.is_at_first_request();
                     if !is_first {
                         self.reset_frame_timer();

@@ -206,7 +206,7 @@ fn code_of(kind: ErrorKind) -> Code {
 
 /// Returns the replicas of a partition's open segment, starting with its leader. If the segment has too few, the list
 /// is padded with other nodes, which appear as out of sync.
-pub(super) fn replicas_of(state: &State, info: &PartitionInfo) -> Vec<NodeId> {
+fn replicas_of(state: &State, info: &PartitionInfo) -> Vec<NodeId> {
     let mut replicas: Vec<NodeId> = info.last().replicas.iter().map(|replica| replica.node_id).collect();
     let lacking = state.target_replicas(&state.topic_of(info).config).saturating_sub(replicas.len());
     let others = state.nodes.keys().filter(|id| !state.leaving.contains(id)).copied();

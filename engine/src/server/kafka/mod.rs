@@ -20,7 +20,6 @@ mod leader_wait;
 mod list_offsets;
 mod messages;
 mod metadata;
-mod offset_commit;
 mod produce;
 mod sasl;
 mod topic_ids;

@@ -12,18 +12,18 @@ use super::versions::{self, Api};
 use super::wire::Encode;
 use crate::error::ErrorKind;
 use crate::server::detect_protocol::Protocol;
-use crate::server::login::{Admission, Attempt, Stranger};
+use crate::server::login::{Admission, Attempt, PendingClient};
 
 /// Serves the client until it has logged in. Returns `None` if the connection has ended instead.
-pub(in crate::server) async fn log_in(stranger: &mut Stranger<'_>, logins: &Logins) -> Option<Admission> {
-    let mechanism = negotiate(stranger).await?;
-    let (mut server, attempt) = (logins.start(mechanism), Attempt::begin(stranger.port));
+pub(in crate::server) async fn log_in(client: &mut PendingClient<'_>, logins: &Logins) -> Option<Admission> {
+    let mechanism = negotiate(client).await?;
+    let (mut server, attempt) = (logins.start(mechanism), Attempt::begin(client.port));
     loop {
-        let bytes = stranger.next_request(Protocol::Kafka).await?;
-        let Ok(request) = Request::parse(&bytes) else { return stranger.demand_login(Protocol::Kafka).await };
+        let bytes = client.next_request(Protocol::Kafka).await?;
+        let Ok(request) = Request::parse(&bytes) else { return client.demand_login(Protocol::Kafka).await };
         let (header, received) = (request.header, Instant::now());
         if header.api != Api::SaslAuthenticate {
-            return reject(stranger, header).await;
+            return reject(client, header).await;
         }
         let SaslAuthenticateRequest { auth_bytes } = request.decode().ok()?;
         let (reply, checked) = match server.step(auth_bytes, &attempt.access).await {
@@ -32,17 +32,17 @@ pub(in crate::server) async fn log_in(stranger: &mut Stranger<'_>, logins: &Logi
         };
         let admission = match checked {
             None => None,
-            Some(checked) => match stranger.conclude(&attempt, checked, mechanism.name(), received).await {
+            Some(checked) => match client.conclude(&attempt, checked, mechanism.name(), received).await {
                 Ok(admission) => Some(admission),
-                Err(refusal) if refusal.kind == ErrorKind::Unauthenticated => {
-                    let frame = encode(stranger, header, &failure(Code::SaslAuthenticationFailed, &refusal.text));
-                    return stranger.close_with(&frame).await;
+                Err(rejection) if rejection.kind == ErrorKind::Unauthenticated => {
+                    let frame = encode(client, header, &failure(Code::SaslAuthenticationFailed, &rejection.text));
+                    return client.close_with(&frame).await;
                 }
-                Err(refusal) => return stranger.refuse(Protocol::Kafka, &refusal).await,
+                Err(rejection) => return client.reject(Protocol::Kafka, &rejection).await,
             },
         };
-        let frame = encode(stranger, header, &SaslAuthenticateResponse { auth_bytes: &reply, ..Default::default() });
-        stranger.send(&frame).await?;
+        let frame = encode(client, header, &SaslAuthenticateResponse { auth_bytes: &reply, ..Default::default() });
+        client.send(&frame).await?;
         if admission.is_some() {
             return admission;
         }
@@ -50,25 +50,25 @@ pub(in crate::server) async fn log_in(stranger: &mut Stranger<'_>, logins: &Logi
 }
 
 /// Serves the client until it has chosen a mechanism.
-async fn negotiate(stranger: &mut Stranger<'_>) -> Option<Mechanism> {
+async fn negotiate(client: &mut PendingClient<'_>) -> Option<Mechanism> {
     loop {
-        let bytes = stranger.next_request(Protocol::Kafka).await?;
-        let Ok(request) = Request::parse(&bytes) else { return stranger.demand_login(Protocol::Kafka).await };
+        let bytes = client.next_request(Protocol::Kafka).await?;
+        let Ok(request) = Request::parse(&bytes) else { return client.demand_login(Protocol::Kafka).await };
         match request.header.api {
             Api::Versions => {
-                let (header, response) = versions::describe(&stranger.port.broker.log, request).ok()?;
-                let frame = encode(stranger, header, &response);
-                stranger.send(&frame).await?;
+                let (header, response) = versions::describe(&client.port.broker.log, request).ok()?;
+                let frame = encode(client, header, &response);
+                client.send(&frame).await?;
             }
-            Api::SaslHandshake => return handshake(stranger, request).await,
-            _ => return reject(stranger, request.header).await,
+            Api::SaslHandshake => return handshake(client, request).await,
+            _ => return reject(client, request.header).await,
         }
     }
 }
 
-async fn handshake(stranger: &mut Stranger<'_>, request: Request<'_>) -> Option<Mechanism> {
+async fn handshake(client: &mut PendingClient<'_>, request: Request<'_>) -> Option<Mechanism> {
     let SaslHandshakeRequest { mechanism } = request.decode().ok()?;
-    let is_confidential = stranger.port.is_confidential;
+    let is_confidential = client.port.is_confidential;
     let is_offered = |mechanism: &Mechanism| is_confidential || *mechanism != Mechanism::Plain;
     let chosen = match Mechanism::from_name(mechanism) {
         _ if request.header.version == 0 => {
@@ -83,30 +83,30 @@ async fn handshake(stranger: &mut Stranger<'_>, request: Request<'_>) -> Option<
     };
     let error_code = chosen.err().map_or(Code::None, |(code, _)| code);
     let mechanisms = Mechanism::ALL.into_iter().filter(is_offered).map(Mechanism::name).collect();
-    let frame = encode(stranger, request.header, &SaslHandshakeResponse { error_code, mechanisms });
+    let frame = encode(client, request.header, &SaslHandshakeResponse { error_code, mechanisms });
     match chosen {
-        Ok(mechanism) => stranger.send(&frame).await.map(|()| mechanism),
+        Ok(mechanism) => client.send(&frame).await.map(|()| mechanism),
         Err((_, reason)) => {
-            stranger.log_failure(reason);
-            stranger.close_with(&frame).await
+            client.log_failure(reason);
+            client.close_with(&frame).await
         }
     }
 }
 
 /// Ends the connection after a request that does not belong at this point of the login.
-async fn reject<T>(stranger: &mut Stranger<'_>, header: Header) -> Option<T> {
+async fn reject<T>(client: &mut PendingClient<'_>, header: Header) -> Option<T> {
     if !matches!(header.api, Api::SaslHandshake | Api::SaslAuthenticate) {
-        return stranger.demand_login(Protocol::Kafka).await;
+        return client.demand_login(Protocol::Kafka).await;
     }
     let text = "the SASL requests are out of order; send one SaslHandshake, and then SaslAuthenticate";
-    stranger.log_failure(text);
-    let frame = encode(stranger, header, &*illegal_state(header.api, text));
-    stranger.close_with(&frame).await
+    client.log_failure(text);
+    let frame = encode(client, header, &*illegal_state(header.api, text));
+    client.close_with(&frame).await
 }
 
-fn encode(stranger: &Stranger<'_>, header: Header, response: &dyn Encode) -> Vec<u8> {
+fn encode(client: &PendingClient<'_>, header: Header, response: &dyn Encode) -> Vec<u8> {
     let mut frame = Vec::new();
-    header.put_response(&stranger.port.broker.counters, &mut frame, response);
+    header.put_response(&client.port.broker.counters, &mut frame, response);
     frame
 }
 

@@ -1,5 +1,5 @@
-//! The login phase, which turns an accepted socket into an [`Admitted`] client. Until then the client is a stranger: it
-//! holds an evictable slot and a small buffer, and does not count against `--max-connections`.
+//! The login phase, which turns an accepted socket into an [`Admitted`] client. Until then it is a [`PendingClient`],
+//! which holds an evictable slot and a small buffer, and does not count against `--max-connections`.
 //!
 //! ```text
 //!              │ on the login thread, within 10 s │ on the request threads
@@ -12,8 +12,8 @@
 //! The wait for a first request has the usual idle and frame timeouts, because clients may connect long before they
 //! send. A request that exceeds the buffer counts as arrived once it has filled it.
 
+mod pending_client;
 mod port;
-mod stranger;
 mod text;
 
 use std::io;
@@ -28,9 +28,9 @@ use walrus_security::login_slots::{LoginSlot, SlotLost};
 use walrus_security::tls::DetachedStream;
 use walrus_security::{Principal, Stream};
 
+pub(super) use self::pending_client::{Attempt, PendingClient};
 pub use self::port::LoginThread;
 pub(super) use self::port::{Admission, Port, Seat};
-pub(super) use self::stranger::{Attempt, Stranger};
 use super::detect_protocol::Protocol;
 use super::kafka;
 use crate::access::{Session, audit};
@@ -64,7 +64,7 @@ pub(super) async fn admit(socket: TcpStream, slot: LoginSlot, port: Arc<Port>) -
     // A failure only adds latency.
     let _ = socket.set_nodelay(true);
     let Some(thread) = &port.thread else {
-        return admit_without_password(Stranger::new(socket.into(), host, &port), None, slot).await;
+        return admit_without_password(PendingClient::new(socket.into(), host, &port), None, slot).await;
     };
     // A set, because dropping it ends the task.
     let mut task = JoinSet::new();
@@ -73,7 +73,7 @@ pub(super) async fn admit(socket: TcpStream, slot: LoginSlot, port: Arc<Port>) -
     let stream = stream.attach().ok()?;
     match identity {
         Identity::Given(principal) => {
-            admit_without_password(Stranger::new(stream, host, &port), Some(principal), slot).await
+            admit_without_password(PendingClient::new(stream, host, &port), Some(principal), slot).await
         }
         Identity::Proven { admission: Admission { session, seat }, protocol, bytes } => {
             Some(Admitted { stream, session, seat, port, protocol, bytes, since: Instant::now() })
@@ -94,13 +94,13 @@ async fn identify(
         if let Some(principal) = principal {
             return Some((stream, Identity::Given(principal)));
         }
-        let mut stranger = Stranger::new(stream, host, &port);
-        let protocol = stranger.detect().await?;
+        let mut client = PendingClient::new(stream, host, &port);
+        let protocol = client.detect().await?;
         let admission = match protocol {
-            Protocol::Kafka => kafka::log_in(&mut stranger, &security.logins).await,
-            Protocol::Text | Protocol::Lines => text::log_in(&mut stranger, protocol, &security.logins).await,
+            Protocol::Kafka => kafka::log_in(&mut client, &security.logins).await,
+            Protocol::Text | Protocol::Lines => text::log_in(&mut client, protocol, &security.logins).await,
         }?;
-        Some((stranger.stream, Identity::Proven { admission, protocol, bytes: stranger.bytes }))
+        Some((client.stream, Identity::Proven { admission, protocol, bytes: client.bytes }))
     };
     let (stream, identity) = tokio::select! {
         biased;
@@ -143,21 +143,21 @@ async fn secure(
 
 /// Waits for the first request of a client whose `principal` is known, or is `None` in open mode.
 async fn admit_without_password(
-    mut stranger: Stranger<'_>,
+    mut client: PendingClient<'_>,
     principal: Option<Principal>,
     slot: LoginSlot,
 ) -> Option<Admitted> {
-    let (port, host) = (stranger.port, stranger.host);
+    let (port, host) = (client.port, client.host);
     let is_certified = port.auth == Auth::Certificate;
     let admit = || port.admit(principal.clone(), host, if is_certified { "certificate" } else { "none" });
-    // The holder of a certificate is no stranger, even while it is silent.
+    // A client with a certificate is admitted at once, so that it cannot be evicted before its first request.
     let early = is_certified.then(admit);
     let slot = (!matches!(early, Some(Ok(_)))).then_some(slot);
     let admitted = async {
-        let protocol = stranger.wait_for_first_request().await?;
+        let protocol = client.wait_for_first_request().await?;
         match early.unwrap_or_else(admit) {
             Ok(admission) => Some((protocol, admission)),
-            Err(refusal) => stranger.refuse(protocol, &refusal).await,
+            Err(rejection) => client.reject(protocol, &rejection).await,
         }
     };
     let (protocol, Admission { session, mut seat }) = match &slot {
@@ -171,6 +171,6 @@ async fn admit_without_password(
     if principal.is_none() {
         seat.keep(slot?);
     }
-    let Stranger { stream, bytes, since, .. } = stranger;
+    let PendingClient { stream, bytes, since, .. } = client;
     Some(Admitted { stream, session, seat, port: Arc::clone(port), protocol, bytes, since })
 }

@@ -1,6 +1,6 @@
-//! What the connections of one listener share: its rules for logins, and the limits on strangers.
+//! What the connections of one listener share: its rules for logins, and the limits on pending clients.
 //!
-//! Three things keep strangers from slowing down the clients that have logged in. Slots bound their number, the pace
+//! Three things keep pending clients from slowing down those that have logged in. Slots bound their number, the pace
 //! bounds how often they may try, and the [`LoginThread`] keeps their handshakes out of the request threads' queues.
 
 use std::io;
@@ -86,7 +86,7 @@ impl Port {
     pub fn of_all(listeners: &[Listener], broker: &Arc<Broker>, login_runtime: &Handle) -> Vec<Arc<Port>> {
         let thread = broker.security.is_some().then_some(login_runtime);
         let spare = fd_limit::for_client_strangers(fd_limit::limit());
-        // In open mode a silent client may be a good one, so strangers can also use what admitted clients leave unused.
+        // In open mode a client may connect long before it sends, so pending clients also use the free connections.
         let shared = LoginSlots::new(broker.connections_max.saturating_add(spare.min(SLOTS)), false);
         let own = (spare / listeners.len()).clamp(1, SLOTS);
         let port = |listener: &Listener| {
@@ -137,7 +137,7 @@ impl Port {
     }
 }
 
-/// Logs and returns the refusal of a node whose users and ACLs may be out of date.
+/// Logs and returns the error of a node whose users and ACLs may be out of date.
 pub(super) fn not_caught_up(user: Option<&str>, host: IpAddr) -> BrokerError {
     let text = "this node serves only admin until it has caught up with the cluster; retry, or use another node";
     audit::login_failed(user, host, text);

@@ -108,7 +108,7 @@ pub enum Request<'a> {
         /// The new level. `None` selects the highest that any node supports.
         level: Option<Level>,
     },
-    /// Makes the transaction coordinators resume whose logs have lost records.
+    /// Resumes the transaction coordinators whose logs have lost records.
     ClusterAcceptTransactionLoss,
     /// Checks that the broker responds.
     Ping,
@@ -243,7 +243,7 @@ pub const DEFAULT_FETCH_BYTES: u64 = 1 << 20;
 /// Writes the frame of a `PUT`.
 #[inline]
 pub fn put_put(out: &mut impl BufMut, topic: &str, payload: &[u8]) {
-    put_prefix(out, put_put_bytes(topic, payload.len()));
+    put_prefix(out, b"PUT ".len() + topic.len() + 1 + payload.len());
     out.put_slice(b"PUT ");
     out.put_slice(topic.as_bytes());
     out.put_u8(b' ');
@@ -255,12 +255,6 @@ pub fn put_put(out: &mut impl BufMut, topic: &str, payload: &[u8]) {
 #[inline]
 pub fn put_payload<'a>(body: &'a [u8], topic: &str) -> Option<&'a [u8]> {
     body.strip_prefix(b"PUT ")?.strip_prefix(topic.as_bytes())?.strip_prefix(b" ")
-}
-
-/// Returns the body length of a `PUT`.
-#[inline]
-pub fn put_put_bytes(topic: &str, payload_bytes: usize) -> usize {
-    b"PUT ".len() + topic.len() + 1 + payload_bytes
 }
 
 /// Writes the length prefix and first line of an `APPEND`. The caller must then write `records_bytes` bytes of records.

@@ -66,7 +66,6 @@ pub(crate) fn unpacked_bytes(packed: &[u8]) -> usize {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -58,6 +58,11 @@ impl State {
         id.0 <= self.commands
     }
 
+    /// Returns true if the partition has been deleted, but not if it is newer than this state.
+    pub fn is_deleted(&self, id: PartitionId) -> bool {
+        self.has_assigned(id) && self.partition_by_id(id).is_none()
+    }
+
     /// Returns true if the partition's settings have not changed since version `configured`. In old log entries, 0
     /// stands for the settings with which the partition was created, whatever their version.
     pub(super) fn has_settings(&self, partition: &PartitionInfo, configured: u64) -> bool {

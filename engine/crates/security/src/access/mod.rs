@@ -44,7 +44,7 @@ pub enum Change {
 
 /// Why a [`Change`] had no effect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum ChangeError {
     #[error(transparent)]
     Invalid(#[from] SecurityError),
     #[error("the {0} does not exist")]
@@ -70,13 +70,13 @@ impl Change {
     }
 
     /// Returns the one reason for which [`Access::apply`] can skip this change.
-    pub fn refusal(&self) -> Refusal {
+    pub fn skip_reason(&self) -> ChangeError {
         match self {
-            Change::SetCredentials { .. } => Refusal::Full { what: "users", limit: Access::USERS_MAX },
-            Change::DeleteCredentials { .. } => Refusal::NotFound("credential"),
-            Change::CreateAcl(_) => Refusal::Full { what: "ACLs", limit: Access::ACLS_MAX },
-            Change::DeleteAcl(_) => Refusal::NotFound("ACL"),
-            Change::SetQuota { .. } => Refusal::Full { what: "quotas", limit: Quotas::USERS_MAX },
+            Change::SetCredentials { .. } => ChangeError::Full { what: "users", limit: Access::USERS_MAX },
+            Change::DeleteCredentials { .. } => ChangeError::NotFound("credential"),
+            Change::CreateAcl(_) => ChangeError::Full { what: "ACLs", limit: Access::ACLS_MAX },
+            Change::DeleteAcl(_) => ChangeError::NotFound("ACL"),
+            Change::SetQuota { .. } => ChangeError::Full { what: "quotas", limit: Quotas::USERS_MAX },
         }
     }
 }

@@ -55,7 +55,7 @@ fn a_full_table_accepts_only_changes_to_existing_entries() {
     let kinds: [fn(&str) -> Change; 3] = [|user| set(user, Scram::Sha256), read_acl, quota];
     let mut access = Access::default();
     for change in kinds {
-        let Refusal::Full { limit, .. } = change("a").refusal() else { panic!("has no limit") };
+        let ChangeError::Full { limit, .. } = change("a").skip_reason() else { panic!("has no limit") };
         let changes: Vec<Change> = (0..=limit).chain([0]).map(|number| change(&number.to_string())).collect();
         assert_eq!(apply(&mut access, &changes)[limit - 1..], [true, false, true]);
     }

@@ -19,7 +19,7 @@ use crate::{SecurityError, require};
 /// Stands for every literal resource name, every host, and after `User:` for every principal.
 pub const WILDCARD: &str = "*";
 /// The only name of the cluster resource.
-pub const CLUSTER_NAME: &str = "kafka-cluster";
+const CLUSTER_NAME: &str = "kafka-cluster";
 /// Maximum length of a principal or a resource name.
 pub(crate) const NAME_BYTES_MAX: usize = 1024;
 

@@ -23,7 +23,7 @@ use crate::{Credential, Password, Principal, Scram, Secret, SecurityError};
 pub const FAILURE_TEXT: &str = "Authentication failed: invalid user name or password";
 /// The delay before a failed login is answered.
 pub const FAILURE_DELAY: Duration = Duration::from_secs(1);
-/// Maximum number of passwords that are hashed at a time, so that strangers cannot occupy every core.
+/// Maximum number of passwords that are hashed at a time, so that unauthenticated clients cannot occupy every core.
 const CHECKS_MAX: usize = 2;
 /// A failed check rests this many times as long as it has hashed, so wrong passwords get at most half a core.
 const REST_FACTOR: u32 = 3;

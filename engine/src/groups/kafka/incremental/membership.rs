@@ -10,9 +10,8 @@ use super::{
     AWAY_EPOCH, Context, Heartbeat, IncrementalGroup, JOIN_EPOCH, LEAVE_EPOCH, Member, Topics, held, member_bytes,
     member_event,
 };
-use crate::groups::kafka::GroupError;
-use crate::groups::kafka::member::check_capacity;
 use crate::groups::kafka::records::{Event, GroupEpochs, StoredMember, Subscription};
+use crate::groups::kafka::{GroupError, check_capacity};
 
 impl IncrementalGroup {
     /// Returns the events that record what a heartbeat says about its member, and renews the member's session.

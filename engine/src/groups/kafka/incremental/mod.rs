@@ -34,9 +34,8 @@ pub use self::description::IncrementalDescription;
 use self::pattern::MatchVersion;
 pub use self::pattern::TopicFilter;
 pub use self::requests::{Heartbeat, HeartbeatReply};
-use super::GroupError;
-use super::member::MEMBER_BYTES;
 use super::records::{Event, GroupEpochs, PartitionRef, StoredMember};
+use super::{GroupError, MEMBER_BYTES};
 use crate::log::connections::ConnectionNumber;
 use crate::memory::{MemoryBudget, Reservation};
 

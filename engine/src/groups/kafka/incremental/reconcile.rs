@@ -11,9 +11,8 @@ use super::{
     AWAY_EPOCH, Context, Heartbeat, HeartbeatReply, IncrementalGroup, JOIN_EPOCH, Member, PARTITION_BYTES, TopicInfo,
     Topics, member_event,
 };
-use crate::groups::kafka::GroupError;
-use crate::groups::kafka::member::check_capacity;
 use crate::groups::kafka::records::{Assignor, Event, GroupEpochs, PartitionsVersion, StoredMember};
+use crate::groups::kafka::{GroupError, check_capacity};
 
 /// Minimum time between two runs of a group's assignor, and between two checks of its topics.
 const ASSIGN_INTERVAL: Duration = Duration::from_secs(1);

@@ -147,7 +147,7 @@ impl Topics for Coordinator {
     }
 
     fn is_deleted(&self, id: PartitionId) -> bool {
-        self.log.metadata.view(|metadata| metadata.has_assigned(id) && metadata.partition_by_id(id).is_none())
+        self.log.metadata.view(|metadata| metadata.is_deleted(id))
     }
 }
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
 
+use super::member::{Member, member_bytes};
 use super::{Group, Phase};
-use crate::groups::kafka::GroupError;
-use crate::groups::kafka::member::{Member, check_capacity, member_bytes};
 use crate::groups::kafka::records::{Assigned, Assignment};
+use crate::groups::kafka::{GroupError, check_capacity};
 use crate::memory::MemoryBudget;
 
 impl Group {

@@ -15,6 +15,8 @@
 
 mod assignment;
 mod expiry;
+mod member;
+mod members;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -23,12 +25,12 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::GroupError;
+use self::member::{Member, member_bytes};
+use self::members::Members;
 use super::incremental::IncrementalGroup;
-use super::member::{MEMBER_BYTES, Member, check_capacity, member_bytes};
-use super::members::Members;
 use super::messages::{Description, GroupType, JoinRequest, Joined, MemberDescription};
 use super::records::{GroupEpochs, StoredOffset, TopicPartition};
+use super::{GroupError, MEMBER_BYTES, check_capacity};
 use crate::memory::MemoryBudget;
 
 /// A pending member id expires after the session timeout, but at most after this time.

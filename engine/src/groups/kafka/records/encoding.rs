@@ -208,7 +208,7 @@ fn decode_member(rest: &mut &[u8]) -> Option<Assigned> {
 }
 
 /// Returns the topics in a member's metadata, which must be a subscription of the consumer protocol.
-pub(in crate::groups::kafka) fn subscribed_topics(mut metadata: &[u8]) -> Option<Vec<String>> {
+pub fn subscribed_topics(mut metadata: &[u8]) -> Option<Vec<String>> {
     let (_version, count) = (metadata.try_get_i16().ok()?, metadata.try_get_u32().ok()?);
     (0..count).map(|_| string(&mut metadata)).collect()
 }

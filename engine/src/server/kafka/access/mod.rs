@@ -9,7 +9,7 @@ mod users;
 
 use std::sync::Arc;
 
-use walrus_security::access::{AccessSnapshot, Change, Refusal};
+use walrus_security::access::{AccessSnapshot, Change, ChangeError};
 use walrus_security::acl::Acl;
 
 use super::connection::Connection;
@@ -59,10 +59,10 @@ async fn apply(broker: &Broker, session: &Session, entries: Vec<Entry>) -> Vec<R
         match outcomes.as_mut().map_err(|rejection| api_error(rejection))?.next().expect("one for each change") {
             Ok(()) => audit::changed(session, action, subject),
             // Another request has deleted it meanwhile.
-            Err(Refusal::NotFound(_)) if matches!(change, Change::DeleteAcl(_)) => {}
-            Err(refusal @ Refusal::NotFound(_)) => return Err((Code::ResourceNotFound, refusal.to_string())),
-            Err(refusal @ Refusal::Full { .. }) => return Err((Code::PolicyViolation, refusal.to_string())),
-            Err(Refusal::Invalid(error)) => return Err(invalid(&error)),
+            Err(ChangeError::NotFound(_)) if matches!(change, Change::DeleteAcl(_)) => {}
+            Err(error @ ChangeError::NotFound(_)) => return Err((Code::ResourceNotFound, error.to_string())),
+            Err(error @ ChangeError::Full { .. }) => return Err((Code::PolicyViolation, error.to_string())),
+            Err(ChangeError::Invalid(error)) => return Err(invalid(&error)),
         }
         Ok(())
     };

@@ -3,7 +3,6 @@
 use std::collections::{BTreeSet, HashSet};
 
 use walrus_common::level::Level;
-use walrus_common::platform::random::random_u64;
 use walrus_common::types::PartitionId;
 
 use super::client_host;
@@ -11,7 +10,7 @@ use crate::access::{Operation, Resource};
 use crate::error::{BrokerError, ErrorKind};
 use crate::groups::kafka::{
     AWAY_EPOCH, Assignor, GroupError, Heartbeat, HeartbeatReply, IncrementalDescription, JOIN_EPOCH, PartitionRef,
-    TopicFilter,
+    TopicFilter, new_member_id,
 };
 use crate::server::connection::Close;
 use crate::server::kafka::connection::{Connection, Request};
@@ -88,7 +87,7 @@ impl Connection {
         let client_id = request.client_id.unwrap_or("consumer");
         let heartbeat = Heartbeat {
             member_id: match sent.member_id {
-                "" => format!("{client_id:.64}-{:016x}", random_u64().unwrap_or_default()),
+                "" => new_member_id(client_id),
                 id => id.to_owned(),
             },
             epoch: sent.member_epoch,

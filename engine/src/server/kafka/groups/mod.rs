@@ -1,6 +1,7 @@
 //! The consumer group APIs: `FindCoordinator`, group membership, and listing, describing and deleting groups.
 
 mod incremental;
+mod offsets;
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -34,13 +35,13 @@ const NO_PARTITIONS: &[u8] = b"\0\0\0\0\0\0\xff\xff\xff\xff";
 const GROUP_KEY: i8 = 0;
 const TRANSACTION_KEY: i8 = 1;
 
-pub(super) fn code<T>(result: &Result<T, GroupError>) -> Code {
+fn code<T>(result: &Result<T, GroupError>) -> Code {
     result.as_ref().err().map_or(Code::None, Code::from)
 }
 
 impl Connection {
     /// Returns a group's coordinator and name, if the operation is allowed on it and this node coordinates it.
-    pub(super) fn coordinator<'a>(
+    fn coordinator<'a>(
         &self,
         group: Guarded<'a>,
         operation: Operation,

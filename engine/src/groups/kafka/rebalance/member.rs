@@ -1,18 +1,15 @@
-//! One member of a group: its deadline and its memory.
+//! One member of a classic group: its deadline and its memory.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::GroupError;
-use crate::memory::{MemoryBudget, Reservation};
+use crate::groups::kafka::MEMBER_BYTES;
+use crate::memory::Reservation;
 
-/// Memory charged for a member or a pending member id, not counting its client id, protocols and assignment.
-pub(super) const MEMBER_BYTES: usize = 1024;
 /// Memory charged for each protocol that a member lists, not counting its name and metadata.
 const PROTOCOL_BYTES: usize = 96;
 
@@ -69,9 +66,4 @@ impl Member {
 pub(super) fn member_bytes(client_id: &str, instance_id: Option<&str>, protocols: &[(String, Vec<u8>)]) -> usize {
     let protocols: usize = protocols.iter().map(|(name, metadata)| PROTOCOL_BYTES + name.len() + metadata.len()).sum();
     MEMBER_BYTES + client_id.len() + instance_id.map_or(0, str::len) + protocols
-}
-
-/// Checks that the budget allows reservations of `held` bytes to grow to `bytes`.
-pub(super) fn check_capacity(budget: &Arc<MemoryBudget>, bytes: usize, held: usize) -> Result<(), GroupError> {
-    if bytes <= held || budget.try_reserve(bytes - held).is_some() { Ok(()) } else { Err(GroupError::TooManyMembers) }
 }

@@ -29,7 +29,7 @@ const READ_BYTES: usize = 4 << 10;
 const REQUESTS_MAX: usize = 32;
 
 /// A client that has not been admitted. A method that returns `None` has ended the connection.
-pub struct Stranger<'a> {
+pub struct PendingClient<'a> {
     pub port: &'a Arc<Port>,
     pub(super) host: IpAddr,
     pub(super) stream: Stream,
@@ -57,9 +57,9 @@ impl Attempt {
     }
 }
 
-impl<'a> Stranger<'a> {
+impl<'a> PendingClient<'a> {
     pub(super) fn new(stream: Stream, host: IpAddr, port: &'a Arc<Port>) -> Self {
-        Stranger { port, host, stream, bytes: Vec::new(), since: Instant::now(), requests: 0 }
+        PendingClient { port, host, stream, bytes: Vec::new(), since: Instant::now(), requests: 0 }
     }
 
     /// Reads more input. Returns `None` at its end.
@@ -91,7 +91,7 @@ impl<'a> Stranger<'a> {
         Ok(bytes)
     }
 
-    /// Like [`Stranger::read`], within the idle timeout, or within the frame timeout once a request has begun.
+    /// Like [`PendingClient::read`], within the idle timeout, or within the frame timeout once a request has begun.
     async fn read_in_time(&mut self) -> Result<Option<()>, tokio::time::error::Elapsed> {
         let config = &self.port.broker.log.config;
         let timeout_ms = if self.bytes.is_empty() { config.idle_timeout_ms } else { config.frame_timeout_ms };
@@ -175,17 +175,17 @@ impl<'a> Stranger<'a> {
             // As in Kafka. Clients take an orderly close at this point for a SASL mismatch, and say so.
             return self.close_with(&[]).await;
         }
-        let refusal = BrokerError::new(ErrorKind::Unauthenticated, "log in first, with AUTH <user> <password>");
-        self.refuse(protocol, &refusal).await
+        let rejection = BrokerError::new(ErrorKind::Unauthenticated, "log in first, with AUTH <user> <password>");
+        self.reject(protocol, &rejection).await
     }
 
     /// Ends the connection. Kafka has no response for this, and a reset makes its clients try another node.
-    pub async fn refuse<T>(&mut self, protocol: Protocol, refusal: &BrokerError) -> Option<T> {
+    pub async fn reject<T>(&mut self, protocol: Protocol, rejection: &BrokerError) -> Option<T> {
         if protocol == Protocol::Kafka {
             reset_on_close(self.stream.socket());
             return None;
         }
-        self.close_with(&text::lone_reply(Err(refusal), protocol == Protocol::Lines)).await
+        self.close_with(&text::lone_reply(Err(rejection), protocol == Protocol::Lines)).await
     }
 
     /// Admits the client if its password was right. `received` is when its last message arrived. Only the error

@@ -1,4 +1,4 @@
-//! The members of a group, with indexes that keep the cost of a request independent of the size of the group.
+//! The members of a classic group, with indexes that keep the cost of a request independent of their number.
 //!
 //! *Invariant:* the indexes match the members. A member is therefore changed only through [`Members::update`] and its
 //! siblings.

@@ -5,31 +5,30 @@ use std::collections::{BTreeMap, HashSet};
 
 use walrus_common::types::{PartitionId, split_partition};
 
-use super::authorize::Guarded;
-use super::connection::{Connection, Request};
-use super::errors::Code;
-use super::groups::code;
-use super::internal_name;
-use super::messages::offsets::{
+use super::code;
+use crate::access::{Operation, Resource, audit};
+use crate::groups::kafka::{Committed, Description, GroupError, subscribed_topics};
+use crate::log::transactions::Producer;
+use crate::server::connection::Close;
+use crate::server::kafka::authorize::Guarded;
+use crate::server::kafka::connection::{Connection, Request};
+use crate::server::kafka::errors::Code;
+use crate::server::kafka::internal_name;
+use crate::server::kafka::messages::offsets::{
     OffsetCommitRequest, OffsetCommitResponse, OffsetCommitResponsePartition, OffsetCommitResponseTopic,
     OffsetDeleteRequest, OffsetDeleteResponse, OffsetDeleteResponsePartition, OffsetDeleteResponseTopic,
     OffsetFetchRequest, OffsetFetchRequestTopic, OffsetFetchResponse, OffsetFetchResponseGroup,
     OffsetFetchResponsePartition, OffsetFetchResponseTopic,
 };
-use super::messages::transactions::{
+use crate::server::kafka::messages::transactions::{
     TxnOffsetCommitRequest, TxnOffsetCommitResponse, TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic,
 };
-use super::wire::Reader;
-use crate::access::{Operation, Resource, audit};
-use crate::groups::kafka::{Committed, Description, GroupError};
-use crate::log::transactions::Producer;
-use crate::server::connection::Close;
 
 /// Maximum size of the metadata string of a committed offset, as in Kafka.
 const METADATA_BYTES_MAX: usize = 4096;
 
 impl Connection {
-    pub(super) async fn offset_commit(&mut self, request: Request<'_>) -> Result<(), Close> {
+    pub(in crate::server::kafka) async fn offset_commit(&mut self, request: Request<'_>) -> Result<(), Close> {
         // `retention_time_ms` is ignored: the broker's flags decide how long offsets are kept.
         let sent: OffsetCommitRequest<'_> = request.decode()?;
         let (mut offsets, mut topics) = (Vec::new(), Vec::new());
@@ -64,7 +63,7 @@ impl Connection {
         Ok(())
     }
 
-    pub(super) async fn txn_offset_commit(&mut self, request: Request<'_>) -> Result<(), Close> {
+    pub(in crate::server::kafka) async fn txn_offset_commit(&mut self, request: Request<'_>) -> Result<(), Close> {
         let sent: TxnOffsetCommitRequest<'_> = request.decode()?;
         let (mut offsets, mut topics) = (Vec::new(), Vec::new());
         let transactional_id = sent.transactional_id.transactional_id(&self.channel.session, Operation::Write);
@@ -115,7 +114,7 @@ impl Connection {
         Ok((id, Committed { offset, metadata: metadata.into() }))
     }
 
-    pub(super) async fn offset_fetch(&mut self, request: Request<'_>) -> Result<(), Close> {
+    pub(in crate::server::kafka) async fn offset_fetch(&mut self, request: Request<'_>) -> Result<(), Close> {
         let OffsetFetchRequest { group_id, topics, groups, require_stable } = request.decode()?;
         let mut response = OffsetFetchResponse::default();
         if request.header.version < 8 {
@@ -204,7 +203,7 @@ impl Connection {
         Ok(OffsetFetchResponseGroup { group_id: group_id.echo(), topics: topics.collect(), error_code })
     }
 
-    pub(super) async fn offset_delete(&mut self, request: Request<'_>) -> Result<(), Close> {
+    pub(in crate::server::kafka) async fn offset_delete(&mut self, request: Request<'_>) -> Result<(), Close> {
         let OffsetDeleteRequest { group_id, topics: requested } = request.decode()?;
         let (coordinator, group) = match self.coordinator(group_id, Operation::Delete) {
             Ok(found) => found,
@@ -282,10 +281,7 @@ fn subscriptions(group: &Description) -> Option<HashSet<String>> {
     }
     let mut all = HashSet::new();
     for member in &group.members {
-        // A subscription begins with a version and the list of topics.
-        let mut subscription = Reader::new(&member.metadata);
-        subscription.read::<i16>().ok()?;
-        all.extend(subscription.read::<Vec<&str>>().ok()?.into_iter().map(str::to_owned));
+        all.extend(subscribed_topics(&member.metadata)?);
     }
     Some(all)
 }
