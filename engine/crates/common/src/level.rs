@@ -8,8 +8,8 @@
 //! | Level | Adds |
 //! |---|---|
 //! | 1 | Everything up to and including the levels themselves |
-//! | 2 | Unreleased: users, ACLs, quotas; the console's requests to other nodes; hidden cluster id; partition limit |
-//! | | Transactions; log compaction; the consumer groups of KIP-848 |
+//! | 2 | Release 0.2.0: users, ACLs, quotas; the console's requests to other nodes; hidden cluster id |
+//! | | Partition limit; transactions; log compaction; the consumer groups of KIP-848 |
 //!
 //! CONTRIBUTING.md describes how to put a feature behind a level.
 
