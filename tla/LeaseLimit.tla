@@ -126,6 +126,6 @@ TypeOK == limit \in Lengths /\ lease \in 0..Longest /\ \A t \in Term : cap[t] \i
 \* A leader that may reassign segments waits at least until the broker's lease has expired.
 WaitCovers == cap[term] > 0 => lease <= MaxOf({inUse[l] : l \in Lengths})
 
-\* No valid lease outlasts the committed limit. Deleting a topic relies on this, to outwait a silent leader.
+\* No valid lease outlasts the committed limit. Deleting a topic relies on this, to outwait an unreachable leader.
 LimitCovers == lease <= limit
 =============================================================================

@@ -305,7 +305,7 @@ EndsOwn == \A p \in Participants : \A i \in Ended(p) : MarkerOf(p, i).t \in {0, 
 \* A marker ends only its own transaction.
 MarksOwn == \A p \in Participants : \A i \in Ended(p) : MarkerOf(p, i).n = part[p].log[i].n
 
-\* Every open transaction ends: the coordinator still owes its marker, and will time it out if necessary.
+\* Every open transaction ends: the coordinator has yet to send its marker, and times it out if necessary.
 NoOrphan == \A p \in Participants : \A i \in Open(p) : part[p].log[i].n = State.n /\ p \notin memory.confirmed
 
 \* Records and offsets take effect only by their transaction's commit, and all have once its markers are confirmed.
