@@ -155,6 +155,22 @@ impl Header {
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
+
+    /// Returns true if the batch's records are compressed.
+    pub fn is_compressed(&self) -> bool {
+        self.attributes & CODEC_MASK != 0
+    }
+
+    /// Returns the number of records that a consumer sees. A control batch has none.
+    pub fn visible_count(&self) -> u64 {
+        if self.attributes & CONTROL == 0 { self.count.max(0) as u64 } else { 0 }
+    }
+
+    /// Returns the timestamp of the record with this time delta.
+    #[inline]
+    fn time_ms(&self, time_delta: i64) -> i64 {
+        if self.attributes & APPEND_TIME == 0 { self.times.base_ms.wrapping_add(time_delta) } else { self.times.max_ms }
+    }
 }
 
 /// Iterates over the batches in `bytes` and their headers. Stops at a truncated batch.
@@ -237,15 +253,14 @@ impl<'a> RecordBatch<'a> {
         if !compression::is_known(header.attributes & CODEC_MASK) {
             return Err(BadBatch::UnknownCodec);
         }
-        if i64_at(bytes, 43) >= 0 && header.stamp.is_none() {
+        if header.producer.id >= 0 && header.stamp.is_none() {
             return Err(BadBatch::MissingSequence);
         }
         let is_dense = (1..=COUNT_MAX).contains(&header.count) && header.last_delta == header.count - 1;
-        let is_compressed = header.attributes & CODEC_MASK != 0;
         if !is_dense {
             return Err(BadBatch::WrongRecords);
         }
-        let contents = if is_compressed {
+        let contents = if header.is_compressed() {
             Contents::EMPTY
         } else {
             read::validate(&bytes[HEADER_BYTES..], header.count, header.times).map_err(|_| BadBatch::WrongRecords)?

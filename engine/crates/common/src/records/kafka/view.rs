@@ -4,14 +4,12 @@ use std::io::{self, Read};
 
 use bytes::BufMut;
 
+use super::compression::GZIP;
 use super::entries::{put_field, read_field};
 use super::read::{read_length, read_varint, read_varlong};
 use super::write::{begin_batch, end_batch, put_varint};
-use super::{APPEND_TIME, CODEC_MASK, CONTROL, Decoder, HEADER_BYTES, Header, SEQUENCE_END};
+use super::{CODEC_MASK, Decoder, HEADER_BYTES, Header, SEQUENCE_END};
 use crate::types::Offset;
-
-/// The codec id of gzip in a batch's attributes.
-const GZIP: i16 = 1;
 
 /// A record that borrows its contents. `None` stands for null.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -59,18 +57,6 @@ impl RecordView<'_> {
     }
 }
 
-impl Header {
-    /// Returns true if the batch's records are compressed.
-    pub fn is_compressed(&self) -> bool {
-        self.attributes & CODEC_MASK != 0
-    }
-
-    /// Returns the number of records that a consumer sees. A control batch has none.
-    pub fn visible_count(&self) -> u64 {
-        if self.attributes & CONTROL == 0 { self.count.max(0) as u64 } else { 0 }
-    }
-}
-
 /// Iterates over the offsets and records of a complete batch. A compressed batch is decompressed into `buffer`.
 pub fn views<'a>(
     header: Header,
@@ -93,9 +79,8 @@ fn read_view<'a>(header: &Header, records: &mut &'a [u8]) -> io::Result<(i64, Re
     let rest = &mut read_field(records)?.and_then(|record| record.get(1..)).ok_or(io::ErrorKind::InvalidData)?;
     let (time_delta, offset_delta) = (read_varlong(rest)?, read_varint(rest)?);
     let (key, value, count) = (read_field(rest)?, read_field(rest)?, read_length(rest)?);
-    let is_append_time = header.attributes & APPEND_TIME != 0;
-    let time_ms = if is_append_time { header.times.max_ms } else { header.times.base_ms.wrapping_add(time_delta) };
-    let record = RecordView { time_ms, key, value, headers: Headers { count, bytes: rest } };
+    let record =
+        RecordView { time_ms: header.time_ms(time_delta), key, value, headers: Headers { count, bytes: rest } };
     Ok((header.base_offset.wrapping_add(offset_delta), record))
 }
 

@@ -14,7 +14,7 @@ use zlib_rs::{Inflate, InflateFlush, Status};
 pub use self::encode::Encoder;
 
 const NONE: i16 = 0;
-const GZIP: i16 = 1;
+pub(super) const GZIP: i16 = 1;
 const SNAPPY: i16 = 2;
 const LZ4: i16 = 3;
 /// The codec id of zstd in a batch's attributes.

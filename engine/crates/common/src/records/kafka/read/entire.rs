@@ -2,7 +2,7 @@
 
 use std::io::{self, BufRead};
 
-use super::{APPEND_TIME, RecordReader, for_each_chunk, read_byte, read_length, read_varint, read_varlong, skip};
+use super::{RecordReader, for_each_chunk, read_length, read_varint};
 
 /// All fields of a record. `None` stands for null.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -28,24 +28,6 @@ impl RecordReader<'_> {
             headers.push((read_bytes(input)?.unwrap_or_default(), read_bytes(input)?));
         }
         Ok(Some(EntireRecord { delta, time_ms, key, value, headers }))
-    }
-
-    /// Advances to the key of the next record, and returns its offset delta and its timestamp.
-    pub(super) fn advance_to_key(&mut self) -> io::Result<Option<(u64, i64)>> {
-        if self.left <= 0 {
-            return Ok(None);
-        }
-        self.left -= 1;
-        let (header, input) = (&self.header, &mut self.input);
-        let rest = input.limit();
-        skip(input, rest)?;
-        let length = read_length(input.get_mut())?;
-        input.set_limit(length);
-        let _attributes = read_byte(input)?;
-        let (time_delta, delta) = (read_varlong(input)?, read_length(input)?);
-        let is_append_time = header.attributes & APPEND_TIME != 0;
-        let time_ms = if is_append_time { header.times.max_ms } else { header.times.base_ms.wrapping_add(time_delta) };
-        Ok(Some((delta, time_ms)))
     }
 }
 

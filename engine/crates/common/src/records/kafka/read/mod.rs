@@ -13,7 +13,7 @@ use std::io::{self, BufRead, Read, Take};
 pub use self::clipped::{ClipLimits, Clipped, ClippedRecord};
 pub use self::entire::EntireRecord;
 use super::compression::{Decoder, Stream};
-use super::{APPEND_TIME, CODEC_MASK, HEADER_BYTES, Header, Times, batches};
+use super::{CODEC_MASK, HEADER_BYTES, Header, Times, batches};
 use crate::records::{PREFIX_BYTES, put_prefix};
 
 /// Maximum size of a record that is converted for the text protocol, which cannot carry a larger one.
@@ -49,24 +49,42 @@ impl<'a> RecordReader<'a> {
 
     /// Advances to the value of the next record. Returns `None` after the last one.
     pub fn next_record(&mut self) -> io::Result<Option<Record>> {
-        if self.left <= 0 {
+        if !self.advance()? {
             return Ok(None);
         }
-        self.left -= 1;
         let (header, input) = (&self.header, &mut self.input);
-        let rest = input.limit();
-        skip(input, rest)?;
-        let length = read_length(input.get_mut())?;
-        input.set_limit(length);
         let Fields { time_delta, offset_delta, value_bytes, .. } = read_fields(input)?;
         if value_bytes > input.limit() {
             return Err(io::ErrorKind::InvalidData.into());
         }
         // Earlier versions stored batches with wrong deltas, which must not lead a reader past the batch.
         let delta = offset_delta.clamp(0, i64::from(header.last_delta.max(0))) as u64;
-        let is_append_time = header.attributes & APPEND_TIME != 0;
-        let time_ms = if is_append_time { header.times.max_ms } else { header.times.base_ms.wrapping_add(time_delta) };
-        Ok(Some(Record { delta, time_ms, value_bytes: value_bytes as usize }))
+        Ok(Some(Record { delta, time_ms: header.time_ms(time_delta), value_bytes: value_bytes as usize }))
+    }
+
+    /// Advances to the key of the next record, and returns its offset delta and its timestamp.
+    fn advance_to_key(&mut self) -> io::Result<Option<(u64, i64)>> {
+        if !self.advance()? {
+            return Ok(None);
+        }
+        let input = &mut self.input;
+        let (_attributes, time_delta, delta) = (read_byte(input)?, read_varlong(input)?, read_length(input)?);
+        Ok(Some((delta, self.header.time_ms(time_delta))))
+    }
+
+    /// Skips the rest of the current record, and limits the input to the next one. Returns false after the last one.
+    #[inline]
+    fn advance(&mut self) -> io::Result<bool> {
+        if self.left <= 0 {
+            return Ok(false);
+        }
+        self.left -= 1;
+        let input = &mut self.input;
+        let rest = input.limit();
+        skip(input, rest)?;
+        let length = read_length(input.get_mut())?;
+        input.set_limit(length);
+        Ok(true)
     }
 
     /// Appends the value of the current record to a list of payloads. Leaves the list unchanged on failure.
