@@ -9,13 +9,14 @@ use bytes::BytesMut;
 use serde::{Deserialize, Serialize};
 use walrus_common::types::NodeId;
 use walrus_peer::frame::read_frame;
-use walrus_peer::rpc::{self, RpcPool};
+use walrus_peer::rpc::RpcPool;
 use walrus_security::Stream;
 
 use super::Coordinators;
 use super::batcher::{CALLS_MAX, Call};
 use crate::log::Log;
 use crate::log::replication::messages::Purpose;
+use crate::log::rpc::call_once;
 use crate::log::rpc::messages::{decode_call, encode_call};
 use crate::log::transactions::{TransactionNumber, Verification, VerifyError};
 
@@ -56,18 +57,7 @@ impl Remote {
 
     /// Returns the node's response, or `None` if there is none in time.
     pub(super) async fn ask(&self, node_id: NodeId, request: &Request) -> Option<Response> {
-        let response = async {
-            // A connection of an older generation may lead to a process that has been replaced.
-            let generation = self.log.peers.generation(node_id);
-            let mut connection = match self.pool.take(node_id).filter(|kept| kept.generation >= generation) {
-                Some(connection) => connection,
-                None => self.pool.connect(node_id).await.ok()?,
-            };
-            let frame = rpc::exchange(&mut connection, &encode_call(request, &[])).await.ok()?;
-            self.pool.keep(connection);
-            decode_call(frame).ok().map(|(response, _)| response)
-        };
-        tokio::time::timeout(self.log.scaled(TIMEOUT), response).await.ok()?
+        tokio::time::timeout(self.log.scaled(TIMEOUT), call_once(&self.pool, node_id, request)).await.ok()?.ok()
     }
 }
 

@@ -72,6 +72,12 @@ impl RpcPool {
         }
     }
 
+    /// Like [`RpcPool::take`], but drops a connection of an older generation, whose process may have been replaced.
+    pub fn take_current(&self, node_id: NodeId) -> Option<DataConnection> {
+        let generation = self.peers.generation(node_id);
+        self.take(node_id).filter(|connection| connection.generation >= generation)
+    }
+
     /// Returns a connection to the pool. Its last reply must have been read completely.
     pub fn keep(&self, connection: DataConnection) {
         let mut by_node = self.by_node.lock();

@@ -10,14 +10,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::exec;
 use walrus_common::types::{Durability, Epoch, NodeId, SegmentUid};
 use walrus_metadata::CaughtUp;
 use walrus_metadata::state::State;
+use walrus_peer::DataConnection;
 use walrus_peer::frame::read_frame;
-use walrus_peer::{DataConnection, rpc};
+use walrus_peer::rpc::{self, RpcPool};
 use walrus_security::Stream;
 #[cfg(feature = "sim")]
 use walrus_store::Certainty;
@@ -87,11 +90,8 @@ async fn ask(
     batches: &[u8],
 ) -> io::Result<(ReplicaResponse, Bytes)> {
     let request = encode_call(call, batches);
-    let generation = log.peers.generation(node_id);
-    // A connection of an older generation may lead to a process that has been replaced.
-    let kept = log.rpc_pool.take(node_id).filter(|connection| connection.generation >= generation);
-    if let Some(connection) = kept
-        && let Ok(reply) = ask_on(log, connection, &request).await
+    if let Some(connection) = log.rpc_pool.take_current(node_id)
+        && let Ok(reply) = ask_on(&log.rpc_pool, connection, &request).await
     {
         return Ok(reply);
     }
@@ -99,12 +99,30 @@ async fn ask(
     let connection = log.rpc_pool.connect(node_id).await?;
     // A completed handshake shows that the node is reachable, even if its response is slow.
     log.liveness.record(node_id, true);
-    ask_on(log, connection, &request).await
+    ask_on(&log.rpc_pool, connection, &request).await
 }
 
-async fn ask_on(log: &Log, mut connection: DataConnection, request: &[u8]) -> io::Result<(ReplicaResponse, Bytes)> {
+/// Sends a request of another protocol that uses this framing, and waits for the response. Unlike [`call`], this has no
+/// timeout and never repeats the request.
+pub async fn call_once<R: DeserializeOwned>(
+    pool: &RpcPool,
+    node_id: NodeId,
+    request: &impl Serialize,
+) -> io::Result<R> {
+    let connection = match pool.take_current(node_id) {
+        Some(connection) => connection,
+        None => pool.connect(node_id).await?,
+    };
+    ask_on(pool, connection, &encode_call(request, &[])).await.map(|(response, _)| response)
+}
+
+async fn ask_on<R: DeserializeOwned>(
+    pool: &RpcPool,
+    mut connection: DataConnection,
+    request: &[u8],
+) -> io::Result<(R, Bytes)> {
     let reply = decode_call(rpc::exchange(&mut connection, request).await?).map_err(io::Error::other)?;
-    log.rpc_pool.keep(connection);
+    pool.keep(connection);
     Ok(reply)
 }
 

@@ -1,5 +1,5 @@
 //! The requests about transactions that a partition's leader serves for other nodes. They use the framing of
-//! [`crate::log::rpc`], and are sent only for transactional partitions or by a coordinator, and so behind the level.
+//! [`crate::log::rpc`]. Only transactions cause them, so none is sent below `Level::TRANSACTIONS`.
 
 use std::io;
 use std::sync::Arc;
@@ -9,12 +9,12 @@ use bytes::BytesMut;
 use serde::{Deserialize, Serialize};
 use walrus_common::types::{NodeId, Offset, PartitionId};
 use walrus_peer::frame::read_frame;
-use walrus_peer::rpc;
 use walrus_security::Stream;
 
 use super::markers::{self, MARKERS_MAX};
 use super::{MarkerRequest, Outcomes};
 use crate::log::Log;
+use crate::log::rpc::call_once;
 use crate::log::rpc::messages::{decode_call, encode_call};
 use crate::log::stable::outcomes_here;
 
@@ -53,20 +53,7 @@ pub(in crate::log) enum Response {
 
 /// Sends a request to another node once, and waits for the response.
 pub(super) async fn call(log: &Log, node_id: NodeId, request: &Request) -> io::Result<Response> {
-    let pool = &log.transactions.pool;
-    let exchange = async {
-        // A connection of an older generation may lead to a process that has been replaced.
-        let kept = pool.take(node_id).filter(|connection| connection.generation >= log.peers.generation(node_id));
-        let mut connection = match kept {
-            Some(connection) => connection,
-            None => pool.connect(node_id).await?,
-        };
-        let frame = rpc::exchange(&mut connection, &encode_call(request, &[])).await?;
-        let (response, _) = decode_call(frame).map_err(io::Error::other)?;
-        pool.keep(connection);
-        Ok(response)
-    };
-    tokio::time::timeout(log.scaled(CALL_TIMEOUT), exchange).await?
+    tokio::time::timeout(log.scaled(CALL_TIMEOUT), call_once(&log.transactions.pool, node_id, request)).await?
 }
 
 /// Serves the requests of one connection.
