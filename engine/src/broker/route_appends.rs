@@ -21,9 +21,8 @@ use super::forward::messages::{Remainder, WriteOutcome, put_group};
 use super::{Broker, RETRY_INTERVAL, forward, topics};
 use crate::access::Session;
 use crate::error::BrokerError;
-use crate::log::append::{Accepted, Blocked, Payload};
+use crate::log::append::{Accepted, Blocked, Payload, rules};
 use crate::log::partition::{Partition, Route};
-use crate::log::rules;
 
 /// Routes the writes of one socket read, grouped by partition.
 pub struct AppendRouter<'a> {

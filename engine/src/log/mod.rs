@@ -22,7 +22,6 @@ pub mod read;
 pub mod read_committed;
 pub mod replication;
 pub mod rpc;
-pub mod rules;
 mod stable;
 pub mod state_log;
 pub mod time_search;

@@ -185,12 +185,12 @@ pub async fn summary_anywhere(
     let index = *log.metadata.applied().borrow();
     let mut has_source = partition.segment(uid).is_some();
     // A slow node is worth waiting for only if the records would have to come from such a node too.
-    for is_patient in [false, true] {
+    for may_wait in [false, true] {
         for node_id in replicas_of(log, uid).into_iter().filter(|node_id| *node_id != log.config.node_id) {
-            if best.end() == count || if is_patient { has_source } else { log.liveness.failed_recently(node_id) } {
+            if best.end() == count || if may_wait { has_source } else { log.liveness.failed_recently(node_id) } {
                 continue;
             }
-            let (nothing, timeout) = (Bytes::new(), if is_patient { Duration::MAX } else { FIRST_READ_TIMEOUT });
+            let (nothing, timeout) = (Bytes::new(), if may_wait { Duration::MAX } else { FIRST_READ_TIMEOUT });
             let asked = call(log, node_id, ReplicaRequest::Summary { uid, index }, &nothing);
             match tokio::time::timeout(timeout, asked).await {
                 Ok(Ok((ReplicaResponse::Summary, encoded))) => {

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::exec;
-use walrus_common::records::{RecordFormat, kafka};
+use walrus_common::records::kafka;
 use walrus_common::types::{Offset, SegmentUid};
 use walrus_metadata::state::{Phase, seal_times};
 
@@ -126,8 +126,7 @@ impl<'a> Search<'a> {
             }
             let log_start = self.partition.bounds().0;
             if segment.is_none() && start >= log_start {
-                let (max_records, max_bytes, form) = (end - start, READ_BYTES, RecordFormat::Kafka);
-                return Some(Limits { offset: start, max_records, max_bytes, reply_bytes_max: usize::MAX, form });
+                return Some(Limits::batches(start, end - start, READ_BYTES));
             }
             self.candidates.pop();
             if let Some(uid) = segment {

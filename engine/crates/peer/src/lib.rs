@@ -43,7 +43,8 @@ use self::shares::Share;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for the reply to a hello.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same with the TLS handshake. The port is then paced, so 1,000 strangers in its queue are a wait of 2 seconds.
+/// Timeout for the TLS handshake and the reply to a hello. A port with TLS limits its accept rate, so 1,000 queued
+/// connections mean a wait of 2 seconds.
 const HANDSHAKE_TIMEOUT_TLS: Duration = Duration::from_secs(5);
 /// The message that a node logs when its node id has been taken over by another data directory.
 pub const REPLACED: &str = "another data directory has replaced this one in the cluster; \
@@ -200,7 +201,7 @@ impl Peers {
             let greeted = self.greet(&address, &self.hello(node_id, purpose)).await.and_then(|(stream, answer)| {
                 // A learned address comes from a hello, so it may be a stranger's.
                 if (self.lookup)(node_id).address.as_ref() == Some(&address) {
-                    self.stop_if_told(&address, &answer);
+                    self.stop_if_obsolete(&address, &answer);
                 }
                 self.check_verdict(&address, node_id, &answer).map(|()| (stream, answer))
             });
@@ -245,12 +246,12 @@ impl Peers {
         purpose: Purpose,
     ) -> Result<(Stream, HelloReply), PeerError> {
         let (stream, answer) = self.greet(address, &self.hello(node_id, purpose)).await?;
-        self.stop_if_told(address, &answer);
+        self.stop_if_obsolete(address, &answer);
         self.check_verdict(address, node_id, &answer).map(|()| (stream, answer))
     }
 
     /// Stops this node if `answer` shows that its release is too old or that its cluster was replaced.
-    fn stop_if_told(&self, address: &str, answer: &HelloReply) {
+    fn stop_if_obsolete(&self, address: &str, answer: &HelloReply) {
         match answer.verdict {
             Verdict::Incompatible => {
                 // The node watches the tracker for a failed check.

@@ -1,7 +1,7 @@
 //! Kafka's topic settings: validates changes, translates them into a [`TopicConfig`], and reports the current values.
 //!
 //! ```text
-//! CreateTopics, AlterConfigs ──▶ alter ──▶ TopicConfig ──Raft──▶ log::rules, reconfigure, retention
+//! CreateTopics, AlterConfigs ──▶ alter ──▶ TopicConfig ──Raft──▶ append::rules, reconfigure, retention
 //! DescribeConfigs ◀── describe_topic ◀────────┘
 //! ```
 

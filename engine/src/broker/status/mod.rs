@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde_json::{Value, json};
-use walrus_common::types::{NodeId, Offset};
+use walrus_common::types::{NodeId, Offset, SegmentUid};
 use walrus_metadata::state::{PartitionInfo, Phase, Replica, SegmentInfo, State};
 
 pub use self::topic_metrics::{TopicMetrics, topic_metrics};
@@ -30,7 +30,7 @@ pub fn partition(broker: &Broker, partition: &Partition) -> Result<PartitionStat
         .view(|state| state.partition_by_id(partition.id).map(|info| describe(state, partition, info)));
     let mut status = status.ok_or_else(|| BrokerError::unknown_topic(name))?;
     let unreadable = broker.log.replicas.unreadable().into_iter().filter(|uid| uid.partition_id == partition.id);
-    status.unreadable_replicas = unreadable.map(walrus_common::types::SegmentUid::position).collect();
+    status.unreadable_replicas = unreadable.map(SegmentUid::position).collect();
     if !name.contains('/') && partition.partitions() > 1 {
         let leaders = |state: &State| state.partitions_of(name).map(|info| info.last().leader).collect();
         status.partition_leaders = Some(broker.log.metadata.view(leaders));

@@ -1,6 +1,7 @@
 //! The append path. An append never waits: it either goes to the open segment or returns a [`Blocked`] reason that says
 //! what to wait for.
 
+pub mod rules;
 pub mod transactional;
 
 use std::sync::Arc;
@@ -15,10 +16,10 @@ use walrus_common::types::{NodeId, Offset};
 use walrus_metadata::state::{AppendRules, SegmentAt};
 use walrus_store::{Role, Segment, SplitPolicy, StoreError};
 
+use super::Log;
 use super::lifecycle::rollover;
 use super::partition::producer_state::BatchStatus;
 use super::partition::{AppendState, Partition};
-use super::{Log, rules};
 use crate::error::{BrokerError, ErrorKind};
 
 /// How long a write waits for a write buffer before it checks the leader again. A stalled disk never frees buffers.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use walrus_common::records::{RecordFormat, kafka};
+use walrus_common::records::kafka;
 use walrus_common::types::{Offset, SegmentUid};
 use walrus_store::TransactionIndex;
 
@@ -58,8 +58,7 @@ async fn add_records(
 ) -> Result<(), BrokerError> {
     let (mut offset, end) = (base_offset + from, base_offset + count);
     while offset < end {
-        let (max_records, max_bytes, form) = (end - offset, READ_BYTES, RecordFormat::Kafka);
-        let limits = Limits { offset, max_records, max_bytes, reply_bytes_max: usize::MAX, form };
+        let limits = Limits::batches(offset, end - offset, READ_BYTES);
         let read = read_anywhere(log, partition, limits).await;
         if partition.chain().entry(uid).is_none() {
             // The read may have returned the batches of another file.

@@ -17,7 +17,6 @@ use parking_lot::Mutex;
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
-use walrus_common::records::RecordFormat;
 use walrus_common::records::kafka::{self, Entry, RecordBatch};
 use walrus_common::types::Offset;
 use walrus_metadata::Metadata;
@@ -337,22 +336,21 @@ impl<S: StateMachine> StateLog<S> {
         let (mut offset, now, mut bytes, mut has_legacy) = (self.partition.bounds().0, Instant::now(), 0, false);
         let partition = &self.partition.name;
         while offset < end {
-            let (max_records, max_bytes, form) = (u64::MAX, READ_BYTES, RecordFormat::Kafka);
-            let limits = Limits { offset, max_records, max_bytes, reply_bytes_max: usize::MAX, form };
+            let limits = Limits::batches(offset, u64::MAX, READ_BYTES);
             let read = match read_anywhere(&self.log, &self.partition, limits).await {
                 Ok(read) => read,
                 Err(error) => {
-                    let behind = offset_after_corruption(&self.log, &self.partition, &error, offset).await;
-                    let behind = behind.ok_or(NotLeader)?;
-                    let (from, to) = (offset.0, behind.0);
+                    let next = offset_after_corruption(&self.log, &self.partition, &error, offset).await;
+                    let next = next.ok_or(NotLeader)?;
+                    let (from, to) = (offset.0, next.0);
                     tracing::error!(%partition, from, to, "skipped corrupt events; their changes may be lost");
-                    state.skip(offset..behind);
-                    offset = behind;
+                    state.skip(offset..next);
+                    offset = next;
                     continue;
                 }
             };
             // A read skips a gap at its start, and ends at the next one.
-            let first = Offset(read.next_offset.0 - read.count);
+            let first = read.first_offset();
             if first > offset {
                 tracing::error!(%partition, from = offset.0, to = first.0, "skipped a gap; changes may be lost");
                 state.skip(offset..first);

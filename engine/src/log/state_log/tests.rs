@@ -103,8 +103,7 @@ impl Fixture {
     }
 
     fn batches_from(&self, offset: Offset) -> usize {
-        let (max_records, max_bytes, form) = (u64::MAX, 8 << 20, RecordFormat::Kafka);
-        let limits = Limits { offset, max_records, max_bytes, reply_bytes_max: usize::MAX, form };
+        let limits = Limits::batches(offset, u64::MAX, 8 << 20);
         let read = self.node.runtime.block_on(read_anywhere(self.node.log(), &self.partition, limits));
         let Ok(read) = read else { panic!("the log is unreadable") };
         read.buffers().flat_map(|chunk| kafka::batches(chunk)).count()

@@ -114,7 +114,6 @@ fn exchange(spare: &Path, path: &Path) -> io::Result<()> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -21,39 +21,10 @@ pub use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 pub use tokio::net::{TcpListener, TcpStream};
 
 #[cfg(feature = "sim")]
-pub use crate::sim::net::DetachedListener;
-#[cfg(feature = "sim")]
-pub use crate::sim::net::DetachedStream;
-#[cfg(feature = "sim")]
-pub use crate::sim::net::OwnedReadHalf;
-#[cfg(feature = "sim")]
-pub use crate::sim::net::OwnedWriteHalf;
-#[cfg(feature = "sim")]
-pub use crate::sim::net::TcpListener;
-#[cfg(feature = "sim")]
-pub use crate::sim::net::TcpStream;
-#[cfg(feature = "sim")]
-pub use crate::sim::net::attach;
-#[cfg(feature = "sim")]
-pub use crate::sim::net::attach_listener;
-#[cfg(feature = "sim")]
-pub use crate::sim::net::bind;
-#[cfg(feature = "sim")]
-pub use crate::sim::net::bind_detached;
-#[cfg(feature = "sim")]
-pub use crate::sim::net::connect;
-#[cfg(feature = "sim")]
-pub use crate::sim::net::detach;
-#[cfg(feature = "sim")]
-pub use crate::sim::net::has_peer_closed;
-#[cfg(feature = "sim")]
-pub use crate::sim::net::has_received;
-#[cfg(feature = "sim")]
-pub use crate::sim::net::read_into;
-#[cfg(feature = "sim")]
-pub use crate::sim::net::reset_on_close;
-#[cfg(feature = "sim")]
-pub use crate::sim::net::shutdown_write;
+pub use crate::sim::net::{
+    DetachedListener, DetachedStream, OwnedReadHalf, OwnedWriteHalf, TcpListener, TcpStream, attach, attach_listener,
+    bind, bind_detached, connect, detach, has_peer_closed, has_received, read_into, reset_on_close, shutdown_write,
+};
 
 /// A congestion control algorithm without pacing that every kernel offers to unprivileged users.
 #[cfg(target_os = "linux")]

@@ -380,7 +380,6 @@ pub(crate) fn read(path: &Path) -> io::Result<StoredFences> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use walrus_common::platform::disk::RealDisk;
 

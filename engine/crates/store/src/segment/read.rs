@@ -332,7 +332,6 @@ fn walk(records: &[u8], at: usize, count: u64, bytes: usize) -> (usize, u64) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use std::sync::{Arc, mpsc};
     use std::time::Duration;

@@ -10,8 +10,8 @@ use tokio::time::Instant;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::clock::now_ms;
+use walrus_common::records::kafka;
 use walrus_common::records::kafka::ProducerSequence;
-use walrus_common::records::{RecordFormat, kafka};
 use walrus_common::types::{Offset, SegmentUid};
 use walrus_metadata::state::Phase;
 
@@ -130,13 +130,7 @@ async fn ends_with_idempotent_batch(log: &Log, partition: &Arc<Partition>, end: 
     if end <= partition.bounds().0 {
         return false;
     }
-    let limits = Limits {
-        offset: end - 1,
-        max_records: 1,
-        max_bytes: 1,
-        reply_bytes_max: usize::MAX,
-        form: RecordFormat::Kafka,
-    };
+    let limits = Limits::batches(end - 1, 1, 1);
     let last = read(&log.read_budget, partition, limits).await.unwrap_or_default();
     last.buffers().flat_map(|chunk| kafka::batches(chunk)).any(|(head, _)| head.producer().id >= 0)
 }
@@ -217,8 +211,7 @@ async fn from_records(
     offset: Offset,
     end: Offset,
 ) -> Result<Stretch, BrokerError> {
-    let (max_records, max_bytes, form) = (end.since(offset), READ_BYTES, RecordFormat::Kafka);
-    let limits = Limits { offset, max_records, max_bytes, reply_bytes_max: usize::MAX, form };
+    let limits = Limits::batches(offset, end.since(offset), READ_BYTES);
     let without_batches = |follows_loss, end| Ok(Stretch { follows_loss, batches: Vec::new(), end });
     match read_anywhere(log, partition, limits).await {
         Ok(read) if read.count == 0 => without_batches(true, end),

@@ -15,7 +15,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use walrus_common::level::Level;
-use walrus_common::records::RecordFormat;
 use walrus_common::types::{Offset, PartitionId};
 use walrus_metadata::MetadataError;
 use walrus_metadata::state::segment_spec::segment_spec;
@@ -103,10 +102,9 @@ impl Claim {
     /// Reads about `max_bytes` of whole Kafka batches, starting with the one that holds `offsets.start`. The offsets
     /// must lie in one sealed segment. Fails if that record is deleted, lost or unavailable.
     pub async fn read(&self, offsets: Range<Offset>, max_bytes: usize) -> Result<Read, BrokerError> {
-        let (offset, max_records, form) = (offsets.start, offsets.end - offsets.start, RecordFormat::Kafka);
-        let limits = Limits { offset, max_records, max_bytes, reply_bytes_max: usize::MAX, form };
+        let limits = Limits::batches(offsets.start, offsets.end - offsets.start, max_bytes);
         let read = read_anywhere(&self.log, &self.partition.0, limits).await?;
-        if read.count > 0 && read.first_offset() <= offset { Ok(read) } else { Err(interrupted()) }
+        if read.count > 0 && read.first_offset() <= offsets.start { Ok(read) } else { Err(interrupted()) }
     }
 
     /// Starts an output whose first input is the sealed segment `number`. An earlier output that was not swapped in is

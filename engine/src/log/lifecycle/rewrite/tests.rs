@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use tempfile::{TempDir, tempdir};
-use walrus_common::records::{kafka, put_record};
+use walrus_common::records::{RecordFormat, kafka, put_record};
 use walrus_common::types::{Durability, NodeId, SegmentUid, TopicSettings};
 use walrus_metadata::state::SegmentInfo;
 

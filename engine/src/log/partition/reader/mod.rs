@@ -228,6 +228,13 @@ pub struct Limits {
     pub form: RecordFormat,
 }
 
+impl Limits {
+    /// Returns the limits with which the broker reads Kafka batches for its own use, and so without a hard limit.
+    pub fn batches(offset: Offset, max_records: u64, max_bytes: usize) -> Self {
+        Limits { offset, max_records, max_bytes, reply_bytes_max: usize::MAX, form: RecordFormat::Kafka }
+    }
+}
+
 /// Reads about `max_bytes`, and at least one record if there is one. Corruption at the start offset is an error. Later
 /// corruption or a gap ends the read early.
 fn read_local(partition: &Partition, limits: Limits, access: Access, decoder: &mut Decoder) -> Result<Read, ReadError> {

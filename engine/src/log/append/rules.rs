@@ -17,9 +17,9 @@ use walrus_common::types::Offset;
 use walrus_metadata::state::{AppendRules, Phase};
 use walrus_store::{Segment, SplitPolicy};
 
-use super::Log;
-use super::partition::Partition;
 use crate::error::{BrokerError, ErrorKind};
+use crate::log::Log;
+use crate::log::partition::Partition;
 
 /// Rejects a batch, or a single record, that exceeds `max.message.bytes`.
 pub(super) fn check_size(rules: &AppendRules, bytes: usize) -> Result<(), BrokerError> {
