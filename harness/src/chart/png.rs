@@ -2,33 +2,41 @@
 //!
 //! The libraries for this account for a third of the first build, so the `png` feature is optional.
 
-use std::sync::{Arc, OnceLock};
-
-use resvg::{tiny_skia, usvg};
+use resvg::tiny_skia;
+use resvg::usvg::{self, Font, FontData, FontKey, FontResolver};
 
 /// Pixels per CSS pixel.
 const SCALE: f32 = 2.0;
 
+const REGULAR: FontKey = FontKey(0);
+const BOLD: FontKey = FontKey(1);
+
 /// Rasterizes a chart.
 pub(super) fn from_svg(svg: &str) -> Result<Vec<u8>, String> {
-    let options = usvg::Options { fontdb: Arc::clone(font_database()), ..usvg::Options::default() };
-    let tree = usvg::Tree::from_str(svg, &options).map_err(|error| error.to_string())?;
+    let resolvers = usvg::Resolvers { font: &EmbeddedFonts, ..usvg::Resolvers::default() };
+    let tree = usvg::Tree::from_str(svg, &usvg::Options::default(), &resolvers).map_err(|error| error.to_string())?;
     let size = tree.size().to_int_size().scale_by(SCALE).ok_or("the image is empty")?;
     let mut pixels = tiny_skia::Pixmap::new(size.width(), size.height()).ok_or("the image is empty")?;
     resvg::render(&tree, tiny_skia::Transform::from_scale(SCALE, SCALE), &mut pixels.as_mut());
     pixels.encode_png().map_err(|error| error.to_string())
 }
 
-fn font_database() -> &'static Arc<usvg::fontdb::Database> {
-    static FONTS: OnceLock<Arc<usvg::fontdb::Database>> = OnceLock::new();
-    FONTS.get_or_init(|| {
-        let mut fonts = usvg::fontdb::Database::new();
-        fonts.load_font_data(dejavu::sans_condensed::regular().to_vec());
-        fonts.load_font_data(dejavu::sans_condensed::bold().to_vec());
-        let family = fonts.faces().next().map(|face| face.families[0].0.clone());
-        fonts.set_sans_serif_family(family.unwrap_or_default());
-        Arc::new(fonts)
-    })
+/// Sets all text in one embedded family, whatever family the chart asks for.
+struct EmbeddedFonts;
+
+impl FontResolver for EmbeddedFonts {
+    fn select_font(&self, font: &Font) -> Option<FontKey> {
+        Some(if font.weight() > 500 { BOLD } else { REGULAR })
+    }
+
+    fn select_fallback(&self, _: char, _: &Font, used: &[FontKey]) -> Option<FontKey> {
+        [REGULAR, BOLD].into_iter().find(|key| !used.contains(key))
+    }
+
+    fn load(&self, key: FontKey) -> Option<FontData> {
+        let data = if key == BOLD { dejavu::sans_condensed::bold() } else { dejavu::sans_condensed::regular() };
+        Some(FontData::new(data, 0))
+    }
 }
 
 #[cfg(test)]
