@@ -151,9 +151,8 @@ fn problem(row: &SummaryRow) -> Option<&'static str> {
     } else if (acked - row.records_acked as f64).abs() > 0.02 * acked.max(1.0) {
         return Some("the record count, duration and rate are inconsistent");
     }
-    let is_flagged = row.has_flag("noisy") || row.has_flag("superseded");
     let is_stolen = row.steal_pct.is_some_and(|steal_pct| steal_pct > STEAL_PCT);
-    (is_stolen && !is_flagged).then_some("CPU time was stolen, but the row is not flagged as noisy")
+    (is_stolen && !row.has_flag("noisy")).then_some("CPU time was stolen, but the row is not flagged as noisy")
 }
 
 /// Returns true if a power cut lost nothing and no control experiment lost records either.
@@ -171,7 +170,9 @@ fn never_killed(rows: &[SummaryRow]) -> Vec<String> {
         .iter()
         .filter(|row| (row.is_valid() || row.is_disproved()) && !row.is_ceiling() && !row.has_flag("external"));
     for row in counted.filter(|row| !row.workload.starts_with("failover")) {
-        let entry = killed.entry((&row.system, row.durability, row.nodes)).or_insert((row.row_name(), false));
+        // The Java client shares its broker with the other rows of Kafka.
+        let system = row.system.trim_end_matches("-java");
+        let entry = killed.entry((system, row.durability, row.nodes)).or_insert((row.row_name(), false));
         // Rows that violated their guarantees are already excluded and have an error.
         entry.1 |= row.has_flag("killed") || row.is_disproved();
     }
@@ -246,6 +247,16 @@ mod tests {
         assert!(with_highest("killed").is_ok());
         let rejected = with_highest("").unwrap_err().to_string();
         assert!(rejected.contains("everyday.p10-t10-b1024-open.kafka-n.tuned: no repeat"), "{rejected}");
+    }
+
+    #[test]
+    fn the_java_client_needs_no_kill_of_its_own() {
+        let run = run(|row| {
+            if row.system == "walrus" {
+                (row.system, row.flags) = ("kafka-java".into(), String::new());
+            }
+        });
+        publish(run.path(), tempfile::tempdir().unwrap().path()).unwrap();
     }
 
     #[test]
