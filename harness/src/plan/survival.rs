@@ -9,8 +9,8 @@ use crate::results::survival::{Crash, Event, Setting, Trial};
 
 /// Systems that are never crashed: the ceilings store nothing, and the others use a server that is already tested.
 const LEFT_OUT: [&str; 5] = ["null", "raw", "kafka-java", "walrus-kafka", BASELINE];
-/// Maximum number of systems that write at the same time. Two cores sustain the load of three.
-const SYSTEMS_MAX: usize = 3;
+/// Maximum number of nodes, over all systems, that write at the same time. Two cores sustain the load of three.
+const NODES_MAX: u32 = 3;
 /// Seconds of writing before a crash whose outcome does not depend on its time.
 const EARLY_S: f64 = 3.0;
 
@@ -55,6 +55,7 @@ pub fn rounds(table: &Table, wanted: &[String]) -> Vec<Round> {
             systems.extend(wanted.iter().filter(|system| !is_listed(system)).cloned());
         }
         systems.retain(|system| (wanted.is_empty() || wanted.contains(system)) && !LEFT_OUT.contains(&system.as_str()));
+        let together = (NODES_MAX / nodes.max(1)).max(1) as usize;
         for repeat in 1..=crash.repeats.unwrap_or(1) {
             // A fixed time would always hit the same phase of a system's fsync interval.
             let fraction = RandomState::new().hash_one(repeat) as f64 / u64::MAX as f64;
@@ -66,7 +67,7 @@ pub fn rounds(table: &Table, wanted: &[String]) -> Vec<Round> {
                 nodes_cut: if crash.one_node { 1 } else { nodes },
                 repeat,
             };
-            rounds.extend(systems.chunks(SYSTEMS_MAX).map(|systems| Round { systems: systems.to_vec(), trial }));
+            rounds.extend(systems.chunks(together).map(|systems| Round { systems: systems.to_vec(), trial }));
         }
     }
     rounds
@@ -125,6 +126,13 @@ mod tests {
         choose(&mut rounds, |system, _| system != "walrus");
         assert!(rounds.iter().all(|round| round.systems == ["mine"]), "{rounds:?}");
         assert_eq!(rounds.last().unwrap().trial, early(Setting::Durable, Event::LyingDisk));
+    }
+
+    #[test]
+    fn a_cluster_does_not_share_the_machine_with_another_system() {
+        let rounds = of("reference", &[]);
+        let sizes = |nodes| rounds.iter().filter(move |round| round.trial.nodes == nodes).map(|r| r.systems.len());
+        assert_eq!((sizes(1).max(), sizes(3).max()), (Some(3), Some(1)));
     }
 
     #[test]
