@@ -24,7 +24,7 @@ use crate::walrus::ClientSession;
 use crate::{Deployment, DriverError, Durability, Server, Session, Setup, System, Tools};
 
 /// Subcommand of the harness that runs [`run`].
-pub const SUBCOMMAND: &str = "raw-server";
+const SUBCOMMAND: &str = "raw-server";
 
 /// Server settings. The harness's subcommand has flags of the same names.
 #[derive(Debug, Clone)]

@@ -69,9 +69,7 @@ impl Cluster {
         }
         Ok(())
     }
-}
 
-impl Cluster {
     /// Returns the id of the topic's leader or, for the `raft` variant, of the Raft leader.
     fn leader_of(&self, topic: &str) -> Option<u64> {
         let id = if self.wants_raft_leader {

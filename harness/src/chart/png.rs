@@ -1,6 +1,6 @@
 //! Rasterizes SVG charts to PNG with an embedded font, so that no system fonts are needed.
 //!
-//! The libraries for this account for a third of the first build, so the `png` feature is optional.
+//! The libraries for this are slow to compile, so the `png` feature is optional.
 
 use resvg::tiny_skia;
 use resvg::usvg::{self, Font, FontData, FontKey, FontResolver};

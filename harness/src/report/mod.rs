@@ -124,7 +124,7 @@ fn machine_line(view: &View<'_>) -> String {
 
 /// Returns what is wrong with the run as a whole, each with the id of the part of the page that has the details.
 fn notices(results: &Results) -> Vec<(&'static str, String)> {
-    let noisy = results.rows.iter().filter(|row| row.has_flag("noisy") && !row.has_flag("superseded")).count();
+    let noisy = results.rows.iter().filter(|row| row.has_flag("noisy")).count();
     let (failed, skipped) = (results.failed().count(), provenance::skipped(&results.env).len());
     let warnings = provenance::warnings(&results.env).len();
     let crashes = results.survival.iter().filter(|row| !row.error.is_empty()).count();

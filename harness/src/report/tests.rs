@@ -242,13 +242,6 @@ fn a_row_that_lost_records_has_no_value() {
 }
 
 #[test]
-fn a_superseded_attempt_is_excluded() {
-    let mut f = duel(|_| {});
-    f.summary.push(SummaryRow { records_per_s: 1.0, flags: "superseded".into(), ..f.summary[0].clone() });
-    assert!(load(&f).groups().iter().all(|g| g.rows.iter().all(|row| row.records_per_s > 1.0)));
-}
-
-#[test]
 fn every_stage_of_a_run_makes_a_page() {
     let mut results = load(&fixture::full());
     results.env = serde_json::Value::Null;

@@ -1,7 +1,5 @@
 //! Synthetic results in the shape of a full run, for testing charts and reports.
 
-#![allow(clippy::cast_sign_loss)] // The synthetic numbers are never negative.
-
 use std::path::Path;
 
 use serde_json::json;

@@ -114,11 +114,8 @@ impl Results {
     pub fn groups(&self) -> Vec<RowGroup<'_>> {
         let disproved: HashSet<String> =
             self.rows.iter().filter(|row| row.is_disproved()).map(SummaryRow::row_name).collect();
-        let counts = |row: &&SummaryRow| {
-            row.is_valid()
-                && !row.has_flag("superseded")
-                && (disproved.is_empty() || !disproved.contains(&row.row_name()))
-        };
+        let counts =
+            |row: &&SummaryRow| row.is_valid() && (disproved.is_empty() || !disproved.contains(&row.row_name()));
         let mut order: Vec<RowKey> = Vec::new();
         let mut tries: HashMap<RowKey, BTreeMap<(u32, u32), &SummaryRow>> = HashMap::new();
         for row in self.rows.iter().filter(counts) {
@@ -253,7 +250,6 @@ fn phase(row: &SummaryRow) -> &'static str {
 }
 
 /// Rounds a non-negative rate or size. NaN becomes 0.
-#[allow(clippy::cast_sign_loss)]
 fn whole(value: f64) -> u64 {
     value.round() as u64
 }

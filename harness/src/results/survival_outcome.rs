@@ -19,11 +19,6 @@ impl Outcome<'_> {
         self.rows[0].setting
     }
 
-    /// Returns the earliest time of the crash, in whole seconds after writing started.
-    pub fn moment_s(&self) -> u64 {
-        self.rows[0].planned_s.round() as u64
-    }
-
     /// Returns the spread over the rows that have the value.
     pub fn spread(&self, value: impl Fn(&SurvivalRow) -> Option<f64>) -> Option<Spread> {
         let values: Vec<f64> = self.rows.iter().filter_map(|row| value(row)).collect();

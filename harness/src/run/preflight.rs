@@ -24,7 +24,7 @@ const CPU_SAMPLE_TIME: Duration = Duration::from_millis(500);
 /// Maximum CPU usage by other processes, in percent.
 const BUSY_PCT_MAX: f64 = 20.0;
 
-/// Memory per broker of a Kafka cluster: a 512 MB heap and as much again off-heap.
+/// The heap of each broker of a Kafka cluster.
 const BROKER_BYTES: u64 = 1 << 30;
 
 /// A problem found by a preflight check.
