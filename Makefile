@@ -42,8 +42,7 @@ PORT_OFFSET ?=
 # Number of power cuts, first seed and durability: make power-cuts CUTS=100 SEED=7
 CUTS ?=
 SEED ?=
-# TIER is the former name of DURABILITY.
-DURABILITY ?= $(TIER)
+DURABILITY ?=
 
 # Length of the soak test: make soak MINUTES=120 SEED=7
 MINUTES ?=
@@ -84,6 +83,7 @@ ENGINE_TESTS = $(PLAIN) test --workspace --exclude walrus-drivers --exclude walr
 SIM = $(PLAIN) test -q -p walrus-engine --features sim --test sim
 # An optimised build pays off only for many seeds.
 SIM_LONG = $(SIM) --profile sim
+SCENARIOS = $(PLAIN) test --release -p walrus-engine --test cluster --
 CLUSTER = python3 scripts/cluster.py --walrus $(TARGET)/release/walrus $(if $(PORT_OFFSET),--port-offset $(PORT_OFFSET))
 
 .DEFAULT_GOAL := help
@@ -170,9 +170,9 @@ test-deploy: needs-root dist ## Install and run the Debian package and the compo
 	$(if $(KUBE_CONTEXT),scripts/deploy/test.sh kubernetes $(KUBE_CONTEXT) $(or $(IMAGE),walrus) $(TARGET)/release/walrus-cli,@echo "SKIPPED: Kubernetes needs KUBE_CONTEXT")
 
 KAFKA_CLIENTS := $(TARGET)/kafka-suites
-test-kafka-clients: build ## Run librdkafka during failovers, and the test suites of two clients (needs Go, Python, C++)
+test-kafka-clients: build ## Run librdkafka during failovers, and the test suites of two clients (needs Go, Python, C++, OpenSSL)
 	python3 -m venv $(KAFKA_CLIENTS)/python
-	$(KAFKA_CLIENTS)/python/bin/pip install -q confluent-kafka==2.12.1
+	$(KAFKA_CLIENTS)/python/bin/pip install -q confluent-kafka==2.16.2
 	for scenario in producer plain-producer group; do \
 	  $(KAFKA_CLIENTS)/python/bin/python scripts/kafka_failover.py $$scenario --walrus $(TARGET)/release/walrus || exit 1; done
 	python3 scripts/kafka_suites.py --walrus $(TARGET)/release/walrus --work $(KAFKA_CLIENTS)
@@ -209,36 +209,36 @@ cluster-down: ## Stop the local cluster and keep its data
 	@$(CLUSTER) down
 
 cluster-test: build ## Run all cluster scenarios, including the long ones (SECURE=1; network partitions need root)
-	WALRUS_TEST_SECURE=$(SECURE) $(PLAIN) test --release -p walrus-engine --test cluster -- --include-ignored --nocapture --test-threads=1
+	WALRUS_TEST_SECURE=$(SECURE) $(SCENARIOS) --include-ignored --nocapture --test-threads=1
 
 # Two stacked file systems ensure that only fsynced data survives a cut. See faults/src/machine.rs.
 power-cuts: needs-root build ## Cut the power of real clusters CUTS=20 times (SEED=1, DURABILITY=synced; needs root)
-	CUTS=$(CUTS) SEED=$(SEED) TIER=$(DURABILITY) $(PLAIN) test --release -p walrus-engine --test cluster -- --ignored --exact --nocapture power_cuts::random_power_cuts_violate_no_guarantee
+	CUTS=$(CUTS) SEED=$(SEED) DURABILITY=$(DURABILITY) $(SCENARIOS) --ignored --exact --nocapture power_cuts::random_power_cuts_violate_no_guarantee
 
 # This build loses data on purpose, so it gets its own directory and cannot be mistaken for the real broker.
 power-cuts-control: needs-root ## Show that the power-cut test detects a build that skips an fsync (needs root)
 	CARGO_TARGET_DIR=$(TARGET)/lying-flush cargo test -p walrus-engine --features lying-flush --test cluster -- --exact --nocapture power_cuts::a_build_that_omits_one_fsync_loses_records
 
 soak: needs-root build ## Inject faults into a loaded cluster for MINUTES=20 (SEED=1, DURABILITY=synced; needs root)
-	MINUTES=$(MINUTES) SEED=$(SEED) TIER=$(DURABILITY) $(PLAIN) test --release -p walrus-engine --test cluster -- --ignored --exact --nocapture soak::random_faults_violate_no_guarantee
+	MINUTES=$(MINUTES) SEED=$(SEED) DURABILITY=$(DURABILITY) $(SCENARIOS) --ignored --exact --nocapture soak::random_faults_violate_no_guarantee
 
 needs-root:
 	@[ "$$(id -u)" = 0 ] || { echo 'This target creates loop devices or namespaces, which needs root. Run: sudo env "PATH=$$PATH" "HOME=$$HOME" make $(MAKECMDGOALS)'; exit 1; }
 
 cluster-idle: build ## Measure the CPU and memory of an idle cluster with 1,000 topics
-	$(PLAIN) test --release -p walrus-engine --test cluster -- --ignored --nocapture a_thousand_idle_topics
+	$(SCENARIOS) --ignored --nocapture a_thousand_idle_topics
 
 cluster-segments: build ## Measure rollovers, idle cost and restarts with SEGMENTS=100000 in TOPICS=1
-	$(PLAIN) test --release -p walrus-engine --test cluster -- --ignored --nocapture many_segments_cost_little
+	$(SCENARIOS) --ignored --nocapture many_segments_cost_little
 
 cluster-starved: build ## Measure the writes that five nodes acknowledge at NICE=12 next to busy loops, for STARVED_SECONDS=120
-	$(PLAIN) test --release -p walrus-engine --test cluster -- --ignored --nocapture a_starved_cluster
+	$(SCENARIOS) --ignored --nocapture a_starved_cluster
 
 raft-entries: build ## Count the Raft entries per million records
-	$(PLAIN) test --release -p walrus-engine --test cluster -- --ignored --nocapture a_million_records
+	$(SCENARIOS) --ignored --nocapture a_million_records
 
 rollover-pause: build ## Measure how long writers wait during a segment rollover
-	$(PLAIN) test --release -p walrus-engine --test cluster -- --ignored --nocapture measures_the_rollover_pause
+	$(SCENARIOS) --ignored --nocapture measures_the_rollover_pause
 
 bench-all: $(if $(BOOTSTRAP),probe) setup harness ## Benchmark, verify and chart all systems in results/latest/index.html
 	$(HARNESS) run --profile $(PROFILE) $(if $(BOOTSTRAP),,--yes) $(if $(WORKLOAD),--workload $(WORKLOAD)) $(if $(SYSTEMS),--systems $(SYSTEMS)) $(if $(BENCH_DIR),--bench-dir $(BENCH_DIR)) $(if $(OUT),--out $(OUT)) \
@@ -275,12 +275,15 @@ publish: harness ## Add RUN=results/latest to results/machines and regenerate re
 bench-micro: ## Run the engine's micro-benchmarks
 	$(PLAIN) bench -p walrus-engine
 
+# `--all-targets` skips the programs with `test = false` and overrides `--test`, so they need a call of their own. It
+# selects the same packages and profile, and therefore checks no dependency again.
 lint: $(ROCKSDB_LIB) ## Check formatting, vocabulary, licences and clippy (needs cargo-deny)
 	cargo fmt --all --check
 	python3 scripts/check_words.py
 	@command -v cargo-deny > /dev/null || { echo "make lint needs cargo-deny. Run: cargo install --locked cargo-deny"; exit 1; }
 	cargo deny check licenses bans sources
-	$(PLAIN) clippy --profile measure --workspace --all-targets --test metadata --test cluster -- -D warnings
+	$(PLAIN) clippy --profile measure --workspace --all-targets -- -D warnings
+	$(PLAIN) clippy --profile measure --workspace --test metadata --test cluster -- -D warnings
 	$(PLAIN) clippy -p walrus-engine --features sim --lib --test sim -- -D warnings
 
 tlc: ## Model-check all TLA+ configurations

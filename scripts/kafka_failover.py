@@ -7,7 +7,7 @@
     kafka_failover.py group [--kills 20]       the group coordinator is killed after each commit: no committed offset
                                                goes back, and the members keep their partitions
 
-Needs the Python package confluent-kafka, which `make test-kafka-clients` installs. cluster.py runs the nodes.
+Needs the Python package confluent-kafka, which `make test-kafka-clients` installs.
 """
 
 import argparse
@@ -17,12 +17,12 @@ import socket
 import struct
 import sys
 import tempfile
-import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import cluster
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
+from local_cluster import HOST, POLL_S, Cluster, Node, down, start_all, wait_healthy, wait_ready
 
 TOPIC, GROUP = "failover", "readers"
 TIMEOUT_S = 60
@@ -30,38 +30,40 @@ SEGMENT_RECORDS = 1000
 ROLLOVERS = 1000
 # Log critical errors only. Otherwise the clients would report every killed node.
 LOG_LEVEL = 2
+# Kills nodes in the background. Unlike a plain thread, it passes on the error of a node that fails to restart.
+KILLER = ThreadPoolExecutor(1)
 
 
-def call(node: cluster.Node, request: str) -> str:
+def call(node: Node, request: str) -> str:
     """Sends one request in the Walrus text protocol and returns the response."""
-    with socket.create_connection((cluster.HOST, node.client_port), timeout=10) as stream:
+    with socket.create_connection((HOST, node.client_port), timeout=10) as stream:
         stream.sendall(len(request).to_bytes(4, "little") + request.encode())
         with stream.makefile("rb") as replies:
             return replies.read(int.from_bytes(replies.read(4), "little")).decode()
 
 
-def state_of(nodes: list[cluster.Node], topic: str) -> dict:
+def state_of(nodes: list[Node], topic: str) -> dict:
     """Returns the topic's `STATE` from any running node."""
     while True:
         for node in nodes:
             try:
                 return json.loads(call(node, f"STATE {topic}"))
             except (OSError, ValueError):
-                time.sleep(cluster.POLL_S)
+                time.sleep(POLL_S)
 
 
-def rollovers_of(nodes: list[cluster.Node], topic: str) -> int:
+def rollovers_of(nodes: list[Node], topic: str) -> int:
     return state_of(nodes, topic)["current_segment"] - 1
 
 
-def coordinator_of(nodes: list[cluster.Node], group: str) -> int:
+def coordinator_of(nodes: list[Node], group: str) -> int:
     """Returns the node number of the group's coordinator, using FindCoordinator v0."""
     name = group.encode()
     request = struct.pack(">hhihh", 10, 0, 1, -1, len(name)) + name
     while True:
         for node in nodes:
             try:
-                with socket.create_connection((cluster.HOST, node.client_port), timeout=10) as stream:
+                with socket.create_connection((HOST, node.client_port), timeout=10) as stream:
                     stream.sendall(struct.pack(">i", len(request)) + request)
                     with stream.makefile("rb") as replies:
                         _, _, error, number = struct.unpack(">iihi", replies.read(14))
@@ -69,19 +71,14 @@ def coordinator_of(nodes: list[cluster.Node], group: str) -> int:
                     return number
             except (OSError, struct.error):
                 pass
-        time.sleep(cluster.POLL_S)
+        time.sleep(POLL_S)
 
 
-def kill_and_restart(nodes: cluster.Cluster, number: int, down_s: float) -> None:
-    nodes.existing(number).signal(signal.SIGKILL)
-    time.sleep(down_s)
+def kill_and_restart(nodes: Cluster, number: int, down_s: float) -> None:
     node = nodes.existing(number)
-    nodes.start(node)
-    deadline = time.monotonic() + TIMEOUT_S
-    while (status := node.status()) is None or status["not_ready"]:
-        if time.monotonic() > deadline:
-            raise SystemExit(f"node {number} did not become ready after its restart; its log:\n{node.log_tail()}")
-        time.sleep(cluster.POLL_S)
+    node.signal(signal.SIGKILL)
+    time.sleep(down_s)
+    wait_ready(node, nodes.start(node))
 
 
 def read_back(address: str, last: int) -> list[tuple[int, int]]:
@@ -104,10 +101,10 @@ def retry(request):
         except KafkaException:
             if time.monotonic() > deadline:
                 raise
-            time.sleep(cluster.POLL_S)
+            time.sleep(POLL_S)
 
 
-def producer(nodes: cluster.Cluster, address: str, kills: int, idempotent: bool = True) -> list[str]:
+def producer(nodes: Cluster, address: str, kills: int, idempotent: bool = True) -> list[str]:
     call(nodes.node(1), f"REGISTER {TOPIC} partitions=1 rotate=balance segment_entries={SEGMENT_RECORDS}")
     # Without idempotence only one request may be in flight, or a retry would reorder records.
     settings = {"enable.idempotence": True} if idempotent else {"max.in.flight.requests.per.connection": 1}
@@ -121,12 +118,11 @@ def producer(nodes: cluster.Cluster, address: str, kills: int, idempotent: bool 
             time.sleep(2)
             kill_and_restart(nodes, state_of(nodes.nodes(), TOPIC)["leader_node"], 1.5)
         while rollovers_of(nodes.nodes(), TOPIC) < ROLLOVERS:
-            time.sleep(cluster.POLL_S)
+            time.sleep(POLL_S)
 
-    killing = threading.Thread(target=kill)
-    killing.start()
+    killing = KILLER.submit(kill)
     sent = 0
-    while killing.is_alive():
+    while not killing.done():
         try:
             sending.produce(TOPIC, str(sent), on_delivery=on_delivery(sent))
             sent += 1
@@ -134,6 +130,7 @@ def producer(nodes: cluster.Cluster, address: str, kills: int, idempotent: bool 
             sending.poll(0.05)
         if sent % 100 == 0:
             sending.poll(0.002)
+    killing.result()
     sending.flush(TIMEOUT_S)
     found = read_back(address, max(acked.values()))
     values, by_offset = [value for _, value in found], dict(found)
@@ -148,11 +145,11 @@ def producer(nodes: cluster.Cluster, address: str, kills: int, idempotent: bool 
     return [problem for problem, found_problem in checks.items() if found_problem]
 
 
-def plain_producer(nodes: cluster.Cluster, address: str, kills: int) -> list[str]:
+def plain_producer(nodes: Cluster, address: str, kills: int) -> list[str]:
     return producer(nodes, address, kills, idempotent=False)
 
 
-def group(nodes: cluster.Cluster, address: str, kills: int) -> list[str]:
+def group(nodes: Cluster, address: str, kills: int) -> list[str]:
     call(nodes.node(1), f"REGISTER {TOPIC} partitions=2")
     settings = {"bootstrap.servers": address, "group.id": GROUP, "enable.auto.commit": False, "auto.offset.reset": "earliest", "log_level": LOG_LEVEL}
     consumer, assigned = Consumer(settings), []
@@ -164,16 +161,15 @@ def group(nodes: cluster.Cluster, address: str, kills: int) -> list[str]:
         position = TopicPartition(TOPIC, 0, committed)
         retry(lambda: consumer.commit(offsets=[position], asynchronous=False))
         coordinator = coordinator_of(nodes.nodes(), GROUP)
-        killing = threading.Thread(target=kill_and_restart, args=(nodes, coordinator, 0.5))
-        killing.start()
+        killing = KILLER.submit(kill_and_restart, nodes, coordinator, 0.5)
         try:
             found = retry(lambda: consumer.committed([TopicPartition(TOPIC, 0)], TIMEOUT_S))[0]
             if found.offset != committed:
                 went_back.append((committed, found.offset))
-            while killing.is_alive():
+            while not killing.done():
                 consumer.poll(0.1)
         finally:
-            killing.join()
+            killing.result()
     consumer.close()
     print(f"{kills} coordinators killed; partitions were assigned {len(assigned)} times")
     checks = {f"offsets went back: {went_back[:3]}": went_back, "partitions were reassigned": len(assigned) > 1}
@@ -192,14 +188,13 @@ def main() -> int:
     parser.add_argument("--port-offset", type=int, default=400, help="added to every port, to avoid other clusters")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
-        nodes = cluster.Cluster(Path(directory), options.port_offset, options.walrus)
+        nodes = Cluster(Path(directory), options.port_offset, options.walrus)
         try:
-            cluster.bootstrap(nodes, 3, secure=False)
-            address = ",".join(f"{cluster.HOST}:{node.client_port}" for node in nodes.nodes())
+            wait_healthy(nodes, start_all(nodes, 3))
             scenario, kills = SCENARIOS[options.scenario]
-            problems = scenario(nodes, address, options.kills or kills)
+            problems = scenario(nodes, nodes.addresses(), options.kills or kills)
         finally:
-            cluster.down(nodes)
+            down(nodes)
     print("\n".join(f"FAILED: {problem}" for problem in problems) or "all checks passed")
     return 1 if problems else 0
 

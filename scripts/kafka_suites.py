@@ -5,7 +5,8 @@
                                                fails if a test that kafka_suites.toml lists as passing fails
     kafka_suites.py librdkafka --only 0103     runs only the tests whose names start like this
 
-The sources come from the registries of Rust and Go; they are built once, below --work. Needs a C++ compiler and Go.
+The sources come from the registries of Rust and Go; they are built once, below --work. Needs a C++ compiler, the
+headers of OpenSSL, and Go.
 """
 
 import argparse
@@ -75,7 +76,8 @@ def build_librdkafka(work: Path) -> Path:
     if not (built / "tests/test-runner").exists():
         print("building librdkafka and its tests: a few minutes", flush=True)
         shutil.copytree(source / "librdkafka", built, dirs_exist_ok=True)
-        run("./configure", "--disable-ssl", "--disable-gssapi", "--disable-curl", "--disable-optimization",
+        # Test 0064 sets `security.protocol=ssl`, which a build without TLS rejects.
+        run("./configure", "--enable-ssl", "--disable-gssapi", "--disable-curl", "--disable-optimization",
             "--disable-debug-symbols", where=built)
         run("make", "-j", str(os.cpu_count()), "libs", where=built)
         run("make", "-j", str(os.cpu_count()), "test-runner", where=built / "tests")

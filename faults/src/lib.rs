@@ -6,7 +6,6 @@
 //! | [`DiskStall`] | Blocks all writes to a disk |
 //! | [`FullDisk`] | Takes all free space on a machine's disk |
 //! | [`SmallDisk`] | A file system that can run out of space or inodes |
-//! | [`long_runs`] | Records the results of long-running tests |
 //!
 //! All mounts are made in a private mount namespace (see [`isolate_mounts`]), so none outlives the process, even if it
 //! is killed. This requires Linux and root. Tests that may run without root use [`or_skip`].
@@ -14,7 +13,6 @@
 
 mod error;
 mod full;
-pub mod long_runs;
 mod machine;
 mod mounts;
 mod small_disk;

@@ -22,11 +22,11 @@ from subprocess import Popen
 
 sys.path.append(str(Path(__file__).resolve().parent.parent))
 
-import cluster
 from applications import APPLICATIONS, COMMIT_INTERVAL_MS, INPUT, OUTPUT, SEGMENT_MS, Application, Failure
 from confluent_kafka import (OFFSET_BEGINNING, Consumer, IsolationLevel, KafkaError, KafkaException, Producer,
                              TopicPartition)
 from confluent_kafka.admin import AdminClient, NewTopic, OffsetSpec
+from local_cluster import Cluster, Node, Problem, start_all, wait_healthy, why_unhealthy
 
 PARTITIONS = 3
 KEYS = [f"key-{number}" for number in range(12)]
@@ -93,7 +93,7 @@ class Output:
 class Run:
     """One application on a healthy cluster of its own."""
 
-    def __init__(self, nodes: cluster.Cluster, processes: dict[cluster.Node, Popen], application: Application):
+    def __init__(self, nodes: Cluster, processes: dict[Node, Popen], application: Application):
         self.nodes, self.processes, self.application = nodes, processes, application
         self.admin = AdminClient({**CLIENT, "bootstrap.servers": application.address})
         topics = [NewTopic(name, PARTITIONS, 3, config={"segment.ms": str(SEGMENT_MS)}) for name in (INPUT, OUTPUT)]
@@ -151,13 +151,13 @@ class Run:
             self.application.process.send_signal(signal.SIGCONT)
         return frozen
 
-    def start_nodes(self, nodes: list[cluster.Node]) -> None:
+    def start_nodes(self, nodes: list[Node]) -> None:
         for node in nodes:
             self.processes[node] = self.nodes.start(node)
         numbers = [node.number for node in self.nodes.nodes()]
-        self.wait("a healthy cluster", lambda: not any(cluster.why_unhealthy(node, numbers) for node in self.processes))
+        self.wait("a healthy cluster", lambda: not any(why_unhealthy(node, numbers) for node in self.processes))
 
-    def crash_nodes(self, nodes: list[cluster.Node], stay_down: bool) -> None:
+    def crash_nodes(self, nodes: list[Node], stay_down: bool) -> None:
         self.wait_for_random_phase()
         self.say(f"killing node {', '.join(str(node.number) for node in nodes)}")
         kill([self.processes.pop(node) for node in nodes])
@@ -213,21 +213,16 @@ def kill(processes: list[Popen]) -> None:
 
 
 def test(name: str, directory: Path, options: argparse.Namespace) -> None:
-    nodes = cluster.Cluster(directory, options.port_offset, options.walrus.resolve())
-    members = [nodes.node(number) for number in (1, 2, 3)]
-    for node in members:
-        node.dir.mkdir(parents=True)
-    address = ",".join(f"{cluster.HOST}:{node.client_port}" for node in members)
-    application = APPLICATIONS[name](directory.with_name(f"{name}-jars"), directory, address, nodes.node(4).admin_port)
-    say(name, "installing")
-    application.install()
-    say(name, "starting three nodes and the application")
+    nodes = Cluster(directory, options.port_offset, options.walrus.resolve())
     with ExitStack() as cleanup:
-        processes = {}
+        processes = start_all(nodes, 3)
         cleanup.callback(lambda: kill(list(processes.values())))
-        for node in members:
-            processes[node] = nodes.start(node)
-        cluster.wait_healthy(nodes, processes, members)
+        jars, spare_port = directory.with_name(f"{name}-jars"), nodes.node(4).admin_port
+        application = APPLICATIONS[name](jars, directory, nodes.addresses(), spare_port)
+        say(name, "installing")
+        application.install()
+        say(name, "starting the application")
+        wait_healthy(nodes, processes)
         cleanup.enter_context(closing(Run(nodes, processes, application))).run()
 
 
@@ -248,7 +243,7 @@ def main() -> int:
         shutil.rmtree(directory, ignore_errors=True)
         try:
             test(name, directory, options)
-        except (Failure, cluster.Problem, KafkaException) as failure:
+        except (Failure, Problem, KafkaException) as failure:
             failed = True
             say(name, f"FAILED: {failure}\nThe logs are {directory / name}.log and {directory}/node*/log.")
     return 1 if failed else 0

@@ -55,7 +55,11 @@ fn every_version_of_the_core_apis_works() {
         assert_eq!(found.brokers[0].port, i32::from(broker.address().port()), "version {version}");
         assert_eq!((found.topics[0].error_code, *found.topics[0].partitions[0].leader_id), (0, 1), "version {version}");
     }
-    assert_eq!(client.versions::<ProduceRequest>(), 3..=11, "version 12 would promise transactions");
+    assert_eq!(
+        client.versions::<ProduceRequest>(),
+        3..=11,
+        "version 12 would add partitions to transactions implicitly"
+    );
     for (index, version) in client.versions::<ProduceRequest>().enumerate() {
         let request = produce_request("t", batch(&["a"], Compression::None), 1);
         let answer = client.call(&request, version);

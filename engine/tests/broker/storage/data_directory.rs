@@ -54,7 +54,7 @@ fn run(dir: &Path, work: impl FnOnce(&mut RawClient)) -> Result<(), NodeError> {
 
 fn put(dir: &Path, record: &str) {
     run(dir, |client| {
-        assert_eq!(client.call("REGISTER t tier=synced"), "OK");
+        assert_eq!(client.call("REGISTER t durability=synced"), "OK");
         assert_eq!(client.call(format!("PUT t {record}")), "OK");
     })
     .expect("starts");

@@ -43,7 +43,7 @@ fn partitions_fail_over_from_a_stalled_disk_and_the_node_recovers() {
             };
             let topic = (0..100).map(|n| format!("{durability}-{node_id}-{n}")).find(|topic| {
                 eventually("the topic is created", || {
-                    clients[asked].call(format!("REGISTER {topic} tier={durability}")) == "OK"
+                    clients[asked].call(format!("REGISTER {topic} durability={durability}")) == "OK"
                 });
                 leader(topic, &mut clients[asked]) == Some(node_id as u64)
             });

@@ -29,7 +29,7 @@ fn every_disk_is_replaced_in_turn_without_loss() {
     let mut cluster = Cluster::start(3);
     cluster.register("t", &["segment_entries=500"]);
     // No write closes this topic's segment, so it must be sealed for repair.
-    cluster.register("idle", &["tier=synced"]);
+    cluster.register("idle", &["durability=synced"]);
     cluster.client(1).put("idle", b"x").expect("PUT");
     let load = Load::start(&cluster, "t");
     load.wait_acked(3_000);

@@ -8,7 +8,7 @@ use crate::support::load::Load;
 fn replace_every_node(nodes: u64, replicas: &str) {
     let mut cluster = Cluster::start(nodes);
     // All of its records are in a segment that no write will close.
-    cluster.register("idle", &["tier=synced", replicas]);
+    cluster.register("idle", &["durability=synced", replicas]);
     let load = Load::start(&cluster, "idle");
     load.wait_acked(100);
     let idle_history = load.finish();

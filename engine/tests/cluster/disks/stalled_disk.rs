@@ -11,16 +11,16 @@ const DISK: DiskSize = DiskSize::bytes(1 << 30);
 #[test]
 #[ignore = "long: stalls the disk of every node in turn"]
 fn writes_continue_while_each_disk_stalls_with_page_cache_durability() {
-    every_disk_hangs_in_turn("tier=page-cache");
+    stall_every_disk_in_turn("durability=page-cache");
 }
 
 #[test]
 #[ignore = "long: stalls the disk of every node in turn"]
 fn writes_continue_while_each_disk_stalls_with_synced_durability() {
-    every_disk_hangs_in_turn("tier=synced");
+    stall_every_disk_in_turn("durability=synced");
 }
 
-fn every_disk_hangs_in_turn(durability: &str) {
+fn stall_every_disk_in_turn(durability: &str) {
     let mut cluster = Cluster::prepare_here(3, &[]);
     let machine = |id| {
         let disk = cluster.node(id).data_dir();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use walrus_testkit::cluster::Cluster;
 
-use super::usage::{cpu_time, resident_mb};
+use crate::support::usage::{cpu_time, resident_mb};
 
 const TOPICS: u64 = 1_000;
 /// Long enough that one 10 ms clock tick is only 0.05%.

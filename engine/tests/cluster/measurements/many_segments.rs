@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
 
-use super::usage::{cpu_time, resident_mb};
 use crate::support::long_run::from_env;
+use crate::support::usage::{cpu_time, resident_mb};
 
 /// The CPU per rollover is reported for this many equal parts of the segments.
 const STEPS: u64 = 10;

@@ -5,4 +5,3 @@ mod many_segments;
 mod raft_entries;
 mod rollover_pause;
 mod starved;
-mod usage;

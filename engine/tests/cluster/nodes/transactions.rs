@@ -13,7 +13,7 @@ const PROGRESS: usize = 20;
 fn transactions_stay_atomic_while_nodes_are_killed() {
     let mut cluster = Cluster::start_with(3, &["--monitor-check-ms", "300"]);
     cluster.register("rotating", &["segment_entries=50"]);
-    cluster.register("pair", &["partitions=2", "segment_entries=200", "tier=synced"]);
+    cluster.register("pair", &["partitions=2", "segment_entries=200", "durability=synced"]);
     cluster.register("compacted", &["segment_entries=30"]);
     let load = TransactionalLoad::start(&cluster, &PARTITIONS, "compacted");
     load.wait_committed(PROGRESS);

@@ -4,16 +4,15 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
 use walrus_common::types::Durability;
-use walrus_faults::long_runs::LongRun;
 
 use super::plan::Plan;
 use super::run::{self, Report};
-use crate::support::long_run::{from_env, panic_message};
+use crate::support::long_run::{from_env, panic_message, print_summary};
 
 /// Maximum number of lines of each kind that are printed per run.
 const SHOWN: usize = 5;
 
-/// Options from the environment variables `CUTS`, `SEED` and `TIER`.
+/// Options from the environment variables `CUTS`, `SEED` and `DURABILITY`.
 pub struct Options {
     cuts: u64,
     first_seed: u64,
@@ -25,12 +24,12 @@ impl Options {
         Options {
             cuts: from_env("CUTS").unwrap_or(20),
             first_seed: from_env("SEED").unwrap_or(1),
-            durability: from_env("TIER"),
+            durability: from_env("DURABILITY"),
         }
     }
 }
 
-/// Runs the campaign and appends its result to `docs/long-runs.md`. Panics if a guarantee was violated.
+/// Runs the campaign and prints its summary. Panics if a guarantee was violated.
 pub fn run(options: &Options) {
     let started = Instant::now();
     let mut total = Report::default();
@@ -66,15 +65,8 @@ pub fn run(options: &Options) {
     if !failed.is_empty() {
         result += &format!(", violations with seeds {failed:?}");
     }
-    println!("\n{result}");
-    let durability = options.durability.map_or(String::new(), |durability| format!(" DURABILITY={durability}"));
-    let run = LongRun {
-        command: format!("make power-cuts{durability}"),
-        seeds: format!("{}-{last_seed}", options.first_seed),
-        duration: started.elapsed(),
-        result,
-    };
-    println!("recorded in {}", run.record().expect("docs/long-runs.md is writable").display());
+    let seeds = format!("{}-{last_seed}", options.first_seed);
+    print_summary("power-cuts", options.durability, &seeds, started.elapsed(), &result);
     assert!(failed.is_empty(), "guarantees were violated with seeds {failed:?}");
 }
 

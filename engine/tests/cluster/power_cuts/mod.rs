@@ -43,7 +43,7 @@ fn a_build_that_omits_one_fsync_loses_records() {
 }
 
 #[test]
-#[ignore = "long: hundreds of power cuts; needs root"]
+#[ignore = "long: twenty power cuts by default; needs root"]
 fn random_power_cuts_violate_no_guarantee() {
     campaign::run(&campaign::Options::from_env());
 }

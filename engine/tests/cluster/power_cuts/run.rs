@@ -63,7 +63,7 @@ pub fn run(plan: &Plan) -> Option<Report> {
     }
     cluster.start_all_fresh();
     let more_topics: Vec<String> = (0..plan.more_topics).map(|number| format!("topic-{number}")).collect();
-    let settings = [format!("tier={}", plan.durability), format!("segment_entries={}", plan.segment_entries)];
+    let settings = [format!("durability={}", plan.durability), format!("segment_entries={}", plan.segment_entries)];
     let settings = settings.each_ref().map(String::as_str);
     [BUSY, IDLE, EMPTY].into_iter().chain(TRANSACTIONAL).for_each(|topic| cluster.register(topic, &settings));
     more_topics.iter().for_each(|topic| cluster.register(topic, &settings));

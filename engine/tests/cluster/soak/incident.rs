@@ -10,7 +10,7 @@ use super::plan::{Fault, Incident, NodeFault};
 /// A guard that keeps a disk faulty until it is dropped.
 enum BadDisk<'a> {
     Stalled(#[expect(dead_code, reason = "held")] DiskStall<'a>),
-    IsFull(#[expect(dead_code, reason = "held")] FullDisk<'a>),
+    Full(#[expect(dead_code, reason = "held")] FullDisk<'a>),
 }
 
 /// Injects the incident and returns once its faults have ended. The cluster may still be recovering.
@@ -42,7 +42,7 @@ fn begin<'a>(hit: NodeFault, cluster: &'a Cluster, network: &Network) -> Option<
         Fault::Mute => network.mute(hit.node),
         Fault::PowerCut(cache) => cluster.power_off(&[hit.node], cache),
         Fault::ClockWrong(seconds) => node.machine().set_clock(seconds).expect("the clock can be set"),
-        Fault::DiskFull => return Some(BadDisk::IsFull(node.machine().fill().expect("the disk can be filled"))),
+        Fault::DiskFull => return Some(BadDisk::Full(node.machine().fill().expect("the disk can be filled"))),
         Fault::DiskStalled => return Some(BadDisk::Stalled(node.machine().stall().expect("the disk stalls"))),
     }
     None

@@ -5,6 +5,8 @@ use std::{fmt, fs};
 
 use walrus_testkit::cluster::Cluster;
 
+use crate::support::usage::resident_mb;
+
 /// Allowed growth after the first set of topics. It covers differences between topic settings, but not a leak.
 const MAX_MORE_MIB: u64 = 64;
 /// A node keeps up to 64 idle connections to each of the three others.
@@ -25,11 +27,8 @@ impl ResourceUsage {
     }
 
     fn of(pid: u32) -> Self {
-        let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");
-        let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("it has memory");
-        let kib: u64 = resident.trim().trim_end_matches(" kB").parse().expect("a number");
         let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).expect("the process runs").count() as u64;
-        ResourceUsage { mib: kib >> 10, descriptors }
+        ResourceUsage { mib: resident_mb(pid) as u64, descriptors }
     }
 
     /// Returns true if usage has grown by more than the allowed amounts since `before`.

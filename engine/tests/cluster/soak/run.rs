@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use walrus_common::types::Durability;
 use walrus_faults::DiskSize;
-use walrus_faults::long_runs::LongRun;
 use walrus_testkit::cluster::{Cluster, Network};
 use walrus_testkit::history::{History, now};
 use walrus_testkit::{eventually, poll_until_timeout};
@@ -17,7 +16,7 @@ use super::plan::Plan;
 use super::resource_usage::ResourceUsage;
 use super::topics::{FaultWindow, Topics, longest_pause};
 use crate::support::load::Load;
-use crate::support::long_run::{from_env, panic_message};
+use crate::support::long_run::{from_env, panic_message, print_summary};
 use crate::support::rng::Rng;
 
 /// Three initial members and one node that may join.
@@ -41,7 +40,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of violations printed per topic.
 const SHOWN: usize = 5;
 
-/// Options from the environment variables `MINUTES`, `SEED` and `TIER`.
+/// Options from the environment variables `MINUTES`, `SEED` and `DURABILITY`.
 pub struct Options {
     duration: Duration,
     seed: u64,
@@ -52,7 +51,7 @@ impl Options {
     pub fn from_env() -> Self {
         let minutes: f64 = from_env("MINUTES").unwrap_or(20.0);
         let duration = Duration::from_secs_f64(minutes * 60.0);
-        Options { duration, seed: from_env("SEED").unwrap_or(1), durability: from_env("TIER") }
+        Options { duration, seed: from_env("SEED").unwrap_or(1), durability: from_env("DURABILITY") }
     }
 }
 
@@ -70,7 +69,7 @@ struct Report {
     violations: Vec<String>,
 }
 
-/// Runs the test and appends its result to `docs/long-runs.md`. Panics if a guarantee was violated.
+/// Runs the test and prints its summary. Panics if a guarantee was violated.
 pub fn run(options: &Options) {
     let Some(network) = Network::build(NODES) else { return };
     let started = Instant::now();
@@ -81,16 +80,7 @@ pub fn run(options: &Options) {
         Ok(None) => return,
         Err(panic) => report.add_violation(panic_message(&*panic)),
     }
-    let result = report.summary();
-    println!("\n{result}");
-    let durability = options.durability.map_or(String::new(), |durability| format!(" DURABILITY={durability}"));
-    let run = LongRun {
-        command: format!("make soak{durability}"),
-        seeds: options.seed.to_string(),
-        duration: started.elapsed(),
-        result,
-    };
-    println!("recorded in {}", run.record().expect("docs/long-runs.md is writable").display());
+    print_summary("soak", options.durability, &options.seed.to_string(), started.elapsed(), &report.summary());
     assert!(
         report.violations.is_empty(),
         "guarantees were violated with seed {}: {:#?}",
@@ -107,7 +97,7 @@ fn soak(options: &Options, network: &Network, started: Instant, report: &mut Rep
     let old = write_a_little(&cluster);
     // True while replicas are being repaired after a data loss. Another fault may then leave a segment without a
     // quorum.
-    let mut refilling = false;
+    let mut repairing = false;
     for number in 1.. {
         let topics = Topics::start(&cluster, number, &mut rng, options.durability);
         let (since, mut bad, mut may_lose) = (Instant::now(), Vec::new(), false);
@@ -119,14 +109,14 @@ fn soak(options: &Options, network: &Network, started: Instant, report: &mut Rep
                 // A node may lose data only while all segments are fully replicated.
                 cluster.wait_fully_replicated(cluster.running()[0]);
             }
-            refilling = refilling && cluster.node(cluster.running()[0]).under_replicated() != Some(0);
-            let quorum = incident.leaves_quorum() && !refilling;
+            repairing = repairing && cluster.node(cluster.running()[0]).under_replicated() != Some(0);
+            let quorum = incident.leaves_quorum() && !repairing;
             may_lose |= topics.durability == Durability::PageCache && incident.lossy() > 1;
             print!("{:>5} s  {incident}", started.elapsed().as_secs());
             let begin = now();
             incident::inject(&incident, &mut cluster, network);
             report.wait_for_recovery(&mut cluster, &topics);
-            refilling |= incident.lossy() > 0;
+            repairing |= incident.lossy() > 0;
             bad.push(FaultWindow { when: begin..now(), what: incident.to_string(), quorum });
         }
         cluster.wait_fully_replicated(cluster.running()[0]);
@@ -164,7 +154,7 @@ fn start(network: &Network) -> Option<Cluster> {
 
 /// Writes the records of [`OLD`], which will have been fsynced long before they are verified.
 fn write_a_little(cluster: &Cluster) -> History {
-    cluster.register(OLD, &["tier=page-cache", "segment_entries=300"]);
+    cluster.register(OLD, &["durability=page-cache", "segment_entries=300"]);
     let load = Load::start(cluster, OLD);
     load.wait_acked(1_000);
     load.finish()

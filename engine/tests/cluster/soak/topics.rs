@@ -44,7 +44,7 @@ impl Topics {
         let drawn = rng.one_of(&[Durability::Synced, Durability::PageCache]);
         let durability = durability.unwrap_or(drawn);
         let segments = format!("segment_entries={}", rng.one_of(&[300, 3_000, 100_000]));
-        let settings = [&*format!("tier={durability}"), &*segments, RETENTION];
+        let settings = [&*format!("durability={durability}"), &*segments, RETENTION];
         let busy = format!("busy-{number}");
         let others: Vec<String> = (0..OTHER_TOPICS).map(|which| format!("other-{number}-{which}")).collect();
         others.iter().chain([&busy]).for_each(|topic| cluster.register(topic, &settings));

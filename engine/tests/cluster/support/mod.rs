@@ -1,4 +1,4 @@
-//! The clients and the load that the scenarios share.
+//! The clients, the load and the helpers that the scenarios share.
 
 pub mod hello;
 pub mod idempotent_producer;
@@ -8,3 +8,4 @@ pub mod long_run;
 pub mod rng;
 pub mod transactional_load;
 pub mod under_load;
+pub mod usage;
