@@ -1,23 +1,14 @@
 //! The `walrus` binary: the broker and its offline tools.
 
 use std::io::{IsTerminal, Write};
-use std::num::NonZero;
 use std::process::ExitCode;
-use std::thread;
-use std::time::Duration;
 
 use clap::{Command, FromArgMatches, Subcommand};
 use tracing_subscriber::EnvFilter;
 use walrus_engine::broker::Security;
-use walrus_engine::config::{self, Config};
-use walrus_engine::node::{self, TemporaryData};
 use walrus_engine::tools::Tool;
+use walrus_engine::{config, node};
 
-/// Worker threads per core. Connections write to the page cache on their own thread, and the kernel may block such a
-/// write (on a block bitmap, or to throttle dirty pages). A second worker keeps the core busy meanwhile.
-const WORKERS_PER_CORE: usize = 2;
-/// How long the process waits for blocking tasks before it exits.
-const BLOCKING_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The exit code for an invalid configuration, which is also clap's for an invalid command line.
 const EXIT_USAGE: u8 = 2;
 
@@ -56,26 +47,11 @@ fn main() -> ExitCode {
         // Drop log lines that cannot be written (full disk, closed pipe). Otherwise the logging task would panic.
         .log_internal_errors(false)
         .init();
-    match run(config) {
+    match node::run(config) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("walrus: {error}");
             ExitCode::FAILURE
         }
     }
-}
-
-fn run(mut config: Config) -> Result<(), Box<dyn std::error::Error>> {
-    // Declared first, so that the directory outlives the runtime.
-    let temporary = config.dev.then(TemporaryData::create).transpose()?;
-    if let Some(temporary) = &temporary {
-        config.data_dir = temporary.data_dir();
-    }
-    let cores = thread::available_parallelism().map_or(1, NonZero::get);
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(cores * WORKERS_PER_CORE).enable_all().build()?;
-    let ended = runtime.block_on(node::run(config));
-    // All replies have been sent. A task that still waits for the stopped store would never finish.
-    runtime.shutdown_timeout(BLOCKING_SHUTDOWN_TIMEOUT);
-    Ok(ended?)
 }

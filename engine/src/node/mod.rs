@@ -33,7 +33,6 @@ use walrus_security::SecurityError;
 use walrus_store::format::STORE_VERSION_LEVEL_1;
 use walrus_store::{Store, StoreError};
 
-pub use self::dev::TemporaryData;
 pub use self::process::run;
 use crate::broker::{Broker, Security, status};
 use crate::config::{Config, ConfigError, host_port};

@@ -1,5 +1,8 @@
 //! Runs a node as the main task of a process: handles signals, restarts the node and reports its state.
 
+use std::error::Error;
+use std::num::NonZero;
+use std::thread;
 use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{SignalKind, signal};
@@ -11,15 +14,40 @@ use super::{Node, NodeError, dev, systemd};
 use crate::broker;
 use crate::config::Config;
 
+/// Worker threads per core. Connections write to the page cache on their own thread, and the kernel may block such a
+/// write (on a block bitmap, or to throttle dirty pages). A second worker keeps the core busy meanwhile.
+const WORKERS_PER_CORE: usize = 2;
+
+/// How long the process waits for blocking tasks before it exits.
+const BLOCKING_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Minimum uptime for an automatic restart. A node that fails sooner would probably fail again.
 const RESTART_MIN_UPTIME: Duration = Duration::from_secs(10);
 
 /// How long a restart waits for tasks of the stopped node to release the data directory.
 const DIRECTORY_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs a node until SIGTERM or SIGINT (Ctrl-C). If Raft fails after `RESTART_MIN_UPTIME` or later, restarts the node
-/// within the same process.
-pub async fn run(config: Config) -> Result<(), NodeError> {
+/// Runs a node on a runtime of its own, and blocks until SIGTERM or SIGINT (Ctrl-C) or until the node fails.
+// An async function is compiled in the crate that polls it. If the binary did that, much of the broker would be
+// compiled twice.
+pub fn run(mut config: Config) -> Result<(), Box<dyn Error>> {
+    // Declared first, so that the directory outlives the runtime.
+    let temporary = config.dev.then(dev::TemporaryData::create).transpose()?;
+    if let Some(temporary) = &temporary {
+        config.data_dir = temporary.data_dir();
+    }
+    let cores = thread::available_parallelism().map_or(1, NonZero::get);
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(cores * WORKERS_PER_CORE).enable_all().build()?;
+    let ended = runtime.block_on(run_until_signal(config));
+    // All replies have been sent. A task that still waits for the stopped store would never finish.
+    runtime.shutdown_timeout(BLOCKING_SHUTDOWN_TIMEOUT);
+    Ok(ended?)
+}
+
+/// Runs a node until a signal arrives. If Raft fails after `RESTART_MIN_UPTIME` or later, restarts the node within the
+/// same process.
+async fn run_until_signal(config: Config) -> Result<(), NodeError> {
     fd_limit::raise_limit();
     let handlers = signal(SignalKind::terminate()).and_then(|term| Ok((term, signal(SignalKind::interrupt())?)));
     let (mut term, mut interrupt) = handlers.map_err(|_| NodeError::Aborted)?;
