@@ -150,7 +150,7 @@ impl Nodes {
 }
 
 async fn call(pool: &RpcPool, node: NodeId, request: &Request) -> io::Result<Response> {
-    let mut connection = match pool.take(node) {
+    let mut connection = match pool.take_current(node) {
         Some(connection) => connection,
         None => pool.connect(node).await?,
     };
