@@ -35,7 +35,7 @@ use walrus_metadata::state::{Command, ConfigChange, TopicConfig};
 pub use self::coordinator::Coordinator;
 pub use self::incremental::{AWAY_EPOCH, Heartbeat, HeartbeatReply, IncrementalDescription, JOIN_EPOCH, TopicFilter};
 pub use self::messages::{Description, GroupType, JoinRequest, Joined, MemberDescription};
-pub use self::records::{Assignor, Committed, PartitionRef, subscribed_topics};
+pub use self::records::{Assignor, Committed, PartitionRef};
 use crate::config::Config;
 use crate::log::Log;
 use crate::log::lifecycle::retention::WallClock;

@@ -1,6 +1,6 @@
 //! The coordinator's operations on committed offsets: committing, fetching and deleting them.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
@@ -81,26 +81,23 @@ impl Coordinator {
         })
     }
 
-    /// Handles `OffsetDelete`. The group must be empty, unless `is_unread` says that no member subscribes to these
-    /// partitions.
+    /// Handles `OffsetDelete`. Keeps the offsets of the topics that a member subscribes to, and returns those topics.
+    /// Fails with [`GroupError::NotEmpty`] if the subscriptions are unknown.
     pub async fn delete_offsets(
         &self,
         name: &str,
         partition_ids: &[PartitionId],
-        is_unread: bool,
-    ) -> Result<(), GroupError> {
+    ) -> Result<HashSet<String>, GroupError> {
         let partitions = self.name_partitions(partition_ids.iter().map(|id| (*id, ())))?;
         self.state
-            .change(|state, now| match state.group(name, now) {
-                Err(_) => Err(GroupError::UnknownGroup),
-                Ok(group) if !group.has_no_members() && !is_unread => Err(GroupError::NotEmpty),
-                Ok(_) => {
-                    tracing::info!(group = ?name, "deleting committed offsets at a client's request");
-                    let partitions = partitions.iter().map(|(partition, ())| partition);
-                    let (offsets, pending) = (&state.groups[name].offsets, &state.pending);
-                    let known = partitions.filter(|at| offsets.contains_key(at) || pending.has(name, at));
-                    Ok((tombstones(name, known), ()))
-                }
+            .change(|state, now| {
+                let group = state.group(name, now).map_err(|_| GroupError::UnknownGroup)?;
+                let subscribed = group.subscribed_topics().ok_or(GroupError::NotEmpty)?;
+                tracing::info!(group = ?name, "deleting committed offsets at a client's request");
+                let unread = partitions.iter().map(|(at, ())| at).filter(|at| !subscribed.contains(&at.topic));
+                let (offsets, pending) = (&state.groups[name].offsets, &state.pending);
+                let known = unread.filter(|at| offsets.contains_key(at) || pending.has(name, at));
+                Ok((tombstones(name, known), subscribed))
             })
             .await
     }

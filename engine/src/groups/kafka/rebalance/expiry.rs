@@ -18,19 +18,27 @@ impl Group {
 
     /// Returns the topics whose offsets must be kept, or `None` if all must.
     fn topics_in_use(&self, cutoff_ms: u64) -> Option<HashSet<String>> {
+        let has_incremental_members = self.incremental.as_ref().is_some_and(|group| group.member_count() > 0);
+        let is_idle = matches!(self.phase, Phase::Empty) && !self.is_occupied && self.assigned_ms < cutoff_ms;
+        if has_incremental_members || is_idle || matches!(self.phase, Phase::Stable) {
+            self.subscribed_topics()
+        } else {
+            None
+        }
+    }
+
+    /// Returns the topics that the members subscribe to, or `None` if a member does not use the consumer protocol.
+    pub(in crate::groups::kafka) fn subscribed_topics(&self) -> Option<HashSet<String>> {
         if let Some(incremental) = self.incremental.as_ref().filter(|group| group.member_count() > 0) {
             return Some(incremental.subscribed_topics().cloned().collect());
         }
-        match self.phase {
-            Phase::Empty if !self.is_occupied && self.assigned_ms < cutoff_ms => Some(HashSet::new()),
-            Phase::Stable if self.protocol_type == "consumer" => {
-                let mut topics = HashSet::new();
-                for (_, member) in self.members.iter() {
-                    topics.extend(subscribed_topics(&member.metadata(&self.protocol))?);
-                }
-                Some(topics)
+        let mut topics = HashSet::new();
+        for (_, member) in self.members.iter() {
+            if self.protocol_type != "consumer" {
+                return None;
             }
-            _ => None,
+            topics.extend(subscribed_topics(&member.metadata(&self.protocol))?);
         }
+        Some(topics)
     }
 }

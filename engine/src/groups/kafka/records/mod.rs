@@ -12,7 +12,7 @@ use walrus_common::types::PartitionId;
 use walrus_metadata::state::State;
 
 pub(super) use self::encoding::put_string;
-pub use self::encoding::subscribed_topics;
+pub(super) use self::encoding::subscribed_topics;
 pub use self::incremental::{Assignor, GroupEpochs, PartitionRef, PartitionsVersion, StoredMember, Subscription};
 pub(super) use self::legacy::LegacyEvent;
 use crate::log::transactions::TransactionNumber;

@@ -1,13 +1,13 @@
 //! The APIs for a group's committed offsets: `OffsetCommit`, `TxnOffsetCommit`, `OffsetFetch` and `OffsetDelete`.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 
 use walrus_common::types::{PartitionId, split_partition};
 
 use super::code;
 use crate::access::{Operation, Resource, audit};
-use crate::groups::kafka::{Committed, Description, GroupError, subscribed_topics};
+use crate::groups::kafka::{Committed, GroupError};
 use crate::log::transactions::Producer;
 use crate::server::connection::Close;
 use crate::server::kafka::authorize::Guarded;
@@ -215,27 +215,29 @@ impl Connection {
                 return Ok(());
             }
         };
-        let described = self.channel.send_while(Box::pin(coordinator.describe(group))).await?;
-        let subscribed = described.ok().and_then(|described| subscriptions(&described));
-        let (mut ids, mut topics) = (Vec::new(), Vec::new());
-        for topic in &requested {
-            let error_code = match self.check_topic(topic.name, Operation::Read) {
-                Ok(name) if subscribed.as_ref().is_some_and(|all| all.contains(name)) => Code::GroupSubscribedToTopic,
-                Ok(name) => {
-                    ids.extend(topic.partitions.iter().filter_map(|it| self.partition_id(name, it.partition_index)));
-                    Code::None
-                }
-                Err(code) => code,
+        let checked: Vec<_> = requested.iter().map(|topic| self.check_topic(topic.name, Operation::Read)).collect();
+        let mut ids = Vec::new();
+        for (topic, name) in requested.iter().zip(&checked) {
+            if let Ok(name) = name {
+                ids.extend(topic.partitions.iter().filter_map(|it| self.partition_id(name, it.partition_index)));
+            }
+        }
+        let deleted = self.channel.send_while(Box::pin(coordinator.delete_offsets(group, &ids))).await?;
+        let (mut topics, mut is_changed) = (Vec::new(), false);
+        for (topic, name) in requested.iter().zip(checked) {
+            let error_code = match (name, &deleted) {
+                (Ok(name), Ok(subscribed)) if subscribed.contains(name) => Code::GroupSubscribedToTopic,
+                (Ok(_), _) => Code::None,
+                (Err(code), _) => code,
             };
+            is_changed |= error_code == Code::None;
             let partitions = topic
                 .partitions
                 .iter()
                 .map(|it| OffsetDeleteResponsePartition { partition_index: it.partition_index, error_code });
             topics.push(OffsetDeleteResponseTopic { name: topic.name.echo(), partitions: partitions.collect() });
         }
-        let deleted =
-            self.channel.send_while(Box::pin(coordinator.delete_offsets(group, &ids, subscribed.is_some()))).await?;
-        if deleted.is_ok() && !ids.is_empty() {
+        if deleted.is_ok() && is_changed && !ids.is_empty() {
             audit::changed(&self.channel.session, "deleted a group's offsets", group);
         }
         self.respond(
@@ -271,17 +273,4 @@ impl Connection {
 /// Converts an error for a request whose version does not know `STALE_MEMBER_EPOCH`.
 fn without_member_epochs(error: GroupError) -> GroupError {
     if error == GroupError::StaleMemberEpoch { GroupError::IllegalGeneration } else { error }
-}
-
-/// Returns the topics that a group's members subscribe to. Returns `None` if the group is empty or does not use the
-/// consumer protocol.
-fn subscriptions(group: &Description) -> Option<HashSet<String>> {
-    if group.protocol_type != "consumer" || group.members.is_empty() {
-        return None;
-    }
-    let mut all = HashSet::new();
-    for member in &group.members {
-        all.extend(subscribed_topics(&member.metadata)?);
-    }
-    Some(all)
 }
