@@ -1,7 +1,7 @@
 //! The APIs for a group's committed offsets: `OffsetCommit`, `TxnOffsetCommit`, `OffsetFetch` and `OffsetDelete`.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use walrus_common::types::{PartitionId, split_partition};
 
