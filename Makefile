@@ -208,36 +208,38 @@ cluster-restart: ## Restart node N=2 with its data
 cluster-down: ## Stop the local cluster and keep its data
 	@$(CLUSTER) down
 
-cluster-test: build ## Run all cluster scenarios, including the long ones (SECURE=1; network partitions need root)
-	WALRUS_TEST_SECURE=$(SECURE) $(SCENARIOS) --include-ignored --nocapture --test-threads=1
+# The measurements, the power cuts and the soak test have targets of their own.
+cluster-test: ## Run the cluster scenarios, including the long ones (SECURE=1; network partitions need root)
+	WALRUS_TEST_SECURE=$(SECURE) $(SCENARIOS) --include-ignored --nocapture --test-threads=1 \
+	  --skip measurements:: --skip soak:: --skip random_power_cuts
 
 # Two stacked file systems ensure that only fsynced data survives a cut. See faults/src/machine.rs.
-power-cuts: needs-root build ## Cut the power of real clusters CUTS=20 times (SEED=1, DURABILITY=synced; needs root)
+power-cuts: needs-root ## Cut the power of real clusters CUTS=20 times (SEED=1, DURABILITY=synced; needs root)
 	CUTS=$(CUTS) SEED=$(SEED) DURABILITY=$(DURABILITY) $(SCENARIOS) --ignored --exact --nocapture power_cuts::random_power_cuts_violate_no_guarantee
 
 # This build loses data on purpose, so it gets its own directory and cannot be mistaken for the real broker.
 power-cuts-control: needs-root ## Show that the power-cut test detects a build that skips an fsync (needs root)
 	CARGO_TARGET_DIR=$(TARGET)/lying-flush cargo test -p walrus-engine --features lying-flush --test cluster -- --exact --nocapture power_cuts::a_build_that_omits_one_fsync_loses_records
 
-soak: needs-root build ## Inject faults into a loaded cluster for MINUTES=20 (SEED=1, DURABILITY=synced; needs root)
+soak: needs-root ## Inject faults into a loaded cluster for MINUTES=20 (SEED=1, DURABILITY=synced; needs root)
 	MINUTES=$(MINUTES) SEED=$(SEED) DURABILITY=$(DURABILITY) $(SCENARIOS) --ignored --exact --nocapture soak::random_faults_violate_no_guarantee
 
 needs-root:
 	@[ "$$(id -u)" = 0 ] || { echo 'This target creates loop devices or namespaces, which needs root. Run: sudo env "PATH=$$PATH" "HOME=$$HOME" make $(MAKECMDGOALS)'; exit 1; }
 
-cluster-idle: build ## Measure the CPU and memory of an idle cluster with 1,000 topics
+cluster-idle: ## Measure the CPU and memory of an idle cluster with 1,000 topics
 	$(SCENARIOS) --ignored --nocapture a_thousand_idle_topics
 
-cluster-segments: build ## Measure rollovers, idle cost and restarts with SEGMENTS=100000 in TOPICS=1
+cluster-segments: ## Measure rollovers, idle cost and restarts with SEGMENTS=100000 in TOPICS=1
 	$(SCENARIOS) --ignored --nocapture many_segments_cost_little
 
-cluster-starved: build ## Measure the writes that five nodes acknowledge at NICE=12 next to busy loops, for STARVED_SECONDS=120
+cluster-starved: ## Measure the writes that five nodes acknowledge at NICE=12 next to busy loops, for STARVED_SECONDS=120
 	$(SCENARIOS) --ignored --nocapture a_starved_cluster
 
-raft-entries: build ## Count the Raft entries per million records
+raft-entries: ## Count the Raft entries per million records
 	$(SCENARIOS) --ignored --nocapture a_million_records
 
-rollover-pause: build ## Measure how long writers wait during a segment rollover
+rollover-pause: ## Measure how long writers wait during a segment rollover
 	$(SCENARIOS) --ignored --nocapture measures_the_rollover_pause
 
 bench-all: $(if $(BOOTSTRAP),probe) setup harness ## Benchmark, verify and chart all systems in results/latest/index.html
