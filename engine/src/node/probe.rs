@@ -36,6 +36,11 @@ impl Probe {
         open.collect()
     }
 
+    /// Returns how often compaction has replaced segments, in all partitions.
+    pub fn swaps(&self) -> u64 {
+        self.0.upgrade().map_or(0, |broker| broker.log.partitions.all().iter().map(|partition| partition.swaps()).sum())
+    }
+
     /// Returns whether the node's replica of a sealed segment is complete, or `None` if that is unknown right now.
     pub fn holds(&self, segment: &ReplicaSetChange) -> Option<bool> {
         let held = self.0.upgrade()?.log.store.held(segment.spec, segment.count).ok()?;

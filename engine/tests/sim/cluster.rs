@@ -21,6 +21,7 @@ use walrus_engine::node::probe::Probe;
 use crate::client::PORT;
 use crate::clock::SimClock;
 use crate::disk::SimDisk;
+use crate::plan::Plan;
 use crate::workload::Workload;
 
 /// The name of the host on which all clients run.
@@ -47,6 +48,7 @@ pub enum Loss {
 pub struct Host {
     pub id: NodeId,
     workload: Workload,
+    has_blackouts: bool,
     root: PathBuf,
     /// Number of crashes so far. Each crash moves the data to a new directory.
     crashes: Cell<u64>,
@@ -64,14 +66,15 @@ pub struct Host {
 }
 
 impl Host {
-    pub fn new(id: u64, workload: Workload, root: PathBuf, rate: f64) -> Rc<Self> {
+    pub fn new(id: u64, plan: &Plan, root: PathBuf) -> Rc<Self> {
         Rc::new(Host {
             id: NodeId(id),
-            workload,
+            workload: plan.workload,
+            has_blackouts: plan.limits.blackouts,
             root,
             crashes: Cell::new(0),
             disks: RefCell::new(vec![Arc::new(SimDisk::new(id))]),
-            clock: SimClock { rate },
+            clock: SimClock { rate: plan.rates[id as usize - 1] },
             probe: RefCell::new(None),
             stopping: Notify::new(),
             up: Cell::new(false),
@@ -145,8 +148,8 @@ impl Host {
             // The interval at which a node looks for partitions to compact.
             monitor_check_ms: if is_compacted { 200 } else { Config::default().monitor_check_ms },
             flush_interval_ms: FLUSH_INTERVAL_MS,
-            // Small enough that the simulated load is throttled now and then.
-            writeback_backlog_bytes: Some(1024),
+            // Small enough that the simulated load is throttled now and then. With lazy disks, that would stop it.
+            writeback_backlog_bytes: Some(if self.has_blackouts { 1 << 20 } else { 1024 }),
             ..Config::default()
         }
     }

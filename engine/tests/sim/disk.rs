@@ -54,6 +54,8 @@ pub enum DiskFault {
     Slow,
     /// No I/O completes. Pending writes complete after the fault, if the process is still alive.
     Stalled,
+    /// Only the data that a node waits for becomes durable. A power failure loses all the rest.
+    Lazy,
 }
 
 #[derive(Debug, Default)]
@@ -96,7 +98,8 @@ impl SimDisk {
                 return bytes;
             }
             let flushed = path.file_name().and_then(|name| state.flushed.get(&*name.to_string_lossy()));
-            survivors(flushed.map_or(&[], Vec::as_slice), &bytes)
+            let flushed = flushed.map_or(&[][..], Vec::as_slice);
+            if state.fault == DiskFault::Lazy { flushed.to_vec() } else { survivors(flushed, &bytes) }
         })?;
         if power_lost {
             // Everything that survived is now durable.
@@ -137,6 +140,7 @@ impl SimDisk {
         self.time.set(match fault {
             DiskFault::Stalled => Pace::Hanging,
             DiskFault::Slow => Pace::Slow,
+            DiskFault::Lazy => Pace::Lazy,
             _ => Pace::Usual,
         });
     }

@@ -64,6 +64,8 @@ enum ActiveFault {
 pub struct FaultLimits {
     /// Any number of machines may lose power at any time. Either all topics are synced, or reported losses are allowed.
     pub power: bool,
+    /// Most faults are blackouts, which make page-cache topics lose records. Requires `power`.
+    pub blackouts: bool,
     /// The cluster has only three nodes, and one may leave. Two voters cannot survive a disk loss, so none is injected.
     pub three_nodes: bool,
     /// Multiplies the intervals between random faults.
@@ -78,6 +80,8 @@ pub struct Faults {
     next: Duration,
     /// When to isolate the node whose links are currently slow; see [`Faults::slow_then_isolate`].
     second_cut: Option<(Duration, Rc<Host>)>,
+    /// When all machines lose power, and the last result of [`Faults::swaps`]; see [`Faults::prepare_blackout`].
+    blackout: Option<(Duration, u64)>,
     /// Maximum number of active faults at which no random fault is added.
     ongoing_max: usize,
     limits: FaultLimits,
@@ -95,8 +99,8 @@ impl Faults {
     pub fn new(mut rng: Rng, hosts: Vec<Rc<Host>>, limits: FaultLimits) -> Self {
         let fragile = NodeId(1 + rng.below(hosts.len() as u64));
         let ongoing_max = 2 + rng.below(3) as usize;
-        let (ongoing, next, second_cut, leaving, new_holder) = Default::default();
-        Faults { rng, hosts, ongoing, next, second_cut, ongoing_max, limits, fragile, leaving, new_holder }
+        let (ongoing, next, second_cut, blackout, leaving, new_holder) = Default::default();
+        Faults { rng, hosts, ongoing, next, second_cut, blackout, ongoing_max, limits, fragile, leaving, new_holder }
     }
 
     /// Returns true for the machine that may lose its replicas at any time.
@@ -121,6 +125,8 @@ impl Faults {
 
     /// Ends expired faults and starts new ones when they are due.
     pub fn step(&mut self, sim: &mut Sim<'_>, now: Duration) {
+        // This comes first, because the disks must still be lazy.
+        self.black_out(sim, now);
         self.end(sim, now);
         self.finish_decommission(sim, now);
         self.crash_after_fence(sim, now);
@@ -129,6 +135,9 @@ impl Faults {
         self.second_cuts(sim, now);
         if now < self.next || self.ongoing.len() >= self.ongoing_max {
             return;
+        }
+        if self.limits.blackouts && self.rng.below(4) != 0 {
+            return self.prepare_blackout(now);
         }
         // Prefer short intervals, because overlapping faults are the most likely to expose bugs.
         let pause = if self.rng.below(3) == 0 { self.rng.ms(300, 1500) } else { self.rng.ms(10, 300) };
@@ -240,6 +249,33 @@ impl Faults {
         }
     }
 
+    /// Makes all disks lazy until all machines lose power. Other power failures rarely lose a record on every replica,
+    /// because the store fsyncs ten times per flush interval.
+    fn prepare_blackout(&mut self, now: Duration) {
+        let until = now + self.rng.ms(500, 1300);
+        for host in self.known().into_iter().filter(|host| !host.disk().has_fault()) {
+            self.set_fault(until, host, DiskFault::Lazy);
+        }
+        self.blackout = Some((until, self.swaps()));
+        // The clients must get to work again before the next blackout, or it would have nothing to lose.
+        self.next = until + self.rng.ms(1200, 2200);
+    }
+
+    /// Cuts the power when that is due, or a little earlier if compaction has just removed records.
+    fn black_out(&mut self, sim: &mut Sim<'_>, now: Duration) {
+        let Some((at, before)) = self.blackout.take() else { return };
+        let swaps = self.swaps();
+        if at <= now || swaps > before && at <= now + self.rng.ms(0, 800) {
+            self.known().into_iter().for_each(|host| self.crash_briefly(sim, now, host, Loss::Power));
+        } else {
+            self.blackout = Some((at, swaps));
+        }
+    }
+
+    fn swaps(&self) -> u64 {
+        self.hosts.iter().filter_map(|host| Some(host.probe()?.swaps())).max().unwrap_or(0)
+    }
+
     /// Injects a temporary disk fault. Write errors can destroy a replica, so only the fragile machine gets them.
     fn inject_disk_fault(&mut self, now: Duration) {
         let host = self.victim();
@@ -296,7 +332,7 @@ impl Faults {
         let newest = self.hosts.iter().filter_map(|any| any.probe()?.generation(host.id)).max();
         let gone = |probe: Probe| newest.is_some() && probe.generation(host.id) == newest && !probe.knows(host.id);
         let others = self.hosts.iter().filter(|other| other.id != host.id);
-        if host.up.get() && !self.is_going_down(&host) && others.filter_map(|other| other.probe()).any(gone) {
+        if self.is_running(&host) && others.filter_map(|other| other.probe()).any(gone) {
             trace::note(host.name(), "the node has left");
             self.leaving = None;
             host.crash(sim, Loss::Disk);
@@ -306,7 +342,7 @@ impl Faults {
     }
 
     fn crash_one(&mut self, sim: &mut Sim<'_>, now: Duration, host: &Rc<Host>, loss: Loss) {
-        if !host.up.get() || self.is_going_down(host) {
+        if !self.is_running(host) {
             return;
         }
         host.crash(sim, loss);
@@ -314,13 +350,25 @@ impl Faults {
         self.ongoing.push(Ongoing { until: now + time, what: ActiveFault::Down(Rc::clone(host)) });
     }
 
+    /// Crashes a running node, and restarts it before the others give up on it.
+    fn crash_briefly(&mut self, sim: &mut Sim<'_>, now: Duration, host: Rc<Host>, loss: Loss) {
+        if self.is_running(&host) {
+            host.crash(sim, loss);
+            self.ongoing.push(Ongoing { until: now + self.rng.ms(4, 60), what: ActiveFault::Down(host) });
+        }
+    }
+
     fn stop_gracefully(&mut self, now: Duration) {
         let host = self.victim();
-        if host.up.get() && host.probe().is_some() && !self.is_going_down(&host) {
+        if self.is_running(&host) && host.probe().is_some() {
             host.stop();
             let until = now + self.rng.ms(100, 3000);
             self.ongoing.push(Ongoing { until, what: ActiveFault::Down(host) });
         }
+    }
+
+    fn is_running(&self, host: &Host) -> bool {
+        host.up.get() && !self.is_going_down(host)
     }
 
     fn is_going_down(&self, host: &Host) -> bool {
@@ -355,9 +403,8 @@ impl Faults {
             return;
         }
         let host = self.hosts.iter().find(|host| host.disk_address() == address).cloned();
-        if let Some(host) = host.filter(|host| host.up.get() && !self.is_going_down(host)) {
-            host.crash(sim, Loss::Process);
-            self.ongoing.push(Ongoing { until: now + self.rng.ms(4, 60), what: ActiveFault::Down(host) });
+        if let Some(host) = host {
+            self.crash_briefly(sim, now, host, Loss::Process);
         }
     }
 
@@ -365,11 +412,10 @@ impl Faults {
     fn crash_new_holder(&mut self, sim: &mut Sim<'_>, now: Duration) {
         let Some(node_id) = self.new_holder.take() else { return };
         let host = self.hosts.iter().find(|host| host.id == node_id).cloned();
-        if let Some(host) = host.filter(|host| host.up.get() && !self.is_going_down(host))
+        if let Some(host) = host.filter(|host| self.is_running(host))
             && self.rng.below(2) == 0
         {
-            host.crash(sim, Loss::Process);
-            self.ongoing.push(Ongoing { until: now + self.rng.ms(4, 60), what: ActiveFault::Down(host) });
+            self.crash_briefly(sim, now, host, Loss::Process);
         }
     }
 

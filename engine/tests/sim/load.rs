@@ -31,6 +31,7 @@ pub struct Topic {
     pub name: String,
     pub durability: Durability,
     pub segment_entries: u64,
+    pub segment_bytes: Option<u64>,
     /// True once producers have stopped choosing this topic.
     pub is_idle: Cell<bool>,
     /// The partition id, which is set at the end of the run.
@@ -41,11 +42,11 @@ pub struct Topic {
 }
 
 impl Topic {
-    pub fn new(number: usize, durability: Durability, segment_entries: u64) -> Self {
+    pub fn new(number: usize, durability: Durability, segment_entries: u64, segment_bytes: Option<u64>) -> Self {
         let (is_idle, id, history, logs) = Default::default();
         // Every second one is partition 1 of a topic with two partitions.
         let name = if number.is_multiple_of(2) { format!("t{number}/1") } else { format!("t{number}") };
-        Topic { name, durability, segment_entries, is_idle, id, history, logs }
+        Topic { name, durability, segment_entries, segment_bytes, is_idle, id, history, logs }
     }
 
     /// Counts an error reply or a lost connection.
@@ -193,6 +194,7 @@ async fn register(node: u64, topic: &Topic) -> io::Result<bool> {
         replicas: Some(3),
         durability: Some(topic.durability),
         segment_entries: Some(topic.segment_entries),
+        segment_bytes: topic.segment_bytes,
         ..TopicSettings::default()
     };
     let mut client = Client::connect(node).await?;

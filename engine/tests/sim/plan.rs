@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use walrus_common::types::Durability;
+use walrus_store::format::DATA_START;
 
 use crate::cluster::FOUNDERS;
 use crate::faults::{FaultLimits, Rng};
@@ -18,6 +19,8 @@ pub struct Plan {
     pub workload: Workload,
     /// The durability and the records per segment of each topic.
     pub topics: Vec<(Durability, u64)>,
+    /// The size limit of the topics' segments, if it is not the default.
+    pub segment_bytes: Option<u64>,
     pub slowest: Duration,
     /// The rate of each node's clock.
     pub rates: Vec<f64>,
@@ -40,7 +43,9 @@ impl Plan {
         let all_synced = rng.below(4) == 0;
         // A transaction needs several leaders at once, so few would complete between the usual faults.
         let calm = if is_transactional { 1 + rng.below(3) as u32 } else { 1 };
-        let limits = FaultLimits { power: all_synced || rng.below(4) == 0, three_nodes: rng.below(4) == 0, calm };
+        let blackouts = is_transactional && !all_synced && rng.below(3) == 0;
+        let power = all_synced || blackouts || rng.below(4) == 0;
+        let limits = FaultLimits { power, blackouts, three_nodes: rng.below(4) == 0, calm };
         let mut durability =
             || if all_synced || rng.below(4) == 0 { Durability::Synced } else { Durability::PageCache };
         let durabilities: Vec<Durability> = (0..TOPICS_MAX).map(|_| durability()).collect();
@@ -54,6 +59,9 @@ impl Plan {
         let topics =
             durabilities.into_iter().take(count).map(|durability| (durability, segment_entries[rng.below(4) as usize]));
         let topics = topics.collect();
+        // Without a small limit, every pass merges all its inputs into one output.
+        let has_small_segments = workload == Workload::Compaction && (blackouts || rng.below(2) == 0);
+        let segment_bytes = has_small_segments.then_some(DATA_START + 2048);
         let slowest = Duration::from_millis(latencies_ms[rng.below(3) as usize]);
         // Leases assume a clock drift of at most 1%. The safety of writes does not depend on that, but that of
         // transactions does.
@@ -66,6 +74,17 @@ impl Plan {
         let has_idle_topic = count > 1 && rng.below(2) == 0 && !is_transactional;
         let away = (rng.below(3) == 0 && !is_transactional).then(|| 1 + rng.below(FOUNDERS));
         let disks_are_late = seed.is_multiple_of(2);
-        Plan { workload, topics, slowest, rates, clocks_in_bounds, limits, has_idle_topic, away, disks_are_late }
+        Plan {
+            workload,
+            topics,
+            segment_bytes,
+            slowest,
+            rates,
+            clocks_in_bounds,
+            limits,
+            has_idle_topic,
+            away,
+            disks_are_late,
+        }
     }
 }

@@ -123,15 +123,13 @@ impl Run {
         let plan = Plan::draw(seed, &mut rng);
         trace::note("plan", format!("{plan:?}"));
         let mut sim = network(seed, TICK, plan.slowest);
-        let hosts: Vec<Rc<Host>> = (1..=NODES)
-            .zip(&plan.rates)
-            .map(|(id, rate)| Host::new(id, plan.workload, root.to_owned(), *rate))
-            .collect();
+        let hosts: Vec<Rc<Host>> = (1..=NODES).map(|id| Host::new(id, &plan, root.to_owned())).collect();
         for host in hosts.iter().filter(|host| host.id <= NodeId(FOUNDERS)) {
             host.add_to(&mut sim);
         }
-        let topics =
-            (1..).zip(&plan.topics).map(|(number, (durability, entries))| Topic::new(number, *durability, *entries));
+        let topics = (1..)
+            .zip(&plan.topics)
+            .map(|(number, (durability, entries))| Topic::new(number, *durability, *entries, plan.segment_bytes));
         let shared = Rc::new(Shared::new(plan.workload, topics.collect(), FOUNDERS));
         let transactional = (plan.workload != Workload::Records).then(|| Rc::new(transactions::clients(&shared)));
         let faults = Faults::new(rng, hosts.clone(), plan.limits);

@@ -46,6 +46,12 @@ impl Waiters {
         block_on(|cx| self.poll_until(cx, &check))
     }
 
+    /// Returns true if nobody is waiting.
+    #[cfg(feature = "sim")]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.wakers.lock().is_empty()
+    }
+
     /// Wakes all waiters. Call this after changing the condition.
     pub fn wake_all(&self) {
         let wakers = std::mem::take(&mut *self.wakers.lock());

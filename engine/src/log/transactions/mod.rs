@@ -8,6 +8,8 @@
 
 mod markers;
 pub mod peers;
+#[cfg(feature = "sim")]
+mod sim;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -95,7 +97,11 @@ pub async fn verify_writes(
     let partitions = segments.keys().copied().collect();
     let request = Verification { transactional_id: transactional_id.to_owned(), producer, partitions };
     let results = segments.into_iter().zip(log.transactions.verify(request).await);
-    Ok(results.map(|((id, segment), number)| (id, number.map(|number| Verified { segment, number }))).collect())
+    let results: Vec<_> =
+        results.map(|((id, segment), number)| (id, number.map(|number| Verified { segment, number }))).collect();
+    #[cfg(feature = "sim")]
+    sim::roll_over_after_verification(log, producer, &results).await;
+    Ok(results)
 }
 
 /// Returns the outcomes of the records in `range`, which must start at a record. Asks the leader about the records that

@@ -73,7 +73,11 @@ pub async fn serve(log: &Arc<Log>, mut stream: Stream) -> io::Result<()> {
 async fn answer(log: &Arc<Log>, request: Request) -> Option<Response> {
     match request {
         Request::Markers(requests) if requests.len() > MARKERS_MAX => None,
-        Request::Markers(requests) => Some(Response::Markers(markers::write_here(log, requests).await)),
+        Request::Markers(requests) => {
+            #[cfg(feature = "sim")]
+            super::sim::repeat_markers(log, &requests);
+            Some(Response::Markers(markers::write_here(log, requests).await))
+        }
         Request::Outcomes { partition_id, from, to, index, swaps } => {
             log.wait_applied(index).await;
             let partition = log.partitions.by_id(partition_id)?;

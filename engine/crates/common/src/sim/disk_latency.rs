@@ -34,6 +34,8 @@ pub enum Pace {
     Late,
     /// Stalled: no operation completes.
     Hanging,
+    /// Normal latency, but the store's background task fsyncs only what a caller is waiting for.
+    Lazy,
 }
 
 /// The pace of one disk, shared by all clones.
@@ -87,7 +89,7 @@ pub async fn write(usual_us: u64) {
     sleep(match disk.get() {
         Pace::Slow => between(SLOW_MS),
         Pace::Late => between(LATE_MS),
-        Pace::Usual | Pace::Hanging => Duration::from_micros(random::next() % usual_us),
+        Pace::Usual | Pace::Hanging | Pace::Lazy => Duration::from_micros(random::next() % usual_us),
     })
     .await;
     disk.answers().await;
@@ -100,5 +102,10 @@ pub async fn answer() {
 
 /// Returns true if the simulated kernel throttles page-cache writes.
 pub fn holds_writers_back() -> bool {
-    here().get() != Pace::Usual
+    !matches!(here().get(), Pace::Usual | Pace::Lazy)
+}
+
+/// Returns true if background fsyncs must be put off. See [`Pace::Lazy`].
+pub fn is_lazy() -> bool {
+    here().get() == Pace::Lazy
 }

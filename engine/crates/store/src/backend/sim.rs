@@ -139,6 +139,10 @@ async fn work(shared: Arc<Shared>, tasks: Arc<Mutex<Receiver<Task>>>) {
         disk_latency::answer().await;
         let mut schedule = shared.background.schedule.lock();
         background_fsync::perform(&shared, &mut schedule, tasks.lock().try_iter());
-        schedule.run(&shared, Instant::now());
+        if disk_latency::is_lazy() {
+            schedule.write_awaited_footers(&shared);
+        } else {
+            schedule.run(&shared, Instant::now());
+        }
     }
 }

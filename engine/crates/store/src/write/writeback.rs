@@ -160,6 +160,16 @@ impl Schedule {
         footer::write_all(shared, &std::mem::take(&mut self.sealed));
     }
 
+    /// Writes only the footers that a task is waiting for, so that a missing wait loses data in the simulation.
+    #[cfg(feature = "sim")]
+    pub(crate) fn write_awaited_footers(&mut self, shared: &Shared) {
+        let awaited: Vec<Arc<Inner>> = self.sealed.extract_if(.., |segment| !segment.waiters.is_empty()).collect();
+        if !awaited.is_empty() {
+            background_fsync::sync_dir(shared);
+            footer::write_all(shared, &awaited);
+        }
+    }
+
     fn take_turn(&mut self, shared: &Shared) {
         let share = if shared.backlog.is_urgent() { URGENT_TURN_SHARE } else { TURN_SHARE };
         let turn_bytes = (shared.backlog.bytes() / share).clamp(TURN_BYTES_MIN, TURN_BYTES_MAX);

@@ -181,6 +181,10 @@ impl<E: Environment> Producer<'_, E> {
         let clients = self.clients;
         let group = clients.one_in(2).then_some(self.id);
         let transaction = begin(clients, Transaction { group, ..Transaction::default() });
+        // Only a transaction's first write to a partition is verified.
+        if clients.one_in(10) {
+            return self.abort_during_write(transaction).await.map(|()| false);
+        }
         let strays = match self.fill(transaction, group.is_some()).await? {
             Ok(strays) => strays,
             Err(rejection) => {
@@ -193,8 +197,8 @@ impl<E: Environment> Producer<'_, E> {
         };
         match clients.below(12) {
             0 => return Some(false),
-            1 | 2 => return self.abort_during_write(transaction).await.map(|()| false),
-            3 | 4 if self.timeout_ms == SHORT_TIMEOUT_MS => clients.pause(SHORT_TIMEOUT_MS / 2, SHORT_TIMEOUT_MS).await,
+            1 => return self.abort_during_write(transaction).await.map(|()| false),
+            2 | 3 if self.timeout_ms == SHORT_TIMEOUT_MS => clients.pause(SHORT_TIMEOUT_MS / 2, SHORT_TIMEOUT_MS).await,
             _ => {}
         }
         let decision = if clients.one_in(3) { Decision::Abort } else { Decision::Commit };
@@ -241,7 +245,7 @@ impl<E: Environment> Producer<'_, E> {
         if self.add(partition).await?.is_ok() {
             let (_, request) = self.writer.prepare(transaction, partition);
             self.writer.partitions[partition].0.abandon(&request, PRODUCE_VERSION, Duration::ZERO).await;
-            self.clients.pause(0, 8).await;
+            self.clients.pause(0, 20).await;
         }
         self.end(transaction, Decision::Abort).await.map(drop)
     }
