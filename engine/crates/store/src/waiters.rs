@@ -46,7 +46,7 @@ impl Waiters {
         block_on(|cx| self.poll_until(cx, &check))
     }
 
-    /// Returns true if nobody is waiting.
+    /// Returns true if no task or thread is waiting.
     #[cfg(feature = "sim")]
     pub(crate) fn is_empty(&self) -> bool {
         self.wakers.lock().is_empty()
