@@ -24,6 +24,8 @@ from pathlib import Path
 
 from local_cluster import HOST, POLL_S, Cluster, Node, Problem, check_running, down, start_all, wait_healthy, wait_ready
 
+STALE_ROWS_S = 5
+
 
 def shown(path: Path) -> str:
     """Returns a path as the user can type it into a shell."""
@@ -83,7 +85,16 @@ def restart(cluster: Cluster, number: int) -> None:
             time.sleep(POLL_S)
         return
     wait_ready(node, process)
+    # The table's rows come from a cache, which can still hold the state from before the node became ready.
+    deadline = time.monotonic() + STALE_ROWS_S
+    while time.monotonic() < deadline and not all(lists_as_ready(other, node) for other in running):
+        time.sleep(POLL_S)
     show_status(cluster)
+
+
+def lists_as_ready(observer: Node, node: Node) -> bool:
+    rows = (observer.status() or {}).get("nodes", [])
+    return any(row["node_id"] == node.number and row["reachable"] and row["ready"] is not False for row in rows)
 
 
 def show_status(cluster: Cluster) -> None:
