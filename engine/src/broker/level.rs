@@ -2,10 +2,11 @@
 
 use serde_json::{Value, json};
 use walrus_common::level::Level;
-use walrus_metadata::state::{Command, Outcome};
+use walrus_metadata::state::{Command, Outcome, State};
 
 use super::Broker;
 use crate::error::{BrokerError, ErrorKind};
+use crate::groups::kafka::TRANSACTIONS_TOPIC;
 
 impl Broker {
     /// Returns the cluster's level, the levels that each node supported when it last started, and which are leaving.
@@ -34,6 +35,7 @@ impl Broker {
         let (previous, highest) =
             metadata.view(|state| (state.level, state.nodes.values().map(|node| node.levels.max).max()));
         let level = level.or(highest).unwrap_or(previous);
+        self.check_reserved_topic(level)?;
         // Logged before the proposal, which may take effect even if this node never learns its outcome.
         tracing::info!(%previous, %level, "setting the cluster's feature level at a client's request");
         self.level_result(level, metadata.propose(Command::SetLevel { level }).await?)?;
@@ -43,7 +45,21 @@ impl Broker {
     /// Checks that the cluster's level can be raised to `level`, without changing it.
     pub async fn check_level(&self, level: Level) -> Result<(), BrokerError> {
         self.log.metadata.catch_up().await?;
+        self.check_reserved_topic(level)?;
         self.level_result(level, self.log.metadata.view(|state| state.check_level(level)))
+    }
+
+    /// Fails if `level` enables transactions while a client's topic has the name of their log.
+    fn check_reserved_topic(&self, level: Level) -> Result<(), BrokerError> {
+        let exists = |state: &State| state.level < Level::TRANSACTIONS && state.topics.contains_key(TRANSACTIONS_TOPIC);
+        if level >= Level::TRANSACTIONS && self.log.metadata.view(exists) {
+            let text = format!(
+                "feature level {level} needs the name {TRANSACTIONS_TOPIC} for transactions; copy that topic's records \
+                 if you need them, and delete it"
+            );
+            return Err(BrokerError::new(ErrorKind::BadRequest, text));
+        }
+        Ok(())
     }
 
     fn level_result(&self, level: Level, outcome: Outcome) -> Result<(), BrokerError> {
@@ -53,7 +69,7 @@ impl Broker {
                 let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
                 format!(
                     "feature level {level} is not supported by node {}; restart each with a release that supports it, \
-                     or remove it with `leave`",
+                     or decommission it",
                     nodes.join(", ")
                 )
             }
@@ -62,5 +78,36 @@ impl Broker {
             }
         };
         Err(BrokerError::new(ErrorKind::BadRequest, text))
+    }
+}
+
+#[cfg(all(test, not(feature = "sim")))]
+mod tests {
+    use walrus_common::level::Levels;
+
+    use super::*;
+    use crate::broker::topics;
+    use crate::node::test_nodes::Running;
+
+    #[test]
+    fn a_topic_with_the_name_of_the_transaction_log_blocks_the_upgrade_until_it_is_deleted() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let old = Running::start_release(Levels { min: Level(1), max: Level(1) }, dir.path());
+        old.runtime.block_on(topics::create_transaction_log(old.broker())).expect("creates it, like an old client");
+        drop(old);
+
+        let new = Running::start(1, dir.path(), &[]);
+        let broker = new.broker();
+        new.runtime.block_on(async {
+            let refusal = broker.raise_level(None).await.expect_err("the name is taken");
+            assert!(refusal.to_string().contains(TRANSACTIONS_TOPIC), "{refusal}");
+            assert_eq!(broker.check_level(Level::TRANSACTIONS).await, Err(refusal));
+            topics::delete(broker, TRANSACTIONS_TOPIC).await.expect("the topic is not internal yet");
+            broker.raise_level(None).await.expect("the name is free");
+
+            topics::create_transaction_log(broker).await.expect("creates the real log");
+            topics::delete(broker, TRANSACTIONS_TOPIC).await.expect_err("the topic is internal now");
+            broker.raise_level(None).await.expect("the upgrade can be repeated");
+        });
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+use walrus_common::level::Level;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::types::{NodeId, Offset, PARTITIONS_MAX, PartitionId, REPLICAS_DEFAULT, Rotation, TopicSettings};
 use walrus_metadata::lease;
@@ -297,7 +298,7 @@ pub(super) async fn propose_and_apply(broker: &Broker, command: Command) -> Resu
 
 /// Handles `DELETE`: removes a topic and its files. Once this returns `Ok`, no node accepts a write to the topic.
 pub async fn delete(broker: &Arc<Broker>, name: &str) -> Result<(), BrokerError> {
-    reject_internal(name)?;
+    check_deletable(broker, name)?;
     // The topic may have been deleted and recreated, so the local id may be stale.
     broker.log.catch_up().await?;
     let topic = broker.log.partitions.get(name).ok_or_else(|| BrokerError::unknown_topic(name))?;
@@ -306,7 +307,7 @@ pub async fn delete(broker: &Arc<Broker>, name: &str) -> Result<(), BrokerError>
 
 /// Like [`delete`], but fails if the name belongs to a topic with another id.
 pub async fn delete_by_id(broker: &Arc<Broker>, name: &str, id: PartitionId) -> Result<(), BrokerError> {
-    reject_internal(name)?;
+    check_deletable(broker, name)?;
     // Logged before the proposal, which may take effect even if this node never learns its outcome.
     tracing::info!(topic = name, "deleting a topic at a client's request");
     let command = Command::DeleteTopic { name: name.to_owned(), id };
@@ -316,6 +317,13 @@ pub async fn delete_by_id(broker: &Arc<Broker>, name: &str, id: PartitionId) -> 
     broker.log.wait_reconciled().await;
     wait_until_all_applied(broker, leaders).await;
     Ok(())
+}
+
+/// Rejects the deletion of an internal topic. Below the level of transactions, a topic with the name of their log was
+/// created by a client of an earlier release, and must be deleted before the level can be raised.
+fn check_deletable(broker: &Broker, name: &str) -> Result<(), BrokerError> {
+    let is_clients = name == kafka::TRANSACTIONS_TOPIC && broker.log.metadata.level() < Level::TRANSACTIONS;
+    if is_clients { Ok(()) } else { reject_internal(name) }
 }
 
 /// Calls [`wait_until_applied`] for all `nodes` at once, and returns those that did not confirm.

@@ -7,6 +7,7 @@ use std::sync::mpsc::{Sender, channel};
 
 use tokio::runtime::Runtime;
 use walrus_client::Client;
+use walrus_common::level::Levels;
 use walrus_common::platform::Platform;
 use walrus_common::types::{Durability, NodeId};
 pub(crate) use walrus_testkit::eventually;
@@ -28,10 +29,15 @@ pub(crate) struct Running {
 impl Running {
     /// Starts a node on free ports.
     pub(crate) fn start(node_id: u64, dir: &Path, join: &[&Running]) -> Self {
-        Running::start_on(Platform::default(), node_id, dir, join)
+        Running::start_on(Platform::default(), Levels::SUPPORTED, node_id, dir, join)
     }
 
-    fn start_on(platform: Platform, node_id: u64, dir: &Path, join: &[&Running]) -> Self {
+    /// Starts a single node that plays a release with these feature levels.
+    pub(crate) fn start_release(levels: Levels, dir: &Path) -> Self {
+        Running::start_on(Platform::default(), levels, 1, dir, &[])
+    }
+
+    fn start_on(platform: Platform, levels: Levels, node_id: u64, dir: &Path, join: &[&Running]) -> Self {
         let runtime = Runtime::new().expect("a runtime");
         let config = Config {
             node_id: NodeId(node_id),
@@ -39,6 +45,7 @@ impl Running {
             client_port: 0,
             raft_port: 0,
             join: join.iter().map(|running| running.node.peer_address().to_owned()).collect(),
+            levels,
             segment_entries: RECORDS,
             default_durability: Durability::Synced,
             ..Config::default()
@@ -57,7 +64,7 @@ impl Running {
         let mut nodes: Vec<Running> = Vec::new();
         for (node_id, (platform, dir)) in (1..).zip(platforms.iter().zip(dirs)) {
             let first: Vec<&Running> = nodes.first().into_iter().collect();
-            let node = Running::start_on(platform.clone(), node_id, dir, &first);
+            let node = Running::start_on(platform.clone(), Levels::SUPPORTED, node_id, dir, &first);
             nodes.push(node);
         }
         eventually("all nodes are voters", || {

@@ -198,7 +198,8 @@ pub(super) fn describe(session: &mut Session, topic: &str, all_settings: bool) -
     let summary = Summary::new(&described, &partition_details, Some(&settings));
     if !summary.compacted && summary.cleanup_policy.as_ref().is_some_and(|policy| policy.contains("compact")) {
         session.output.note(&format!(
-            "`{topic}` is not compacted yet; run `walrus-cli cluster upgrade`, then set its cleanup.policy again"
+            "`{topic}` is not compacted yet. `walrus-cli cluster upgrade` starts its compaction; if the cluster is \
+             already upgraded, set the topic's cleanup.policy again"
         ));
     }
     settings.retain(|_, setting| all_settings || setting.source == "topic");
