@@ -28,7 +28,9 @@ HOST, PORT = "127.0.0.1", 19392
 FRANZ_GO = "github.com/twmb/franz-go/pkg/kgo"
 # Some tests write to the last of four partitions of an auto-created topic.
 # The suites are written for test brokers, which may allow shorter sessions than Kafka's default.
-BROKER_FLAGS = ["--kafka-partitions", "4", "--group-min-session-timeout-ms", "1", "--log", "warn"]
+# One test sets a max.message.bytes of 10 MiB, which Walrus rejects unless a request may be that large.
+BROKER_FLAGS = ["--kafka-partitions", "4", "--group-min-session-timeout-ms", "1", "--max-frame-bytes", "10MiB",
+                "--log", "warn"]
 START_S = 30
 SUITE_S = 900
 
