@@ -360,6 +360,7 @@ async fn start_raft(
         timeouts: setup.timeouts,
         is_starved: AtomicBool::new(false),
         term_heard: AtomicU64::new(0),
+        last_candidate: Mutex::new(None),
         read_index_batcher: ReadIndexBatcher::default(),
         queue,
         batches: AtomicU64::new(0),

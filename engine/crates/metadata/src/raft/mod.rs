@@ -96,6 +96,8 @@ pub(crate) struct RaftNode {
     pub(crate) is_starved: AtomicBool,
     /// The highest term in which this node has followed another one or voted for it.
     pub(crate) term_heard: AtomicU64,
+    /// The other node that this one has most recently voted for.
+    pub(crate) last_candidate: Mutex<Option<RaftId>>,
     pub(crate) read_index_batcher: ReadIndexBatcher,
     /// The controller's proposal queue, used while this node is the Raft leader.
     pub(crate) queue: mpsc::Sender<Proposal>,
@@ -369,7 +371,7 @@ impl RaftNode {
             Request::Vote { target, request } if meant(target) => {
                 let response = self.raft.vote(request).await;
                 if let Some(granted) = response.as_ref().ok().filter(|response| response.vote_granted) {
-                    self.record_term(granted.vote.leader_id.term);
+                    self.record_vote(granted.vote.leader_id.term, granted.vote.leader_id.node_id);
                 }
                 Reply::Vote(response)
             }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::RaftNode;
+use super::types::RaftId;
 
 /// Interval between measurements.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -31,6 +32,15 @@ pub(crate) async fn watch_pauses(raft_node: Arc<RaftNode>) {
 }
 
 impl RaftNode {
+    /// Records a vote for another node, unless the previous vote went to the same one. While there is no quorum, one
+    /// candidate asks several times per second. That is no sign of overload, and longer timeouts would only delay the
+    /// next failover.
+    pub(super) fn record_vote(&self, term: u64, candidate: RaftId) {
+        if self.last_candidate.lock().replace(candidate) != Some(candidate) {
+            self.record_term(term);
+        }
+    }
+
     /// Records that another node leads in `term`, or got this node's vote. Other candidacies do not count, because a
     /// node that is cut off from the leader has them all the time.
     pub(super) fn record_term(&self, term: u64) {
