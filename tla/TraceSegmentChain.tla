@@ -85,15 +85,24 @@ Replay(s) ==
 \* TRUE if node n's view has not reached this epoch of segment s.
 Behind(n, s, epoch) == Tip(M(n)) < s \/ (Tip(M(n)) = s /\ M(n).chain[s].epoch < epoch)
 
+\* The proposer of a BeginSeal is not logged. Trying every node multiplies the states with each epoch, so one is picked if
+\* possible. It must not be a node that lags, and later sends records or proposes a decision for an earlier epoch.
+Proposers(s) ==
+    LET Lags(n) == \E i \in DOMAIN ahead :
+                      LET t == ahead[i] IN
+                      /\ t.do \in {"send", "close", "propose"} /\ t.node = n /\ t.seg <= s.seg
+                      /\ (t.do = "propose" /\ t.seg = s.seg) => t.epoch < s.epoch
+        free == {n \in up : ~Lags(n)}
+    IN IF free = {} THEN up ELSE {CHOOSE n \in free : \A m \in free : view[m] <= view[n]}
+
 \* Steps that are not logged. Each is allowed only directly before the step that needs it.
 Unlogged(s) ==
     CASE s.do = "send"    -> IF Behind(s.node, s.seg, 0) THEN Advance(s.node) ELSE Tip(M(s.node)) = s.seg /\ Open(s.node)
       [] s.do = "close"   -> \/ Behind(s.node, s.seg, 0) /\ Advance(s.node)
                              \/ Tip(M(s.node)) = s.seg /\ Open(s.node)
                              \/ Drain(s.seg) \/ DrainEmpty(s.seg)
-      \* The proposer is not logged. Another node may lag and still propose an earlier decision.
-      [] s.do = "begin"   -> \E n \in up : IF Behind(n, s.seg, s.epoch - 1) THEN Advance(n)
-                                           ELSE \E real \in BOOLEAN : Suspect(n, real)
+      [] s.do = "begin"   -> \E n \in Proposers(s) : IF Behind(n, s.seg, s.epoch - 1) THEN Advance(n)
+                                                     ELSE \E real \in BOOLEAN : Suspect(n, real)
       [] s.do = "propose" -> Behind(s.node, s.seg, s.epoch) /\ Advance(s.node)
       [] s.do = "end"     -> Behind(s.node, s.seg + 1, 0) /\ Advance(s.node)
       [] OTHER            -> FALSE
