@@ -23,6 +23,7 @@ class Trace:
     steps: list = dataclasses.field(default_factory=list)
     over: bool = False          # later steps are outside the specification
     sealed: bool = False
+    leader_lost_power: bool = False     # before the segment opened, which the specification cannot express
     ignored: set = dataclasses.field(default_factory=set)    # nodes whose steps are ignored after the seal
 
     @property
@@ -96,6 +97,7 @@ def opened(event, machines, name):
     order = [event["node"], *sorted(others, key=lambda node: node not in disks)]
     trace = Trace(name, event["synced"], event["write_quorum"], len(disks), event["epoch"],
                   {node: number for number, node in enumerate(order, 1)})
+    trace.leader_lost_power = event["node"] in machines.lost_power and not trace.synced
     # The specification starts with healthy nodes, so replay earlier faults now.
     for node in order:
         if node in disks and disks[node] != machines.disks.get(node):
@@ -132,6 +134,8 @@ def add_step(trace, event):
             trace.ignored.add(node)
     elif step == "failed" or (step == "fence" and event["length"] is None and not is_wiped(trace, node)):
         trace.over = True       # a disk that fails
+    elif step == "fence" and not event["exact"] and is_suspect_from_the_start(trace, node):
+        trace.over = True
     elif step in ("send", "store"):
         trace.add({"send": "send", "store": "append"}[step], node, start=event["from"], at=event["to"])
     elif step == "ack":
@@ -175,6 +179,12 @@ def epoch_of_unknown_answer(trace, node):
     """
     fences = (step for step in trace.steps if step["do"] == "fence" and step["node"] == trace.node_of[node])
     return max((step["epoch"] for step in fences if step["kind"] == "Unknown"), default=0)
+
+
+def is_suspect_from_the_start(trace, node):
+    """Returns True if `node` is the leader, and only a power failure before the trace can have made it suspect."""
+    has_fault = any(step["do"] in ("power", "disk") and step["node"] == 1 for step in trace.steps)
+    return trace.node_of[node] == 1 and trace.leader_lost_power and not has_fault
 
 
 def is_wiped(trace, node):
