@@ -39,7 +39,7 @@ fn the_page_cache_is_warmed_for_all_replicas() {
 
 #[test]
 fn sustained_writes_retain_more_than_can_be_dirty_and_last_long_enough() {
-    for (profile, seconds) in [("quick", 30.0), ("baseline", 30.0), ("reference", 60.0)] {
+    for (profile, seconds) in [("quick", 30.0), ("baseline", 30.0), ("reference", 120.0)] {
         let plan = plan(profile, &["sustained"], &["walrus-kafka"]);
         for Block { case, rows, .. } in &plan.blocks {
             assert_eq!(plan.load(case, rows.last().unwrap()).seconds, Some(seconds), "{profile}");
