@@ -49,6 +49,7 @@ pub fn page(view: &View<'_>, figures: &Figures) -> String {
 
 fn overview(view: &View<'_>, card: &Scorecard, first: Option<&Figure>) -> Markup {
     let (mut sheet, pairs) = (Sheet::new("overview"), baseline::pairs(&view.results.groups()));
+    let (main, optional) = card.split();
     html! {
         div.lead {
             @if let Some(tally) = card.tally() { p { b { (tally) } } }
@@ -59,7 +60,8 @@ fn overview(view: &View<'_>, card: &Scorecard, first: Option<&Figure>) -> Markup
             @let heads = ["Case", "Row", "#Baseline", "#This build", "#Ratio", "Verdict"];
             (table("Baseline", &heads, &difference::table(&pairs)[1..]))
         }
-        (sheet.scorecard("Scorecard", card))
+        (sheet.scorecard("Scorecard", &main))
+        (folded(&optional))
         p.muted {
             @if card.tally().is_some() { "Similar: within 10%, or the ranges of the runs overlap. " }
             @if card.lines.iter().any(|line| line.about.contains(Client::Light.name())) {
@@ -70,6 +72,18 @@ fn overview(view: &View<'_>, card: &Scorecard, first: Option<&Figure>) -> Markup
         @if let Some(first) = first { (sheet.figure(first)) }
         (sheet.footnotes())
     }
+}
+
+/// Renders scorecard lines that the reader can expand. Their tally is always visible.
+fn folded(card: &Scorecard) -> Markup {
+    let mut sheet = Sheet::new("folded");
+    html! { @if !card.lines.is_empty() {
+        details {
+            summary { (labels::count(card.lines.len(), "more row")) ". " (card.tally().unwrap_or_default()) }
+            (sheet.scorecard("More workloads", card))
+            (sheet.footnotes())
+        }
+    } }
 }
 
 fn cost(view: &View<'_>, figures: &[Figure]) -> Markup {

@@ -125,6 +125,18 @@ impl Scorecard {
         card
     }
 
+    /// Returns the main lines and the lines of the optional workloads, so that the README and the overview can stay
+    /// short. If a run has only optional workloads, those are its main lines.
+    pub fn split(&self) -> (Self, Self) {
+        let is_optional = |line: &Line| {
+            SOURCES.iter().any(|(label, workloads, ..)| *label == line.label && OPTIONAL.contains(workloads))
+        };
+        let has_main = !self.lines.iter().all(is_optional);
+        let (optional, main) = self.lines.iter().cloned().partition(|line| has_main && is_optional(line));
+        let card = |lines| Self { columns: self.columns.clone(), lines, missing: Vec::new() };
+        (card(main), card(optional))
+    }
+
     /// Builds a table of one kind of measure, with a line for each case.
     pub fn of_all_cases(view: &View<'_>, measure: fn(&RowKey) -> Measure) -> Self {
         let mut card = Self::empty(view);

@@ -115,6 +115,19 @@ fn tls_follows_plaintext_and_is_never_listed_as_missing() {
 }
 
 #[test]
+fn the_overview_folds_optional_workloads_unless_the_run_has_no_others() {
+    for (mut f, is_folded) in [(fixture::full(), true), (Fixture::default(), false)] {
+        for (system, per_s) in [("walrus-kafka", 60e3), ("kafka", 120e3)] {
+            f.add(&plain_row("typical-tls", system, "tuned", per_s), |_| {});
+        }
+        let page = page_of(&load(&f));
+        let (above, _) = page.split_once("Typical workload over TLS").expect("the line");
+        assert_eq!(above.contains("<details>"), is_folded);
+        assert_eq!(above.contains("worse in 2.</summary>"), is_folded, "the fold must not hide a loss");
+    }
+}
+
+#[test]
 fn both_cases_of_transactions_are_shown_and_say_that_only_walrus_fsyncs() {
     let mut f = Fixture::default();
     for (system, case, per_s) in [
@@ -299,7 +312,8 @@ fn the_readme_and_the_committed_pages_match_their_results() {
     let read = |name: &str| fs::read_to_string(root.join(name)).expect("a file");
     let results = Results::load(&root.join("results/reference")).expect("results");
     let (view, readme) = (View::of(&results), read("README.md"));
-    let is_current = readme.contains(&[MARKERS[0], &text::markdown(&Scorecard::of(&view)), MARKERS[1]].concat())
+    let (main, _) = Scorecard::of(&view).split();
+    let is_current = readme.contains(&[MARKERS[0], &text::markdown(&main), MARKERS[1]].concat())
         && read("results/reference/summary.md") == summary(&view)
         && read("results/reference/index.html") == page_of(&results);
     assert!(is_current, "run: harness report results/reference --readme README.md");
