@@ -10,6 +10,7 @@
 //! | 1 | Everything up to and including the levels themselves |
 //! | 2 | Release 0.2.0: users, ACLs, quotas; the console's requests to other nodes; hidden cluster id |
 //! | | Partition limit; transactions; log compaction; the consumer groups of KIP-848 |
+//! | 3 | Not released yet |
 //!
 //! CONTRIBUTING.md describes how to put a feature behind a level.
 
@@ -66,7 +67,7 @@ pub struct Levels {
 
 impl Levels {
     /// The levels that this release supports. They must include the highest level of the previous release.
-    pub const SUPPORTED: Levels = Levels { min: Level::FIRST, max: Level(2) };
+    pub const SUPPORTED: Levels = Levels { min: Level::FIRST, max: Level(3) };
 
     pub fn contains(self, level: Level) -> bool {
         (self.min..=self.max).contains(&level)
