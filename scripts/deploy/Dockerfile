@@ -17,4 +17,4 @@ VOLUME /var/lib/walrus
 EXPOSE 6000 8091 9091
 ENTRYPOINT ["walrus"]
 # A published port reaches the broker only if it listens beyond loopback, which open mode allows only with --insecure.
-CMD ["--insecure", "--client-host", "0.0.0.0", "--admin-host", "0.0.0.0"]
+CMD ["--insecure", "--client-host", "[::]", "--admin-host", "[::]"]

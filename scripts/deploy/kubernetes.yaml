@@ -82,10 +82,11 @@ spec:
             - --security-dir=/etc/walrus/security
             - --node-id=$(ORDINAL)
             - --seeds=walrus-1.$(DOMAIN):6000,walrus-2.$(DOMAIN):6000,walrus-3.$(DOMAIN):6000
-            - --raft-host=0.0.0.0
+            # [::] covers IPv6 and IPv4, so the pods work with either or both.
+            - "--raft-host=[::]"
             - --raft-advertise-host=walrus-$(ORDINAL).$(DOMAIN)
-            - --client-host=0.0.0.0
-            - --admin-host=0.0.0.0
+            - "--client-host=[::]"
+            - "--admin-host=[::]"
           env:
             - name: ORDINAL
               valueFrom:

@@ -39,7 +39,7 @@ use self::handshake::{Hello, HelloReply, Membership, Purpose, Verdict};
 use self::problems::Problems;
 use self::shares::Share;
 
-/// Timeout for establishing a TCP connection.
+/// Timeout for establishing a TCP connection to one address. It does not cover the lookup of a name.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for the reply to a hello.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -222,8 +222,8 @@ impl Peers {
     pub async fn is_gone(&self, node_id: NodeId) -> bool {
         let addresses = self.addresses(node_id);
         for address in &addresses {
-            let connected = tokio::time::timeout(CONNECT_TIMEOUT, net::connect(address)).await;
-            if !matches!(connected, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused) {
+            let connected = net::connect(address, CONNECT_TIMEOUT).await;
+            if !matches!(connected, Err(error) if error.kind() == io::ErrorKind::ConnectionRefused) {
                 return false;
             }
         }
@@ -352,10 +352,8 @@ impl Peers {
     async fn try_greet(&self, address: &str, hello: &Hello) -> Result<(Stream, HelloReply), PeerError> {
         let node_id = hello.to;
         let unreachable = |reason: String| PeerError::Unreachable { node_id, address: address.to_owned(), reason };
-        let connected = tokio::time::timeout(self.backoff.scale(CONNECT_TIMEOUT), net::connect(address)).await;
-        let socket = connected
-            .map_err(|_| unreachable("connection timed out".into()))?
-            .map_err(|error| unreachable(error.to_string()))?;
+        let connected = net::connect(address, self.backoff.scale(CONNECT_TIMEOUT)).await;
+        let socket = connected.map_err(|error| unreachable(error.to_string()))?;
         let greeted = async {
             let mut stream = match &self.local.tls {
                 Some(tls) => tls.connect_peer(socket).await?,

@@ -90,7 +90,7 @@ async fn a_release_from_before_feature_levels_gets_a_reply_but_no_connection() {
     tokio::spawn(acceptor.run(listener));
     let (version, purpose) = (9_u32.to_le_bytes(), (Purpose::Control as u32).to_le_bytes());
     let hello = [b"WALRPEER".as_slice(), &version, &purpose, &7_u128.to_le_bytes(), &[0; 36]].concat();
-    let (mut stream, mut reply) = (net::connect(&address).await.unwrap(), Vec::new());
+    let (mut stream, mut reply) = (net::connect(&address, Duration::MAX).await.unwrap(), Vec::new());
     stream.write_all(&hello).await.unwrap();
     stream.read_to_end(&mut reply).await.unwrap();
     assert_eq!([reply[8], reply[12]], [10, Verdict::Incompatible as u8]);

@@ -326,7 +326,7 @@ mod tests {
         let at = SegmentAt { uid: segment.spec().uid, epoch: Epoch(1) };
         let listener = bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
-        let (stream, accepted) = tokio::join!(connect(&address), listener.accept());
+        let (stream, accepted) = tokio::join!(connect(&address, Duration::MAX), listener.accept());
         let mut other_end = accepted.expect("accepts").0;
         let queue = ReplicaQueue::new(NodeId(2), 64 << 20);
         assert!(!queue.push_batch(&segment, at, &batch, true), "there is no connection");
@@ -354,7 +354,7 @@ mod tests {
         let tls = Tls::load(paths).expect("is valid");
         let listener = bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
-        let (near, far) = tokio::join!(connect(&address), listener.accept());
+        let (near, far) = tokio::join!(connect(&address, Duration::MAX), listener.accept());
         let (near, far) =
             tokio::join!(tls.connect_peer(near.expect("connects")), tls.accept_peer(far.expect("accepts").0));
         let (near, mut follower) = (Arc::new(near.expect("is trusted")), far.expect("is trusted"));

@@ -10,6 +10,8 @@ pub mod fd_limit;
 pub mod net;
 pub mod page_cache;
 pub mod random;
+#[cfg(not(feature = "sim"))]
+mod resolver;
 
 use std::sync::Arc;
 

@@ -46,6 +46,10 @@ pub fn unpace_loopback(socket: &impl AsFd, address: IpAddr) {
     }
 }
 
+pub(crate) fn connect_timed_out() -> io::Error {
+    io::Error::new(io::ErrorKind::TimedOut, "connection timed out")
+}
+
 /// True if [`try_send_file`] is implemented.
 pub const CAN_SEND_FILES: bool = cfg!(all(target_os = "linux", not(feature = "sim")));
 
@@ -90,18 +94,19 @@ pub fn set_cork(stream: &TcpStream, is_corked: bool) -> io::Result<()> {
 #[cfg(not(feature = "sim"))]
 mod real {
     use std::io;
-    use std::net::SocketAddr;
+    use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs};
     use std::os::fd::AsFd;
     use std::pin::pin;
     use std::task::{Context, Poll, Waker};
     use std::time::Duration;
 
     use bytes::BufMut;
-    use socket2::{SockRef, TcpKeepalive};
+    use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
     use tokio::io::Interest;
-    use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
+    use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
     use super::unpace_loopback;
+    use crate::platform::resolver;
 
     /// Number of connections that may wait to be accepted; the kernel caps it at `net.core.somaxconn`. With the default
     /// of 128, a burst of clients overflows the queue, and each dropped attempt is retried only after a second.
@@ -120,16 +125,22 @@ mod real {
         let _ = SockRef::from(socket).set_tcp_keepalive(&keepalive);
     }
 
-    /// Connects to `host:port`, trying each address of the host in turn.
-    pub async fn connect(address: &str) -> io::Result<TcpStream> {
-        let mut last = io::Error::new(io::ErrorKind::NotFound, "the host has no address");
-        for candidate in lookup_host(address).await? {
-            match connect_to(candidate).await {
-                Ok(stream) => return Ok(stream),
-                Err(error) => last = error,
+    /// Connects to `host:port`, trying each address of the host in turn for up to `timeout`. The first lookup of a name
+    /// may take longer than that.
+    pub async fn connect(address: &str, timeout: Duration) -> io::Result<TcpStream> {
+        let mut last = no_address();
+        for candidate in resolver::resolve(address).await? {
+            match tokio::time::timeout(timeout, connect_to(candidate)).await {
+                Ok(Ok(stream)) => return Ok(stream),
+                Ok(Err(error)) => last = error,
+                Err(_) => last = super::connect_timed_out(),
             }
         }
         Err(last)
+    }
+
+    fn no_address() -> io::Error {
+        io::Error::new(io::ErrorKind::NotFound, "the host has no address")
     }
 
     async fn connect_to(address: SocketAddr) -> io::Result<TcpStream> {
@@ -139,22 +150,41 @@ mod real {
         socket.connect(address).await
     }
 
-    /// Listens at `host:port`.
+    /// Listens at `host:port`. `[::]` stands for all addresses of IPv6 and IPv4, also if the kernel has only IPv4.
     pub async fn bind(address: &str) -> io::Result<TcpListener> {
-        let listener = TcpListener::bind(address).await?;
-        SockRef::from(&listener).listen(LISTEN_BACKLOG)?;
-        unpace_loopback(&listener, listener.local_addr()?.ip());
-        keep_alive(&listener);
-        Ok(listener)
+        attach_listener(bind_detached(address).await?)
     }
 
-    /// Listens at `host:port` without registering the socket with a runtime.
+    /// Like [`bind`], but does not register the socket with a runtime.
     pub async fn bind_detached(address: &str) -> io::Result<DetachedListener> {
-        let listener = DetachedListener::bind(address)?;
-        SockRef::from(&listener).listen(LISTEN_BACKLOG)?;
-        unpace_loopback(&listener, listener.local_addr()?.ip());
-        keep_alive(&listener);
-        Ok(listener)
+        let mut last = no_address();
+        for candidate in address.to_socket_addrs()? {
+            match listen_at(candidate) {
+                Ok(listener) => return Ok(listener),
+                Err(error) => last = error,
+            }
+        }
+        Err(last)
+    }
+
+    fn listen_at(address: SocketAddr) -> io::Result<DetachedListener> {
+        let is_any_family = address.is_ipv6() && address.ip().is_unspecified();
+        let socket = match Socket::new(Domain::for_address(address), Type::STREAM, None) {
+            Err(error) if is_any_family && error.raw_os_error() == Some(libc::EAFNOSUPPORT) => {
+                return listen_at((Ipv4Addr::UNSPECIFIED, address.port()).into());
+            }
+            socket => socket?,
+        };
+        if is_any_family {
+            // The default depends on `net.ipv6.bindv6only`.
+            socket.set_only_v6(false)?;
+        }
+        socket.set_reuse_address(true)?;
+        socket.bind(&address.into())?;
+        socket.listen(LISTEN_BACKLOG)?;
+        unpace_loopback(&socket, address.ip());
+        keep_alive(&socket);
+        Ok(socket.into())
     }
 
     /// Registers a listener with the current runtime.
@@ -234,6 +264,8 @@ mod real {
 
 #[cfg(all(test, target_os = "linux", not(feature = "sim")))]
 mod tests {
+    use std::time::Duration;
+
     use socket2::SockRef;
     use tokio::io::AsyncWriteExt;
 
@@ -243,7 +275,7 @@ mod tests {
     async fn both_ends_of_a_connection_within_the_machine_are_not_paced() {
         let listener = bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
-        let (connected, accepted) = tokio::join!(connect(&address), listener.accept());
+        let (connected, accepted) = tokio::join!(connect(&address, Duration::MAX), listener.accept());
         let control = |stream: &TcpStream| SockRef::from(stream).tcp_congestion().expect("it has one");
         let named = |control: Vec<u8>| String::from_utf8_lossy(&control).trim_end_matches('\0').to_owned();
         assert_eq!(named(control(&connected.expect("connects"))), UNPACED);
@@ -255,7 +287,7 @@ mod tests {
     async fn both_ends_of_a_connection_notice_when_the_other_is_gone() {
         let listener = bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
-        let (connected, accepted) = tokio::join!(connect(&address), listener.accept());
+        let (connected, accepted) = tokio::join!(connect(&address, Duration::MAX), listener.accept());
         let (connected, accepted) = (connected.expect("connects"), accepted.expect("accepts").0);
         for stream in [&connected, &accepted] {
             assert!(SockRef::from(stream).keepalive().expect("it is on or off"));
@@ -266,7 +298,7 @@ mod tests {
     async fn a_drained_stream_becomes_readable_when_more_data_arrives() {
         let listener = bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
-        let (sender, accepted) = tokio::join!(connect(&address), listener.accept());
+        let (sender, accepted) = tokio::join!(connect(&address, Duration::MAX), listener.accept());
         let (mut sender, receiver) = (sender.expect("connects"), accepted.expect("accepts").0);
         let mut buffer = [0; 4];
         for (sent, all) in [(&b"abc"[..], true), (&b"abcd"[..], false), (&b"a"[..], true)] {
@@ -280,6 +312,15 @@ mod tests {
         drop(sender);
         receiver.readable().await.expect("the end counts as something");
         assert_eq!(read_into(&receiver, &mut &mut buffer[..]).expect("the end"), (0, false));
+    }
+
+    #[tokio::test]
+    async fn a_listener_on_all_ipv6_addresses_accepts_ipv4_too() {
+        let listener = bind("[::]:0").await.expect("a port");
+        let port = listener.local_addr().expect("bound").port();
+        for host in ["127.0.0.1", "localhost"] {
+            connect(&format!("{host}:{port}"), Duration::MAX).await.expect("connects");
+        }
     }
 
     #[test]

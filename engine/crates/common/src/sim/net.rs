@@ -32,9 +32,10 @@ pub async fn bind(address: &str) -> io::Result<TcpListener> {
     TcpListener::bind(address).await
 }
 
-/// Connects to `host:port`.
-pub async fn connect(address: &str) -> io::Result<TcpStream> {
-    TcpStream::connect(address).await
+/// Connects to `host:port` within `timeout`.
+pub async fn connect(address: &str, timeout: std::time::Duration) -> io::Result<TcpStream> {
+    let connected = tokio::time::timeout(timeout, TcpStream::connect(address)).await;
+    connected.map_err(|_| crate::platform::net::connect_timed_out())?
 }
 
 /// Returns the listener unchanged.
