@@ -10,7 +10,7 @@
 //! | 1 | Everything up to and including the levels themselves |
 //! | 2 | Release 0.2.0: users, ACLs, quotas; the console's requests to other nodes; hidden cluster id |
 //! | | Partition limit; transactions; log compaction; the consumer groups of KIP-848 |
-//! | 3 | Not released yet |
+//! | 3 | Not released yet: the order of a user's credentials |
 //!
 //! CONTRIBUTING.md describes how to put a feature behind a level.
 
@@ -43,6 +43,8 @@ impl Level {
     pub const COMPACTION: Level = Level(2);
     /// The consumer groups of KIP-848 and their records in `__consumer_offsets`.
     pub const INCREMENTAL_GROUPS: Level = Level(2);
+    /// The metadata records which of a user's two credentials is the older one.
+    pub const NEWEST_PASSWORD: Level = Level(3);
 }
 
 impl Default for Level {

@@ -62,7 +62,7 @@ fn a_changed_certificate_is_used_without_a_restart_and_an_invalid_one_is_not() {
     assert!(accepts("localhost") && !accepts("renewed"));
     let renewed = files.authority.issue_node("node1", &["renewed"], valid_for(2)).expect("is issued");
     renewed.write(&paths).expect("is written");
-    broker.logged("a certificate expires soon");
+    broker.logged("expires soon");
     assert!(accepts("renewed"));
     assert_eq!(early.text("PING"), "OK");
 }

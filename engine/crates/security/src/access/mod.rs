@@ -11,6 +11,7 @@ use std::ops::Deref;
 use std::sync::OnceLock;
 
 use serde::{Deserialize, Serialize};
+use walrus_common::level::Level;
 
 use crate::acl::{Acl, Index, Rules, is_name};
 use crate::quota::{QuotaKind, Quotas};
@@ -24,13 +25,18 @@ pub struct User {
     pub id: u64,
     /// One or two credentials, in the order of [`Scram::ALL`].
     pub credentials: Vec<Credential>,
+    /// The variant whose credential was not part of the last change of the password. It may belong to a password that
+    /// has leaked, so only logins that name this variant use it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) superseded: Option<Scram>,
 }
 
 /// One atomic change. Applying it twice has the same effect as applying it once.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum Change {
-    /// Adds or replaces credentials, and creates the user if necessary. A credential of another variant stays valid.
+    /// Adds or replaces credentials, and creates the user if necessary. A credential of another variant stays valid
+    /// for logins that name that variant.
     SetCredentials { user: String, credentials: Vec<Credential> },
     /// Deletes credentials, all of which must exist. The user is deleted with the last one; its ACLs and quotas stay.
     DeleteCredentials { user: String, scrams: Vec<Scram> },
@@ -99,16 +105,17 @@ impl Access {
     pub const USERS_MAX: usize = 10_000;
     pub const ACLS_MAX: usize = 20_000;
 
-    /// Applies the metadata command with this `number`. Returns one flag per change, which is false if it was skipped.
-    pub fn apply(&mut self, number: u64, seed: &Secret, changes: &[Change]) -> Vec<bool> {
+    /// Applies the metadata command with this `number` at the cluster's `level`. Returns one flag per change, which is
+    /// false if it was skipped.
+    pub fn apply(&mut self, number: u64, level: Level, seed: &Secret, changes: &[Change]) -> Vec<bool> {
         self.version = number;
         self.seed.get_or_insert_with(|| seed.clone());
-        changes.iter().map(|change| self.apply_one(change)).collect()
+        changes.iter().map(|change| self.apply_one(change, level)).collect()
     }
 
-    fn apply_one(&mut self, change: &Change) -> bool {
+    fn apply_one(&mut self, change: &Change, level: Level) -> bool {
         match change {
-            Change::SetCredentials { user, credentials } => self.set_credentials(user, credentials),
+            Change::SetCredentials { user, credentials } => self.set_credentials(user, credentials, level),
             Change::DeleteCredentials { user, scrams } => self.delete_credentials(user, scrams),
             Change::CreateAcl(acl) => {
                 self.acls.contains(acl) || self.acls.len() < Self::ACLS_MAX && self.acls.insert(acl.clone())
@@ -118,16 +125,20 @@ impl Access {
         }
     }
 
-    fn set_credentials(&mut self, name: &str, credentials: &[Credential]) -> bool {
+    fn set_credentials(&mut self, name: &str, credentials: &[Credential], level: Level) -> bool {
         if self.users.len() >= Self::USERS_MAX && !self.users.contains_key(name) {
             return false;
         }
-        let user = self.users.entry(name.to_owned()).or_insert(User { id: self.version, credentials: Vec::new() });
+        let new = User { id: self.version, credentials: Vec::new(), superseded: None };
+        let user = self.users.entry(name.to_owned()).or_insert(new);
         for credential in credentials {
             user.credentials.retain(|old| old.scram() != credential.scram());
             user.credentials.push(credential.clone());
         }
         user.credentials.sort_by_key(Credential::scram);
+        if level >= Level::NEWEST_PASSWORD {
+            user.superseded = user.credentials.iter().find(|old| !credentials.contains(old)).map(Credential::scram);
+        }
         true
     }
 

@@ -1,4 +1,4 @@
-//! Reads the subject and the validity of X.509 certificates.
+//! Reads the subject and the validity of X.509 certificates and their chains.
 
 use std::path::Path;
 use std::time::SystemTime;
@@ -7,7 +7,10 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use x509_cert::Certificate;
 use x509_cert::attr::AttributeTypeAndValue;
+use x509_cert::der::asn1::OctetString;
 use x509_cert::der::{Decode, Encode, Tag, Tagged};
+use x509_cert::ext::pkix::{AuthorityKeyIdentifier, SubjectKeyIdentifier};
+use x509_cert::name::Name;
 
 use crate::SecurityError;
 
@@ -38,6 +41,14 @@ pub(crate) struct Details {
     pub(crate) subject: String,
     pub(crate) not_before: SystemTime,
     pub(crate) not_after: SystemTime,
+    own: Identity,
+    issuer: Identity,
+}
+
+/// How a certificate refers to itself or to its issuer. The key id tells apart two CAs of the same name.
+struct Identity {
+    name: Name,
+    key_id: Option<OctetString>,
 }
 
 impl Details {
@@ -50,11 +61,35 @@ impl Details {
         }
         names.reverse();
         let validity = signed.validity();
+        let own_key = signed.get_extension::<SubjectKeyIdentifier>().ok().flatten();
+        let issuer_key = signed.get_extension::<AuthorityKeyIdentifier>().ok().flatten();
         Some(Details {
+            own: Identity { name: signed.subject().clone(), key_id: own_key.map(|(_, id)| id.0) },
+            issuer: Identity {
+                name: signed.issuer().clone(),
+                key_id: issuer_key.and_then(|(_, id)| id.key_identifier),
+            },
             subject: names.join(","),
             not_before: validity.not_before.to_system_time(),
             not_after: validity.not_after.to_system_time(),
         })
+    }
+
+    /// Returns when the longest-lived chain from this certificate through `intermediates` stops being valid. A chain
+    /// ends at one of `roots`, or where the issuer is unknown. Signatures are not checked.
+    pub(crate) fn chain_not_after(&self, intermediates: &[&Details], roots: &[Details]) -> SystemTime {
+        let by_roots = roots.iter().filter(|root| self.is_issued_by(root)).map(|root| root.not_after);
+        let issuers = intermediates.iter().enumerate().filter(|(_, issuer)| self.is_issued_by(issuer));
+        // Each issuer is used once, because self-signed and cross-signed certificates form cycles.
+        let by_intermediates = issuers.map(|(at, issuer)| {
+            issuer.chain_not_after(&[&intermediates[..at], &intermediates[at + 1..]].concat(), roots)
+        });
+        by_roots.chain(by_intermediates).max().map_or(self.not_after, |chain| chain.min(self.not_after))
+    }
+
+    fn is_issued_by(&self, other: &Details) -> bool {
+        let key_ids = self.issuer.key_id.as_ref().zip(other.own.key_id.as_ref());
+        self.issuer.name == other.own.name && key_ids.is_none_or(|(wanted, found)| wanted == found)
     }
 }
 

@@ -40,8 +40,9 @@ impl NodeConfigs {
         let listener = files.listener.as_ref().map_or_else(|| Ok(Arc::clone(&node)), certified_key)?;
         let clients = files.client_ca.as_ref().map(self::roots).transpose()?.map(client_verifier);
 
-        let mut expiries = vec![ca_expiry("ca", &files.ca)?, leaf_expiry("node", &files.node.certificate)?];
-        expiries.extend(files.listener.as_ref().map(|pair| leaf_expiry("listener", &pair.certificate)).transpose()?);
+        let cas = details(&files.ca)?;
+        let mut expiries = vec![ca_expiry("ca", &files.ca)?, chain_expiry("node", &files.node, &cas)?];
+        expiries.extend(files.listener.as_ref().map(|pair| chain_expiry("listener", pair, &cas)).transpose()?);
         expiries.extend(files.client_ca.as_ref().map(|file| ca_expiry("client_ca", file)).transpose()?);
         Ok(NodeConfigs {
             peer_client: client_config(&[&TLS13], roots, Some(Arc::clone(&node))),
@@ -165,16 +166,19 @@ fn details(file: &PemFile) -> Result<Vec<Details>, SecurityError> {
     all.ok_or_else(|| file.error("holds a malformed certificate; issue it again"))
 }
 
-/// Returns when the first certificate of a chain expires. Fails if it is not valid now.
-fn leaf_expiry(name: &'static str, file: &PemFile) -> Result<Expiry, SecurityError> {
-    let (leaf, now) = (details(file)?.swap_remove(0), SystemTime::now());
+/// Returns when a certificate or one of its issuers expires. Fails if the certificate itself is not valid now.
+fn chain_expiry(name: &'static str, pair: &KeyPairFiles, roots: &[Details]) -> Result<Expiry, SecurityError> {
+    let file = &pair.certificate;
+    let chain = details(file)?;
+    let (leaf, intermediates) = chain.split_first().expect("there is a certificate");
+    let now = SystemTime::now();
     if now < leaf.not_before {
         return Err(file.error("is not valid yet; check this machine's clock"));
     }
     if now > leaf.not_after {
         return Err(file.error("has expired; renew it, or check this machine's clock"));
     }
-    Ok(Expiry { name, not_after: leaf.not_after })
+    Ok(Expiry { name, not_after: leaf.chain_not_after(&intermediates.iter().collect::<Vec<_>>(), roots) })
 }
 
 /// Returns when the last CA of a file expires. An earlier one is usually being replaced.

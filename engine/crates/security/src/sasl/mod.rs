@@ -68,6 +68,7 @@ const MALFORMED: LoginError =
 const WRONG_PASSWORD: &str = "the password is wrong; correct it in the client";
 const UNKNOWN_USER: &str = "the user does not exist; create it with `walrus-cli user create`";
 const NO_CREDENTIAL: &str = "the user has no credential for this SCRAM mechanism; add one, or use the other mechanism";
+const NEWEST_DELETED: &str = "the credential of the user's newest password was deleted; set the password again";
 const OTHER_IDENTITY: &str = "the client asked to act as another user; remove its authorization id";
 const REPEATED_NONCE: &str =
     "the client repeated its SCRAM nonce, as librdkafka does up to 2.6.0; upgrade it, or use PLAIN over TLS";
@@ -116,7 +117,7 @@ impl Logins {
         SaslServer { logins: self.clone(), state: State::Started(mechanism) }
     }
 
-    /// Checks a password on the blocking pool, against each of the user's credentials.
+    /// Checks a password on the blocking pool, against the credentials of the user's newest password.
     pub async fn check_password(
         &self,
         user: &str,
@@ -139,7 +140,7 @@ impl Logins {
         checked.await.unwrap_or_else(|_| Err(failed(user, "the node is stopping")))
     }
 
-    /// Returns a user's credentials of the variant `scram`, or of any variant.
+    /// Returns a user's credentials of the variant `scram`, or else those of the newest password.
     fn candidate(&self, name: &str, scram: Option<Scram>, access: &Access) -> Candidate {
         let (all, principal) = match access.users.get(name) {
             _ if name == Principal::ADMIN => (&self.admin[..], Ok(Principal::new(name, None))),
@@ -149,10 +150,15 @@ impl Logins {
         // Computed for known users too, so that both take the same time. Without a seed there are no users to hide.
         let seed = access.seed.as_ref().map_or(&[][..], Secret::expose);
         let decoy = Credential::decoy(scram.unwrap_or(Scram::Sha256), seed, name).expect("`new` has used the hashes");
-        let is_wanted = |credential: &&Credential| scram.is_none_or(|scram| credential.scram() == scram);
+        let superseded = access.users.get(name).and_then(|user| user.superseded);
+        let is_wanted = |credential: &&Credential| match scram {
+            Some(scram) => credential.scram() == scram,
+            None => Some(credential.scram()) != superseded,
+        };
         let (credentials, name): (Vec<_>, _) = (all.iter().filter(is_wanted).cloned().collect(), name.to_owned());
         if credentials.is_empty() {
-            return Candidate { credentials: vec![decoy], name, principal: principal.and(Err(NO_CREDENTIAL)) };
+            let reason = if scram.is_some() { NO_CREDENTIAL } else { NEWEST_DELETED };
+            return Candidate { credentials: vec![decoy], name, principal: principal.and(Err(reason)) };
         }
         Candidate { credentials, name, principal }
     }

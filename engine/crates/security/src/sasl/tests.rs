@@ -1,4 +1,5 @@
 use base64::prelude::{BASE64_STANDARD, Engine};
+use walrus_common::level::Level;
 
 use super::*;
 use crate::access::Change;
@@ -12,7 +13,7 @@ fn setup(scrams: &[Scram]) -> (Logins, Access) {
     let credentials = scrams.iter().map(|scram| Credential::from_password(*scram, &Password::new(PASSWORD)).unwrap());
     let change = Change::SetCredentials { user: USER.into(), credentials: credentials.collect() };
     let mut access = Access::default();
-    access.apply(7, &Secret::random().unwrap(), &[change]);
+    access.apply(7, Level::NEWEST_PASSWORD, &Secret::random().unwrap(), &[change]);
     (Logins::new(&Password::new("root")).unwrap(), access)
 }
 
@@ -103,4 +104,29 @@ fn a_login_can_move_between_threads() {
     fn check(_: impl Send) {}
     let (logins, access) = setup(&Scram::ALL);
     check(logins.start(Mechanism::Plain).step(b"", &access));
+}
+
+#[tokio::test]
+async fn a_login_that_names_no_variant_takes_only_the_newest_password() {
+    let set = |scram, password| Change::SetCredentials {
+        user: USER.into(),
+        credentials: vec![Credential::from_password(scram, &Password::new(password)).unwrap()],
+    };
+    let seed = Secret::random().unwrap();
+    for [changed, other] in [[Scram::Sha256, Scram::Sha512], [Scram::Sha512, Scram::Sha256]] {
+        let mut node = setup(&Scram::ALL);
+        node.1.apply(8, Level::NEWEST_PASSWORD, &seed, &[set(changed, "new")]);
+        assert_eq!(log_in(&node, Mechanism::Plain, USER, PASSWORD).await, Err(WRONG_PASSWORD));
+        assert!(log_in(&node, Mechanism::Plain, USER, "new").await.is_ok());
+
+        let delete = Change::DeleteCredentials { user: USER.into(), scrams: vec![changed] };
+        node.1.apply(9, Level::NEWEST_PASSWORD, &seed, &[delete]);
+        assert_eq!(log_in(&node, Mechanism::Plain, USER, PASSWORD).await, Err(NEWEST_DELETED));
+        node.1.apply(10, Level::NEWEST_PASSWORD, &seed, &[set(other, "newer")]);
+        assert!(log_in(&node, Mechanism::Plain, USER, "newer").await.is_ok());
+    }
+    // The previous release must be able to read the state.
+    let (_, mut access) = setup(&Scram::ALL);
+    access.apply(8, Level::ACCESS, &seed, &[set(Scram::Sha256, "new")]);
+    assert_eq!(access.users[USER].superseded, None);
 }

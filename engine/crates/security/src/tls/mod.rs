@@ -56,7 +56,7 @@ pub struct TlsPaths {
     pub client_ca: Option<PathBuf>,
 }
 
-/// When a certificate expires.
+/// When a certificate expires. For `node` and `listener`, that may be decided by an issuer in its chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Expiry {
     /// `ca`, `node`, `listener` or `client_ca`.

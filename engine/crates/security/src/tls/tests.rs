@@ -57,7 +57,7 @@ fn expired() -> Range<SystemTime> {
 
 async fn sockets() -> (TcpStream, TcpStream) {
     let listener = net::bind("127.0.0.1:0").await.unwrap();
-    let connected = net::connect(&listener.local_addr().unwrap().to_string()).await.unwrap();
+    let connected = net::connect(&listener.local_addr().unwrap().to_string(), Duration::MAX).await.unwrap();
     (connected, listener.accept().await.unwrap().0)
 }
 
@@ -229,4 +229,44 @@ fn unusable_files_are_explained_and_a_reload_keeps_the_old_ones() {
     site.install(&renewed);
     assert_eq!(tls.reload(), Ok(true));
     assert!(tls.expiries()[1].not_after > before[1].not_after);
+}
+
+/// Returns a CA named `name`, in PEM format and as an issuer. It signs itself unless there is a `parent`.
+fn authority(name: &str, days: u16, parent: Option<&Issuer>) -> (String, Issuer) {
+    let mut params = params(days);
+    params.distinguished_name.push(rcgen::DnType::CommonName, name);
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let key = rcgen::KeyPair::generate().unwrap();
+    let certificate = parent.map_or_else(|| params.self_signed(&key), |parent| params.signed_by(&key, parent));
+    (certificate.unwrap().pem(), Issuer::new(params, key))
+}
+
+type Issuer = rcgen::Issuer<'static, rcgen::KeyPair>;
+
+fn params(days: u16) -> rcgen::CertificateParams {
+    let mut params = rcgen::CertificateParams::new([NODE_NAME.to_owned()]).unwrap();
+    params.not_after = valid_for(days).end.into();
+    params.use_authority_key_identifier_extension = true;
+    params
+}
+
+#[test]
+fn a_certificate_expires_with_the_first_issuer_of_the_chain_in_use() {
+    for (root_days, intermediate_days, expected) in [(100, 1, 1), (5, 100, 5), (100, 100, 90)] {
+        let (root_pem, root) = authority("root", root_days, None);
+        let (intermediate_pem, intermediate) = authority("intermediate", intermediate_days, Some(&root));
+        // Neither of these is part of the chain, although they have the names of its issuers.
+        let (next_root_pem, next_root) = authority("root", 200, None);
+        let (unused_pem, _) = authority("intermediate", 2, Some(&next_root));
+        let key = rcgen::KeyPair::generate().unwrap();
+        let leaf_pem = params(90).signed_by(&key, &intermediate).unwrap().pem();
+
+        let site = Site::new();
+        let certificate = [leaf_pem, intermediate_pem, unused_pem].concat();
+        site.install(&Issued { certificate, key: crate::Secret::new(key.serialize_pem()) });
+        fs::write(site.path(CA_FILE), root_pem + &next_root_pem).unwrap();
+        let node = site.load().unwrap().expiries()[1];
+        let hours = node.not_after.duration_since(SystemTime::now()).unwrap().as_secs().div_ceil(3600);
+        assert_eq!((node.name, hours), ("node", 24 * expected));
+    }
 }

@@ -60,6 +60,11 @@ fn access_in_a_snapshot() {
 }
 
 #[test]
+fn user_with_a_superseded_credential() {
+    golden::check::<walrus_security::access::User>(include_str!("level3/user.json"));
+}
+
+#[test]
 fn transactional_and_compacted_partition() {
     // The fixture of the snapshot has all phases.
     golden::check_except::<PartitionInfo>(include_str!("level2/partition.json"), &["Sealed"]);
