@@ -18,6 +18,7 @@ pub mod config;
 pub mod error;
 pub mod groups;
 pub mod log;
+pub mod logging;
 pub mod memory;
 pub mod metrics;
 pub mod node;

@@ -1,13 +1,12 @@
 //! The `walrus` binary: the broker and its offline tools.
 
-use std::io::{IsTerminal, Write};
+use std::io::Write;
 use std::process::ExitCode;
 
 use clap::{Command, FromArgMatches, Subcommand};
-use tracing_subscriber::EnvFilter;
 use walrus_engine::broker::Security;
 use walrus_engine::tools::Tool;
-use walrus_engine::{config, node};
+use walrus_engine::{config, logging, node};
 
 /// The exit code for an invalid configuration, which is also clap's for an invalid command line.
 const EXIT_USAGE: u8 = 2;
@@ -39,19 +38,14 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let config = loaded.config;
-    let colours = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-    tracing_subscriber::fmt()
-        .with_env_filter(EnvFilter::new(&config.log_filter))
-        .with_ansi(colours)
-        .with_writer(std::io::stderr)
-        // Drop log lines that cannot be written (full disk, closed pipe). Otherwise the logging task would panic.
-        .log_internal_errors(false)
-        .init();
-    match node::run(config) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("walrus: {error}");
-            ExitCode::FAILURE
-        }
+    if let Err(error) = logging::start(&config.log_filter) {
+        eprintln!("walrus: failed to start the log thread: {error}; check the limit on threads");
+        return ExitCode::FAILURE;
     }
+    let ended = node::run(config);
+    if let Err(error) = &ended {
+        logging::print(&format!("walrus: {error}"));
+    }
+    logging::flush();
+    if ended.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -164,6 +164,11 @@ fn node(out: &mut Scrape, broker: &BrokerMetrics) {
     out.gauge("walrus_feature_level_max", "Highest feature level that this node supports", broker.feature_level_max);
     out.seconds("walrus_lease_remaining_seconds", "Time until this node's lease expires", broker.lease_remaining_ms);
     out.gauge("walrus_timeout_factor", "Factor by which overload has extended the timeouts", broker.timeout_factor);
+    out.counter(
+        "walrus_log_lines_dropped_total",
+        "Log lines that stderr did not accept",
+        crate::logging::dropped_lines(),
+    );
 }
 
 fn requests(out: &mut Scrape, counters: &Counters) {

@@ -12,9 +12,12 @@ mod listeners;
 #[cfg(feature = "sim")]
 pub mod probe;
 mod process;
+mod supervisor;
 mod systemd;
 #[cfg(all(test, not(feature = "sim")))]
 pub(crate) mod test_nodes;
+#[cfg(all(test, not(feature = "sim")))]
+mod tests;
 
 use std::fs::{self, Permissions};
 use std::net::SocketAddr;
@@ -34,6 +37,7 @@ use walrus_store::format::STORE_VERSION_LEVEL_1;
 use walrus_store::{Store, StoreError};
 
 pub use self::process::run;
+use self::supervisor::Supervisor;
 use crate::broker::{Broker, Security, status};
 use crate::config::{Config, ConfigError, host_port};
 use crate::groups::cursors::checkpoint::{Committer, commit_moved};
@@ -77,6 +81,9 @@ pub enum NodeError {
     /// The operating system refused a thread.
     #[error("failed to start the login thread: {0}; check the limits on threads and open files")]
     LoginThread(std::io::Error),
+    /// A task that the node cannot do without has panicked.
+    #[error("a task of the node has panicked; start the node again, and report the panic above as a bug")]
+    Panicked,
     /// Start-up was interrupted.
     #[error("start-up was aborted")]
     Aborted,
@@ -94,6 +101,7 @@ pub struct Node {
     tasks: Vec<JoinHandle<()>>,
     /// Tasks that stop last: those that peers and `tasks` depend on, and the admin port.
     internal: Vec<JoinHandle<()>>,
+    supervisor: Supervisor,
     /// `None` in open mode.
     _login_thread: Option<LoginThread>,
 }
@@ -140,21 +148,23 @@ impl Node {
         broker.log.transactions.set_verifier(verifier);
         log_limits(&broker);
         listeners::log(&broker.log.config, &listeners, &broker.log.metadata.peer_address());
+        broker.log.metadata.track_request_threads(Handle::current());
+        let supervisor = Supervisor::default();
         let mut internal = vec![
-            tokio::spawn(reconciler::run(Arc::clone(&broker.log))),
-            tokio::spawn(watchdog::run(Arc::clone(&broker.log))),
-            tokio::spawn(disk_full::run(Arc::clone(&broker.log))),
-            tokio::spawn(repair::run(Arc::clone(&broker.log))),
-            tokio::spawn(rewrite::run(Arc::clone(&broker.log))),
-            tokio::spawn(balancer::run(Arc::clone(&broker.log))),
-            tokio::spawn(readiness::run(Arc::clone(&broker.log))),
-            tokio::spawn(certificates::run(Arc::clone(&broker))),
-            tokio::spawn(status::history::run(Arc::clone(&broker))),
-            tokio::spawn(peers::run(data_connections, Arc::clone(&broker))),
+            supervisor.spawn(reconciler::run(Arc::clone(&broker.log))),
+            supervisor.spawn(watchdog::run(Arc::clone(&broker.log))),
+            supervisor.spawn(disk_full::run(Arc::clone(&broker.log))),
+            supervisor.spawn(repair::run(Arc::clone(&broker.log))),
+            supervisor.spawn(rewrite::run(Arc::clone(&broker.log))),
+            supervisor.spawn(balancer::run(Arc::clone(&broker.log))),
+            supervisor.spawn(readiness::run(Arc::clone(&broker.log))),
+            supervisor.spawn(certificates::run(Arc::clone(&broker))),
+            supervisor.spawn(status::history::run(Arc::clone(&broker))),
+            supervisor.spawn(peers::run(data_connections, Arc::clone(&broker))),
         ];
         let mut admin_address = None;
         if let Some((listener, address)) = admin {
-            internal.push(tokio::spawn(admin::run(listener, Arc::clone(&broker), login_runtime.clone())));
+            internal.push(supervisor.spawn(admin::run(listener, Arc::clone(&broker), login_runtime.clone())));
             admin_address = Some(address);
             tracing::info!("console: {}://{address}/", if tls.is_some() { "https" } else { "http" });
         }
@@ -174,17 +184,26 @@ impl Node {
             tracing::warn!(reason, "not ready yet");
         }
         let tasks = vec![
-            tokio::spawn(server::run(listeners, Arc::clone(&broker), login_runtime)),
-            tokio::spawn(Committer::run(Arc::clone(&broker.groups))),
-            tokio::spawn(retention::run(Arc::clone(&broker.log))),
-            tokio::spawn(Arc::clone(&broker.cleaner).run()),
-            tokio::spawn(expiry::run(Arc::clone(&broker.log))),
-            tokio::spawn(Arc::clone(&broker.consumers).run()),
-            tokio::spawn(Arc::clone(&broker.transactions).run()),
-            tokio::spawn(producer_replay::run(Arc::clone(&broker.log))),
+            supervisor.spawn(server::run(listeners, Arc::clone(&broker), login_runtime)),
+            supervisor.spawn(Committer::run(Arc::clone(&broker.groups))),
+            supervisor.spawn(retention::run(Arc::clone(&broker.log))),
+            supervisor.spawn(Arc::clone(&broker.cleaner).run()),
+            supervisor.spawn(expiry::run(Arc::clone(&broker.log))),
+            supervisor.spawn(Arc::clone(&broker.consumers).run()),
+            supervisor.spawn(Arc::clone(&broker.transactions).run()),
+            supervisor.spawn(producer_replay::run(Arc::clone(&broker.log))),
         ];
         let peer_address = broker.log.metadata.peer_address();
-        Ok(Node { broker, addresses, admin_address, peer_address, tasks, internal, _login_thread: login_thread })
+        Ok(Node {
+            broker,
+            addresses,
+            admin_address,
+            peer_address,
+            tasks,
+            internal,
+            supervisor,
+            _login_thread: login_thread,
+        })
     }
 
     /// Returns the bound address of the first listener, which is useful with port 0.

@@ -67,6 +67,8 @@ async fn run_until_signal(config: Config) -> Result<(), NodeError> {
             _ = term.recv() => None,
             _ = interrupt.recv() => None,
             error = node.failed() => Some(error),
+            // A graceful stop would wait for the missing task, while an exit lets other nodes take over at once.
+            () = node.supervisor.panicked() => return Err(NodeError::Panicked),
             never = systemd::report(&node.broker) => match never {},
         };
         let restarts =

@@ -37,6 +37,7 @@ const ENGINE: &[&str] = &[
     "shutdown",
     "config",
     "memory",
+    "logging",
 ];
 
 /// The harness's layers from top to bottom.

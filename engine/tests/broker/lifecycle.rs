@@ -1,11 +1,14 @@
 //! Creating and deleting topics, shutdown, restarts and start-up errors.
 
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
 use std::path::Path;
+use std::process::Command;
 
 use walrus_engine::node::Node;
-use walrus_testkit::eventually;
+use walrus_testkit::process::{Process, binary};
 use walrus_testkit::text::frame;
+use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
 use crate::support::{TestBroker, config};
 
@@ -106,6 +109,32 @@ fn restarts_keep_records_and_never_append_to_an_old_segment() {
     let records: Vec<_> =
         client.fetch_all("t", 0).into_iter().map(|(_, record)| String::from_utf8_lossy(&record).into_owned()).collect();
     assert_eq!(records, ["run 0", "run 1", "run 2", "run 3"]);
+}
+
+#[test]
+fn a_node_whose_log_is_not_read_serves_and_stops() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let (log, stderr) = std::io::pipe().expect("a pipe");
+    let mut command = Command::new(binary());
+    command.args(["--raft-port", "0", "--client-port", "0", "--disable-admin", "--log", "info", "--data-dir"]);
+    let mut process = Process::spawn(command.arg(dir.path()).stderr(stderr));
+    let mut lines = BufReader::new(log).lines().map_while(Result::ok);
+    let ready = lines.find(|line| line.contains(" ready ")).expect("the node starts");
+    let address = ready.split_whitespace().find_map(|word| word.strip_prefix("address=")).expect("an address");
+
+    // Each request in a version that is no longer served costs one line, and a pipe holds 64 KiB.
+    let fetch_version_3 = [0, 0, 0, 10, 0, 1, 0, 3, 0, 0, 0, 0, 0xff, 0xff];
+    for _ in 0..1000 {
+        let mut outdated = TcpStream::connect(address).expect("connects");
+        outdated.set_read_timeout(Some(WAIT_TIMEOUT)).expect("sets the timeout");
+        outdated.write_all(&fetch_version_3).expect("sends");
+        outdated.read_to_end(&mut Vec::new()).expect("the node closes the connection");
+    }
+    walrus_client::Client::connect(address).expect("connects").ping().expect("the node serves");
+    process.signal(libc::SIGTERM);
+    assert!(eventually("the node stops", || process.try_wait()).success());
+    drop(command);
+    assert!(!lines.any(|line| line.contains("stopped")), "the pipe was not full");
 }
 
 fn start_error(dir: &Path) -> String {

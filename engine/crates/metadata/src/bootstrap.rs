@@ -403,7 +403,7 @@ fn spawn_tasks(
     tokio::spawn(Arc::clone(raft_node).serve(incoming));
     tokio::spawn(Arc::clone(raft_node).serve_catch_up());
     tokio::spawn(Arc::clone(raft_node).hold_lease());
-    tokio::spawn(self_check::watch_disk(Arc::clone(raft_node)));
+    tokio::spawn(self_check::watch_stalls(Arc::clone(raft_node)));
     tokio::spawn(membership::register(Arc::clone(raft_node)));
     tokio::spawn(membership::reconcile(Arc::clone(raft_node)));
     tokio::spawn(membership::watch_elections(Arc::clone(raft_node), raft_node.timeouts.election));

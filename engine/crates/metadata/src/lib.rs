@@ -154,6 +154,11 @@ impl Metadata {
         let _ = self.raft_node.reconciled.set(index);
     }
 
+    /// Registers the runtime that serves requests. While it runs no task, this node does not renew its lease.
+    pub fn track_request_threads(&self, runtime: Handle) {
+        self.raft_node.self_check.track_request_threads(runtime);
+    }
+
     /// Returns the node id of the Raft leader, if this node knows one.
     pub fn leader(&self) -> Option<NodeId> {
         self.raft_node.leader()

@@ -110,7 +110,7 @@ impl Broker {
         command.env("RUST_LOG", "info").env_remove("NO_COLOR").stderr(Stdio::piped());
         let mut process = Process::spawn(&mut command);
         let output = BufReader::new(process.0.stderr.take().expect("a pipe"));
-        // A thread drains the log, because a full pipe would block the broker.
+        // A thread drains the log, because the broker would drop lines once the pipe is full.
         let (sender, lines) = mpsc::channel();
         std::thread::spawn(move || output.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
         let mut startup_log = String::new();

@@ -1,22 +1,25 @@
 //! The self-check that a node must pass before it renews its lease.
 //!
-//! A node with a stalled disk can still send requests, and a node that cannot apply metadata is still granted leases
-//! that never take effect. Either would keep its partitions unavailable indefinitely. Such a node stops renewing, so
-//! that its segments are reassigned as if it had died. A Raft leader with a stalled disk also transfers leadership. The
-//! node resumes automatically when it recovers. A single node keeps renewing, because no other node could take over.
+//! Leases are renewed on the Raft thread, so a node can get them although its disk is stalled or all its request
+//! threads are stuck. A node that cannot apply metadata is still granted leases that never take effect. Each of these
+//! would keep its partitions unavailable indefinitely. Such a node stops renewing, so that its segments are reassigned
+//! as if it had died. A stalled Raft leader also transfers leadership. The node resumes automatically when it recovers.
+//! A single node keeps renewing, because no other node could take over.
 //!
-//! A write also makes no progress while its thread waits for a processor. The disk is therefore timed by a clock that
-//! advances only when the check runs, and that slows down with the backoff while this process is starved.
+//! A thread also makes no progress while it waits for a processor. Stalls are therefore timed by a clock that advances
+//! only when the check runs, and that slows down with the backoff while this process is starved.
 //!
 //! A Raft leader that cannot write snapshots also transfers leadership, before its log fills up and it has to reject
 //! every proposal. It does so only if a majority of the voters has space, since no other leader could do better
 //! otherwise.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
@@ -25,21 +28,34 @@ use walrus_store::Health;
 
 use crate::raft::RaftNode;
 
-/// How often the disk is checked.
+/// How often the disk and the request threads are checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The request threads are stuck if they start no task for this many of the configured lease lengths.
+const STUCK_LEASES: u32 = 2;
 
 /// The inputs of the self-check.
 pub(crate) struct SelfCheck {
     /// Health of the record store's disk.
     pub(crate) store: Arc<Health>,
-    disk_stalled: AtomicBool,
+    request_threads: OnceLock<Handle>,
+    /// The disk is stalled, or the request threads are stuck.
+    is_stalled: AtomicBool,
     /// The oldest index named by a grant that this node may not have applied yet, and when the grant arrived.
     pending: Mutex<Option<(u64, Instant)>>,
 }
 
 impl SelfCheck {
     pub(crate) fn new(store: Arc<Health>) -> Self {
-        SelfCheck { store, disk_stalled: AtomicBool::new(false), pending: Mutex::default() }
+        SelfCheck {
+            store,
+            request_threads: OnceLock::new(),
+            is_stalled: AtomicBool::new(false),
+            pending: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn track_request_threads(&self, runtime: Handle) {
+        assert!(self.request_threads.set(runtime).is_ok(), "a node serves its requests on one runtime");
     }
 
     /// Records that a grant takes effect once `index` is applied.
@@ -69,7 +85,7 @@ impl RaftNode {
         let lease = self.timeouts.lease * self.peers.backoff().factor();
         let behind = self.self_check.is_behind(self.reached(), lease, self.clock.now());
         let stopped = self.raft.metrics().borrow().running_state.is_err();
-        self.is_alone() || !(self.self_check.disk_stalled.load(Ordering::Acquire) || behind || stopped)
+        self.is_alone() || !(self.self_check.is_stalled.load(Ordering::Acquire) || behind || stopped)
     }
 
     /// Waits until the index that a grant names is applied locally. If the previous lease has expired, also waits for
@@ -99,22 +115,49 @@ impl RaftNode {
     }
 }
 
-/// Checks the disk, and steps down as the Raft leader while it is stalled or has no space for a snapshot.
-pub(crate) async fn watch_disk(raft_node: Arc<RaftNode>) {
+/// An empty task that shows whether a runtime still starts tasks.
+#[derive(Default)]
+struct Probe(Option<(JoinHandle<()>, Instant)>);
+
+impl Probe {
+    /// Returns how long the current task has waited to run, and spawns the next one once it has.
+    fn delay(&mut self, runtime: &Handle, now: Instant) -> Duration {
+        self.0.take_if(|(task, _)| task.is_finished());
+        let (_, spawned) = self.0.get_or_insert_with(|| (runtime.spawn(async {}), now));
+        now.since(*spawned)
+    }
+}
+
+/// Checks the disk and the request threads. Steps down as the Raft leader while either is stalled, or the disk has no
+/// space for a snapshot.
+pub(crate) async fn watch_stalls(raft_node: Arc<RaftNode>) {
+    let self_check = &raft_node.self_check;
     let mut now = Instant::default();
+    let mut probe = Probe::default();
+    let (mut disk_was_stalled, mut threads_were_stuck) = (false, false);
     loop {
         sleep(CHECK_INTERVAL).await;
         let is_starved = raft_node.is_starved.load(Ordering::Relaxed);
         now = now.plus(if is_starved { CHECK_INTERVAL / raft_node.peers.backoff().factor() } else { CHECK_INTERVAL });
         // Poll both without short-circuiting, because each measures from its previous poll.
-        let store = &raft_node.self_check.store;
-        let (records, metadata) = (store.is_stalled(now), raft_node.log.is_stalled(now, store.backlog_bytes()));
-        let stalled = records || metadata;
-        if raft_node.self_check.disk_stalled.swap(stalled, Ordering::AcqRel) != stalled && !raft_node.is_alone() {
-            if stalled {
+        let store = &self_check.store;
+        let disk_is_stalled = store.is_stalled(now) | raft_node.log.is_stalled(now, store.backlog_bytes());
+        let delay = self_check.request_threads.get().map(|runtime| probe.delay(runtime, now));
+        let threads_are_stuck = delay >= Some(STUCK_LEASES * raft_node.timeouts.lease);
+        let stalled = disk_is_stalled || threads_are_stuck;
+        self_check.is_stalled.store(stalled, Ordering::Release);
+        if std::mem::replace(&mut disk_was_stalled, disk_is_stalled) != disk_is_stalled && !raft_node.is_alone() {
+            if disk_is_stalled {
                 tracing::error!("the disk is stalled; stepping down as leader until it recovers");
             } else {
                 tracing::info!("the disk has recovered");
+            }
+        }
+        if std::mem::replace(&mut threads_were_stuck, threads_are_stuck) != threads_are_stuck {
+            if threads_are_stuck {
+                tracing::error!("all request threads are stuck; other nodes, if any, take over until they run again");
+            } else {
+                tracing::info!("the request threads run again");
             }
         }
         let is_full = raft_node.view.snapshot_failed() && raft_node.majority_has_space();
