@@ -44,7 +44,7 @@ CUTS ?=
 SEED ?=
 DURABILITY ?=
 
-# Length of the soak test: make soak MINUTES=120 SEED=7
+# Length of the soak test and of `make mutants`: make soak MINUTES=120 SEED=7
 MINUTES ?=
 
 # On x86_64 Linux, a prebuilt RocksDB is used, in the version that the binding in Cargo.lock expects. On other platforms,
@@ -88,7 +88,7 @@ CLUSTER = python3 scripts/cluster.py --walrus $(TARGET)/release/walrus $(if $(PO
 
 .DEFAULT_GOAL := help
 .PHONY: help setup build lint clean test test-slow test-sim test-tla test-drivers test-harness test-kafka-clients \
-  test-secure-clients test-exactly-once dist test-deploy test-examples test-upgrade fuzz \
+  test-secure-clients test-exactly-once test-migration dist test-deploy test-examples test-upgrade fuzz mutants \
   sim sim-bugs trace-check tlc tlc-small tlc-deep tlc-mutants \
   harness probe bench-all bench-baseline bench-micro publish \
   cluster-bootstrap cluster-status cluster-kill cluster-restart cluster-down cluster-test cluster-idle \
@@ -133,6 +133,10 @@ fuzz: ## Fuzz each parser for SECONDS=60, or ONLY=<target>; SAVE=1 updates the c
 	cp Cargo.lock fuzz/Cargo.lock
 	CARGO_TARGET_DIR=$(TARGET)/fuzz RUSTC_WRAPPER="$(CURDIR)/fuzz/instrument.sh" cargo build --manifest-path fuzz/Cargo.toml
 	python3 fuzz/run.py $(TARGET)/fuzz/debug/walrus-fuzz $(TARGET)/fuzz/inputs $(if $(SECONDS),--seconds $(SECONDS)) $(if $(ONLY),--only $(ONLY)) $(if $(SAVE),--save)
+
+mutants: ## Test the tests with random bugs in the lines changed SINCE=<revision>, for MINUTES=20 (needs cargo-mutants)
+	python3 scripts/mutants.py --since $(or $(SINCE),$(error since which revision? make mutants SINCE=main)) \
+	  --work $(TARGET)/mutants $(if $(MINUTES),--minutes $(MINUTES))
 
 test-tla:
 	cd scripts && python3 -m unittest -q test_tlc
@@ -192,6 +196,17 @@ test-exactly-once: ## Run Streams, Connect and Flink while nodes are killed, or 
 	python3 -m venv $(EXACTLY_ONCE)/python
 	$(EXACTLY_ONCE)/python/bin/pip install -q -r scripts/exactly_once/requirements.txt
 	$(EXACTLY_ONCE)/python/bin/python scripts/exactly_once/run.py --walrus $(TARGET)/debug/walrus --work $(EXACTLY_ONCE) $(if $(ONLY),--only $(ONLY))
+
+MIGRATION := $(TARGET)/migration
+test-migration: ## Move a topic and its groups from a real Kafka with MirrorMaker (needs Python, Java, Maven)
+	$(PLAIN) build --bin walrus
+	python3 -m venv $(MIGRATION)/python
+	$(MIGRATION)/python/bin/pip install -q -r scripts/exactly_once/requirements.txt
+	rm -rf $(MIGRATION)/kafka $(MIGRATION)/mirror
+	mvn -q -B -f drivers/kafka/pom.xml dependency:copy-dependencies -DoutputDirectory=$(MIGRATION)/kafka
+	mvn -q -B -f scripts/exactly_once/pom.xml -P connect dependency:copy-dependencies -DoutputDirectory=$(MIGRATION)/mirror
+	$(MIGRATION)/python/bin/python scripts/migration.py --walrus $(TARGET)/debug/walrus --work $(MIGRATION) \
+	  --kafka-jars $(MIGRATION)/kafka --mirror-jars $(MIGRATION)/mirror
 
 cluster-bootstrap: build ## Start a local cluster of NODES=3 nodes in .cluster/ (ports from 9091; SECURE=1 for TLS and logins)
 	$(CLUSTER) bootstrap $(if $(NODES),--nodes $(NODES)) $(if $(filter-out 0,$(SECURE)),--secure)
