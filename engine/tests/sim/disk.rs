@@ -298,7 +298,13 @@ impl Disk for SimDisk {
         is_cached.then(|| self.read_new(file, position, length).ok())?
     }
 
+    /// Even machines lose only their volume in a power failure, and mount it again without a reboot.
     fn boot_id(&self) -> String {
-        format!("boot {} of machine {}", self.lock().boots, self.node)
+        let boots = if self.node.is_multiple_of(2) { 0 } else { self.lock().boots };
+        format!("boot {boots} of machine {}", self.node)
+    }
+
+    fn mount_id(&self, _dir: &Path) -> Option<u64> {
+        Some(self.lock().boots)
     }
 }

@@ -212,7 +212,7 @@ pub(crate) struct Shared {
     fsync_failed: AtomicBool,
     /// Segment files whose write or fsync failed in this incarnation, and which may be incomplete on the device.
     suspect_files: Mutex<HashSet<SegmentUid>>,
-    /// The page cache was lost since the last incarnation, which did not shut down cleanly.
+    /// The page cache may have been lost since the last incarnation, which did not shut down cleanly.
     machine_crashed: bool,
     flushed: FlushedAtStart,
 }

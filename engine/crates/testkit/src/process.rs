@@ -20,6 +20,15 @@ pub fn binary() -> PathBuf {
     std::env::var_os("CARGO_BIN_EXE_walrus").map_or_else(above, PathBuf::from)
 }
 
+/// Returns the segment files of a data directory, sorted by partition and position.
+pub fn segment_files(data_dir: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(data_dir.join("segments")).expect("the directory exists");
+    let mut files: Vec<PathBuf> = entries.map(|entry| entry.expect("an entry").path()).collect();
+    files.retain(|path| path.extension().is_some_and(|extension| extension == "seg"));
+    files.sort();
+    files
+}
+
 /// A child process. Dropping it kills the process.
 pub struct Process(Child);
 

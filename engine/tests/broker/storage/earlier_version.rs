@@ -12,6 +12,7 @@
 use std::path::Path;
 use std::process::Command;
 
+use serde_json::Value;
 use tokio::runtime::Runtime;
 use walrus_common::platform::disk::{Disk, RealDisk};
 use walrus_engine::node::Node;
@@ -30,10 +31,12 @@ fn a_directory_written_before_partitions_existed_stays_usable() {
     let unpacked = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(dir.path()).status().expect("tar runs");
     assert!(unpacked.success());
     let data = dir.path().join("data");
-    // Substitute the current boot id, so that the node sees a process crash and not a power failure.
+    // Substitute the current boot and mount ids, so that the node sees a process crash and not a power failure.
     let state = data.join("store.json");
     let text = std::fs::read_to_string(&state).expect("the store's state is there");
-    std::fs::write(&state, text.replace(BOOT_ID, &RealDisk.boot_id())).expect("it can be changed");
+    let mut store: Value = serde_json::from_str(&text.replace(BOOT_ID, &RealDisk.boot_id())).expect("JSON");
+    store["mount_id"] = RealDisk.mount_id(&data).into();
+    std::fs::write(&state, store.to_string()).expect("it can be changed");
 
     with_node(&data, |client| {
         assert_eq!(values(client, "small"), (0..25).map(|n| n.to_string()).collect::<Vec<_>>());

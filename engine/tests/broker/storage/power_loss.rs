@@ -6,7 +6,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 use walrus_store::format::FenceEntry;
 use walrus_testkit::eventually;
-use walrus_testkit::process::Broker;
+use walrus_testkit::process::{Broker, segment_files};
 use walrus_testkit::text::{RawClient, parse_fetched};
 
 /// Disables the periodic fsync, so that only a rollover fsyncs a segment.
@@ -20,10 +20,10 @@ fn reboot(dir: &Path) {
     std::fs::write(&path, text.replace(boot.trim(), "another-boot")).expect("writable");
 }
 
-/// Deletes all segment files, as if they had never been fsynced.
-fn lose_all_segments(dir: &Path) {
-    for entry in std::fs::read_dir(dir.join("segments")).expect("segments") {
-        std::fs::remove_file(entry.expect("an entry").path()).expect("removable");
+/// Deletes the segment files after the first `kept`, as if they had never been fsynced.
+fn lose_segments(dir: &Path, kept: usize) {
+    for path in segment_files(dir).into_iter().skip(kept) {
+        std::fs::remove_file(path).expect("removable");
     }
 }
 
@@ -45,7 +45,7 @@ fn a_caught_up_reader_gets_every_new_record_and_the_gap_is_reported() {
     (0..300).for_each(|record| assert_eq!(client.call("GET t g"), format!("OK {record}")));
     eventually("the cursor is checkpointed", || committed(&mut client, "t", "g") == Some(300));
     drop(broker);
-    lose_all_segments(dir.path());
+    lose_segments(dir.path(), 0);
     reboot(dir.path());
 
     let broker = Broker::start_in(dir.path(), &NO_PERIODIC_FSYNC);
@@ -66,6 +66,27 @@ fn a_caught_up_reader_gets_every_new_record_and_the_gap_is_reported() {
 }
 
 #[test]
+fn offsets_are_not_reused_after_a_loss_on_a_mount_that_could_not_be_identified() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let broker = Broker::start_in(dir.path(), &NO_PERIODIC_FSYNC);
+    let mut client = RawClient::connect(broker.address);
+    assert_eq!(client.call("REGISTER t"), "OK");
+    put_all(&mut client, "t", 0..10);
+    drop(broker);
+    lose_segments(dir.path(), 0);
+    let path = dir.path().join("store.json");
+    let mut store: Value = serde_json::from_slice(&std::fs::read(&path).expect("is readable")).expect("JSON");
+    store["mount_id"] = Value::Null;
+    std::fs::write(&path, store.to_string()).expect("writable");
+
+    let broker = Broker::start_in(dir.path(), &NO_PERIODIC_FSYNC);
+    let mut client = RawClient::connect(broker.address);
+    put_all(&mut client, "t", 10..30);
+    client.send("FETCH t 10 100");
+    assert_eq!(parse_fetched(&client.receive()).1.len(), 20, "a reader at offset 10 gets every new record");
+}
+
+#[test]
 fn a_lost_sealed_segment_is_skipped_and_reported_with_exact_offsets() {
     let dir = tempfile::tempdir().expect("temp dir");
     let broker = Broker::start_in(dir.path(), &NO_PERIODIC_FSYNC);
@@ -73,12 +94,7 @@ fn a_lost_sealed_segment_is_skipped_and_reported_with_exact_offsets() {
     assert_eq!(client.call("REGISTER t segment_entries=50"), "OK");
     put_all(&mut client, "t", 0..120);
     drop(broker);
-    for entry in std::fs::read_dir(dir.path().join("segments")).expect("segments") {
-        let path = entry.expect("an entry").path();
-        if !path.to_string_lossy().ends_with("-0000000001.seg") {
-            std::fs::remove_file(path).expect("removable");
-        }
-    }
+    lose_segments(dir.path(), 1);
     reboot(dir.path());
 
     let broker = Broker::start_in(dir.path(), &NO_PERIODIC_FSYNC);

@@ -71,7 +71,7 @@ fn unpack(dir: &Path) {
     let path = dir.join("store.json");
     let mut store: Value = serde_json::from_slice(&std::fs::read(&path).expect("store.json exists")).expect("JSON");
     store["boot_id"] = RealDisk.boot_id().into();
-    store["mount_id"] = Value::Null;
+    store["mount_id"] = RealDisk.mount_id(dir).into();
     std::fs::write(&path, store.to_string()).expect("store.json is writable");
 }
 

@@ -49,7 +49,8 @@ pub trait Disk: Send + Sync + std::fmt::Debug {
     fn boot_id(&self) -> String {
         sys::boot_id()
     }
-    /// Returns an id that changes when the file system of `dir` is remounted, or `None` if that cannot be detected.
+    /// Returns an id that changes when the file system of `dir` is remounted, and possibly at other times. Returns
+    /// `None` if a remount cannot be detected, so that the caller must assume one.
     fn mount_id(&self, _dir: &Path) -> Option<u64> {
         None
     }
@@ -131,8 +132,9 @@ impl Disk for RealDisk {
         sys::is_cached_by_cachestat(file, position, length) || sys::is_cached_by_mincore(file, position, length)
     }
 
+    #[cfg(target_os = "linux")]
     fn mount_id(&self, dir: &Path) -> Option<u64> {
-        sys::mount_id(dir)
+        super::mount::id(dir)
     }
 
     fn is_real(&self) -> bool {
@@ -149,7 +151,6 @@ pub fn times_slept() -> i64 {
 mod sys {
     use std::fs::File;
     use std::io::{self, IoSlice};
-    use std::path::Path;
 
     use rustix::buffer::spare_capacity;
     use rustix::io::Errno;
@@ -161,24 +162,6 @@ mod sys {
             Ok(id) => id.trim().to_owned(),
             Err(_) => crate::platform::random::random_u128().map_or_else(|_| String::new(), |id| format!("{id:032x}")),
         }
-    }
-
-    /// Returns the inode number of the file system's directory in `/sys/fs`. The kernel recreates that directory on
-    /// every mount from a device (ext4, XFS, F2FS). Containers and bind mounts see the same number.
-    #[cfg(target_os = "linux")]
-    pub(super) fn mount_id(dir: &Path) -> Option<u64> {
-        use std::fs;
-        use std::os::unix::fs::MetadataExt;
-        let device = fs::metadata(dir).ok()?.dev();
-        let link = format!("/sys/dev/block/{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
-        let device = fs::read_link(link).ok()?;
-        let mut kinds = fs::read_dir("/sys/fs").ok()?.flatten();
-        kinds.find_map(|kind| fs::metadata(kind.path().join(device.file_name()?)).ok()).map(|mount| mount.ino())
-    }
-
-    #[cfg(not(target_os = "linux"))]
-    pub(super) fn mount_id(_dir: &Path) -> Option<u64> {
-        None
     }
 
     #[cfg(target_os = "linux")]

@@ -7,6 +7,8 @@ pub mod clock;
 pub mod disk;
 pub mod exec;
 pub mod fd_limit;
+#[cfg(target_os = "linux")]
+mod mount;
 pub mod net;
 pub mod page_cache;
 pub mod random;

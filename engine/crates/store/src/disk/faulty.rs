@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::{self, IoSlice};
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{Condvar, Mutex};
 use walrus_common::platform::disk::{Disk, RealDisk};
@@ -53,6 +53,7 @@ pub struct FaultDisk {
     read_bytes: AtomicU64,
     blocking_reads: AtomicU64,
     mounts: AtomicU64,
+    hides_mount_id: AtomicBool,
     changed: Condvar,
 }
 
@@ -78,6 +79,11 @@ impl FaultDisk {
     /// Simulates a remount by changing the mount id. The caller must discard any unsynced data itself.
     pub fn remount(&self) {
         self.mounts.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Simulates a file system whose mounts cannot be told apart.
+    pub fn hide_mount_id(&self) {
+        self.hides_mount_id.store(true, Ordering::Relaxed);
     }
 
     /// Blocks while the disk is stalled, then returns the current fault.
@@ -178,7 +184,7 @@ impl Disk for FaultDisk {
     }
 
     fn mount_id(&self, _dir: &Path) -> Option<u64> {
-        Some(self.mounts.load(Ordering::Relaxed))
+        (!self.hides_mount_id.load(Ordering::Relaxed)).then(|| self.mounts.load(Ordering::Relaxed))
     }
 
     fn read(&self, file: &File, position: u64, buffer: &mut [u8]) -> io::Result<()> {

@@ -28,7 +28,7 @@ pub(super) struct Record {
     disk_id: String,
     /// The kernel's boot id when the last incarnation started.
     boot_id: String,
-    /// Distinguishes mounts of the file system within one boot.
+    /// Distinguishes mounts of the segments' file system within one boot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     mount_id: Option<u64>,
     /// Random id of the last incarnation's journal, as 16 hex digits.
@@ -60,11 +60,10 @@ pub(super) struct Record {
 }
 
 impl Record {
-    /// Returns true if the machine rebooted or the file system was remounted since the record was written. An unknown
-    /// mount id counts as unchanged.
-    fn is_of_another(&self, boot_id: &str, mount_id: Option<u64>) -> bool {
-        let remounted = self.mount_id.zip(mount_id).is_some_and(|(then, now)| then != now);
-        self.boot_id != boot_id || remounted
+    /// Returns true if the page cache is known to have survived since the record was written. An unknown mount id
+    /// proves nothing: if it counted as unchanged, the offsets of records that a failed volume lost would be reused.
+    fn has_kept_page_cache(&self, boot_id: &str, mount_id: Option<u64>) -> bool {
+        self.boot_id == boot_id && mount_id.is_some() && self.mount_id == mount_id
     }
 }
 
@@ -103,7 +102,10 @@ impl Identity {
     pub(crate) fn load(dir: &Path, disk: &dyn Disk, held: File) -> Result<Self, StoreError> {
         let failed = |error| StoreError::io(format!("opening the data directory {}", dir.display()), error);
         let path = dir.join("store.json");
-        let (boot_id, mount_id) = (disk.boot_id(), disk.mount_id(dir));
+        let boot_id = disk.boot_id();
+        // Only segment files hold unsynced data, and they may be on a volume of their own.
+        let segments = dir.join("segments");
+        let mount_id = disk.mount_id(if segments.exists() { &segments } else { dir });
         let mut record = match fs::read(&path) {
             Ok(bytes) if bytes.is_empty() => return Err(StoreError::IdentityLost { path, found: "is empty" }),
             Ok(bytes) => check(dir, &bytes)?,
@@ -111,8 +113,9 @@ impl Identity {
             Err(_) if is_used(dir) => return Err(StoreError::IdentityLost { path, found: "is missing" }),
             Err(_) => fresh(&boot_id, mount_id).map_err(failed)?,
         };
-        let machine_crashed = !record.clean && record.is_of_another(&boot_id, mount_id);
-        let inherits_unflushed = !record.clean && !machine_crashed;
+        let machine_crashed = !record.clean && !record.has_kept_page_cache(&boot_id, mount_id);
+        // Both can hold, because only a reboot proves that the page cache is gone.
+        let inherits_unflushed = !record.clean && record.boot_id == boot_id;
         let needs_journal = !record.clean && record.journal_is_marked && record.mark != 0;
         // Draw a new stamp, unless an interrupted startup left one. A stamp of 0 (new directory, or removed by an
         // operator) disables the check even if a rejected startup left an `earlier_mark`.
@@ -161,12 +164,12 @@ impl Identity {
         self.record.lock().member.clone()
     }
 
-    /// Returns true if a reboot or remount has discarded the last incarnation's page cache.
+    /// Returns true if a reboot has discarded the last incarnation's page cache.
     pub(crate) fn rebooted(&self) -> bool {
-        self.record.lock().is_of_another(&self.boot_id, self.mount_id)
+        self.record.lock().boot_id != self.boot_id
     }
 
-    /// Returns true if the page cache was discarded without a clean shutdown, as in a power failure.
+    /// Returns true if the page cache may have been discarded without a clean shutdown, as in a power failure.
     pub(crate) fn machine_crashed(&self) -> bool {
         self.machine_crashed
     }

@@ -26,7 +26,7 @@ pub(crate) struct Start {
 /// The segment files whose contents are known to be durable at startup.
 #[derive(Debug)]
 pub(crate) enum FlushedAtStart {
-    /// All files: the page cache was lost, so their contents come from the device.
+    /// All files: the machine has rebooted, so their contents come from the device.
     All,
     /// Only the files that journal replay wrote and fsynced.
     Some(HashSet<SegmentUid>),

@@ -356,6 +356,25 @@ fn a_remount_after_a_crash_is_treated_like_power_loss() {
 }
 
 #[test]
+fn a_crash_on_an_unidentified_mount_may_have_lost_records_and_may_have_left_them_unsynced() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Arc::new(FaultDisk::default());
+    disk.hide_mount_id();
+    let open = || Store::open_on(StoreConfig::new(dir.path()), Arc::clone(&disk) as Arc<dyn Disk>).unwrap();
+    let store = open();
+    (1..=2).for_each(|partition| append_durably(&store.create(spec(partition, Durability::PageCache)), 0..5));
+    crash(store);
+    let store = open();
+    let flushes = disk.flushes();
+    assert!(store.recover(spec(1, Durability::PageCache)).unwrap().1.possible_loss);
+    assert!(disk.flushes() > flushes, "the recovered records may be only in the page cache");
+    assert!(store.running.identity.inherits_unflushed(), "so may those of the other segment");
+    store.shutdown();
+    drop(store);
+    assert_eq!(open().power_failures(), 1, "a clean shutdown needs no mount id");
+}
+
+#[test]
 fn a_bad_sector_in_the_journal_loses_only_the_records_on_it() {
     for bad_page in [0, 10] {
         let dir = tempfile::tempdir().unwrap();
