@@ -44,14 +44,14 @@ impl Node {
         });
         assert_eq!(self.text.json("STATE t")["losses"], 0);
         eventually("only the files of the chain remain", || {
-            self.text.json("TOPICS")[0]["segments"].as_u64() >= Some(count_files(&dir.join("segments")))
+            self.text.json("TOPICS")[0]["segments"].as_u64() >= Some(count_files(dir))
         });
     }
 }
 
 fn count_files(dir: &Path) -> u64 {
-    let paths = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    paths.map(|path| if path.is_dir() { count_files(&path) } else { 1 }).sum()
+    let entries = std::fs::read_dir(dir.join("segments")).into_iter().flatten().flatten();
+    entries.filter(|entry| entry.file_name() != ".stamp").count() as u64
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use tokio::runtime::Runtime;
 use walrus_engine::node::{Node, NodeError};
+use walrus_testkit::process::Broker;
 use walrus_testkit::text::RawClient;
 
 use crate::support::config;
@@ -75,6 +76,26 @@ fn copy(from: &Path, to: &Path) {
 fn remove(path: &Path) {
     // The path may not exist.
     let _ = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+}
+
+/// Overlayfs has the same effect on a directory from a container image: each part is created again when first written.
+#[test]
+fn a_directory_starts_after_any_of_its_parts_is_replaced_by_an_exact_copy() {
+    let root = tempfile::tempdir().expect("temp dir");
+    let [data, aside] = ["data", "aside"].map(|name| root.path().join(name));
+    let start = || Broker::start_in(&data, &[]);
+    let mut broker = start();
+    let mut client = RawClient::connect(broker.address);
+    assert_eq!([client.call("REGISTER t"), client.call("PUT t x")], ["OK", "OK"]);
+    for (part, signal) in [("segments", libc::SIGTERM), ("segments", libc::SIGKILL), ("metadata", libc::SIGTERM)] {
+        broker.process.signal(signal);
+        broker.process.wait();
+        fs::rename(data.join(part), &aside).expect("is put aside");
+        copy(&aside, &data.join(part));
+        remove(&aside);
+        broker = start();
+        assert_eq!(RawClient::connect(broker.address).fetch_all("t", 0), [(0, b"x".to_vec())], "{part}");
+    }
 }
 
 #[test]

@@ -68,8 +68,7 @@ fn the_tools_refuse_a_directory_that_is_in_use_or_is_no_data_directory() {
     let broker = Broker::start_in(dir.path(), &[]);
     let mut client = RawClient::connect(broker.address);
     assert_eq!([client.call("REGISTER t"), client.call("PUT t x")], ["OK", "OK"]);
-    let segments = contents(&dir.path().join("segments"));
-    let file = segments.keys().next().expect("a segment file");
+    let file = &walrus_testkit::process::segment_files(dir.path())[0];
     for (name, path) in
         [("verify", dir.path()), ("dump", dir.path()), ("dump", file), ("force-new-cluster", dir.path())]
     {

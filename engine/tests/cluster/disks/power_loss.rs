@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use walrus_testkit::cluster::Cluster;
+use walrus_testkit::process::segment_files;
 
 use crate::support::load::Load;
 
@@ -14,10 +15,7 @@ fn lose_newest(data_dir: &Path) {
     let text = std::fs::read_to_string(&identity).expect("store.json is readable");
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").expect("a boot id");
     std::fs::write(&identity, text.replace(boot.trim(), "another-boot")).expect("writable");
-    let files = std::fs::read_dir(data_dir.join("segments")).expect("segments");
-    let mut files: Vec<_> = files.map(|entry| entry.expect("an entry").path()).collect();
-    files.sort_unstable();
-    for file in files.iter().rev().take(2) {
+    for file in segment_files(data_dir).iter().rev().take(2) {
         std::fs::remove_file(file).expect("removable");
     }
 }

@@ -84,8 +84,7 @@ fn a_new_node_receives_its_share_of_the_sealed_segments() {
     cluster.verify("single", single);
     let status = || serde_json::from_str::<Value>(&cluster.node(1).admin_get("/status.json")?.1).ok();
     eventually("every node has one file per replica", || {
-        let files =
-            |id| std::fs::read_dir(cluster.node(id).data_dir().join("segments")).expect("exists").count() as u64;
+        let files = |id| walrus_testkit::process::segment_files(&cluster.node(id).data_dir()).len() as u64;
         let status = status()?;
         // Each of the two partitions may have a file for its next segment.
         let is_clean =

@@ -8,12 +8,7 @@ use walrus_testkit::eventually;
 use super::support::{AckLog, read_all, spawn, start};
 
 fn segment_files(cluster: &Cluster, node: u64) -> Vec<std::path::PathBuf> {
-    let mut files: Vec<_> = std::fs::read_dir(cluster.node(node).data_dir().join("segments"))
-        .unwrap()
-        .map(|entry| entry.unwrap().path())
-        .collect();
-    files.sort();
-    files
+    walrus_testkit::process::segment_files(&cluster.node(node).data_dir())
 }
 
 #[test]

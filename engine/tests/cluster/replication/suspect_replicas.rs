@@ -5,6 +5,7 @@ use std::fs::File;
 use walrus_common::types::NodeId;
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
+use walrus_testkit::process::segment_files;
 
 use super::support::{AckLog, read_all, spawn, start};
 
@@ -15,8 +16,8 @@ fn lose_tail(cluster: &Cluster, node: u64) {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
     assert!(text.contains(boot.trim()));
     std::fs::write(&identity, text.replace(boot.trim(), "another-boot")).unwrap();
-    for entry in std::fs::read_dir(cluster.node(node).data_dir().join("segments")).unwrap() {
-        let file = File::options().write(true).open(entry.unwrap().path()).unwrap();
+    for path in segment_files(&cluster.node(node).data_dir()) {
+        let file = File::options().write(true).open(path).unwrap();
         let length = file.metadata().unwrap().len();
         file.set_len(length * 9 / 10).unwrap();
     }

@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use walrus_common::level::is_default;
 use walrus_common::platform::atomic_file;
 use walrus_common::platform::disk::Disk;
 use walrus_common::platform::random::random_u64;
 use walrus_common::types::{DirectoryStamp, Member};
 
-use super::consistency::CreationTimes;
+use super::consistency::{self, CreationTimes};
 use crate::StoreError;
 use crate::format::{STORE_VERSION, STORE_VERSION_LEVEL_1, STORE_VERSION_MIN};
 
@@ -21,6 +22,7 @@ const PID_BYTES: usize = 20;
 
 /// Contents of `store.json`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent fields of a stored format")]
 pub(super) struct Record {
     /// Version of the on-disk formats in the directory.
     format_version: u32,
@@ -50,10 +52,13 @@ pub(super) struct Record {
     /// The journal file exists and starts with `journal_id`.
     #[serde(default)]
     journal_is_marked: bool,
+    /// The segment directory has the stamp. A release that does not stamp it drops this field.
+    #[serde(default, skip_serializing_if = "is_default")]
+    segments_are_marked: bool,
     /// The node's last cluster membership.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     member: Option<Member>,
-    /// Identifies the segment directory, which has no stamp.
+    /// Identifies a segment directory that has no stamp yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "births")]
     creation_times: Option<CreationTimes>,
@@ -70,6 +75,7 @@ impl Record {
 /// An opened, locked data directory.
 #[derive(Debug)]
 pub(crate) struct Identity {
+    dir: PathBuf,
     path: PathBuf,
     record: Mutex<Record>,
     boot_id: String,
@@ -124,7 +130,18 @@ impl Identity {
             record.mark = random_u64().map_err(failed)?.max(1);
         }
         let record = Mutex::new(record);
-        Ok(Identity { path, record, boot_id, mount_id, machine_crashed, inherits_unflushed, needs_journal, lock: held })
+        let dir = dir.to_owned();
+        Ok(Identity {
+            dir,
+            path,
+            record,
+            boot_id,
+            mount_id,
+            machine_crashed,
+            inherits_unflushed,
+            needs_journal,
+            lock: held,
+        })
     }
 
     /// Returns the random id that was chosen when the directory was created.
@@ -153,10 +170,14 @@ impl Identity {
         DirectoryStamp { now: record.mark, before: record.earlier_mark.unwrap_or(record.mark) }
     }
 
-    /// Returns the recorded creation times of the directories, unless the consistency check is disabled.
+    /// Returns true if the segment directory must have the stamp.
+    pub(crate) fn segments_are_marked(&self) -> bool {
+        self.record.lock().segments_are_marked
+    }
+
+    /// Returns the creation times that an earlier release has recorded.
     pub(crate) fn creation_times(&self) -> Option<CreationTimes> {
-        let record = self.record.lock();
-        record.creation_times.filter(|_| record.earlier_mark != Some(0))
+        self.record.lock().creation_times
     }
 
     /// Returns the node's last cluster membership.
@@ -209,14 +230,15 @@ impl Identity {
         self.record.lock().journal_is_torn
     }
 
-    /// Records that every file now has this incarnation's stamp.
+    /// Stamps the segment directory, and records that every file now has this incarnation's stamp.
     pub(crate) fn finish_stamping(&self, journal_is_marked: bool, member: Option<Member>) {
         let changed = self.change(|record| {
             record.earlier_mark = None;
             record.journal_is_torn = false;
             record.journal_is_marked = journal_is_marked;
             record.member = member.or(record.member.take());
-            record.creation_times = self.path.parent().and_then(CreationTimes::of);
+            record.segments_are_marked = consistency::stamp_segments(&self.dir, record.mark, false);
+            record.creation_times = None;
         });
         // On failure, the next startup merely accepts the previous stamp as well.
         if let Err(error) = changed {
@@ -239,8 +261,12 @@ impl Identity {
 
     /// Records that all data has been fsynced.
     pub(crate) fn record_clean_shutdown(&self) {
+        let changed = self.change(|record| {
+            record.segments_are_marked &= consistency::stamp_segments(&self.dir, record.mark, true);
+            record.clean = true;
+        });
         // On failure, the next startup treats the shutdown as a crash.
-        if let Err(error) = self.change(|record| record.clean = true) {
+        if let Err(error) = changed {
             tracing::warn!(%error, "failed to record the clean shutdown in store.json");
         }
     }
@@ -327,6 +353,7 @@ fn fresh(boot_id: &str, mount_id: Option<u64>) -> io::Result<Record> {
         mark: 0,
         earlier_mark: None,
         journal_is_marked: false,
+        segments_are_marked: false,
         member: None,
         creation_times: None,
     })

@@ -4,12 +4,19 @@ use walrus_common::golden;
 use walrus_common::records::RecordFormat;
 use walrus_common::types::{Durability, Epoch, PartitionId, SegmentUid};
 
+use super::consistency::segments_stamp;
 use super::data_dir::Record;
 use crate::format::{BatchHeader, Crc, FenceEntry, FileHeader, FlushedMark, Footer, PartHeader, RoundHeader};
 
 #[test]
 fn store_json() {
-    golden::check_local::<Record>(include_str!("level1/store.json"));
+    golden::check_local::<Record>(concat!(include_str!("level1/store.json"), include_str!("level3/store.json")));
+}
+
+#[test]
+fn stamp_of_the_segment_directory() {
+    assert_eq!(segments_stamp(10, false), "000000000000000a running\n");
+    assert_eq!(segments_stamp(10, true), "000000000000000a stopped\n");
 }
 
 #[test]
