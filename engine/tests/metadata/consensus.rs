@@ -142,6 +142,7 @@ fn a_leaving_node_is_removed_once_it_holds_no_replica() {
         count: 10,
         bytes: 100,
         possible_loss: false,
+        index_limit: None,
         holders: None,
         next: Placement::default(),
         cursors: Vec::new(),

@@ -21,6 +21,7 @@
 //! 7. Every byte of the writeback backlog belongs to a segment that is scheduled for writeback, so the backlog drains
 //!    even if segments fail or are deleted.
 //! 8. A thread that appends or waits only copies into the page cache. The store's threads open and allocate files.
+//! 9. A page-cache replica never stores a record at or past the index limit in its durable fence entry.
 #![cfg_attr(feature = "sim", allow(dead_code, reason = "the simulation has no I/O threads to stop"))]
 
 mod backend;

@@ -16,7 +16,8 @@ fn calls() {
 fn call_replies() {
     golden::check::<ReplicaResponse>(concat!(
         include_str!("level1/call_replies.json"),
-        include_str!("level2/call_replies.json")
+        include_str!("level2/call_replies.json"),
+        include_str!("level3/index_limits.json")
     ));
 }
 

@@ -311,12 +311,9 @@ fn open(log: &Arc<Log>, openings: Vec<Opening>) {
         decline(log, late.iter().map(Opening::at).collect());
     }
     let segments: Vec<(Segment, bool)> = openings.iter().map(|opening| (opening.segment.clone(), true)).collect();
-    match log.store.record_replicas(&segments, None) {
-        Ok(ahead) => log.replicas.record_ahead(ahead),
-        Err(error) => {
-            tracing::error!(%error, "failed to open segments; requesting their recovery");
-            return decline(log, openings.iter().map(Opening::at).collect());
-        }
+    if let Err(error) = log.replicas.register(&segments, None, log.metadata.level()) {
+        tracing::error!(%error, "failed to open segments; requesting their recovery");
+        return decline(log, openings.iter().map(Opening::at).collect());
     }
     let mut opened = Vec::with_capacity(openings.len());
     for Opening { partition, info, segment, leading } in openings {

@@ -160,6 +160,7 @@ async fn close(log: &Log, partition: &Partition, segment: &Segment) -> Result<Cl
         count,
         bytes: segment.size_bytes(),
         possible_loss: false,
+        index_limit: None,
         holders: None,
         next: Placement::default(),
         cursors: partition.cursors().final_positions().await,

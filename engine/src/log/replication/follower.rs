@@ -279,11 +279,10 @@ impl ReplicaSession<'_> {
                 Registration::Missing { fresh } => Some((following.replica.segment.clone(), fresh)),
             })
             .collect();
-        let store = self.replicas.store.clone();
-        let recorded = exec::spawn_blocking(move || store.record_replicas(&new, Some(uid))).await;
-        let ahead = recorded.map_err(io::Error::other)?.map_err(io::Error::other)?;
-        self.replicas.record_ahead(ahead);
-        Ok(())
+        let replicas = Arc::clone(self.replicas);
+        let level = self.metadata.level();
+        let recorded = exec::spawn_blocking(move || replicas.register(&new, Some(uid), level)).await;
+        recorded.map_err(io::Error::other)?.map_err(io::Error::other)
     }
 
     fn commit(&self, at: SegmentAt, committed: u64) {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use walrus_common::level::Level;
 use walrus_common::platform::exec;
 use walrus_common::types::SegmentUid;
 use walrus_metadata::state::{Replica, SegmentAt};
@@ -70,9 +71,23 @@ impl LocalReplicas {
         Ok(replica)
     }
 
+    /// Persists that this node holds these replicas, in the format of `level`. See [`Store::record_replicas`]. Blocks.
+    pub fn register(
+        &self,
+        segments: &[(Segment, bool)],
+        written: Option<SegmentUid>,
+        level: Level,
+    ) -> Result<(), StoreError> {
+        if level >= Level::INDEX_LIMITS {
+            self.store.enable_index_limits();
+        }
+        self.record_ahead(self.store.record_replicas(segments, written)?);
+        Ok(())
+    }
+
     /// Persists in advance that this node may hold replicas of these upcoming segments. Runs in the background, because
     /// no request depends on it.
-    pub fn record_ahead(&self, segments: Vec<SegmentUid>) {
+    fn record_ahead(&self, segments: Vec<SegmentUid>) {
         if !segments.is_empty() {
             let store = self.store.clone();
             exec::spawn_blocking(move || {

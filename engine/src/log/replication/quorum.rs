@@ -34,6 +34,8 @@ pub struct End {
     pub count: u64,
     /// Acknowledged records after `count` may have been lost.
     pub possible_loss: bool,
+    /// After a possible loss: an index that all acknowledged records are below, if one is known.
+    pub index_limit: Option<u64>,
 }
 
 /// Decides where a segment ends, given each replica's latest fence response, if any. Returns `None` if too few have
@@ -42,6 +44,8 @@ pub struct End {
 /// Every acknowledged record is on `write_quorum` replicas. Any `replicas − write_quorum + 1` intact replicas overlap
 /// that quorum, so the longest response includes the record. If all replicas have responded and too few are intact, the
 /// longest is the best that remains, and the result reports a possible loss.
+///
+/// The same overlap bounds the loss. No record was acknowledged at an index that as many replicas have never reached.
 pub fn end(answers: &[Option<FenceResult>], write_quorum: usize) -> Option<End> {
     let needed =
         (answers.len() + 1).saturating_sub(write_quorum) - usize::from(injected_bugs::is_on(Bug::FewerWitnesses));
@@ -54,9 +58,16 @@ pub fn end(answers: &[Option<FenceResult>], write_quorum: usize) -> Option<End> 
     let count = held().map(|fenced| fenced.length).max().unwrap_or(0);
     let certain = held().filter(|fenced| fenced.certainty == Certainty::Exact).count();
     if certain >= needed {
-        return Some(End { count, possible_loss: false });
+        return Some(End { count, possible_loss: false, index_limit: None });
     }
-    answers.iter().all(Option::is_some).then_some(End { count, possible_loss: true })
+    let limit_of = |fenced: &FencedReplica| match fenced.certainty {
+        Certainty::Exact => Some(fenced.length),
+        Certainty::AtLeast => fenced.index_limit,
+    };
+    let mut limits: Vec<u64> = held().filter_map(limit_of).collect();
+    limits.sort_unstable();
+    let index_limit = limits.get(needed - 1).copied();
+    answers.iter().all(Option::is_some).then_some(End { count, possible_loss: true, index_limit })
 }
 
 #[cfg(test)]
@@ -67,33 +78,71 @@ mod tests {
 
     #[allow(clippy::unnecessary_wraps, reason = "matches the element type of the list")]
     fn exact(length: u64) -> Option<FenceResult> {
-        Some(FenceResult::Holds(FencedReplica { length, bytes: 0, certainty: Certainty::Exact }))
+        Some(FenceResult::Holds(FencedReplica { length, bytes: 0, certainty: Certainty::Exact, index_limit: None }))
     }
 
     #[allow(clippy::unnecessary_wraps, reason = "matches the element type of the list")]
     fn at_least(length: u64) -> Option<FenceResult> {
-        Some(FenceResult::Holds(FencedReplica { length, bytes: 0, certainty: Certainty::AtLeast }))
+        Some(FenceResult::Holds(FencedReplica { length, bytes: 0, certainty: Certainty::AtLeast, index_limit: None }))
     }
 
     #[test]
     fn two_of_three_replicas_must_be_intact_and_the_longest_wins() {
         assert_eq!(end(&[None, exact(3), None], 2), None);
-        assert_eq!(end(&[None, exact(3), exact(5)], 2), Some(End { count: 5, possible_loss: false }));
-        assert_eq!(end(&[at_least(9), exact(3), exact(5)], 2), Some(End { count: 9, possible_loss: false }));
+        assert_eq!(
+            end(&[None, exact(3), exact(5)], 2),
+            Some(End { count: 5, possible_loss: false, index_limit: None })
+        );
+        assert_eq!(
+            end(&[at_least(9), exact(3), exact(5)], 2),
+            Some(End { count: 9, possible_loss: false, index_limit: None })
+        );
         assert_eq!(end(&[None, at_least(3), exact(5)], 2), None, "a suspect replica does not count as intact");
         let lost = [Some(FenceResult::Unknown), at_least(3), exact(5)];
-        assert_eq!(end(&lost, 2), Some(End { count: 5, possible_loss: true }));
+        assert_eq!(end(&lost, 2), Some(End { count: 5, possible_loss: true, index_limit: None }));
     }
 
     #[test]
     fn a_single_replica_determines_the_end() {
-        assert_eq!(end(&[exact(7)], 1), Some(End { count: 7, possible_loss: false }));
-        assert_eq!(end(&[at_least(7)], 1), Some(End { count: 7, possible_loss: true }));
-        assert_eq!(end(&[Some(FenceResult::Unknown)], 1), Some(End { count: 0, possible_loss: true }));
+        assert_eq!(end(&[exact(7)], 1), Some(End { count: 7, possible_loss: false, index_limit: None }));
+        assert_eq!(end(&[at_least(7)], 1), Some(End { count: 7, possible_loss: true, index_limit: None }));
+        assert_eq!(
+            end(&[Some(FenceResult::Unknown)], 1),
+            Some(End { count: 0, possible_loss: true, index_limit: None })
+        );
         assert_eq!(end(&[None], 1), None);
     }
 
+    #[allow(clippy::unnecessary_wraps, reason = "matches the element type of the list")]
+    fn limited(length: u64, index_limit: Option<u64>) -> Option<FenceResult> {
+        Some(FenceResult::Holds(FencedReplica { length, bytes: 0, certainty: Certainty::AtLeast, index_limit }))
+    }
+
+    #[test]
+    fn a_loss_is_bounded_only_if_two_of_three_replicas_have_a_limit() {
+        let limit = |answers: [Option<FenceResult>; 3]| end(&answers, 2).and_then(|end| end.index_limit);
+        assert_eq!(limit([limited(1, Some(30)), limited(2, Some(10)), limited(3, Some(20))]), Some(20));
+        assert_eq!(limit([limited(1, Some(30)), at_least(2), exact(3)]), Some(30));
+        assert_eq!(limit([limited(1, Some(30)), at_least(2), Some(FenceResult::Unknown)]), None);
+        assert_eq!(limit([limited(1, Some(30)), exact(2), exact(3)]), None, "nothing was lost");
+    }
+
     proptest! {
+        #[test]
+        fn no_committed_record_is_at_or_past_the_index_limit(
+            replicas in proptest::collection::vec(
+                (0u64..20, 0u64..20, proptest::option::of(0u64..5), any::<bool>()), 1..6,
+            ),
+        ) {
+            let quorum = replicas.len() / 2 + 1;
+            let committed = committed_tail(replicas.iter().map(|(stored, ..)| *stored), quorum);
+            let answers: Vec<Option<FenceResult>> = replicas.iter().map(|&(stored, kept, headroom, is_intact)| {
+                if is_intact { exact(stored) } else { limited(stored.min(kept), headroom.map(|more| stored + more)) }
+            }).collect();
+            let limit = end(&answers, quorum).and_then(|end| end.index_limit);
+            prop_assert!(limit.is_none_or(|limit| committed <= limit));
+        }
+
         #[test]
         fn the_committed_tail_is_the_highest_index_that_a_quorum_has(
             stored in proptest::collection::vec(0u64..50, 1..7), quorum in 1usize..5,

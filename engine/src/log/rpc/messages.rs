@@ -192,6 +192,9 @@ pub enum FenceReply {
         length: u64,
         /// Size of the segment file.
         bytes: u64,
+        /// See [`FencedReplica::index_limit`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        index_limit: Option<u64>,
     },
     /// The disk was replaced or is unreadable.
     Unknown,
@@ -200,11 +203,11 @@ pub enum FenceReply {
 impl From<FenceResult> for FenceReply {
     fn from(answer: FenceResult) -> Self {
         match answer {
-            FenceResult::Holds(FencedReplica { length, bytes, certainty: Certainty::Exact }) => {
+            FenceResult::Holds(FencedReplica { length, bytes, certainty: Certainty::Exact, .. }) => {
                 FenceReply::Exact { length, bytes }
             }
-            FenceResult::Holds(FencedReplica { length, bytes, certainty: Certainty::AtLeast }) => {
-                FenceReply::AtLeast { length, bytes }
+            FenceResult::Holds(FencedReplica { length, bytes, certainty: Certainty::AtLeast, index_limit }) => {
+                FenceReply::AtLeast { length, bytes, index_limit }
             }
             FenceResult::Unknown => FenceReply::Unknown,
         }
@@ -215,10 +218,10 @@ impl From<FenceReply> for FenceResult {
     fn from(reply: FenceReply) -> Self {
         match reply {
             FenceReply::Exact { length, bytes } => {
-                FenceResult::Holds(FencedReplica { length, bytes, certainty: Certainty::Exact })
+                FenceResult::Holds(FencedReplica { length, bytes, certainty: Certainty::Exact, index_limit: None })
             }
-            FenceReply::AtLeast { length, bytes } => {
-                FenceResult::Holds(FencedReplica { length, bytes, certainty: Certainty::AtLeast })
+            FenceReply::AtLeast { length, bytes, index_limit } => {
+                FenceResult::Holds(FencedReplica { length, bytes, certainty: Certainty::AtLeast, index_limit })
             }
             FenceReply::Unknown => FenceResult::Unknown,
         }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use walrus_store::format::FenceEntry;
 use walrus_testkit::eventually;
 use walrus_testkit::process::{Broker, segment_files};
-use walrus_testkit::text::{RawClient, parse_fetched};
+use walrus_testkit::text::{RawClient, append_body, parse_fetched};
 
 /// Disables the periodic fsync, so that only a rollover fsyncs a segment.
 const NO_PERIODIC_FSYNC: [&str; 2] = ["--flush-interval-ms", "3600000"];
@@ -84,6 +84,37 @@ fn offsets_are_not_reused_after_a_loss_on_a_mount_that_could_not_be_identified()
     put_all(&mut client, "t", 10..30);
     client.send("FETCH t 10 100");
     assert_eq!(parse_fetched(&client.receive()).1.len(), 20, "a reader at offset 10 gets every new record");
+}
+
+/// Appends `count` records, reboots with the first `kept` segments, and returns the offset of the next record.
+fn offset_after_a_reboot(count: usize, kept: usize, levels: &str) -> u64 {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let flags = [&NO_PERIODIC_FSYNC[..], &["--test-levels", levels]].concat();
+    let broker = Broker::start_in(dir.path(), &flags);
+    let mut client = RawClient::connect(broker.address);
+    assert_eq!(client.call("REGISTER t"), "OK");
+    for _ in 0..10 {
+        assert!(client.call(append_body("t", &vec![&b"x"[..]; count / 10])).starts_with("OK"));
+    }
+    drop(broker);
+    lose_segments(dir.path(), kept);
+    reboot(dir.path());
+    let broker = Broker::start_in(dir.path(), &flags);
+    let mut client = RawClient::connect(broker.address);
+    put_all(&mut client, "t", 0..1);
+    client.json("STATE t")["next_offset"].as_u64().expect("a number") - 1
+}
+
+#[test]
+fn the_gap_after_a_reboot_is_small_but_covers_every_acknowledged_record() {
+    assert_eq!(offset_after_a_reboot(1_000, 1, "1-3"), 32_768);
+    let next = offset_after_a_reboot(200_000, 0, "1-3");
+    assert!((200_000..1_000_000).contains(&next), "{next}");
+}
+
+#[test]
+fn below_feature_level_3_the_gap_covers_the_largest_possible_segment() {
+    assert!(offset_after_a_reboot(1_000, 1, "1-2") > 1 << 30);
 }
 
 #[test]

@@ -34,5 +34,7 @@ fn a_power_failure_of_all_nodes_reports_the_lost_offsets() {
     let history = load.finish();
     let lost = cluster.state(1, "t")["possible_loss"].as_array().map_or(0, Vec::len);
     assert!(lost > 0, "a loss is reported");
+    let next_offset = cluster.final_state("t").next_offset;
+    assert!(next_offset < 1_000_000, "the gap is small, but the log ends at {next_offset}");
     cluster.verify("t", history);
 }

@@ -34,6 +34,7 @@ fn balance(state: &mut State, live: &[u64], with_rotating: bool) -> usize {
         count: 0,
         bytes: 0,
         possible_loss: false,
+        index_limit: None,
         holders: None,
         next: Placement { leader: to, ..Placement::default() },
         cursors: Vec::new(),

@@ -47,6 +47,9 @@ pub struct Closing {
     pub bytes: u64,
     /// True if acknowledged records beyond `count` may have been lost.
     pub possible_loss: bool,
+    /// After a possible loss: an index that all acknowledged records are below, if one is known. The gap ends there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub index_limit: Option<u64>,
     /// After a recovery, the replicas known to hold all `count` records. They become the segment's replica set. `None`
     /// keeps the current set.
     pub holders: Option<Vec<Replica>>,

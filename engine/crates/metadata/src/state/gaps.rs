@@ -11,7 +11,7 @@
 use serde::{Deserialize, Serialize};
 use walrus_common::types::{Offset, SegmentUid};
 
-use super::{Outcome, PartitionInfo, Phase, Replica, State, TopicConfig};
+use super::{Closing, Outcome, PartitionInfo, Phase, Replica, State, TopicConfig};
 
 /// Upper bound on the records in one append: a frame is smaller than 4 GiB, and a record takes at least 4 bytes.
 const APPEND_RECORDS_MAX: u64 = 1 << 30;
@@ -33,10 +33,15 @@ pub struct Loss {
 }
 
 impl TopicConfig {
-    /// Returns an upper bound on the record indices that a segment can have assigned. The last append may start just
-    /// below `segment_entries` and overshoot it.
-    pub(super) fn indices_max(&self) -> u64 {
-        self.segment_entries.min(SEGMENT_RECORDS_MAX) + APPEND_RECORDS_MAX
+    /// Returns the index at which the gap after a possible loss ends: an upper bound on the indices that the segment
+    /// can have acknowledged.
+    pub(super) fn gap_end(&self, closing: &Closing) -> u64 {
+        match closing.index_limit {
+            // A gap is never empty, because readers recognise a loss by the offsets that it skips.
+            Some(limit) => limit.max(closing.count + 1),
+            // The last append may start just below `segment_entries` and overshoot it.
+            None => self.segment_entries.min(SEGMENT_RECORDS_MAX) + APPEND_RECORDS_MAX,
+        }
     }
 }
 

@@ -75,6 +75,7 @@ impl State {
                 count,
                 bytes,
                 possible_loss: true,
+                index_limit: None,
                 holders: Some(vec![replica.clone()]),
                 next: next.clone(),
                 cursors: Vec::new(),

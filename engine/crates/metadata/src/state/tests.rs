@@ -33,6 +33,7 @@ fn seal(segment: SegmentAt, count: u64) -> Command {
         count,
         bytes: 100,
         possible_loss: false,
+        index_limit: None,
         holders: None,
         next: placement(),
         cursors: Vec::new(),
@@ -168,6 +169,18 @@ fn offsets_are_not_reused_after_a_possible_loss() {
 }
 
 #[test]
+fn the_gap_ends_at_the_index_limit_and_is_never_empty() {
+    for (limit, next) in [(50, 60), (4, 15)] {
+        let mut command = seal_with_loss(at(1, 2, 2), 4);
+        let Command::SealAndOpen { closings, .. } = &mut command else { unreachable!("it is a seal") };
+        closings[0].index_limit = Some(limit);
+        let (state, _) = run(&[create("t"), seal(at(1, 1, 1), 10), command]);
+        assert_eq!(state.named("t").lost, [Loss { from: Offset(14), next: Offset(next), exact: false }]);
+        assert_eq!(state.named("t").last().base_offset, Offset(next));
+    }
+}
+
+#[test]
 fn losses_without_a_record_between_them_are_one_gap_and_do_not_move_the_first_offset() {
     let (state, _) = run(&[create("t"), seal_with_loss(at(1, 1, 1), 0), seal_with_loss(at(1, 2, 2), 0)]);
     let partition = state.named("t");
@@ -253,6 +266,7 @@ fn a_recoverer_sets_no_cursors() {
         count: 10,
         bytes: 100,
         possible_loss: false,
+        index_limit: None,
         holders: None,
         next: placement(),
         cursors: moves.clone(),

@@ -18,6 +18,8 @@ pub struct FenceEntry {
     pub suspect: bool,
     /// The clean marker: the replica has this many records, all fsynced, so a power failure cannot lose any.
     pub clean_length: Option<u64>,
+    /// The replica has never stored a record at or past this index. Needs feature level 3, and is never 0.
+    pub index_limit: Option<u64>,
     /// A tombstone: the segment is sealed or deleted, and its earlier entries are void.
     pub forgotten: bool,
 }
@@ -40,6 +42,7 @@ impl FenceEntry {
             u64::from(self.suspect) | u64::from(self.forgotten) << 1 | u64::from(self.clean_length.is_some()) << 2,
         );
         put_u64(&mut out, 48, self.clean_length.unwrap_or(0));
+        put_u64(&mut out, 56, self.index_limit.unwrap_or(0));
         let crc = Crc::of(&out[8..]);
         put_u32(&mut out, 4, crc);
         out
@@ -58,6 +61,7 @@ impl FenceEntry {
             complete_since: u64_at(bytes, 32),
             suspect: flags & 1 != 0,
             clean_length: (flags & 4 != 0).then(|| u64_at(bytes, 48)),
+            index_limit: Some(u64_at(bytes, 56)).filter(|limit| *limit != 0),
             forgotten: flags & 2 != 0,
         })
     }

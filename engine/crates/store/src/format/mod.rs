@@ -72,9 +72,9 @@
 //! entry supersedes its earlier ones.
 //!
 //! ```text
-//! 0      4     8           16       24            32               40      48             56         64
-//! │magic │ crc │ partition │ number │ fence epoch │ complete since │ flags │ clean length │ reserved │
-//! flags: 1 = suspect, 2 = forgotten, 4 = has a clean marker
+//! 0      4     8           16       24            32               40      48             56            64
+//! │magic │ crc │ partition │ number │ fence epoch │ complete since │ flags │ clean length │ index limit │
+//! flags: 1 = suspect, 2 = forgotten, 4 = has a clean marker. An index limit of 0 means that there is none.
 //! ```
 
 mod fence;

@@ -49,9 +49,10 @@ proptest! {
     fn a_fence_survives_round_trip_and_any_flipped_bit_is_noticed(
         partition_id in any::<u64>().prop_map(PartitionId), number: u64, fence_epoch in any_epoch(),
         complete_since: u64, suspect: bool, clean_length: Option<u64>,
-        forgotten: bool, flip in 0usize..512,
+        index_limit in proptest::option::of(1u64..), forgotten: bool, flip in 0usize..512,
     ) {
-        let entry = FenceEntry { uid: SegmentUid { partition_id, number }, fence_epoch, complete_since, suspect, clean_length, forgotten };
+        let uid = SegmentUid { partition_id, number };
+        let entry = FenceEntry { uid, fence_epoch, complete_since, suspect, clean_length, index_limit, forgotten };
         let mut bytes = entry.encode();
         prop_assert_eq!(FenceEntry::decode(&bytes), Ok(entry));
         bytes[flip / 8] ^= 1 << (flip % 8);

@@ -12,6 +12,8 @@
 //!
 //! One lock is held from the idle check until the marker is durable, so adding and removing a marker cannot be
 //! reordered.
+//!
+//! The same thread renews the [index limits](super::fences::index_limits), which a write may also have to wait for.
 
 use std::collections::HashSet;
 use std::io;
@@ -20,6 +22,7 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
+use tokio::time::Instant;
 use walrus_common::types::{Durability, SegmentUid};
 
 use super::fences::EntryKind;
@@ -43,14 +46,17 @@ struct Queue {
     idle: Vec<Arc<Inner>>,
     /// Segments that their leader has just opened, but whose entry predates a power failure.
     fresh: Vec<Arc<Inner>>,
+    /// Segments whose next write waits for the removal of their marker, or for a higher index limit.
     waking: Vec<Arc<Inner>>,
+    /// An index limit is due for renewal.
+    renews: bool,
     stopping: bool,
 }
 
 impl Queue {
     #[cfg(not(feature = "sim"))]
     fn is_empty(&self) -> bool {
-        self.idle.is_empty() && self.fresh.is_empty() && self.waking.is_empty()
+        self.idle.is_empty() && self.fresh.is_empty() && self.waking.is_empty() && !self.renews
     }
 }
 
@@ -75,6 +81,16 @@ impl CleanMarkers {
         let mut dirty: Vec<Arc<Inner>> = idle.extract_if(.., |segment| segment.state.lock().dirty).collect();
         self.candidates.lock().append(&mut dirty);
         self.submit_idle(shared, idle);
+        if shared.fences.review_limits(Instant::now()) {
+            if cfg!(feature = "sim") { renew_limits(shared) } else { self.request_renewal() }
+        }
+    }
+
+    /// Has the due index limits renewed in the background. In the simulation, that happens at the end of the flush
+    /// interval.
+    pub(crate) fn request_renewal(&self) {
+        self.queue.lock().renews = true;
+        self.arrived.notify_one();
     }
 
     /// Requests markers for segments that appear to be idle. Each is checked again before its marker is written.
@@ -107,7 +123,8 @@ impl CleanMarkers {
     }
 }
 
-/// Removes the marker of a segment that has a batch to write. The caller has set `in_flight`.
+/// Removes the marker of a segment that has a batch to write, and renews its index limit if that is due. The caller has
+/// set `in_flight`.
 ///
 /// Normally this returns `None`, and the marker thread requeues the segment. In the simulation and during shutdown
 /// there is no such thread, so the marker is removed here and the prepared write is returned.
@@ -140,11 +157,14 @@ fn run(shared: &Shared) {
         if queue.is_empty() {
             return;
         }
+        queue.renews = false;
         let Queue { idle, fresh, waking, .. } = &mut *queue;
         let [idle, fresh, waking] = [idle, fresh, waking].map(std::mem::take);
         drop(queue);
         // Remove markers first, because appends are waiting for that.
-        if unmark_clean(shared, &waking) {
+        if waking.is_empty() {
+            renew_limits(shared);
+        } else if unmark_clean(shared, &waking) {
             for segment in waking {
                 segment.state.lock().queued = true;
                 shared.queue.push(segment);
@@ -152,6 +172,13 @@ fn run(shared: &Shared) {
         }
         mark_fresh_clean(shared, &fresh);
         mark_clean(shared, &idle);
+    }
+}
+
+/// Renews the due index limits, for which no write waits yet.
+fn renew_limits(shared: &Shared) {
+    if let Err(error) = shared.fences.renew_limits(Instant::now()) {
+        tracing::warn!(%error, "failed to renew the index limits of replicas; will retry");
     }
 }
 
@@ -208,12 +235,12 @@ fn warn_on_failure(result: Result<(), StoreError>) {
     }
 }
 
-/// Removes the markers of `waking`, then clears their `clean` and `in_flight` flags. On error, fails the segments and
-/// returns false.
+/// Removes the markers of `waking` and renews the due index limits, then clears the segments' `clean` and `in_flight`
+/// flags. On error, fails the segments and returns false.
 fn unmark_clean(shared: &Shared, waking: &[Arc<Inner>]) -> bool {
     let _order_guard = shared.clean_markers.lock_order();
     let segments: Vec<SegmentUid> = waking.iter().map(|segment| segment.spec.uid).collect();
-    let result = shared.fences.unmark_clean(&segments);
+    let result = shared.fences.unmark_clean(&segments).and_then(|()| shared.fences.renew_limits(Instant::now()));
     for segment in waking {
         match &result {
             Ok(()) => {
@@ -221,9 +248,9 @@ fn unmark_clean(shared: &Shared, waking: &[Arc<Inner>]) -> bool {
                 (state.clean, state.in_flight) = (false, false);
             }
             Err(StoreError::DiskFull) => {
-                segment.fail_unwritten(&io::Error::from_raw_os_error(libc::ENOSPC), "removing the clean marker");
+                segment.fail_unwritten(&io::Error::from_raw_os_error(libc::ENOSPC), "updating the fence entry");
             }
-            Err(error) => segment.fail_unwritten(&io::Error::other(error.to_string()), "removing the clean marker"),
+            Err(error) => segment.fail_unwritten(&io::Error::other(error.to_string()), "updating the fence entry"),
         }
     }
     result.is_ok()

@@ -16,6 +16,7 @@ pub(crate) mod fences;
 pub(crate) mod raw_batches;
 
 use std::collections::{HashMap, HashSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use walrus_common::injected_bugs;
@@ -26,11 +27,13 @@ use walrus_common::platform::disk;
 use walrus_common::sim::fence_check;
 #[cfg(feature = "sim")]
 use walrus_common::sim::steps::Step;
-use walrus_common::types::{Epoch, SegmentUid};
+use walrus_common::types::{Durability, Epoch, SegmentUid};
 
 use self::fences::EntryKind;
+use self::fences::index_limits::Admission;
 use self::raw_batches::BatchError;
 use crate::segment::Inner;
+use crate::segment::state::State;
 use crate::{Observer, Recovered, Segment, SegmentSpec, Store, StoreError, recovery};
 
 /// How far segment recovery can trust the length of a fenced replica.
@@ -51,6 +54,8 @@ pub struct FencedReplica {
     pub bytes: u64,
     /// Whether acknowledged records past `length` may have been lost.
     pub certainty: Certainty,
+    /// If records may have been lost: an index that all of them are below, if one is known.
+    pub index_limit: Option<u64>,
 }
 
 impl Store {
@@ -126,8 +131,13 @@ impl Store {
 
     /// Registers segments that have not been opened yet.
     pub fn record_ahead(&self, segments: &[SegmentUid]) -> Result<(), StoreError> {
-        let all: Vec<(SegmentUid, EntryKind)> = segments.iter().map(|uid| (*uid, EntryKind::Plain)).collect();
-        self.running.shared.fences.register(&all)
+        self.running.shared.fences.register_ahead(segments)
+    }
+
+    /// Gives the replicas that are registered from now on an index limit; see [`FencedReplica::index_limit`]. Call it
+    /// only once no earlier release can open the directory, because it would write past the limits.
+    pub fn enable_index_limits(&self) {
+        self.running.shared.fences.enable_limits();
     }
 
     /// Returns the number of records in this node's file of a segment that is sealed at `count`. Blocks on I/O.
@@ -231,6 +241,21 @@ impl Inner {
         state.fence_epoch = state.fence_epoch.max(epoch);
     }
 
+    /// Returns true if `records` are within the replica's index limit. Otherwise they must not be written before
+    /// [`clean_marker::wake`] has renewed it.
+    pub(crate) fn admits(&self, state: &State, records: Range<u64>) -> bool {
+        // Spare the embedded log and the outputs of compaction the lookup. They have no fence entries.
+        let may_have_limit = state.registered || self.observer.is_some();
+        if !may_have_limit || self.spec.durability == Durability::Synced {
+            return true;
+        }
+        let admission = self.shared.fences.admit(&self.spec, records);
+        if admission == Admission::RenewSoon {
+            self.shared.clean_markers.request_renewal();
+        }
+        admission != Admission::Refused
+    }
+
     /// Blocks until every accepted batch has been written or dropped.
     pub(crate) fn drain(self: &Arc<Self>) {
         self.write_all_here();
@@ -256,11 +281,15 @@ impl Inner {
         // Corruption in the middle does not affect the length, but corruption at the end may hide further records.
         let end_is_intact = state.corrupt_ranges.last().is_none_or(|range| range.end < length);
         // A replica that is shorter than its clean marker has lost fsynced records.
-        let clean_length = self.shared.fences.get(self.spec.uid).and_then(|entry| entry.clean_length);
+        let entry = self.shared.fences.get(self.spec.uid);
+        let clean_length = entry.and_then(|entry| entry.clean_length);
         let matches_clean_marker = clean_length.is_none_or(|clean_length| clean_length <= length);
         let is_intact = !state.fsync_failed && state.failure.as_ref().is_none_or(StoreError::is_shortage);
         let complete = !suspect && is_intact && end_is_intact && matches_clean_marker;
         let certainty = if complete { Certainty::Exact } else { Certainty::AtLeast };
-        Ok(FencedReplica { length, bytes: state.durable_position, certainty })
+        // Synced writes ignore the limit. A limit below the length is outdated, because a later entry is corrupt.
+        let is_valid = |limit: &u64| !complete && self.spec.durability == Durability::PageCache && *limit >= length;
+        let index_limit = entry.and_then(|entry| entry.index_limit).filter(is_valid);
+        Ok(FencedReplica { length, bytes: state.durable_position, certainty, index_limit })
     }
 }

@@ -104,16 +104,18 @@ impl Inner {
         Ok(appended)
     }
 
-    /// Returns the file if an append of `bytes` may use a zero-copy write. The append must be large, the segment must
-    /// be unreplicated, and no earlier batch may be waiting.
-    pub(super) fn file_for_zero_copy(&self, state: &State, bytes: usize) -> Option<Arc<File>> {
+    /// Returns the file if `incoming` may use a zero-copy write. The append must be large, the segment must be
+    /// unreplicated, and neither this batch nor an earlier one may have to wait.
+    pub(super) fn file_for_zero_copy(&self, state: &State, incoming: Incoming<'_>) -> Option<Arc<File>> {
+        let bytes = incoming.bytes();
         let is_allowed = zero_copy::is_large_enough(bytes, &self.shared.pool)
             && self.spec.durability == Durability::PageCache
             && self.observer.is_none()
             && !state.in_flight
             && !state.clean
             && state.pending.is_empty()
-            && !self.shared.slow_writes.now();
+            && !self.shared.slow_writes.now()
+            && self.admits(state, state.next_index..state.next_index + incoming.count());
         let end = state.file_end() + (BATCH_HEADER_BYTES + bytes) as u64;
         is_allowed.then(|| preallocate::ready_file(self, state, end)).flatten()
     }
@@ -215,6 +217,16 @@ impl Inner {
         assert_eq!(end_index, first_unwritten, "invariant 1: segment {uid} must advance to its first unwritten record");
         assert_eq!(base_index, self.local_end(), "invariant 2: a batch of segment {uid} must start at the local end");
         debug_assert!(!state.clean, "segment {uid} was written while it had a clean marker");
+        debug_assert!(
+            self.spec.durability == Durability::Synced
+                || self
+                    .shared
+                    .fences
+                    .get(uid)
+                    .and_then(|entry| entry.index_limit)
+                    .is_none_or(|limit| end_index <= limit),
+            "invariant 9: segment {uid} was written past its index limit"
+        );
         let position = state.durable_position;
         state.index.record(base_index, position);
         state.durable_position = position + batch_bytes;

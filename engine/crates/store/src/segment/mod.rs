@@ -127,7 +127,7 @@ impl Segment {
     fn try_append_encoded(&self, incoming: Incoming<'_>) -> Result<Appended, StoreError> {
         let inner = &self.inner;
         let state = inner.lock_open_for(incoming.count())?;
-        if let Some(file) = inner.file_for_zero_copy(&state, incoming.bytes()) {
+        if let Some(file) = inner.file_for_zero_copy(&state, incoming) {
             inner.shared.pool.check_size(incoming.bytes())?;
             return Ok(zero_copy::write(inner, state, &file, incoming));
         }

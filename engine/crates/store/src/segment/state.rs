@@ -109,7 +109,7 @@ pub(crate) struct State {
     pub(crate) next_index: u64,
     /// The segment has been handed to the write queue.
     pub(crate) queued: bool,
-    /// A thread is writing a batch, creating the file or removing the clean marker. At most one does so at a time.
+    /// A thread is writing a batch, creating the file or updating the fence entry. At most one does so at a time.
     pub(crate) in_flight: bool,
     /// File position after the last durable batch.
     pub(crate) durable_position: u64,

@@ -150,6 +150,8 @@ on_every_backend!(
     an_empty_replica_registered_before_a_crash_survives_the_next_crash,
     a_segment_opened_after_a_crash_is_suspect_only_if_it_had_records,
     an_empty_fenced_replica_survives_a_crash_before_its_seal,
+    the_index_limit_covers_every_record_that_was_stored,
+    only_a_suspect_page_cache_replica_reports_its_index_limit,
     lists_and_records_follow_one_another,
     a_large_list_is_in_the_kernel_when_the_append_returns,
     lists_of_many_writers_are_dense_and_in_their_order,

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::*;
 use crate::replica::Certainty;
+use crate::replica::fences::index_limits::HEADROOM_MIN;
 
 const PARTITIONS: u64 = 100;
 
@@ -145,4 +146,56 @@ pub(super) fn an_empty_fenced_replica_survives_a_crash_before_its_seal(config: S
     assert_eq!(certainty(&store, &replica), Certainty::Exact);
     let store = after_a_crash(&config, store);
     assert_eq!(certainty(&store, &empty_replica(&store, 1)), Certainty::Exact);
+}
+
+/// Returns a registered segment that has an index limit.
+fn limited(store: &Store, spec: SegmentSpec) -> Segment {
+    store.enable_index_limits();
+    let segment = store.create(spec);
+    store.record_replicas(&[(segment.clone(), true)], Some(spec.uid)).unwrap();
+    segment
+}
+
+fn index_limit(store: &Store, segment: &Segment) -> u64 {
+    store.running.shared.fences.get(segment.spec().uid).unwrap().index_limit.unwrap()
+}
+
+pub(super) fn the_index_limit_covers_every_record_that_was_stored(config: StoreConfig) {
+    let store = Store::open(config.clone()).unwrap();
+    let segment = limited(&store, spec(1, Durability::PageCache));
+    // Empty records, in lists that are large enough for a zero-copy write.
+    let append_empty = |count: u64| {
+        let appended = segment.try_append_list(&vec![0; 4 * count as usize], count).unwrap();
+        segment.wait_local_end_blocking(appended.first_index + count).unwrap();
+        assert!(segment.local_end() <= index_limit(&store, &segment));
+    };
+    append_empty(HEADROOM_MIN / 2 + 1);
+    let deadline = Instant::now() + Duration::from_secs(20);
+    while index_limit(&store, &segment) == HEADROOM_MIN {
+        assert!(Instant::now() < deadline, "the limit is renewed before a write has to wait");
+        std::thread::yield_now();
+    }
+    append_empty(3 * HEADROOM_MIN);
+    let stored = segment.local_end();
+    segment_file(&store, segment.spec().uid).set_len(0).unwrap();
+
+    let store = after_a_crash(&config, store);
+    let fenced = fence(&store, &empty_replica(&store, 1), 100).unwrap();
+    assert_eq!((fenced.length, fenced.certainty), (0, Certainty::AtLeast));
+    assert!((stored..=stored + 4 * HEADROOM_MIN).contains(&fenced.index_limit.unwrap()), "{fenced:?}");
+}
+
+pub(super) fn only_a_suspect_page_cache_replica_reports_its_index_limit(config: StoreConfig) {
+    let store = Store::open(config).unwrap();
+    let reported = |partition, durability, suspect, limit| {
+        let segment = limited(&store, spec(partition, durability));
+        append_durably(&segment, 0..5);
+        let change = |entry: &mut format::FenceEntry| (entry.suspect, entry.index_limit) = (suspect, Some(limit));
+        store.running.shared.fences.record([segment.spec().uid], change).unwrap();
+        fence(&store, &segment, 100).unwrap().index_limit
+    };
+    assert_eq!(reported(1, Durability::PageCache, true, 5), Some(5));
+    assert_eq!(reported(2, Durability::PageCache, true, 4), None, "the limit is outdated");
+    assert_eq!(reported(3, Durability::PageCache, false, 5), None);
+    assert_eq!(reported(4, Durability::Synced, true, 5), None);
 }

@@ -257,13 +257,14 @@ fn prepare_as(segment: Arc<Inner>, caller: Caller) -> Option<Write> {
         if state.in_flight {
             return None;
         }
-        if state.clean && !state.pending.is_empty() {
+        let batch = state.pending.front()?;
+        if !segment.admits(&state, batch.base_index..batch.end_index()) || state.clean {
             state.in_flight = true;
             drop(state);
             return clean_marker::wake(segment);
         }
         let position = state.durable_position.max(DATA_START);
-        let file = preallocate::ready_file(&segment, &state, position + state.pending.front()?.total_bytes() as u64);
+        let file = preallocate::ready_file(&segment, &state, position + batch.total_bytes() as u64);
         if file.is_none() && caller == Caller::Request {
             state.queued = true;
             drop(state);

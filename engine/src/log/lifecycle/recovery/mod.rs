@@ -425,6 +425,7 @@ fn closing(recovery: &Recovery, end: End, bytes: u64, holders: Vec<Replica>) -> 
         count: end.count,
         bytes,
         possible_loss: end.possible_loss,
+        index_limit: end.index_limit,
         holders: Some(holders),
         next: Placement::default(),
         cursors: Vec::new(),

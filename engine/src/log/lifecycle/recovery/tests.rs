@@ -19,7 +19,8 @@ fn one_of_two(length: u64) -> State {
     let recoveries = Recoveries::default();
     let (_, mut state) = State::begin(&recoveries, recovery.clone()).unwrap();
     assert!(State::begin(&recoveries, recovery).is_none(), "only one recovery runs per epoch");
-    state.answers[0] = Some(FenceResult::Holds(FencedReplica { length, bytes: 0, certainty: Certainty::Exact }));
+    state.answers[0] =
+        Some(FenceResult::Holds(FencedReplica { length, bytes: 0, certainty: Certainty::Exact, index_limit: None }));
     state
 }
 
@@ -46,7 +47,7 @@ fn a_segment_with_records_waits_until_a_write_quorum_holds_them() {
 async fn recovery_waits_briefly_for_a_slow_replica() {
     let (mut state, mut tasks) = (one_of_two(5), JoinSet::new());
     state.tried[0] = true;
-    let end = End { count: 5, possible_loss: false };
+    let end = End { count: 5, possible_loss: false, index_limit: None };
     assert!(state.waits_for_others(end, &mut tasks));
     assert!(matches!(tasks.join_next().await, Some(Ok(TaskResult::Waited))));
     assert!(!state.waits_for_others(end, &mut tasks));
@@ -60,7 +61,12 @@ async fn recovery_waits_briefly_for_a_slow_replica() {
 fn recovery_does_not_wait_for_a_node_declared_dead() {
     let mut state = one_of_two(5);
     let uid = state.recovery.spec.uid;
-    state.answers[0] = Some(FenceResult::Holds(FencedReplica { length: 5, bytes: 0, certainty: Certainty::AtLeast }));
+    state.answers[0] = Some(FenceResult::Holds(FencedReplica {
+        length: 5,
+        bytes: 0,
+        certainty: Certainty::AtLeast,
+        index_limit: None,
+    }));
     assert_eq!(end(&state.answers, 2), None, "the other one may have more");
     let mut states = HashMap::from([(uid, state)]);
     skip_dead_nodes(&mut states, &[NodeId(3)]);
@@ -69,7 +75,7 @@ fn recovery_does_not_wait_for_a_node_declared_dead() {
     skip_dead_nodes(&mut states, &[NodeId(2)]);
     assert_eq!(end(&states[&uid].answers, 2), None, "a different node was declared dead");
     skip_dead_nodes(&mut states, &[NodeId(3)]);
-    assert_eq!(end(&states[&uid].answers, 2), Some(End { count: 5, possible_loss: true }));
+    assert_eq!(end(&states[&uid].answers, 2), Some(End { count: 5, possible_loss: true, index_limit: None }));
 }
 
 /// The only remaining replica is corrupt, and the other disk was replaced.
@@ -90,7 +96,8 @@ fn a_failing_write_back_does_not_block_the_partition_forever() {
 #[test]
 fn a_replica_that_cannot_be_completed_is_kept() {
     let mut state = one_of_two(5);
-    state.answers[1] = Some(FenceResult::Holds(FencedReplica { length: 3, bytes: 0, certainty: Certainty::Exact }));
+    state.answers[1] =
+        Some(FenceResult::Holds(FencedReplica { length: 3, bytes: 0, certainty: Certainty::Exact, index_limit: None }));
     let end = end(&state.answers, 2).expect("both have answered");
     let closing = close_without_quorum(&state, end);
     assert_eq!((closing.count, closing.holders), (5, Some(state.recovery.replicas)));

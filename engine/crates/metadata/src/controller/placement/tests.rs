@@ -130,6 +130,7 @@ fn closing(segment: SegmentAt) -> Closing {
         count: 1,
         bytes: 1,
         possible_loss: false,
+        index_limit: None,
         holders: None,
         next: Placement::default(),
         cursors: Vec::new(),

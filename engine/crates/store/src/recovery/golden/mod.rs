@@ -28,7 +28,9 @@ fn binary_structures() {
         header.seal(Crc::new()).to_vec()
     };
     let fence = |suspect, forgotten, clean_length| {
-        FenceEntry { uid, fence_epoch: epoch, complete_since: 5, suspect, clean_length, forgotten }.encode().to_vec()
+        FenceEntry { uid, fence_epoch: epoch, complete_since: 5, suspect, clean_length, index_limit: None, forgotten }
+            .encode()
+            .to_vec()
     };
     let round = RoundHeader { crc: 0, sequence: 5, length: 4, parts: 1, journal_id: 6 };
     let structures = [
@@ -44,4 +46,18 @@ fn binary_structures() {
         fence(false, true, Some(6)),
     ];
     golden::check_bytes(include_str!("level1/structures.hex"), structures);
+}
+
+#[test]
+fn fence_entry_with_an_index_limit() {
+    let entry = FenceEntry {
+        uid: SegmentUid { partition_id: PartitionId(2), number: 3 },
+        fence_epoch: Epoch(4),
+        complete_since: 5,
+        suspect: false,
+        clean_length: None,
+        index_limit: Some(7),
+        forgotten: false,
+    };
+    golden::check_bytes(include_str!("level3/fence.hex"), [entry.encode().to_vec()]);
 }

@@ -1,4 +1,4 @@
-//! The `fences` file, which stores the fence epoch, suspect flag and clean marker of each local replica.
+//! The `fences` file, which stores the fence epoch, suspect flag, clean marker and index limit of each local replica.
 //!
 //! A fence epoch must survive a restart. A replica that forgot it could accept a record from a stale leader, which
 //! would then acknowledge a record that the seal truncates. [`Fences::record`] therefore returns only after the change
@@ -9,11 +9,14 @@
 //! replica suspect, even one whose file has disappeared. For that reason the entry is written before the replica's
 //! first acknowledgement. Only replicas with a clean marker are exempt (see [`crate::replica::clean_marker`]).
 
+pub(crate) mod index_limits;
+
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use parking_lot::Mutex;
 use walrus_common::injected_bugs;
@@ -28,6 +31,7 @@ use walrus_common::sim::steps;
 use walrus_common::sim::steps::Step;
 use walrus_common::types::{Durability, Epoch, PartitionId, SegmentUid};
 
+use self::index_limits::Windows;
 use crate::StoreError;
 use crate::disk::stall_detector::StallDetector;
 use crate::format::FenceEntry;
@@ -57,6 +61,10 @@ pub(crate) struct Fences {
     entries: Entries,
     /// Held from reading an entry until its change is durable.
     inner: Mutex<Inner>,
+    /// Locked after `inner` and before `entries`, and never during I/O.
+    windows: Arc<Mutex<Windows>>,
+    /// New replicas get an index limit.
+    has_limits: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -70,6 +78,7 @@ struct Inner {
     end: u64,
     capacity: u64,
     entries: Entries,
+    windows: Arc<Mutex<Windows>>,
     /// Segments that this incarnation may have accepted records for on the strength of an existing entry.
     relied_on: HashSet<SegmentUid>,
     /// A write failed, so the file's contents are unknown until it is rewritten.
@@ -95,8 +104,9 @@ impl Fences {
             entry.complete_since = crashes;
         }
         let (entries, relied_on) = (Arc::new(Mutex::new(entries)), HashSet::new());
+        let windows = Arc::default();
         let mut inner =
-            Inner { path, disk, stamp, writes, file: None, end, capacity, entries, relied_on, failed: false };
+            Inner { path, disk, stamp, writes, file: None, end, capacity, entries, windows, relied_on, failed: false };
         if capacity > end {
             // Append in place, so that the node can start on a full disk.
             inner.file = Some(OpenOptions::new().read(true).write(true).open(&inner.path).map_err(failed)?);
@@ -107,7 +117,13 @@ impl Fences {
         } else {
             inner.rewrite().map_err(failed)?;
         }
-        Ok(Fences { crashes, entries: Arc::clone(&inner.entries), inner: Mutex::new(inner) })
+        Ok(Fences {
+            crashes,
+            entries: Arc::clone(&inner.entries),
+            windows: Arc::clone(&inner.windows),
+            has_limits: AtomicBool::new(false),
+            inner: Mutex::new(inner),
+        })
     }
 
     /// Returns the segment's entry, if it is registered.
@@ -145,6 +161,7 @@ impl Fences {
                 complete_since: self.crashes,
                 suspect: false,
                 clean_length: None,
+                index_limit: None,
                 forgotten: false,
             });
             change(&mut entry);
@@ -214,12 +231,25 @@ impl Fences {
         let kind: HashMap<SegmentUid, EntryKind> = segments.iter().copied().collect();
         self.record(segments.iter().map(|(uid, _)| *uid), |entry| {
             let kind = kind[&entry.uid];
+            // Only a new entry can get a limit, because it is unknown how much an older replica has acknowledged.
+            if self.get(entry.uid).is_none() {
+                entry.index_limit = self.first_limit();
+            }
             // `Fresh` keeps a clean marker that was written in the meantime. The first append removes it.
             let complete = self.is_complete(entry);
             if kind == EntryKind::Clean || (kind == EntryKind::Fresh && !complete) {
                 entry.complete_since = self.crashes;
                 entry.suspect = false;
                 entry.clean_length = (kind == EntryKind::Clean).then_some(0);
+            }
+        })
+    }
+
+    /// Ensures that each of these segments, whose predecessors have just been opened, has an entry.
+    pub(crate) fn register_ahead(&self, segments: &[SegmentUid]) -> Result<(), StoreError> {
+        self.record(segments.iter().copied(), |entry| {
+            if self.get(entry.uid).is_none() {
+                entry.index_limit = self.inherited_limit(entry.uid);
             }
         })
     }
@@ -273,6 +303,7 @@ impl Inner {
             steps::replica(disk::address(&self.disk), entry.uid, Step::Noted { settled: entry.clean_length.is_some() });
             if entry.forgotten {
                 self.entries.lock().remove(&entry.uid);
+                self.windows.lock().remove(entry.uid);
                 self.relied_on.remove(&entry.uid);
             } else {
                 self.entries.lock().insert(entry.uid, entry);
@@ -333,6 +364,7 @@ fn stamp_entry(stamp: u64) -> FenceEntry {
         complete_since: 0,
         suspect: false,
         clean_length: None,
+        index_limit: None,
         forgotten: false,
     }
 }
@@ -380,103 +412,4 @@ pub(crate) fn read(path: &Path) -> io::Result<StoredFences> {
 }
 
 #[cfg(test)]
-mod tests {
-    use walrus_common::platform::disk::RealDisk;
-
-    use super::*;
-
-    fn open(dir: &Path, crashes: u64) -> Fences {
-        let path = dir.join("fences");
-        let found = read(&path).unwrap();
-        Fences::open(path, found, 1, crashes, Arc::new(RealDisk), Arc::default()).unwrap()
-    }
-
-    fn uid(number: u64) -> SegmentUid {
-        SegmentUid { partition_id: PartitionId(1), number }
-    }
-
-    #[test]
-    fn fence_epochs_survive_restarts_and_a_full_file_is_compacted() {
-        let dir = tempfile::tempdir().unwrap();
-        let fences = open(dir.path(), 0);
-        // Write twice as many changes as the file holds, all to a few segments.
-        let rounds = 2 * CAPACITY_BYTES_MIN / FenceEntry::BYTES as u64 / 100;
-        for epoch in (1..=rounds).map(Epoch) {
-            fences.record((0..100).map(uid), |entry| entry.fence_epoch = epoch).unwrap();
-        }
-        fences.forget(&[uid(7)]).unwrap();
-        drop(fences);
-        let fences = open(dir.path(), 0);
-        assert_eq!(fences.get(uid(3)).unwrap().fence_epoch, Epoch(rounds));
-        assert!(fences.get(uid(7)).is_none());
-        assert_eq!(fs::metadata(dir.path().join("fences")).unwrap().len(), CAPACITY_BYTES_MIN);
-    }
-
-    #[test]
-    fn power_loss_makes_registered_replicas_suspect_until_they_are_cleared() {
-        let dir = tempfile::tempdir().unwrap();
-        let fences = open(dir.path(), 0);
-        fences.register(&[(uid(1), EntryKind::Fresh)]).unwrap();
-        assert!(!fences.suspect(uid(1), Durability::PageCache));
-        drop(fences);
-        let fences = open(dir.path(), 1);
-        assert!(fences.suspect(uid(1), Durability::PageCache));
-        assert!(!fences.suspect(uid(1), Durability::Synced), "a synced replica loses nothing in a power failure");
-        assert!(!fences.suspect(uid(2), Durability::PageCache), "it never acknowledged anything");
-        fences.clear_suspect([uid(1)]).unwrap();
-        fences.register(&[(uid(2), EntryKind::Fresh)]).unwrap();
-        assert!(!fences.suspect(uid(1), Durability::PageCache));
-        drop(fences);
-        assert!(open(dir.path(), 2).suspect(uid(2), Durability::PageCache));
-    }
-
-    #[test]
-    fn a_clean_marker_protects_a_replica_until_it_is_appended_to() {
-        let dir = tempfile::tempdir().unwrap();
-        let fences = open(dir.path(), 0);
-        fences.register(&[(uid(1), EntryKind::Fresh), (uid(2), EntryKind::Clean), (uid(3), EntryKind::Clean)]).unwrap();
-        fences.mark_clean(&[(uid(1), 7), (uid(9), 7)]).unwrap();
-        assert!(fences.get(uid(9)).is_none(), "an unregistered replica gets no marker");
-        fences.unmark_clean(&[uid(3)]).unwrap();
-        drop(fences);
-        let fences = open(dir.path(), 1);
-        let suspects = |fences: &Fences| [1, 2, 3].map(|number| fences.suspect(uid(number), Durability::PageCache));
-        assert_eq!(suspects(&fences), [false, false, true]);
-        fences.mark_clean(&[(uid(3), 7)]).unwrap();
-        fences.unmark_clean(&[uid(1)]).unwrap();
-        assert_eq!(suspects(&fences), [false, false, true], "a suspect replica gets no marker");
-        drop(fences);
-        assert_eq!(suspects(&open(dir.path(), 2)), [true, false, true]);
-    }
-
-    #[test]
-    fn a_torn_entry_is_skipped() {
-        let dir = tempfile::tempdir().unwrap();
-        let fences = open(dir.path(), 0);
-        fences.record([uid(1)], |entry| entry.fence_epoch = Epoch(4)).unwrap();
-        fences.record([uid(1)], |entry| entry.fence_epoch = Epoch(9)).unwrap();
-        drop(fences);
-        let file = OpenOptions::new().write(true).open(dir.path().join("fences")).unwrap();
-        // The first entry is the directory stamp.
-        std::os::unix::fs::FileExt::write_all_at(&file, &[0xaa; 10], 2 * 64 + 30).unwrap();
-        assert_eq!(open(dir.path(), 0).get(uid(1)).unwrap().fence_epoch, Epoch(4));
-    }
-
-    #[test]
-    fn a_failed_rewrite_is_retried() {
-        let dir = tempfile::tempdir().unwrap();
-        let fences = open(dir.path(), 0);
-        fences.record([uid(1)], |entry| entry.fence_epoch = Epoch(1)).unwrap();
-        fences.inner.lock().capacity = 0;
-        let in_the_way = dir.path().join("fences.spare");
-        fs::remove_file(&in_the_way).unwrap();
-        fs::create_dir(&in_the_way).unwrap();
-        assert!(fences.record([uid(2)], |entry| entry.fence_epoch = Epoch(2)).is_err());
-        assert!(fences.get(uid(2)).is_none(), "an entry that is not durable does not take effect");
-        fs::remove_dir(&in_the_way).unwrap();
-        fences.record([uid(2)], |entry| entry.fence_epoch = Epoch(2)).unwrap();
-        drop(fences);
-        let fences = open(dir.path(), 0);
-        assert_eq!([1, 2].map(|number| fences.get(uid(number)).unwrap().fence_epoch), [Epoch(1), Epoch(2)]);
-    }
-}
+mod tests;

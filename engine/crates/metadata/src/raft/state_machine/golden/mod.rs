@@ -11,7 +11,11 @@ use walrus_common::types::PartitionId;
 
 #[test]
 fn commands() {
-    golden::check::<Command>(concat!(include_str!("level1/commands.json"), include_str!("level2/commands.json")));
+    golden::check::<Command>(concat!(
+        include_str!("level1/commands.json"),
+        include_str!("level2/commands.json"),
+        include_str!("level3/index_limits.json")
+    ));
 }
 
 #[test]
