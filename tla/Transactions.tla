@@ -227,15 +227,17 @@ Verifies(w) ==
 
 Appends(p, entry, ended) == part' = [part EXCEPT ![p].log = Append(@, entry), ![p].ended = ended]
 
-\* A batch needs no verification if its producer has an open transaction with the same epoch.
+\* A batch may skip the verification if its producer has an open transaction with the same epoch. The code verifies
+\* such a transaction once more in each segment, to learn its transactional id.
 Receives(w) ==
     /\ w.segment = 0
     /\ LET open == {i \in Open(w.to) : part[w.to].log[i].epoch = w.epoch}
-       IN  IF open # {}
-           THEN /\ Appends(w.to, [part[w.to].log[Max(open)] EXCEPT !.t = w.t], part[w.to].ended)
-                /\ writes' = writes \ {w}
-           ELSE /\ writes' = (writes \ {w}) \cup {[w EXCEPT !.segment = part[w.to].segment]}
-                /\ UNCHANGED part
+       IN  \/ /\ open # {}
+              /\ Appends(w.to, [part[w.to].log[Max(open)] EXCEPT !.t = w.t], part[w.to].ended)
+              /\ writes' = writes \ {w}
+           \/ /\ open = {} \/ part[w.to].segment > 1
+              /\ writes' = (writes \ {w}) \cup {[w EXCEPT !.segment = part[w.to].segment]}
+              /\ UNCHANGED part
     /\ UNCHANGED <<client, requests, responses, coordinator, markers, told, used>>
 
 StillHolds(w) == w.segment = part[w.to].segment /\ w.n > part[w.to].ended

@@ -245,7 +245,13 @@ impl PartitionWrite<'_> {
                 }
                 Err(Blocked::Pool) => broker.log.wait_for_write_buffer().await,
                 Err(Blocked::Throttled) => broker.log.store.wait_for_writeback().await,
-                Err(Blocked::RollingOver | Blocked::OtherSegment | Blocked::NoLease | Blocked::UnknownProducers) => {
+                Err(
+                    Blocked::RollingOver
+                    | Blocked::OtherSegment
+                    | Blocked::NoLease
+                    | Blocked::UnknownProducers
+                    | Blocked::UnknownTransactions,
+                ) => {
                     return Step::Wait;
                 }
                 Err(Blocked::Elsewhere(node_id)) => return Step::Send(node_id),

@@ -49,6 +49,7 @@ use walrus_store::Store;
 use self::backlog::Backlog;
 use self::balance::Balance;
 use self::partition::Partition;
+use self::partition::name_hash::NameHasher;
 use self::partition::producer_budget::ProducerBudget;
 use self::partition::reader::ReadBudget;
 use self::partition::registry::PartitionRegistry;
@@ -80,6 +81,8 @@ pub struct Log {
     pub partitions: Arc<PartitionRegistry>,
     /// Bounds the memory of the partitions' producer tables.
     pub producer_budget: ProducerBudget,
+    /// Hashes the names of users and transactional ids for the partitions' tables.
+    pub names: NameHasher,
     /// The local replicas of unsealed segments.
     pub replicas: Arc<LocalReplicas>,
     /// The replicated segments that this node leads.
@@ -120,6 +123,7 @@ impl Log {
         let me = Replica { node_id: config.node_id, disk_id: format!("{:032x}", store.disk_id()) };
         Log {
             producer_budget: ProducerBudget::new(config.producer_state_bytes),
+            names: NameHasher::default(),
             config,
             replicas: Arc::new(LocalReplicas::new(store.clone(), Arc::clone(&partitions), me)),
             store,

@@ -216,7 +216,7 @@ mod tests {
     use walrus_common::types::TopicSettings;
 
     use super::*;
-    use crate::log::append::Payload;
+    use crate::log::append::{BatchOptions, Payload};
     use crate::node::test_nodes::{Running, eventually};
 
     /// Appends a record that fills a time block by itself.
@@ -226,7 +226,7 @@ mod tests {
         let bytes = kafka::from_payloads(&list, 1, Offset(0), time_ms as u64);
         let batch = kafka::RecordBatch::parse(&bytes).expect("a valid batch");
         let (log, _runtime) = (node.log(), node.runtime.enter());
-        let payload = Payload::Batch { batch, is_behind: false, acks_all: true };
+        let payload = Payload::Batch { batch, options: BatchOptions::INTERNAL };
         let accepted = eventually("the partition is writable", || log.append(partition, payload).ok());
         assert_eq!(node.runtime.block_on(accepted.outcome(log, partition)).rejection, None);
     }

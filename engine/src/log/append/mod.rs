@@ -8,16 +8,17 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::records::Records;
 use walrus_common::records::kafka::{ProducerSequence, RecordBatch};
 use walrus_common::types::{NodeId, Offset};
 use walrus_metadata::state::{AppendRules, SegmentAt};
+use walrus_security::acl::ResourceType;
 use walrus_store::{Role, Segment, SplitPolicy, StoreError};
 
 use super::Log;
 use super::lifecycle::rollover;
+use super::partition::name_hash::NameHash;
 use super::partition::producer_state::BatchStatus;
 use super::partition::{AppendState, Partition};
 use crate::error::{BrokerError, ErrorKind};
@@ -36,10 +37,24 @@ pub enum Payload<'a> {
     List(Records<'a>),
     /// A Kafka record batch. All records are appended or none. A duplicate of an idempotent batch gets the offsets of
     /// the original.
-    ///
-    /// `is_behind` means that an earlier batch of this producer was rejected and will be retried, so this batch must
-    /// not be mistaken for the producer's first. `acks_all` is false if the producer waives `min.insync.replicas`.
-    Batch { batch: RecordBatch<'a>, is_behind: bool, acks_all: bool },
+    Batch { batch: RecordBatch<'a>, options: BatchOptions },
+}
+
+/// What the leader must know about the request that carries a Kafka record batch.
+#[derive(Clone, Copy)]
+pub struct BatchOptions {
+    /// An earlier batch of this producer was rejected and will be retried, so this batch must not be mistaken for the
+    /// producer's first.
+    pub is_behind: bool,
+    /// False if the producer waives `min.insync.replicas`.
+    pub acks_all: bool,
+    /// The user who sent the batch, or `None` in open mode.
+    pub user: Option<NameHash>,
+}
+
+impl BatchOptions {
+    /// The options of a batch that the broker has built itself.
+    pub const INTERNAL: BatchOptions = BatchOptions { is_behind: false, acks_all: true, user: None };
 }
 
 impl Payload<'_> {
@@ -155,6 +170,8 @@ pub enum Blocked {
     NoLease,
     /// The producer state is not loaded: call [`crate::log::lifecycle::producer_replay::load`], then try again.
     UnknownProducers,
+    /// The open transactions are not known: call [`crate::log::transactions::last_stable_offset`], then try again.
+    UnknownTransactions,
     /// The node with this id leads the partition.
     Elsewhere(NodeId),
     /// The open segment is not the one that the caller named.
@@ -176,16 +193,17 @@ impl From<BrokerError> for Blocked {
 impl Log {
     /// Appends records to a partition, and starts a rollover if they fill the segment.
     pub fn append(self: &Arc<Self>, partition: &Arc<Partition>, payload: Payload<'_>) -> Result<Accepted, Blocked> {
-        if let Payload::Batch { batch, is_behind, acks_all } = payload
+        if let Payload::Batch { batch, options } = payload
             && let Some(stamp) = batch.stamp
         {
             assert!(!batch.is_transactional(), "a transactional batch must be verified");
-            return append_idempotent(self, partition, batch, stamp, is_behind, acks_all, |target| {
-                transactional::check_outside_transaction(partition, stamp.producer_id)?;
+            return append_idempotent(self, partition, batch, stamp, options, |target| {
+                transactional::check_outside_transaction(partition, &target, stamp.producer_id, options)?;
                 append_to(self, partition, target, payload)
             });
         }
-        let target = open_segment(self, partition, !matches!(payload, Payload::Batch { acks_all: false, .. }))?;
+        let acks_all = !matches!(payload, Payload::Batch { options, .. } if !options.acks_all);
+        let target = open_segment(self, partition, acks_all)?;
         let spec = target.segment.spec();
         if matches!(payload, Payload::Forwarded { at, .. } if at != SegmentAt { uid: spec.uid, epoch: spec.epoch }) {
             return Err(Blocked::OtherSegment);
@@ -204,7 +222,7 @@ impl Log {
         if target.segment.spec().uid.number != number {
             return Err(Blocked::OtherSegment);
         }
-        append_to(self, partition, target, Payload::Batch { batch, is_behind: false, acks_all: true })
+        append_to(self, partition, target, Payload::Batch { batch, options: BatchOptions::INTERNAL })
     }
 
     /// Waits until a write buffer is free or a short timeout expires. Retry the append in either case, because another
@@ -220,8 +238,7 @@ fn append_idempotent<E: From<Blocked>>(
     partition: &Arc<Partition>,
     batch: RecordBatch<'_>,
     stamp: ProducerSequence,
-    is_behind: bool,
-    acks_all: bool,
+    BatchOptions { is_behind, acks_all, user }: BatchOptions,
     append: impl FnOnce(Target) -> Result<Accepted, E>,
 ) -> Result<Accepted, E> {
     // Hold the lock until the batch is recorded: a retry may arrive on another connection.
@@ -239,8 +256,19 @@ fn append_idempotent<E: From<Blocked>>(
         let text = "an earlier batch was rejected and must be retried first";
         Err(Blocked::Rejected(BrokerError::new(ErrorKind::NotReady, text)).into())
     };
-    let status = match producers.classify(&stamp) {
-        Ok(BatchStatus::New) if is_behind && !producers.knows(&stamp) => return too_early(),
+    let is_foreign = producers.is_foreign(stamp.producer_id, user);
+    let classified = if !is_foreign {
+        producers.classify(&stamp)
+    } else if batch.is_transactional() {
+        // `append` succeeds only if the coordinator confirms that the producer id is this sender's. The other user's
+        // sequence numbers must then not make the batch look like a duplicate.
+        Ok(BatchStatus::New)
+    } else {
+        let text = format!("producer id {} is used by another user; create a new producer", stamp.producer_id);
+        Err(BrokerError::new(ErrorKind::Forbidden(ResourceType::Topic), text))
+    };
+    let status = match classified {
+        Ok(BatchStatus::New) if is_behind && (is_foreign || !producers.knows(&stamp)) => return too_early(),
         Err(rejection) if is_behind && rejection.kind == ErrorKind::OutOfOrderSequence => return too_early(),
         Ok(status) => status,
         // Another leader may have stored the missing batches. Sequence errors are fatal, so only a current leader may
@@ -263,7 +291,7 @@ fn append_idempotent<E: From<Blocked>>(
         }
         BatchStatus::New => {
             let accepted = append(target)?;
-            let is_added = producers.record(stamp, accepted.first_offset(), accepted.count, Instant::now());
+            let is_added = producers.record_from(user, stamp, accepted.first_offset(), accepted.count);
             drop(producers);
             log.producer_budget.charge(usize::from(is_added), &log.partitions);
             Ok(accepted)

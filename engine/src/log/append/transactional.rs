@@ -8,11 +8,12 @@ use walrus_common::platform::clock::now_ms;
 use walrus_common::records::kafka::{Decision, Producer, RecordBatch};
 use walrus_metadata::state::SegmentAt;
 
-use super::{Accepted, Blocked, Payload, Target, append_idempotent, append_to, open_segment};
+use super::{Accepted, BatchOptions, Blocked, Payload, Target, append_idempotent, append_to, open_segment};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
 use crate::log::lifecycle::rollover;
 use crate::log::partition::Partition;
+use crate::log::partition::name_hash::NameHash;
 use crate::log::partition::transactions::{TransactionNumber, Writes};
 
 /// Maximum number of open transactions per partition.
@@ -38,7 +39,7 @@ pub enum TransactionBlocked {
     Append(Blocked),
     /// The open transactions are not known: the partition must be prepared first.
     Unprepared,
-    /// The batch would open a transaction: call [`crate::log::transactions::verify_writes`], then try again.
+    /// The segment has no batch of this transaction: call [`crate::log::transactions::verify_writes`], then try again.
     Unverified,
 }
 
@@ -50,20 +51,21 @@ impl From<Blocked> for TransactionBlocked {
 
 impl Log {
     /// Like [`Log::append`], for a transactional batch. A duplicate is recognized even if its transaction is over.
+    /// `transactional_id` is the one that the request was authorized for, and that `verified` is about.
     pub fn append_transactional(
         self: &Arc<Self>,
         partition: &Arc<Partition>,
         batch: RecordBatch<'_>,
+        transactional_id: NameHash,
         verified: Option<Verified>,
-        is_behind: bool,
-        acks_all: bool,
+        options: BatchOptions,
     ) -> Result<Accepted, TransactionBlocked> {
         let stamp = batch.stamp.expect("a transactional batch was parsed with a sequence number");
         let producer = Producer { id: stamp.producer_id, epoch: stamp.epoch };
-        append_idempotent(self, partition, batch, stamp, is_behind, acks_all, |target| {
+        append_idempotent(self, partition, batch, stamp, options, |target| {
             let mut writes = lock_writes(partition, &target)?;
-            let payload = Payload::Batch { batch, is_behind, acks_all };
-            if writes.open_epoch(producer.id) == Some(producer.epoch) {
+            let payload = Payload::Batch { batch, options };
+            if writes.is_verified(producer, transactional_id) {
                 return Ok(append_to(self, partition, target, payload)?);
             }
             let holds = |verified: &Verified| {
@@ -72,7 +74,7 @@ impl Log {
             let number = verified.filter(holds).ok_or(TransactionBlocked::Unverified)?.number;
             check_first_batch(&writes, producer, number).map_err(Blocked::Rejected)?;
             let accepted = append_to(self, partition, target, payload)?;
-            writes.record_first_batch(producer, number);
+            writes.record_first_batch(producer, transactional_id, number);
             roll_over_if_full(self, partition, &mut writes, &accepted);
             Ok(accepted)
         })
@@ -106,7 +108,7 @@ impl Log {
         }
         let mut buffer = Vec::new();
         let batch = RecordBatch::marker(producer, decision, now_ms(), &mut buffer);
-        let accepted = append_to(self, partition, target, Payload::Batch { batch, is_behind: false, acks_all: true })?;
+        let accepted = append_to(self, partition, target, Payload::Batch { batch, options: BatchOptions::INTERNAL })?;
         writes.record_marker(producer.id, number, decision);
         roll_over_if_full(self, partition, &mut writes, &accepted);
         Ok(accepted)
@@ -114,11 +116,25 @@ impl Log {
 }
 
 /// Rejects a batch without the transactional flag while its producer has a transaction open, as Kafka does.
-pub(super) fn check_outside_transaction(partition: &Partition, producer_id: i64) -> Result<(), BrokerError> {
-    if partition.used_transactions().is_some_and(|state| state.writes().open_epoch(producer_id).is_some()) {
-        return Err(invalid_state(format!("producer {producer_id} must end its transaction before other writes")));
+pub(super) fn check_outside_transaction(
+    partition: &Partition,
+    target: &Target,
+    producer_id: i64,
+    options: BatchOptions,
+) -> Result<(), Blocked> {
+    if !partition.is_transactional() {
+        return Ok(());
     }
-    Ok(())
+    match lock_writes(partition, target) {
+        Ok(writes) if writes.open_epoch(producer_id).is_some() => {
+            Err(invalid_state(format!("producer {producer_id} must end its transaction before other writes")).into())
+        }
+        Err(TransactionBlocked::Append(blocked)) => Err(blocked),
+        // Another user could otherwise slip a batch in after each rollover. In open mode the check only catches a
+        // faulty client, which is not worth making plain writes depend on the indexes of earlier segments.
+        Err(_) if options.user.is_some() => Err(Blocked::UnknownTransactions),
+        _ => Ok(()),
+    }
 }
 
 /// Locks the table of the target's segment.
@@ -140,15 +156,17 @@ fn check_first_batch(writes: &Writes, producer: Producer, number: TransactionNum
     if writes.has_ended(id, number) && !injected_bugs::is_on(Bug::BatchAfterMarker) {
         return Err(invalid_state(format!("the transaction of producer {id} ended before the batch was stored")));
     }
-    // The coordinator has lost track of that transaction. The marker of this one would decide its records too.
-    if let Some(epoch) = writes.open_epoch(id) {
-        return Err(invalid_state(format!("producer {id} has an orphaned transaction with epoch {epoch}; abort it")));
+    match writes.open_epoch(id) {
+        // The coordinator has lost track of that transaction. The marker of this one would decide its records too.
+        Some(epoch) if epoch != producer.epoch => {
+            Err(invalid_state(format!("producer {id} has an orphaned transaction with epoch {epoch}; abort it")))
+        }
+        None if writes.open_count() >= OPEN_MAX => {
+            let text = format!("the partition has {OPEN_MAX} open transactions; nothing was stored, try again");
+            Err(BrokerError::new(ErrorKind::Overloaded, text))
+        }
+        _ => Ok(()),
     }
-    if writes.open_count() >= OPEN_MAX {
-        let text = format!("the partition has {OPEN_MAX} open transactions; nothing was stored, try again");
-        return Err(BrokerError::new(ErrorKind::Overloaded, text));
-    }
-    Ok(())
 }
 
 fn check_open(writes: &Writes, Producer { id, epoch }: Producer) -> Result<(), BrokerError> {

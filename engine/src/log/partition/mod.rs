@@ -2,6 +2,7 @@
 
 pub mod cursors;
 pub mod index_cache;
+pub mod name_hash;
 pub mod producer_budget;
 pub mod producer_state;
 pub mod read_ahead;

@@ -11,6 +11,10 @@
 //!
 //! The exception is a producer that is evicted between two batches in flight and then retries the first. It cannot be
 //! distinguished from a new producer whose first batch was never stored, so success would acknowledge a lost batch.
+//!
+//! Every reader of a topic can see its producer ids. A user who wrote under another's id would take that producer's
+//! next sequence number, whose batch would then be acknowledged as a duplicate. The leader therefore remembers who
+//! wrote each producer's last batch. The log does not record that, so a new leader learns it from the next batch.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,6 +23,7 @@ use tokio::time::Instant;
 use walrus_common::records::kafka::{self, BATCHES_IN_FLIGHT_MAX, ProducerSequence};
 use walrus_common::types::Offset;
 
+use super::name_hash::NameHash;
 use crate::error::{BrokerError, ErrorKind};
 
 /// Number of batches remembered per producer.
@@ -55,6 +60,8 @@ struct Producer {
     is_truncated: bool,
     /// When its last batch was written; an estimate if the batch was read from the log.
     used: Instant,
+    /// Who wrote its last batch. Unknown in open mode, and if the batch was read from the log.
+    user: Option<NameHash>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -66,7 +73,7 @@ struct StoredBatch {
 
 impl Producer {
     fn new(epoch: i16, is_truncated: bool, used: Instant) -> Self {
-        Producer { epoch, batches: Default::default(), len: 0, may_skip: false, is_truncated, used }
+        Producer { epoch, batches: Default::default(), len: 0, may_skip: false, is_truncated, used, user: None }
     }
 
     fn batches(&self) -> &[StoredBatch] {
@@ -183,9 +190,28 @@ impl Producers {
             **producer = new();
         }
         producer.push(StoredBatch { first: stamp.first, last: stamp.last, offset });
-        (producer.may_skip, producer.used) = (false, written);
+        producer.may_skip = false;
+        producer.used = written;
+        producer.user = None;
         self.end = offset + count;
         self.by_id.len() > before
+    }
+
+    /// Returns true if the last batch with this producer id is known to come from a user other than `user`.
+    pub fn is_foreign(&self, producer_id: i64, user: Option<NameHash>) -> bool {
+        user.is_some_and(|user| self.by_id.get(&producer_id).and_then(|known| known.user).is_some_and(|it| it != user))
+    }
+
+    /// Like [`Producers::record`], for a batch that `user` has just written. Forgets the batches of any other user.
+    pub fn record_from(&mut self, user: Option<NameHash>, stamp: ProducerSequence, offset: Offset, count: u64) -> bool {
+        if self.is_foreign(stamp.producer_id, user) {
+            self.by_id.remove(&stamp.producer_id);
+        }
+        let is_added = self.record(stamp, offset, count, Instant::now());
+        if user.is_some() {
+            self.by_id.get_mut(&stamp.producer_id).expect("the batch was just recorded").user = user;
+        }
+        is_added
     }
 
     /// Records a gap in the log. Retries of the remaining batches are still detected, and producers may skip the

@@ -7,6 +7,9 @@
 //! *Invariant:* a verified batch of transaction `n` is never appended after the marker of `n` in the same segment, and
 //! a marker of `n` never after a batch of a later transaction. Verifications and marker requests each name one segment,
 //! so [`Writes`] needs to remember only that segment.
+//!
+//! *Invariant:* a batch joins a transaction only if the coordinator has confirmed, for this segment, that its producer
+//! id belongs to the transactional id of its request. ACLs protect transactional ids, whereas producer ids are public.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,6 +23,7 @@ use walrus_common::records::kafka::{Decision, Producer};
 use walrus_common::types::Offset;
 use walrus_store::TransactionIndex;
 
+use super::name_hash::NameHash;
 use super::{Chain, Partition};
 use crate::memory::{MemoryBudget, Reservation};
 
@@ -58,14 +62,22 @@ pub struct ChainId {
 #[derive(Default)]
 pub struct Writes {
     segment: u64,
-    /// The epoch of each open transaction by producer id, or `None` until the inherited ones are known.
-    open: Option<BTreeMap<i64, i16>>,
+    /// The open transactions by producer id, or `None` until the inherited ones are known.
+    open: Option<BTreeMap<i64, Open>>,
     /// For each producer id, all transactions with a lower number are over.
     ended_below: BTreeMap<i64, TransactionNumber>,
     /// Number of aborted transactions, each of which stays in the segment's index.
     aborts: usize,
     /// The memory for the entries beyond the partition's share.
     loans: Vec<Reservation>,
+}
+
+/// An open transaction in [`Writes`].
+#[derive(PartialEq, Eq)]
+struct Open {
+    epoch: i16,
+    /// Unknown until the transaction has a batch in this segment, because batches do not carry it.
+    transactional_id: Option<NameHash>,
 }
 
 impl TransactionState {
@@ -110,8 +122,9 @@ impl Writes {
     pub fn follow(&mut self, chain: &Chain, state: &TransactionState) -> bool {
         self.advance_to(chain.last().number);
         if self.open.is_none() {
-            let epochs = |open: Arc<OpenTransactions>| open.iter().map(|(id, (epoch, _))| (*id, *epoch)).collect();
-            self.open = state.inherited(chain).map(epochs);
+            self.open = state.inherited(chain).map(|inherited| {
+                inherited.iter().map(|(&id, &(epoch, _))| (id, Open { epoch, transactional_id: None })).collect()
+            });
         }
         self.open.is_some()
     }
@@ -123,7 +136,13 @@ impl Writes {
 
     /// Returns the epoch of the producer's open transaction.
     pub fn open_epoch(&self, producer_id: i64) -> Option<i16> {
-        self.open.as_ref()?.get(&producer_id).copied()
+        self.open.as_ref()?.get(&producer_id).map(|open| open.epoch)
+    }
+
+    /// Returns true if the producer's open transaction has been verified for this transactional id.
+    pub fn is_verified(&self, producer: Producer, transactional_id: NameHash) -> bool {
+        let verified = Open { epoch: producer.epoch, transactional_id: Some(transactional_id) };
+        self.open.as_ref().and_then(|open| open.get(&producer.id)) == Some(&verified)
     }
 
     /// Returns the number of open transactions.
@@ -150,9 +169,10 @@ impl Writes {
         self.ended_below.get(&producer_id).is_some_and(|ended_below| number < *ended_below)
     }
 
-    /// Records the first batch of a transaction.
-    pub fn record_first_batch(&mut self, producer: Producer, number: TransactionNumber) {
-        self.open.as_mut().expect("the table was checked before the append").insert(producer.id, producer.epoch);
+    /// Records the first batch that a transaction has in the segment.
+    pub fn record_first_batch(&mut self, producer: Producer, transactional_id: NameHash, number: TransactionNumber) {
+        let open = Open { epoch: producer.epoch, transactional_id: Some(transactional_id) };
+        self.open.as_mut().expect("the table was checked before the append").insert(producer.id, open);
         self.ended_below.insert(producer.id, number);
     }
 
@@ -219,13 +239,15 @@ pub fn try_last_stable_offset(partition: &Partition) -> Option<Offset> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::log::partition::name_hash::NameHasher;
 
     #[test]
     fn only_producers_and_aborts_use_up_a_segment() {
         let spare = Arc::new(MemoryBudget::new(0, ENTRIES_PER_LOAN * ENTRY_BYTES));
         let mut writes = Writes { open: Some(BTreeMap::new()), ..Writes::default() };
+        let id = NameHasher::default().hash("x");
         let mut fits = |decision, number| {
-            writes.record_first_batch(Producer { id: 7, epoch: 0 }, TransactionNumber(number));
+            writes.record_first_batch(Producer { id: 7, epoch: 0 }, id, TransactionNumber(number));
             writes.record_marker(7, Some(TransactionNumber(number)), decision);
             writes.has_room(10, &spare)
         };

@@ -290,7 +290,11 @@ impl<S: StateMachine> StateLog<S> {
         match blocked {
             Blocked::Pool => self.log.wait_for_write_buffer().await,
             Blocked::Throttled => self.log.store.wait_for_writeback().await,
-            Blocked::RollingOver | Blocked::OtherSegment | Blocked::NoLease | Blocked::UnknownProducers => {
+            Blocked::RollingOver
+            | Blocked::OtherSegment
+            | Blocked::NoLease
+            | Blocked::UnknownProducers
+            | Blocked::UnknownTransactions => {
                 tokio::time::sleep(RETRY_DELAY).await;
                 self.wait_writable().await?;
             }

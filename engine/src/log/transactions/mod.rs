@@ -74,7 +74,7 @@ async fn make_transactional(log: &Arc<Log>, partitions: &[&Arc<Partition>]) -> R
 }
 
 /// Prepares partitions for a producer's transactional batches, and asks the coordinator about those in which the
-/// producer has no open transaction. Returns a result for each of the latter.
+/// producer has no open transaction that is verified for `transactional_id`. Returns a result for each of the latter.
 pub async fn verify_writes(
     log: &Arc<Log>,
     transactional_id: &str,
@@ -82,12 +82,12 @@ pub async fn verify_writes(
     partitions: &[Arc<Partition>],
 ) -> Result<Vec<(PartitionId, Result<Verified, VerifyError>)>, BrokerError> {
     prepare(log, partitions).await?;
+    let id = log.names.hash(transactional_id);
     let unverified = partitions.iter().filter_map(|partition| {
         let state = partition.used_transactions()?;
         let mut writes = state.writes();
-        let is_open =
-            writes.follow(&partition.chain(), state) && writes.open_epoch(producer.id) == Some(producer.epoch);
-        (!is_open).then(|| (partition.id, writes.segment()))
+        let is_verified = writes.follow(&partition.chain(), state) && writes.is_verified(producer, id);
+        (!is_verified).then(|| (partition.id, writes.segment()))
     });
     // The segments are read before the coordinator is asked.
     let segments: BTreeMap<PartitionId, u64> = unverified.collect();

@@ -8,7 +8,7 @@ use walrus_testkit::frames;
 
 use super::*;
 use crate::broker::topics;
-use crate::log::append::Blocked;
+use crate::log::append::{BatchOptions, Blocked};
 use crate::node::test_nodes::{RECORDS, Running, eventually};
 
 const P: Producer = Producer { id: 7, epoch: 0 };
@@ -60,7 +60,8 @@ impl Cluster {
         let (node, partition) = self.leader();
         let offset = node.runtime.block_on(async {
             let batch = RecordBatch::parse(&bytes).expect("a valid batch");
-            let accepted = node.log().append_transactional(&partition, batch, verified, false, true)?;
+            let id = node.log().names.hash("x");
+            let accepted = node.log().append_transactional(&partition, batch, id, verified, BatchOptions::INTERNAL)?;
             assert_eq!(accepted.outcome(node.log(), &partition).await.rejection, None);
             Ok::<_, TransactionBlocked>(accepted.first_offset().0)
         })?;
@@ -156,7 +157,17 @@ fn a_delayed_marker_does_not_end_the_next_transaction() {
     assert_eq!((cluster.write(P, 2), cluster.send(delayed), cluster.ends()), (2, true, (2, 3)));
     cluster.roll_over();
     assert_eq!((cluster.send(delayed), cluster.ends()), (false, (2, 3)));
-    assert_eq!(cluster.try_write(P, None).ok(), Some(3), "an open transaction needs no verification");
+}
+
+#[test]
+fn a_transaction_is_verified_once_per_segment() {
+    let mut cluster = Cluster::start(1, "");
+    for first in [0, 2] {
+        assert!(matches!(cluster.try_write(P, None), Err(TransactionBlocked::Unverified)));
+        assert_eq!(cluster.write(P, 1), first);
+        assert_eq!(cluster.try_write(P, None).ok(), Some(first + 1));
+        cluster.roll_over();
+    }
 }
 
 /// Each new leader has to fetch the indexes, and no node has all records.

@@ -33,6 +33,7 @@ use crate::error::BrokerError;
 use crate::log::append::Blocked;
 use crate::log::lifecycle::producer_replay::load;
 use crate::log::partition::Partition;
+use crate::log::transactions::last_stable_offset;
 
 /// Delay before retrying when a memory budget is exhausted.
 const MEMORY_PAUSE: Duration = Duration::from_millis(10);
@@ -396,6 +397,10 @@ impl<O: PendingResponses> Channel<O> {
             Blocked::UnknownProducers => {
                 let (broker, partition) = (Arc::clone(&self.broker), Arc::clone(partition));
                 self.send_while(Box::pin(async move { load(&broker.log, &partition).await })).await
+            }
+            Blocked::UnknownTransactions => {
+                let log = Arc::clone(&self.broker.log);
+                Ok(self.send_while(Box::pin(last_stable_offset(&log, partition))).await?.map(drop))
             }
             // The caller forwards the append, so there is nothing to wait for.
             Blocked::Elsewhere(_) => Ok(Ok(())),

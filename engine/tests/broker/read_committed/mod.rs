@@ -5,6 +5,7 @@ pub mod cli;
 mod offsets;
 mod records;
 
+use bytes::Bytes;
 use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
 use kafka_protocol::messages::{
     AddPartitionsToTxnRequest, DescribeTransactionsRequest, EndTxnRequest, FindCoordinatorRequest,
@@ -31,8 +32,18 @@ fn start(segment_entries: u64) -> TestBroker {
 }
 
 /// Repeats a request while its error code says that a coordinator or a leader is not ready. Returns the last code.
-fn retry(mut request: impl FnMut() -> i16) -> i16 {
+pub fn retry(mut request: impl FnMut() -> i16) -> i16 {
     eventually("the broker is ready", || Some(request()).filter(|code| ![6, 14, 15, 16, 19, 51].contains(code)))
+}
+
+/// Like [`idempotent_batch`], for a transaction.
+pub fn transactional_batch(values: &[&str], producer: (i64, i16, i32)) -> Bytes {
+    let mut batch = idempotent_batch(values, producer).to_vec();
+    // Set the transactional attribute, which the checksum covers.
+    batch[22] |= 1 << 4;
+    let crc = crc_fast::crc32_iscsi(&batch[21..]);
+    batch[17..21].copy_from_slice(&crc.to_be_bytes());
+    batch.into()
 }
 
 /// A transactional producer that writes to partition 0 of [`TOPIC`].
@@ -71,12 +82,8 @@ impl Producer {
             client.call(&add, 3).results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code
         });
         assert_eq!(added, 0);
-        let mut batch = idempotent_batch(values, (self.id, self.epoch, self.sequence)).to_vec();
-        // Set the transactional attribute, which the checksum covers.
-        batch[22] |= 1 << 4;
-        let crc = crc_fast::crc32_iscsi(&batch[21..]);
-        batch[17..21].copy_from_slice(&crc.to_be_bytes());
-        let produce = produce_request(TOPIC, batch.into(), -1).with_transactional_id(Some(self.name.clone()));
+        let batch = transactional_batch(values, (self.id, self.epoch, self.sequence));
+        let produce = produce_request(TOPIC, batch, -1).with_transactional_id(Some(self.name.clone()));
         assert_eq!(retry(|| client.call(&produce, 7).responses[0].partition_responses[0].error_code), 0);
         self.sequence += values.len() as i32;
         self

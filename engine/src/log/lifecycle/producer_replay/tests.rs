@@ -9,7 +9,7 @@ use walrus_testkit::frames;
 
 use super::*;
 use crate::broker::topics;
-use crate::log::append::Payload;
+use crate::log::append::{BatchOptions, Payload};
 use crate::node::test_nodes::{RECORDS, Running, eventually};
 
 /// Position of the error code in a `Produce` response for one partition of a topic with a one-letter name.
@@ -123,7 +123,9 @@ fn a_producer_cannot_start_with_a_batch_sent_after_a_rejected_one() {
     let is_taken = |number, is_behind| {
         let bytes = frames::idempotent_batch(&["x"], (7, 0, number));
         let batch = kafka::RecordBatch::parse(&bytes).expect("a valid batch");
-        node.log().append(&partition, Payload::Batch { batch, is_behind, acks_all: true }).is_ok()
+        node.log()
+            .append(&partition, Payload::Batch { batch, options: BatchOptions { is_behind, ..BatchOptions::INTERNAL } })
+            .is_ok()
     };
     assert!(!is_taken(1, true) && is_taken(0, false) && is_taken(1, true));
 }

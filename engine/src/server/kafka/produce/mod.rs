@@ -29,7 +29,7 @@ use crate::broker::{Broker, RETRY_INTERVAL};
 use crate::error::{BrokerError, ErrorKind};
 use crate::groups::kafka;
 use crate::log::Log;
-use crate::log::append::{Accepted, Blocked, Payload};
+use crate::log::append::{Accepted, BatchOptions, Blocked, Payload};
 use crate::log::partition::Partition;
 use crate::log::transactions::{Producer, TransactionBlocked};
 use crate::metrics::Counters;
@@ -108,7 +108,10 @@ impl Connection {
         for topic in &topic_data {
             topic.partition_data.iter().for_each(|sent| self.produced_to.add(topic.name.echo(), sent.index));
         }
-        let mut transaction = transactional_id.ok().flatten().map(|id| Transaction::new(id, request.header.version));
+        let mut transaction = transactional_id
+            .ok()
+            .flatten()
+            .map(|id| Transaction::new(&self.channel.broker.log, id, request.header.version));
         // Each topic is checked once, because denials are logged and counted.
         let mut checked = Vec::new();
         if let Some(transaction) = &mut transaction {
@@ -203,25 +206,27 @@ impl Connection {
             return rejected(Code::TransactionalIdAuthorizationFailed);
         }
         let Some(stamp) = batch.stamp else {
-            return self.append_batch(&name, index, batch, false, acks_all, None).await;
+            return self
+                .append_batch(&name, index, batch, BatchOptions { is_behind: false, acks_all, user: None }, None)
+                .await;
         };
         let is_behind = self.pending_retries.has_earlier(&name, stamp);
-        let partition = self.append_batch(&name, index, batch, is_behind, acks_all, transaction).await?;
+        let user = self.channel.session.principal().map(|user| self.channel.broker.log.names.hash(user.name()));
+        let options = BatchOptions { is_behind, acks_all, user };
+        let partition = self.append_batch(&name, index, batch, options, transaction).await?;
         if !is_behind || partition.code == Code::None {
             self.pending_retries.record_outcome(&name, stamp, partition.code);
         }
         Ok(partition)
     }
 
-    /// Appends a valid batch, waiting for a leader if there is none. `is_behind` is true if an earlier batch of the
-    /// same producer still has to be retried. `transaction` is given for a transactional batch.
+    /// Appends a valid batch, waiting for a leader if there is none. `transaction` is given for a transactional batch.
     async fn append_batch(
         &mut self,
         name: &str,
         index: i32,
         batch: RecordBatch<'_>,
-        is_behind: bool,
-        acks_all: bool,
+        options: BatchOptions,
         mut transaction: Option<&mut Transaction<'_>>,
     ) -> Result<PartitionAppend, Close> {
         let rejected = |code| Ok(PartitionAppend::rejected(index, code));
@@ -244,7 +249,8 @@ impl Connection {
             let appended = if let Some((transaction, stamp)) = transaction.as_deref_mut().zip(batch.stamp) {
                 let producer = Producer { id: stamp.producer_id, epoch: stamp.epoch };
                 let result = transaction.result(&partition, producer);
-                match log.append_transactional(&partition, batch, result.and_then(Result::ok), is_behind, acks_all) {
+                let verified = result.and_then(Result::ok);
+                match log.append_transactional(&partition, batch, transaction.id_hash(), verified, options) {
                     Ok(accepted) => Ok(accepted),
                     Err(TransactionBlocked::Append(blocked)) => Err(blocked),
                     Err(TransactionBlocked::Unprepared | TransactionBlocked::Unverified) => {
@@ -262,7 +268,7 @@ impl Connection {
                     }
                 }
             } else {
-                log.append(&partition, Payload::Batch { batch, is_behind, acks_all })
+                log.append(&partition, Payload::Batch { batch, options })
             };
             match appended {
                 Ok(accepted) => {
@@ -305,7 +311,7 @@ impl Connection {
                     let _ =
                         self.channel.send_while(Box::pin(timeout(RETRY_INTERVAL, partition.wait_writable()))).await?;
                 }
-                Err(Blocked::Rejected(rejection)) if is_behind && rejection.kind == ErrorKind::NotReady => {
+                Err(Blocked::Rejected(rejection)) if options.is_behind && rejection.kind == ErrorKind::NotReady => {
                     return rejected(Code::NotLeaderOrFollower);
                 }
                 Err(Blocked::Deleted) => {}

@@ -1,7 +1,7 @@
 //! Verifies the transactional batches of a `Produce` with their coordinator.
 //!
 //! The connection reads no further request meanwhile, so its batches stay in order, while the responses to earlier
-//! requests are still sent. Only the first batch of a transaction in each partition waits.
+//! requests are still sent. Only the first batch of a transaction in each segment waits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use walrus_common::records::kafka::Header;
 use walrus_common::types::PartitionId;
 
 use crate::log::Log;
+use crate::log::partition::name_hash::NameHash;
 use crate::log::partition::{AppendState, Partition};
 use crate::log::transactions::{self, Producer, Verified, VerifyError};
 use crate::server::kafka::errors::Code;
@@ -21,14 +22,20 @@ const ABORTABLE_VERSION: i16 = 11;
 /// The transaction that a request names, and what its coordinator has said so far.
 pub(super) struct Transaction<'a> {
     id: &'a str,
+    id_hash: NameHash,
     /// The version of the request.
     version: i16,
     results: BTreeMap<(PartitionId, Producer), Result<Verified, Code>>,
 }
 
 impl<'a> Transaction<'a> {
-    pub(super) fn new(id: &'a str, version: i16) -> Self {
-        Transaction { id, version, results: BTreeMap::new() }
+    pub(super) fn new(log: &Log, id: &'a str, version: i16) -> Self {
+        Transaction { id, id_hash: log.names.hash(id), version, results: BTreeMap::new() }
+    }
+
+    /// Returns the transactional id in the form that partitions compare.
+    pub(super) fn id_hash(&self) -> NameHash {
+        self.id_hash
     }
 
     /// Returns the latest result for a partition. A duplicate batch is acknowledged even if that is an error.
@@ -54,7 +61,7 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Prepares the partitions, and verifies those in which the producer has no open transaction.
+    /// Prepares the partitions, and verifies those in which the producer has no verified transaction.
     pub(super) async fn verify(&mut self, log: &Arc<Log>, producer: Producer, partitions: Vec<Arc<Partition>>) {
         let version = self.version;
         match transactions::verify_writes(log, self.id, producer, &partitions).await {

@@ -1,6 +1,7 @@
 //! What a client may do with and without ACLs. `docs/acls.md` is the specification.
 
 mod cases;
+mod producers;
 mod rows;
 mod table;
 
