@@ -21,7 +21,7 @@ const OPEN_STATES: [&str; 3] = [ONGOING, "PrepareCommit", "PrepareAbort"];
 
 /// A transactional id as its coordinator knows it. The field names of these types are a public interface.
 #[derive(Debug, Serialize)]
-pub(super) struct Transaction {
+pub(crate) struct Transaction {
     pub(super) transactional_id: String,
     pub(super) state: String,
     pub(super) producer_id: i64,
@@ -54,10 +54,10 @@ impl From<TransactionState> for Transaction {
 
 /// A transaction that has records in a partition, and no marker yet.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub(in crate::admin) struct Open {
+pub(crate) struct Open {
     pub(in crate::admin) topic: String,
-    pub(in crate::admin) partition: i32,
-    pub(in crate::admin) first_offset: i64,
+    pub(crate) partition: i32,
+    pub(crate) first_offset: i64,
     pub(in crate::admin) producer_id: i64,
     pub(in crate::admin) producer_epoch: i16,
 }
@@ -65,6 +65,14 @@ pub(in crate::admin) struct Open {
 impl Open {
     pub(super) fn partition_name(&self) -> String {
         format!("{}/{}", self.topic, self.partition)
+    }
+
+    /// Names the transaction by its transactional id if that is among `known`, and otherwise by its producer id.
+    pub(crate) fn holder(&self, known: &[Transaction]) -> String {
+        match known.iter().find(|transaction| self.belongs_to(transaction)) {
+            Some(transaction) => format!("`{}`", transaction.transactional_id.escape_debug()),
+            None => format!("producer {}", self.producer_id),
+        }
     }
 
     /// Returns true if the coordinator of `transaction` will write this one's marker.
@@ -76,7 +84,7 @@ impl Open {
 }
 
 /// Returns the open transactions of all coordinators, or with `all` every transactional id. Fails if one is missing.
-pub(super) fn transactions(cluster: &mut Cluster, all: bool) -> Result<Vec<Transaction>, KafkaError> {
+pub(crate) fn transactions(cluster: &mut Cluster, all: bool) -> Result<Vec<Transaction>, KafkaError> {
     let states = if all { Vec::new() } else { OPEN_STATES.map(text).into() };
     let request = ListTransactionsRequest::default().with_state_filters(states);
     cluster.retry(|cluster| {
@@ -124,11 +132,7 @@ pub(super) fn transaction(cluster: &mut Cluster, id: &str) -> Result<Transaction
 }
 
 /// Returns the open transactions in some partitions of a topic. Makes one attempt.
-pub(in crate::admin) fn open_in(
-    cluster: &mut Cluster,
-    topic: &str,
-    partitions: &[i32],
-) -> Result<Vec<Open>, KafkaError> {
+pub(crate) fn open_in(cluster: &mut Cluster, topic: &str, partitions: &[i32]) -> Result<Vec<Open>, KafkaError> {
     let mut found = Vec::new();
     if partitions.is_empty() {
         return Ok(found);

@@ -2,7 +2,7 @@
 //!
 //! A transaction is *orphaned* in a partition if it is open there and no coordinator will write its marker.
 
-pub(super) mod load;
+pub(crate) mod load;
 
 use std::io::{self, Write};
 use std::time::Duration;

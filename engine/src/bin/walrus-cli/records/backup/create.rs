@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use kafka_protocol::messages::ListGroupsRequest;
 use serde::Deserialize;
@@ -18,14 +19,14 @@ use walrus_metadata::state::TopicConfig;
 
 use super::files::{self, Summary};
 use super::manifest::{COMPLETE, INCOMPLETE, Manifest, Partition, TEMPORARY, Topic};
-use super::{Progress, at, width};
+use super::{Progress, at, stable, width};
 use crate::failure::Failure;
-use crate::kafka::{Cluster, KafkaError, To, check, settings};
+use crate::kafka::{Cluster, EARLIEST, KafkaError, LATEST, To, check, settings};
 use crate::output;
 use crate::records::offsets::{self, Offsets};
-use crate::records::reader::{ChunkDecoder, Event, Ranges, Reader, all_partitions, stored_ranges};
+use crate::records::reader::{ChunkDecoder, Event, Ranges, Reader, all_partitions};
 use crate::session::Session;
-use crate::units::{now_ms, show_size, show_time};
+use crate::units::{self, now_ms, show_size, show_time};
 
 /// The smallest `segment.bytes` that the Kafka API accepts. `REGISTER` accepts less.
 const KAFKA_SEGMENT_BYTES_MIN: u64 = 1 << 20;
@@ -38,6 +39,9 @@ pub(crate) struct BackupArgs {
     /// A new or empty directory, or that of an interrupted backup, which is then resumed
     #[arg(long, value_name = "DIR")]
     to: PathBuf,
+    /// Fail if the transactions that were open at the start hold back a topic for longer than this
+    #[arg(long, value_name = "DURATION", value_parser = units::duration, default_value = "90s")]
+    max_wait: Duration,
 }
 
 impl BackupArgs {
@@ -59,6 +63,7 @@ impl BackupArgs {
                     "topic `{name}` was deleted during the backup; remove {dir} and start a new backup"
                 )));
             };
+            stable::wait(&mut cluster, &topic.name, &ranges, self.max_wait, &progress).map_err(incomplete)?;
             copy(&mut cluster, dir, topic, ranges, &progress).map_err(incomplete)?;
             while let Some(ranges) = extend(&mut cluster, &mut manifest.topics[index], &progress).map_err(incomplete)? {
                 manifest.save(dir).map_err(incomplete)?;
@@ -110,14 +115,14 @@ impl BackupArgs {
             }
         }
         let started_ms = now_ms();
+        // The groups are read first, so that none of them is ahead of the topics and records in the backup.
+        let mut groups = groups_by_topic(cluster)?;
         let mut names = selection.clone();
         if names.is_empty() {
             let topics = cluster.metadata(None)?.topics.into_iter().filter(|topic| !topic.is_internal);
             names.extend(topics.filter_map(|topic| Some(topic.name?.to_string())));
             names.sort();
         }
-        // The groups are read first, so that none of them is ahead of the records in the backup.
-        let mut groups = groups_by_topic(cluster)?;
         let topics = names.iter().map(|name| describe(session, cluster, name, groups.remove(name).unwrap_or_default()));
         let manifest = Manifest { cluster_id, started_ms, selection, topics: topics.collect::<Result<_, _>>()? };
         manifest.save(dir)?;
@@ -206,15 +211,18 @@ fn describe(
         segment_bytes,
         ..TopicSettings::default()
     };
-    let ranges = stored_ranges(cluster, name, &all_partitions(&topic))?;
-    groups.values_mut().for_each(|offsets| offsets.retain(|partition, _| ranges.contains_key(partition)));
+    let indexes = all_partitions(&topic);
+    let starts = cluster.offsets(name, &indexes, EARLIEST)?;
+    let ends = cluster.offsets(name, &indexes, LATEST)?;
+    let ranges = starts.into_iter().zip(ends).map(|(start, end)| start..end);
+    groups.values_mut().for_each(|offsets| offsets.retain(|partition, _| (*partition as usize) < indexes.len()));
     Ok(Topic {
         name: name.into(),
         id: topic.topic_id.to_string(),
         register: register.to_string().trim().into(),
         settings,
         groups,
-        partitions: ranges.into_values().map(|offsets| Partition { offsets, file: Summary::default() }).collect(),
+        partitions: ranges.map(|offsets| Partition { offsets, file: Summary::default() }).collect(),
     })
 }
 

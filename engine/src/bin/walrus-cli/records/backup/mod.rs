@@ -4,6 +4,7 @@ mod create;
 mod files;
 mod manifest;
 mod restore;
+mod stable;
 mod target;
 
 use std::io;
