@@ -164,11 +164,19 @@ BeginsEnd(r) ==
     /\ UNCHANGED <<client, responses, coordinator, markers, writes, part, told, used>>
 
 MayDecide(r) == IsCurrent(r)
+\* A client that aborts after a timeout gets its epoch back, unless it has taken the new one with InitProducerId.
+FollowsTimeout(r) ==
+    /\ r.outcome = "abort" /\ State.phase = "Decided"
+    /\ r.epoch + 1 = State.epoch /\ r.epoch = client.epoch
 HandlesEnd(r) ==
     /\ r.kind = "end" /\ r.checked
     /\ IF r.epoch = State.epoch /\ State.phase = "Ongoing"
        THEN /\ MayDecide(r)
             /\ log' = Append(log, [State EXCEPT !.phase = "Decided", !.outcome = r.outcome, !.by = r.t])
+            /\ Finishes(r, TRUE)
+       ELSE IF FollowsTimeout(r)
+       THEN /\ MayDecide(r) /\ MarkersDone
+            /\ log' = Append(log, [State EXCEPT !.epoch = r.epoch])
             /\ Finishes(r, TRUE)
        ELSE UNCHANGED log /\ Finishes(r, r.epoch = State.epoch /\ r.outcome = State.outcome)
     /\ UNCHANGED <<client, committed, memory, named, markers, writes, part, told, used>>

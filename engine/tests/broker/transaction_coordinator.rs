@@ -116,6 +116,24 @@ fn a_timeout_does_not_wait_for_the_periodic_cleanup() {
 }
 
 #[test]
+fn a_producer_may_abort_a_transaction_that_has_timed_out_until_a_newer_instance_starts() {
+    let broker = TestBroker::start();
+    let producer = Producer::init(&broker, 50);
+    let mut abandoned = connect(&broker);
+    let mut client = connect(&broker);
+    assert_eq!(producer.add(&mut client, &["t"]), [0]);
+    eventually("the transaction is aborted", || state(&mut client) == "CompleteAbort");
+    // A delayed abort does not show that the producer knows of the timeout.
+    abandoned.send(&producer.end(false), 3);
+    abandoned.expect_closed();
+    assert_eq!(producer.add(&mut client, &["t"]), [90]);
+    assert_eq!(client.call(&producer.end(false), 3).error_code, 0);
+    assert_eq!(producer.add(&mut client, &["t"]), [0]);
+    assert_eq!(client.call(&init_request("x", 50), 4).error_code, 0);
+    assert_eq!(client.call(&producer.end(false), 3).error_code, 90);
+}
+
+#[test]
 fn no_partition_is_added_if_one_cannot_be() {
     let broker = TestBroker::start();
     let (producer, mut client) = (Producer::init(&broker, 600_000), connect(&broker));

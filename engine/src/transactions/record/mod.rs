@@ -132,6 +132,16 @@ impl Record {
 
     /// Decides `EndTxn`. Returns `None` if it repeats the last decision.
     pub(super) fn end(&self, producer: Producer, decision: Decision) -> Result<Option<Record>, TransactionError> {
+        // A forced abort raises the epoch only because the producer does not know of it. Once the producer has aborted
+        // too, it may have its epoch back. The response cannot carry a new one, and a client may not ask for it.
+        if decision == Decision::Abort && self.previous == Some(producer) {
+            match self.phase {
+                Phase::Decided(_) => return Err(TransactionError::Concurrent),
+                Phase::Completed(_) => return Ok(Some(Record { producer, previous: None, ..self.clone() })),
+                // The producer has asked for the new epoch since, so this request was delayed.
+                Phase::Empty | Phase::Ongoing => {}
+            }
+        }
         self.check(producer)?;
         match self.phase {
             Phase::Ongoing => Ok(Some(Record { phase: Phase::Decided(decision), ..self.clone() })),

@@ -57,6 +57,19 @@ fn after_a_timeout_the_producer_cannot_commit_but_can_start_over() {
 }
 
 #[test]
+fn a_producer_that_aborts_after_a_timeout_continues_with_its_epoch() {
+    let timed_out = ongoing(0).abort_by_force();
+    assert_eq!(timed_out.end(at(0), Abort), Err(Concurrent), "all markers must have the same epoch");
+    let aborted = timed_out.complete().end(at(0), Abort).unwrap().unwrap();
+    assert_eq!(aborted, ongoing(0).end(at(0), Abort).unwrap().unwrap().complete());
+
+    let replaced = init(&ongoing(0), None).unwrap().complete();
+    assert_eq!(replaced.end(at(0), Abort), Err(Fenced));
+    let continued = init(&timed_out.complete(), Some(at(0))).unwrap();
+    assert_eq!(continued.end(at(0), Abort), Err(Fenced), "the request was delayed");
+}
+
+#[test]
 fn the_last_epoch_is_followed_by_a_new_producer_id_once_the_markers_are_written() {
     for claimed in [None, Some(at(EPOCH_MAX))] {
         let aborted = init(&ongoing(EPOCH_MAX), claimed).unwrap();

@@ -11,8 +11,8 @@ use kafka_protocol::messages::txn_offset_commit_request::{
     TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
 };
 use kafka_protocol::messages::{
-    AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, EndTxnRequest, InitProducerIdRequest, ProduceRequest,
-    TransactionalId, TxnOffsetCommitRequest,
+    AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, DescribeTransactionsRequest, EndTxnRequest,
+    InitProducerIdRequest, ProduceRequest, TransactionalId, TxnOffsetCommitRequest,
 };
 use walrus_common::types::split_partition;
 
@@ -188,10 +188,11 @@ impl<E: Environment> Producer<'_, E> {
         let strays = match self.fill(transaction, group.is_some()).await? {
             Ok(strays) => strays,
             Err(rejection) => {
-                // An abort succeeds only in the current epoch, and then there was no reason for the error.
-                if self.end(transaction, Decision::Abort).await? {
+                // Unless the coordinator has raised the epoch, there was no reason for the error.
+                if self.has_current_epoch().await? {
                     self.report(rejection);
                 }
+                self.end(transaction, Decision::Abort).await?;
                 return Some(false);
             }
         };
@@ -317,6 +318,14 @@ impl<E: Environment> Producer<'_, E> {
         };
         self.clients.history().transactions[transaction].answers.extend(made.map(|made| (environment.now(), made)));
         Some(answer.code == 0)
+    }
+
+    async fn has_current_epoch(&mut self) -> Option<bool> {
+        let request = DescribeTransactionsRequest::default().with_transactional_ids(vec![id_name(self.id).into()]);
+        let answer = self.coordinator.call(&request, 0, |it| it.transaction_states[0].error_code).await?;
+        let current = &answer.response.transaction_states[0];
+        let Identity { id, epoch } = self.writer.identity;
+        Some(current.producer_id.0 == id && current.producer_epoch == epoch)
     }
 
     fn report(&self, rejection: Rejection) {
