@@ -51,9 +51,12 @@ impl Coordinator {
 
     async fn end_transactions(self: &Arc<Self>) {
         let mut completing = JoinSet::new();
+        // It is observed on followers too, so that it is usually trusted by the time this node takes over.
+        let mut clock = WallClock::default();
         loop {
+            clock.observe(now_ms(), Instant::now());
             let seen = self.partition.route_and_last();
-            let wake_at = match self.start_due_work(&mut completing).await {
+            let wake_at = match self.start_due_work(&mut completing, &mut clock).await {
                 Ok(deadline) => deadline,
                 Err(_) => matches!(seen.0, Route::Here | Route::Wait).then(|| Instant::now() + RETRY_DELAY_MAX),
             };
@@ -67,13 +70,19 @@ impl Coordinator {
         }
     }
 
-    /// Starts to complete the decided transactions, and aborts those that have timed out. Returns the next deadline.
+    /// Starts to complete the decided transactions, and aborts those that have timed out. Returns when to run again.
     async fn start_due_work(
         self: &Arc<Self>,
         completing: &mut JoinSet<()>,
+        clock: &mut WallClock,
     ) -> Result<Option<Instant>, TransactionError> {
-        let due = self.state.with(|state, _| state.check_intact().map(|()| (state.take_decided(), state.set_timer())));
-        let (decided, deadline) = due.await?;
+        let due = self.state.with(|state, now| {
+            state.check_intact()?;
+            clock.observe(now_ms(), now);
+            let clock_check = state.backdate(clock, now).then_some(now + RETRY_DELAY_MAX);
+            Ok((state.take_decided(), state.set_timer(), clock_check))
+        });
+        let (decided, deadline, clock_check) = due.await?;
         for (id, record) in decided {
             completing.spawn(Arc::clone(self).complete(id, record));
         }
@@ -90,7 +99,7 @@ impl Coordinator {
                 self.shared.counters.timed_out.fetch_add(1, Ordering::Relaxed);
             }
         }
-        Ok(deadline)
+        Ok(deadline.into_iter().chain(clock_check).min())
     }
 
     /// Writes a decided transaction's markers until all are committed, or until the state is dropped.

@@ -1,5 +1,7 @@
 //! Black-box tests of the transaction coordinator.
 
+use std::time::{Duration, Instant};
+
 use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
 use kafka_protocol::messages::{
     AddPartitionsToTxnRequest, ApiVersionsRequest, DescribeTransactionsRequest, EndTxnRequest, FindCoordinatorRequest,
@@ -131,6 +133,28 @@ fn a_producer_may_abort_a_transaction_that_has_timed_out_until_a_newer_instance_
     assert_eq!(producer.add(&mut client, &["t"]), [0]);
     assert_eq!(client.call(&init_request("x", 50), 4).error_code, 0);
     assert_eq!(client.call(&producer.end(false), 3).error_code, 90);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_change_of_coordinator_does_not_restart_the_timeout() {
+    const TIMEOUT: Duration = Duration::from_secs(4);
+    let mut broker = TestBroker::start();
+    let producer = Producer::init(&broker, TIMEOUT.as_millis() as i32);
+    let mut client = connect(&broker);
+    let began = Instant::now();
+    assert_eq!(producer.add(&mut client, &["t"]), [0]);
+    // No coordinator runs for as long as the timeout.
+    eventually("the transaction is aborted", || {
+        broker.restart();
+        let replaced_at = Instant::now() + TIMEOUT / 2;
+        let mut client = connect(&broker);
+        eventually("the coordinator has had its turn", || {
+            let is_aborted = state(&mut client) == "CompleteAbort";
+            (is_aborted || Instant::now() >= replaced_at).then_some(is_aborted)
+        })
+    });
+    assert!(began.elapsed() + Duration::from_millis(10) >= TIMEOUT, "aborted after {:?}", began.elapsed());
 }
 
 #[test]

@@ -19,6 +19,7 @@ use walrus_metadata::Metadata;
 use super::record::{Phase, Record};
 use super::{Statistics, TIMEOUT_MS_MAX, TransactionError};
 use crate::log::connections::ConnectionNumber;
+use crate::log::lifecycle::retention::WallClock;
 use crate::log::state_log::StateMachine;
 
 /// Memory charged for a transactional id, not counting its name and participants.
@@ -77,6 +78,9 @@ pub(super) struct Transaction {
 pub(super) struct State {
     pub(super) by_id: BTreeMap<String, Transaction>,
     deadlines: BTreeSet<(Instant, String)>,
+    /// The timeouts and ids of the ongoing transactions that began under another coordinator, until
+    /// [`State::backdate`] has corrected their deadlines.
+    inherited: BTreeSet<(u32, String)>,
     /// The ids that were decided since the last call of [`State::take_decided`].
     decided: BTreeSet<String>,
     /// Signals that a transaction was decided, or that the earliest deadline is before `timer`.
@@ -102,6 +106,7 @@ impl State {
         State {
             by_id: BTreeMap::new(),
             deadlines: BTreeSet::new(),
+            inherited: BTreeSet::new(),
             decided: BTreeSet::new(),
             has_work,
             timer: None,
@@ -163,6 +168,26 @@ impl State {
         }
     }
 
+    /// Makes the timeouts of inherited transactions count from their start. Returns true if some still wait for the
+    /// wall clock to be trusted, so that the caller must call this again soon.
+    ///
+    /// A clock that has just jumped, or is yet to be set after a boot, could abort transactions that have hardly begun.
+    /// Until it is trusted, a transaction has its whole timeout from the replay on, and it never gets more.
+    pub(super) fn backdate(&mut self, clock: &WallClock, now: Instant) -> bool {
+        // A shorter timeout is trusted sooner.
+        while let Some(now_ms) = self.inherited.first().and_then(|(timeout_ms, _)| clock.trusted((*timeout_ms).into()))
+        {
+            let (timeout_ms, id) = self.inherited.pop_first().expect("the set has a first entry");
+            let known = self.by_id.get_mut(&id).expect("an inherited transaction has a record");
+            let left_ms = u64::from(timeout_ms).saturating_sub(now_ms.saturating_sub(known.record.started_ms));
+            let deadline = known.deadline.as_mut().expect("an inherited transaction is ongoing");
+            self.deadlines.remove(&(*deadline, id.clone()));
+            *deadline = (*deadline).min(now + Duration::from_millis(left_ms));
+            self.deadlines.insert((*deadline, id));
+        }
+        !self.inherited.is_empty()
+    }
+
     /// Returns the earliest deadline. The caller must call this again by then, or when `has_work` is signalled.
     pub(super) fn set_timer(&mut self) -> Option<Instant> {
         self.timer = self.deadlines.first().map(|(deadline, _)| *deadline);
@@ -209,12 +234,14 @@ impl State {
         self.bytes -= bytes_of(&id, &removed.record);
         self.decided.remove(&id);
         if let Some(deadline) = removed.deadline {
+            self.inherited.remove(&(removed.record.timeout_ms, id.clone()));
             self.deadlines.remove(&(deadline, id));
         }
         Some(removed)
     }
 
     fn set(&mut self, id: String, record: Record, now: Instant) -> &mut Transaction {
+        let was_inherited = !self.inherited.is_empty() && self.inherited.contains(&(record.timeout_ms, id.clone()));
         let before = self.remove(&id);
         let inherited = Connections { adder: None, first_newer: self.first_connection };
         let connections = before.as_ref().map_or(inherited, |before| before.connections);
@@ -222,6 +249,11 @@ impl State {
         let deadline = (record.phase == Phase::Ongoing)
             .then(|| running.unwrap_or(now + Duration::from_millis(record.timeout_ms.into())));
         if let Some(deadline) = deadline {
+            // A transaction begins with a request that adds a participant.
+            let is_inherited = if running.is_some() { was_inherited } else { connections.adder.is_none() };
+            if is_inherited {
+                self.inherited.insert((record.timeout_ms, id.clone()));
+            }
             self.deadlines.insert((deadline, id.clone()));
             if self.timer.is_none_or(|timer| deadline < timer) {
                 self.has_work.notify_one();
@@ -312,91 +344,4 @@ impl StateMachine for State {
 }
 
 #[cfg(test)]
-mod tests {
-    use walrus_common::types::PartitionId;
-
-    use super::*;
-    use crate::log::transactions::Decision;
-    use crate::transactions::record::Participants;
-
-    fn state(bytes_max: usize) -> State {
-        State::new(bytes_max, ConnectionNumber(10), Arc::default())
-    }
-
-    fn set(state: &mut State, id: &str, record: &Record, now: Instant) {
-        state.apply(Event::Set(id.to_owned(), Some(record.clone())), now);
-    }
-
-    fn with_partition(record: &Record, id: u64) -> Record {
-        record.add(record.producer, &Participants::from([(PartitionId(id), 0)]), record.used_ms).unwrap().unwrap()
-    }
-
-    #[test]
-    fn adding_a_partition_does_not_extend_the_timeout() {
-        let (mut state, start, second) = (state(1 << 20), Instant::now(), Duration::from_secs(1));
-        let begun = with_partition(&Record::new(7, 2000, 0), 1);
-        set(&mut state, "a", &begun, start);
-        set(&mut state, "a", &with_partition(&begun, 2), start + second);
-        assert_eq!(state.set_timer(), Some(start + 2 * second));
-        assert_eq!([1, 2].map(|seconds| state.timed_out(start + seconds * second).count()), [0, 1]);
-        set(&mut state, "a", &begun.abort_by_force(), start + second);
-        assert_eq!(state.set_timer(), None);
-    }
-
-    #[test]
-    fn markers_are_sent_once_and_the_completion_is_recorded_later() {
-        let (mut state, now) = (state(1 << 20), Instant::now());
-        let begun = with_partition(&Record::new(7, 2000, 0), 1);
-        let decided = begun.end(begun.producer, Decision::Commit).unwrap().unwrap();
-        set(&mut state, "a", &decided, now);
-        assert_eq!(state.take_decided(), [("a".to_owned(), decided.clone())]);
-        let completion = state.completion("a").unwrap();
-        set(&mut state, "a", &decided, now);
-        state.complete("a", &begun.abort_by_force(), now);
-        assert_eq!((state.take_decided(), completion.has_changed().is_ok()), (Vec::new(), true));
-        state.complete("a", &decided, now);
-        assert!(completion.has_changed().is_err());
-        assert_eq!(state.clean_up(None, 10), [Event::Set("a".to_owned(), Some(decided.complete()))]);
-        set(&mut state, "a", &decided.complete(), now);
-        assert_eq!(state.clean_up(None, 10), []);
-    }
-
-    #[test]
-    fn a_full_state_rejects_new_ids_and_drops_the_oldest_idle_ones() {
-        let (mut state, now) = (state(8 * (ID_BYTES + 2)), Instant::now());
-        let record = |used_ms| Record::new(7, 2000, used_ms);
-        for (id, used_ms) in [("a", 3), ("b", 2), ("c", 1), ("d", 4), ("e", 5), ("f", 6), ("g", 0)] {
-            assert_eq!(state.check_capacity(id, &record(used_ms)), Ok(()));
-            set(&mut state, id, &record(used_ms), now);
-        }
-        assert_eq!(state.check_capacity("h", &record(0)), Err(TransactionError::Full));
-        let ongoing = with_partition(&record(0), 1);
-        assert_eq!(state.check_capacity("g", &ongoing), Ok(()));
-        set(&mut state, "g", &ongoing, now);
-        assert_eq!(state.clean_up(Some(RETENTION_MS_MIN), 10), []);
-        let deleted = ["c", "b"].map(|id| Event::Set(id.to_owned(), None));
-        assert_eq!(state.clean_up(Some(RETENTION_MS), 10), deleted);
-        for event in state.clean_up(Some(2 * RETENTION_MS), 10) {
-            state.apply(event, now);
-        }
-        assert_eq!((state.by_id.len(), state.bytes), (1, bytes_of("g", &ongoing)));
-    }
-
-    #[test]
-    fn accepting_a_loss_covers_no_loss_that_is_found_later() {
-        let replay = |lost: Range<u64>| {
-            let (mut state, now) = (state(1 << 20), Instant::now());
-            set(&mut state, "before", &with_partition(&Record::new(7, 2000, 0), 1), now);
-            state.skip(Offset(lost.start)..Offset(lost.end));
-            set(&mut state, "after", &Record::new(8, 2000, 0), now);
-            state
-        };
-        let accepted = replay(3..5).accept_loss().expect("the state is damaged");
-        for (lost, is_usable) in [(3..5, true), (2..5, false)] {
-            let mut state = replay(lost);
-            state.apply(accepted.clone(), Instant::now());
-            assert_eq!(state.check_intact().is_ok(), is_usable);
-            assert_eq!((state.keys(), state.set_timer()), (vec!["after".to_owned(), String::new()], None));
-        }
-    }
-}
+mod tests;
