@@ -275,6 +275,11 @@ pub struct Config {
     #[arg(long, alias = "fetch-wait-ms-max", value_name = "MS", help_heading = LIMITS)]
     #[arg(default_value_t = Config::default().max_fetch_wait_ms)]
     pub max_fetch_wait_ms: u64,
+    /// Maximum `transaction.timeout.ms` that a producer may request, like `transaction.max.timeout.ms` in Kafka. The
+    /// default is the timeout that Flink requests.
+    #[arg(long, value_name = "MS", help_heading = LIMITS)]
+    #[arg(default_value_t = Config::default().transaction_max_timeout_ms)]
+    pub transaction_max_timeout_ms: u64,
     /// How long a client may take to finish sending a frame, or to read a reply.
     #[arg(long, value_name = "MS", default_value_t = Config::default().frame_timeout_ms, help_heading = LIMITS)]
     pub frame_timeout_ms: u64,
@@ -342,6 +347,7 @@ impl Default for Config {
             max_frame_bytes: 8 << 20,
             request_timeout_ms: 5_000,
             max_fetch_wait_ms: 60_000,
+            transaction_max_timeout_ms: 3_600_000,
             frame_timeout_ms: 30_000,
             idle_timeout_ms: 3_600_000,
         }

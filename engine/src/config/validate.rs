@@ -56,6 +56,11 @@ impl Config {
             "--group-initial-rebalance-delay-ms",
             "must be at most 300,000",
         )?;
+        require(
+            (1..=i32::MAX as u64).contains(&self.transaction_max_timeout_ms),
+            "--transaction-max-timeout-ms",
+            "must be from 1 to 2,147,483,647",
+        )?;
         require(self.segment_entries >= 1, "--max-segment-entries", "must be at least 1")?;
         require(self.segment_bytes >= 1, "--max-segment-bytes", "must be at least 1")?;
         require(self.monitor_check_ms >= 1, "--monitor-check-ms", "must be at least 1")?;

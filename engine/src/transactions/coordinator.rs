@@ -14,7 +14,7 @@ use walrus_metadata::state::Phase as SegmentPhase;
 
 use super::record::{Participants, Phase, Record};
 use super::state::{Connections, Event, State};
-use super::{PARTITIONS, SEGMENT_BYTES, Shared, TIMEOUT_MS_MAX, TransactionError};
+use super::{PARTITIONS, SEGMENT_BYTES, Shared, TransactionError};
 use crate::log::connections::ConnectionNumber;
 use crate::log::partition::{Partition, Route};
 use crate::log::state_log::StateLog;
@@ -60,8 +60,10 @@ impl Coordinator {
         spare_id: i64,
     ) -> Result<Producer, TransactionError> {
         assert!(!id.is_empty(), "the caller rejects an empty id");
-        let timeout_ms = u32::try_from(timeout_ms).ok().filter(|timeout_ms| (1..=TIMEOUT_MS_MAX).contains(timeout_ms));
-        let (timeout_ms, deadline) = (timeout_ms.ok_or(TransactionError::InvalidTimeout)?, self.deadline());
+        let allowed = 1..=self.shared.log.config.transaction_max_timeout_ms;
+        let timeout_ms = u32::try_from(timeout_ms).ok().filter(|timeout_ms| allowed.contains(&u64::from(*timeout_ms)));
+        let timeout_ms = timeout_ms.ok_or(TransactionError::InvalidTimeout)?;
+        let deadline = self.deadline();
         loop {
             let record = self.change(id, deadline, |state| match state.by_id.get(id) {
                 Some(known) => known.record.init(claimed, timeout_ms, spare_id, now_ms()).map(Some),

@@ -48,8 +48,6 @@ use crate::log::transactions::{BoxFuture, Verification, Verifier, VerifyError, u
 const PARTITIONS: u32 = if cfg!(feature = "sim") { 2 } else { 16 };
 /// Segment size of the internal topic. The log is compacted after a segment that is at least half full.
 const SEGMENT_BYTES: u64 = 32 << 20;
-/// The longest timeout that a producer may request: one hour, which is Flink's default.
-const TIMEOUT_MS_MAX: u32 = 3_600_000;
 
 /// Returns the settings with which the internal topic is created. Like the groups' topic, it is fsynced and every node
 /// is a replica. If a power cut could erase a decision, the participants could get opposite markers.
@@ -70,7 +68,7 @@ pub enum TransactionError {
     Fenced,
     /// There is no transaction to end, or it has had the opposite outcome.
     InvalidState,
-    /// The transaction timeout is not positive, or exceeds the maximum.
+    /// The transaction timeout is not positive, or exceeds `--transaction-max-timeout-ms`.
     InvalidTimeout,
     /// The markers of the previous transaction are still being written.
     Concurrent,

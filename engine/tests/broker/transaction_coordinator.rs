@@ -158,6 +158,15 @@ fn a_change_of_coordinator_does_not_restart_the_timeout() {
 }
 
 #[test]
+fn the_longest_timeout_is_a_setting() {
+    const DAY_MS: i32 = 86_400_000;
+    let broker = TestBroker::start_with(|config| config.transaction_max_timeout_ms = DAY_MS as u64);
+    let mut client = connect(&broker);
+    let codes = [0, 1, DAY_MS, DAY_MS + 1].map(|timeout_ms| client.call(&init_request("x", timeout_ms), 4).error_code);
+    assert_eq!(codes, [50, 0, 0, 50], "INVALID_TRANSACTION_TIMEOUT");
+}
+
+#[test]
 fn no_partition_is_added_if_one_cannot_be() {
     let broker = TestBroker::start();
     let (producer, mut client) = (Producer::init(&broker, 600_000), connect(&broker));

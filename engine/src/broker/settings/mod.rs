@@ -214,6 +214,7 @@ pub fn describe_broker(defaults: Defaults<'_>) -> Vec<Entry> {
         own("num.partitions", int, node.kafka_partitions.to_string()),
         own("auto.create.topics.enable", Kind::Boolean, node.kafka_auto_create.to_string()),
         own("offsets.retention.minutes", int, retention_minutes.to_string()),
+        own("transaction.max.timeout.ms", int, node.transaction_max_timeout_ms.to_string()),
         // Debezium uses this as the replication factor of its topic.
         own("default.replication.factor", int, REPLICAS_DEFAULT.to_string()),
         // Kafka UI chooses features by this version.

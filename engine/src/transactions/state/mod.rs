@@ -17,7 +17,7 @@ use walrus_common::types::Offset;
 use walrus_metadata::Metadata;
 
 use super::record::{Phase, Record};
-use super::{Statistics, TIMEOUT_MS_MAX, TransactionError};
+use super::{Statistics, TransactionError};
 use crate::log::connections::ConnectionNumber;
 use crate::log::lifecycle::retention::WallClock;
 use crate::log::state_log::StateMachine;
@@ -29,7 +29,7 @@ const PARTICIPANT_BYTES: usize = 64;
 /// An idle id is deleted after this long, as in Kafka.
 const RETENTION_MS: u64 = 7 * 24 * 3_600_000;
 /// When memory is short, an id may be deleted after this long. Flink takes a new id for every checkpoint.
-pub(super) const RETENTION_MS_MIN: u64 = 2 * TIMEOUT_MS_MAX as u64;
+pub(super) const RETENTION_MS_MIN: u64 = 2 * 3_600_000;
 /// The key of [`Event::LossAccepted`]. No transactional id is empty.
 const LOSS_KEY: &str = "";
 
@@ -206,8 +206,10 @@ impl State {
         let mut excess = self.bytes.saturating_sub(self.bytes_max / 4 * 3);
         let retention_ms = if excess > 0 { RETENTION_MS_MIN } else { RETENTION_MS };
         let records = self.by_id.iter().map(|(id, known)| (id, &known.record));
-        let mut old: Vec<_> =
-            records.filter(|(_, record)| record.is_idle() && idle_ms(record) > retention_ms).collect();
+        // The idle time counts from the start of the last transaction, and Flink repeats its commit after an outage. If
+        // the id were gone by then, Flink could not tell that the commit had succeeded.
+        let is_old = |record: &Record| idle_ms(record) > retention_ms.max(2 * u64::from(record.timeout_ms));
+        let mut old: Vec<_> = records.filter(|(_, record)| record.is_idle() && is_old(record)).collect();
         old.sort_by_key(|(_, record)| record.used_ms);
         let expired = old.into_iter().take_while(|(id, record)| {
             let is_expired = excess > 0 || idle_ms(record) > RETENTION_MS;

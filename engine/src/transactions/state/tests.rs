@@ -115,6 +115,13 @@ fn a_full_state_rejects_new_ids_and_drops_the_oldest_idle_ones() {
 }
 
 #[test]
+fn an_id_is_kept_for_twice_its_timeout() {
+    let mut state = state(1 << 20);
+    set(&mut state, "a", &Record::new(7, RETENTION_MS as u32, 0), Instant::now());
+    assert_eq!([0, 1].map(|late_ms| state.clean_up(Some(2 * RETENTION_MS + late_ms), 10).len()), [0, 1]);
+}
+
+#[test]
 fn accepting_a_loss_covers_no_loss_that_is_found_later() {
     let replay = |lost: Range<u64>| {
         let (mut state, now) = (state(1 << 20), Instant::now());
