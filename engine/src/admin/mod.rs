@@ -123,6 +123,10 @@ impl Admin {
 
     async fn readiness(&self) -> Reply {
         match status::readiness_problem(&self.broker).await {
+            // Failing would take nodes that serve everything else out of service, and hide them from the remedy.
+            None if self.broker.transactions.damaged() > 0 => {
+                text(StatusCode::OK, format!("ready\nwarning: this node {}\n", crate::transactions::DAMAGE_NOTICE))
+            }
             None => text(StatusCode::OK, "ready\n"),
             Some(reason) => text(StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")),
         }

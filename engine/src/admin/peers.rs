@@ -206,7 +206,7 @@ fn summary(broker: &Broker) -> NodeSummary {
         free_bytes: log.store.free_bytes(),
         disk_write_blocked: log.store.health().write_error().is_some(),
         stalled_ms: crate::log::transactions::unstable(log).stalled_for.as_millis() as u64,
-        damaged_coordinators: broker.transactions.statistics().damaged,
+        damaged_coordinators: broker.transactions.damaged(),
     }
 }
 

@@ -276,7 +276,11 @@ fn transactions(out: &mut Scrape, coordinators: &Coordinators, log: &Log) {
     );
     out.gauge("walrus_transactional_ids", "Transactional ids that this node coordinates", now.ids);
     out.gauge("walrus_transaction_state_bytes", "Memory for transactional ids", now.bytes);
-    out.gauge("walrus_transaction_logs_damaged", "Transaction coordinators that have lost records", now.damaged);
+    out.gauge(
+        "walrus_transaction_logs_damaged",
+        "Transaction coordinators that have lost records",
+        coordinators.damaged(),
+    );
     let Unstable { records, stalled_for } = unstable(log);
     out.gauge("walrus_unstable_records", "Records past the last stable offset of the partitions led here", records);
     out.gauge(

@@ -25,6 +25,9 @@ const SPARE_ENTRIES: usize = 1 << 18;
 /// The result of an asynchronous trait method.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
+/// Identifies a transaction by its producer id and its number.
+pub type TransactionKey = (i64, TransactionNumber);
+
 /// The end of a transaction, as its coordinator has decided it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -79,6 +82,9 @@ pub trait OffsetMarkers: Send + Sync {
 
     /// Applies a marker on the partition's leader. Returns true once it is committed, and false if it must be retried.
     fn write(&self, partition: Arc<Partition>, request: MarkerRequest) -> BoxFuture<'_, bool>;
+
+    /// Returns the transactions whose offsets wait for a marker, or `None` unless this node leads the partition.
+    fn pending(&self, partition: Arc<Partition>) -> BoxFuture<'_, Option<Vec<TransactionKey>>>;
 }
 
 /// The state that the transactions of all partitions share. The hooks are weak, because their owners hold the log.
@@ -119,6 +125,12 @@ impl Transactions {
         walrus_common::sim::delay_sometimes(4, 200).await;
         results.resize(count, Err(VerifyError::Unavailable));
         results
+    }
+
+    /// See [`OffsetMarkers::pending`].
+    pub async fn pending_offsets(&self, partition: Arc<Partition>) -> Option<Vec<TransactionKey>> {
+        let offsets = self.offset_markers().filter(|offsets| offsets.owns(&partition))?;
+        offsets.pending(partition).await
     }
 
     pub(super) fn offset_markers(&self) -> Option<Arc<dyn OffsetMarkers>> {

@@ -16,6 +16,7 @@ use walrus_store::inspect::StoppedStore;
 
 use super::report::{Problem, Span, name_of};
 use super::{Outcome, ToolError, cannot_read, open_store};
+use crate::groups::kafka::TRANSACTIONS_TOPIC;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Options<'a> {
@@ -43,6 +44,8 @@ struct Report {
     orphans: Vec<String>,
     /// Problems in the journal or the fence entries, which may have cost records.
     problems: Vec<Problem>,
+    /// The transaction coordinators will find a gap in their logs, and wait for `accept-transaction-loss`.
+    stops_transactions: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -102,6 +105,7 @@ pub(super) fn run(out: &mut impl Write, dir: &Path, options: Options<'_>) -> Res
         partitions: remains.iter().map(|remains| PartitionReport::new(&metadata.state, remains)).collect(),
         orphans: orphans.iter().map(|uid| store.orphan_path(*uid).display().to_string()).collect(),
         problems: store.verify_control_files().into_iter().map(|finding| Problem::new(finding, None)).collect(),
+        stops_transactions: metadata.state.topics.contains_key(TRANSACTIONS_TOPIC),
     };
     report.partitions.sort_by(|a, b| a.partition.cmp(&b.partition));
     if !options.json {
@@ -183,6 +187,10 @@ impl Report {
         for file in &self.orphans {
             writeln!(out, "Records of a segment that the metadata does not list will be kept only in {file}")?;
         }
-        writeln!(out, "\nTopics, settings and committed offsets that changed without this node are missing too.")
+        writeln!(out, "\nTopics, settings and committed offsets that changed without this node are missing too.")?;
+        if self.stops_transactions {
+            writeln!(out, "Transactions resume only after `walrus-cli cluster accept-transaction-loss`.")?;
+        }
+        Ok(())
     }
 }

@@ -15,6 +15,7 @@ mod batcher;
 mod coordinator;
 #[cfg(test)]
 mod golden;
+mod loss;
 mod peers;
 mod record;
 mod state;
@@ -33,10 +34,9 @@ use walrus_common::types::{TopicSettings, partition_name};
 use self::background::WriteMarkers;
 use self::batcher::Batcher;
 pub use self::coordinator::Coordinator;
-use self::peers::{Remote, Request, Response, Verified};
+use self::peers::{Remote, Verified};
 pub use self::record::{Phase, Record};
 use crate::config::Config;
-use crate::error::{BrokerError, ErrorKind};
 use crate::groups::kafka::{self, TRANSACTIONS_TOPIC};
 use crate::log::Log;
 use crate::log::partition::{Partition, Route};
@@ -48,6 +48,9 @@ use crate::log::transactions::{BoxFuture, Verification, Verifier, VerifyError, u
 const PARTITIONS: u32 = if cfg!(feature = "sim") { 2 } else { 16 };
 /// Segment size of the internal topic. The log is compacted after a segment that is at least half full.
 const SEGMENT_BYTES: u64 = 32 << 20;
+/// What health checks say about a node with a [damaged](Coordinators::damaged) coordinator, after "node N".
+pub const DAMAGE_NOTICE: &str = "has a transaction coordinator that has lost records and stopped; start any node that \
+                                 may still have them, or run `walrus-cli cluster accept-transaction-loss`";
 
 /// Returns the settings with which the internal topic is created. Like the groups' topic, it is fsynced and every node
 /// is a replica. If a power cut could erase a decision, the participants could get opposite markers.
@@ -116,8 +119,6 @@ pub struct Statistics {
     pub completing: u64,
     /// Memory charged against `--transaction-state-bytes`.
     pub bytes: u64,
-    /// Coordinators whose log has lost records.
-    pub damaged: u64,
 }
 
 /// What the coordinators of a node share.
@@ -175,6 +176,12 @@ impl Coordinators {
         total
     }
 
+    /// Returns the number of coordinators on this node that have stopped because their logs have lost records.
+    pub fn damaged(&self) -> u64 {
+        let is_damaged = |it: &&Arc<Coordinator>| it.state.peek(|state| state.check_intact().is_err()) == Some(true);
+        self.all().iter().filter(is_damaged).count() as u64
+    }
+
     /// Runs the coordinators' background work until the broker stops.
     pub async fn run(self: Arc<Self>) {
         let running = async {
@@ -191,41 +198,6 @@ impl Coordinators {
             () = running => {}
             () = self.shared.log.shutdown.stopping() => {}
         }
-    }
-
-    /// Makes the coordinators on all nodes resume whose logs have lost records, and returns the names of their
-    /// partitions. Fails with `NotReady` if a coordinator cannot be reached; the others resume anyway.
-    pub async fn accept_loss(&self) -> Result<Vec<String>, BrokerError> {
-        self.shared.log.catch_up().await?;
-        let (mut resumed, mut unreachable) = (Vec::new(), Vec::new());
-        for (partition, coordinator) in (0..).zip(self.all()) {
-            let accepted = match coordinator.route() {
-                Route::Node(node_id) => match self.remote.call.ask(node_id, &Request::AcceptLoss { partition }).await {
-                    Some(Response::LossAccepted(accepted)) => accepted,
-                    _ => None,
-                },
-                _ => self.accept_loss_here(partition).await,
-            };
-            match accepted {
-                Some(true) => resumed.push(coordinator.partition.name.to_string()),
-                Some(false) => {}
-                None => unreachable.push(&*coordinator.partition.name),
-            }
-        }
-        if unreachable.is_empty() {
-            return Ok(resumed);
-        }
-        let text = format!("failed to reach the coordinators of {}; try again", unreachable.join(", "));
-        Err(BrokerError::new(ErrorKind::NotReady, text))
-    }
-
-    async fn accept_loss_here(&self, partition: u32) -> Option<bool> {
-        let coordinator = self.all().get(partition as usize).filter(|it| it.route() == Route::Here)?;
-        let is_accepted = coordinator.accept_loss().await.ok()?;
-        if is_accepted {
-            tracing::warn!(partition = %coordinator.partition.name, "accepted the loss of transaction state");
-        }
-        Some(is_accepted)
     }
 
     async fn verify_here(&self, request: &Verification) -> Verified {

@@ -3,8 +3,10 @@
 use walrus_common::types::{Durability, PartitionId, SegmentUid};
 use walrus_metadata::state::{Command, Outcome, Phase as SegmentPhase};
 
+use super::state::Event;
 use super::*;
 use crate::broker::topics;
+use crate::groups::kafka::Committed;
 use crate::log::connections::ConnectionNumber;
 use crate::log::transactions::{Decision, Producer};
 use crate::node::test_nodes::{RECORDS, Running, eventually};
@@ -86,11 +88,61 @@ fn a_coordinator_that_has_lost_records_waits_for_an_operator() {
     lose_a_record(&node, coordinator(&node).partition.id);
     let node = restart(node);
     eventually("the loss is found", || describe(&node) == Err(TransactionError::NoCoordinator));
-    assert_eq!(node.broker().transactions.statistics().damaged, 1);
+    assert_eq!(node.broker().transactions.damaged(), 1);
     let expected = format!("[\"{}\"]", coordinator(&node).partition.name);
     assert_eq!(node.client().accept_transaction_loss().expect("is accepted"), expected);
     assert_eq!(describe(&node), Ok(None), "the surviving record is outdated");
     let node = restart(node);
     eventually("the coordinator resumes", || describe(&node) == Ok(None));
     assert_eq!(node.client().accept_transaction_loss().expect("is accepted"), "[]");
+}
+
+/// Commits an offset of the group `id` in a transaction of the transactional id `id`, which stays open.
+fn leave_offset_pending(nodes: &[Running], id: &str) {
+    let topic = eventually("the topic exists", || nodes[0].log().partitions.get("t")).id;
+    let group = eventually("the group has a partition", || nodes[0].broker().consumers.partition_of(id).ok()).id;
+    let producer_id = crc_fast::crc32_iscsi(id.as_bytes()).into();
+    let producer = on_any(nodes, async |node| {
+        let coordinator = node.broker().transactions.of(id).ok()?;
+        let producer = coordinator.init(id, None, 600_000, producer_id).await.ok()?;
+        coordinator.add(id, producer, &[group], node.log().connections.accept()).await.ok()?;
+        Some(producer)
+    });
+    let offsets = [(topic, Committed { offset: 1, metadata: String::new() })];
+    on_any(nodes, async |node| {
+        node.broker().consumers.of(id).ok()?.commit_in_transaction(id, None, (id, producer), &offsets).await.ok()
+    });
+}
+
+/// Repeats `attempt` on each node until it succeeds on one.
+fn on_any<T>(nodes: &[Running], attempt: impl AsyncFn(&Running) -> Option<T>) -> T {
+    eventually("the coordinator responds", || nodes.iter().find_map(|node| node.runtime.block_on(attempt(node))))
+}
+
+#[test]
+fn accepting_a_loss_drops_only_the_offsets_that_no_marker_will_end() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().expect("temp dir"));
+    let nodes = Running::start_cluster(&[dirs[0].path(), dirs[1].path()]);
+    let first = &nodes[0];
+    first.client().register("t", TopicSettings::default()).expect("is registered");
+    let offsets = topics::register(first.broker(), kafka::TOPIC, kafka::topic_settings(&first.log().config));
+    first.runtime.block_on(offsets).expect("is created");
+    coordinator(first);
+    let ids = ["lost", "running"];
+    for id in ids {
+        leave_offset_pending(&nodes, id);
+    }
+    on_any(&nodes, async |node| {
+        let coordinator = node.broker().transactions.of("lost").ok()?;
+        coordinator.state.change(|_, _| Ok((vec![Event::Set("lost".to_owned(), None)], ()))).await.ok()
+    });
+    // The command goes to the node that does not coordinate the group.
+    on_any(&nodes, async |node| {
+        node.broker().consumers.partition_of("lost").ok().filter(|partition| !partition.is_led_here())?;
+        node.broker().transactions.accept_loss().await.ok()
+    });
+    let pending = |id: &str| {
+        on_any(&nodes, async |node| node.broker().consumers.of(id).ok()?.unstable_partitions(id).await.ok()).len()
+    };
+    assert_eq!(ids.map(pending), [0, 1]);
 }

@@ -12,6 +12,7 @@
 //! | | Partition limit; transactions; log compaction; the consumer groups of KIP-848 |
 //! | 3 | Not released yet: the order of a user's credentials |
 //! | | Index limits, which keep the gap after a possible loss small |
+//! | | The requests that find the pending offsets of lost transactions |
 //!
 //! CONTRIBUTING.md describes how to put a feature behind a level.
 
@@ -48,6 +49,8 @@ impl Level {
     pub const NEWEST_PASSWORD: Level = Level(3);
     /// Index limits in fence entries, and in the fence responses and seals that are derived from them.
     pub const INDEX_LIMITS: Level = Level(3);
+    /// Nodes ask each other for pending offsets and unfinished transactions when an operator accepts a loss.
+    pub const ORPHANED_OFFSETS: Level = Level(3);
 }
 
 impl Default for Level {

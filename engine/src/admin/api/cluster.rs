@@ -133,7 +133,7 @@ fn problems(snapshot: &Snapshot, me: NodeId, not_ready: Option<&str>) -> Vec<Val
             add("warning", format!("Node {id} is not ready: {reason}"));
         }
         if summary.is_some_and(|summary| summary.damaged_coordinators > 0) {
-            add("critical", format!("A transaction coordinator on node {id} has lost records and stopped"));
+            add("critical", format!("Node {id} {}", crate::transactions::DAMAGE_NOTICE));
         }
         if let Some(minutes) = summary.map(|summary| summary.stalled_ms / 60_000).filter(|it| *it >= STALLED_MINUTES) {
             let remedy = "run `walrus-cli transaction list`";

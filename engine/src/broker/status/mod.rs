@@ -322,6 +322,7 @@ fn broker_metrics(broker: &Broker, totals: &Totals) -> BrokerMetrics {
         producers_evicted: broker.log.producer_budget.evicted(),
         group_state_bytes: broker.consumers.state_bytes() as u64,
         group_member_bytes: broker.consumers.member_bytes() as u64,
+        damaged_coordinators: broker.transactions.damaged(),
         connection_timeouts: count(&counters.connection_timeouts),
         consumers: broker.lags(),
         records_in: count(&counters.records_in),

@@ -124,6 +124,8 @@ pub struct BrokerMetrics {
     pub producers_evicted: u64,
     pub group_state_bytes: u64,
     pub group_member_bytes: u64,
+    /// The transaction coordinators that have stopped because their logs have lost records.
+    pub damaged_coordinators: u64,
     #[serde(rename = "deadlines_missed")]
     pub connection_timeouts: u64,
     /// The Kafka consumer groups that the node coordinates.

@@ -8,7 +8,7 @@
 //! that marker after it has verified the write, so a write is appended only if neither the marker nor a new segment
 //! has arrived since the verification began. An entry names its transaction, so a late marker cannot end another one.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -22,7 +22,8 @@ use super::state::offset_bytes;
 use super::{Coordinators, GroupError, TOPIC};
 use crate::log::partition::Partition;
 use crate::log::transactions::{
-    BoxFuture, Decision, Marker, MarkerRequest, OffsetMarkers, Producer, TransactionNumber, Verification, VerifyError,
+    BoxFuture, Decision, Marker, MarkerRequest, OffsetMarkers, Producer, TransactionKey, TransactionNumber,
+    Verification, VerifyError,
 };
 
 /// The pending offsets of an internal partition's groups. No map or list in it is empty.
@@ -176,9 +177,21 @@ impl Coordinator {
 
     /// Commits or drops the pending offsets of a transaction, and waits until that is stored.
     async fn end_transaction(&self, marker: Marker) -> Result<(), GroupError> {
-        // In this order, a concurrent write either sees the marker, or is in the state by the time of the change.
+        // Record the marker first. A write that is being verified could otherwise be appended after the change, and
+        // its offsets would stay pending with no marker to follow.
         self.verifying.end(marker);
         self.state.change(|state, _| Ok((state.pending.events_for(marker), ()))).await
+    }
+
+    /// Returns the transactions that have pending offsets in any group.
+    async fn pending_transactions(&self) -> Result<Vec<TransactionKey>, GroupError> {
+        let read = self.state.read(|state, _| {
+            let entries = state.pending.0.values().flat_map(BTreeMap::values).flatten();
+            Ok(entries.map(|entry| (entry.producer_id, entry.number)).collect::<BTreeSet<_>>())
+        });
+        let (found, last) = read.await?;
+        self.state.confirm(last).await?;
+        Ok(found.into_iter().collect())
     }
 
     /// Returns the partitions in which a group has pending offsets. Call it before [`Coordinator::offsets`], or a
@@ -201,5 +214,9 @@ impl OffsetMarkers for Coordinators {
 
     fn write(&self, partition: Arc<Partition>, request: MarkerRequest) -> BoxFuture<'_, bool> {
         Box::pin(async move { self.for_partition(&partition).end_transaction(request.marker).await.is_ok() })
+    }
+
+    fn pending(&self, partition: Arc<Partition>) -> BoxFuture<'_, Option<Vec<TransactionKey>>> {
+        Box::pin(async move { self.for_partition(&partition).pending_transactions().await.ok() })
     }
 }

@@ -32,7 +32,7 @@ use super::partition::{Partition, Route};
 pub use super::stable::{Aborted, Outcomes, last_stable_offset, wait_stable_past};
 use super::stable::{open_transactions, outcomes_here};
 pub use super::transaction_hooks::{
-    BoxFuture, Marker, MarkerRequest, OffsetMarkers, Verification, Verifier, VerifyError,
+    BoxFuture, Marker, MarkerRequest, OffsetMarkers, TransactionKey, Verification, Verifier, VerifyError,
 };
 use crate::error::{BrokerError, ErrorKind};
 

@@ -16,10 +16,10 @@ fn records() {
 
 #[test]
 fn requests() {
-    golden::check::<Request>(include_str!("level2/requests.json"));
+    golden::check::<Request>(concat!(include_str!("level2/requests.json"), include_str!("level3/requests.json")));
 }
 
 #[test]
 fn responses() {
-    golden::check::<Response>(include_str!("level2/responses.json"));
+    golden::check::<Response>(concat!(include_str!("level2/responses.json"), include_str!("level3/responses.json")));
 }

@@ -228,7 +228,6 @@ impl State {
         total.ongoing += self.deadlines.len() as u64;
         total.completing += self.by_id.values().filter(|known| known.completion.is_some()).count() as u64;
         total.bytes += self.bytes as u64;
-        total.damaged += u64::from(self.is_damaged);
     }
 
     fn remove(&mut self, id: &str) -> Option<Transaction> {

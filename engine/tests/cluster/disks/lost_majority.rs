@@ -4,10 +4,18 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use kafka_protocol::messages::{GroupId, OffsetFetchRequest};
-use kafka_protocol::protocol::StrBytes;
+use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
+use kafka_protocol::messages::txn_offset_commit_request::{
+    TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
+};
+use kafka_protocol::messages::{
+    AddOffsetsToTxnRequest, FindCoordinatorRequest, GroupId, InitProducerIdRequest, OffsetFetchRequest,
+    TxnOffsetCommitRequest,
+};
+use kafka_protocol::protocol::{Request, StrBytes};
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
+use walrus_testkit::frames::name;
 use walrus_testkit::runbook::{Runbook, contents, tool};
 
 use crate::support::kafka_client::{KafkaClient, call, connect};
@@ -82,6 +90,7 @@ fn the_runbook_restores_a_full_cluster_from_one_survivor() {
     assert!(runbook.next_step(&dir, "").with_code(0).stdout.contains("No damage"));
     let planned = runbook.next_step(&dir, "").with_code(0).stdout;
     assert!(planned.contains("t/0: keeps 25; may lack offsets from 25 on"), "{planned}");
+    assert!(!planned.contains("accept-transaction-loss"), "the cluster has had no transactions");
     assert!(tool(&["force-new-cluster"], &dir).with_code(1).stderr.contains("cancelled"));
     assert!(files == contents(&dir), "a file has changed without confirmation");
     assert!(runbook.next_step(&dir, "yes\n").with_code(0).stdout.contains("Formed cluster"));
@@ -133,6 +142,74 @@ fn the_runbook_restores_a_full_cluster_from_one_survivor() {
     fs::write(path, identity.to_string()).expect("is written");
     cluster.node_mut(3).start(&[]);
     assert!(!cluster.node_mut(3).wait_for_exit().success());
+}
+
+/// Repeats a request on each running node until one responds with the error code 0.
+fn call_any<R: Request>(cluster: &Cluster, request: &R, version: i16, code: fn(&R::Response) -> i16) -> R::Response {
+    let attempt = |id| call(&mut connect(&cluster.node(id).client_address()).ok()?, request, version).ok();
+    eventually("the coordinator responds", || {
+        cluster.running().into_iter().filter_map(attempt).find(|response| code(response) == 0)
+    })
+}
+
+#[test]
+fn transactions_and_their_groups_work_again_once_the_loss_is_accepted() {
+    const REMEDY: &str = "walrus-cli cluster accept-transaction-loss";
+    let mut cluster = Cluster::start_open(3, &[]);
+    cluster.register("t", &[]);
+    let id = || StrBytes::from_static_str("x");
+    for key_type in [0, 1] {
+        let find = FindCoordinatorRequest::default().with_key(id()).with_key_type(key_type);
+        call_any(&cluster, &find, 2, |it| it.error_code);
+    }
+    let init =
+        InitProducerIdRequest::default().with_transactional_id(Some(id().into())).with_transaction_timeout_ms(600_000);
+    let given = call_any(&cluster, &init, 4, |it| it.error_code);
+    let add = AddOffsetsToTxnRequest::default()
+        .with_transactional_id(id().into())
+        .with_producer_id(given.producer_id)
+        .with_producer_epoch(given.producer_epoch)
+        .with_group_id(id().into());
+    call_any(&cluster, &add, 3, |it| it.error_code);
+    let partitions = vec![TxnOffsetCommitRequestPartition::default().with_committed_offset(5)];
+    let commit = TxnOffsetCommitRequest::default()
+        .with_transactional_id(id().into())
+        .with_producer_id(given.producer_id)
+        .with_producer_epoch(given.producer_epoch)
+        .with_group_id(id().into())
+        .with_topics(vec![TxnOffsetCommitRequestTopic::default().with_name(name("t")).with_partitions(partitions)]);
+    call_any(&cluster, &commit, 3, |it| it.topics[0].partitions[0].error_code);
+    let dir = cluster.node(2).data_dir();
+    eventually("the survivor has the records of both coordinators", || files_with_records(&dir) >= 2);
+    wait_for_metadata(&cluster);
+    kill_all(&mut cluster);
+
+    let report = tool(&["force-new-cluster", "--yes"], &dir).with_code(0).stdout;
+    cluster.node_mut(2).start(&[]);
+    cluster.node(2).wait_ready();
+    let topic = OffsetFetchRequestTopic::default().with_name(name("t")).with_partition_indexes(vec![0]);
+    let fetch = OffsetFetchRequest::default().with_group_id(id().into()).with_topics(Some(vec![topic]));
+    let fetch = fetch.with_require_stable(true);
+    let committed = || {
+        let partition = &call_any(&cluster, &fetch, 7, |it| it.error_code).topics[0].partitions[0];
+        (partition.error_code, partition.committed_offset)
+    };
+    let readiness = || cluster.node(2).admin_get("/readyz").expect("the node responds").1;
+    assert_eq!(committed(), (88, -1), "UNSTABLE_OFFSET_COMMIT");
+    assert!(report.contains(REMEDY), "{report}");
+    eventually("the health check names the remedy", || readiness().contains(REMEDY));
+    #[cfg(feature = "cli")]
+    {
+        let mut status = std::process::Command::new(env!("CARGO_BIN_EXE_walrus-cli"));
+        let status = status.args(["--addr", &cluster.node(2).client_address(), "cluster", "status"]).output();
+        let status = status.expect("walrus-cli runs");
+        assert!(status.status.code() == Some(5) && String::from_utf8_lossy(&status.stdout).contains(REMEDY));
+    }
+
+    eventually("the loss is accepted", || cluster.client(2).accept_transaction_loss().is_ok());
+    assert_eq!(committed(), (0, -1));
+    assert_eq!(readiness(), "ready\n");
+    call_any(&cluster, &init, 4, |it| it.error_code);
 }
 
 #[test]

@@ -44,7 +44,8 @@ pub(crate) enum ClusterCommand {
         /// The new feature level; defaults to the highest that any node supports
         level: Option<u32>,
     },
-    /// Resume the transaction coordinators whose logs have lost records; they forget their transactions
+    /// Resume the transaction coordinators whose logs have lost records; they forget their transactions, whose
+    /// pending offsets are dropped
     AcceptTransactionLoss,
 }
 
@@ -77,7 +78,10 @@ fn accept_transaction_loss(session: &mut Session) -> Result<(), Failure> {
     let message = if resumed.is_empty() {
         "no transaction coordinator has lost records".to_owned()
     } else {
-        format!("resumed the coordinators of {}; now abort the transactions that they left open", resumed.join(", "))
+        format!(
+            "resumed the coordinators of {}; `transaction list` shows any orphans that they left",
+            resumed.join(", ")
+        )
     };
     Ok(session.output.done(json!({ "resumed": resumed }), &message)?)
 }

@@ -7,6 +7,7 @@ use walrus_client::protocol::ErrorCode;
 use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 use walrus_engine::broker::status::{BrokerMetrics, NodeStatus};
+use walrus_engine::transactions::DAMAGE_NOTICE;
 use walrus_metadata::node_of;
 
 use super::nodes::{self, Endpoint, Member, Membership};
@@ -26,7 +27,7 @@ pub(crate) enum Health {
     Healthy,
     /// All partitions are served, but a node or a replica is missing.
     Degraded,
-    /// Some partitions are not served.
+    /// Some partitions or transactional ids are not served.
     Unavailable,
 }
 
@@ -129,6 +130,9 @@ impl Status {
             let problem = node_problem(endpoint, metrics);
             if let Some((_, text)) = problem {
                 self.report(Health::Degraded, format!("node {id} {text}"));
+            }
+            if metrics.is_some_and(|metrics| metrics.damaged_coordinators > 0) {
+                self.report(Health::Unavailable, format!("node {id} {DAMAGE_NOTICE}"));
             }
             if member.leaving {
                 self.notes.push(format!("node {id} is being removed; `cluster decommission {id}` shows the progress"));
