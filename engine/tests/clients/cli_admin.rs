@@ -7,7 +7,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 use kafka_protocol::messages::consumer_protocol_assignment::TopicPartition;
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
-use kafka_protocol::messages::{ConsumerProtocolAssignment, JoinGroupRequest, SyncGroupRequest};
+use kafka_protocol::messages::{
+    ConsumerGroupHeartbeatRequest, ConsumerProtocolAssignment, JoinGroupRequest, SyncGroupRequest,
+};
 use kafka_protocol::protocol::{Decodable, Encodable, Request, StrBytes};
 use serde_json::{Value, json};
 use walrus_testkit::cluster::Cluster;
@@ -196,6 +198,15 @@ fn an_active_group_shows_its_assignment_and_cannot_be_changed() {
     assert_eq!(column(&described["partitions"], "offset"), json!([0, null]));
     cli.fails("group seek g --to last", 1, "active members");
     cli.fails("group delete g", 1, "active members");
+    assert_eq!(described["notice"], Value::Null);
+    let newcomer = ConsumerGroupHeartbeatRequest::default()
+        .with_group_id(text("g").into())
+        .with_rebalance_timeout_ms(60_000)
+        .with_subscribed_topic_names(Some(vec![name("t")]));
+    stream.write_all(&frame(&newcomer, 0, 1)).expect("the broker listens");
+    stream.read_exact(&mut [0; 4]).expect("a response");
+    let lines = cli.ok("group describe g");
+    assert!(lines.iter().any(|line| line.starts_with("NOTICE consumers with group.protocol=consumer")), "{lines:?}");
 }
 
 #[test]

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::incremental::Context;
-use super::messages::{Description, JoinRequest, Joined};
+use super::messages::{Description, GroupType, JoinRequest, Joined};
 use super::pending::{PendingOffsets, Verifying};
 use super::rebalance::Group;
 use super::records::{Event, TopicPartition};
@@ -55,6 +55,7 @@ impl Coordinator {
             }
             let group = state.group_or_new(name.to_owned());
             group.tick(now);
+            group.admit_protocol(name, GroupType::Classic, &request.protocol_type, now)?;
             let initial_delay = Duration::from_millis(self.log.config.group_initial_rebalance_delay_ms);
             group.join(request, initial_delay, &self.memory, new_id, now)
         });
@@ -156,7 +157,7 @@ impl Coordinator {
         let list = |state: &mut State, now: Instant| {
             let known = state.groups.iter_mut().map(|(name, group)| {
                 group.tick(now);
-                (name.clone(), self.description(group))
+                (name.clone(), self.description(group, now))
             });
             Ok(known.collect())
         };
@@ -165,14 +166,15 @@ impl Coordinator {
 
     /// Handles `DescribeGroups` for one group.
     pub async fn describe(&self, name: &str) -> Result<Description, GroupError> {
-        self.state.with(|state, now| state.group(name, now).map(|group| self.description(group))).await
+        self.state.with(|state, now| state.group(name, now).map(|group| self.description(group, now))).await
     }
 
-    fn description(&self, group: &Group) -> Description {
-        match &group.incremental {
+    fn description(&self, group: &Group, now: Instant) -> Description {
+        let description = match &group.incremental {
             Some(incremental) => self.log.metadata.view(|metadata| incremental.describe_as_classic(metadata)),
             None => group.describe(),
-        }
+        };
+        Description { waiting: group.waiting(now), ..description }
     }
 
     /// Deletes a group that has no members and no pending offsets.

@@ -89,6 +89,8 @@ pub struct Description {
     /// The selected assignment protocol.
     pub protocol: String,
     pub members: Vec<MemberDescription>,
+    /// The protocol of consumers that cannot join until all members have left.
+    pub waiting: Option<GroupType>,
 }
 
 /// A member as `DescribeGroups` reports it.

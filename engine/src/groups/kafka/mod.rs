@@ -62,6 +62,9 @@ const MEMBERS_BYTES_MAX: usize = 64 << 20;
 /// Memory charged for a member or a pending member id, not counting its client id, protocols and assignment.
 const MEMBER_BYTES: usize = 1024;
 
+/// The protocol type of a group of consumers, with either protocol.
+const CONSUMER_PROTOCOL_TYPE: &str = "consumer";
+
 /// Returns whether `name` is an internal topic or one of its partitions. Clients may read those, but not change them.
 pub fn is_internal(name: &str) -> bool {
     matches!(split_partition(name).0, TOPIC | TRANSACTIONS_TOPIC)
@@ -119,8 +122,10 @@ pub enum GroupError {
     TooManyOffsets,
     /// The session timeout is outside the configured bounds.
     InvalidSessionTimeout,
-    /// The group has members that use the classic protocol.
-    ClassicGroup,
+    /// The group has members that are not consumers, such as the workers of Kafka Connect.
+    NotConsumerGroup,
+    /// The group has consumers that use the other protocol. The client retries until they have left.
+    OtherProtocol,
     /// A heartbeat has an epoch that the member cannot have. The member must give up its partitions and rejoin.
     FencedMemberEpoch,
     /// An offset request has an outdated member epoch. The member may retry with its current one.

@@ -189,7 +189,9 @@ impl From<&GroupError> for Code {
             GroupError::Fenced => Code::FencedInstanceId,
             GroupError::NoCommonProtocol => Code::InconsistentGroupProtocol,
             GroupError::NotEmpty => Code::NonEmptyGroup,
-            GroupError::UnknownGroup | GroupError::ClassicGroup => Code::GroupIdNotFound,
+            GroupError::UnknownGroup | GroupError::NotConsumerGroup => Code::GroupIdNotFound,
+            // Clients retry after this error without a limit, and without looking for another coordinator.
+            GroupError::OtherProtocol => Code::CoordinatorLoadInProgress,
             GroupError::FencedMemberEpoch => Code::FencedMemberEpoch,
             GroupError::StaleMemberEpoch => Code::StaleMemberEpoch,
             GroupError::UnreleasedInstanceId => Code::UnreleasedInstanceId,

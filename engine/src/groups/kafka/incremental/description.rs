@@ -4,6 +4,7 @@ use bytes::BufMut;
 use walrus_metadata::state::State;
 
 use super::IncrementalGroup;
+use crate::groups::kafka::CONSUMER_PROTOCOL_TYPE;
 use crate::groups::kafka::messages::{Description, GroupType, MemberDescription};
 use crate::groups::kafka::records::{GroupEpochs, PartitionRef, StoredMember, put_string};
 
@@ -49,9 +50,10 @@ impl IncrementalGroup {
         Description {
             group_type: GroupType::Consumer,
             state: self.state(),
-            protocol_type: "consumer".to_owned(),
+            protocol_type: CONSUMER_PROTOCOL_TYPE.to_owned(),
             protocol: self.epochs.assignor.name().to_owned(),
             members: members.collect(),
+            waiting: None,
         }
     }
 }

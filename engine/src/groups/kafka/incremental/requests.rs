@@ -11,8 +11,12 @@ use super::pattern::{MatchVersion, Matches, TopicFilter};
 use super::{IncrementalDescription, IncrementalGroup, JOIN_EPOCH, TopicInfo, Topics};
 use crate::groups::kafka::records::{Assignor, Event, PartitionRef};
 use crate::groups::kafka::state::State;
-use crate::groups::kafka::{Coordinator, GroupError};
+use crate::groups::kafka::{CONSUMER_PROTOCOL_TYPE, Coordinator, GroupError, GroupType};
 use crate::log::connections::ConnectionNumber;
+
+/// How long the coordinator holds back [`GroupError::OtherProtocol`], because a joining Java consumer retries at once.
+/// It is below the shortest usual heartbeat interval, which is also librdkafka's timeout for a heartbeat.
+const OTHER_PROTOCOL_DELAY: Duration = Duration::from_millis(400);
 
 /// A `ConsumerGroupHeartbeat` request. A field that is `None` has not changed since the last one.
 #[derive(Debug, Clone, Default)]
@@ -61,7 +65,11 @@ impl Coordinator {
         let request_and_matches = (request, matches.as_ref());
         let is_new = loop {
             let admitted = self.state.change(|state, now| state.admit(name, request_and_matches, self, now));
-            if let Some(is_new) = admitted.await? {
+            let admitted = admitted.await;
+            if admitted == Err(GroupError::OtherProtocol) {
+                tokio::time::sleep(OTHER_PROTOCOL_DELAY).await;
+            }
+            if let Some(is_new) = admitted? {
                 break is_new;
             }
         };
@@ -161,9 +169,10 @@ impl State {
         topics: &dyn Topics,
         now: Instant,
     ) -> Result<(Vec<Event>, Option<bool>), GroupError> {
-        let is_classic = self.group(name, now).is_ok_and(|it| it.incremental.is_none() && !it.has_no_members());
-        if request.epoch == JOIN_EPOCH && is_classic {
-            return Err(GroupError::ClassicGroup);
+        if let Ok(group) = self.group(name, now)
+            && request.epoch == JOIN_EPOCH
+        {
+            group.admit_protocol(name, GroupType::Consumer, CONSUMER_PROTOCOL_TYPE, now)?;
         }
         if request.epoch == JOIN_EPOCH && !self.can_grow(name, 0) {
             return Err(GroupError::TooManyMembers);

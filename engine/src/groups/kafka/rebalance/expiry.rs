@@ -4,6 +4,7 @@ use std::cell::LazyCell;
 use std::collections::HashSet;
 
 use super::{Group, Phase};
+use crate::groups::kafka::CONSUMER_PROTOCOL_TYPE;
 use crate::groups::kafka::records::{TopicPartition, subscribed_topics};
 
 impl Group {
@@ -34,7 +35,7 @@ impl Group {
         }
         let mut topics = HashSet::new();
         for (_, member) in self.members.iter() {
-            if self.protocol_type != "consumer" {
+            if self.protocol_type != CONSUMER_PROTOCOL_TYPE {
                 return None;
             }
             topics.extend(subscribed_topics(&member.metadata(&self.protocol))?);

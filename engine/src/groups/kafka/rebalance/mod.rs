@@ -17,6 +17,7 @@ mod assignment;
 mod expiry;
 mod member;
 mod members;
+mod switch;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -27,6 +28,7 @@ use tokio::time::Instant;
 
 use self::member::{Member, member_bytes};
 use self::members::Members;
+use self::switch::Waiting;
 use super::incremental::IncrementalGroup;
 use super::messages::{Description, GroupType, JoinRequest, Joined, MemberDescription};
 use super::records::{GroupEpochs, StoredOffset, TopicPartition};
@@ -63,6 +65,8 @@ pub(super) struct Group {
     assigned_ms: u64,
     /// Present if the group uses the incremental protocol. It then has no classic members.
     pub(super) incremental: Option<Box<IncrementalGroup>>,
+    /// The last consumer that was turned away because it uses the other protocol.
+    waiting: Option<Waiting>,
     pub(super) offsets: HashMap<TopicPartition, StoredOffset>,
 }
 
@@ -184,7 +188,7 @@ impl Group {
     }
 
     /// Adds or updates a member. Returns its id and, if it must wait for the next generation, the current one. An
-    /// empty group waits `initial_delay` for more members.
+    /// empty group waits `initial_delay` for more members. The request must have passed [`Group::admit_protocol`].
     pub(super) fn join(
         &mut self,
         request: &JoinRequest,
@@ -193,10 +197,10 @@ impl Group {
         new_id: impl FnOnce() -> String,
         now: Instant,
     ) -> Result<(String, Option<i32>), GroupError> {
-        let has_other_protocol = self.incremental.is_some() && !self.has_no_members();
-        if has_other_protocol || request.protocols.is_empty() || !self.is_compatible(request) {
+        if request.protocols.is_empty() || !self.is_compatible(request) {
             return Err(GroupError::NoCommonProtocol);
         }
+        assert!(self.incremental.is_none() || self.has_no_members(), "a group never has members of both protocols");
         let id = self.identify(request, budget, new_id, now)?;
         let (held, assigned) =
             self.members.get(&id).map_or((0, 0), |known| (known.memory.bytes(), known.partitions.len()));
@@ -429,6 +433,7 @@ impl Group {
             protocol_type: self.protocol_type.clone(),
             protocol: self.protocol.clone(),
             members,
+            waiting: None,
         }
     }
 }

@@ -327,3 +327,12 @@ fn offsets_expire_only_when_no_member_can_need_them() {
     fixture.sync();
     assert_eq!((expired(&fixture, 500), expired(&fixture, 501)), (0, 2));
 }
+
+#[test]
+fn a_consumer_with_the_other_protocol_counts_as_waiting_only_while_it_retries() {
+    let Fixture { mut group, now, .. } = joined_pair();
+    assert_eq!(group.admit_protocol("g", GroupType::Consumer, "consumer", now), Err(GroupError::OtherProtocol));
+    assert_eq!(group.admit_protocol("g", GroupType::Classic, "consumer", now), Ok(()));
+    let waiting = [5, 60].map(|seconds| group.waiting(now + Duration::from_secs(seconds)));
+    assert_eq!(waiting, [Some(GroupType::Consumer), None]);
+}

@@ -249,8 +249,9 @@ fn by_topic<'a>(partitions: impl IntoIterator<Item = &'a PartitionRef>) -> Vec<(
 fn explain(error: &GroupError) -> ApiError {
     let text = match error {
         GroupError::InvalidPattern(cause) => &format!("the subscription is not a valid regular expression: {cause}"),
-        GroupError::ClassicGroup => {
-            "the group has members that use group.protocol=classic; stop all of them first, or use another group.id"
+        GroupError::NotConsumerGroup => "the members of this group are not consumers; use another group.id",
+        GroupError::OtherProtocol => {
+            "the group has members with group.protocol=classic; this consumer joins once all of them have stopped"
         }
         GroupError::UnreleasedInstanceId => {
             "another member has this group.instance.id; close it, or wait for its session to time out"

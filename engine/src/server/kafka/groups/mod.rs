@@ -25,7 +25,7 @@ use crate::access::{Operation, Resource, audit};
 use crate::broker::{Broker, topics};
 use crate::error::ErrorKind;
 use crate::groups::kafka;
-use crate::groups::kafka::{Description, GroupError, JoinRequest};
+use crate::groups::kafka::{Description, GroupError, GroupType, JoinRequest};
 use crate::log::partition::Route;
 use crate::server::connection::Close;
 
@@ -318,6 +318,11 @@ fn describe<'a>(group_id: &'a str, found: &'a Result<Description, GroupError>, v
         member_assignment: &member.partitions,
     });
     DescribedGroup {
+        // The response has no other field for this. Clients ignore a message that comes without an error code.
+        error_message: group.waiting.map(|protocol| match protocol {
+            GroupType::Classic => "consumers with group.protocol=classic are waiting until all members have stopped",
+            GroupType::Consumer => "consumers with group.protocol=consumer are waiting until all members have stopped",
+        }),
         group_state: group.state,
         protocol_type: &group.protocol_type,
         protocol_data: &group.protocol,

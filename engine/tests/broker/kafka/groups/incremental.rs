@@ -1,6 +1,7 @@
 //! Consumer groups of KIP-848.
 
 use std::io::Read;
+use std::time::{Duration, Instant};
 
 use kafka_protocol::messages::consumer_group_describe_response::DescribedGroup;
 use kafka_protocol::messages::consumer_group_heartbeat_request::TopicPartitions;
@@ -9,6 +10,7 @@ use kafka_protocol::messages::{ApiVersionsRequest, ConsumerGroupDescribeRequest,
 
 use super::*;
 
+const COORDINATOR_LOAD_IN_PROGRESS: i16 = 14;
 const UNKNOWN_MEMBER_ID: i16 = 25;
 const STALE_MEMBER_EPOCH: i16 = 113;
 
@@ -243,15 +245,62 @@ fn an_impossible_topic_name_does_not_block_a_subscription() {
 }
 
 #[test]
+fn a_consumer_with_the_other_protocol_waits_until_the_members_have_left() {
+    let broker = start(|_| {});
+    let mut admin = connect(&broker);
+    let mut notice = || {
+        let mut described = admin.call(&DescribeGroupsRequest::default().with_groups(vec![group()]), 6);
+        assert_eq!(described.groups[0].error_code, 0);
+        described.groups.remove(0).error_message.map(|message| message.to_string())
+    };
+    let mut old = Member::new(&broker, None);
+    old.join_and_sync();
+    assert_eq!(notice(), None);
+    let mut new = Consumer::new(&broker, "new");
+    let sent = Instant::now();
+    assert_eq!(new.heartbeat(), COORDINATOR_LOAD_IN_PROGRESS);
+    assert!(sent.elapsed() >= Duration::from_millis(400), "the coordinator paces the retries");
+    assert_eq!(old.heartbeat(), 0, "a consumer that waits causes no rebalance");
+    assert!(notice().is_some_and(|notice| notice.contains("group.protocol=consumer")));
+    let leave = LeaveGroupRequest::default().with_group_id(group()).with_member_id(text(&old.id));
+    assert_eq!(old.client.call(&leave, 1).error_code, 0);
+    new.wait_for(2);
+    assert_eq!(notice(), None);
+
+    let mut reverted = Member::new(&broker, None);
+    assert_eq!(reverted.try_join(10_000).error_code, COORDINATOR_LOAD_IN_PROGRESS);
+    assert!(notice().is_some_and(|notice| notice.contains("group.protocol=classic")));
+    new.leave(-1);
+    reverted.join_and_sync();
+    assert_eq!(notice(), None);
+}
+
+#[test]
+fn a_consumer_and_another_kind_of_member_do_not_wait_for_each_other() {
+    let broker = start(|_| {});
+    let worker = JoinGroupRequest::default()
+        .with_group_id(group())
+        .with_session_timeout_ms(60_000)
+        .with_protocol_type(text("connect"))
+        .with_protocols(vec![JoinGroupRequestProtocol::default().with_name(text("default"))]);
+    let mut consumer = Consumer::new(&broker, "a");
+    consumer.wait_for(2);
+    assert_eq!(consumer.client.call(&worker, 3).error_code, 23, "INCONSISTENT_GROUP_PROTOCOL");
+    consumer.leave(-1);
+    assert_eq!(consumer.client.call(&worker, 3).error_code, 0);
+    assert_eq!(Consumer::new(&broker, "b").heartbeat(), 69, "GROUP_ID_NOT_FOUND");
+}
+
+#[test]
 fn a_group_changes_its_protocol_only_while_it_is_empty_and_keeps_its_offsets() {
     let mut broker = start(|_| {});
     let (mut a, mut classic) = (Consumer::new(&broker, "a"), Member::new(&broker, None));
     classic.join_and_sync();
-    assert_eq!((a.heartbeat(), a.describe().error_code), (69, 69));
+    assert_eq!(a.describe().error_code, 69);
     let leave = LeaveGroupRequest::default().with_group_id(group()).with_member_id(text(&classic.id));
     assert_eq!(classic.client.call(&leave, 1).error_code, 0);
     a.wait_for(2);
-    assert_eq!((a.commit(2, 0, 9), Member::new(&broker, None).try_join(10_000).error_code), (0, 23));
+    assert_eq!(a.commit(2, 0, 9), 0);
     eventually("the group is listed", || {
         let listed = a.client.call(&ListGroupsRequest::default().with_types_filter(vec![text("Consumer")]), 5);
         listed.groups.len() == 1

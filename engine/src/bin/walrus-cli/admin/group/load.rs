@@ -45,6 +45,8 @@ pub(super) struct Group {
     pub(super) state: Option<String>,
     /// The `group.protocol` of a Kafka group: `classic` or `consumer`.
     pub(super) protocol: Option<String>,
+    /// What the coordinator has to report, such as consumers that are waiting to switch the protocol.
+    pub(super) notice: Option<String>,
     pub(super) members: Vec<Member>,
     pub(super) partitions: Vec<Progress>,
     pub(super) lag: u64,
@@ -98,7 +100,7 @@ impl Group {
         });
         let partitions: Vec<Progress> = progress.collect();
         let lag = partitions.iter().filter_map(|it| it.lag).sum();
-        Group { name, kind, state: None, protocol: None, members, partitions, lag }
+        Group { name, kind, state: None, protocol: None, notice: None, members, partitions, lag }
     }
 
     fn kafka((described, protocol, offsets): &KafkaGroup, all: &Partitions) -> Self {
@@ -110,7 +112,8 @@ impl Group {
             assignment: assignment(&member.member_assignment).filter(|_| is_consumer).unwrap_or_default(),
         });
         let group = Group::new(described.group_id.to_string(), Kind::Kafka, members.collect(), offsets, all);
-        Group { state: Some(described.group_state.to_string()), protocol: Some(protocol.clone()), ..group }
+        let notice = described.error_message.as_ref().map(ToString::to_string);
+        Group { state: Some(described.group_state.to_string()), protocol: Some(protocol.clone()), notice, ..group }
     }
 
     pub(super) fn topics(&self) -> BTreeSet<&str> {

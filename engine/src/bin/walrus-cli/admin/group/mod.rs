@@ -109,6 +109,7 @@ fn print(group: &Group, output: &Output) -> io::Result<()> {
         fields.extend([("STATE", state.clone()), ("MEMBERS", group.members.len().to_string())]);
     }
     fields.push(("TOTAL LAG", thousands(group.lag)));
+    fields.extend(group.notice.clone().map(|notice| ("NOTICE", notice)));
     print_fields(output, &fields)?;
     // Member ids are long, so the partition table refers to the members by number.
     if !group.members.is_empty() {
