@@ -36,6 +36,7 @@ impl Config {
         require(self.max_partitions >= 1, "--max-partitions", "must be at least 1")?;
         require(self.producer_state_bytes >= 64 << 10, "--producer-state-bytes", "must be at least 65536")?;
         require(self.group_state_bytes >= 1 << 20, "--group-state-bytes", "must be at least 1 MiB (1048576)")?;
+        require(self.group_member_bytes >= 1 << 20, "--group-member-bytes", "must be at least 1 MiB (1048576)")?;
         require(
             self.transaction_state_bytes >= 1 << 20,
             "--transaction-state-bytes",

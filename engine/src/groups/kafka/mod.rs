@@ -57,8 +57,8 @@ const REPLICAS: u32 = i16::MAX as u32;
 /// Segment size of the internal topic. The log is compacted after a segment that is at least half full.
 const SEGMENT_BYTES: u64 = 32 << 20;
 
-/// Memory for the members of all groups that a node coordinates: subscriptions, assignments and pending member ids.
-const MEMBERS_BYTES_MAX: usize = 64 << 20;
+/// Maximum size of the members of one group, whatever `--group-member-bytes` allows. The log stores them in one batch.
+const GROUP_MEMBERS_BYTES_MAX: usize = 64 << 20;
 /// Memory charged for a member or a pending member id, not counting its client id, protocols and assignment.
 const MEMBER_BYTES: usize = 1024;
 
@@ -88,9 +88,12 @@ pub fn new_member_id(client_id: &str) -> String {
     format!("{client_id:.64}-{:016x}", random_u64().unwrap_or_default())
 }
 
-/// Checks that the budget allows reservations of `held` bytes to grow to `bytes`.
-fn check_capacity(budget: &Arc<MemoryBudget>, bytes: usize, held: usize) -> Result<(), GroupError> {
-    if bytes <= held || budget.try_reserve(bytes - held).is_some() { Ok(()) } else { Err(GroupError::TooManyMembers) }
+/// Checks that a group whose members hold `held` bytes of the budget may take `growth` more. It must leave at least as
+/// much free as it then holds. Otherwise one runaway application would keep the consumers of all others from joining.
+fn check_capacity(budget: &MemoryBudget, held: usize, growth: usize) -> Result<(), GroupError> {
+    let free = budget.limit_bytes().saturating_sub(budget.used_bytes() + growth);
+    let fits = growth == 0 || held + growth <= free.min(GROUP_MEMBERS_BYTES_MAX);
+    if fits { Ok(()) } else { Err(GroupError::TooManyMembers) }
 }
 
 /// The reason why a group request was rejected. Each variant maps to a Kafka error code.
@@ -168,7 +171,7 @@ pub struct Coordinators {
 
 impl Coordinators {
     pub fn new(log: Arc<Log>) -> Self {
-        let memory = Arc::new(MemoryBudget::new(0, MEMBERS_BYTES_MAX));
+        let memory = Arc::new(MemoryBudget::new(0, log.config.group_member_bytes));
         Coordinators { log, memory, by_partition_id: Mutex::default() }
     }
 
@@ -261,5 +264,27 @@ impl Coordinators {
     pub fn for_partition(&self, partition: &Arc<Partition>) -> Arc<Coordinator> {
         let new = || Arc::new(Coordinator::new(Arc::clone(&self.log), Arc::clone(partition), Arc::clone(&self.memory)));
         Arc::clone(self.by_partition_id.lock().entry(partition.id).or_insert_with(new))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_group_grows_only_while_it_holds_no_more_than_is_free() {
+        let budget = Arc::new(MemoryBudget::new(0, 100));
+        let _all_groups = budget.force_reserve(40);
+        let fits = |(held, growth)| check_capacity(&budget, held, growth).is_ok();
+        assert_eq!([(40, 10), (40, 11), (0, 30), (0, 31)].map(fits), [true, false, true, false]);
+        let _taken_over = budget.force_reserve(100);
+        assert_eq!([(40, 0), (0, 1)].map(fits), [true, false]);
+    }
+
+    #[test]
+    fn a_large_budget_does_not_let_a_group_outgrow_a_batch() {
+        let budget = MemoryBudget::new(0, 1 << 30);
+        let fits = |growth| check_capacity(&budget, GROUP_MEMBERS_BYTES_MAX - 1, growth).is_ok();
+        assert_eq!([1, 2].map(fits), [true, false]);
     }
 }

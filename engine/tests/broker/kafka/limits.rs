@@ -7,8 +7,8 @@ use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
 use kafka_protocol::messages::{
-    CreatePartitionsRequest, CreateTopicsRequest, DeleteGroupsRequest, FindCoordinatorRequest, GroupId,
-    JoinGroupRequest, MetadataRequest, OffsetCommitRequest,
+    ConsumerGroupHeartbeatRequest, CreatePartitionsRequest, CreateTopicsRequest, DeleteGroupsRequest,
+    FindCoordinatorRequest, GroupId, JoinGroupRequest, MetadataRequest, OffsetCommitRequest,
 };
 use kafka_protocol::protocol::StrBytes;
 use walrus_testkit::eventually;
@@ -84,6 +84,56 @@ fn groups_that_only_have_a_pending_member_count_against_the_budget() {
     let codes: Vec<i16> = (0..100).map(&mut join).collect();
     let admitted = codes.iter().filter(|code| **code == MEMBER_ID_REQUIRED).count();
     assert!((1..35).contains(&admitted) && codes.contains(&GROUP_MAX_SIZE_REACHED), "{codes:?}");
+}
+
+fn member_bytes(broker: &TestBroker) -> u64 {
+    broker.client().json("METRICS")["walrus"]["group_member_bytes"].as_u64().expect("a number")
+}
+
+/// Joins a KIP-848 group with a subscription to 1,000 topics whose names start with `prefix`. Returns the error code.
+fn join_with_topics(client: &mut Client, group: &str, member: usize, prefix: &str) -> i16 {
+    let request = ConsumerGroupHeartbeatRequest::default()
+        .with_group_id(GroupId(text(group)))
+        .with_member_id(text(&member.to_string()))
+        .with_rebalance_timeout_ms(60_000)
+        .with_subscribed_topic_names(Some((0..1000).map(|number| name(&format!("{prefix}-{number}"))).collect()));
+    client.call(&request, 1).error_code
+}
+
+/// Joins a classic group with `bytes` of metadata. Returns the error code.
+fn join_classic(broker: &TestBroker, group: &str, bytes: usize) -> i16 {
+    let protocol = JoinGroupRequestProtocol::default().with_name(text("range")).with_metadata(vec![0; bytes].into());
+    let request = JoinGroupRequest::default()
+        .with_group_id(GroupId(text(group)))
+        .with_session_timeout_ms(600_000)
+        .with_protocol_type(text("consumer"))
+        .with_protocols(vec![protocol]);
+    connect(broker).call(&request, 3).error_code
+}
+
+#[test]
+fn the_members_of_one_group_leave_memory_for_other_groups() {
+    let broker = TestBroker::start_with(|config| config.group_member_bytes = 1 << 20);
+    let client = &mut connect(&broker);
+    let codes: Vec<i16> = (0..8).map(|member| join_with_topics(client, "large", member, &member.to_string())).collect();
+    assert_eq!(codes[..4], [0, 0, 0, GROUP_MAX_SIZE_REACHED]);
+    assert_eq!(join_with_topics(client, "large", 0, "0"), 0, "a member that does not grow can join again");
+    assert_eq!(join_classic(&broker, "classic", 400_000), GROUP_MAX_SIZE_REACHED);
+    assert_eq!(join_classic(&broker, "classic", 200_000), 0);
+    assert_eq!(join_with_topics(client, "small", 0, "0"), 0);
+}
+
+#[test]
+fn members_with_equal_subscriptions_share_one_copy_also_after_a_restart() {
+    let mut broker = TestBroker::start_with(|config| config.group_member_bytes = 1 << 20);
+    let client = &mut connect(&broker);
+    for member in 0..20 {
+        assert_eq!(join_with_topics(client, "g", member, "t"), 0, "member {member}");
+    }
+    let bytes = member_bytes(&broker);
+    assert!((170_000..200_000).contains(&bytes), "{bytes} bytes");
+    broker.restart();
+    eventually("the members are loaded", || member_bytes(&broker) == bytes);
 }
 
 #[test]

@@ -1,17 +1,18 @@
 //! The first half of a heartbeat: joining, leaving, fencing, and acknowledging a revocation. Also evicts members.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
 
 use super::pattern::Matches;
 use super::{
-    AWAY_EPOCH, Context, Heartbeat, IncrementalGroup, JOIN_EPOCH, LEAVE_EPOCH, Member, Topics, held, member_bytes,
+    AWAY_EPOCH, Change, Context, Heartbeat, IncrementalGroup, JOIN_EPOCH, LEAVE_EPOCH, Member, Topics, held,
     member_event,
 };
-use crate::groups::kafka::records::{Event, GroupEpochs, StoredMember, Subscription};
-use crate::groups::kafka::{GroupError, check_capacity};
+use crate::groups::kafka::GroupError;
+use crate::groups::kafka::records::{Event, GroupEpochs, StoredMember};
 
 impl IncrementalGroup {
     /// Returns the events that record what a heartbeat says about its member, and renews the member's session.
@@ -69,10 +70,11 @@ impl IncrementalGroup {
                 return Err(GroupError::OldConnection);
             }
         }
-        check_capacity(&context.memory, member_bytes(id, &next), known.map_or(0, |known| known.memory.bytes()))?;
+        let change = Change { known, id, next };
+        self.check_changes(std::slice::from_ref(&change), context)?;
         let mut events = Vec::from_iter(has_subscribed.then(|| self.next_epoch(name)));
         events.extend(replaces.map(|replaced| member_event(name, replaced, None)));
-        events.push(member_event(name, id, Some(next)));
+        events.push(member_event(name, id, Some(change.next)));
         Ok(events)
     }
 
@@ -158,16 +160,20 @@ fn update(member: &mut StoredMember, request: &Heartbeat, matches: Option<&Match
     if request.epoch == JOIN_EPOCH {
         (member.instance_id, member.rack_id) = (request.instance_id.clone(), None);
         (member.client_id, member.address) = (request.client_id.clone(), request.address);
-        member.subscription = Subscription::default();
+        member.subscription = Arc::default();
     }
     member.rack_id = request.rack_id.clone().or(member.rack_id.take());
     member.rebalance_ms = request.rebalance_ms.unwrap_or(member.rebalance_ms);
+    // Other members share the subscription, so it is copied, but only if it changes.
     let subscription = &mut member.subscription;
-    subscription.assignor = request.assignor.or(subscription.assignor);
-    if let Some(names) = &request.topics {
-        subscription.names.clone_from(names);
+    if request.assignor.is_some() && request.assignor != subscription.assignor {
+        Arc::make_mut(subscription).assignor = request.assignor;
+    }
+    if let Some(names) = request.topics.as_ref().filter(|names| **names != subscription.names) {
+        Arc::make_mut(subscription).names.clone_from(names);
     }
     if let Some(matches) = matches {
+        let subscription = Arc::make_mut(subscription);
         (subscription.pattern, subscription.matched) = (matches.pattern.clone(), matches.topics.clone());
     }
 }

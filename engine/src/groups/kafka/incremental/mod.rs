@@ -20,6 +20,7 @@ mod membership;
 mod pattern;
 mod reconcile;
 mod requests;
+mod subscriptions;
 #[cfg(test)]
 mod tests;
 
@@ -34,8 +35,9 @@ pub use self::description::IncrementalDescription;
 use self::pattern::MatchVersion;
 pub use self::pattern::TopicFilter;
 pub use self::requests::{Heartbeat, HeartbeatReply};
+use self::subscriptions::{Subscriptions, record_bytes};
 use super::records::{Event, GroupEpochs, PartitionRef, StoredMember};
-use super::{GroupError, MEMBER_BYTES};
+use super::{GROUP_MEMBERS_BYTES_MAX, GroupError, MEMBER_BYTES, check_capacity};
 use crate::log::connections::ConnectionNumber;
 use crate::memory::{MemoryBudget, Reservation};
 
@@ -46,8 +48,6 @@ const LEAVE_EPOCH: i32 = -1;
 /// The member epoch of a static member that has stopped, and whose partitions wait for its successor.
 pub const AWAY_EPOCH: i32 = -2;
 
-/// Memory charged for each topic that a member subscribes to, not counting two copies of its name.
-const TOPIC_BYTES: usize = 128;
 /// Memory charged for each partition of a member.
 const PARTITION_BYTES: usize = 128;
 
@@ -84,6 +84,14 @@ struct Member {
     memory: Reservation,
 }
 
+/// The next state of a member, before it is stored.
+struct Change<'a> {
+    /// The member that it replaces, if any.
+    known: Option<&'a Member>,
+    id: &'a str,
+    next: StoredMember,
+}
+
 /// What the coordinator knows about a member only in memory.
 #[derive(Clone, Copy)]
 struct Session {
@@ -118,8 +126,11 @@ pub(super) struct IncrementalGroup {
     deadlines: BTreeSet<(Instant, String)>,
     /// Number of members that hold each partition. It exceeds 1 only if a replay has skipped corrupt events.
     holders: BTreeMap<PartitionRef, usize>,
-    /// Number of members that subscribe to each topic.
-    subscribers: BTreeMap<String, usize>,
+    subscriptions: Subscriptions,
+    /// Memory charged for the members, not counting their subscriptions.
+    member_bytes: usize,
+    /// An estimate of the size of the members' records, each of which repeats its subscription.
+    record_bytes: usize,
     /// When the targets were last computed.
     assigned_at: Option<Instant>,
     /// When the subscribed topics were last checked for changes.
@@ -135,7 +146,9 @@ impl IncrementalGroup {
     }
 
     /// Adds or replaces a member. The session of a member that was unknown here starts now.
-    pub(super) fn set_member(&mut self, id: String, stored: StoredMember, context: &Context, now: Instant) {
+    pub(super) fn set_member(&mut self, id: String, mut stored: StoredMember, context: &Context, now: Instant) {
+        // Add before removing, so that an unchanged subscription keeps its copy and its entries in the index.
+        stored.subscription = self.subscriptions.add(stored.subscription, &context.memory);
         let before = self.remove_member(&id);
         let new = Session {
             expires: now + context.session,
@@ -157,8 +170,9 @@ impl IncrementalGroup {
         self.deadlines.insert((session.deadline(), id.clone()));
         self.by_instance.extend(stored.instance_id.clone().map(|instance_id| (instance_id, id.clone())));
         held(&stored).for_each(|partition| *self.holders.entry(*partition).or_default() += 1);
-        stored.subscription.topics().for_each(|topic| *self.subscribers.entry(topic.clone()).or_default() += 1);
         let memory = context.memory.force_reserve(member_bytes(&id, &stored));
+        self.member_bytes += memory.bytes();
+        self.record_bytes += memory.bytes() + record_bytes(&stored.subscription);
         self.members.insert(id, Box::new(Member { stored, session, memory }));
     }
 
@@ -169,14 +183,41 @@ impl IncrementalGroup {
 
     fn remove_member(&mut self, id: &str) -> Option<(StoredMember, Session)> {
         let (id, member) = self.members.remove_entry(id)?;
-        let Member { stored, session, .. } = *member;
+        let Member { stored, session, memory } = *member;
         self.deadlines.remove(&(session.deadline(), id));
         if let Some(instance_id) = &stored.instance_id {
             self.by_instance.remove(instance_id);
         }
         held(&stored).for_each(|partition| decrement(&mut self.holders, partition));
-        stored.subscription.topics().for_each(|topic| decrement(&mut self.subscribers, topic));
+        self.subscriptions.remove(&stored.subscription);
+        self.member_bytes -= memory.bytes();
+        self.record_bytes -= memory.bytes() + record_bytes(&stored.subscription);
         Some((stored, session))
+    }
+
+    /// Returns the memory charged for the members and their subscriptions.
+    fn bytes(&self) -> usize {
+        self.member_bytes + self.subscriptions.bytes()
+    }
+
+    /// Checks that the group has room for these changes.
+    fn check_changes(&self, changes: &[Change<'_>], context: &Context) -> Result<(), GroupError> {
+        let subscriptions =
+            changes.iter().map(|it| (it.known.map(|known| &*known.stored.subscription), &*it.next.subscription));
+        let mut memory = self.member_bytes + self.subscriptions.bytes_after(subscriptions);
+        let mut records = self.record_bytes;
+        for Change { known, id, next } in changes {
+            memory += member_bytes(id, next);
+            records += member_bytes(id, next) + record_bytes(&next.subscription);
+            if let Some(known) = known {
+                memory -= known.memory.bytes();
+                records -= known.memory.bytes() + record_bytes(&known.stored.subscription);
+            }
+        }
+        if records > self.record_bytes.max(GROUP_MEMBERS_BYTES_MAX) {
+            return Err(GroupError::TooManyMembers);
+        }
+        check_capacity(&context.memory, self.bytes(), memory.saturating_sub(self.bytes()))
     }
 
     /// Changes the session of an existing member.
@@ -193,7 +234,7 @@ impl IncrementalGroup {
 
     /// Iterates over the topics that at least one member subscribes to.
     pub(super) fn subscribed_topics(&self) -> impl Iterator<Item = &String> {
-        self.subscribers.keys()
+        self.subscriptions.topics()
     }
 
     /// Returns the events that recreate the group.
@@ -236,14 +277,13 @@ fn held(member: &StoredMember) -> impl Iterator<Item = &PartitionRef> {
     member.assigned.keys().chain(member.revoking.keys())
 }
 
-/// Estimates the memory of a member, including its entries in the indexes.
+/// Estimates the memory of a member, including its entries in the indexes, but not its subscription.
 fn member_bytes(id: &str, member: &StoredMember) -> usize {
-    let StoredMember { instance_id, rack_id, client_id, subscription, .. } = member;
+    let StoredMember { instance_id, rack_id, client_id, .. } = member;
     let optional: usize = instance_id.iter().chain(rack_id).map(String::len).sum();
-    let topics = subscription.names.iter().chain(&subscription.matched).map(|topic| TOPIC_BYTES + 2 * topic.len());
     let partitions = member.target.len().max(member.assigned.len() + member.revoking.len());
-    let strings = 3 * id.len() + 2 * optional + client_id.len() + subscription.pattern.len();
-    2 * MEMBER_BYTES + strings + topics.sum::<usize>() + partitions * PARTITION_BYTES
+    let strings = 3 * id.len() + 2 * optional + client_id.len();
+    2 * MEMBER_BYTES + strings + partitions * PARTITION_BYTES
 }
 
 fn decrement<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) {

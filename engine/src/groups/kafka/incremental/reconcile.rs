@@ -1,6 +1,7 @@
 //! The second half of a heartbeat: computing the targets, moving the member towards its own, and responding.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -36,7 +37,7 @@ impl IncrementalGroup {
         }
         self.checked_at = Some(now);
         let existing: BTreeMap<&String, TopicInfo> =
-            self.subscribers.keys().filter_map(|topic| Some((topic, topics.find(topic)?))).collect();
+            self.subscriptions.topics().filter_map(|topic| Some((topic, topics.find(topic)?))).collect();
         let partitions = PartitionsVersion {
             count: existing.values().map(|topic| u64::from(topic.partitions)).sum(),
             highest_id: existing.values().map(|topic| topic.last_id.0).max().unwrap_or(0),
@@ -45,17 +46,22 @@ impl IncrementalGroup {
             return Ok(Vec::new());
         }
         let targeted: usize = self.members.values().map(|member| member.stored.target.len()).sum();
-        let bytes = partitions.count as usize * PARTITION_BYTES;
-        if let Err(error) = check_capacity(&context.memory, bytes, targeted * PARTITION_BYTES) {
-            tracing::warn!(group = ?name, "failed to assign partitions; the memory for group members is exhausted");
+        let growth = (partitions.count as usize).saturating_sub(targeted) * PARTITION_BYTES;
+        if let Err(error) = check_capacity(&context.memory, self.bytes(), growth) {
+            tracing::warn!(group = ?name, "failed to assign partitions for lack of memory; raise --group-member-bytes");
             self.assigned_at = Some(now);
             return Err(error);
         }
         let mut members: Vec<_> = self.members.iter().map(|(id, member)| (id, &member.stored)).collect();
         // A static member keeps its position, and thus its range, when it restarts with another member id.
         members.sort_by_key(|&(_, member)| &member.instance_id);
+        let topic_ids = self.subscriptions.iter().map(|subscription| {
+            let ids = subscription.topics().filter_map(|topic| Some(existing.get(topic)?.id));
+            (Arc::as_ptr(subscription), ids.collect())
+        });
+        let topic_ids: BTreeMap<_, BTreeSet<_>> = topic_ids.collect();
         let subscribers = members.iter().map(|(_, member)| Subscriber {
-            topics: member.subscription.topics().filter_map(|topic| Some(existing.get(topic)?.id)).collect(),
+            topics: &topic_ids[&Arc::as_ptr(&member.subscription)],
             previous: &member.target,
         });
         let (assignor, counts) = (self.elected_assignor(), existing.values().map(|it| (it.id, it.partitions)));

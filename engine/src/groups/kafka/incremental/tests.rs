@@ -4,6 +4,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
+use crate::groups::kafka::records::Subscription;
 use crate::groups::kafka::state::State;
 use crate::log::state_log::StateMachine;
 
@@ -193,4 +194,42 @@ fn members_are_limited_by_memory_and_release_it() {
     let evicted = world.state.incremental(GROUP).unwrap().evict(GROUP, world.now + Duration::from_hours(2));
     world.store((evicted, ()));
     assert_eq!(world.state.context.memory.used_bytes(), 0);
+    let group = world.state.incremental(GROUP).unwrap();
+    assert_eq!((group.bytes(), group.record_bytes, group.subscribed_topics().count()), (0, 0, 0));
+}
+
+/// Returns a member that subscribes to one topic, whose name is `letter` repeated.
+fn subscriber(letter: char, bytes: usize) -> StoredMember {
+    let subscription = Subscription { names: [letter.to_string().repeat(bytes)].into(), ..Subscription::default() };
+    StoredMember { subscription: Arc::new(subscription), ..StoredMember::default() }
+}
+
+#[test]
+fn a_changed_subscription_needs_memory_unless_it_replaces_the_last_use_of_another() {
+    let context = empty_state(0).context;
+    let mut group = IncrementalGroup::default();
+    for id in ["a", "b"] {
+        group.set_member(id.to_owned(), subscriber('t', 200_000), &context, Instant::now());
+    }
+    assert!(Arc::ptr_eq(&group.members["a"].stored.subscription, &group.members["b"].stored.subscription));
+    assert_eq!(group.bytes(), context.memory.used_bytes());
+    let change = |id: &'static str| Change { known: Some(&*group.members[id]), id, next: subscriber('u', 200_000) };
+    assert_eq!(group.check_changes(&[change("a")], &context), Err(GroupError::TooManyMembers));
+    assert_eq!(group.check_changes(&[change("a"), change("b")], &context), Ok(()));
+}
+
+#[test]
+fn a_shared_subscription_counts_for_each_member_against_the_size_of_a_batch() {
+    let context = Context { memory: Arc::new(MemoryBudget::new(0, 1 << 30)), ..empty_state(0).context };
+    let member = subscriber('t', 1 << 20);
+    let mut group = IncrementalGroup::default();
+    let admitted = (0..100).take_while(|number| {
+        let id = number.to_string();
+        let fits = group.check_changes(&[Change { known: None, id: &id, next: member.clone() }], &context).is_ok();
+        group.set_member(id, member.clone(), &context, Instant::now());
+        fits
+    });
+    assert_eq!(admitted.count(), 63);
+    let unchanged = Change { known: Some(&*group.members["0"]), id: "0", next: member };
+    assert_eq!(group.check_changes(&[unchanged], &context), Ok(()));
 }

@@ -30,13 +30,14 @@ impl Group {
         assignments: &HashMap<String, Vec<u8>>,
         budget: &Arc<MemoryBudget>,
     ) -> Result<(), GroupError> {
-        let (mut bytes, mut held) = (0, 0);
+        let mut bytes: usize = 0;
+        let mut held = 0;
         for (id, member) in self.members.iter() {
             bytes += member_bytes(&member.client_id, member.instance_id.as_deref(), &member.protocols);
             bytes += assignments.get(id).map_or(0, Vec::len);
             held += member.memory.bytes();
         }
-        check_capacity(budget, bytes, held)
+        check_capacity(budget, self.members.bytes(), bytes.saturating_sub(held))
     }
 
     /// Returns the members with the assignments that the leader sent, or with their current ones.

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use tokio::time::Instant;
 
 use super::member::Member;
+use crate::groups::kafka::MEMBER_BYTES;
 use crate::memory::Reservation;
 
 /// The members of a group, and the member ids that were handed out but not used yet.
@@ -20,6 +21,8 @@ pub(super) struct Members {
     by_instance: HashMap<String, String>,
     /// Number of members that support each protocol.
     supporters: HashMap<String, usize>,
+    /// Memory charged for the members.
+    member_bytes: usize,
     /// Pending member ids, with their expiry times.
     pending: BTreeMap<String, (Instant, Reservation)>,
     pending_expiries: BTreeSet<(Instant, String)>,
@@ -32,6 +35,11 @@ impl Members {
 
     pub(super) fn is_empty(&self) -> bool {
         self.by_id.is_empty()
+    }
+
+    /// Returns the memory charged for the members and the pending member ids.
+    pub(super) fn bytes(&self) -> usize {
+        self.member_bytes + self.pending.len() * MEMBER_BYTES
     }
 
     pub(super) fn get(&self, id: &str) -> Option<&Member> {
@@ -73,6 +81,7 @@ impl Members {
         for name in member.protocol_names() {
             *self.supporters.entry(name.to_owned()).or_default() += 1;
         }
+        self.member_bytes += member.memory.bytes();
         let replaced = self.by_id.insert(id, Box::new(member));
         assert!(replaced.is_none(), "a member must be removed before it is replaced");
     }
@@ -91,13 +100,14 @@ impl Members {
                 _ => drop(self.supporters.remove(name)),
             }
         }
+        self.member_bytes -= member.memory.bytes();
         // A group outlives its members, and is not charged for their memory.
         self.by_instance.shrink_to(2 * self.by_instance.len());
         self.supporters.shrink_to(2 * self.supporters.len());
         Some(*member)
     }
 
-    /// Changes a member, except for its instance id and protocols. Returns false if it does not exist.
+    /// Changes a member, except for its instance id, protocols and memory. Returns false if it does not exist.
     pub(super) fn update(&mut self, id: &str, change: impl FnOnce(&mut Member)) -> bool {
         let Some(member) = self.by_id.get_mut(id) else { return false };
         if let Some(deadline) = member.deadline() {
@@ -124,7 +134,7 @@ impl Members {
 
     /// Removes all members and returns them. The pending member ids stay.
     pub(super) fn take_all(&mut self) -> BTreeMap<String, Box<Member>> {
-        (self.deadlines, self.by_instance, self.supporters) = Default::default();
+        (self.deadlines, self.by_instance, self.supporters, self.member_bytes) = Default::default();
         std::mem::take(&mut self.by_id)
     }
 

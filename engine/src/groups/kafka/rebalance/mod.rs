@@ -206,7 +206,7 @@ impl Group {
             self.members.get(&id).map_or((0, 0), |known| (known.memory.bytes(), known.partitions.len()));
         let bytes = member_bytes(&request.client_id, request.instance_id.as_deref(), &request.protocols) + assigned;
         // An existing member keeps its reservation, so it can rejoin while the budget is full.
-        check_capacity(budget, bytes, held)?;
+        check_capacity(budget, self.members.bytes(), bytes.saturating_sub(held))?;
         let before = self.members.remove(&id);
         let is_unchanged = before.as_ref().is_some_and(|before| before.protocols == request.protocols);
         let takes_over = before.is_some() && request.member_id.is_empty();
@@ -267,7 +267,8 @@ impl Group {
             }
             (Some(before), id) if before != id => Err(GroupError::Fenced),
             (None, "") if request.needs_id && request.instance_id.is_none() => {
-                let memory = budget.try_reserve(MEMBER_BYTES).ok_or(GroupError::TooManyMembers)?;
+                check_capacity(budget, self.members.bytes(), MEMBER_BYTES)?;
+                let memory = budget.force_reserve(MEMBER_BYTES);
                 let id = new_id();
                 self.members.add_pending(id.clone(), now + request.session.min(PENDING_ID_TIMEOUT), memory);
                 Err(GroupError::MemberIdRequired(id))

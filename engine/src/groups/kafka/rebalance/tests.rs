@@ -235,8 +235,22 @@ fn pending_member_ids_count_against_the_budget_until_the_session_timeout() {
         fixture.group.join(&request, INITIAL_REBALANCE_DELAY, &fixture.budget, || id.to_string(), fixture.now)
     };
     assert!((0..1000).any(|id| join(&mut fixture, id) == Err(GroupError::TooManyMembers)));
+    assert_eq!(fixture.budget.used_bytes(), 4 * MEMBER_BYTES, "half of the budget stays free");
     fixture.after(SESSION);
     assert_eq!(fixture.budget.used_bytes(), 0);
+}
+
+#[test]
+fn a_group_knows_how_much_of_the_budget_it_holds() {
+    let mut fixture = joined_pair();
+    let held_and_used = |fixture: &Fixture| (fixture.group.members.bytes(), fixture.budget.used_bytes());
+    fixture.sync();
+    fixture.join_with_metadata("a", None, "more topics");
+    let (held, used) = held_and_used(&fixture);
+    assert_eq!(held, used);
+    fixture.group.leave("a", None, fixture.now);
+    fixture.group.leave("b", None, fixture.now);
+    assert_eq!(held_and_used(&fixture), (0, 0));
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use walrus_common::types::PartitionId;
@@ -13,7 +14,7 @@ pub type PartitionRef = (PartitionId, u32);
 pub type HeldPartitions = BTreeMap<PartitionRef, i32>;
 
 /// The algorithm that computes a group's target assignment.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Assignor {
     #[default]
@@ -66,7 +67,7 @@ impl Default for GroupEpochs {
 }
 
 /// What a member wants to read.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Subscription {
     pub names: BTreeSet<String>,
@@ -95,7 +96,9 @@ pub struct StoredMember {
     pub address: Option<IpAddr>,
     /// How long the member may take to revoke partitions.
     pub rebalance_ms: u64,
-    pub subscription: Subscription,
+    /// Shared in memory with the group's members that have an equal one.
+    #[serde(with = "shared")]
+    pub subscription: Arc<Subscription>,
     /// The target epoch that the member has reached, or −2 while a static member is away.
     pub epoch: i32,
     /// The epoch that the member still has if the last response was lost.
@@ -122,5 +125,20 @@ mod pairs {
 
     pub(super) fn deserialize<'a, D: Deserializer<'a>>(deserializer: D) -> Result<HeldPartitions, D::Error> {
         Ok(Vec::<(PartitionRef, i32)>::deserialize(deserializer)?.into_iter().collect())
+    }
+}
+
+/// Stores a shared subscription as its value.
+mod shared {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::{Arc, Subscription};
+
+    pub(super) fn serialize<S: Serializer>(subscription: &Subscription, serializer: S) -> Result<S::Ok, S::Error> {
+        subscription.serialize(serializer)
+    }
+
+    pub(super) fn deserialize<'a, D: Deserializer<'a>>(deserializer: D) -> Result<Arc<Subscription>, D::Error> {
+        Subscription::deserialize(deserializer).map(Arc::new)
     }
 }

@@ -189,8 +189,8 @@ impl Connection {
             member_epoch: member.epoch,
             client_id: member.client_id,
             client_host: client_host(member.address),
-            subscribed_topic_names: member.subscription.names.into_iter().filter(is_shown).collect(),
-            subscribed_topic_regex: Some(member.subscription.pattern).filter(|pattern| !pattern.is_empty()),
+            subscribed_topic_names: member.subscription.names.iter().filter(|it| is_shown(it)).cloned().collect(),
+            subscribed_topic_regex: Some(member.subscription.pattern.clone()).filter(|pattern| !pattern.is_empty()),
             assignment: assignment(by_topic(member.assigned.keys())),
             target_assignment: assignment(by_topic(&member.target)),
             member_type: CONSUMER_MEMBER,
@@ -258,7 +258,8 @@ fn explain(error: &GroupError) -> ApiError {
         }
         GroupError::Fenced => "another member has taken over this group.instance.id",
         GroupError::TooManyMembers => {
-            "the coordinator has no memory for this member; stop unused consumers, or subscribe to fewer topics"
+            "the group has used up its share of the coordinator's memory; stop unused consumers, subscribe to fewer \
+                topics, or raise --group-member-bytes"
         }
         _ => "",
     };

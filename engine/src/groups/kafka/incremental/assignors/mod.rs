@@ -21,7 +21,7 @@ const LONG_SEARCH: usize = 32;
 /// A member as the assignors see it.
 pub(super) struct Subscriber<'a> {
     /// The ids of the subscribed topics that exist.
-    pub(super) topics: BTreeSet<PartitionId>,
+    pub(super) topics: &'a BTreeSet<PartitionId>,
     /// The member's previous target.
     pub(super) previous: &'a BTreeSet<PartitionRef>,
 }

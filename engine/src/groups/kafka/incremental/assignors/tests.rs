@@ -10,10 +10,11 @@ const TOPICS: u64 = 4;
 
 fn run(assignor: Assignor, sizes: &[u32], subscriptions: &[BTreeSet<u64>], previous: &Targets) -> Targets {
     let none = BTreeSet::new();
-    let members = subscriptions.iter().enumerate().map(|(number, topics)| Subscriber {
-        topics: topics.iter().copied().map(PartitionId).collect(),
-        previous: previous.get(number).unwrap_or(&none),
-    });
+    let ids: Vec<BTreeSet<_>> = subscriptions.iter().map(|it| it.iter().copied().map(PartitionId).collect()).collect();
+    let members = ids
+        .iter()
+        .enumerate()
+        .map(|(number, topics)| Subscriber { topics, previous: previous.get(number).unwrap_or(&none) });
     assign(assignor, &members.collect::<Vec<_>>(), &(0..).map(PartitionId).zip(sizes.iter().copied()).collect())
 }
 
