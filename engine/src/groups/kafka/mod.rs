@@ -33,7 +33,7 @@ use walrus_common::types::{Durability, PartitionId, Rotation, TopicSettings, par
 use walrus_metadata::state::{Command, ConfigChange, TopicConfig};
 
 pub use self::coordinator::Coordinator;
-pub use self::incremental::{AWAY_EPOCH, Heartbeat, HeartbeatReply, IncrementalDescription, JOIN_EPOCH, TopicFilter};
+pub use self::incremental::{AWAY_EPOCH, Heartbeat, HeartbeatReply, Identity, IncrementalDescription, JOIN_EPOCH};
 pub use self::messages::{Description, GroupType, JoinRequest, Joined, MemberDescription};
 pub use self::records::{Assignor, Committed, PartitionRef};
 use crate::config::Config;

@@ -106,6 +106,12 @@ impl State {
         self.groups.get(name)?.incremental.as_deref()
     }
 
+    /// Returns the group of a member that uses the incremental protocol, and the context that its methods need.
+    pub(super) fn incremental_mut(&mut self, name: &str) -> Result<(&mut IncrementalGroup, &Context), GroupError> {
+        let group = self.groups.get_mut(name).and_then(|group| group.incremental.as_deref_mut());
+        Ok((group.ok_or(GroupError::UnknownMember)?, &self.context))
+    }
+
     /// Returns an existing group after applying its elapsed deadlines.
     pub(super) fn group(&mut self, name: &str, now: Instant) -> Result<&mut Group, GroupError> {
         let group = self.groups.get_mut(name).ok_or(GroupError::UnknownMember)?;

@@ -124,6 +124,23 @@ fn the_members_of_one_group_leave_memory_for_other_groups() {
 }
 
 #[test]
+fn a_member_keeps_its_topics_if_there_is_no_memory_for_a_new_match() {
+    let broker = TestBroker::start_with(|config| config.group_member_bytes = 1 << 20);
+    let client = &mut connect(&broker);
+    let mut heartbeat = ConsumerGroupHeartbeatRequest::default()
+        .with_group_id(GroupId(text("g")))
+        .with_member_id(text("pattern"))
+        .with_rebalance_timeout_ms(60_000)
+        .with_subscribed_topic_regex(Some(text("new")));
+    heartbeat.member_epoch = client.call(&heartbeat, 1).member_epoch;
+    assert_eq!([1, 2, 3].map(|member| join_with_topics(client, "g", member, &member.to_string())), [0; 3]);
+    assert_eq!(join_classic(&broker, "other", 300_000), 0);
+    let bytes = member_bytes(&broker);
+    assert_eq!(broker.client().call("REGISTER new"), "OK");
+    assert_eq!((client.call(&heartbeat, 1).error_code, member_bytes(&broker)), (0, bytes));
+}
+
+#[test]
 fn members_with_equal_subscriptions_share_one_copy_also_after_a_restart() {
     let mut broker = TestBroker::start_with(|config| config.group_member_bytes = 1 << 20);
     let client = &mut connect(&broker);

@@ -31,6 +31,9 @@ impl IncrementalGroup {
                 session.has_confirmed = owns_all.unwrap_or(session.has_confirmed);
             });
         }
+        if let Some(matches) = matches.filter(|_| request.pattern.as_ref().is_some_and(|it| !it.is_empty())) {
+            self.matching.include(matches);
+        }
         if request.epoch == LEAVE_EPOCH {
             return Ok(self.remove(name, [id]));
         }
@@ -44,9 +47,7 @@ impl IncrementalGroup {
         update(&mut next, request, matches);
         let has_subscribed = known.is_none_or(|known| known.stored.subscription != next.subscription);
         if has_subscribed {
-            // The next target may be a second away, and the member must not get a topic that it has dropped.
-            let ids: BTreeSet<_> = next.subscription.topics().filter_map(|it| Some(topics.find(it)?.id)).collect();
-            next.target.retain(|(topic, _)| ids.contains(topic));
+            trim_target(&mut next, topics);
         }
         if request.epoch == JOIN_EPOCH {
             // A joining member consumes nothing, so it has nothing to revoke.
@@ -149,10 +150,17 @@ impl IncrementalGroup {
     }
 
     /// Returns the event that makes the targets outdated.
-    fn next_epoch(&self, name: &str) -> Event {
+    pub(super) fn next_epoch(&self, name: &str) -> Event {
         let epochs = GroupEpochs { epoch: self.epochs.epoch.saturating_add(1), time_ms: now_ms(), ..self.epochs };
         Event::Epochs { group: name.to_owned(), epochs }
     }
+}
+
+/// Removes the topics that a member no longer subscribes to from its target. The next target may be a second away, and
+/// the member must not get their partitions meanwhile.
+pub(super) fn trim_target(member: &mut StoredMember, topics: &dyn Topics) {
+    let ids: BTreeSet<_> = member.subscription.topics().filter_map(|it| Some(topics.find(it)?.id)).collect();
+    member.target.retain(|(topic, _)| ids.contains(topic));
 }
 
 /// Copies the fields of a heartbeat. An absent field is unchanged, except in a heartbeat that joins.
@@ -172,8 +180,9 @@ fn update(member: &mut StoredMember, request: &Heartbeat, matches: Option<&Match
     if let Some(names) = request.topics.as_ref().filter(|names| **names != subscription.names) {
         Arc::make_mut(subscription).names.clone_from(names);
     }
-    if let Some(matches) = matches {
+    if let Some((pattern, matches)) = request.pattern.as_ref().zip(matches) {
         let subscription = Arc::make_mut(subscription);
-        (subscription.pattern, subscription.matched) = (matches.pattern.clone(), matches.topics.clone());
+        subscription.pattern.clone_from(pattern);
+        subscription.matched = matches.get(pattern, &request.identity).cloned().unwrap_or_default();
     }
 }

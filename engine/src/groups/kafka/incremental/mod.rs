@@ -19,6 +19,7 @@ mod description;
 mod membership;
 mod pattern;
 mod reconcile;
+mod rematch;
 mod requests;
 mod subscriptions;
 #[cfg(test)]
@@ -32,8 +33,8 @@ use tokio::time::Instant;
 use walrus_common::types::PartitionId;
 
 pub use self::description::IncrementalDescription;
-use self::pattern::MatchVersion;
-pub use self::pattern::TopicFilter;
+pub use self::pattern::Identity;
+use self::rematch::Matching;
 pub use self::requests::{Heartbeat, HeartbeatReply};
 use self::subscriptions::{Subscriptions, record_bytes};
 use super::records::{Event, GroupEpochs, PartitionRef, StoredMember};
@@ -93,7 +94,7 @@ struct Change<'a> {
 }
 
 /// What the coordinator knows about a member only in memory.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 struct Session {
     expires: Instant,
     /// The deadline for the revocation in progress. Heartbeats do not extend it.
@@ -106,8 +107,8 @@ struct Session {
     sent_on: Option<ConnectionNumber>,
     /// The member has reported that it owns all of its assigned partitions.
     has_confirmed: bool,
-    /// What the member's pattern was last matched against.
-    matched_at: Option<MatchVersion>,
+    /// Who sent the last heartbeat. `None` until this coordinator has received one.
+    identity: Option<Identity>,
 }
 
 impl Session {
@@ -131,6 +132,7 @@ pub(super) struct IncrementalGroup {
     member_bytes: usize,
     /// An estimate of the size of the members' records, each of which repeats its subscription.
     record_bytes: usize,
+    matching: Matching,
     /// When the targets were last computed.
     assigned_at: Option<Instant>,
     /// When the subscribed topics were last checked for changes.
@@ -157,15 +159,14 @@ impl IncrementalGroup {
             first_trusted: context.first_connection,
             sent_on: None,
             has_confirmed: false,
-            matched_at: None,
+            identity: None,
         };
-        let mut session = before.as_ref().map_or(new, |(_, session)| *session);
+        let mut session = before.as_ref().map_or(new, |(_, session)| session.clone());
         let revoke_by = session.revoke_by.unwrap_or(now + Duration::from_millis(stored.rebalance_ms));
         session.revoke_by = (!stored.revoking.is_empty()).then_some(revoke_by);
         if let Some((before, _)) = before {
             session.sent_on.take_if(|_| before.assigned != stored.assigned);
             session.has_confirmed &= stored.assigned.keys().all(|partition| before.assigned.contains_key(partition));
-            session.matched_at.take_if(|_| before.subscription.pattern != stored.subscription.pattern);
         }
         self.deadlines.insert((session.deadline(), id.clone()));
         self.by_instance.extend(stored.instance_id.clone().map(|instance_id| (instance_id, id.clone())));

@@ -1,13 +1,16 @@
-//! Finds the topics of a subscription by regular expression.
-//!
-//! Each member has its own matches, because they depend on its ACLs. They are brought up to date by its heartbeats.
+//! Finds the topics that match regular expressions. A member matches only those that its ACLs let it describe.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::net::IpAddr;
+use std::sync::Arc;
 
 use regex_lite::{Regex, RegexBuilder};
 use walrus_common::platform::exec;
 use walrus_metadata::Metadata;
 use walrus_metadata::state::State;
+use walrus_security::Principal;
+use walrus_security::access::AccessSnapshot;
+use walrus_security::acl::{Operation, Resource, Rules};
 
 use crate::groups::kafka::GroupError;
 use crate::groups::kafka::records::{PartitionsVersion, Subscription};
@@ -15,67 +18,115 @@ use crate::groups::kafka::records::{PartitionsVersion, Subscription};
 /// Maximum size of a compiled pattern, which limits the time that it takes to match a name.
 const COMPILED_BYTES_MAX: usize = 128 << 10;
 
-/// The topics that a member may describe.
-#[derive(Clone, Copy)]
-pub struct TopicFilter<'a> {
-    pub allows: &'a (dyn Fn(&str) -> bool + Sync),
-    /// Changes whenever `allows` may give other results.
-    pub version: u64,
+/// Selects the ACLs that apply to a member.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+pub enum Identity {
+    /// The cluster is in open mode.
+    #[default]
+    Open,
+    Login(Principal, IpAddr),
 }
 
-/// The topics and ACLs against which a pattern was matched.
+impl Identity {
+    fn rules(&self, access: &AccessSnapshot) -> Rules {
+        match self {
+            Identity::Open => Rules::ALLOW_ALL,
+            Identity::Login(principal, host) => access.rules(principal, *host),
+        }
+    }
+}
+
+/// The topics and ACLs against which patterns were matched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct MatchVersion {
     partitions: PartitionsVersion,
-    filter: u64,
-}
-
-/// A pattern and the topics that match it.
-pub(super) struct Matches {
-    pub(super) pattern: String,
-    pub(super) topics: BTreeSet<String>,
-    pub(super) version: MatchVersion,
+    access: u64,
 }
 
 impl MatchVersion {
-    pub(super) fn current(metadata: &State, filter: TopicFilter<'_>) -> Self {
-        let highest_id = metadata.partitions.last_key_value().map_or(0, |(id, _)| id.0);
-        let partitions = PartitionsVersion { count: metadata.partitions.len() as u64, highest_id };
-        MatchVersion { partitions, filter: filter.version }
+    pub(super) fn current(metadata: &Metadata) -> Self {
+        let access = metadata.access().borrow().version;
+        metadata.view(|state| Self::of(state, access))
+    }
+
+    fn of(state: &State, access: u64) -> Self {
+        let highest_id = state.partitions.last_key_value().map_or(0, |(id, _)| id.0);
+        MatchVersion { partitions: PartitionsVersion { count: state.partitions.len() as u64, highest_id }, access }
+    }
+}
+
+/// Patterns to match, each for some identities.
+#[derive(Default)]
+pub(super) struct Search {
+    patterns: HashMap<String, HashSet<Identity>>,
+    /// The version of an earlier search for the same patterns and identities, and the subscriptions with its results.
+    earlier: Option<(MatchVersion, Vec<Arc<Subscription>>)>,
+}
+
+/// The results of a [`Search`].
+pub(super) struct Matches {
+    topics: HashMap<String, HashMap<Identity, Arc<BTreeSet<String>>>>,
+    pub(super) version: MatchVersion,
+}
+
+impl Search {
+    /// Creates a search that skips the topics that an earlier one has rejected, unless the ACLs have changed since.
+    pub(super) fn after(version: MatchVersion, results: Vec<Arc<Subscription>>) -> Self {
+        Search { patterns: HashMap::new(), earlier: Some((version, results)) }
+    }
+
+    /// Adds a pattern. The empty one stands for none.
+    pub(super) fn add(&mut self, pattern: &str, identity: &Identity) {
+        if !pattern.is_empty() {
+            self.patterns.entry(pattern.to_owned()).or_default().insert(identity.clone());
+        }
+    }
+
+    /// Matches the patterns against the current topics. This may be slow, so do not hold the lock on the groups.
+    pub(super) fn run(self, metadata: &Metadata) -> Result<Matches, GroupError> {
+        if self.patterns.is_empty() {
+            return Ok(Matches { topics: HashMap::new(), version: MatchVersion::current(metadata) });
+        }
+        exec::block_in_place(|| {
+            let access = Arc::clone(&metadata.access().borrow());
+            let (version, candidates) = self.candidates(metadata, access.version);
+            // Members on different hosts have different identities, but usually the same result.
+            let mut distinct = BTreeSet::<Arc<BTreeSet<String>>>::new();
+            let mut topics = HashMap::new();
+            for (pattern, identities) in self.patterns {
+                let regex = compile(&pattern)?;
+                let matching: Vec<&String> = candidates.iter().filter(|topic| regex.is_match(topic)).collect();
+                let by_identity = identities.into_iter().map(|identity| {
+                    let rules = identity.rules(&access);
+                    let allowed = matching.iter().filter(|it| rules.allows(Operation::Describe, Resource::Topic(it)));
+                    let allowed: BTreeSet<String> = allowed.copied().cloned().collect();
+                    let shared = distinct.get(&allowed).cloned().unwrap_or_else(|| Arc::new(allowed));
+                    distinct.insert(Arc::clone(&shared));
+                    (identity, shared)
+                });
+                topics.insert(pattern, by_identity.collect());
+            }
+            Ok(Matches { topics, version })
+        })
+    }
+
+    /// Returns the existing topics that may match: those that did before, and those that have not been examined.
+    fn candidates(&self, metadata: &Metadata, access: u64) -> (MatchVersion, Vec<String>) {
+        let earlier = self.earlier.as_ref().filter(|(version, _)| version.access == access);
+        let examined = earlier.map_or(0, |(version, _)| version.partitions.highest_id);
+        let results = earlier.into_iter().flat_map(|(_, results)| results);
+        let matched: HashSet<&String> = results.flat_map(|subscription| &subscription.matched).collect();
+        metadata.view(|state| {
+            let topics = state.topics.iter().filter(|(name, topic)| topic.id.0 > examined || matched.contains(name));
+            (MatchVersion::of(state, access), topics.map(|(name, _)| name.clone()).collect())
+        })
     }
 }
 
 impl Matches {
-    /// Returns the matches that a subscription has recorded.
-    pub(super) fn of(subscription: &Subscription, version: MatchVersion) -> Self {
-        Matches { pattern: subscription.pattern.clone(), topics: subscription.matched.clone(), version }
-    }
-
-    /// Matches `pattern` against the current topics. `earlier` spares the work for the topics that it has covered.
-    /// The empty pattern matches nothing.
-    pub(super) fn find(
-        pattern: String,
-        earlier: Option<Matches>,
-        metadata: &Metadata,
-        filter: TopicFilter<'_>,
-    ) -> Result<Self, GroupError> {
-        let earlier = earlier.filter(|it| it.pattern == pattern && it.version.filter == filter.version);
-        let (mut topics, covered) = earlier.map(|it| (it.topics, it.version.partitions.highest_id)).unwrap_or_default();
-        let (version, mut candidates) = metadata.view(|state| {
-            topics.retain(|topic| state.topics.contains_key(topic));
-            let new = state.topics.iter().filter(|(_, topic)| topic.id.0 > covered).map(|(name, _)| name.clone());
-            let candidates: Vec<String> = if pattern.is_empty() { Vec::new() } else { new.collect() };
-            (MatchVersion::current(state, filter), candidates)
-        });
-        if !pattern.is_empty() {
-            exec::block_in_place(|| {
-                let regex = compile(&pattern)?;
-                candidates.retain(|topic| (filter.allows)(topic) && regex.is_match(topic));
-                Ok::<(), GroupError>(())
-            })?;
-        }
-        topics.extend(candidates);
-        Ok(Matches { pattern, topics, version })
+    /// Returns the topics that match, or `None` if the search did not include this pattern and identity.
+    pub(super) fn get(&self, pattern: &str, identity: &Identity) -> Option<&BTreeSet<String>> {
+        self.topics.get(pattern)?.get(identity).map(Arc::as_ref)
     }
 }
 

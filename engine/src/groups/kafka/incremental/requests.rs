@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use walrus_common::types::PartitionId;
 
-use super::pattern::{MatchVersion, Matches, TopicFilter};
+use super::pattern::{Identity, Matches, Search};
 use super::{IncrementalDescription, IncrementalGroup, JOIN_EPOCH, TopicInfo, Topics};
 use crate::groups::kafka::records::{Assignor, Event, PartitionRef};
 use crate::groups::kafka::state::State;
@@ -28,6 +28,7 @@ pub struct Heartbeat {
     pub rack_id: Option<String>,
     pub client_id: String,
     pub address: Option<IpAddr>,
+    pub identity: Identity,
     /// The connection on which the request arrived.
     pub connection: ConnectionNumber,
     /// How long the member may take to revoke partitions.
@@ -55,16 +56,10 @@ impl Coordinator {
     ///
     /// Each step commits its events before the next one runs, and the response follows a step without events. It
     /// therefore rests on committed state, even if the heartbeat has changed nothing.
-    pub async fn consumer_heartbeat(
-        &self,
-        name: &str,
-        request: &Heartbeat,
-        filter: TopicFilter<'_>,
-    ) -> Result<HeartbeatReply, GroupError> {
-        let matches = self.match_pattern(name, request, filter).await?;
-        let request_and_matches = (request, matches.as_ref());
+    pub async fn consumer_heartbeat(&self, name: &str, request: &Heartbeat) -> Result<HeartbeatReply, GroupError> {
+        let matches = self.match_new_pattern(name, request).await?;
         let is_new = loop {
-            let admitted = self.state.change(|state, now| state.admit(name, request_and_matches, self, now));
+            let admitted = self.state.change(|state, now| state.admit(name, (request, matches.as_ref()), self, now));
             let admitted = admitted.await;
             if admitted == Err(GroupError::OtherProtocol) {
                 tokio::time::sleep(OTHER_PROTOCOL_DELAY).await;
@@ -76,11 +71,12 @@ impl Coordinator {
         if request.epoch < JOIN_EPOCH {
             return Ok(HeartbeatReply { epoch: request.epoch, interval: Duration::ZERO, assignment: None });
         }
+        self.rematch(name, request).await?;
         let mut is_first_step = true;
         loop {
             let advanced = self.state.change(|state, now| {
                 let topics = is_first_step.then_some(self as &dyn Topics);
-                state.advance(name, request_and_matches, is_new, topics, now)
+                state.advance(name, request, is_new, topics, now)
             });
             if let Some(reply) = advanced.await.inspect_err(|_| self.forget_response(name, &request.member_id))? {
                 return Ok(reply);
@@ -99,33 +95,19 @@ impl Coordinator {
         });
     }
 
-    /// Returns the topics that match the member's pattern, or `None` if those that it has recorded are current.
-    async fn match_pattern(
-        &self,
-        name: &str,
-        request: &Heartbeat,
-        filter: TopicFilter<'_>,
-    ) -> Result<Option<Matches>, GroupError> {
-        if request.epoch < JOIN_EPOCH {
+    /// Matches the pattern of a heartbeat that joins or changes its pattern. Returns `None` for any other heartbeat.
+    async fn match_new_pattern(&self, name: &str, request: &Heartbeat) -> Result<Option<Matches>, GroupError> {
+        let Some(pattern) = request.pattern.as_ref().filter(|_| request.epoch >= JOIN_EPOCH) else { return Ok(None) };
+        let is_new = self.state.with(|state, _| {
+            let member = state.incremental(name).and_then(|group| group.members.get(&request.member_id));
+            Ok(request.epoch == JOIN_EPOCH || member.is_some_and(|it| it.stored.subscription.pattern != *pattern))
+        });
+        if !is_new.await? {
             return Ok(None);
         }
-        let current = self.log.metadata.view(|metadata| MatchVersion::current(metadata, filter));
-        let outdated = self.state.with(|state, _| {
-            if request.epoch == JOIN_EPOCH {
-                return Ok(request.pattern.clone().map(|pattern| (pattern, None)));
-            }
-            let member = state.incremental(name).and_then(|group| group.members.get(&request.member_id));
-            let Some(member) = member else { return Ok(None) };
-            let (subscription, matched_at) = (&member.stored.subscription, member.session.matched_at);
-            let pattern = request.pattern.as_ref().unwrap_or(&subscription.pattern);
-            let is_current = *pattern == subscription.pattern && (pattern.is_empty() || matched_at == Some(current));
-            Ok((!is_current).then(|| (pattern.clone(), matched_at.map(|version| Matches::of(subscription, version)))))
-        });
-        // Matching may be slow, so it runs without the lock on the groups.
-        outdated
-            .await?
-            .map(|(pattern, earlier)| Matches::find(pattern, earlier, &self.log.metadata, filter))
-            .transpose()
+        let mut search = Search::default();
+        search.add(pattern, &request.identity);
+        search.run(&self.log.metadata).map(Some)
     }
 
     /// Handles `ConsumerGroupDescribe` for one group. A classic group counts as unknown.
@@ -191,14 +173,13 @@ impl State {
     pub(super) fn advance(
         &mut self,
         name: &str,
-        (request, matches): (&Heartbeat, Option<&Matches>),
+        request: &Heartbeat,
         is_new: bool,
         topics: Option<&dyn Topics>,
         now: Instant,
     ) -> Result<(Vec<Event>, Option<HeartbeatReply>), GroupError> {
-        let group = self.groups.get_mut(name).and_then(|group| group.incremental.as_deref_mut());
-        let group = group.ok_or(GroupError::UnknownMember)?;
-        match topics.map(|topics| group.retarget(name, (&self.context, topics), now)) {
+        let (group, context) = self.incremental_mut(name)?;
+        match topics.map(|topics| group.retarget(name, (context, topics), now)) {
             Some(Ok(events)) if !events.is_empty() => return Ok((events, None)),
             // The other members carry on with their old targets.
             Some(Err(error)) if is_new => return Err(error),
@@ -207,10 +188,6 @@ impl State {
         if let Some(event) = group.reconcile(name, request)? {
             return Ok((vec![event], None));
         }
-        let reply = group.respond(request, is_new, &self.context, now)?;
-        if let Some(matches) = matches {
-            group.update_session(&request.member_id, |session| session.matched_at = Some(matches.version));
-        }
-        Ok((Vec::new(), Some(reply)))
+        Ok((Vec::new(), Some(group.respond(request, is_new, context, now)?)))
     }
 }

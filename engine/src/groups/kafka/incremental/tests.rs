@@ -79,7 +79,7 @@ impl World {
         let admitted = self.state.admit(GROUP, (request, None), &OneTopic, self.now)?;
         let is_new = self.store(admitted).expect("no member expires");
         loop {
-            let advanced = self.state.advance(GROUP, (request, None), is_new, Some(&OneTopic), self.now)?;
+            let advanced = self.state.advance(GROUP, request, is_new, Some(&OneTopic), self.now)?;
             if let Some(reply) = self.store(advanced) {
                 return Ok(reply);
             }

@@ -9,8 +9,8 @@ use super::client_host;
 use crate::access::{Operation, Resource};
 use crate::error::{BrokerError, ErrorKind};
 use crate::groups::kafka::{
-    AWAY_EPOCH, Assignor, GroupError, Heartbeat, HeartbeatReply, IncrementalDescription, JOIN_EPOCH, PartitionRef,
-    TopicFilter, new_member_id,
+    AWAY_EPOCH, Assignor, GroupError, Heartbeat, HeartbeatReply, Identity, IncrementalDescription, JOIN_EPOCH,
+    PartitionRef, new_member_id,
 };
 use crate::server::connection::Close;
 use crate::server::kafka::connection::{Connection, Request};
@@ -85,6 +85,7 @@ impl Connection {
             Assignor::ALL.into_iter().find(|it| it.name() == name).ok_or_else(|| (Code::UnsupportedAssignor, text()))
         });
         let client_id = request.client_id.unwrap_or("consumer");
+        let login = session.principal().cloned().zip(session.host());
         let heartbeat = Heartbeat {
             member_id: match sent.member_id {
                 "" => new_member_id(client_id),
@@ -95,6 +96,7 @@ impl Connection {
             rack_id: sent.rack_id.map(str::to_owned),
             client_id: client_id.to_owned(),
             address: self.channel.client_address(),
+            identity: login.map_or(Identity::Open, |(principal, host)| Identity::Login(principal, host)),
             connection: self.number,
             rebalance_ms: u64::try_from(sent.rebalance_timeout_ms).ok(),
             topics,
@@ -114,12 +116,9 @@ impl Connection {
         group: &str,
         heartbeat: &Heartbeat,
     ) -> Result<Result<HeartbeatReply, ApiError>, Close> {
-        let session = self.channel.session.clone();
-        let allows = |topic: &str| session.allows(Operation::Describe, Resource::Topic(topic));
-        let filter = TopicFilter { allows: &allows, version: session.version() };
         let reply = match self.channel.broker.consumers.of(group) {
             Ok(coordinator) => {
-                self.channel.send_while(Box::pin(coordinator.consumer_heartbeat(group, heartbeat, filter))).await?
+                self.channel.send_while(Box::pin(coordinator.consumer_heartbeat(group, heartbeat))).await?
             }
             Err(error) => Err(error),
         };

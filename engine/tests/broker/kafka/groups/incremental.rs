@@ -224,6 +224,61 @@ fn a_pattern_follows_new_growing_and_deleted_topics() {
     a.wait_for(0);
 }
 
+/// Returns three members that subscribe to the topics `u…` with two patterns, and have one partition of `u0` each.
+fn with_patterns(broker: &TestBroker) -> [Consumer; 3] {
+    assert_eq!(broker.client().call("REGISTER u0 partitions=3"), "OK");
+    let mut members = [("a", "u.*"), ("b", "u.*"), ("c", "u[0-9]")].map(|(id, pattern)| {
+        let mut member = Consumer::new(broker, id);
+        member.request.subscribed_topic_names = None;
+        member.request.subscribed_topic_regex = Some(text(pattern));
+        member
+    });
+    eventually("the group is stable", || {
+        members.iter_mut().for_each(Consumer::acknowledge);
+        members[0].describe().group_state.as_str() == "Stable"
+    });
+    members
+}
+
+/// Sends heartbeats of one member until `topic` is in the targets. Returns the number of its partitions in each target.
+fn shares_of(topic: &str, member: &mut Consumer) -> Vec<usize> {
+    let mut shares = Vec::new();
+    eventually("the topic is assigned", || {
+        member.acknowledge();
+        let targets = member.describe().members.into_iter().map(|member| member.target_assignment.topic_partitions);
+        let share = targets.map(|all| all.into_iter().find(|it| it.topic_name == name(topic)));
+        shares = share.map(|found| found.map_or(0, |it| it.partitions.len())).collect();
+        shares.iter().any(|share| *share > 0)
+    });
+    shares
+}
+
+#[test]
+fn one_heartbeat_matches_a_new_topic_for_all_members() {
+    let broker = start(|_| {});
+    let [mut a, ..] = with_patterns(&broker);
+    assert_eq!(broker.client().call("REGISTER u1 partitions=3"), "OK");
+    assert_eq!(shares_of("u1", &mut a), [1, 1, 1]);
+    assert_eq!(shares_of("u0", &mut a), [1, 1, 1]);
+    assert_eq!(broker.client().call("REGISTER ux partitions=2"), "OK");
+    assert_eq!(shares_of("ux", &mut a), [1, 1, 0], "each member keeps its own pattern");
+}
+
+#[test]
+fn a_new_coordinator_matches_a_new_topic_once_it_has_heard_from_all_members() {
+    let mut broker = start(|_| {});
+    let mut members = with_patterns(&broker);
+    broker.restart();
+    assert_eq!(broker.client().call("REGISTER u1 partitions=3"), "OK");
+    let epoch = members[0].request.member_epoch;
+    for member in &mut members {
+        member.client = connect(&broker);
+        assert_eq!(member.describe().group_epoch, epoch);
+        member.acknowledge();
+    }
+    assert_eq!(shares_of("u1", &mut members[0]), [1, 1, 1]);
+}
+
 #[test]
 fn a_member_need_not_revoke_a_deleted_topic_that_it_never_reported() {
     let broker = start(|_| {});

@@ -259,3 +259,58 @@ fn a_pattern_matches_only_the_topics_that_the_member_may_describe() {
     assert!(described.members[0].assignment.topic_partitions.is_empty());
     eventually("both topics are revoked", || assigned_topics() == 0);
 }
+
+#[test]
+fn the_heartbeat_of_one_member_matches_the_pattern_of_another_by_the_acls_of_that_one() {
+    let (_node, mut admin) = start();
+    admin.run(&["REGISTER t"]);
+    admin.start_coordinators();
+    admin.set_acls(&[(Read, Group("g")), (Read, Topic("t"))], &[]);
+    let join = |id: &str| {
+        ConsumerGroupHeartbeatRequest::default()
+            .with_group_id(text("g").into())
+            .with_member_id(text(id))
+            .with_rebalance_timeout_ms(60_000)
+            .with_subscribed_topic_regex(Some(text("t|secret")))
+    };
+    assert_eq!(admin.kafka_user().call(&join("user"), 1).error_code, 0);
+    let mut heartbeat = join("admin");
+    // Only the administrator sends heartbeats. Returns the number of partitions of `secret` in each target.
+    let mut shares = |admin: &mut Admin| -> Vec<usize> {
+        heartbeat.member_epoch = admin.kafka.call(&heartbeat, 1).member_epoch;
+        let describe = ConsumerGroupDescribeRequest::default().with_group_ids(vec![text("g").into()]);
+        let members = admin.kafka.call(&describe, 1).groups.remove(0).members;
+        let shares = members.iter().map(|member| {
+            let mut topics = member.target_assignment.topic_partitions.iter();
+            topics.find(|it| it.topic_name == name("secret")).map_or(0, |it| it.partitions.len())
+        });
+        shares.collect()
+    };
+    assert_eq!(shares(&mut admin), [0, 0]);
+    admin.run(&["REGISTER secret partitions=5"]);
+    eventually("the administrator gets the whole topic", || shares(&mut admin) == [5, 0]);
+    admin.set_acls(&[(Read, Group("g")), (Read, Topic("t")), (Read, Topic("secret"))], &[]);
+    eventually("the user gets a share", || shares(&mut admin) == [3, 2]);
+}
+
+#[test]
+fn a_member_that_continues_as_another_user_loses_the_topics_that_this_user_may_not_describe() {
+    let (_node, mut admin) = start();
+    admin.run(&["REGISTER secret"]);
+    admin.start_coordinators();
+    admin.set_acls(&[(Read, Group("g"))], &[]);
+    let mut request = ConsumerGroupHeartbeatRequest::default()
+        .with_group_id(text("g").into())
+        .with_member_id(text("a"))
+        .with_rebalance_timeout_ms(60_000)
+        .with_subscribed_topic_regex(Some(text("secret")))
+        .with_topic_partitions(Some(Vec::new()));
+    let mut assigned_topics = |kafka: &mut Client| {
+        let response = kafka.call(&request, 1);
+        request.member_epoch = response.member_epoch;
+        response.assignment.expect("a full heartbeat gets the assignment").topic_partitions.len()
+    };
+    assert_eq!(assigned_topics(&mut admin.kafka), 1);
+    let mut user = admin.kafka_user();
+    eventually("the topic is revoked", || assigned_topics(&mut user) == 0);
+}
