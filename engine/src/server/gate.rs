@@ -7,14 +7,17 @@
 //! ```text
 //!  lease valid        │ lease expired (an election, a stall) │ isolated: expired for `ISOLATION_TIMEOUT`
 //! ────────────────────┼──────────────────────────────────────┼─────────────────────────────────────────────
-//!  requests are served│ requests wait for the next lease     │ Kafka: connections are reset; text: `NotReady`
+//!  requests are served│ requests wait for the next lease     │ Kafka: connections are closed; text: `NotReady`
 //! ```
 //! Requests in flight, such as long polls, end when the node becomes isolated.
 //!
-//! Kafka connections are reset because clients refresh their metadata over a connection that they already have. An
-//! error code would keep them at this node, while every client tries another broker after a connection failure. It
-//! must be a TCP reset after a successful `ApiVersions`: clients take an orderly close at the start of a connection
-//! for a TLS or SASL mismatch (franz-go then fails its buffered records) or for a very old broker.
+//! Kafka connections are closed because clients refresh their metadata over a connection that they already have. An
+//! error code would keep them at this node, while every client tries another broker after a connection failure.
+//!
+//! A new connection gets a TCP reset after a successful `ApiVersions`: clients take an orderly close before the first
+//! response for a TLS or SASL mismatch (franz-go then fails its buffered records) or for a very old broker. An
+//! established one gets an orderly close, which TCP retransmits. A reset is sent only once, and the fault that isolates
+//! the node may drop it. The client would then wait for its whole request timeout, long after the fault has ended.
 //!
 //! These requests do not wait at the gate:
 //! - Writes. The partition leader checks its own lease, so stale metadata can misroute a write but not acknowledge it.

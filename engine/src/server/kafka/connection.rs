@@ -21,7 +21,7 @@ use crate::access::quotas::QuotaKind;
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::connections::ConnectionNumber;
 use crate::metrics::Counters;
-use crate::server::connection::{Channel, Close, End, Event};
+use crate::server::connection::{Channel, Close, End, Event, PendingResponses, close_gracefully};
 use crate::server::gate;
 use crate::server::input::Input;
 
@@ -129,6 +129,17 @@ pub(in crate::server) struct Connection {
     pub(super) pending_retries: PendingRetries,
     pub(super) produced_to: ProducedPartitions,
     pub(super) validator: Validator,
+    stage: Stage,
+}
+
+/// How far a connection has come after `ApiVersions` and the login. It decides how an isolated node ends it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    New,
+    /// The client may not have received any response yet.
+    FirstRequests,
+    /// The client has sent a request after a response.
+    Established,
 }
 
 impl Connection {
@@ -142,6 +153,7 @@ impl Connection {
             pending_retries: PendingRetries::default(),
             produced_to: ProducedPartitions::default(),
             validator: Validator::default(),
+            stage: Stage::New,
         }
     }
 
@@ -156,6 +168,11 @@ impl Connection {
         };
         match served {
             Ok(end) => self.channel.end(end).await,
+            Err(Close::Isolated) if self.stage == Stage::Established => {
+                tracing::debug!("closing a Kafka connection because this node is isolated");
+                close_gracefully(&mut self.channel.stream).await;
+                Err(Close::Isolated)
+            }
             Err(Close::Isolated) => {
                 tracing::debug!("resetting a Kafka connection because this node is isolated");
                 self.channel.reset();
@@ -207,8 +224,15 @@ impl Connection {
             any = true;
             let bytes = &input.bytes()[PREFIX_BYTES..end];
             let request = Request::parse(bytes)?;
-            if request.header.api != Api::Versions && self.channel.broker.log.lease.is_isolated() {
-                return Err(Close::Isolated);
+            if request.header.api != Api::Versions {
+                self.stage = match self.stage {
+                    Stage::New => Stage::FirstRequests,
+                    _ if self.channel.pending_responses.is_empty() => Stage::Established,
+                    stage => stage,
+                };
+                if self.channel.broker.log.lease.is_isolated() {
+                    return Err(Close::Isolated);
+                }
             }
             if request.header.api == Api::Produce {
                 self.produce(request, end).await?;

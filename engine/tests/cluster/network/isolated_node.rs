@@ -1,7 +1,7 @@
 //! A node is cut off from its peers but not from its clients. It must stop answering from its stale metadata, so
 //! that its clients move to the majority.
 
-use std::io;
+use std::io::{self, Read};
 use std::net::TcpStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -139,6 +139,17 @@ fn assert_reset<R: Request>(address: &str, request: &R, version: i16) {
     kafka_client::call(&mut stream, &kafka::ApiVersionsRequest::default(), 2).expect("ApiVersions is answered");
     let error = kafka_client::call(&mut stream, request, version).err().map(|error| error.kind());
     assert_eq!(error, Some(io::ErrorKind::ConnectionReset), "API key {}", R::KEY);
+}
+
+#[test]
+fn an_isolated_node_ends_an_established_connection_with_a_close_that_tcp_retransmits() {
+    let mut cluster = Cluster::start(3);
+    let mut stream = kafka_client::connect(&cluster.node(1).client_address()).expect("connects");
+    for _ in 0..2 {
+        kafka_client::call(&mut stream, &kafka::MetadataRequest::default(), 8).expect("Metadata is answered");
+    }
+    [2, 3].into_iter().for_each(|id| cluster.node_mut(id).kill());
+    assert_eq!(stream.read(&mut [0]).map_err(|error| error.kind()), Ok(0));
 }
 
 #[test]
