@@ -118,6 +118,8 @@ pub(super) struct Channel<O> {
     serving: bool,
     /// If true, the client may leave a reply unread until the idle timeout, as long as reply memory is not scarce.
     pub(super) allows_slow_reader: bool,
+    /// Replaces `--idle-timeout-ms` as the time that the client has for its next request, if it is shorter.
+    pub(super) next_request_timeout: Option<Duration>,
     timer: Pin<Box<Sleep>>,
 }
 
@@ -140,6 +142,7 @@ impl<O: PendingResponses> Channel<O> {
             bytes_since_yield: 0,
             serving: false,
             allows_slow_reader: false,
+            next_request_timeout: None,
             timer: Box::pin(tokio::time::sleep(idle)),
             broker,
         }

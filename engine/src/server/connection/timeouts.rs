@@ -62,7 +62,8 @@ impl<O: PendingResponses> Channel<O> {
             }
         });
         let unfinished = self.frame.filter(|_| !self.serving).map(|timer| timer.deadline(frame));
-        let quiet = (!self.serving && self.pending_responses.is_empty()).then_some(self.last_request + idle);
+        let next_request = self.last_request + self.next_request_timeout.map_or(idle, |timeout| timeout.min(idle));
+        let quiet = (!self.serving && self.pending_responses.is_empty()).then_some(next_request);
         [unsent, unfinished, quiet].into_iter().flatten().min()
     }
 

@@ -4,6 +4,7 @@
 //! have completed, as in Apache Kafka.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use walrus_common::records::PREFIX_BYTES;
 
@@ -28,6 +29,8 @@ use crate::server::input::Input;
 /// Maximum size of any request other than `Produce`. It is low because parsed arrays take several times their encoded
 /// size. Committing the offsets of 10,000 partitions needs about a fifth of it.
 const NON_PRODUCE_BYTES_MAX: usize = 1 << 20;
+/// How long librdkafka may take to end a transaction after it has added offsets, before its connection is closed.
+const ADDED_OFFSETS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The part of a request's header that its response depends on.
 #[derive(Debug, Clone, Copy)]
@@ -287,7 +290,22 @@ impl Connection {
         if has_lease { Ok(()) } else { Err(Close::Isolated) }
     }
 
+    /// Closes the connection of a librdkafka producer that falls silent between `AddOffsetsToTxn` and `EndTxn`.
+    ///
+    /// librdkafka 2.16 caches a group's coordinator, even once `Metadata` has omitted that node. It then holds back its
+    /// `TxnOffsetCommit`, beyond any timeout, until one of its connections opens or closes. A producer that is merely
+    /// slow reconnects and continues its transaction. It is recognized by its version of `AddOffsetsToTxn`.
+    fn watch_for_stalled_producer(&mut self, header: Header) {
+        match (header.api, header.version) {
+            (Api::AddOffsetsToTxn, 0) => self.channel.next_request_timeout = Some(ADDED_OFFSETS_TIMEOUT),
+            // librdkafka adds partitions in the background, also while it is stalled.
+            (Api::AddPartitionsToTxn, _) => {}
+            _ => self.channel.next_request_timeout = None,
+        }
+    }
+
     async fn dispatch(&mut self, request: Request<'_>) -> Result<(), Close> {
+        self.watch_for_stalled_producer(request.header);
         if request.header.api != Api::Versions {
             self.pass_gate().await?;
         }

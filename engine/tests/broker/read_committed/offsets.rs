@@ -20,7 +20,7 @@ const GROUP: &str = "g";
 const UNSTABLE: Result<i64, i16> = Err(88);
 
 impl Producer {
-    fn add_group(&mut self) -> &mut Self {
+    fn add_group(&mut self, version: i16) -> &mut Self {
         let find = FindCoordinatorRequest::default().with_key(text(GROUP));
         assert_eq!(retry(|| self.client.call(&find, 2).error_code), 0);
         let add = AddOffsetsToTxnRequest::default()
@@ -28,7 +28,7 @@ impl Producer {
             .with_producer_id(self.id.into())
             .with_producer_epoch(self.epoch)
             .with_group_id(text(GROUP).into());
-        assert_eq!(retry(|| self.client.call(&add, 3).error_code), 0);
+        assert_eq!(retry(|| self.client.call(&add, version).error_code), 0);
         self
     }
 
@@ -47,7 +47,7 @@ impl Producer {
     }
 
     fn send_offset(&mut self, offset: i64) -> &mut Self {
-        assert_eq!(self.add_group().try_send_offset(offset, -1), 0);
+        assert_eq!(self.add_group(3).try_send_offset(offset, -1), 0);
         self
     }
 }
@@ -86,7 +86,7 @@ fn an_offset_is_unstable_until_its_transaction_ends_also_across_a_restart() {
     let delete = DeleteGroupsRequest::default().with_groups_names(vec![text(GROUP).into()]);
     assert_eq!(producer.client.call(&delete, 1).results[0].error_code, 68, "NON_EMPTY_GROUP");
     // The coordinator must have loaded its state before the connection that commits is accepted.
-    producer.add_group().commit();
+    producer.add_group(3).commit();
     assert_eq!(committed(&broker, true), Ok(7));
 }
 
@@ -115,7 +115,7 @@ fn an_offset_outside_a_transaction_or_from_a_fenced_producer_is_rejected() {
     let mut old = Producer::new(&broker, "a");
     old.send_offset(1).commit();
     assert_eq!(old.try_send_offset(2, -1), 48, "INVALID_TXN_STATE");
-    assert_eq!(old.add_group().try_send_offset(3, 7), 25, "UNKNOWN_MEMBER_ID");
+    assert_eq!(old.add_group(3).try_send_offset(3, 7), 25, "UNKNOWN_MEMBER_ID");
     old.send_offset(4);
     Producer::new(&broker, "a");
     assert_eq!(old.try_send_offset(5, -1), 47, "INVALID_PRODUCER_EPOCH");
@@ -138,6 +138,22 @@ fn a_pending_offset_survives_a_rewrite_of_the_log() {
     broker.restart();
     assert_eq!(committed(&broker, true), UNSTABLE);
     producer.client = Client::connect(&broker);
-    producer.add_group().commit();
+    producer.add_group(3).commit();
     assert_eq!(committed(&broker, true), Ok(7));
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_librdkafka_producer_that_falls_silent_after_adding_offsets_is_disconnected_and_can_continue() {
+    let broker = start(100);
+    let [mut newer, mut idle, mut silent] = ["newer", "idle", "silent"].map(|name| Producer::new(&broker, name));
+    newer.add_group(3);
+    idle.add_group(0).end(true);
+    silent.add_group(0).send(&["x"]);
+    silent.client.raw.expect_closed();
+    silent.client = Client::connect(&broker);
+    silent.end(true);
+    // These two have been silent for longer, and still have their connections.
+    newer.end(true);
+    idle.send(&["y"]);
 }
