@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use clap::{Command, FromArgMatches, Subcommand};
 use walrus_engine::broker::Security;
+use walrus_engine::broker::settings::defaults;
 use walrus_engine::tools::Tool;
 use walrus_engine::{config, logging, node};
 
@@ -28,6 +29,10 @@ fn main() -> ExitCode {
             return ExitCode::from(EXIT_USAGE);
         }
     };
+    if let Err(error) = defaults::from_flags(&loaded.config) {
+        eprintln!("walrus: {error}");
+        return ExitCode::from(EXIT_USAGE);
+    }
     if arguments.get_flag(config::CHECK_CONFIG) {
         if let Err(error) = Security::load(&loaded.config) {
             eprintln!("walrus: {error}");

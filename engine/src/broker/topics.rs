@@ -12,7 +12,8 @@ use walrus_common::platform::clock::now_ms;
 use walrus_common::types::{NodeId, Offset, PARTITIONS_MAX, PartitionId, REPLICAS_DEFAULT, Rotation, TopicSettings};
 use walrus_metadata::lease;
 use walrus_metadata::state::{
-    AppendRules, Command, ConfigChange, Outcome, PartitionInfo, Phase, Placement, SEGMENT_BYTES, State, TopicConfig,
+    AppendRules, Command, ConfigChange, Outcome, PartitionInfo, Phase, Placement, SEGMENT_BYTES, SettingValues, State,
+    TopicConfig,
 };
 
 use super::Broker;
@@ -76,7 +77,12 @@ pub async fn register(broker: &Broker, name: &str, settings: TopicSettings) -> R
             "a topic cannot be called `.` or `..`; choose another name",
         ));
     }
-    let is_new = propose_creation(broker, name, config_of(&broker.log.config, settings)).await?;
+    let config = if name == kafka::TOPIC {
+        config_of(&broker.log.config, settings)
+    } else {
+        broker.setting_defaults().new_topic(settings)
+    };
+    let is_new = propose_creation(broker, name, config).await?;
     if is_new { Ok(true) } else { check_settings(broker, name, settings).map(|()| false) }
 }
 
@@ -91,10 +97,11 @@ pub async fn create(
 ) -> Result<TopicConfig, BrokerError> {
     reject_reserved(name)?;
     let node = &broker.log.config;
-    let requested = settings::alter(config_of(node, settings), changes, node)?;
+    broker.log.catch_up().await?;
+    let defaults = broker.setting_defaults();
+    let requested = settings::alter(defaults.new_topic(settings), changes, &defaults)?;
     let config = if name == kafka::TOPIC { config_of(node, kafka::topic_settings(node)) } else { requested };
     let exists = || BrokerError::new(ErrorKind::TopicExists, format!("topic {name} already exists"));
-    broker.log.catch_up().await?;
     if broker.log.partitions.get(name).is_some() {
         return Err(exists());
     }
@@ -139,7 +146,7 @@ pub async fn check_partition_limit(broker: &Broker, name: &str, count: u32) -> R
     if name == kafka::TOPIC { Ok(()) } else { broker.partition_limit.check(&broker.log, count).await }
 }
 
-/// Builds a topic's config from `settings`, with this node's defaults for the missing values.
+/// Builds a topic's config from `settings`, with this node's defaults for the missing values, but not the cluster's.
 pub(super) fn config_of(node: &Config, settings: TopicSettings) -> TopicConfig {
     let partitions = settings.partitions.unwrap_or(1);
     TopicConfig {
@@ -157,6 +164,7 @@ pub(super) fn config_of(node: &Config, settings: TopicSettings) -> TopicConfig {
         flush: false,
         append: AppendRules::default(),
         overrides: settings.segment_bytes.iter().map(|bytes| (SEGMENT_BYTES.to_owned(), bytes.to_string())).collect(),
+        inherited: SettingValues::new(),
     }
 }
 
@@ -228,7 +236,7 @@ pub async fn configure(
         .metadata
         .view(|state| state.topics.get(name).map(|topic| (topic.id, Some(topic.configured), topic.config.clone())));
     let (id, configured, current) = found.ok_or_else(|| BrokerError::unknown_topic(name))?;
-    let config = settings::alter(current.clone(), changes, &broker.log.config)?;
+    let config = settings::alter(current.clone(), changes, &broker.setting_defaults())?;
     if validate_only {
         return Ok(());
     }
@@ -238,15 +246,18 @@ pub async fn configure(
         let changes = vec![ConfigChange::Replace(Box::new(config))];
         propose_and_apply(broker, Command::ConfigureTopic { name: name.to_owned(), id, configured, changes }).await?;
     }
-    wait_until_in_effect(broker, name).await
+    wait_until_in_effect(broker, Some(name)).await
 }
 
-/// Waits until each leader of a topic has confirmed that it applied the current metadata, or has been replaced. Also
-/// waits briefly for the other nodes, so that a client reads the new settings from any of them.
-async fn wait_until_in_effect(broker: &Arc<Broker>, name: &str) -> Result<(), BrokerError> {
+/// Waits until each leader of a topic, or of all topics, has confirmed that it applied the current metadata, or has
+/// been replaced. Also waits briefly for the other nodes, so that a client reads the new settings from any of them.
+pub(super) async fn wait_until_in_effect(broker: &Arc<Broker>, topic: Option<&str>) -> Result<(), BrokerError> {
+    let leader = |info: &PartitionInfo| (info.last().phase == Phase::Open).then(|| info.last().leader);
     let leaders = |state: &State| -> BTreeSet<NodeId> {
-        let open = state.partitions_of(name).map(PartitionInfo::last).filter(|last| last.phase == Phase::Open);
-        open.map(|last| last.leader).collect()
+        match topic {
+            Some(name) => state.partitions_of(name).filter_map(leader).collect(),
+            None => state.partitions.values().filter_map(leader).collect(),
+        }
     };
     let deadline = Instant::now() + Duration::from_millis(broker.log.config.request_timeout_ms);
     let unreachable = broker.unreachable.check(&broker.log).await;
@@ -288,10 +299,7 @@ pub(super) async fn propose_and_apply(broker: &Broker, command: Command) -> Resu
     let outcome = broker.log.metadata.propose(command).await?;
     broker.log.wait_reconciled().await;
     if outcome == Outcome::Stale {
-        return Err(BrokerError::new(
-            ErrorKind::NotReady,
-            "the topic was changed by another request meanwhile; try again",
-        ));
+        return Err(BrokerError::new(ErrorKind::NotReady, "another request has made a change meanwhile; try again"));
     }
     Ok(())
 }

@@ -11,6 +11,7 @@ mod file;
 mod load;
 mod security;
 mod setting;
+mod topic_default;
 mod validate;
 
 use std::path::PathBuf;
@@ -25,6 +26,7 @@ use walrus_store::StoreConfig;
 pub use self::address::{Auth, ListenerConfig, host_port};
 pub use self::command::{CHECK_CONFIG, command};
 pub use self::load::{LoadError, Loaded, load};
+pub use self::topic_default::TopicDefault;
 pub use self::validate::ConfigError;
 
 /// Upper limit for `--max-frame-bytes`.
@@ -174,6 +176,10 @@ pub struct Config {
     /// Default number of partitions for topics that Kafka clients create.
     #[arg(long, value_name = "COUNT", default_value_t = Config::default().kafka_partitions, help_heading = TOPICS)]
     pub kafka_partitions: u32,
+    /// Default of a topic setting or of `replication.factor`, such as `retention.ms=7d`; may be repeated. It applies to
+    /// existing topics too, once all nodes have the same defaults.
+    #[arg(long = "topic-default", value_name = "NAME=VALUE", help_heading = TOPICS)]
+    pub topic_defaults: Vec<TopicDefault>,
     /// Default durability of new topics: `page-cache` acknowledges writes before fsync, `synced` after it.
     #[arg(long, alias = "default-tier", value_name = "LEVEL", help_heading = TOPICS)]
     #[arg(default_value_t = Config::default().default_durability)]
@@ -326,6 +332,7 @@ impl Default for Config {
             auto_create: false,
             kafka_auto_create: true,
             kafka_partitions: 1,
+            topic_defaults: Vec::new(),
             default_durability: Durability::PageCache,
             segment_entries: 1_000_000,
             segment_bytes: 1 << 30,

@@ -102,13 +102,13 @@ impl Setting {
     }
 }
 
-fn parse_bytes(text: &str) -> Option<u64> {
+pub(super) fn parse_bytes(text: &str) -> Option<u64> {
     // `512M` means 512 MiB to Java and 512 MB to Kubernetes, so the unit must be spelled out.
     let bytes = Byte::parse_str(text, true).ok().filter(|_| text.ends_with(['B', 'b', 'i']))?;
     bytes.as_u64_checked()
 }
 
-fn parse_millis(text: &str) -> Option<u64> {
+pub(super) fn parse_millis(text: &str) -> Option<u64> {
     // To humantime, `5M` means five months.
     let time = humantime::parse_duration(text).ok().filter(|_| !text.contains('M'))?;
     time.as_millis().try_into().ok().filter(|_| time.subsec_nanos().is_multiple_of(1_000_000))

@@ -38,6 +38,7 @@ use walrus_store::{Store, StoreError};
 
 pub use self::process::run;
 use self::supervisor::Supervisor;
+use crate::broker::settings::defaults;
 use crate::broker::{Broker, Security, status};
 use crate::config::{Config, ConfigError, host_port};
 use crate::groups::cursors::checkpoint::{Committer, commit_moved};
@@ -120,6 +121,7 @@ impl Node {
     /// Like [`Node::start`], but with the given disk and clock, so that tests can inject faults.
     pub async fn start_on(config: Config, platform: Platform) -> Result<Node, NodeError> {
         config.validate()?;
+        let topic_defaults = defaults::from_flags(&config)?;
         let security = Security::load(&config)?;
         let login_thread = security.is_some().then(LoginThread::start).transpose().map_err(NodeError::LoginThread)?;
         let login_runtime = login_thread.as_ref().map_or_else(Handle::current, LoginThread::handle);
@@ -192,6 +194,7 @@ impl Node {
             supervisor.spawn(Arc::clone(&broker.consumers).run()),
             supervisor.spawn(Arc::clone(&broker.transactions).run()),
             supervisor.spawn(producer_replay::run(Arc::clone(&broker.log))),
+            supervisor.spawn(defaults::run(Arc::clone(&broker), topic_defaults)),
         ];
         let peer_address = broker.log.metadata.peer_address();
         Ok(Node {
@@ -422,6 +425,8 @@ async fn initialize_or_abort(broker: Arc<Broker>, local: SocketAddr) -> Result<(
 async fn initialize(broker: &Arc<Broker>) -> Result<(), NodeError> {
     let caught_up = broker.log.metadata.ready().await;
     broker.log.wait_reconciled().await;
+    // A single node must not delete records under the retention of its last run. `defaults::run` reports a failure.
+    let _ = defaults::announce(broker, &defaults::from_flags(&broker.log.config)?).await;
     let alone = broker.log.metadata.view(|state| state.nodes.len() <= 1);
     if alone {
         for partition in broker.log.partitions.all() {

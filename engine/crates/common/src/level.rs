@@ -13,6 +13,7 @@
 //! | 3 | Not released yet: the order of a user's credentials |
 //! | | Index limits, which keep the gap after a possible loss small |
 //! | | The requests that find the pending offsets of lost transactions |
+//! | | Cluster-wide defaults for topic settings |
 //!
 //! CONTRIBUTING.md describes how to put a feature behind a level.
 
@@ -51,6 +52,8 @@ impl Level {
     pub const INDEX_LIMITS: Level = Level(3);
     /// Nodes ask each other for pending offsets and unfinished transactions when an operator accepts a loss.
     pub const ORPHANED_OFFSETS: Level = Level(3);
+    /// The metadata can hold defaults for topic settings.
+    pub const TOPIC_DEFAULTS: Level = Level(3);
 }
 
 impl Default for Level {

@@ -56,6 +56,13 @@ pub fn alter_request(topic: &str, setting: &str, value: Option<&str>) -> Increme
     IncrementalAlterConfigsRequest::default().with_resources(vec![resource])
 }
 
+/// Like [`alter_request`], for a setting of all brokers.
+pub fn alter_defaults_request(setting: &str, value: Option<&str>) -> IncrementalAlterConfigsRequest {
+    let mut request = alter_request("", setting, value);
+    request.resources[0].resource_type = 4;
+    request
+}
+
 /// Encodes a batch with one small record for each timestamp.
 pub fn timed_batch(times_ms: &[i64], compression: Compression) -> Bytes {
     encode(&vec!["x"; times_ms.len()], compression, (-1, -1, 0), |at| times_ms[at])

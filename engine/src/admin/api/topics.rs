@@ -58,7 +58,7 @@ impl Api {
             let settings::Value { name, text, source } = entry.value;
             json!({ "name": name, "value": text, "is_set": source == Source::Topic, "help": entry.documentation })
         };
-        let mut entries = settings::describe_topic(&config, self.broker.setting_defaults());
+        let mut entries = settings::describe_topic(&config, &self.broker.setting_defaults());
         if !session.allows(Operation::DescribeConfigs, Resource::Topic(name)) {
             entries.clear();
         }

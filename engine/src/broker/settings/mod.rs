@@ -2,20 +2,22 @@
 //!
 //! ```text
 //! CreateTopics, AlterConfigs ──▶ alter ──▶ TopicConfig ──Raft──▶ append::rules, reconfigure, retention
-//! DescribeConfigs ◀── describe_topic ◀────────┘
+//! DescribeConfigs ◀── describe_topic ◀────────┘   ▲
+//! --topic-default, AlterConfigs ──▶ defaults ─────┘
 //! ```
 
+pub mod defaults;
 mod kind;
 mod table;
 
 use std::collections::HashSet;
 
-use walrus_common::types::{REPLICAS_DEFAULT, TopicSettings};
-use walrus_metadata::state::{State, TopicConfig};
+use walrus_common::types::{Durability, REPLICAS_DEFAULT, TopicSettings};
+use walrus_metadata::state::{REPLICATION_FACTOR, SEGMENT_BYTES, SettingValues, TopicConfig, TopicDefaults};
 
 pub use self::kind::Kind;
 use self::kind::items;
-use self::table::{SETTINGS, Setting, UNLIMITED, number};
+use self::table::{REPLICAS, SETTINGS, Setting, UNLIMITED, number};
 use super::{Broker, topics};
 use crate::config::Config;
 use crate::error::{BrokerError, ErrorKind};
@@ -25,6 +27,8 @@ use crate::error::{BrokerError, ErrorKind};
 pub enum Source {
     /// It is set on the topic.
     Topic,
+    /// A client has set it for all brokers.
+    Cluster,
     /// It follows from a command line flag.
     Broker,
     Default,
@@ -77,16 +81,45 @@ impl<'a> Change<'a> {
 }
 
 /// What the default values depend on.
-#[derive(Clone, Copy)]
 pub struct Defaults<'a> {
     node: &'a Config,
     /// Number of nodes in the cluster.
     members: usize,
+    cluster: TopicDefaults,
 }
 
 impl Broker {
     pub fn setting_defaults(&self) -> Defaults<'_> {
-        Defaults { node: &self.log.config, members: self.log.metadata.view(State::members) }
+        let node = &self.log.config;
+        self.log.metadata.view(|state| Defaults {
+            node,
+            members: state.members(),
+            cluster: state.topic_defaults.clone(),
+        })
+    }
+}
+
+impl Defaults<'_> {
+    /// Builds the config of a client's new topic from `settings`, with the defaults for the missing values.
+    pub fn new_topic(&self, settings: TopicSettings) -> TopicConfig {
+        let replicas = settings.replicas.or(self.cluster.replicas());
+        let mut config = topics::config_of(self.node, TopicSettings { replicas, ..settings });
+        config.inherit(&self.cluster.inheritable());
+        if settings.durability == Some(Durability::PageCache) && config.flush {
+            // The topic's own choice overrides the defaults that would make it synced.
+            config.set("flush.messages", Some(UNLIMITED));
+            config.set("flush.ms", Some(UNLIMITED));
+        }
+        config
+    }
+
+    /// Returns the cluster's defaults for the topic setting `key` under the broker setting's `name`, in order of
+    /// precedence.
+    fn of_cluster(&self, key: &str, name: &'static str) -> Vec<Value> {
+        let layers = [(self.cluster.dynamic(), Source::Cluster), (self.cluster.agreed(), Source::Broker)];
+        let value =
+            |(values, source): (&SettingValues, _)| Some(Value { name, text: values.get(key)?.clone(), source });
+        layers.into_iter().filter_map(value).collect()
     }
 }
 
@@ -100,49 +133,58 @@ pub fn reset_others(changes: &mut Vec<Change<'_>>) {
 }
 
 /// Returns `config` with all changes applied, or fails if any of them is invalid.
-pub fn alter(mut config: TopicConfig, changes: &[Change<'_>], node: &Config) -> Result<TopicConfig, BrokerError> {
+pub fn alter(
+    mut config: TopicConfig,
+    changes: &[Change<'_>],
+    defaults: &Defaults<'_>,
+) -> Result<TopicConfig, BrokerError> {
+    apply_each(changes, |change| {
+        let Some(setting) = SETTINGS.iter().find(|setting| setting.name == change.name) else {
+            return reject_unless_reset(change, "unknown topic setting; see docs/topic-settings.md");
+        };
+        let value = setting.changed(change, || setting.value(&config, defaults).text, defaults.node)?;
+        setting.store(&mut config, value.as_deref(), defaults.node);
+        Ok(())
+    })?;
+    check_lags(&config.overrides)?;
+    config.inherit(&defaults.cluster.inheritable());
+    Ok(config)
+}
+
+/// Calls `apply` for each change, and adds the setting's name to its error. Rejects a setting that occurs twice.
+fn apply_each(
+    changes: &[Change<'_>],
+    mut apply: impl FnMut(&Change<'_>) -> Result<(), String>,
+) -> Result<(), BrokerError> {
     let mut seen = HashSet::new();
     for change in changes {
         if !seen.insert(change.name) {
-            let text = format!("{} is changed twice in one request", name_of(change));
+            let text = format!("{} is changed twice; give it once", name_of(change));
             return Err(BrokerError::new(ErrorKind::BadRequest, text));
         }
-        apply(&mut config, change, node)
+        apply(change)
             .map_err(|reason| BrokerError::new(ErrorKind::InvalidConfig, format!("{}: {reason}", name_of(change))))?;
     }
-    let lag = |name: &str, default| number::<u64>(Some(config.overrides.get(name).map_or(default, String::as_str)));
+    Ok(())
+}
+
+/// Tools reset the settings of whichever Kafka version they know, so that is never an error.
+fn reject_unless_reset(change: &Change<'_>, reason: &str) -> Result<(), String> {
+    if change.operation == Operation::Delete { Ok(()) } else { Err(reason.into()) }
+}
+
+fn check_lags(values: &SettingValues) -> Result<(), BrokerError> {
+    let lag = |name: &str, default| number::<u64>(Some(values.get(name).map_or(default, String::as_str)));
     if lag("min.compaction.lag.ms", "0") > lag("max.compaction.lag.ms", UNLIMITED) {
         let text = "min.compaction.lag.ms must not exceed max.compaction.lag.ms";
         return Err(BrokerError::new(ErrorKind::InvalidConfig, text));
     }
-    Ok(config)
+    Ok(())
 }
 
 /// Returns the name of a change for an error message. A client may send any text as the name.
 fn name_of(change: &Change<'_>) -> String {
     change.name.chars().take(64).flat_map(char::escape_debug).collect()
-}
-
-fn apply(config: &mut TopicConfig, change: &Change<'_>, node: &Config) -> Result<(), String> {
-    let Some(setting) = SETTINGS.iter().find(|setting| setting.name == change.name) else {
-        // Tools reset the settings of whichever Kafka version they know.
-        let is_reset = change.operation == Operation::Delete;
-        return if is_reset { Ok(()) } else { Err("unknown topic setting; see docs/topic-settings.md".into()) };
-    };
-    let value = match (change.operation, change.value) {
-        (Operation::Delete, _) => None,
-        (_, None) => return Err("the value must not be null".into()),
-        (Operation::Set, Some(value)) => Some(setting.kind.normalize(value)?),
-        (operation, Some(value)) if setting.kind.is_list() => {
-            // No list depends on the size of the cluster.
-            let current = setting.value(config, Defaults { node, members: 1 }).text;
-            Some(setting.kind.normalize(&edit_list(&current, operation, value))?)
-        }
-        _ => return Err("only a list can be appended to or subtracted from".into()),
-    };
-    value.as_deref().map_or(Ok(()), |value| (setting.check)(value, node))?;
-    setting.store(config, value.as_deref(), node);
-    Ok(())
 }
 
 fn edit_list(current: &str, operation: Operation, operand: &str) -> String {
@@ -156,17 +198,41 @@ fn edit_list(current: &str, operation: Operation, operand: &str) -> String {
 }
 
 impl Setting {
-    /// Sets a valid value, or removes the setting.
-    fn store(&self, config: &mut TopicConfig, value: Option<&str>, node: &Config) {
-        match value {
-            Some(value) => config.overrides.insert(self.name.to_owned(), value.to_owned()),
-            None => config.overrides.remove(self.name),
+    /// Returns the valid value that a change gives this setting, or `None` if it removes the setting.
+    fn changed(
+        &self,
+        change: &Change<'_>,
+        current: impl FnOnce() -> String,
+        node: &Config,
+    ) -> Result<Option<String>, String> {
+        let value = match (change.operation, change.value) {
+            (Operation::Delete, _) => return Ok(None),
+            (_, None) => return Err("the value must not be null".into()),
+            (Operation::Set, Some(value)) => self.kind.normalize(value)?,
+            (operation, Some(value)) if self.kind.is_list() => {
+                self.kind.normalize(&edit_list(&current(), operation, value))?
+            }
+            _ => return Err("only a list can be appended to or subtracted from".into()),
         };
-        (self.apply)(config, value, node);
+        (self.check)(&value, node)?;
+        Ok(Some(value))
+    }
+
+    /// Sets a valid value, or removes the setting together with what the topic has inherited for it.
+    fn store(&self, config: &mut TopicConfig, value: Option<&str>, node: &Config) {
+        config.set(self.name, value);
+        if self.name == SEGMENT_BYTES {
+            config.segment_bytes = number(value).unwrap_or(node.segment_bytes);
+        }
     }
 
     /// Returns the value in effect.
-    fn value(&self, config: &TopicConfig, defaults: Defaults<'_>) -> Value {
+    fn value(&self, config: &TopicConfig, defaults: &Defaults<'_>) -> Value {
+        if let Some(text) = config.inherited.get(self.name) {
+            let is_dynamic = defaults.cluster.dynamic().contains_key(self.name);
+            let source = if is_dynamic { Source::Cluster } else { Source::Broker };
+            return Value { name: self.name, text: text.clone(), source };
+        }
         let set = config.overrides.get(self.name).map(|text| (text.clone(), Source::Topic));
         let (text, source) = match set.or_else(|| (self.derive)(config, defaults)) {
             Some((text, source)) if source != Source::Broker || text != self.default => (text, source),
@@ -175,31 +241,33 @@ impl Setting {
         Value { name: self.name, text, source }
     }
 
-    fn describe(&self, config: &TopicConfig, defaults: Defaults<'_>) -> Entry {
+    fn describe(&self, config: &TopicConfig, defaults: &Defaults<'_>) -> Entry {
         let value = self.value(config, defaults);
-        let (mut synonyms, mut inherited) = (Vec::new(), value.clone());
-        if value.source == Source::Topic {
+        let name = self.broker_name;
+        let mut synonyms = Vec::from_iter((value.source == Source::Topic).then(|| value.clone()));
+        let mut fallback = value.clone();
+        if value.source == Source::Topic || config.inherited.contains_key(self.name) {
             let mut without = config.clone();
             self.store(&mut without, None, defaults.node);
-            synonyms.push(std::mem::replace(&mut inherited, self.value(&without, defaults)));
+            fallback = self.value(&without, defaults);
+            synonyms.extend(defaults.of_cluster(self.name, name));
         }
-        let name = self.broker_name;
         if !name.is_empty() {
             let default = Value { name, text: self.default.to_owned(), source: Source::Default };
-            let overridden = (inherited.source == Source::Broker).then_some(default);
-            synonyms.extend([Value { name, ..inherited }].into_iter().chain(overridden));
+            let overridden = (fallback.source == Source::Broker).then_some(default);
+            synonyms.extend([Value { name, ..fallback }].into_iter().chain(overridden));
         }
         Entry { value, synonyms, kind: self.kind, is_read_only: false, documentation: self.effect }
     }
 }
 
 /// Returns all settings of a topic.
-pub fn describe_topic(config: &TopicConfig, defaults: Defaults<'_>) -> Vec<Entry> {
+pub fn describe_topic(config: &TopicConfig, defaults: &Defaults<'_>) -> Vec<Entry> {
     SETTINGS.iter().map(|setting| setting.describe(config, defaults)).collect()
 }
 
-/// Returns the settings of this node: the defaults for new topics, and what Kafka's tools look for.
-pub fn describe_broker(defaults: Defaults<'_>) -> Vec<Entry> {
+/// Returns the settings of this node: the defaults for topics, and what Kafka's tools look for.
+pub fn describe_broker(defaults: &Defaults<'_>) -> Vec<Entry> {
     let node = defaults.node;
     let own = |name, kind, text: String| {
         let value = Value { name, text, source: Source::Broker };
@@ -215,18 +283,27 @@ pub fn describe_broker(defaults: Defaults<'_>) -> Vec<Entry> {
         own("auto.create.topics.enable", Kind::Boolean, node.kafka_auto_create.to_string()),
         own("offsets.retention.minutes", int, retention_minutes.to_string()),
         own("transaction.max.timeout.ms", int, node.transaction_max_timeout_ms.to_string()),
-        // Debezium uses this as the replication factor of its topic.
-        own("default.replication.factor", int, REPLICAS_DEFAULT.to_string()),
+        describe_replicas(defaults),
         // Kafka UI chooses features by this version.
         own("inter.broker.protocol.version", Kind::Word(&[]), "2.4".to_owned()),
     ];
-    let for_topics = describe_topic(&topics::config_of(node, TopicSettings::default()), defaults);
-    entries.extend(
-        for_topics
-            .into_iter()
-            .filter_map(|entry| Some(Entry { value: entry.synonyms.first()?.clone(), is_read_only: true, ..entry })),
-    );
+    let topic = defaults.new_topic(TopicSettings::default());
+    entries.extend(SETTINGS.iter().filter_map(|setting| {
+        let entry = setting.describe(&topic, defaults);
+        Some(Entry { value: entry.synonyms.first()?.clone(), is_read_only: !setting.has_effect(), ..entry })
+    }));
     entries
+}
+
+/// Returns the default replication factor, capped at the number of nodes. Debezium asks for it when it creates its
+/// topic, and `CreateTopics` would reject a higher one.
+fn describe_replicas(defaults: &Defaults<'_>) -> Entry {
+    let name = REPLICAS.broker_name;
+    let mut synonyms = defaults.of_cluster(REPLICATION_FACTOR, name);
+    synonyms.push(Value { name, text: REPLICAS_DEFAULT.to_string(), source: Source::Default });
+    let replicas = defaults.cluster.replicas().unwrap_or(REPLICAS_DEFAULT) as usize;
+    let value = Value { name, text: replicas.min(defaults.members).max(1).to_string(), source: synonyms[0].source };
+    Entry { value, synonyms, kind: REPLICAS.kind, is_read_only: false, documentation: REPLICAS.effect }
 }
 
 #[cfg(test)]

@@ -5,9 +5,9 @@
 use std::str::FromStr;
 
 use walrus_common::types::Durability;
-use walrus_metadata::state::{SEGMENT_BYTES, TopicConfig};
+use walrus_metadata::state::{REPLICATION_FACTOR, SEGMENT_BYTES, TopicConfig};
 
-use super::kind::{Kind, items};
+use super::kind::Kind;
 use super::{Defaults, Source};
 use crate::config::Config;
 
@@ -17,8 +17,7 @@ pub(super) const UNLIMITED: &str = "9223372036854775807";
 const NO_EFFECT: &str = "None.";
 
 type Check = fn(&str, &Config) -> Result<(), String>;
-type Apply = fn(&mut TopicConfig, Option<&str>, &Config);
-type Derive = fn(&TopicConfig, Defaults<'_>) -> Option<(String, Source)>;
+type Derive = fn(&TopicConfig, &Defaults<'_>) -> Option<(String, Source)>;
 
 /// One topic setting.
 pub(super) struct Setting {
@@ -31,8 +30,6 @@ pub(super) struct Setting {
     pub(super) effect: &'static str,
     /// Rejects a value of the right kind that is not usable.
     pub(super) check: Check,
-    /// Updates a topic's config for a valid value, or for `None` if the setting is removed. `overrides` is up to date.
-    pub(super) apply: Apply,
     /// Returns the value of a topic that does not override the setting, if it may differ from `default`.
     pub(super) derive: Derive,
 }
@@ -40,17 +37,16 @@ pub(super) struct Setting {
 /// Declares a setting that is stored and reported, but has no effect.
 const fn setting(name: &'static str, broker_name: &'static str, kind: Kind, default: &'static str) -> Setting {
     let effect = NO_EFFECT;
-    Setting { name, broker_name, kind, default, effect, check: |_, _| Ok(()), apply: |_, _, _| {}, derive: |_, _| None }
+    Setting { name, broker_name, kind, default, effect, check: |_, _| Ok(()), derive: |_, _| None }
 }
 
 impl Setting {
-    const fn effect(self, effect: &'static str, apply: Apply) -> Self {
-        Setting { effect, apply, ..self }
+    const fn effect(self, effect: &'static str) -> Self {
+        Setting { effect, ..self }
     }
 
-    /// Describes a setting that changes no field of the topic's config.
-    const fn explain(self, effect: &'static str) -> Self {
-        Setting { effect, ..self }
+    pub(super) fn has_effect(&self) -> bool {
+        !self.effect.starts_with(NO_EFFECT)
     }
 
     const fn check(self, check: Check) -> Self {
@@ -70,54 +66,41 @@ const CODECS: Kind = Kind::Word(&["producer", "uncompressed", "gzip", "snappy", 
 const POLICIES: Kind = Kind::Words(&["compact", "delete"]);
 const TIMESTAMP_TYPES: Kind = Kind::Word(&["CreateTime", "LogAppendTime"]);
 
-/// The settings that have an effect, then the rest. [`TopicConfig::compaction`] reads those for compaction.
+/// The replication factor is not a topic setting in Kafka, but it has a default like one.
+pub(super) static REPLICAS: Setting =
+    setting(REPLICATION_FACTOR, "default.replication.factor", Kind::Int(1, i16::MAX as i32), "3")
+        .effect("Replicas of a new topic's partitions, at most one per node.");
+
+/// The settings that have an effect, then the rest. [`TopicConfig::set`] gives them their effects.
 pub(super) static SETTINGS: &[Setting] = &[
     setting("cleanup.policy", "log.cleanup.policy", POLICIES, "delete")
-        .effect(
-            "`delete` applies the retention limits. `compact` keeps the last record of each key.",
-            |topic, value, _| {
-                topic.ignores_retention = value.is_some_and(|policy| items(policy).all(|item| item != "delete"));
-            },
-        )
+        .effect("`delete` applies the retention limits. `compact` keeps the last record of each key.")
         .derive(|topic, _| registered(topic.ignores_retention.then_some("compact"))),
     setting("retention.ms", "log.retention.ms", Kind::Long(-1), "-1")
-        .effect("Deletes a segment once all its records are this old. -1 keeps them forever.", |topic, value, _| {
-            topic.retention_ms = number(value);
-        })
+        .effect("Deletes a segment once all its records are this old. -1 keeps them forever.")
         .derive(|topic, _| registered(topic.retention_ms)),
     setting("retention.bytes", "log.retention.bytes", Kind::Long(i64::MIN), "-1")
-        .effect("Deletes the oldest segments while this much remains in the partition.", |topic, value, _| {
-            topic.retention_bytes = number(value);
-        })
+        .effect("Deletes the oldest segments while this much remains in the partition.")
         .derive(|topic, _| registered(topic.retention_bytes)),
     setting(SEGMENT_BYTES, "log.segment.bytes", int(1 << 20), "1073741824")
-        .effect("Size of a segment. Unless set, at most an eighth of `retention.bytes`.", |topic, value, node| {
-            topic.segment_bytes = number(value).unwrap_or(node.segment_bytes);
-        })
+        .effect("Size of a segment. Unless set, at most an eighth of `retention.bytes`.")
         .derive(|topic, defaults| Some(segment_bytes(topic, defaults.node))),
     setting("segment.ms", "log.roll.ms", Kind::Long(1), UNLIMITED)
-        .effect(
-            "Age at which a segment rolls over. Unless set, an eighth of `retention.ms`, or 7 days with `compact`.",
-            |topic, value, _| topic.segment_ms = number(value),
-        )
+        .effect("Age at which a segment rolls over. Unless set, an eighth of `retention.ms`, or 7 days with `compact`.")
         .derive(|topic, _| Some((topic.effective_segment_ms()?.to_string(), Source::Default))),
     setting("min.insync.replicas", "min.insync.replicas", int(1), "2")
-        .effect("Replicas that must store an `acks=all` write. A majority always must.", |topic, value, _| {
-            topic.append.min_replicas = number(value);
-        })
+        .effect("Replicas that must store an `acks=all` write. A majority always must.")
         .derive(|topic, defaults| {
             let majority = defaults.members.min(topic.replicas as usize) / 2 + 1;
             Some((majority.to_string(), Source::Default))
         }),
     setting("flush.messages", "log.flush.interval.messages", Kind::Long(1), UNLIMITED)
-        .effect("Any other value makes the topic `synced`: every write is fsynced.", update_flush)
+        .effect("Any other value makes the topic `synced`: every write is fsynced.")
         .derive(|topic, _| (topic.durability == Durability::Synced).then(|| ("1".to_owned(), Source::Broker))),
     setting("flush.ms", "log.flush.interval.ms", Kind::Long(0), UNLIMITED)
-        .effect("Any other value makes the topic `synced`: every write is fsynced.", update_flush),
+        .effect("Any other value makes the topic `synced`: every write is fsynced."),
     setting("max.message.bytes", "message.max.bytes", int(0), "8388608")
-        .effect("Rejects larger batches. Defaults to `--max-frame-bytes`, and cannot exceed it.", |topic, value, _| {
-            topic.append.max_batch_bytes = number(value);
-        })
+        .effect("Rejects larger batches. Defaults to `--max-frame-bytes`, and cannot exceed it.")
         .check(fits_in_a_frame)
         .derive(|_, defaults| Some((defaults.node.max_frame_bytes.to_string(), Source::Broker))),
     setting(
@@ -126,40 +109,26 @@ pub(super) static SETTINGS: &[Setting] = &[
         Kind::Int(1, i32::MAX - 8),
         "2147483639",
     )
-    .effect("Rejects a compressed batch that contains a larger record.", |topic, value, _| {
-        topic.append.max_decompressed_bytes = number(value);
-    }),
-    setting("message.timestamp.type", "log.message.timestamp.type", TIMESTAMP_TYPES, "CreateTime").effect(
-        "With `LogAppendTime`, the leader's clock replaces the producer's timestamps.",
-        |topic, value, _| {
-            topic.append.log_append_time = value == Some("LogAppendTime");
-        },
-    ),
-    setting("message.timestamp.before.max.ms", "log.message.timestamp.before.max.ms", Kind::Long(0), UNLIMITED).effect(
-        "Rejects a batch with a `CreateTime` that is further behind the leader's clock.",
-        |topic, value, _| {
-            topic.append.max_behind_ms = number(value);
-        },
-    ),
-    setting("message.timestamp.after.max.ms", "log.message.timestamp.after.max.ms", Kind::Long(0), "3600000").effect(
-        "Rejects a batch with a `CreateTime` that is further ahead of the leader's clock.",
-        |topic, value, _| {
-            topic.append.max_ahead_ms = number(value);
-        },
-    ),
+    .effect("Rejects a compressed batch that contains a larger record."),
+    setting("message.timestamp.type", "log.message.timestamp.type", TIMESTAMP_TYPES, "CreateTime")
+        .effect("With `LogAppendTime`, the leader's clock replaces the producer's timestamps."),
+    setting("message.timestamp.before.max.ms", "log.message.timestamp.before.max.ms", Kind::Long(0), UNLIMITED)
+        .effect("Rejects a batch with a `CreateTime` that is further behind the leader's clock."),
+    setting("message.timestamp.after.max.ms", "log.message.timestamp.after.max.ms", Kind::Long(0), "3600000")
+        .effect("Rejects a batch with a `CreateTime` that is further ahead of the leader's clock."),
     setting("delete.retention.ms", "log.cleaner.delete.retention.ms", Kind::Long(0), "86400000")
-        .explain("With `compact`: how long a tombstone stays after it is first compacted."),
+        .effect("With `compact`: how long a tombstone stays after it is first compacted."),
     setting("max.compaction.lag.ms", "log.cleaner.max.compaction.lag.ms", Kind::Long(1), UNLIMITED)
-        .explain("With `compact`: age at which a record is compacted, whatever the ratio."),
+        .effect("With `compact`: age at which a record is compacted, whatever the ratio."),
     setting("min.cleanable.dirty.ratio", "log.cleaner.min.cleanable.ratio", Kind::Ratio, "0.5")
-        .explain("With `compact`: share of new data at which a partition is compacted."),
+        .effect("With `compact`: share of new data at which a partition is compacted."),
     setting("min.compaction.lag.ms", "log.cleaner.min.compaction.lag.ms", Kind::Long(0), "0")
-        .explain("With `compact`: how long a sealed segment stays untouched."),
+        .effect("With `compact`: how long a sealed segment stays untouched."),
     setting("compression.gzip.level", "compression.gzip.level", Kind::Int(-1, 9), "-1")
         .check(|value, _| if value == "0" { Err("expected 1 to 9, or -1 for the default".into()) } else { Ok(()) }),
     setting("compression.lz4.level", "compression.lz4.level", Kind::Int(1, 17), "9"),
     setting("compression.type", "compression.type", CODECS, "producer")
-        .explain("None. Batches keep the producer's compression."),
+        .effect("None. Batches keep the producer's compression."),
     setting("compression.zstd.level", "compression.zstd.level", Kind::Int(-131_072, 22), "3"),
     setting("errors.deadletterqueue.group.enable", "", Kind::Boolean, "false"),
     setting("file.delete.delay.ms", "log.segment.delete.delay.ms", Kind::Long(0), "60000"),
@@ -174,12 +143,12 @@ pub(super) static SETTINGS: &[Setting] = &[
     setting("remote.log.copy.disable", "", Kind::Boolean, "false"),
     setting("remote.log.delete.on.disable", "", Kind::Boolean, "false"),
     setting("remote.storage.enable", "", Kind::Boolean, "false")
-        .explain("None. `true` is rejected, because there is no tiered storage.")
+        .effect("None. `true` is rejected, because there is no tiered storage.")
         .check(|value, _| if value == "true" { Err("tiered storage is not supported".into()) } else { Ok(()) }),
     setting("segment.index.bytes", "log.index.size.max.bytes", int(4), "10485760"),
     setting("segment.jitter.ms", "log.roll.jitter.ms", Kind::Long(0), "0"),
     setting("unclean.leader.election.enable", "unclean.leader.election.enable", Kind::Boolean, "false")
-        .explain("None. Recovery waits for the replicas, and reports any possible loss."),
+        .effect("None. Recovery waits for the replicas, and reports any possible loss."),
 ];
 
 /// Parses a validated number. A negative one means no limit, and gives `None` for an unsigned type.
@@ -202,12 +171,6 @@ fn segment_bytes(topic: &TopicConfig, node: &Config) -> (String, Source) {
         Source::Topic
     };
     (effective.to_string(), source)
-}
-
-/// Syncing every write satisfies any interval. Concurrent writes share an fsync, so counting them would gain little.
-fn update_flush(topic: &mut TopicConfig, _: Option<&str>, _: &Config) {
-    let is_limited = |name: &str| topic.overrides.get(name).is_some_and(|value| value != UNLIMITED);
-    topic.flush = is_limited("flush.messages") || is_limited("flush.ms");
 }
 
 fn fits_in_a_frame(value: &str, node: &Config) -> Result<(), String> {

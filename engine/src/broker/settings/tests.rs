@@ -1,5 +1,4 @@
 use walrus_common::level::Level;
-use walrus_common::types::Durability;
 use walrus_metadata::state::Compaction;
 
 use super::*;
@@ -8,17 +7,21 @@ fn new_topic() -> TopicConfig {
     topics::config_of(&Config::default(), TopicSettings::default())
 }
 
+fn of(node: &Config) -> Defaults<'_> {
+    Defaults { node, members: 3, cluster: TopicDefaults::default() }
+}
+
 fn changed(config: TopicConfig, name: &str, operation: Operation, value: &str) -> Result<TopicConfig, BrokerError> {
-    alter(config, &[Change { name, operation, value: Some(value) }], &Config::default())
+    alter(config, &[Change { name, operation, value: Some(value) }], &of(&Config::default()))
 }
 
 fn with(pairs: &[(&str, &str)]) -> TopicConfig {
     let changes: Vec<Change<'_>> = pairs.iter().map(|(name, value)| Change::set(name, Some(value))).collect();
-    alter(new_topic(), &changes, &Config::default()).expect("the settings are valid")
+    alter(new_topic(), &changes, &of(&Config::default())).expect("the settings are valid")
 }
 
 fn entry(config: &TopicConfig, name: &str, node: &Config) -> Entry {
-    let all = describe_topic(config, Defaults { node, members: 3 });
+    let all = describe_topic(config, &of(node));
     all.into_iter().find(|entry| entry.value.name == name).expect("the setting exists")
 }
 
@@ -96,7 +99,7 @@ fn invalid_values_are_rejected_with_the_name_of_the_setting() {
     let lagging = with(&[("max.compaction.lag.ms", "5")]);
     assert!(changed(lagging, "min.compaction.lag.ms", Operation::Set, "6").is_err());
     assert!(changed(new_topic(), "retention.ms", Operation::Append, "1").is_err());
-    let invalid = |changes: &[Change<'_>]| alter(new_topic(), changes, &Config::default()).is_err();
+    let invalid = |changes: &[Change<'_>]| alter(new_topic(), changes, &of(&Config::default())).is_err();
     assert!(invalid(&[Change::set("retention.ms", None)]) && invalid(&[Change::set("retention.ms", Some("1")); 2]));
 }
 
@@ -168,7 +171,7 @@ fn settings_from_register_count_as_set_on_the_topic_and_a_replacement_resets_the
     assert_eq!(reported(&config, "segment.bytes").1, Source::Topic);
     let mut changes = vec![Change::set("segment.ms", Some("7"))];
     reset_others(&mut changes);
-    assert_eq!(alter(config, &changes, &node), Ok(with(&[("segment.ms", "7")])));
+    assert_eq!(alter(config, &changes, &of(&node)), Ok(with(&[("segment.ms", "7")])));
 }
 
 #[test]

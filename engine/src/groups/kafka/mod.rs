@@ -45,9 +45,9 @@ use crate::log::transactions::VerifyError;
 use crate::memory::MemoryBudget;
 
 /// The internal topic that stores group state. Some clients rely on this name.
-pub const TOPIC: &str = "__consumer_offsets";
+pub const TOPIC: &str = walrus_metadata::state::INTERNAL_TOPICS[0];
 /// The internal topic that stores the state of transactions.
-pub const TRANSACTIONS_TOPIC: &str = "__transaction_state";
+pub const TRANSACTIONS_TOPIC: &str = walrus_metadata::state::INTERNAL_TOPICS[1];
 /// Number of internal partitions, and thus the maximum number of coordinators. Changing it would rehash the groups.
 /// The simulation has fewer, because idle partitions only slow it down.
 const PARTITIONS: u32 = if cfg!(feature = "sim") { 2 } else { 16 };

@@ -6,6 +6,7 @@ mod bad_requests;
 pub mod client;
 mod cluster;
 mod compression;
+mod defaults;
 mod fetch;
 mod fuzz;
 mod groups;

@@ -157,3 +157,16 @@ fn retention_that_would_delete_restored_records_needs_a_decision() {
     let retention = |topic| settings(&cli, topic)["retention_ms"].take();
     assert_eq!((retention("b"), retention("c")), (Value::Null, json!(86_400_000)));
 }
+
+#[test]
+fn the_defaults_of_the_new_cluster_do_not_reject_restored_records() {
+    let old = Broker::start();
+    let new = Broker::start_with(&["--topic-default=cleanup.policy=compact"]);
+    let dir = tempfile::tempdir().unwrap();
+    let (old, new, dir) = (Cli::of(&old), Cli::of(&new), dir.path().display());
+    old.run("register t");
+    old.run("produce t keyless");
+    old.run(&format!("topic backup --to {dir}"));
+    new.run(&format!("topic restore --from {dir}"));
+    assert_eq!(new.records("t"), old.records("t"));
+}

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use kafka_protocol::records::Compression;
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
-use walrus_testkit::frames::{alter_request, batch, idempotent_batch, produce_request};
+use walrus_testkit::frames::{alter_defaults_request, alter_request, batch, idempotent_batch, produce_request};
 use walrus_testkit::text::{RawClient, frame};
 
 use super::support::{read_all, spawn, start};
@@ -76,4 +76,30 @@ fn every_node_rejects_only_the_oversized_record_of_a_pipeline() {
         assert_eq!(puts.map(|_| client.receive_text() == "OK"), [true, false, true], "node {node}");
     }
     assert_eq!(read_all(&cluster, 1, "t").concat(), b"ababab");
+}
+
+#[test]
+fn all_nodes_act_on_the_same_defaults_whatever_their_flags() {
+    let mut cluster = start(3, &["--topic-default=max.message.bytes=4"]);
+    cluster.register("t", &["partitions=3"]);
+    // Each node leads one of the partitions at first.
+    let accepted = |cluster: &Cluster| {
+        let put = |index| cluster.client(1).put(&format!("t/{index}"), b"large");
+        (0..3).map(put).filter(Result::is_ok).count()
+    };
+    for node in 1..=3 {
+        let limit = || cluster.state(node, "t")["settings"]["append"]["max_batch_bytes"].as_u64();
+        eventually("the node has the old default", || limit() == Some(4));
+        assert_eq!(accepted(&cluster), 0);
+        cluster.node_mut(node).stop();
+        cluster.node_mut(node).flags.retain(|flag| !flag.starts_with("--topic-default"));
+        cluster.node_mut(node).flags.push("--topic-default=max.message.bytes=5".into());
+        spawn(&mut cluster, node);
+        cluster.wait_healthy();
+    }
+    eventually("the new default applies", || accepted(&cluster) == 3);
+    let mut stream = connect(&cluster.node(2).client_address()).unwrap();
+    let request = alter_defaults_request("message.max.bytes", Some("3"));
+    eventually("the default is changed", || call(&mut stream, &request, 0).unwrap().responses[0].error_code == 0);
+    assert_eq!(accepted(&cluster), 0);
 }

@@ -8,7 +8,7 @@ use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
 use walrus_security::Secret;
 use walrus_security::access::Change;
 
-use super::{CompactionStep, CursorInfo, Incarnation, NodeInfo, Replica, TopicConfig};
+use super::{CompactionStep, CursorInfo, Incarnation, NodeInfo, Replica, SettingValues, TopicConfig};
 
 /// Identifies a segment at an epoch. A command that names an outdated epoch is stale.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -163,6 +163,12 @@ pub enum Command {
         configured: Option<u64>,
         changes: Vec<ConfigChange>,
     },
+    /// Reports the defaults for topic settings that a node's flags ask for. They take effect once all nodes ask for the
+    /// same. Stale if the node has restarted since.
+    RequestDefaults { by: Incarnation, values: SettingValues },
+    /// Replaces the defaults that clients have set. Stale if `version` is not their
+    /// [current one](crate::state::TopicDefaults::version).
+    SetDefaults { version: u64, values: SettingValues },
     /// Advances a partition's log start offset. The partition's leader has validated `upto`.
     DeleteRecords {
         #[serde(rename = "topic_id")]

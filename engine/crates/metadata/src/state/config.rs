@@ -1,15 +1,17 @@
 //! A topic's settings, and the values that follow from them.
 //!
 //! The broker validates Kafka's settings and translates them into these fields before it proposes a change. The state
-//! machine only stores the result, so brokers that know different settings still agree on the state.
+//! machine translates only the [cluster's defaults](super::TopicDefaults). All nodes must do that alike, so a default
+//! for a further setting needs a new feature level.
 
-use std::collections::BTreeMap;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 use walrus_common::level::{Level, is_default};
 use walrus_common::types::{AckPolicy, Durability, Rotation};
 use walrus_store::format::DATA_START;
+
+use super::SettingValues;
 
 /// The key in [`TopicConfig::overrides`] that marks the segment size as the user's choice.
 pub const SEGMENT_BYTES: &str = "segment.bytes";
@@ -62,7 +64,11 @@ pub struct TopicConfig {
     /// The Kafka settings that are set on the topic, by name. The fields above already reflect them, apart from
     /// those of [`Compaction`].
     #[serde(default, skip_serializing_if = "is_default")]
-    pub overrides: BTreeMap<String, String>,
+    pub overrides: SettingValues,
+    /// The cluster's defaults for the settings that are not set on the topic. The fields above reflect them like
+    /// `overrides`, apart from `segment_bytes`, which applies again if that default is removed.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub inherited: SettingValues,
 }
 
 /// The settings that the leader applies to each append. `None` selects the default.
@@ -104,6 +110,62 @@ fn one() -> u32 {
 }
 
 impl TopicConfig {
+    /// Sets a Kafka setting to a validated value, or removes it. After a removal, call [`TopicConfig::inherit`].
+    pub fn set(&mut self, name: &str, value: Option<&str>) {
+        self.inherited.remove(name);
+        match value {
+            Some(value) => self.overrides.insert(name.to_owned(), value.to_owned()),
+            None => self.overrides.remove(name),
+        };
+        self.translate(name);
+    }
+
+    /// Gives the settings that are not set on the topic their values in `defaults`, in place of any earlier ones.
+    pub fn inherit(&mut self, defaults: &SettingValues) {
+        for name in std::mem::take(&mut self.inherited).keys() {
+            self.translate(name);
+        }
+        for (name, value) in defaults {
+            // `REGISTER` and older versions set these fields without an entry in `overrides`.
+            let has_field = match name.as_str() {
+                "cleanup.policy" => self.ignores_retention,
+                "retention.ms" => self.retention_ms.is_some(),
+                "retention.bytes" => self.retention_bytes.is_some(),
+                _ => false,
+            };
+            if !has_field && !self.overrides.contains_key(name) {
+                self.inherited.insert(name.clone(), value.clone());
+                self.translate(name);
+            }
+        }
+    }
+
+    /// Updates the field that follows from a setting. A negative number means no limit, and parses to `None`.
+    fn translate(&mut self, name: &str) {
+        match name {
+            "cleanup.policy" => {
+                let lacks_delete = |policy: &str| policy.split(',').all(|item| item != "delete");
+                self.ignores_retention = self.value(name).is_some_and(lacks_delete);
+            }
+            "retention.ms" => self.retention_ms = self.parsed(name),
+            "retention.bytes" => self.retention_bytes = self.parsed(name),
+            "segment.ms" => self.segment_ms = self.parsed(name),
+            "min.insync.replicas" => self.append.min_replicas = self.parsed(name),
+            // Syncing every write satisfies any interval. Concurrent writes share an fsync, so counting them would gain
+            // little.
+            "flush.messages" | "flush.ms" => {
+                let is_limited = |name| self.parsed::<i64>(name).is_some_and(|limit| limit < i64::MAX);
+                self.flush = is_limited("flush.messages") || is_limited("flush.ms");
+            }
+            "max.message.bytes" => self.append.max_batch_bytes = self.parsed(name),
+            "max.decompressed.message.bytes" => self.append.max_decompressed_bytes = self.parsed(name),
+            "message.timestamp.type" => self.append.log_append_time = self.value(name) == Some("LogAppendTime"),
+            "message.timestamp.before.max.ms" => self.append.max_behind_ms = self.parsed(name),
+            "message.timestamp.after.max.ms" => self.append.max_ahead_ms = self.parsed(name),
+            _ => {}
+        }
+    }
+
     /// Returns the durability of new segments.
     pub fn effective_durability(&self) -> Durability {
         if self.flush { Durability::Synced } else { self.durability }
@@ -133,16 +195,23 @@ impl TopicConfig {
     }
 
     fn has_compact_policy(&self) -> bool {
-        self.overrides.get("cleanup.policy").is_some_and(|policy| policy.split(',').any(|item| item == "compact"))
+        self.value("cleanup.policy").is_some_and(|policy| policy.split(',').any(|item| item == "compact"))
+    }
+
+    fn value(&self, name: &str) -> Option<&str> {
+        self.overrides.get(name).or(self.inherited.get(name)).map(String::as_str)
     }
 
     fn parsed<T: FromStr>(&self, name: &str) -> Option<T> {
-        self.overrides.get(name)?.parse().ok()
+        self.value(name)?.parse().ok()
     }
 
-    /// Returns the size at which a segment rolls over. A size that the topic inherited from the broker shrinks to a
+    /// Returns the size at which a segment rolls over. A size that comes from `--max-segment-bytes` shrinks to a
     /// fraction of `retention_bytes`.
     pub fn effective_segment_bytes(&self) -> u64 {
+        if let Some(bytes) = self.inherited.get(SEGMENT_BYTES).and_then(|bytes| bytes.parse().ok()) {
+            return bytes;
+        }
         match self.effective_retention_bytes() {
             Some(kept) if !self.overrides.contains_key(SEGMENT_BYTES) => {
                 self.segment_bytes.min(DATA_START + (kept / SEGMENTS_KEPT_MIN).max(1))

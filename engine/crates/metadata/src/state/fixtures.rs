@@ -23,6 +23,7 @@ pub fn topic_config(replicas: u32) -> TopicConfig {
         flush: false,
         append: AppendRules::default(),
         overrides: BTreeMap::new(),
+        inherited: BTreeMap::new(),
     }
 }
 

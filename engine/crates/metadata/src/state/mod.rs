@@ -13,6 +13,7 @@
 mod command;
 mod compaction;
 mod config;
+mod defaults;
 pub mod fixtures;
 mod gaps;
 pub(crate) mod level;
@@ -36,6 +37,7 @@ use walrus_security::access::Access;
 pub use self::command::{Closing, Command, ConfigChange, CursorCommit, CursorMove, Outcome, Placement, SegmentAt};
 pub use self::compaction::{CLEANED_MAX, Cleaned, CompactionClaim, CompactionState, CompactionStep};
 pub use self::config::{AppendRules, Compaction, SEGMENT_BYTES, TopicConfig};
+pub use self::defaults::{INTERNAL_TOPICS, REPLICATION_FACTOR, SettingValues, TopicDefaults};
 pub use self::gaps::Loss;
 pub use self::nodes::{DEFAULT_LISTENER, NodeInfo};
 pub use self::segments::{ChainVersion, Segments};
@@ -251,6 +253,8 @@ pub struct State {
     /// Users, ACLs and quotas. Empty below [`Level::ACCESS`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub access: Access,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub topic_defaults: TopicDefaults,
 }
 
 impl State {
@@ -271,6 +275,8 @@ impl State {
             Command::ConfigureTopic { name, id, configured, changes } => {
                 self.configure_topic(name, *id, *configured, changes)
             }
+            Command::RequestDefaults { by, values } => self.request_defaults(*by, values),
+            Command::SetDefaults { version, values } => self.set_defaults(*version, values),
             Command::DeleteRecords { partition_id, upto } => self.delete_records(*partition_id, *upto),
             Command::DeleteTopic { name, id } => self.delete_topic(name, *id),
             Command::BeginSeal { segments, recoverers } => {

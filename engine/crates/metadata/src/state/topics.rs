@@ -82,7 +82,8 @@ impl State {
             return Outcome::Exists(topic.id);
         }
         let id = PartitionId(self.commands);
-        let config = TopicConfig { partitions: config.partitions.max(1), ..config.clone() };
+        let mut config = TopicConfig { partitions: config.partitions.max(1), ..config.clone() };
+        config.inherit(&self.topic_defaults.for_topic(name));
         self.topics.insert(name.to_owned(), TopicInfo { id, config, configured: 0, partitions: Vec::new() });
         self.create_partitions(name, iter::once(first).chain(others).cycle(), at_ms);
         Outcome::Created(id)
@@ -167,9 +168,10 @@ impl State {
     }
 
     /// Changes a topic's settings, and marks its partitions as changed so that the nodes pick the settings up.
-    fn configure(&mut self, name: &str, change: impl FnOnce(&mut TopicConfig)) {
+    pub(super) fn configure(&mut self, name: &str, change: impl FnOnce(&mut TopicConfig)) {
         let topic = self.topics.get_mut(name).expect("the caller found the topic");
         change(&mut topic.config);
+        topic.config.inherit(&self.topic_defaults.for_topic(name));
         topic.configured = self.commands;
         for id in &topic.partitions {
             self.partitions.get_mut(id).expect("a topic's partitions exist").changed = self.commands;

@@ -110,10 +110,10 @@ async fn find_entries(
         TOPIC => {
             let name = resource.resource_name.topic(session, DescribeConfigs)?;
             let topic = broker.log.partition(name).await.map_err(|rejection| api_error(&rejection))?;
-            settings::describe_topic(&topic.config(), broker.setting_defaults())
+            settings::describe_topic(&topic.config(), &broker.setting_defaults())
         }
         NODE if is_node(resource.resource_name.node(session, DescribeConfigs)?) => {
-            settings::describe_broker(broker.setting_defaults())
+            settings::describe_broker(&broker.setting_defaults())
         }
         _ => return Err((Code::InvalidRequest, "only topics and the brokers of this cluster have configs".into())),
     };
@@ -130,15 +130,21 @@ async fn alter_one(
     validate_only: bool,
 ) -> Result<(), ApiError> {
     let Altered { resource_type, resource_name, mut changes, replaces } = altered;
-    if resource_type == NODE {
-        resource_name.node(session, AlterConfigs)?;
+    // The empty name stands for all brokers.
+    if resource_type == NODE && resource_name.node(session, AlterConfigs)?.is_empty() {
+        let done = settings::defaults::configure(broker, &changes, replaces, validate_only).await;
+        if !validate_only {
+            audit::outcome(session, "changed the defaults of topic settings", "cluster", &done);
+        }
+        return done.map_err(|rejection| api_error(&rejection));
     }
-    // A broker has no dynamic configs to delete. `kafka-reassign-partitions.sh --verify` does so to remove throttles.
+    // One broker has no dynamic configs to delete. `kafka-reassign-partitions.sh --verify` does so to remove throttles.
     if resource_type == NODE && !replaces && changes.iter().all(|change| change.operation == Operation::Delete) {
         return Ok(());
     }
     if resource_type != TOPIC {
-        let text = "only topic configs can be altered; configure a broker with its command line flags";
+        let text = "only topics and their defaults for all brokers (--entity-default) can be altered; configure one \
+                    broker with its command line flags";
         return Err((Code::InvalidRequest, text.into()));
     }
     let name = resource_name.topic(session, AlterConfigs)?;
@@ -161,7 +167,7 @@ pub(super) fn created_configs(broker: &Broker, config: &TopicConfig) -> Vec<Crea
         config_source: source_code(value.source),
         is_sensitive: false,
     };
-    settings::describe_topic(config, broker.setting_defaults()).into_iter().map(describe).collect()
+    settings::describe_topic(config, &broker.setting_defaults()).into_iter().map(describe).collect()
 }
 
 fn describe(entry: Entry, with_synonyms: bool, with_documentation: bool) -> DescribeConfigsResourceResult<'static> {
@@ -190,10 +196,11 @@ fn operation(code: i8) -> Result<Operation, Malformed> {
     }
 }
 
-/// Returns Kafka's `DYNAMIC_TOPIC_CONFIG`, `STATIC_BROKER_CONFIG` or `DEFAULT_CONFIG`.
+/// Returns Kafka's `DYNAMIC_TOPIC_CONFIG`, `DYNAMIC_DEFAULT_BROKER_CONFIG`, `STATIC_BROKER_CONFIG` or `DEFAULT_CONFIG`.
 fn source_code(source: Source) -> i8 {
     match source {
         Source::Topic => 1,
+        Source::Cluster => 3,
         Source::Broker => 4,
         Source::Default => 5,
     }

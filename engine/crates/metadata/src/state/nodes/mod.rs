@@ -116,6 +116,8 @@ impl State {
         self.declared_dead.remove(&node_id);
         self.generations.insert(node_id, info.generation);
         self.nodes.insert(node_id, info.clone());
+        // `force-new-cluster` may have removed the nodes that disagreed.
+        self.settle_defaults();
         Outcome::Registered(info.generation)
     }
 
@@ -139,6 +141,7 @@ impl State {
             return Outcome::Stale;
         }
         self.nodes.remove(&node_id);
+        self.settle_defaults();
         self.leaving.remove(&node_id);
         self.declared_dead.remove(&node_id);
         Outcome::Applied(vec![true])

@@ -21,7 +21,7 @@ pub(crate) struct CreateArgs {
     /// Number of partitions; defaults to the broker's --kafka-partitions
     #[arg(long, short, value_name = "COUNT", value_parser = value_parser!(i32).range(1..))]
     partitions: Option<i32>,
-    /// Replicas of each partition, at most one per node; defaults to 3
+    /// Replicas of each partition, at most one per node; defaults to 3, or to the broker's --topic-default
     #[arg(long, short, value_name = "COUNT", value_parser = value_parser!(i16).range(1..))]
     replicas: Option<i16>,
     #[command(flatten)]

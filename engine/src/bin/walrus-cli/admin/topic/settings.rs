@@ -12,6 +12,8 @@ use crate::kafka::settings::{SOURCE_TOPIC, describe, describe_one};
 use crate::kafka::{Cluster, KafkaError};
 use crate::units::{self, show_duration, show_size};
 
+/// Kafka's code for a default that a client has set for all brokers.
+const SOURCE_CLUSTER: i8 = 3;
 /// Kafka's code for a value that comes from the broker's flags.
 const SOURCE_BROKER: i8 = 4;
 
@@ -103,7 +105,7 @@ fn pair(text: &str) -> Result<(String, String), String> {
     Ok((name.to_owned(), value))
 }
 
-/// The value of one setting, and where it comes from: `topic`, `broker` or `default`.
+/// The value of one setting, and where it comes from: `topic`, `cluster`, `broker` or `default`.
 #[derive(Debug, Serialize)]
 pub(super) struct Setting {
     pub(super) value: String,
@@ -114,6 +116,7 @@ impl Setting {
     pub(super) fn new(value: Option<&str>, source: i8) -> Self {
         let source = match source {
             SOURCE_TOPIC => "topic",
+            SOURCE_CLUSTER => "cluster",
             SOURCE_BROKER => "broker",
             _ => "default",
         };

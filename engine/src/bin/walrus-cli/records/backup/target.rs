@@ -24,13 +24,13 @@ use crate::session::Session;
 /// The settings that could reject, change or delete records, with the values that they have during a restore. `None`
 /// stands for the default.
 const SUSPENDED: [(&str, Option<&str>); 8] = [
-    ("cleanup.policy", None),
-    ("retention.ms", None),
-    ("retention.bytes", None),
+    ("cleanup.policy", Some("delete")),
+    ("retention.ms", Some("-1")),
+    ("retention.bytes", Some("-1")),
     ("max.message.bytes", None),
-    ("max.decompressed.message.bytes", None),
-    ("message.timestamp.type", None),
-    ("message.timestamp.before.max.ms", None),
+    ("max.decompressed.message.bytes", Some("2147483639")),
+    ("message.timestamp.type", Some("CreateTime")),
+    ("message.timestamp.before.max.ms", Some("9223372036854775807")),
     ("message.timestamp.after.max.ms", Some("9223372036854775807")),
 ];
 

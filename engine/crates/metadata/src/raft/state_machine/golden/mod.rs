@@ -5,7 +5,7 @@ use crate::identity::Identity;
 use crate::raft::compression::pack;
 use crate::raft::types::Entry;
 use crate::rpc::{Reply, Request};
-use crate::state::{Command, Outcome, PartitionInfo};
+use crate::state::{Command, Outcome, PartitionInfo, State};
 use walrus_common::golden;
 use walrus_common::types::PartitionId;
 
@@ -14,7 +14,8 @@ fn commands() {
     golden::check::<Command>(concat!(
         include_str!("level1/commands.json"),
         include_str!("level2/commands.json"),
-        include_str!("level3/index_limits.json")
+        include_str!("level3/index_limits.json"),
+        include_str!("level3/defaults_commands.json"),
     ));
 }
 
@@ -66,6 +67,12 @@ fn access_in_a_snapshot() {
 #[test]
 fn user_with_a_superseded_credential() {
     golden::check::<walrus_security::access::User>(include_str!("level3/user.json"));
+}
+
+#[test]
+fn topic_defaults_in_a_snapshot() {
+    // The fixture of the commands has all variants of the enums in a topic's config.
+    golden::check_except::<State>(include_str!("level3/defaults_state.json"), &["balance", "synced", "all"]);
 }
 
 #[test]
