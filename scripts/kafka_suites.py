@@ -17,7 +17,6 @@ import shutil
 import socket
 import subprocess
 import sys
-import tempfile
 import time
 import tomllib
 from contextlib import contextmanager
@@ -28,9 +27,9 @@ HOST, PORT = "127.0.0.1", 19392
 FRANZ_GO = "github.com/twmb/franz-go/pkg/kgo"
 # Some tests write to the last of four partitions of an auto-created topic.
 # The suites are written for test brokers, which may allow shorter sessions than Kafka's default.
-# One test sets a max.message.bytes of 10 MiB, which Walrus rejects unless a request may be that large.
-BROKER_FLAGS = ["--kafka-partitions", "4", "--group-min-session-timeout-ms", "1", "--max-frame-bytes", "10MiB",
-                "--log", "warn"]
+# Some tests ask for three replicas, which one node accepts only with --dev. They keep the usual rebalance delay.
+BROKER_FLAGS = ["--kafka-partitions", "4", "--group-min-session-timeout-ms", "1", "--dev",
+                "--group-initial-rebalance-delay-ms", "300", "--log", "warn"]
 START_S = 30
 SUITE_S = 900
 
@@ -38,15 +37,13 @@ SUITE_S = 900
 @contextmanager
 def broker(walrus: Path):
     """Runs a fresh node and yields its address. Stops it and deletes its data afterwards."""
-    with tempfile.TemporaryDirectory() as data:
-        command = [walrus, "--data-dir", data, "--client-port", str(PORT), "--raft-port", "0", *BROKER_FLAGS]
-        process = subprocess.Popen(command)
-        try:
-            wait_until_open(process)
-            yield f"{HOST}:{PORT}"
-        finally:
-            process.terminate()
-            process.wait()
+    process = subprocess.Popen([walrus, "--client-port", str(PORT), *BROKER_FLAGS], stdout=subprocess.DEVNULL)
+    try:
+        wait_until_open(process)
+        yield f"{HOST}:{PORT}"
+    finally:
+        process.terminate()
+        process.wait()
 
 
 def wait_until_open(process: subprocess.Popen) -> None:

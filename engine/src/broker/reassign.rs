@@ -1,8 +1,9 @@
 //! Handles an operator's request to move partitions to other nodes, or to change a topic's replication factor.
 //!
 //! A reassignment is a rollover that names the next leader, like those of the balancer. It copies no data and pins
-//! nothing: the cluster may move the partition again. Followers are always chosen by placement, so a request for other
-//! followers is rejected instead of being undone at the next rollover.
+//! nothing: the cluster may move the partition again. Followers are always chosen by placement. Kafka has no request
+//! for a new replication factor, so tools name arbitrary followers to get one, and only their number counts. A request
+//! for other followers without a new factor is rejected, because the next rollover would undo it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,6 +38,15 @@ impl Assignment {
     }
 }
 
+/// What a valid request changes.
+#[derive(Default)]
+struct Plan {
+    /// The command that changes the replication factor, if that is necessary.
+    resize: Option<Command>,
+    /// The replicas that the partitions will get.
+    assignments: Vec<Assignment>,
+}
+
 /// Gives partitions of a topic new open segments on the requested nodes. An invalid request changes nothing.
 /// `may_resize` allows a new replication factor.
 pub async fn reassign(
@@ -48,7 +58,7 @@ pub async fn reassign(
     let log = &broker.log;
     log.catch_up().await?;
     let unreachable = broker.unreachable.check(log).await;
-    let resize = log.metadata.view(|state| validate(state, &unreachable, topic, assignments))?;
+    let Plan { resize, assignments } = log.metadata.view(|state| validate(state, &unreachable, topic, assignments))?;
     let is_resized = resize.is_some();
     if is_resized && !may_resize {
         return Err(invalid("the request would change the replication factor, but does not allow that".into()));
@@ -58,7 +68,7 @@ pub async fn reassign(
         reject_internal(topic)?;
         propose_and_apply(broker, command).await?;
     }
-    let remaining = || log.metadata.view(|state| handovers(state, topic, assignments));
+    let remaining = || log.metadata.view(|state| handovers(state, topic, &assignments));
     for _ in 0..ATTEMPTS {
         balancer::request(log, remaining()).await;
         log.catch_up().await?;
@@ -75,19 +85,23 @@ fn invalid(text: String) -> BrokerError {
     BrokerError::new(ErrorKind::BadRequest, text)
 }
 
-/// Returns the command that changes the replication factor, if the assignments need one.
 fn validate(
     state: &State,
     unreachable: &BTreeSet<NodeId>,
     name: &str,
     assignments: &[Assignment],
-) -> Result<Option<Command>, BrokerError> {
+) -> Result<Plan, BrokerError> {
     let unknown = |text: String| BrokerError::new(ErrorKind::UnknownTopic, text);
     let topic = state.topics.get(name).ok_or_else(|| unknown("the topic does not exist".into()))?;
-    let Some(count) = assignments.first().map(|first| first.replicas.len()) else { return Ok(None) };
+    let Some(count) = assignments.first().map(|first| first.replicas.len()) else { return Ok(Plan::default()) };
     let is_resized = count != state.target_replicas(&topic.config);
     let replicas = if is_resized { count as u32 } else { topic.config.replicas };
+    if count > state.members() {
+        let text = format!("{count} replicas need as many nodes, but the cluster has {}; list fewer", state.members());
+        return Err(invalid(text));
+    }
     let mut indices = BTreeSet::new();
+    let mut planned = Vec::new();
     for assignment @ Assignment { index, .. } in assignments {
         let partition =
             state.partition(name, *index).ok_or_else(|| unknown(format!("partition {index} does not exist")))?;
@@ -97,15 +111,21 @@ fn validate(
         let Some(leader) = assignment.replicas.first().filter(|_| assignment.replicas.len() == count) else {
             return Err(invalid("all partitions of a topic need the same number of replicas, and at least one".into()));
         };
+        let nodes: BTreeSet<_> = assignment.replicas.iter().filter(|id| state.nodes.contains_key(*id)).collect();
+        if nodes.len() < count {
+            return Err(invalid(format!("partition {index} lists an unknown node, or a node twice")));
+        }
         if !is_resized && assignment.is_in_effect(partition) {
             continue;
         }
         let expected = expected_replicas(state, unreachable, replicas, *leader);
         if expected.is_empty() {
-            let text = "it is unknown, down or leaving, or too few other nodes are running";
+            let text = "it is down or leaving, or too few other nodes are running";
             return Err(invalid(format!("node {leader} cannot lead partition {index}: {text}")));
         }
-        if !assignment.matches(&expected) {
+        // A retry finds the new factor stored, but its partitions may not have rolled over yet.
+        let keeps_size = !is_resized && partition.last().replicas.len() == expected.len();
+        if keeps_size && !assignment.matches(&expected) {
             let lists = state.nodes.keys().map(|leader| expected_replicas(state, unreachable, replicas, *leader));
             let lists = lists.filter(|list| !list.is_empty());
             let lists: Vec<Vec<u64>> = lists.map(|list| list.iter().map(|node_id| node_id.0).collect()).collect();
@@ -114,18 +134,20 @@ fn validate(
                  empty a node, use `walrus-cli leave`"
             )));
         }
+        planned.push(Assignment { index: *index, replicas: expected });
     }
     if is_resized && indices.len() < topic.partitions.len() {
         return Err(invalid(
             "the replication factor belongs to the topic; to change it, list all its partitions".into(),
         ));
     }
-    Ok(is_resized.then(|| Command::ConfigureTopic {
+    let resize = is_resized.then(|| Command::ConfigureTopic {
         name: name.to_owned(),
         id: topic.id,
         configured: Some(topic.configured),
         changes: vec![ConfigChange::Replace(Box::new(TopicConfig { replicas, ..topic.config.clone() }))],
-    }))
+    });
+    Ok(Plan { resize, assignments: planned })
 }
 
 /// Returns the handovers for the assignments that are not in effect, by current leader.

@@ -1,17 +1,23 @@
 //! `CreateTopics`, `DeleteTopics`, topic ids, and requests that span several partitions.
 
-use kafka_protocol::messages::create_topics_request::{CreatableTopic, CreatableTopicConfig};
+use kafka_protocol::messages::create_partitions_request::{CreatePartitionsAssignment, CreatePartitionsTopic};
+use kafka_protocol::messages::create_topics_request::{
+    CreatableReplicaAssignment, CreatableTopic, CreatableTopicConfig,
+};
 use kafka_protocol::messages::delete_topics_request::DeleteTopicState;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::fetch_request::FetchPartition;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::produce_request::PartitionProduceData;
 use kafka_protocol::messages::{
-    CreateTopicsRequest, DeleteTopicsRequest, DescribeConfigsRequest, FetchRequest, MetadataRequest,
+    CreatePartitionsRequest, CreateTopicsRequest, DeleteTopicsRequest, DescribeConfigsRequest, FetchRequest,
+    MetadataRequest,
 };
 use kafka_protocol::protocol::StrBytes;
 use kafka_protocol::records::Compression;
 use walrus_testkit::frames::{batch, name, produce_request};
+use walrus_testkit::process::Broker;
+use walrus_testkit::text::RawClient;
 
 use super::client::{Client, fetch_request, records};
 use crate::support::TestBroker;
@@ -144,4 +150,48 @@ fn a_topic_id_never_refers_to_a_later_topic_of_the_same_name() {
     broker.restart();
     let fetched = Client::connect(&broker).call(&fetch(second, 20_000), 13);
     assert_eq!(records(&fetched.responses[0].partitions[0]).len(), 1, "the id survives a restart");
+}
+
+/// Asks for the topic `t` with this replication factor, or with replica lists of these lengths. Returns the error code.
+fn create_replicated(broker: &Broker, factor: i16, lists: &[i32]) -> i16 {
+    let list = |(index, length): (i32, &i32)| {
+        let nodes = (1..=*length).map(Into::into).collect();
+        CreatableReplicaAssignment::default().with_partition_index(index).with_broker_ids(nodes)
+    };
+    let mut request = creation("t", if lists.is_empty() { 1 } else { -1 });
+    request.topics[0].replication_factor = factor;
+    request.topics[0].assignments = (0..).zip(lists).map(list).collect();
+    Client::over(RawClient::connect(broker.address)).call(&request, 4).topics[0].error_code
+}
+
+#[test]
+fn a_replication_factor_above_the_number_of_nodes_is_rejected() {
+    let broker = Broker::start();
+    assert_eq!(create_replicated(&broker, 2, &[]), 38, "INVALID_REPLICATION_FACTOR");
+    assert_eq!(create_replicated(&broker, 1, &[]), 0);
+    assert_eq!(create_replicated(&broker, 2, &[]), 36, "TOPIC_ALREADY_EXISTS comes first");
+    let dev = TestBroker::start_with(|config| config.dev = true);
+    let mut request = creation("t", 1);
+    request.topics[0].replication_factor = 3;
+    assert_eq!(Client::connect(&dev).call(&request, 4).topics[0].error_code, 0);
+}
+
+#[test]
+fn the_length_of_replica_lists_is_the_replication_factor() {
+    let broker = Broker::start();
+    for (factor, lists) in [(-1, &[2, 2][..]), (-1, &[1, 2]), (-1, &[0]), (2, &[1])] {
+        assert_eq!(create_replicated(&broker, factor, lists), 39, "INVALID_REPLICA_ASSIGNMENT: {lists:?}");
+    }
+    assert_eq!(create_replicated(&broker, -1, &[1, 1]), 0);
+    assert_eq!(RawClient::connect(broker.address).json("STATE t/1")["settings"]["replicas"], 1);
+    let grow = |lists: &[i32]| {
+        let list = |length: &i32| {
+            CreatePartitionsAssignment::default().with_broker_ids((1..=*length).map(Into::into).collect())
+        };
+        let topic = CreatePartitionsTopic::default().with_name(name("t")).with_count(3);
+        let topic = topic.with_assignments(Some(lists.iter().map(list).collect()));
+        let request = CreatePartitionsRequest::default().with_topics(vec![topic]);
+        Client::over(RawClient::connect(broker.address)).call(&request, 1).results[0].error_code
+    };
+    assert_eq!([grow(&[2]), grow(&[1, 1]), grow(&[1])], [39, 39, 0]);
 }

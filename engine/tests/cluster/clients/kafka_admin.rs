@@ -77,7 +77,11 @@ fn a_reassignment_moves_the_leader_and_changes_the_replication_factor_under_load
         eventually("the reassignment is accepted", || reassign("t", wanted) == 0);
         assert_eq!(replicas(), wanted);
     }
-    for wrong in [&[][..], &[4], &[-1], &[1, 1], &[1, 3], &[1, 2, 3, 4]] {
+    eventually("any followers change the replication factor", || reassign("t", &[1, 3]) == 0);
+    assert_eq!(replicas(), [1, 2], "the cluster chooses them");
+    assert_eq!(reassign("t", &[1, 3]), 39, "other followers alone are not possible");
+    eventually("the reassignment is accepted", || reassign("t", &[3, 1, 2]) == 0);
+    for wrong in [&[][..], &[4], &[-1], &[1, 1], &[1, 4], &[1, 2, 3, 4]] {
         assert_eq!(reassign("t", wrong), 39, "INVALID_REPLICA_ASSIGNMENT: {wrong:?}");
     }
     assert_eq!(reassign("two", &[1]), 39, "the other partition is missing");

@@ -9,15 +9,14 @@ use walrus_store::Segment;
 use crate::access::{Operation, Session, audit};
 use crate::broker::{Broker, topics};
 use crate::server::connection::Close;
-use crate::server::kafka::authorize::Guarded;
 use crate::server::kafka::connection::{Connection, Request};
 use crate::server::kafka::errors::{ApiError, Code, api_error, code_and_message};
 use crate::server::kafka::internal_name;
 use crate::server::kafka::messages::partitions::{
-    CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopicResult, DeleteRecordsPartitionResult,
-    DeleteRecordsRequest, DeleteRecordsResponse, DeleteRecordsTopicResult, DescribableLogDirTopic,
-    DescribeLogDirsPartition, DescribeLogDirsRequest, DescribeLogDirsResponse, DescribeLogDirsResult,
-    DescribeLogDirsTopic,
+    CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopic, CreatePartitionsTopicResult,
+    DeleteRecordsPartitionResult, DeleteRecordsRequest, DeleteRecordsResponse, DeleteRecordsTopicResult,
+    DescribableLogDirTopic, DescribeLogDirsPartition, DescribeLogDirsRequest, DescribeLogDirsResponse,
+    DescribeLogDirsResult, DescribeLogDirsTopic,
 };
 
 /// The offset that requests the deletion of all records.
@@ -51,13 +50,13 @@ impl Connection {
         Ok(())
     }
 
-    /// Replica assignments are ignored, because the cluster places replicas itself.
+    /// Replica lists must have the length of the replication factor. The cluster chooses the nodes.
     pub(in crate::server::kafka) async fn create_partitions(&mut self, request: Request<'_>) -> Result<(), Close> {
         let CreatePartitionsRequest { topics, validate_only, .. } = request.decode()?;
         let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
         let mut results = Vec::with_capacity(topics.len());
         for topic in topics {
-            let adding = Box::pin(add_partitions(&broker, &session, topic.name, topic.count, validate_only));
+            let adding = Box::pin(add_partitions(&broker, &session, &topic, validate_only));
             let (error_code, error_message) = code_and_message(self.channel.send_while(adding).await?);
             results.push(CreatePartitionsTopicResult { name: topic.name.echo(), error_code, error_message });
         }
@@ -122,16 +121,25 @@ async fn delete_before(broker: &Broker, session: &Session, topic: &str, index: i
 async fn add_partitions(
     broker: &Broker,
     session: &Session,
-    topic: Guarded<'_>,
-    count: i32,
+    wanted: &CreatePartitionsTopic<'_>,
     validate_only: bool,
 ) -> Result<(), ApiError> {
-    let topic = topic.topic(session, Operation::Alter)?;
+    let topic = wanted.name.topic(session, Operation::Alter)?;
     topics::reject_internal(topic).map_err(|rejection| api_error(&rejection))?;
-    let has = broker.log.partition(topic).await.map_err(|rejection| api_error(&rejection))?.partitions();
-    let Some(count) = u32::try_from(count).ok().filter(|count| *count > has) else {
+    let first = broker.log.partition(topic).await.map_err(|rejection| api_error(&rejection))?;
+    let has = first.partitions();
+    let Some(count) = u32::try_from(wanted.count).ok().filter(|count| *count > has) else {
         return Err((Code::InvalidPartitions, format!("{topic} has {has} partitions; the new count must be higher")));
     };
+    if let Some(lists) = wanted.assignments.as_ref().filter(|lists| !lists.is_empty()) {
+        let config = first.config();
+        let replicas = broker.log.metadata.view(|state| state.target_replicas(&config));
+        let added = count - has;
+        if lists.len() != added as usize || lists.iter().any(|list| list.broker_ids.len() != replicas) {
+            let text = format!("the lists do not fit {topic}; give {added} with {replicas} replicas each, or none");
+            return Err((Code::InvalidReplicaAssignment, text));
+        }
+    }
     let added = if validate_only {
         topics::check_partition_limit(broker, topic, count - has).await
     } else {

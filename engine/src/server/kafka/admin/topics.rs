@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use walrus_client::protocol::valid_name;
 use walrus_common::types::{PARTITIONS_MAX, Rotation, TopicSettings};
-use walrus_metadata::state::TopicConfig;
+use walrus_metadata::state::{State, TopicConfig};
 
 use super::configs::created_configs;
 use crate::access::{Operation, Resource, Session, audit};
@@ -25,7 +25,7 @@ use crate::server::kafka::wire::Uuid;
 
 impl CreatableTopic<'_> {
     fn settings(&self, broker: &Broker) -> Result<TopicSettings, ApiError> {
-        // The cluster places replicas itself, so manual assignments only determine the number of partitions.
+        // The cluster places replicas itself, so assignments only determine the numbers of partitions and replicas.
         let partitions = if self.assignments.is_empty() { self.num_partitions } else { self.assignments.len() as i32 };
         let partitions = match partitions {
             -1 => broker.log.config.kafka_partitions,
@@ -34,13 +34,48 @@ impl CreatableTopic<'_> {
         if !(1..=PARTITIONS_MAX).contains(&partitions) {
             return Err((Code::InvalidPartitions, format!("a topic must have 1 to {PARTITIONS_MAX} partitions")));
         }
-        let replicas = match self.replication_factor {
-            -1 => None,
-            1.. => Some(self.replication_factor as u32),
-            _ => return Err((Code::InvalidReplicationFactor, "the replication factor must be at least 1".into())),
-        };
+        let replicas = self.replicas()?;
         let rotation = Some(Rotation::Balance);
         Ok(TopicSettings { partitions: Some(partitions), rotation, replicas, ..TopicSettings::default() })
+    }
+
+    /// Returns the requested replication factor, or `None` for the default.
+    fn replicas(&self) -> Result<Option<u32>, ApiError> {
+        let Some(count) = self.assignments.first().map(|first| first.broker_ids.len()) else {
+            return match self.replication_factor {
+                -1 => Ok(None),
+                1.. => Ok(Some(self.replication_factor as u32)),
+                _ => Err((Code::InvalidReplicationFactor, "the replication factor must be at least 1".into())),
+            };
+        };
+        let is_contradicted = self.replication_factor > 0 && self.replication_factor as usize != count;
+        if count == 0 || is_contradicted || self.assignments.iter().any(|other| other.broker_ids.len() != count) {
+            let text = "all partitions of a topic need the same number of replicas, and at least one";
+            return Err((Code::InvalidReplicaAssignment, text.into()));
+        }
+        Ok(Some(count as u32))
+    }
+
+    /// Rejects more `replicas` than the cluster has nodes, because the client would rely on copies that do not exist.
+    /// `--dev` accepts them, so that tests can use the settings of production.
+    async fn check_replicas(&self, broker: &Broker, name: &str, replicas: u32) -> Result<(), ApiError> {
+        let members = || broker.log.metadata.view(State::members);
+        if broker.log.config.dev || replicas as usize <= members() {
+            return Ok(());
+        }
+        broker.log.catch_up().await.map_err(|rejection| api_error(&rejection))?;
+        let members = members();
+        // Applications create their topics at every start, and tolerate only `TOPIC_ALREADY_EXISTS`.
+        if replicas as usize <= members || broker.log.partitions.get(name).is_some() {
+            return Ok(());
+        }
+        let has_lists = !self.assignments.is_empty();
+        let code = if has_lists { Code::InvalidReplicaAssignment } else { Code::InvalidReplicationFactor };
+        let text = format!(
+            "{replicas} replicas need as many nodes, but the cluster has {members}; ask for fewer, or for the default \
+             (-1), which grows with the cluster"
+        );
+        Err((code, text))
     }
 }
 
@@ -112,6 +147,9 @@ async fn create(
     let name = wanted.name.new_topic(session)?;
     check_name(name)?;
     let settings = wanted.settings(broker)?;
+    if let Some(replicas) = settings.replicas {
+        wanted.check_replicas(broker, name, replicas).await?;
+    }
     let changes: Vec<Change<'_>> = wanted.configs.iter().map(|it| Change::set(it.name, it.value)).collect();
     let created = topics::create(broker, name, settings, &changes, validate_only).await;
     if !validate_only {
