@@ -1,7 +1,7 @@
 //! Merges the sources of settings into a [`Config`], and attributes each value and each error to its source.
 //!
 //! ```text
-//! flags ▸ variables ▸ file ▸ defaults of --dev ──▶ merge ──▶ one command line ──▶ clap ──▶ Config::validate
+//! flags ▸ variables ▸ file ▸ --dev ▸ derived defaults ──▶ merge ──▶ one command line ──▶ clap ──▶ Config::validate
 //! ```
 
 use std::error::Error;
@@ -57,6 +57,8 @@ pub fn load(
     if find(&merged, "dev").is_some_and(Assignment::is_active) {
         merge(&mut merged, dev_defaults(&settings), &mut drop)?;
     }
+    let derived = derived_defaults(&settings, &parse(&merged)?);
+    merge(&mut merged, derived, &mut drop)?;
     let config = parse(&merged)?;
     config.validate().map_err(|error| attribute(&error, &merged))?;
     Ok(Loaded { config, report: report(&settings, &merged) })
@@ -74,6 +76,14 @@ fn dev_defaults(settings: &[Setting]) -> Vec<Assignment<'_>> {
         Assignment { setting, values: vec![value.into()], source: Source::Dev }
     };
     DEV_DEFAULTS.map(assignment).into()
+}
+
+fn derived_defaults<'a>(settings: &'a [Setting], config: &Config) -> Vec<Assignment<'a>> {
+    let assignment = |(name, bytes): (&str, usize)| {
+        let setting = settings.iter().find(|setting| setting.name == name).expect("the memory settings exist");
+        Assignment { setting, values: vec![bytes.to_string().into()], source: Source::Derived }
+    };
+    config.memory_shortfalls().into_iter().map(assignment).collect()
 }
 
 fn find<'a, 'b>(assignments: &'b [Assignment<'a>], name: &str) -> Option<&'b Assignment<'a>> {

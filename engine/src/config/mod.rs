@@ -9,6 +9,7 @@ mod command;
 mod environment;
 mod file;
 mod load;
+mod memory;
 mod security;
 mod setting;
 mod topic_default;
@@ -29,7 +30,7 @@ pub use self::load::{LoadError, Loaded, load};
 pub use self::topic_default::TopicDefault;
 pub use self::validate::ConfigError;
 
-/// Upper limit for `--max-frame-bytes`.
+/// Upper limit for `--max-frame-bytes` and `max.message.bytes`.
 pub const CLIENT_FRAME_BYTES_MAX: usize = 128 << 20;
 
 // The sections of `--help`.
@@ -241,12 +242,12 @@ pub struct Config {
     #[arg(long, help_heading = STORAGE)]
     pub disable_io_uring: bool,
 
-    /// Memory for records that have not been written to their segment yet.
+    /// Memory for records that have not been written to their segment yet. The default grows with `--max-frame-bytes`.
     #[arg(long, alias = "pool-bytes", value_name = "BYTES", help_heading = MEMORY)]
     #[arg(default_value_t = Config::default().write_buffer_bytes)]
     pub write_buffer_bytes: usize,
     /// Memory for the requests of all connections. Replies get the same amount again, and cursor read-ahead a quarter
-    /// of it.
+    /// of it. The default grows with `--max-frame-bytes`.
     #[arg(long, alias = "connection-bytes", value_name = "BYTES", help_heading = MEMORY)]
     #[arg(default_value_t = Config::default().request_memory_bytes)]
     pub request_memory_bytes: usize,
@@ -274,7 +275,7 @@ pub struct Config {
     /// Maximum number of client connections. Further ones are rejected.
     #[arg(long, value_name = "COUNT", default_value_t = Config::default().max_connections, help_heading = LIMITS)]
     pub max_connections: usize,
-    /// Maximum size of a text protocol frame or a Kafka record batch.
+    /// Maximum size of a text protocol frame, and of a Kafka record batch unless its topic sets `max.message.bytes`.
     #[arg(long, value_name = "BYTES", default_value_t = Config::default().max_frame_bytes, help_heading = LIMITS)]
     pub max_frame_bytes: usize,
     /// How long a request waits for a partition leader, for a cursor to be stored or for reply memory before it fails.
@@ -378,6 +379,7 @@ impl Config {
         StoreConfig {
             disable_io_uring: self.disable_io_uring,
             pool_bytes: self.write_buffer_bytes,
+            large_append_bytes: self.batch_bytes_max() + memory::BATCH_OVERHEAD_BYTES,
             flush_interval_ms: self.flush_interval_ms,
             backlog_bytes: self.writeback_backlog_bytes,
             summary_bytes: self.producer_state_bytes / 2,

@@ -130,8 +130,13 @@ pub(super) fn nearest<'a>(settings: &'a [Setting], unknown: &str) -> &'a str {
 pub(super) enum Source {
     Flag,
     Variable(String),
-    File { path: PathBuf, line: usize },
+    File {
+        path: PathBuf,
+        line: usize,
+    },
     Dev,
+    /// A default that was raised to fit another setting.
+    Derived,
 }
 
 impl fmt::Display for Source {
@@ -141,6 +146,7 @@ impl fmt::Display for Source {
             Source::Variable(name) => write!(f, "environment variable {name}"),
             Source::File { path, line } => write!(f, "{}:{line}", path.display()),
             Source::Dev => f.write_str("default of --dev"),
+            Source::Derived => f.write_str("default for the size of frames and batches"),
         }
     }
 }

@@ -3,10 +3,9 @@
 use tracing_subscriber::EnvFilter;
 use walrus_common::types::{NodeId, PARTITIONS_MAX};
 
+use super::memory::BATCH_OVERHEAD_BYTES;
 use super::{CLIENT_FRAME_BYTES_MAX, Config};
 
-/// Write buffer space that a batch needs in addition to its records.
-const BATCH_OVERHEAD_BYTES: usize = 64 << 10;
 /// Lower limit for `--request-memory-bytes`: enough for the replies that one connection can have queued.
 const REQUEST_MEMORY_BYTES_MIN: usize = 1 << 20;
 

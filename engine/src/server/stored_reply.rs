@@ -129,7 +129,7 @@ impl Part {
     /// Reads the records again. Returns `None` if the log no longer has the same bytes.
     async fn reload(&mut self, broker: &Arc<Broker>) -> Option<()> {
         let Source { ref partition, mut offset, mut count, max_bytes, form } = *self.source.as_ref()?;
-        let reply_bytes_max = self.bytes.max(2 * broker.log.config.max_frame_bytes);
+        let reply_bytes_max = self.bytes.max(2 * broker.log.config.batch_bytes_max());
         let context =
             RequestContext { origin: Origin::Client, reply_bytes_max, leader_deadline: None, zero_copy: false };
         let mut all = Vec::with_capacity(self.bytes);

@@ -79,6 +79,9 @@ pub struct StoreConfig {
     pub disable_io_uring: bool,
     /// Node-wide memory for batches that are not yet written, in bytes. Defaults to 64 MiB.
     pub pool_bytes: usize,
+    /// Size up to which an append is accepted although it exceeds half of `pool_bytes`. It then waits until half of
+    /// that memory is free, and takes what it needs. Defaults to 0.
+    pub large_append_bytes: usize,
     /// Maximum time until the fsync of page-cache data starts, in milliseconds. Defaults to 5,000. While few segments
     /// are written to, it starts within a tenth of that.
     pub flush_interval_ms: u64,
@@ -99,6 +102,7 @@ impl StoreConfig {
             data_dir: data_dir.into(),
             disable_io_uring: false,
             pool_bytes: 64 * 1024 * 1024,
+            large_append_bytes: 0,
             // Tests damage files by hand, and an fsync in the meantime would change what recovery expects.
             flush_interval_ms: if cfg!(test) { 3_600_000 } else { 5_000 },
             backlog_bytes: None,
@@ -270,7 +274,7 @@ impl Store {
             disk,
             files,
             fences,
-            pool: Arc::new(Pool::new(config.pool_bytes)),
+            pool: Arc::new(Pool::new(config.pool_bytes, config.large_append_bytes)),
             queue,
             #[cfg(feature = "sim")]
             in_flight_writes: backend::sim::InFlightWrites::default(),

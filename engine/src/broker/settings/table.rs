@@ -9,7 +9,7 @@ use walrus_metadata::state::{REPLICATION_FACTOR, SEGMENT_BYTES, TopicConfig};
 
 use super::kind::Kind;
 use super::{Defaults, Source};
-use crate::config::Config;
+use crate::config::{CLIENT_FRAME_BYTES_MAX, Config};
 
 /// Kafka's value for "never" and "no limit" in settings that do not accept −1.
 pub(super) const UNLIMITED: &str = "9223372036854775807";
@@ -100,8 +100,8 @@ pub(super) static SETTINGS: &[Setting] = &[
     setting("flush.ms", "log.flush.interval.ms", Kind::Long(0), UNLIMITED)
         .effect("Any other value makes the topic `synced`: every write is fsynced."),
     setting("max.message.bytes", "message.max.bytes", int(0), "8388608")
-        .effect("Rejects larger batches. Defaults to `--max-frame-bytes`, and cannot exceed it.")
-        .check(fits_in_a_frame)
+        .effect("Rejects larger batches. Defaults to `--max-frame-bytes`, and may exceed it.")
+        .check(fits_in_memory)
         .derive(|_, defaults| Some((defaults.node.max_frame_bytes.to_string(), Source::Broker))),
     setting(
         "max.decompressed.message.bytes",
@@ -173,10 +173,14 @@ fn segment_bytes(topic: &TopicConfig, node: &Config) -> (String, Source) {
     (effective.to_string(), source)
 }
 
-fn fits_in_a_frame(value: &str, node: &Config) -> Result<(), String> {
-    if number::<usize>(Some(value)) <= Some(node.max_frame_bytes) {
-        return Ok(());
+fn fits_in_memory(value: &str, node: &Config) -> Result<(), String> {
+    let limit = node.batch_bytes_max();
+    match number::<usize>(Some(value)) {
+        Some(bytes) if bytes <= limit => Ok(()),
+        Some(bytes) if bytes <= CLIENT_FRAME_BYTES_MAX => Err(format!(
+            "the broker has memory for at most {limit} bytes; lower the value, or start all nodes with \
+             --max-frame-bytes {bytes}"
+        )),
+        _ => Err(format!("a batch can have at most {CLIENT_FRAME_BYTES_MAX} bytes; lower the value")),
     }
-    let limit = node.max_frame_bytes;
-    Err(format!("the broker accepts at most {limit} bytes; lower the value, or raise --max-frame-bytes on all nodes"))
 }

@@ -88,7 +88,7 @@ fn invalid_values_are_rejected_with_the_name_of_the_setting() {
         ("min.cleanable.dirty.ratio", "NaN"),
         ("preallocate", "yes"),
         ("remote.storage.enable", "True"),
-        ("max.message.bytes", "8388609"),
+        ("max.message.bytes", "67108865"),
         ("leader.replication.throttled.replicas", "*,0:1"),
         ("leader.replication.throttled.replicas", long.as_str()),
         ("message.timestamp.difference.max.ms", "1"),

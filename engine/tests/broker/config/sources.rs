@@ -82,6 +82,19 @@ fn sizes_and_times_accept_units() {
 }
 
 #[test]
+fn the_default_memory_grows_with_the_size_of_frames_and_batches() {
+    let memory = |flags| {
+        let config = config(flags, "", "");
+        [config.write_buffer_bytes, config.request_memory_bytes, config.batch_bytes_max()]
+    };
+    assert_eq!(memory("--max-frame-bytes 10MB"), [64 << 20, 128 << 20, 64 << 20]);
+    assert_eq!(memory("--max-frame-bytes 50MB"), [100_131_072, 200_000_000, 100_000_000]);
+    assert_eq!(memory("--max-frame-bytes 50MB --request-memory-bytes 1GiB"), [100_131_072, 1 << 30, 100_131_072]);
+    assert_eq!(memory("--topic-default max.message.bytes=100MiB"), [100 << 20, 200 << 20, 100 << 20]);
+    assert_eq!(memory("--max-frame-bytes 128MiB")[2], 128 << 20);
+}
+
+#[test]
 fn an_error_in_the_file_names_its_line() {
     for (file, expected) in [
         ("# a\n\nclient-prot = 1", "walrus.toml:3: unknown key `client-prot`; did you mean `client-port`?"),
@@ -96,7 +109,7 @@ fn an_error_in_the_file_names_its_line() {
         ("\nnode-id = 0", "walrus.toml:2: node-id: node ids start at 1"),
         ("\nlog = 'a=b=c'", "walrus.toml:2: log: "),
         ("raft-port = 1\npeer-port = 2", "walrus.toml:2: `peer-port` is the same setting as walrus.toml:1"),
-        ("\nmax-frame-bytes = '64MiB'", "(--max-frame-bytes is set by walrus.toml:2)"),
+        ("write-buffer-bytes = '64MiB'\nmax-frame-bytes = '64MiB'", "(--max-frame-bytes is set by walrus.toml:2)"),
     ] {
         let error = load("", "", file).expect_err(file);
         assert!(error.contains(expected), "{file}: {error}");

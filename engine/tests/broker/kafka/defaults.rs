@@ -130,7 +130,7 @@ fn defaults_wait_for_their_feature_level() {
     let refusal = client.call(&alter_defaults_request("log.retention.ms", Some("1")), 0).responses.remove(0);
     assert!(refusal.error_message.is_some_and(|text| text.contains("cluster upgrade")));
     let mut upgrade = Command::new(env!("CARGO_BIN_EXE_walrus-cli"));
-    upgrade.args(["--addr", &broker.address.to_string(), "cluster", "upgrade", "--yes"]);
+    upgrade.args(["--addr", &broker.address.to_string(), "cluster", "upgrade"]);
     assert!(upgrade.output().expect("walrus-cli runs").status.success());
     eventually("the flag takes effect", || reported(client, TOPIC, "t", "retention.ms").starts_with("3600000@4"));
 }

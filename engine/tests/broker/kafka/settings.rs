@@ -8,7 +8,8 @@ use kafka_protocol::records::{Compression, TimestampType};
 use walrus_common::platform::clock::now_ms;
 use walrus_testkit::eventually;
 use walrus_testkit::frames::{alter_request, batch, idempotent_batch, produce_request, timed_batch};
-use walrus_testkit::text::{append_body, frame};
+use walrus_testkit::process::Broker;
+use walrus_testkit::text::{RawClient, append_body, frame};
 
 use super::client::{Client, records};
 use crate::support::TestBroker;
@@ -96,6 +97,22 @@ fn max_message_bytes_rejects_only_the_oversized_writes_of_both_protocols() {
     );
     assert!(text.call(append_body("t/1", &[large.as_bytes()])).contains("max.message.bytes"));
     assert_eq!(text.fetch_all("t/1", 0), [(0, b"a".to_vec()), (1, b"b".to_vec())]);
+}
+
+#[test]
+fn max_message_bytes_overrides_the_brokers_limit_as_far_as_the_memory_allows() {
+    let broker = Broker::start_with(&["--max-frame-bytes=64KiB", "--write-buffer-bytes=1MiB"]);
+    let mut text = RawClient::connect(broker.address);
+    text.call("REGISTER t");
+    let client = &mut Client::over(RawClient::connect(broker.address));
+    let value = vec![b'x'; 1_000_000];
+    let large = batch(&[&value], Compression::None);
+    assert_eq!(client.produce("t", large.clone()).error_code, 10, "MESSAGE_TOO_LARGE");
+    assert_eq!(alter(client, "max.message.bytes", Some("1048577")), 40, "INVALID_CONFIG");
+    set(client, "max.message.bytes", "1048576");
+    set(client, "max.message.bytes", &large.len().to_string());
+    assert_eq!(client.produce("t", large).error_code, 0);
+    assert!(client.fetch_all("t", 0) == [(0, value.clone())] && text.fetch_all("t", 0) == [(0, value)]);
 }
 
 #[test]

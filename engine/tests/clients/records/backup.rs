@@ -1,6 +1,7 @@
 //! `topic backup` and `topic restore`.
 
 use std::fs;
+use std::hash::{BuildHasher, RandomState};
 use std::os::unix::process::CommandExt;
 
 use serde_json::{Value, json};
@@ -169,4 +170,19 @@ fn the_defaults_of_the_new_cluster_do_not_reject_restored_records() {
     old.run(&format!("topic backup --to {dir}"));
     new.run(&format!("topic restore --from {dir}"));
     assert_eq!(new.records("t"), old.records("t"));
+}
+
+#[test]
+fn records_above_the_default_size_are_restored_even_if_the_topic_no_longer_accepts_them() {
+    let broker = Broker::start_with(&["--max-frame-bytes=64KiB"]);
+    let dir = tempfile::tempdir().unwrap();
+    let (cli, dir) = (Cli::of(&broker), dir.path().display());
+    cli.run("topic create a -c max.message.bytes=1MiB");
+    // A restore compresses a record that does not fit, so this one must not compress well.
+    let letter = |index: u32| b'a' + (RandomState::new().hash_one(index) % 26) as u8;
+    cli.feed("produce a", (0..500_000).map(letter).chain([b'\n']).collect::<Vec<u8>>());
+    cli.run("topic alter a -c max.message.bytes=1000");
+    cli.run(&format!("topic backup --to {dir}"));
+    cli.run(&format!("topic restore --from {dir} --as b"));
+    assert!(cli.run("consume b") == cli.run("consume a"));
 }

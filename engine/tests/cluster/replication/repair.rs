@@ -4,8 +4,10 @@ use std::os::unix::fs::FileExt;
 
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
+use walrus_testkit::frames::idempotent_batch;
 
 use super::support::{AckLog, read_all, spawn, start};
+use crate::support::kafka_client::KafkaClient;
 
 fn segment_files(cluster: &Cluster, node: u64) -> Vec<std::path::PathBuf> {
     walrus_testkit::process::segment_files(&cluster.node(node).data_dir())
@@ -101,4 +103,25 @@ fn a_large_corrupt_range_is_repaired_completely() {
         eventually("the file is repaired", || std::fs::read(path).unwrap()[..data_bytes] == original[..data_bytes]);
     }
     ack_log.check(&read_all(&cluster, 2, "t"));
+}
+
+#[test]
+fn a_record_of_50_mb_is_replicated_repaired_and_fetched() {
+    let mut cluster = start(3, &["--max-frame-bytes=50MB", "--max-segment-bytes=1MB"]);
+    cluster.register("t", &["rotate=balance"]);
+    let value = vec![b'x'; 49_999_000];
+    let large = idempotent_batch(&[&value], (7, 0, 0));
+    let mut client = KafkaClient::new(cluster.addresses(), "t");
+    assert_eq!(eventually("the record is acknowledged", || client.produce(large.clone())), 0);
+    let has_it = |cluster: &Cluster, node| {
+        let mut files = segment_files(cluster, node).into_iter().filter_map(|file| std::fs::read(file).ok());
+        files.any(|bytes| bytes.get(49_999_000) == Some(&b'x'))
+    };
+    eventually("all nodes have the record", || (1..=3).all(|node| has_it(&cluster, node)));
+    cluster.replace_disk(3);
+    cluster.node(3).wait_ready();
+    eventually("the replica is repaired", || has_it(&cluster, 3));
+    cluster.wait_fully_replicated(3);
+    assert_eq!(eventually("the record is fetched", || client.fetch(0)), 1);
+    assert!(read_all(&cluster, 3, "t") == [value]);
 }

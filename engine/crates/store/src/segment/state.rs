@@ -309,7 +309,7 @@ mod tests {
     const RECORD: [u8; 1_000] = [7; 1_000];
 
     fn pool() -> Arc<Pool> {
-        Arc::new(Pool::new(8 << 20))
+        Arc::new(Pool::new(8 << 20, 0))
     }
 
     /// Appends until a second batch starts, then closes and returns the first.
@@ -369,7 +369,7 @@ mod tests {
     #[test]
     fn a_padded_batch_is_unchanged_when_the_pool_is_exhausted() {
         // The pool holds exactly one batch of the smaller alignment.
-        let pool = Arc::new(Pool::new(SMALL_ALIGNMENT_BYTES as usize));
+        let pool = Arc::new(Pool::new(SMALL_ALIGNMENT_BYTES as usize, 0));
         let _others: Vec<Batch> = (0..200).map(|_| Batch::new(0, RecordFormat::Plain, &pool)).collect();
         let mut state = State::default();
         let append = |state: &mut State| state.copy_in(Incoming::Records(&[&RECORD]), Durability::PageCache, &pool);

@@ -36,6 +36,8 @@ pub struct Pool {
     /// A caller has checked for space and may be waiting. Cleared when the waiters are woken.
     awaited: AtomicBool,
     total: usize,
+    /// An append must need fewer chunks than this.
+    append_limit: usize,
 }
 
 #[derive(Debug)]
@@ -49,8 +51,9 @@ struct Free {
 }
 
 impl Pool {
-    /// Creates a pool of `bytes`. Memory is mapped on first use.
-    pub fn new(bytes: usize) -> Self {
+    /// Creates a pool of `bytes`. Memory is mapped on first use. An append may have half of `bytes`, or
+    /// `large_append_bytes` if that is more.
+    pub fn new(bytes: usize, large_append_bytes: usize) -> Self {
         let total = (bytes / CHUNK_BYTES).max(4);
         Pool {
             inner: Mutex::new(Free { chunks: Vec::new(), region: Region::new(total), largest_rejected: 0 }),
@@ -59,25 +62,26 @@ impl Pool {
             waiters: Waiters::default(),
             awaited: AtomicBool::new(false),
             total,
+            append_limit: (total / 2).max(large_append_bytes / CHUNK_BYTES),
         }
     }
 
-    /// Returns the maximum number of chunks for one append.
+    /// Returns the maximum number of free chunks that one append waits for.
     pub fn max_request(&self) -> usize {
         self.total / 2
     }
 
-    /// Fails with [`StoreError::TooLarge`] if an append of `bytes` exceeds [`Pool::max_request`].
+    /// Fails with [`StoreError::TooLarge`] if an append of `bytes` exceeds the limit.
     pub fn check_size(&self, bytes: usize) -> Result<(), StoreError> {
-        let limit = self.max_request();
+        let limit = self.append_limit;
         if bytes.div_ceil(CHUNK_BYTES) < limit {
             return Ok(());
         }
         Err(StoreError::TooLarge { bytes, limit: limit * CHUNK_BYTES })
     }
 
-    /// Moves `count` chunks into `into`, or returns false and moves none. A request above [`Pool::max_request`], which
-    /// can come from a leader with a larger pool, is granted once half of the pool is free.
+    /// Moves `count` chunks into `into`, or returns false and moves none. A request above [`Pool::max_request`], for a
+    /// large append or from a leader with a larger pool, is granted once half of the pool is free.
     pub fn take(&self, count: usize, into: &mut Vec<Chunk>) -> bool {
         if count == 0 {
             return true;
@@ -191,7 +195,7 @@ mod tests {
 
     #[test]
     fn waiters_are_woken_once_enough_chunks_are_free() {
-        let pool = Pool::new(32 * CHUNK_BYTES);
+        let pool = Pool::new(32 * CHUNK_BYTES, 0);
         let mut lent = Vec::new();
         assert!(pool.take(32, &mut lent) && !pool.take(1, &mut Vec::new()));
         let woken = Arc::new(Count::default());

@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn smaller_lists_are_written_directly_only_while_the_pool_exceeds_the_cpu_cache() {
-        let pool = Pool::new(16 << 20);
+        let pool = Pool::new(16 << 20, 0);
         assert!(is_large_enough(BYTES_MIN, &pool) && !is_large_enough(BYTES_MIN - 1, &pool));
         let mut pending = Vec::new();
         assert!(pool.take(pool.max_request(), &mut pending), "half of the pool is free");

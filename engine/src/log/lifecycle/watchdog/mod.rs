@@ -21,6 +21,10 @@ const INTERVAL: Duration = Duration::from_millis(50);
 pub(super) const STUCK_AFTER: Duration = Duration::from_millis(1000);
 // Otherwise a rollover that is merely draining would be taken for a stuck segment.
 const _: () = assert!(rollover::DRAIN_TIMEOUT.as_millis() < STUCK_AFTER.as_millis());
+/// [`STUCK_AFTER`] covers a batch of this size.
+const USUAL_BATCH_BYTES: u64 = 8 << 20;
+/// Time that a larger batch gets for each further MiB. It suits a link of about 170 Mbit/s.
+const TRANSFER_TIME_PER_MIB: Duration = Duration::from_millis(50);
 /// Interval between checks of the replica sets.
 const REPLICA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a replica must be unreachable, and a spare node available, before the segment is rolled over.
@@ -92,9 +96,19 @@ fn check_commits(log: &Arc<Log>) {
             && waiting >= log.scaled(STUCK_AFTER)
             && let Some(partition) = log.partitions.by_id(leading.at.uid.partition_id)
         {
-            rollover::start(log, &partition, &segment, None);
+            let limit = partition.chain().rules.max_batch_bytes.map_or(log.config.max_frame_bytes as u64, u64::from);
+            if waiting >= log.scaled(STUCK_AFTER) + transfer_time(limit, segment.bytes_from(segment.committed())) {
+                rollover::start(log, &partition, &segment, None);
+            }
         }
     }
+}
+
+/// Returns the extra time that followers get if the `uncommitted_bytes` may be one large batch. Such a batch shows no
+/// progress until all of it has arrived, so on a slow link each one would start a recovery.
+fn transfer_time(batch_bytes_max: u64, uncommitted_bytes: u64) -> Duration {
+    let large_bytes = batch_bytes_max.min(uncommitted_bytes).saturating_sub(USUAL_BATCH_BYTES);
+    TRANSFER_TIME_PER_MIB * (large_bytes >> 20) as u32
 }
 
 /// Tracks under-replicated open segments by partition id, and spare nodes by node id.

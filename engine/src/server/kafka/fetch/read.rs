@@ -103,8 +103,8 @@ impl Reading<'_> {
         let Some(max_bytes) = max_bytes else { return Ok(Read { next_offset: offset, ..Read::default() }) };
         let (topic, form) = (&*partition.name, RecordFormat::Kafka);
         let request = BrokerRequest::Fetch { topic, offset, max_records, max_bytes, wait_ms: None, form };
-        // Another node sends the records in Kafka format, in which short text records are larger.
-        let reply_bytes_max = 2 * broker.log.config.max_frame_bytes;
+        // The first batch is returned whatever its size. It may have been written under higher limits than today's.
+        let reply_bytes_max = usize::MAX;
         let context = RequestContext { origin: Origin::Client, reply_bytes_max, leader_deadline: None, zero_copy };
         match broker.handle(request, context).await.map_err(|rejection| code_of(rejection.kind))? {
             // Consumers must wait for new records at the leader.

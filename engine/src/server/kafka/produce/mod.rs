@@ -94,6 +94,16 @@ impl PartitionAppend {
     }
 }
 
+/// Admits a batch above `--max-frame-bytes` if its topic has a limit of its own that allows it.
+#[cold]
+fn check_large_batch(log: &Log, partition: &str, bytes: usize) -> Result<(), Code> {
+    // The topic may be new. Clients retry after this error, but not after `MESSAGE_TOO_LARGE`.
+    let partition = log.partitions.get(partition).ok_or(Code::UnknownTopicOrPartition)?;
+    let limit = partition.chain().rules.max_batch_bytes.unwrap_or(0) as usize;
+    // The node that accepted the setting may have more memory than this one.
+    if bytes <= limit.min(log.config.batch_bytes_max()) { Ok(()) } else { Err(Code::MessageTooLarge) }
+}
+
 impl Connection {
     /// Appends the batches of one request of `bytes` and queues its response.
     pub(super) async fn produce(&mut self, request: Request<'_>, bytes: usize) -> Result<(), Close> {
@@ -182,8 +192,10 @@ impl Connection {
             return rejected(Code::InvalidTopic);
         }
         let Some(name) = internal_name(name, index) else { return rejected(Code::UnknownTopicOrPartition) };
-        if batch.len() > self.channel.broker.log.config.max_frame_bytes {
-            return rejected(Code::MessageTooLarge);
+        if batch.len() > self.channel.broker.log.config.max_frame_bytes
+            && let Err(code) = check_large_batch(&self.channel.broker.log, &name, batch.len())
+        {
+            return rejected(code);
         }
         let mut batch = match RecordBatch::parse(batch) {
             Ok(batch) if batch.is_zstd() && version < ZSTD_VERSION => {

@@ -22,7 +22,7 @@ use crate::records::writer::{REQUEST_BYTES, REQUEST_OVERHEAD_BYTES, Writer};
 use crate::session::Session;
 
 /// The settings that could reject, change or delete records, with the values that they have during a restore. `None`
-/// stands for the default.
+/// stands for the highest that the broker accepts.
 const SUSPENDED: [(&str, Option<&str>); 8] = [
     ("cleanup.policy", Some("delete")),
     ("retention.ms", Some("-1")),
@@ -164,7 +164,9 @@ impl<'a> Target<'a> {
         offsets::commit(cluster, &self.marker(), self.name, &Offsets::from([(0, Committed::default())]))?;
         let mut changes = self.final_settings();
         settings::alter(cluster, self.name, &changes, true)?;
-        changes.extend(SUSPENDED);
+        let highest =
+            settings::highest_batch_limit(cluster, self.name, self.settings.get("max.message.bytes").copied())?;
+        changes.extend(SUSPENDED.map(|(name, value)| (name, value.or(Some(&highest)))));
         Ok(settings::alter(cluster, self.name, &changes, false)?)
     }
 
