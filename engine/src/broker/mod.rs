@@ -32,6 +32,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use walrus_common::platform::fd_limit;
 use walrus_common::types::{NodeId, Offset, split_partition};
@@ -92,6 +93,8 @@ pub struct Broker {
     pub buffers: Arc<MemoryBudget>,
     /// Memory for replies. It is a separate budget, so that clients that do not read cannot block incoming requests.
     pub replies: Arc<MemoryBudget>,
+    /// Memory for large Kafka requests while they are handled, in bytes.
+    pub large_requests: Arc<Semaphore>,
     /// What each user has used of its quotas.
     pub buckets: Buckets,
     pub counters: Counters,
@@ -190,6 +193,7 @@ impl Broker {
             connections_max,
             buffers,
             replies,
+            large_requests: Arc::new(Semaphore::new(request_memory_bytes.min(Semaphore::MAX_PERMITS))),
             buckets: Buckets::default(),
             counters: Counters::default(),
             history: History::default(),

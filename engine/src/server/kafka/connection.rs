@@ -16,9 +16,10 @@ use super::produce::order::{LeaderDeadline, PendingRetries};
 use super::produce::validation::Validator;
 use super::versions::Api;
 use super::wire::{Decode, Encode, Encoding, Malformed, Reader, Writer};
-use super::{frame_bytes, frame_bytes_max};
+use super::{frame_bytes, frame_bytes_max, request_size};
 use crate::access::Resource;
 use crate::access::quotas::QuotaKind;
+use crate::config::Config;
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::connections::ConnectionNumber;
 use crate::metrics::Counters;
@@ -26,9 +27,6 @@ use crate::server::connection::{Channel, Close, End, Event, PendingResponses, cl
 use crate::server::gate;
 use crate::server::input::Input;
 
-/// Maximum size of any request other than `Produce`. It is low because parsed arrays take several times their encoded
-/// size. Committing the offsets of 10,000 partitions needs about a fifth of it.
-const NON_PRODUCE_BYTES_MAX: usize = 1 << 20;
 /// How long librdkafka may take to end a transaction after it has added offsets, before its connection is closed.
 const ADDED_OFFSETS_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -105,6 +103,12 @@ impl<'a> Request<'a> {
         (body.version, body.encoding) = (version, encoding);
         body.end()?;
         Ok(Request { header: Header { api, version, encoding, correlation_id }, client_id, body })
+    }
+
+    /// Allows as many array elements as a request of this size may have.
+    fn with_limits(mut self, config: &Config, bytes: usize) -> Self {
+        self.body.allow_elements(request_size::elements_max(config, bytes));
+        self
     }
 
     /// Decodes the body. Trailing bytes are ignored, as in Kafka; librdkafka sends some after a `Metadata` request.
@@ -238,18 +242,21 @@ impl Connection {
                 }
             }
             if request.header.api == Api::Produce {
-                self.produce(request, end).await?;
+                self.produce(request.with_limits(&self.channel.broker.log.config, end), end).await?;
                 input.consume(end);
             } else {
                 // The request may wait a long time, so copy it and release the read buffer.
-                let (bytes, is_fetch) = (bytes.to_vec(), request.header.api == Api::Fetch);
+                let _memory = self.reserve_request(bytes.len()).await?;
+                let is_fetch = request.header.api == Api::Fetch;
+                let bytes = bytes.to_vec();
                 input.consume(end);
                 input.release_memory();
                 self.channel.drain().await?;
                 if is_fetch && self.channel.must_pause(QuotaKind::Consume) {
                     Box::pin(self.channel.pause(QuotaKind::Consume, input)).await?;
                 }
-                Box::pin(self.dispatch(Request::parse(&bytes)?)).await?;
+                let request = Request::parse(&bytes)?.with_limits(&self.channel.broker.log.config, end);
+                Box::pin(self.dispatch(request)).await?;
             }
             self.channel.wait_for_capacity().await?;
         }
@@ -271,8 +278,10 @@ impl Connection {
             })?;
         // Checked as soon as the API key has arrived, so that such a request takes no memory.
         let has_key = bytes.len() >= PREFIX_BYTES + size_of::<Api>();
-        if end > PREFIX_BYTES + NON_PRODUCE_BYTES_MAX && has_key && !starts_with_produce(bytes) {
-            let text = format!("requests other than Produce are limited to {NON_PRODUCE_BYTES_MAX} bytes");
+        let limit = request_size::bytes_max(&self.channel.broker.log.config);
+        if end > PREFIX_BYTES + limit && has_key && !starts_with_produce(bytes) {
+            let text =
+                format!("requests other than Produce are limited to {limit} bytes; raise --request-memory-bytes");
             return Err(Close::Rejected(BrokerError::new(ErrorKind::FrameTooLarge, text)));
         }
         self.channel.missing = end.saturating_sub(bytes.len());

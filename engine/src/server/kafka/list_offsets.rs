@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::connection::{Connection, Request};
 use super::errors::Code;
 use super::leader_wait::LeaderWait;
+use super::lookup::Lookup;
 use super::messages::records::{
     ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic, ListOffsetsTopicResponse,
 };
@@ -52,12 +53,13 @@ async fn find_all<'a>(
     let timeout = Duration::from_millis(broker.log.config.request_timeout_ms);
     let deadline = LeaderWait::new(timeout, requested.iter().map(|topic| topic.partitions.len()).sum());
     let mut all = Vec::new();
+    let mut lookup = Lookup::default();
     for topic in requested {
         let name = topic.name.topic(session, Operation::Describe).map_err(|(code, _)| code);
         let mut partitions = Vec::new();
         for wanted in &topic.partitions {
             let found = match name.map(|name| internal_name(name, wanted.partition_index)) {
-                Ok(Some(name)) => find(broker, &name, wanted.timestamp, isolation, deadline).await,
+                Ok(Some(name)) => find(broker, &mut lookup, &name, wanted.timestamp, isolation, deadline).await,
                 Ok(None) => Err(Code::UnknownTopicOrPartition),
                 Err(code) => Err(code),
             };
@@ -78,13 +80,14 @@ async fn find_all<'a>(
 /// Returns the timestamp and offset of the first record at or after `time_ms`. Both are −1 if there is none.
 async fn find(
     broker: &Arc<Broker>,
+    lookup: &mut Lookup,
     name: &str,
     time_ms: i64,
     isolation: Isolation,
     deadline: LeaderWait,
 ) -> OffsetLookup {
     let code = |rejection: BrokerError| Code::from(rejection.kind);
-    let partition = broker.log.partition(name).await.map_err(code)?;
+    let partition = lookup.partition(&broker.log, name).await.map_err(code)?;
     match time_ms {
         EARLIEST | EARLIEST_LOCAL => return Ok((-1, partition.bounds().0.0 as i64)),
         LATEST => return end(broker, &partition, isolation, deadline).await.map(|end| (-1, end)),

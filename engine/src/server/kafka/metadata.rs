@@ -10,6 +10,7 @@ use super::admin::topics::check_name;
 use super::authorize::Guarded;
 use super::connection::{Connection, Request};
 use super::errors::Code;
+use super::lookup::Lookup;
 use super::messages::topics::{
     MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataResponseBroker, MetadataResponsePartition,
     MetadataResponseTopic,
@@ -131,10 +132,11 @@ async fn describe_all(
     let mut seen = HashSet::new();
     wanted.retain(|topic| seen.insert(*topic));
     let mut described = Vec::with_capacity(wanted.len());
+    let mut lookup = Lookup::default();
     for topic in wanted {
         described.push(match topic {
             Wanted::Name(name) => {
-                let found = find_or_create(broker, session, name, may_create).await;
+                let found = find_or_create(broker, session, &mut lookup, name, may_create).await;
                 let found = found
                     .and_then(|name| describe(broker, name, unreachable, &states).ok_or(Code::UnknownTopicOrPartition));
                 found.unwrap_or_else(|error_code| MetadataResponseTopic {
@@ -144,7 +146,7 @@ async fn describe_all(
                 })
             }
             Wanted::Id(topic_id) => {
-                let found = match find_topic(&broker.log, topic_id).await {
+                let found = match find_topic(&broker.log, &mut lookup, topic_id).await {
                     Ok(first) => session
                         .require(Operation::Describe, Resource::Topic(&first.name))
                         .map(|()| describe(broker, &first.name, unreachable, &states))
@@ -167,12 +169,13 @@ async fn describe_all(
 async fn find_or_create<'a>(
     broker: &Broker,
     session: &Session,
+    lookup: &mut Lookup,
     name: Guarded<'a>,
     may_create: bool,
 ) -> Result<&'a str, Code> {
     let name =
         check_name(name.echo()).and_then(|()| name.topic(session, Operation::Describe)).map_err(|(code, _)| code)?;
-    match broker.log.partition(name).await {
+    match lookup.partition(&broker.log, name).await {
         Err(rejection)
             if rejection.kind == ErrorKind::UnknownTopic && may_create && broker.log.config.kafka_auto_create =>
         {

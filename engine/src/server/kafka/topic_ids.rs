@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use walrus_common::types::PartitionId;
 
+use super::lookup::Lookup;
 use super::wire::Uuid;
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
@@ -23,7 +24,7 @@ pub(super) fn first_partition_id(id: Uuid) -> PartitionId {
 }
 
 /// Returns partition 0 of the topic with this id. Catches up with the cluster's metadata before reporting it as unknown.
-pub(super) async fn find_topic(log: &Log, id: Uuid) -> Result<Arc<Partition>, BrokerError> {
+pub(super) async fn find_topic(log: &Log, lookup: &mut Lookup, id: Uuid) -> Result<Arc<Partition>, BrokerError> {
     let find = || {
         let partition = log.partitions.by_id(first_partition_id(id))?;
         (!partition.name.contains('/') && topic_id(log, partition.id) == id).then_some(partition)
@@ -31,6 +32,6 @@ pub(super) async fn find_topic(log: &Log, id: Uuid) -> Result<Arc<Partition>, Br
     if let Some(first) = find() {
         return Ok(first);
     }
-    log.catch_up().await?;
+    lookup.catch_up(log).await?;
     find().ok_or_else(|| BrokerError::new(ErrorKind::UnknownTopic, "no topic has this id"))
 }

@@ -12,6 +12,7 @@ mod fuzz;
 mod groups;
 mod limits;
 mod listeners;
+mod many_topics;
 mod offsets;
 mod produce;
 mod producers;

@@ -13,18 +13,26 @@ use crate::server::connection::Close;
 use crate::server::kafka::authorize::Guarded;
 use crate::server::kafka::connection::{Connection, Header, Request};
 use crate::server::kafka::errors::{ApiError, Code, api_error, code_and_message};
+use crate::server::kafka::lookup::Lookup;
 use crate::server::kafka::messages::configs::{
     AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, DescribeConfigsRequest,
     DescribeConfigsResource, DescribeConfigsResourceResult, DescribeConfigsResponse, DescribeConfigsResult,
     DescribeConfigsSynonym, IncrementalAlterConfigsRequest,
 };
 use crate::server::kafka::messages::topics::CreatableTopicConfigs;
-use crate::server::kafka::wire::Malformed;
+use crate::server::kafka::wire::{Lazy, Malformed};
 
 /// The resource type of a topic.
 const TOPIC: i8 = 2;
 /// The resource type of a broker.
 const NODE: i8 = 4;
+
+/// A resource whose settings a client reads.
+#[derive(Clone)]
+enum Described {
+    Topic(Arc<TopicConfig>),
+    Node,
+}
 
 /// The changes to one resource.
 struct Altered<'a> {
@@ -42,16 +50,38 @@ impl Connection {
         let mut seen = HashSet::new();
         resources.retain(|resource| seen.insert((resource.resource_type, resource.resource_name)));
         let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
-        let mut results = Vec::with_capacity(resources.len());
-        for resource in resources {
-            let found = self.channel.send_while(Box::pin(find_entries(&broker, &session, &resource))).await?;
-            let mut configs = Vec::new();
-            let (error_code, error_message) = code_and_message(found.map(|entries| {
-                configs.extend(entries.into_iter().map(|it| describe(it, include_synonyms, include_documentation)));
-            }));
-            let (resource_type, resource_name) = (resource.resource_type, resource.resource_name.echo());
-            results.push(DescribeConfigsResult { error_code, error_message, resource_type, resource_name, configs });
+        let mut lookup = Lookup::default();
+        let mut found = Vec::with_capacity(resources.len());
+        for resource in &resources {
+            let finding = Box::pin(find_described(&broker, &session, &mut lookup, resource));
+            found.push(self.channel.send_while(finding).await?);
         }
+        let defaults = &broker.setting_defaults();
+        let results = resources.iter().zip(found).map(|(resource, described)| {
+            Lazy(Box::new(move || {
+                let (error_code, error_message) = code_and_message(described.clone().map(drop));
+                let mut entries = match &described {
+                    Ok(Described::Topic(config)) => settings::describe_topic(config, defaults),
+                    Ok(Described::Node) => settings::describe_broker(defaults),
+                    Err(_) => Vec::new(),
+                };
+                // No keys stand for all of them.
+                if let Some(keys) = resource.configuration_keys.as_ref().filter(|keys| !keys.is_empty()) {
+                    entries.retain(|entry| keys.contains(&entry.value.name));
+                }
+                DescribeConfigsResult {
+                    error_code,
+                    error_message,
+                    resource_type: resource.resource_type,
+                    resource_name: resource.resource_name.echo(),
+                    configs: entries
+                        .into_iter()
+                        .map(|it| describe(it, include_synonyms, include_documentation))
+                        .collect(),
+                }
+            }))
+        });
+        let results = results.collect();
         self.respond(request.header, &DescribeConfigsResponse { results, ..Default::default() });
         Ok(())
     }
@@ -96,31 +126,26 @@ impl Connection {
     }
 }
 
-/// Returns the requested settings of a resource. No keys stand for all of them.
-async fn find_entries(
+/// Returns what a resource stands for, if the client may read its settings.
+async fn find_described(
     broker: &Broker,
     session: &Session,
+    lookup: &mut Lookup,
     resource: &DescribeConfigsResource<'_>,
-) -> Result<Vec<Entry>, ApiError> {
+) -> Result<Described, ApiError> {
     let is_node = |name: &str| {
         name.is_empty()
             || broker.log.metadata.view(|state| state.nodes.keys().any(|node_id| node_id.to_string() == name))
     };
-    let mut entries = match resource.resource_type {
+    match resource.resource_type {
         TOPIC => {
             let name = resource.resource_name.topic(session, DescribeConfigs)?;
-            let topic = broker.log.partition(name).await.map_err(|rejection| api_error(&rejection))?;
-            settings::describe_topic(&topic.config(), &broker.setting_defaults())
+            let topic = lookup.partition(&broker.log, name).await.map_err(|rejection| api_error(&rejection))?;
+            Ok(Described::Topic(topic.config()))
         }
-        NODE if is_node(resource.resource_name.node(session, DescribeConfigs)?) => {
-            settings::describe_broker(&broker.setting_defaults())
-        }
-        _ => return Err((Code::InvalidRequest, "only topics and the brokers of this cluster have configs".into())),
-    };
-    if let Some(keys) = resource.configuration_keys.as_ref().filter(|keys| !keys.is_empty()) {
-        entries.retain(|entry| keys.contains(&entry.value.name));
+        NODE if is_node(resource.resource_name.node(session, DescribeConfigs)?) => Ok(Described::Node),
+        _ => Err((Code::InvalidRequest, "only topics and the brokers of this cluster have configs".into())),
     }
-    Ok(entries)
 }
 
 async fn alter_one(

@@ -1,6 +1,6 @@
 //! The admin APIs for partitions: `DeleteRecords`, `CreatePartitions` and `DescribeLogDirs`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use walrus_common::types::{Offset, split_partition};
@@ -15,8 +15,8 @@ use crate::server::kafka::internal_name;
 use crate::server::kafka::messages::partitions::{
     CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopic, CreatePartitionsTopicResult,
     DeleteRecordsPartitionResult, DeleteRecordsRequest, DeleteRecordsResponse, DeleteRecordsTopicResult,
-    DescribableLogDirTopic, DescribeLogDirsPartition, DescribeLogDirsRequest, DescribeLogDirsResponse,
-    DescribeLogDirsResult, DescribeLogDirsTopic,
+    DescribeLogDirsPartition, DescribeLogDirsRequest, DescribeLogDirsResponse, DescribeLogDirsResult,
+    DescribeLogDirsTopic,
 };
 
 /// The offset that requests the deletion of all records.
@@ -68,13 +68,13 @@ impl Connection {
     pub(in crate::server::kafka) fn describe_log_dirs(&mut self, request: Request<'_>) -> Result<(), Close> {
         let DescribeLogDirsRequest { topics: requested } = request.decode()?;
         let log = &self.channel.broker.log;
+        let requested: Option<HashSet<(&str, i32)>> = requested
+            .map(|topics| topics.iter().flat_map(|it| it.partitions.iter().map(|index| (it.topic, *index))).collect());
         let mut sizes: BTreeMap<String, Vec<DescribeLogDirsPartition>> = BTreeMap::new();
         for partition in log.partitions.all() {
             let (name, number) = split_partition(&partition.name);
             let partition_index = number as i32;
-            let is_asked =
-                |asked: &DescribableLogDirTopic<'_>| asked.topic == name && asked.partitions.contains(&partition_index);
-            if requested.as_ref().is_none_or(|requested| requested.iter().any(is_asked)) {
+            if requested.as_ref().is_none_or(|requested| requested.contains(&(name, partition_index))) {
                 let replicas =
                     partition.chain().segments.iter().filter_map(|entry| entry.segment.clone()).collect::<Vec<_>>();
                 if replicas.is_empty() {

@@ -16,6 +16,7 @@ use crate::server::connection::Close;
 use crate::server::kafka::authorize::{Guarded, require};
 use crate::server::kafka::connection::{Connection, Request};
 use crate::server::kafka::errors::{ApiError, Code, api_error, code_and_message};
+use crate::server::kafka::lookup::Lookup;
 use crate::server::kafka::messages::topics::{
     CreatableTopic, CreatableTopicResult, CreateTopicsRequest, CreateTopicsResponse, DeletableTopicResult,
     DeleteTopicState, DeleteTopicsRequest, DeleteTopicsResponse,
@@ -188,7 +189,7 @@ async fn delete_by_id(broker: &Arc<Broker>, session: &Session, id: Uuid) -> Resu
         ErrorKind::UnknownTopic => (Code::UnknownTopicId, rejection.text.to_string()),
         _ => api_error(&rejection),
     };
-    let first = find_topic(&broker.log, id).await.map_err(error)?;
+    let first = find_topic(&broker.log, &mut Lookup::default(), id).await.map_err(error)?;
     require(session, Operation::Delete, Resource::Topic(&first.name))?;
     let done = topics::delete_by_id(broker, &first.name, first.id).await;
     audit::outcome(session, "deleted a topic", &first.name, &done);

@@ -20,6 +20,7 @@ use super::authorize::require;
 use super::connection::{Connection, Header, Request};
 use super::errors::Code;
 use super::leader_wait::LeaderWait;
+use super::lookup::Lookup;
 use super::messages::records::{
     AbortedTransaction, FetchRequest, FetchResponse, FetchTopic, FetchablePartitionResponse, FetchableTopicResponse,
 };
@@ -278,8 +279,9 @@ impl Connection {
 
 async fn names_of(broker: &Broker, topics: &[FetchTopic<'_>]) -> Vec<Result<Arc<str>, Code>> {
     let mut names = Vec::with_capacity(topics.len());
+    let mut lookup = Lookup::default();
     for topic in topics {
-        names.push(match find_topic(&broker.log, topic.topic_id).await {
+        names.push(match find_topic(&broker.log, &mut lookup, topic.topic_id).await {
             Ok(first) => Ok(Arc::clone(&first.name)),
             Err(rejection) if rejection.kind == ErrorKind::UnknownTopic => Err(Code::UnknownTopicId),
             Err(rejection) => Err(code_of(rejection.kind)),
@@ -345,8 +347,10 @@ async fn read_all(
     let leader_wait = LeaderWait::new(ROLLOVER_TIMEOUT, fetch.partitions.len());
     let mut all = Vec::with_capacity(fetch.partitions.len());
     let mut bytes = 0;
+    let mut lookup = Lookup::default();
     for wanted in &fetch.partitions {
-        let mut found = read(broker, wanted, has_capacity.then_some(bytes_left), leader_wait, zero_copy).await;
+        let mut found =
+            read(broker, &mut lookup, wanted, has_capacity.then_some(bytes_left), leader_wait, zero_copy).await;
         let is_idle = found.code == Code::None && found.records.is_empty();
         if !is_idle && wanted.topic_id.is_some_and(|id| !is_from_topic(broker, id, &found)) {
             found = PartitionData::error(Code::UnknownTopicId);
@@ -359,7 +363,7 @@ async fn read_all(
             if bytes > 0 {
                 // A failed `grow` has released the reservation for the earlier records.
                 let _ = memory.grow(broker, bytes);
-                found = read(broker, wanted, None, leader_wait, zero_copy).await;
+                found = read(broker, &mut lookup, wanted, None, leader_wait, zero_copy).await;
             }
         }
         bytes += found.bytes();

@@ -18,6 +18,7 @@ use crate::log::partition::{Partition, Route};
 use crate::log::transactions::{last_stable_offset, outcomes};
 use crate::server::kafka::errors::Code;
 use crate::server::kafka::leader_wait::LeaderWait;
+use crate::server::kafka::lookup::Lookup;
 use crate::server::kafka::messages::records::AbortedTransaction;
 use crate::server::kafka::{Isolation, internal_name};
 
@@ -27,6 +28,7 @@ const SKIPS_MAX: usize = 16;
 /// Reads one partition. `capacity` is the space left in the response in bytes, or `None` if it is full.
 pub(super) async fn read(
     broker: &Arc<Broker>,
+    lookup: &mut Lookup,
     wanted: &FetchPartition<'_>,
     capacity: Option<usize>,
     leader_wait: LeaderWait,
@@ -40,7 +42,7 @@ pub(super) async fn read(
     let Ok(offset) = u64::try_from(wanted.offset).map(Offset) else {
         return PartitionData::error(Code::OffsetOutOfRange);
     };
-    let partition = match broker.log.partition(&name).await {
+    let partition = match lookup.partition(&broker.log, &name).await {
         Ok(partition) => partition,
         Err(rejection) => return PartitionData::error(code_of(rejection.kind)),
     };
@@ -233,7 +235,9 @@ mod tests {
                 isolation: Isolation::ReadUncommitted,
             };
             let leader_wait = LeaderWait::new(ROLLOVER_TIMEOUT, 1);
-            node.runtime.block_on(read(node.broker(), &wanted, Some(1000), leader_wait, false)).code
+            node.runtime
+                .block_on(read(node.broker(), &mut Lookup::default(), &wanted, Some(1000), leader_wait, false))
+                .code
         };
         assert_eq!(code_of(&nodes[leader]), Code::None);
         assert_eq!(code_of(&nodes[1 - leader]), Code::NotLeaderOrFollower);

@@ -2,7 +2,7 @@
 
 use crate::server::kafka::authorize::Guarded;
 use crate::server::kafka::errors::Code;
-use crate::server::kafka::wire::message;
+use crate::server::kafka::wire::{Lazy, message};
 
 message! {
     request DescribeConfigsRequest<'a> {
@@ -17,7 +17,7 @@ message! {
     }
     response DescribeConfigsResponse<'a> {
         throttle_time_ms: i32,
-        results: Vec<DescribeConfigsResult<'a>>,
+        results: Vec<Lazy<'a, DescribeConfigsResult<'a>>>,
     }
     response DescribeConfigsResult<'a> {
         error_code: Code,

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use super::{Records, Uuid};
+use super::{Lazy, Records, Uuid};
 use crate::server::kafka::authorize::Guarded;
 use crate::server::kafka::errors::Code;
 
@@ -65,5 +65,11 @@ impl<T: Declared> Declared for Option<T> {
 impl<T: Declared> Declared for Vec<T> {
     fn declared() -> Type {
         Type::Array(Box::new(T::declared()))
+    }
+}
+
+impl<T: Declared> Declared for Lazy<'_, T> {
+    fn declared() -> Type {
+        T::declared()
     }
 }

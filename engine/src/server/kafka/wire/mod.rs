@@ -17,9 +17,9 @@ use super::errors::Code;
 /// Maximum length of a string in bytes. The compact encoding could express more, but a string from one client, such as
 /// a group name, may be sent to another in the plain encoding.
 const STRING_BYTES_MAX: usize = i16::MAX as usize;
-/// Maximum number of elements in all arrays of a request. An element may take one byte in the request, but a hundred
-/// in the memory of the response.
-const ELEMENTS_MAX: usize = 1 << 18;
+/// Number of elements that all arrays of a request may have, unless [`Reader::allow_elements`] raises it. An element
+/// may take one byte in the request, but a hundred in the memory of the response.
+pub(super) const ELEMENTS_ALLOWED: usize = 1 << 18;
 
 /// Returns a node id as Kafka encodes it. Node ids are below 65536, so they fit.
 pub(super) fn broker_id(node_id: NodeId) -> i32 {
@@ -38,7 +38,7 @@ pub(super) enum Encoding {
 
 /// The error for a request that is truncated or contains an invalid value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the request is malformed, or has more than {} array elements", ELEMENTS_MAX)]
+#[error("the request is malformed, or has more array elements than --max-partitions allows")]
 pub(super) struct Malformed;
 
 /// A value in a request. It may borrow from the request's bytes.
@@ -63,7 +63,12 @@ pub(super) struct Reader<'a> {
 impl<'a> Reader<'a> {
     /// Creates a reader for version 0 in the plain encoding.
     pub(super) fn new(bytes: &'a [u8]) -> Self {
-        Reader { rest: bytes, elements_left: ELEMENTS_MAX, version: 0, encoding: Encoding::Plain }
+        Reader { rest: bytes, elements_left: ELEMENTS_ALLOWED, version: 0, encoding: Encoding::Plain }
+    }
+
+    /// Sets the number of elements that the remaining arrays may have in total.
+    pub(super) fn allow_elements(&mut self, count: usize) {
+        self.elements_left = count;
     }
 
     pub(super) fn read<T: Decode<'a>>(&mut self) -> Result<T, Malformed> {
@@ -189,6 +194,15 @@ impl Encode for Records {
         if self.bytes > 0 {
             writer.gaps.push((writer.out.len(), self.bytes));
         }
+    }
+}
+
+/// A part of a response that is built while it is encoded, so that thousands of them are never in memory at once.
+pub(super) struct Lazy<'a, T>(pub(super) Box<dyn Fn() -> T + Send + Sync + 'a>);
+
+impl<T: Encode> Encode for Lazy<'_, T> {
+    fn encode(&self, writer: &mut Writer<'_>) {
+        self.0().encode(writer);
     }
 }
 

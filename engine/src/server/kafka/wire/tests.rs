@@ -55,8 +55,8 @@ fn a_response_has_the_fields_of_its_version_and_a_gap_for_records() {
 #[test]
 fn the_arrays_of_a_request_share_one_limit() {
     let lists = |count| [vec![3], zeros(count), zeros(count)].concat();
-    assert!(read::<Vec<Vec<bool>>>(&lists(ELEMENTS_MAX / 2 - 1), 0, Encoding::Compact).is_ok());
-    assert!(read::<Vec<Vec<bool>>>(&lists(ELEMENTS_MAX / 2), 0, Encoding::Compact).is_err());
+    assert!(read::<Vec<Vec<bool>>>(&lists(ELEMENTS_ALLOWED / 2 - 1), 0, Encoding::Compact).is_ok());
+    assert!(read::<Vec<Vec<bool>>>(&lists(ELEMENTS_ALLOWED / 2), 0, Encoding::Compact).is_err());
 }
 
 #[test]
