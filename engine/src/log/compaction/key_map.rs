@@ -2,24 +2,27 @@
 //!
 //! The map holds a 128-bit hash in place of a key, so two keys with the same hash would count as one. The hash is keyed
 //! at random for every pass, so a producer cannot construct such keys.
-
-use std::collections::HashMap;
-use std::hash::{BuildHasherDefault, Hash, Hasher};
+//!
+//! Its three tables are [transient](transient_vec) and grow in place. A `HashMap` would leave its memory in the
+//! allocator's arena of each thread that it has grown on, so that successive passes would add up.
 
 use siphasher::sip128::{Hasher128, SipHasher13};
+use walrus_common::platform::allocator::transient_vec;
 use walrus_common::types::Offset;
 
 /// Maximum number of keys per pass. The simulation has few keys, and should fill the map too.
 pub(super) const KEYS_MAX: usize = if cfg!(feature = "sim") { 12 } else { 2_400_000 };
-/// The map grows one shard at a time, because a table needs half as much again while it doubles.
-const SHARDS: usize = 44;
-/// A table of this size holds 57,344 keys, which is 12 standard deviations above its share of [`KEYS_MAX`].
-const SHARD_SLOTS: usize = 1 << 16;
+/// At most three quarters of the slots are used.
+const SLOTS_MAX: usize = KEYS_MAX / 3 * 4;
+/// The low bits of a slot hold the index of an entry, plus 1. The others repeat bits of its key, so that a search
+/// rarely has to load the entry of another key. A free slot is 0.
+const ENTRY_MASK: u32 = (1 << 22) - 1;
 
-// A slot also has a control byte, and each key has an entry in the sorted offsets.
-const _: () = assert!(SHARDS * SHARD_SLOTS * (size_of::<(Digest, u32)>() + 1) + KEYS_MAX * 4 <= 68 << 20);
+const _: () = assert!(KEYS_MAX <= ENTRY_MASK as usize && KEYS_MAX < SLOTS_MAX);
+// Each key is also in the sorted offsets.
+const _: () = assert!(KEYS_MAX * (size_of::<Entry>() + 4) + SLOTS_MAX * 4 <= 68 << 20);
 
-/// The hash of a key. Its words are small so that an entry of the map has no padding.
+/// The hash of a key. Its words are small so that an [`Entry`] has no padding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Digest([u32; 4]);
 
@@ -31,71 +34,58 @@ impl Digest {
         Digest([low as u32, (low >> 32) as u32, high as u32, (high >> 32) as u32])
     }
 
-    fn shard(self) -> usize {
-        ((u64::from(self.0[3]) * SHARDS as u64) >> 32) as usize
+    /// Returns the bits that its slot repeats.
+    fn tag(self) -> u32 {
+        self.0[1] & !ENTRY_MASK
     }
 }
 
-impl Hash for Digest {
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        state.write_u64(u64::from(self.0[0]) | u64::from(self.0[1]) << 32);
-    }
-}
-
-/// Passes a [`Digest`] on, which needs no further hashing.
-#[derive(Default)]
-struct Identity(u64);
-
-impl Hasher for Identity {
-    fn write(&mut self, _: &[u8]) {
-        unreachable!("a digest is written as one number");
-    }
-
-    fn write_u64(&mut self, number: u64) {
-        self.0 = number;
-    }
-
-    fn finish(&self) -> u64 {
-        self.0
-    }
+struct Entry {
+    key: Digest,
+    /// The newest offset, relative to [`KeyMap::base`].
+    newest: u32,
 }
 
 /// The map. Its memory follows the number of keys.
 pub(super) struct KeyMap {
-    /// Offsets are relative to `base`.
-    shards: Vec<HashMap<Digest, u32, BuildHasherDefault<Identity>>>,
+    entries: Vec<Entry>,
+    /// A hash table of the entries, with linear probing.
+    slots: Vec<u32>,
     /// The first offset that was inserted.
     base: Offset,
-    len: usize,
     keys_max: usize,
 }
 
 impl KeyMap {
     pub(super) fn new(keys_max: usize) -> Self {
-        assert!(keys_max > 0, "a pass must make progress");
-        KeyMap { shards: vec![HashMap::default(); SHARDS], base: Offset(0), len: 0, keys_max }
+        assert!((1..=KEYS_MAX).contains(&keys_max), "a pass must make progress, and a slot must stay free");
+        let mut slots = transient_vec(SLOTS_MAX);
+        slots.resize((SLOTS_MAX >> 10).max(4), 0);
+        KeyMap { entries: transient_vec(keys_max), slots, base: Offset(0), keys_max }
     }
 
     /// Returns the number of keys.
     pub(super) fn len(&self) -> usize {
-        self.len
+        self.entries.len()
     }
 
     /// Records a key at an offset above all earlier ones. Returns false if the map has no capacity for it.
     #[inline]
     pub(super) fn insert(&mut self, key: Digest, offset: Offset) -> bool {
-        if self.len == 0 {
+        if self.entries.is_empty() {
             self.base = offset;
         }
-        let Ok(relative) = u32::try_from(offset - self.base) else { return false };
-        let shard = &mut self.shards[key.shard()];
-        if let Some(newest) = shard.get_mut(&key) {
-            *newest = relative;
-        } else if self.len < self.keys_max {
-            shard.insert(key, relative);
-            self.len += 1;
-        } else {
-            return false;
+        let Ok(newest) = u32::try_from(offset - self.base) else { return false };
+        match self.find(key) {
+            Ok(entry) => self.entries[entry].newest = newest,
+            Err(_) if self.len() == self.keys_max => return false,
+            Err(slot) => {
+                self.entries.push(Entry { key, newest });
+                self.slots[slot] = key.tag() | self.len() as u32;
+                if 4 * self.len() > 3 * self.slots.len() {
+                    self.grow();
+                }
+            }
         }
         true
     }
@@ -103,15 +93,41 @@ impl KeyMap {
     /// Returns true if the key has a record after `offset`.
     #[inline]
     pub(super) fn supersedes(&self, key: Digest, offset: Offset) -> bool {
-        self.shards[key.shard()].get(&key).is_some_and(|newest| self.base + u64::from(*newest) > offset)
+        self.find(key).is_ok_and(|entry| self.base + u64::from(self.entries[entry].newest) > offset)
     }
 
     /// Returns the offsets of all keys.
     pub(super) fn newest_offsets(&self) -> NewestOffsets {
-        let mut sorted = Vec::with_capacity(self.len);
-        self.shards.iter().for_each(|shard| sorted.extend(shard.values()));
+        let mut sorted = transient_vec(self.len());
+        sorted.extend(self.entries.iter().map(|entry| entry.newest));
         sorted.sort_unstable();
         NewestOffsets { base: self.base, sorted }
+    }
+
+    /// Returns the index of the key's entry, or else that of the free slot in which it belongs.
+    #[inline]
+    fn find(&self, key: Digest) -> Result<usize, usize> {
+        let mut slot = ((u64::from(key.0[0]) * self.slots.len() as u64) >> 32) as usize;
+        loop {
+            let Some(entry) = ((self.slots[slot] & ENTRY_MASK) as usize).checked_sub(1) else { return Err(slot) };
+            if self.slots[slot] & !ENTRY_MASK == key.tag() && self.entries[entry].key == key {
+                return Ok(entry);
+            }
+            slot = if slot + 1 == self.slots.len() { 0 } else { slot + 1 };
+        }
+    }
+
+    /// Doubles the hash table, and fills it again from the entries.
+    #[cold]
+    fn grow(&mut self) {
+        let slots = 2 * self.slots.len();
+        assert!(slots <= SLOTS_MAX, "the table doubles up to exactly its maximum");
+        self.slots.clear();
+        self.slots.resize(slots, 0);
+        for (number, entry) in (1..).zip(&self.entries) {
+            let slot = self.find(entry.key).expect_err("each key has one entry");
+            self.slots[slot] = entry.key.tag() | number;
+        }
     }
 }
 

@@ -3,6 +3,8 @@
 #[cfg(feature = "cli")]
 mod cli;
 mod faults;
+#[cfg(target_os = "linux")]
+mod memory;
 mod policy;
 mod readers;
 

@@ -1,5 +1,8 @@
 //! Control of the global memory allocator.
 
+/// glibc maps a block of this size by itself, and unmaps it when it is freed.
+const TRANSIENT_BYTES_MIN: usize = 33 << 20;
+
 /// Returns the allocator's free pages to the operating system. This slows down later allocations, so call it rarely.
 pub fn release_free_pages() {
     #[cfg(all(target_os = "linux", target_env = "gnu", not(feature = "sim")))]
@@ -15,5 +18,10 @@ pub fn release_free_pages() {
 /// After freeing a block of up to 32 MiB, glibc keeps twice as much in each thread's arena. Large buffers
 /// that different threads use now and then would add up there, so this one is larger than that.
 pub fn transient_buffer(bytes: usize) -> Vec<u8> {
-    vec![0; bytes.max(33 << 20)]
+    vec![0; bytes.max(TRANSIENT_BYTES_MIN)]
+}
+
+/// Like [`transient_buffer`], but returns an empty vector with space for at least `capacity` elements.
+pub fn transient_vec<T>(capacity: usize) -> Vec<T> {
+    Vec::with_capacity(capacity.max(TRANSIENT_BYTES_MIN / size_of::<T>()))
 }
