@@ -22,6 +22,7 @@ use crate::access::{Operation, Session, audit, topic_of};
 use crate::config::Config;
 use crate::error::{BrokerError, ErrorKind};
 use crate::groups::kafka;
+use crate::log::corruption::find_unreadable;
 use crate::log::lifecycle::producer_replay;
 use crate::log::rpc::call;
 use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
@@ -278,13 +279,17 @@ pub(super) async fn wait_until_in_effect(broker: &Arc<Broker>, topic: Option<&st
 pub async fn delete_records(broker: &Broker, name: &str, upto: Option<Offset>) -> Result<Offset, BrokerError> {
     reject_internal(name)?;
     let partition = broker.log.partition(name).await?;
-    let config = partition.config();
-    if config.ignores_retention && config.compaction(broker.log.metadata.level()).is_some() {
-        let text = "a compacted topic keeps the last record of each key; add `delete` to its cleanup.policy first";
-        return Err(BrokerError::new(ErrorKind::PolicyViolation, text));
-    }
     let (first, high_watermark) = broker.offsets(&partition).ok_or_else(BrokerError::no_leader)?;
     let upto = upto.unwrap_or_else(|| partition.chain().end_of_records(high_watermark));
+    let config = partition.config();
+    if config.ignores_retention && config.compaction(broker.log.metadata.level()).is_some() {
+        // Kafka always refuses. But an unreadable record stops consumers and compaction until it is deleted.
+        let Some(offset) = find_unreadable(&broker.log, &partition, first..upto.min(high_watermark)).await else {
+            let text = "a compacted topic keeps the last record of each key; add `delete` to its cleanup.policy first";
+            return Err(BrokerError::new(ErrorKind::PolicyViolation, text));
+        };
+        tracing::warn!(partition = name, %offset, "allowing a trim of a compacted topic; no replica can read a record");
+    }
     if upto > high_watermark {
         return Err(BrokerError::out_of_range(first, high_watermark));
     }

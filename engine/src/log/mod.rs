@@ -13,6 +13,7 @@ pub mod backlog;
 pub mod balance;
 pub mod compaction;
 pub mod connections;
+pub mod corruption;
 #[cfg(test)]
 mod golden;
 pub mod in_sync;

@@ -106,6 +106,9 @@ pub async fn read_elsewhere(
         let index = limits.offset.since(entry.base_offset);
         log.replicas.record_corruption(uid, index);
     }
+    if read.is_none() {
+        partition.record_failed_read(limits.offset);
+    }
     read.ok_or(ReadError::Rejected(rejection))
 }
 

@@ -26,6 +26,7 @@ const ENGINE: &[&str] = &[
     "log/lifecycle",
     "log/stable",
     "log/time_search",
+    "log/corruption",
     "log/read",
     "log/in_sync",
     "log/rpc",

@@ -211,6 +211,8 @@ pub struct Partition {
     transactions: OnceLock<Box<TransactionState>>,
     /// True while a pass on this node has claimed the partition, or is about to.
     pub is_compacting: AtomicBool,
+    /// The offset at which a read last got no record from any replica.
+    last_failed_read: Mutex<Option<Offset>>,
     /// The records that this node has appended as the leader.
     pub produced: Traffic,
     /// The records that this node has delivered to consumers.
@@ -241,6 +243,7 @@ impl Partition {
             loading_producers: AsyncMutex::default(),
             transactions: OnceLock::new(),
             is_compacting: AtomicBool::new(false),
+            last_failed_read: Mutex::default(),
             produced: Traffic::default(),
             consumed: Traffic::default(),
             chain: RwLock::new(Chain {
@@ -404,6 +407,16 @@ impl Partition {
     /// takes this first, and starts over if [`Partition::has_swapped_since`] is true at its end.
     pub fn swaps(&self) -> u64 {
         self.chain().swaps
+    }
+
+    /// Records that no replica has returned the record at `offset`.
+    pub fn record_failed_read(&self, offset: Offset) {
+        *self.last_failed_read.lock() = Some(offset);
+    }
+
+    /// Returns the last offset that [`Partition::record_failed_read`] was given. It may be readable by now.
+    pub fn last_failed_read(&self) -> Option<Offset> {
+        *self.last_failed_read.lock()
     }
 
     /// Returns true unless the chain has the files that it had, on any node, when [`Partition::swaps`] was `swaps`.

@@ -1,5 +1,7 @@
 //! What the cleanup policy and its settings keep, remove and reject.
 
+use std::fs;
+
 use kafka_protocol::messages::DeleteRecordsRequest;
 use kafka_protocol::messages::delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic};
 use kafka_protocol::records::Compression;
@@ -11,6 +13,7 @@ use walrus_testkit::text::{RawClient, append_body};
 
 use super::{compact, offsets, produce, rows_from, set, start, wait_for_offsets, write};
 use crate::kafka::client::Client;
+use crate::support::TestBroker;
 
 fn delete_records(client: &mut Client, offset: i64) -> i16 {
     let partition = DeleteRecordsPartition::default().with_offset(offset);
@@ -51,6 +54,58 @@ fn a_tombstone_stays_for_its_retention_and_then_leaves_an_idle_partition() {
     wait_for_offsets(&mut client, &[1, 2, 4]);
     set(&mut client, "delete.retention.ms", "300");
     wait_for_offsets(&mut client, &[1, 4]);
+}
+
+#[test]
+fn a_trim_is_accepted_if_it_removes_a_corrupt_record_that_has_no_other_replica() {
+    let (mut broker, mut client) = start(2);
+    set(&mut client, "cleanup.policy", "compact");
+    set(&mut client, "min.compaction.lag.ms", "3600000");
+    for record in ["a=intact", "b=intact", "c=damaged", "d=intact"] {
+        write(&mut client, &[record]);
+    }
+    corrupt(&mut broker, b"damaged");
+    client = Client::connect(&broker);
+    write(&mut client, &["a=2", "b=2", "c=2", "d=2"]);
+    assert_eq!(delete_records(&mut client, 2), 44, "the records below that offset are intact");
+    assert_eq!(delete_records(&mut client, 4), 0);
+    assert_eq!(delete_records(&mut client, 5), 44, "the corrupt record is gone");
+    write(&mut client, &["a=3"]);
+    set(&mut client, "min.compaction.lag.ms", "0");
+    compact(&mut client);
+    eventually("compaction goes on", || rows_from(&mut client, 4).iter().map(|row| row.0).eq(5..9));
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_trim_finds_corruption_deep_in_a_partition_once_a_read_has_failed_there() {
+    let (mut broker, mut client) = start(10);
+    set(&mut client, "min.compaction.lag.ms", "3600000");
+    set(&mut client, "cleanup.policy", "compact");
+    let large = format!("large={}", "x".repeat(1 << 20));
+    (0..70).for_each(|_| write(&mut client, &[&large]));
+    write(&mut client, &["k=damaged"]);
+    (0..10).for_each(|_| write(&mut client, &["k=intact"]));
+    corrupt(&mut broker, b"damaged");
+    client = Client::connect(&broker);
+    write(&mut client, &["k=new"]);
+    assert_eq!(delete_records(&mut client, 81), 44, "the search is limited");
+    eventually("a consumer gets KAFKA_STORAGE_ERROR", || client.fetch("t", 70, 0).error_code == 56);
+    assert_eq!([70, 81].map(|offset| delete_records(&mut client, offset)), [44, 0]);
+}
+
+/// Restarts the broker with a flipped bit where its segments hold `value`.
+fn corrupt(broker: &mut TestBroker, value: &[u8]) {
+    broker.stop();
+    for entry in fs::read_dir(broker.dir.path().join("segments")).expect("is listed") {
+        let path = entry.expect("is listed").path();
+        let Ok(mut bytes) = fs::read(&path) else { continue };
+        if let Some(at) = bytes[..bytes.len().min(64 << 10)].windows(value.len()).position(|window| window == value) {
+            bytes[at] ^= 1;
+            fs::write(&path, bytes).expect("is written");
+        }
+    }
+    broker.restart();
 }
 
 #[test]

@@ -1,0 +1,64 @@
+//! Finds records that no replica can read, which an operator may delete even from a compacted topic.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use walrus_common::types::Offset;
+use walrus_metadata::state::segment_spec::segment_spec;
+
+use super::Log;
+use super::partition::Partition;
+use super::partition::reader::Limits;
+use super::read::read_anywhere;
+use super::rpc::call;
+use super::rpc::messages::{ReplicaRequest, ReplicaResponse};
+
+/// Maximum number of bytes that one search reads. A request that names many large partitions must not time out.
+const SEARCH_BYTES_MAX: usize = 64 << 20;
+const READ_BYTES: usize = 1 << 20;
+
+/// Returns the offset of a record in `offsets` that no replica can read. Looks where a read has last failed on this
+/// node, and at the first [`SEARCH_BYTES_MAX`].
+pub async fn find_unreadable(log: &Arc<Log>, partition: &Arc<Partition>, offsets: Range<Offset>) -> Option<Offset> {
+    if let Some(offset) = partition.last_failed_read().filter(|offset| offsets.contains(offset))
+        && is_unreadable(log, partition, offset).await
+    {
+        return Some(offset);
+    }
+    let mut offset = offsets.start;
+    let mut searched_bytes = 0;
+    while offset < offsets.end && searched_bytes < SEARCH_BYTES_MAX {
+        let limits = Limits::batches(offset, offsets.end - offset, READ_BYTES);
+        let Ok(read) = read_anywhere(log, partition, limits).await else {
+            return is_unreadable(log, partition, offset).await.then_some(offset);
+        };
+        if read.count == 0 {
+            break;
+        }
+        searched_bytes += read.bytes();
+        offset = read.next_offset;
+    }
+    None
+}
+
+/// Returns true if a replica fails to read the record at `offset`, and all others fail too or lack it. A failed read
+/// alone does not show that: the node with an intact replica may be restarting.
+async fn is_unreadable(log: &Arc<Log>, partition: &Partition, offset: Offset) -> bool {
+    let locate = || {
+        partition.chain().locate(offset).map(|(entry, offset)| (entry.uid(partition.id), offset - entry.base_offset))
+    };
+    let Some((uid, from)) = locate() else { return false };
+    let Some(info) = log.metadata.view(|state| state.segment(uid).cloned()) else { return false };
+    let spec = segment_spec(partition.id, &partition.config(), &info).into();
+    let mut has_failed = false;
+    for replica in &info.replicas {
+        match call(log, replica.node_id, ReplicaRequest::Read { spec, from, max_bytes: 1 }, &Bytes::new()).await {
+            Ok((ReplicaResponse::Failed { .. }, _)) => has_failed = true,
+            Ok((ReplicaResponse::Batches { end_index, .. }, _)) if end_index <= from => {}
+            _ => return false,
+        }
+    }
+    // The replicas also fail if they have deleted the file, because compaction has replaced it or it has moved.
+    has_failed && log.catch_up().await.is_ok() && log.metadata.view(|state| state.segment(uid) == Some(&info))
+}
