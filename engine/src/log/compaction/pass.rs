@@ -185,7 +185,7 @@ impl Pass<'_> {
             let mut rest = batches.as_slice();
             while !rest.is_empty() {
                 let add = |batch: (&Header, &[u8]), permit: &mut _| {
-                    rewriter.add(batch, &aborted, permit).map(|()| rewriter.out.len() < STEP_BYTES)
+                    Ok(rewriter.out.len() < STEP_BYTES && rewriter.add(batch, &aborted, permit)?)
                 };
                 feed(self.decoders(), &mut rest, add).await?;
                 if rewriter.out.len() >= STEP_BYTES {
@@ -242,8 +242,9 @@ fn batches_in(read: &Read, offsets: Range<Offset>) -> Vec<(Header, &[u8])> {
     read.buffers().flat_map(|chunk| kafka::batches(chunk)).filter(|(header, _)| overlaps(offsets_of(header))).collect()
 }
 
-/// Passes batches to `add` and removes them from the front of `batches`, until none is left or `add` returns false.
-/// Repeats a batch for which `add` needs a larger decoder. Releases the decoder on return, because producers need it.
+/// Passes batches to `add` and removes them from the front of `batches`, until none is left or `add` returns false,
+/// which leaves that batch for later. Repeats a batch for which `add` needs a larger decoder. Releases the decoder on
+/// return, because producers need it.
 pub(super) async fn feed(
     decoders: &Decoders,
     batches: &mut &[(Header, &[u8])],
@@ -253,11 +254,10 @@ pub(super) async fn feed(
     loop {
         let fed = exec::block_in_place(|| {
             while let [(header, batch), rest @ ..] = *batches {
-                let wants_more = add((header, batch), &mut permit)?;
-                *batches = rest;
-                if !wants_more {
+                if !add((header, batch), &mut permit)? {
                     break;
                 }
+                *batches = rest;
             }
             io::Result::Ok(())
         });

@@ -63,31 +63,36 @@ impl Rewriter {
         needed.into_iter().flatten().fold(range.end, Offset::min)
     }
 
-    /// Encodes what remains of the next batch. If that fails and the permit needs an upgrade, it may be repeated.
+    /// Encodes what remains of the next batch. Returns false if it has split the batch and encoded only one part; the
+    /// caller then adds the batch again. It may also do so after a failure if the permit needs an upgrade.
     pub(super) fn add(
         &mut self,
         (header, batch): (&Header, &[u8]),
         aborted: &AbortedSet,
         permit: &mut DecoderPermit,
-    ) -> io::Result<()> {
+    ) -> io::Result<bool> {
         let offsets = offsets_of(header);
         let is_listed = header.stamp.is_some() && self.listed.binary_search(&offsets.start).is_ok();
         let producer = if is_listed { ProducerFields::Keep } else { ProducerFields::Clear };
         let kept = if aborted.has_committed_records(header) { self.select(header, batch, permit)? } else { 0 };
         if kept == 0 && (!is_listed || injected_bugs::is_on(Bug::ProducerHeaderRemoved)) {
-            return Ok(());
+            return Ok(true);
         }
-        self.fill_to(offsets.start);
-        if kept == 0 {
+        self.fill_to(offsets.start.max(self.next));
+        self.next = if kept == 0 {
             put_emptied(header, batch, &mut self.out);
+            offsets.end
         } else if kept == header.visible_count() {
             put_whole(header, batch, producer, &mut self.out);
+            offsets.end
         } else {
+            let from = (self.next - offsets.start) as u32;
             let keep = |delta| self.kept.contains(delta);
-            self.thinner.put_thinned((header, batch), producer, keep, permit.decoder(), &mut self.out)?;
-        }
-        self.next = offsets.end;
-        Ok(())
+            let end =
+                self.thinner.put_thinned((header, batch), from, producer, keep, permit.decoder(), &mut self.out)?;
+            offsets.start + u64::from(end)
+        };
+        Ok(self.next == offsets.end)
     }
 
     /// Covers the offsets from the last batch up to `end` with empty batches.

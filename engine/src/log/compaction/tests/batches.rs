@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use kafka_protocol::records::{
     Compression, Record, RecordBatchDecoder, RecordBatchEncoder, RecordEncodeOptions, TimestampType,
 };
@@ -49,6 +49,15 @@ pub fn encode(records: &[Record], codec: u8) -> Vec<u8> {
     batch
 }
 
+/// Encodes the records as one batch whose codec has this id, and compresses them with `compress`.
+pub fn encode_with(records: &[Record], codec: u8, compress: impl FnOnce(&[u8]) -> Vec<u8>) -> Vec<u8> {
+    let plain = encode(records, 0);
+    let mut batch = [&plain[..HEADER_BYTES], &compress(&plain[HEADER_BYTES..])].concat();
+    batch[22] |= codec;
+    seal(&mut batch);
+    batch
+}
+
 /// Sets the length and the checksum of a batch.
 pub fn seal(batch: &mut [u8]) {
     let (length, crc) = (batch.len() as u32 - 12, crc_fast::crc32_iscsi(&batch[21..]));
@@ -62,12 +71,23 @@ pub fn decode(batch: &[u8]) -> Vec<Record> {
         let mut plain = Vec::new();
         match compression {
             Compression::Lz4 => lz4_flex::frame::FrameDecoder::new(&input[..]).read_to_end(&mut plain)?,
-            _ => ruzstd::decoding::StreamingDecoder::new(&input[..])?.read_to_end(&mut plain)?,
+            Compression::Snappy if !input.starts_with(b"\x82SNAPPY") => {
+                return Ok(snap::raw::Decoder::new().decompress_vec(input)?.into());
+            }
+            Compression::Snappy => {
+                let mut blocks = input.split_off(16);
+                while !blocks.is_empty() {
+                    let length = blocks.get_u32() as usize;
+                    plain.extend(snap::raw::Decoder::new().decompress_vec(&blocks.split_to(length))?);
+                }
+                plain.len()
+            }
+            _ => zstd::Decoder::new(&input[..])?.read_to_end(&mut plain)?,
         };
         Ok(Bytes::from(plain))
     };
-    // The library is built without these two codecs.
-    let decompress = (batch[22] & 7 >= 3).then_some(decompress);
+    // The library is built without lz4 and zstd.
+    let decompress = (batch[22] & 7 >= 2).then_some(decompress);
     RecordBatchDecoder::decode_with_custom_compression(&mut Bytes::copy_from_slice(batch), decompress)
         .expect("the batch is valid")
         .records

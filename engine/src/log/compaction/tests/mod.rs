@@ -3,3 +3,4 @@
 mod batches;
 mod planning;
 mod records;
+mod sizes;

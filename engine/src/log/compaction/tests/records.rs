@@ -21,16 +21,16 @@ use crate::memory::decompression::Decoders;
 
 /// The inputs of a pass, apart from the batches.
 #[derive(Clone)]
-struct Rules {
+pub(super) struct Rules {
     dirty: Range<Offset>,
     expired_end: Offset,
     keys_max: usize,
     aborted: Vec<Aborted>,
-    listed: Vec<Offset>,
+    pub(super) listed: Vec<Offset>,
 }
 
 impl Rules {
-    fn first_pass(end: u64) -> Self {
+    pub(super) fn first_pass(end: u64) -> Self {
         let dirty = Offset(0)..Offset(end);
         Rules { dirty, expired_end: Offset(0), keys_max: KEYS_MAX, aborted: Vec::new(), listed: Vec::new() }
     }
@@ -38,7 +38,7 @@ impl Rules {
 
 /// Runs a pass, and returns the output and the end of the mapped records.
 #[tokio::main(flavor = "current_thread")]
-async fn compact(log: &[u8], rules: Rules) -> (Vec<u8>, Offset) {
+pub(super) async fn compact(log: &[u8], rules: Rules) -> (Vec<u8>, Offset) {
     let (decoders, aborted) = (Decoders::default(), AbortedSet::new(&rules.aborted));
     let batches: Vec<_> = kafka::batches(log).collect();
     let mut mapper = Mapper::new(rules.dirty.clone(), rules.keys_max, 7);
@@ -51,20 +51,23 @@ async fn compact(log: &[u8], rules: Rules) -> (Vec<u8>, Offset) {
     for one in batches.chunks(1) {
         let offsets = offsets_of(&one[0].0);
         if rewriter.first_needed(offsets.start) < offsets.end {
-            let add = |batch: (&Header, &[u8]), permit: &mut _| rewriter.add(batch, &aborted, permit).map(|()| true);
-            feed(&decoders, &mut &*one, add).await.expect("the batch is rewritten");
+            let mut rest = one;
+            while !rest.is_empty() {
+                let add = |batch: (&Header, &[u8]), permit: &mut _| rewriter.add(batch, &aborted, permit);
+                feed(&decoders, &mut rest, add).await.expect("the batch is rewritten");
+            }
         }
     }
     rewriter.fill_to(rules.dirty.end);
     (rewriter.out, end)
 }
 
-fn records_of(log: &[u8]) -> Vec<Record> {
+pub(super) fn records_of(log: &[u8]) -> Vec<Record> {
     kafka::batches(log).flat_map(|(_, batch)| decode(batch)).collect()
 }
 
 /// Removes what a consumer does not see.
-fn contents(records: &[Record]) -> Vec<Record> {
+pub(super) fn contents(records: &[Record]) -> Vec<Record> {
     let plain = |record: &Record| Record {
         transactional: false,
         producer_id: -1,

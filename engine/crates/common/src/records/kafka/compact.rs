@@ -1,23 +1,23 @@
 //! Reads the keys of a batch and removes records from it, for compaction.
 //!
-//! Records are streamed, so memory does not depend on their size. A rewritten batch spans the same offsets as before,
-//! and its remaining records keep their offsets, timestamps, keys, values and headers.
+//! Records are streamed, so memory does not depend on their size. What replaces a batch spans the same offsets, and
+//! the remaining records keep their offsets, timestamps, keys, values and headers.
 
 use std::hash::Hasher;
 use std::io::{self, BufRead, Read};
 
 use bytes::BufMut;
 
-use super::compression::{Encoder, ZSTD};
+use super::compression::{BLOCK_BYTES, Block, Effort, Encoder};
 use super::read::{for_each_chunk, read_byte, read_length, read_varint, read_varlong, skip};
 use super::write::{NO_PRODUCER, end_batch, put_varint, varint_bytes};
-use super::{APPEND_TIME, CODEC_MASK, COUNT_MAX, Decoder, HEADER_BYTES, Header, TRANSACTIONAL};
+use super::{APPEND_TIME, CODEC_MASK, COUNT_MAX, Decoder, HEADER_BYTES, Header, SEQUENCE_END, TRANSACTIONAL};
 use crate::types::Offset;
 
-/// Maximum number of bytes by which a batch may grow, because its producer compressed it better than the broker does.
-pub const GROWTH_BYTES_MAX: usize = 8 << 20;
-/// Number of bytes that are handed to a codec at a time.
-const CHUNK_BYTES: usize = 64 << 10;
+/// Number of bytes at which a block is full. The fields before a record's key may exceed it, by 21 bytes at most.
+const FILL_BYTES: usize = BLOCK_BYTES - 32;
+/// Maximum size of a thinned batch, which must fit into a message between nodes. Only a single record can reach it.
+const THINNED_BYTES_MAX: usize = 192 << 20;
 
 /// What compaction needs to know about a record.
 #[derive(Debug)]
@@ -117,65 +117,92 @@ pub fn put_emptied(header: &Header, batch: &[u8], out: &mut Vec<u8>) {
 #[derive(Default)]
 pub struct Thinner {
     encoder: Encoder,
-    chunk: Vec<u8>,
+    block: Vec<u8>,
 }
 
 impl Thinner {
-    /// Appends a batch to `out` that has the same codec and only the records whose offset deltas pass `keep`. There
-    /// must be at least one, and [`for_each_key`] must have accepted the batch.
+    /// Appends a batch to `out` that starts at the offset delta `from`, has the same codec, and has only the records
+    /// whose deltas pass `keep`. There must be at least one, and [`for_each_key`] must have accepted the batch.
     ///
-    /// Fails and leaves `out` unchanged if the batch exceeds the decoder's limits, or would grow by more than
-    /// [`GROWTH_BYTES_MAX`].
+    /// Returns the delta at which the new batch ends. That is the span of the old one, unless its producer compressed
+    /// it so much better that it had to be split. The caller then continues from that delta.
+    ///
+    /// Fails and leaves `out` unchanged if the batch exceeds the decoder's limits, or a record exceeds 192 MiB.
     pub fn put_thinned(
         &mut self,
         (header, batch): (&Header, &[u8]),
+        from: u32,
         producer: ProducerFields,
-        keep: impl FnMut(u32) -> bool,
+        keep: impl Fn(u32) -> bool,
         decoder: &mut Decoder,
         out: &mut Vec<u8>,
-    ) -> io::Result<()> {
+    ) -> io::Result<u32> {
         let start = out.len();
         out.put_slice(&batch[..HEADER_BYTES]);
-        let Totals { count, first_time_delta, max_ms } =
-            self.put_records(header, batch, keep, decoder, out).inspect_err(|_| out.truncate(start))?;
+        let Totals { count, first_time_delta, max_ms, end } =
+            self.put_records(header, batch, from, keep, decoder, out).inspect_err(|_| out.truncate(start))?;
         assert!(count > 0, "a thinned batch keeps a record");
         let times = if header.attributes & APPEND_TIME == 0 {
             (header.times.base_ms.wrapping_add(first_time_delta), max_ms)
         } else {
             (header.times.base_ms, header.times.max_ms)
         };
-        set_records(&mut out[start..], count, times);
-        finish(header, header.attributes & (CODEC_MASK | APPEND_TIME), producer, &mut out[start..]);
-        Ok(())
+        let thinned = &mut out[start..];
+        set_records(thinned, count, times);
+        let last_delta = end - from - 1;
+        thinned[23..27].copy_from_slice(&last_delta.to_be_bytes());
+        // The producer state lists a batch by its first offset, so only the first part of a split one keeps its
+        // producer. That part must end at the batch's last sequence number, or a new leader would reject the next one.
+        if let Some(stamp) = header.stamp {
+            let first = (i64::from(stamp.last) - i64::from(last_delta)).rem_euclid(SEQUENCE_END) as i32;
+            thinned[53..57].copy_from_slice(&first.to_be_bytes());
+        }
+        let producer = if from == 0 { producer } else { ProducerFields::Clear };
+        let part = Header { base_offset: header.base_offset + i64::from(from), ..*header };
+        finish(&part, header.attributes & (CODEC_MASK | APPEND_TIME), producer, thinned);
+        Ok(end)
     }
 
+    /// Compresses with the lowest effort at which the batch does not grow, or else with the highest.
     fn put_records(
         &mut self,
         header: &Header,
         batch: &[u8],
-        keep: impl FnMut(u32) -> bool,
+        from: u32,
+        keep: impl Fn(u32) -> bool,
         decoder: &mut Decoder,
         out: &mut Vec<u8>,
     ) -> io::Result<Totals> {
         decoder.clear_failure();
-        let (codec, records, start) = (header.attributes & CODEC_MASK, &batch[HEADER_BYTES..], out.len());
+        let codec = header.attributes & CODEC_MASK;
+        let records = &batch[HEADER_BYTES..];
         if codec == 0 {
-            let mut filter = Filter::new(header, records, keep);
+            let mut filter = Filter::new(header, records, from, keep);
             filter.fill(out, usize::MAX)?;
             return Ok(filter.totals);
         }
-        self.chunk.clear();
-        let filter = Filter::new(header, decoder.open(codec, records, usize::MAX), keep);
-        let mut input = Chunks { filter, chunk: &mut self.chunk, consumed: 0 };
-        self.encoder.compress(codec, &mut input, out, start + records.len() + GROWTH_BYTES_MAX)?;
-        let totals = input.filter.totals;
-        drop(input);
-        if codec == ZSTD {
-            // The library's encoder is much younger than its decoder, and the original is about to be deleted. The
-            // frame has a checksum of its content.
-            io::copy(&mut decoder.open(codec, &out[start..], usize::MAX), &mut io::sink())?;
+        let start = out.len();
+        for &effort in Effort::of(codec) {
+            out.truncate(start);
+            let bytes_max = if effort == Effort::Highest { THINNED_BYTES_MAX } else { records.len() };
+            let mut filter = Filter::new(header, decoder.open(codec, records, usize::MAX), from, &keep);
+            for index in 0u32.. {
+                self.block.clear();
+                filter.fill(&mut self.block, FILL_BYTES)?;
+                let block = Block { bytes: &self.block, is_first: index == 0, is_last: filter.is_at_end() };
+                self.encoder.put(codec, effort, block, out)?;
+                let bytes = out.len() - start;
+                if bytes > bytes_max {
+                    break;
+                }
+                if block.is_last {
+                    return Ok(filter.totals);
+                }
+                // Readers limit their memory by the largest batch that a producer may send.
+                filter.is_full = bytes > records.len() + BLOCK_BYTES;
+            }
         }
-        Ok(totals)
+        Err(io::Error::new(io::ErrorKind::FileTooLarge, "a record is too large when it is compressed again"))
     }
 }
 
@@ -200,13 +227,19 @@ struct Totals {
     count: i32,
     first_time_delta: i64,
     max_ms: i64,
+    /// The offset delta at which it has stopped, or the span of the batch.
+    end: u32,
 }
 
 /// Copies some of the records of a batch. Their time deltas become relative to the first of them, because the header's
 /// base timestamp is that of the first record.
 struct Filter<R, F> {
     input: R,
+    /// The first offset delta to consider, which becomes 0.
+    from: u32,
     keep: F,
+    /// If set, the filter stops before the next record that it would pass.
+    is_full: bool,
     base_ms: i64,
     records_left: i32,
     /// The part of the current record that remains to be copied.
@@ -214,10 +247,22 @@ struct Filter<R, F> {
     totals: Totals,
 }
 
-impl<R: BufRead, F: FnMut(u32) -> bool> Filter<R, F> {
-    fn new(header: &Header, input: R, keep: F) -> Self {
-        let totals = Totals { count: 0, first_time_delta: 0, max_ms: i64::MIN };
-        Filter { input, keep, base_ms: header.times.base_ms, records_left: header.count, bytes_left: 0, totals }
+impl<R: BufRead, F: Fn(u32) -> bool> Filter<R, F> {
+    fn new(header: &Header, input: R, from: u32, keep: F) -> Self {
+        Filter {
+            input,
+            from,
+            keep,
+            is_full: false,
+            base_ms: header.times.base_ms,
+            records_left: header.count,
+            bytes_left: 0,
+            totals: Totals { count: 0, first_time_delta: 0, max_ms: i64::MIN, end: header.span() as u32 },
+        }
+    }
+
+    fn is_at_end(&self) -> bool {
+        self.records_left == 0 && self.bytes_left == 0
     }
 
     /// Appends to `out` until it has about `out_bytes`, or the records end.
@@ -244,9 +289,15 @@ impl<R: BufRead, F: FnMut(u32) -> bool> Filter<R, F> {
         let record = &mut (&mut self.input).take(length);
         let (attributes, time_delta, delta) = (read_byte(record)?, read_varlong(record)?, read_varint(record)?);
         let rest = record.limit();
-        if !(self.keep)(delta as u32) {
+        if delta < i64::from(self.from) || !(self.keep)(delta as u32) {
             return skip(&mut self.input, rest);
         }
+        if self.is_full {
+            self.totals.end = delta as u32;
+            self.records_left = 0;
+            return Ok(());
+        }
+        let delta = delta - i64::from(self.from);
         let totals = &mut self.totals;
         if totals.count == 0 {
             totals.first_time_delta = time_delta;
@@ -260,35 +311,5 @@ impl<R: BufRead, F: FnMut(u32) -> bool> Filter<R, F> {
         put_varint(out, delta);
         self.bytes_left = rest;
         Ok(())
-    }
-}
-
-/// The output of a [`Filter`] as a stream.
-struct Chunks<'a, R, F> {
-    filter: Filter<R, F>,
-    chunk: &'a mut Vec<u8>,
-    consumed: usize,
-}
-
-impl<R: BufRead, F: FnMut(u32) -> bool> BufRead for Chunks<'_, R, F> {
-    fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        if self.consumed == self.chunk.len() {
-            self.chunk.clear();
-            self.consumed = 0;
-            self.filter.fill(self.chunk, CHUNK_BYTES)?;
-        }
-        Ok(&self.chunk[self.consumed..])
-    }
-
-    fn consume(&mut self, bytes: usize) {
-        self.consumed += bytes;
-    }
-}
-
-impl<R: BufRead, F: FnMut(u32) -> bool> Read for Chunks<'_, R, F> {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let bytes = self.fill_buf()?.read(out)?;
-        self.consume(bytes);
-        Ok(bytes)
     }
 }

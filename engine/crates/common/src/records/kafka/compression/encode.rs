@@ -1,152 +1,358 @@
-//! Streaming compression, for the batches that compaction has removed records from.
+//! Compresses the batches that compaction has removed records from, one block at a time.
 //!
-//! Each codec is written in the form that Kafka's Java producer uses, which every consumer therefore reads: one gzip
-//! member, framed snappy, one lz4 frame of independent 64 KiB blocks, or one zstd frame.
+//! Each codec is written in a form that common producers use, and that every consumer therefore reads: one gzip member,
+//! one lz4 frame of independent blocks, one zstd frame, or snappy, which is framed only if it has several blocks.
 
-use std::io::{self, BufRead, Read, Write};
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::io;
 
 use bytes::BufMut;
-use lz4_flex::frame::{BlockSize, FrameEncoder, FrameInfo};
-use ruzstd::encoding::CompressionLevel;
+use twox_hash::XxHash32;
 use zlib_rs::{Deflate, DeflateFlush, Status};
+use zstd::zstd_safe::zstd_sys::ZSTD_EndDirective;
+use zstd::zstd_safe::{self, CCtx, CParameter, InBuffer, OutBuffer, ResetDirective};
 
-use super::{CHUNK_BYTES, FRAMED_SNAPPY, GZIP, GZIP_WINDOW_BITS, LZ4, SNAPPY, ZSTD};
+use super::matcher::{LENGTH_MIN, Match, Matcher};
+use super::{CHUNK_BYTES, FRAMED_SNAPPY, GZIP, GZIP_WINDOW_BITS, LZ4, SNAPPY, ZSTD, lz4};
 
-/// Lower than the usual 6, because compaction may compress the same records many times.
-const GZIP_LEVEL: i32 = 3;
-/// The block size of Java's snappy stream.
-const SNAPPY_BLOCK_BYTES: usize = 32 << 10;
+/// Maximum size of a [`Block`], which is also that of an lz4 block.
+pub const BLOCK_BYTES: usize = 4 << 20;
+
+/// How hard the encoder tries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Effort {
+    /// Like a producer with default settings.
+    Default,
+    /// Several times slower. Only zstd has this step, because its highest effort is slower by far.
+    High,
+    /// Like a producer at the codec's highest levels.
+    Highest,
+}
+
+impl Effort {
+    /// Returns the efforts of a codec, in ascending order.
+    pub fn of(codec: i16) -> &'static [Effort] {
+        if codec == ZSTD {
+            &[Effort::Default, Effort::High, Effort::Highest]
+        } else {
+            &[Effort::Default, Effort::Highest]
+        }
+    }
+}
+
+/// A part of the records of a batch. Only the last one may be empty.
+#[derive(Clone, Copy)]
+pub struct Block<'a> {
+    pub bytes: &'a [u8],
+    pub is_first: bool,
+    pub is_last: bool,
+}
+
+impl Block<'_> {
+    fn is_whole_batch(self) -> bool {
+        self.is_first && self.is_last
+    }
+}
 
 /// Buffers and codec state that are reused from one batch to the next. It allocates on first use.
 #[derive(Default)]
 pub struct Encoder {
-    gzip: Option<Deflate>,
+    /// For the default effort, and for the highest.
+    gzip: [Option<Deflate>; 2],
     snappy: Option<snap::raw::Encoder>,
+    zstd: Option<CCtx<'static>>,
+    matcher: Option<Matcher>,
     buffer: Vec<u8>,
 }
 
 impl Encoder {
-    /// Compresses `input` and appends it to `out`. Fails with [`io::ErrorKind::FileTooLarge`] before `out` exceeds
-    /// `out_bytes_max`.
-    pub(in super::super) fn compress(
-        &mut self,
-        codec: i16,
-        input: &mut impl BufRead,
-        out: &mut Vec<u8>,
-        out_bytes_max: usize,
-    ) -> io::Result<()> {
-        let out = Bounded { out, bytes_max: out_bytes_max };
+    /// Compresses a block and appends it to `out`. All blocks of a batch need the same codec and effort. A first block
+    /// abandons the batch before it.
+    pub fn put(&mut self, codec: i16, effort: Effort, block: Block<'_>, out: &mut Vec<u8>) -> io::Result<()> {
+        assert!(block.bytes.len() <= BLOCK_BYTES, "a block has {} bytes", block.bytes.len());
         self.buffer.resize(CHUNK_BYTES, 0);
         match codec {
-            GZIP => self.gzip(input, out),
-            SNAPPY => self.snappy(input, out),
-            LZ4 => lz4(input, out),
-            ZSTD => zstd(input, out),
+            GZIP => self.gzip(effort, block, out),
+            SNAPPY => self.snappy(effort, block, out),
+            LZ4 => self.lz4(effort, block, out),
+            ZSTD => self.zstd(effort, block, out),
             _ => Err(io::ErrorKind::Unsupported.into()),
         }
     }
 
-    fn gzip(&mut self, input: &mut impl BufRead, mut out: Bounded<'_>) -> io::Result<()> {
-        let deflate = self.gzip.get_or_insert_with(|| Deflate::new(GZIP_LEVEL, true, GZIP_WINDOW_BITS));
-        deflate.reset();
+    fn gzip(&mut self, effort: Effort, block: Block<'_>, out: &mut Vec<u8>) -> io::Result<()> {
+        // Level 9 of `zlib-rs` compresses JSON and text less than its level 8, which does as well as zlib at 9.
+        let (state, level) = if effort == Effort::Default { (&mut self.gzip[0], 6) } else { (&mut self.gzip[1], 8) };
+        let deflate = state.get_or_insert_with(|| Deflate::new(level, true, GZIP_WINDOW_BITS));
+        if block.is_first {
+            deflate.reset();
+        }
+        let flush = if block.is_last { DeflateFlush::Finish } else { DeflateFlush::NoFlush };
+        let mut input = block.bytes;
         loop {
-            let (chunk, before) = (input.fill_buf()?, (deflate.total_in(), deflate.total_out()));
-            let flush = if chunk.is_empty() { DeflateFlush::Finish } else { DeflateFlush::NoFlush };
-            let status = deflate.compress(chunk, &mut self.buffer, flush);
+            let read_before = deflate.total_in();
+            let written_before = deflate.total_out();
+            let status = deflate.compress(input, &mut self.buffer, flush);
             let status = status.map_err(|error| io::Error::other(error.as_str()))?;
-            input.consume((deflate.total_in() - before.0) as usize);
-            out.write_all(&self.buffer[..(deflate.total_out() - before.1) as usize])?;
-            if status == Status::StreamEnd {
+            input = &input[(deflate.total_in() - read_before) as usize..];
+            out.put_slice(&self.buffer[..(deflate.total_out() - written_before) as usize]);
+            if status == Status::StreamEnd || input.is_empty() && !block.is_last {
                 return Ok(());
             }
         }
     }
 
-    fn snappy(&mut self, input: &mut impl BufRead, mut out: Bounded<'_>) -> io::Result<()> {
-        let snappy = self.snappy.get_or_insert_with(snap::raw::Encoder::new);
-        out.write_all(FRAMED_SNAPPY)?;
-        // The version, and the oldest version that can read the stream.
-        out.write_all(&[0, 0, 0, 1, 0, 0, 0, 1])?;
+    fn snappy(&mut self, effort: Effort, block: Block<'_>, out: &mut Vec<u8>) -> io::Result<()> {
+        if block.is_whole_batch() {
+            return self.raw_snappy(effort, block.bytes, out);
+        }
+        if block.is_first {
+            out.put_slice(FRAMED_SNAPPY);
+            // The version, and the oldest version that can read the stream.
+            out.put_slice(&[0, 0, 0, 1, 0, 0, 0, 1]);
+        }
+        if !block.bytes.is_empty() {
+            let prefix = out.len();
+            out.put_u32(0);
+            self.raw_snappy(effort, block.bytes, out)?;
+            let length = (out.len() - prefix - 4) as u32;
+            (&mut out[prefix..]).put_u32(length);
+        }
+        Ok(())
+    }
+
+    /// See <https://github.com/google/snappy/blob/main/format_description.txt>.
+    fn raw_snappy(&mut self, effort: Effort, bytes: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
+        if effort == Effort::Default {
+            let start = out.len();
+            out.resize(start + snap::raw::max_compress_len(bytes.len()), 0);
+            let written = self.snappy.get_or_insert_with(snap::raw::Encoder::new).compress(bytes, &mut out[start..])?;
+            out.truncate(start + written);
+            return Ok(());
+        }
+        let mut length = bytes.len();
+        while length >= 0x80 {
+            out.put_u8(length as u8 | 0x80);
+            length >>= 7;
+        }
+        out.put_u8(length as u8);
+        let cost = |distance| Some(snappy_copy_bytes(distance));
+        let rest = self.matcher.get_or_insert_default().split(bytes, cost, |literals, found| {
+            put_snappy_literals(literals, out);
+            put_snappy_copies(found, out);
+        });
+        put_snappy_literals(rest, out);
+        Ok(())
+    }
+
+    fn lz4(&mut self, effort: Effort, block: Block<'_>, out: &mut Vec<u8>) -> io::Result<()> {
+        // The sizes 4 to 7 stand for 64 KiB, 256 KiB, 1 MiB and 4 MiB. Consumers allocate that much for each batch.
+        let size = match effort {
+            Effort::Default => 4,
+            _ if block.is_whole_batch() => (4..7).find(|size| block.bytes.len() <= 256 << (2 * size)).unwrap_or(7),
+            _ => 7u8,
+        };
+        if block.is_first {
+            let descriptor = [lz4::FIXED_FLAGS | lz4::INDEPENDENT_BLOCKS, size << 4];
+            out.put_u32_le(lz4::MAGIC);
+            out.put_slice(&descriptor);
+            out.put_u8((XxHash32::oneshot(0, &descriptor) >> 8) as u8);
+        }
+        for bytes in block.bytes.chunks(256 << (2 * size)) {
+            let prefix = out.len();
+            out.put_u32_le(0);
+            self.lz4_block(effort, bytes, out)?;
+            let mut length = (out.len() - prefix - 4) as u32;
+            if length as usize >= bytes.len() {
+                out.truncate(prefix + 4);
+                out.put_slice(bytes);
+                length = bytes.len() as u32 | lz4::STORED;
+            }
+            (&mut out[prefix..]).put_u32_le(length);
+        }
+        if block.is_last {
+            out.put_u32_le(0);
+        }
+        Ok(())
+    }
+
+    /// See <https://github.com/lz4/lz4/blob/dev/doc/lz4_Block_format.md>.
+    fn lz4_block(&mut self, effort: Effort, bytes: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
+        if effort == Effort::Default {
+            let start = out.len();
+            out.resize(start + lz4_flex::block::get_maximum_output_size(bytes.len()), 0);
+            let written = lz4_flex::block::compress_into(bytes, &mut out[start..]).map_err(io::Error::other)?;
+            out.truncate(start + written);
+            return Ok(());
+        }
+        // A token and a distance.
+        let cost = |distance| u16::try_from(distance).is_ok().then_some(3);
+        let rest = self.matcher.get_or_insert_default().split(bytes, cost, |literals, found| {
+            put_lz4_literals(literals, found.length - LENGTH_MIN, out);
+            out.put_u16_le(found.distance as u16);
+            put_lz4_excess(found.length - LENGTH_MIN, out);
+        });
+        put_lz4_literals(rest, 0, out);
+        Ok(())
+    }
+
+    fn zstd(&mut self, effort: Effort, block: Block<'_>, out: &mut Vec<u8>) -> io::Result<()> {
+        let failed = |code| io::Error::other(zstd_safe::get_error_name(code));
+        let context = self.zstd.get_or_insert_with(CCtx::create);
+        if block.is_first {
+            context.reset(ResetDirective::SessionAndParameters).map_err(failed)?;
+            for parameter in zstd_parameters(effort, block.is_whole_batch()) {
+                context.set_parameter(*parameter).map_err(failed)?;
+            }
+        }
+        let directive = if block.is_last { ZSTD_EndDirective::ZSTD_e_end } else { ZSTD_EndDirective::ZSTD_e_continue };
+        let mut input = InBuffer::around(block.bytes);
         loop {
-            let chunk = input.fill_buf()?;
-            let read = chunk.len().min(SNAPPY_BLOCK_BYTES);
-            if read == 0 {
+            let mut output = OutBuffer::around(self.buffer.as_mut_slice());
+            let unflushed = context.compress_stream2(&mut output, &mut input, directive).map_err(failed)?;
+            out.put_slice(output.as_slice());
+            if input.pos() == block.bytes.len() && (unflushed == 0 || !block.is_last) {
                 return Ok(());
             }
-            let written = snappy.compress(&chunk[..read], &mut self.buffer)?;
-            input.consume(read);
-            out.write_all(&(written as u32).to_be_bytes())?;
-            out.write_all(&self.buffer[..written])?;
         }
     }
 }
 
-fn lz4(input: &mut impl BufRead, out: Bounded<'_>) -> io::Result<()> {
-    let mut frame = FrameEncoder::with_frame_info(FrameInfo::new().block_size(BlockSize::Max64KB), out);
-    while let chunk @ [_, ..] = input.fill_buf()? {
-        let read = chunk.len();
-        frame.write_all(chunk)?;
-        input.consume(read);
-    }
-    Ok(frame.try_finish()?)
-}
+/// Returns parameters with which libzstd takes less than 40 MB. It takes less for a small batch, whose size it knows.
+fn zstd_parameters(effort: Effort, is_whole_batch: bool) -> &'static [CParameter] {
+    use CParameter::{ChainLog, CompressionLevel, EnableLongDistanceMatching, HashLog, WindowLog};
 
-fn zstd(input: &mut impl BufRead, out: Bounded<'_>) -> io::Result<()> {
-    let (mut input, mut out) = (Deferred { inner: input, result: Ok(()) }, Deferred { inner: out, result: Ok(()) });
-    // One batch must not end the compaction of all partitions.
-    catch_unwind(AssertUnwindSafe(|| ruzstd::encoding::compress(&mut input, &mut out, CompressionLevel::Fastest)))
-        .map_err(|_| io::Error::other("the zstd encoder panicked"))?;
-    input.result.and(out.result)
-}
-
-/// A buffer with a size limit.
-struct Bounded<'a> {
-    out: &'a mut Vec<u8>,
-    bytes_max: usize,
-}
-
-impl Write for Bounded<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.out.len() + bytes.len() > self.bytes_max {
-            return Err(io::Error::new(
-                io::ErrorKind::FileTooLarge,
-                "the batch grows too much when it is recompressed",
-            ));
+    // A window of 1 MiB suits the broker's small decoders, and one of 16 MiB is the most that a producer may use.
+    match (effort, is_whole_batch) {
+        (Effort::Default, _) => &[CompressionLevel(3), WindowLog(20)],
+        (Effort::High, true) => &[CompressionLevel(9)],
+        (Effort::Highest, true) => &[CompressionLevel(19), ChainLog(22), HashLog(21)],
+        (Effort::High, false) => &[CompressionLevel(5), WindowLog(24), EnableLongDistanceMatching(true)],
+        // Level 19 could hold the decoder, which producers need too, for minutes.
+        (Effort::Highest, false) => {
+            &[CompressionLevel(12), HashLog(21), WindowLog(24), EnableLongDistanceMatching(true)]
         }
-        self.out.put_slice(bytes);
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
     }
 }
 
-/// Keeps the errors of a stream for later, because the zstd encoder has no way to return them.
-struct Deferred<T> {
-    inner: T,
-    result: io::Result<()>,
-}
-
-impl<T: Read> Read for Deferred<T> {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        self.inner.read(out).or_else(|error| {
-            self.result = Err(error);
-            Ok(0)
-        })
+/// Returns the size of the shortest snappy copy at a distance.
+fn snappy_copy_bytes(distance: usize) -> usize {
+    match distance {
+        ..0x800 => 2,
+        0x800..0x1_0000 => 3,
+        _ => 5,
     }
 }
 
-impl<T: Write> Write for Deferred<T> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.result.is_ok() {
-            self.result = self.inner.write_all(bytes);
+fn put_snappy_literals(literals: &[u8], out: &mut Vec<u8>) {
+    let Some(last) = literals.len().checked_sub(1) else { return };
+    if last < 60 {
+        out.put_u8((last as u8) << 2);
+    } else {
+        let length_bytes = last.ilog2() / 8 + 1;
+        out.put_u8((59 + length_bytes as u8) << 2);
+        out.put_uint_le(last as u64, length_bytes as usize);
+    }
+    out.put_slice(literals);
+}
+
+fn put_snappy_copies(found: Match, out: &mut Vec<u8>) {
+    let Match { distance, mut length, .. } = found;
+    while length > 0 {
+        let step = length.min(64) as u8;
+        match (snappy_copy_bytes(distance), step) {
+            (2, 4..12) => out.put_slice(&[((distance >> 8) as u8) << 5 | (step - 4) << 2 | 1, distance as u8]),
+            (2 | 3, _) => {
+                out.put_u8((step - 1) << 2 | 2);
+                out.put_u16_le(distance as u16);
+            }
+            _ => {
+                out.put_u8((step - 1) << 2 | 3);
+                out.put_u32_le(distance as u32);
+            }
         }
-        Ok(bytes.len())
+        length -= usize::from(step);
+    }
+}
+
+/// Appends the token and the literals of a sequence. `match_field` is the length of its match, less the minimum.
+fn put_lz4_literals(literals: &[u8], match_field: usize, out: &mut Vec<u8>) {
+    out.put_u8((literals.len().min(15) << 4 | match_field.min(15)) as u8);
+    put_lz4_excess(literals.len(), out);
+    out.put_slice(literals);
+}
+
+/// Appends the part of a length that does not fit into the token.
+fn put_lz4_excess(length: usize, out: &mut Vec<u8>) {
+    if let Some(excess) = length.checked_sub(15) {
+        out.put_bytes(255, excess / 255);
+        out.put_u8((excess % 255) as u8);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+
+    use super::*;
+    use crate::records::kafka::{Decoder, DecoderLimits};
+
+    /// Returns runs of noise and copies of earlier bytes, with lengths and distances of every magnitude.
+    fn sample(bytes: usize) -> Vec<u8> {
+        let mut state = bytes as u64;
+        let mut below = |end: usize| {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            (state >> 33) as usize % end
+        };
+        let mut sample = vec![0];
+        while sample.len() < bytes {
+            let magnitudes = [below(10), below(19), below(10)].map(|bits| 1 << bits);
+            let [noise, distance, length] = magnitudes.map(&mut below);
+            sample.extend((0..noise / 4).map(|_| below(256) as u8));
+            let start = sample.len().saturating_sub(distance + 1);
+            (start..start + length).for_each(|index| sample.push(sample[index]));
+        }
+        sample.truncate(bytes);
+        sample
     }
 
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+    /// Compresses blocks, checks that they can be decompressed, and returns the compressed size.
+    fn round_trip(encoder: &mut Encoder, codec: i16, effort: Effort, blocks: &[&[u8]]) -> usize {
+        let mut out = Vec::new();
+        for (index, bytes) in blocks.iter().enumerate() {
+            let block = Block { bytes, is_first: index == 0, is_last: index + 1 == blocks.len() };
+            encoder.put(codec, effort, block, &mut out).unwrap();
+        }
+        let limits = DecoderLimits { block_bytes: BLOCK_BYTES, window_bytes: 1 << 20, output_bytes: usize::MAX };
+        let mut plain = Vec::new();
+        Decoder::new(limits).open(codec, &out, usize::MAX).read_to_end(&mut plain).unwrap();
+        assert!(plain == blocks.concat(), "codec {codec} at {effort:?}");
+        out.len()
+    }
+
+    #[test]
+    fn every_codec_reads_back_and_gains_from_the_highest_effort() {
+        let sample = sample(300_000);
+        let mut encoder = Encoder::default();
+        for codec in GZIP..=ZSTD {
+            let mut sizes = Vec::new();
+            for effort in Effort::of(codec) {
+                sizes.push(round_trip(&mut encoder, codec, *effort, &[&sample]));
+                round_trip(&mut encoder, codec, *effort, &[&sample[..70_000], &sample[..9], &[]]);
+                (1..20).for_each(|bytes| _ = round_trip(&mut encoder, codec, *effort, &[&[7; 20][..bytes]]));
+            }
+            assert!(sizes.last() < sizes.first(), "codec {codec}: {sizes:?}");
+        }
+    }
+
+    /// liblz4 relies on these rules, and `lz4_flex` does not check them.
+    #[test]
+    fn an_lz4_block_ends_with_literals() {
+        let compressed = |bytes: usize| {
+            let mut out = Vec::new();
+            Encoder::default().lz4_block(Effort::Highest, &vec![7; bytes], &mut out).unwrap();
+            out
+        };
+        assert_eq!(compressed(12), [&[0xc0][..], &[7; 12]].concat());
+        assert_eq!(compressed(13), [0x13, 7, 1, 0, 0x50, 7, 7, 7, 7, 7]);
     }
 }

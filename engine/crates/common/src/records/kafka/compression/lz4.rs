@@ -10,16 +10,16 @@ use twox_hash::XxHash32;
 
 use super::{Decoder, invalid, take, take_array};
 
-const MAGIC: u32 = 0x184d_2204;
+pub(super) const MAGIC: u32 = 0x184d_2204;
 /// The version, a reserved bit and the dictionary bit of the flags, and the only value that is supported for them.
 const FIXED_FLAGS_MASK: u8 = 0b1100_0011;
-const FIXED_FLAGS: u8 = 0b0100_0000;
-const INDEPENDENT_BLOCKS: u8 = 1 << 5;
+pub(super) const FIXED_FLAGS: u8 = 0b0100_0000;
+pub(super) const INDEPENDENT_BLOCKS: u8 = 1 << 5;
 const BLOCK_CHECKSUMS: u8 = 1 << 4;
 const CONTENT_SIZE: u8 = 1 << 3;
 const CONTENT_CHECKSUM: u8 = 1 << 2;
 /// Set in the length of a block that is stored uncompressed.
-const STORED: u32 = 1 << 31;
+pub(super) const STORED: u32 = 1 << 31;
 /// How far a block may refer back into earlier blocks.
 const HISTORY_BYTES: usize = 64 << 10;
 

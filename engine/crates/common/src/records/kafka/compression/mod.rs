@@ -5,13 +5,14 @@
 
 mod encode;
 mod lz4;
+mod matcher;
 mod zstd;
 
 use std::io::{self, BufRead, Read};
 
 use zlib_rs::{Inflate, InflateFlush, Status};
 
-pub use self::encode::Encoder;
+pub use self::encode::{BLOCK_BYTES, Block, Effort, Encoder};
 
 const NONE: i16 = 0;
 pub(super) const GZIP: i16 = 1;
