@@ -56,7 +56,8 @@ pub(super) async fn run(cleaner: &Cleaner, partition: &Arc<Partition>, clock: &W
     let inputs = plan::inputs_from(&pass.claim.info, Offset(0)).take_while(|input| input.offsets.start < end);
     let inputs: Vec<Input> = inputs.collect();
     let input_bytes: u64 = inputs.iter().map(|input| input.bytes).sum();
-    let replaced = pass.replace_all(inputs, Rewriter::new(mapped, plan.expired_end, listed)).await;
+    let inputs_end = inputs.last().map_or(end, |input| input.offsets.end);
+    let replaced = pass.replace_all(inputs, Rewriter::new(mapped, plan.expired_end, listed, inputs_end)).await;
     let output_bytes =
         if injected_bugs::is_on(Bug::IncompletePassRecorded) { replaced.unwrap_or(0) } else { replaced? };
 

@@ -79,7 +79,11 @@ pub(super) fn plan(
     let opened_at_ms = info.segments[index_at(info, start)].opened_at_ms;
     // An opening time in the future comes from a wrong clock, and must not postpone the pass.
     let is_late = |lag_ms| clock.trusted(lag_ms).is_some_and(|now_ms| now_ms.abs_diff(opened_at_ms) >= lag_ms);
-    let expired_end = expired_end(&info.compaction.cleaned, settings.delete_retention_ms, clock);
+    let expired_end = match info.compaction.cleaned.as_slice() {
+        // Every mapped tombstone has expired, but the last pass may have kept one at its last offset.
+        [] => start,
+        cleaned => expired_end(cleaned, settings.delete_retention_ms, clock),
+    };
     let reason = if end > start && cleanable_bytes as f64 >= settings.min_dirty_ratio * total_bytes as f64 {
         Reason::DirtyRatio
     } else if end > start && settings.max_lag_ms.is_some_and(is_late) {

@@ -79,17 +79,17 @@ fn wait_for_offsets(client: &mut Client, expected: &[i64]) {
     eventually(&format!("only the offsets {expected:?} remain"), || offsets(client) == expected);
 }
 
-/// Returns a broker whose compacted topic has the values `first`, `middle` and `last` at the offsets [`SPARSE`]. Long
-/// runs of removed offsets lie before, between and behind them, and the log ends at [`SPARSE_END`].
+/// Returns a broker whose compacted topic has the values `first`, `second`, `third` and `last` at the offsets
+/// [`SPARSE`]. Long runs of removed offsets lie before and between them, and the log ends at [`SPARSE_END`].
 fn start_sparse() -> (TestBroker, Client) {
     let (broker, mut client) = start(500);
-    for (time_ms, kept) in [(1000, "a=first"), (2000, "b=middle"), (3000, "c=last"), (4000, "gone")] {
+    for (time_ms, kept) in [(1000, "a=first"), (2000, "b=second"), (3000, "c=third"), (4000, "d=last")] {
         // Each of these producers leaves an empty batch.
         for producer_id in time_ms..time_ms + 40 {
             let pairs = [(Some("gone"), Some("x")); 25];
             produce(&mut client, &keyed_batch(&pairs, Compression::None, Some((producer_id, 0)), time_ms - 1));
         }
-        write_at(&mut client, &["gone=x", kept, "gone"], time_ms);
+        write_at(&mut client, &["gone=x", "gone", kept], time_ms);
     }
     set(&mut client, "delete.retention.ms", "1");
     compact(&mut client);
@@ -97,5 +97,5 @@ fn start_sparse() -> (TestBroker, Client) {
     (broker, client)
 }
 
-const SPARSE: [i64; 3] = [1001, 2004, 3007];
+const SPARSE: [i64; 4] = [1002, 2005, 3008, 4011];
 const SPARSE_END: i64 = 4012;

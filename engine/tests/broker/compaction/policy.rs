@@ -56,6 +56,18 @@ fn a_tombstone_stays_for_its_retention_and_then_leaves_an_idle_partition() {
     wait_for_offsets(&mut client, &[1, 4]);
 }
 
+/// librdkafka's position moves only over records, so it would otherwise never reach the end offset.
+#[test]
+fn an_expired_tombstone_stays_while_it_holds_the_last_offset() {
+    let (_broker, mut client) = start(1000);
+    write(&mut client, &["a=1", "b=1", "c=1", "b", "c"]);
+    set(&mut client, "delete.retention.ms", "1");
+    compact(&mut client);
+    wait_for_offsets(&mut client, &[0, 4]);
+    write(&mut client, &["d=1"]);
+    wait_for_offsets(&mut client, &[0, 5]);
+}
+
 #[test]
 fn a_trim_is_accepted_if_it_removes_a_corrupt_record_that_has_no_other_replica() {
     let (mut broker, mut client) = start(2);

@@ -13,7 +13,7 @@ use crate::admin::get;
 use crate::kafka::client::{fetch_request, records};
 
 #[test]
-fn a_fetch_at_a_removed_offset_gets_the_next_record_or_reaches_the_end() {
+fn a_fetch_at_a_removed_offset_gets_the_next_record() {
     let (_broker, mut client) = start_sparse();
     for isolation in [0, 1] {
         let mut fetch = |offset, max_bytes| {
@@ -26,8 +26,6 @@ fn a_fetch_at_a_removed_offset_gets_the_next_record_or_reaches_the_end() {
         let ends: Vec<_> = batches(&rest).map(|(header, _)| header.base_offset + header.span() as i64).collect();
         assert_eq!(ends, [SPARSE_END]);
     }
-    write(&mut client, &["d=new"]);
-    assert_eq!(records(&client.fetch("t", 3010, 0))[0].offset, SPARSE_END);
 }
 
 /// Large batches are usually sent from their files, without a look at their headers.
@@ -53,15 +51,15 @@ fn a_search_by_time_finds_only_remaining_records() {
         assert_eq!(found.topics[0].partitions[0].error_code, 0);
         found.topics[0].partitions[0].offset
     };
-    assert_eq!([0, 1999, 3000, 3001].map(&mut search), [SPARSE[0], SPARSE[1], SPARSE[2], -1]);
-    assert_eq!([-1, -2, -3].map(search), [SPARSE_END, 0, SPARSE[2]], "the end, the start and the largest timestamp");
+    assert_eq!([0, 1999, 3000, 4001].map(&mut search), [SPARSE[0], SPARSE[1], SPARSE[2], -1]);
+    assert_eq!([-1, -2, -3].map(search), [SPARSE_END, 0, SPARSE[3]], "the end, the start and the largest timestamp");
 }
 
 #[test]
 fn text_readers_skip_removed_offsets() {
     let (broker, _client) = start_sparse();
     let (mut text, mut offset) = (broker.client(), 0);
-    for (kept, value) in SPARSE.into_iter().zip(["first", "middle", "last"]) {
+    for (kept, value) in SPARSE.into_iter().zip(["first", "second", "third", "last"]) {
         text.send(format!("FETCH t {offset} 1"));
         offset = kept as u64 + 1;
         assert_eq!(parse_fetched(&text.receive()), (offset, vec![value.into()]));
@@ -86,5 +84,5 @@ fn the_console_shows_the_remaining_records_and_the_progress() {
         api("topic?topic=t")["partition_list"]["rows"][0]["compacted_offset"] == SPARSE_END.to_string().as_str()
     });
     assert_eq!(page("records?topic=t&offset=0"), SPARSE);
-    assert_eq!(page("records?topic=t"), [SPARSE[2], SPARSE[1], SPARSE[0]], "the newest come first");
+    assert_eq!(page("records?topic=t"), [SPARSE[3], SPARSE[2], SPARSE[1], SPARSE[0]], "the newest come first");
 }

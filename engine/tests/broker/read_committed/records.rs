@@ -6,7 +6,7 @@ use kafka_protocol::messages::fetch_response::PartitionData;
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::messages::{FetchRequest, ListOffsetsRequest};
 use walrus_testkit::eventually;
-use walrus_testkit::frames::name;
+use walrus_testkit::frames::{alter_request, name};
 use walrus_testkit::text::{RawClient, parse_fetched};
 
 use super::{COMMITTED, Producer, TOPIC, start, write_mixed};
@@ -151,4 +151,29 @@ fn a_long_aborted_transaction_of_large_batches_is_skipped() {
     let mut client = broker.client();
     assert!(client.call("GET t") == format!("OK {large}"));
     assert_eq!(client.call("GET t"), "EMPTY");
+}
+
+/// librdkafka's position moves over a marker, but not over the empty batch that compaction would leave in its place.
+#[test]
+fn compaction_keeps_a_marker_while_it_holds_the_last_offset() {
+    let broker = start(1000);
+    let (mut client, mut text) = (Client::connect(&broker), broker.client());
+    let mut producer = Producer::new(&broker, "a");
+    let mut compacted_to = |end: u64| {
+        let mut set = |name, value| client.call(&alter_request(TOPIC, name, Some(value)), 0);
+        set("max.compaction.lag.ms", "1");
+        set("cleanup.policy", "compact");
+        eventually("the pass has ended", || {
+            text.json("TOPICS").as_array().expect("a list").iter().any(|topic| topic["compacted_offset"] == end)
+        });
+        set("cleanup.policy", "delete");
+        let remaining = records(&fetch(&mut client, 0, 1 << 20));
+        (remaining.iter().map(|record| (record.offset, record.control)).collect::<Vec<_>>(), consume(&mut client, 0, 1))
+    };
+    producer.send(&["kept"]).commit();
+    let committed = vec![(0, "kept".to_owned())];
+    assert_eq!(compacted_to(2), (vec![(0, false), (1, true)], committed.clone()));
+    producer.send(&["x"]).abort();
+    assert_eq!(compacted_to(4), (vec![(0, false), (3, true)], committed));
+    assert_eq!([(); 2].map(|()| text.call("GET t g")), ["OK kept", "EMPTY"]);
 }

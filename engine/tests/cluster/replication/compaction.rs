@@ -85,7 +85,9 @@ fn rotating_and_killed_leaders_lose_no_key() {
         rows == table.compacted()
     });
     set(&cluster, 1, "delete.retention.ms", "1");
-    let values: Vec<i64> = table.compacted().iter().filter(|row| row.2.is_some()).map(|row| row.0).collect();
+    let rows = table.compacted();
+    let remains = |row: &&Row| row.2.is_some() || Some(*row) == rows.last();
+    let values: Vec<i64> = rows.iter().filter(remains).map(|row| row.0).collect();
     eventually("the tombstones are gone", || read(&mut client).iter().map(|row| &row.0).eq(&values));
     cluster.wait_fully_replicated(1);
     for node in cluster.ids() {

@@ -47,7 +47,7 @@ pub(super) async fn compact(log: &[u8], rules: Rules) -> (Vec<u8>, Offset) {
         .await
         .expect("the batches are mapped");
     let end = mapper.end();
-    let mut rewriter = Rewriter::new(mapper.finish(), rules.expired_end, rules.listed);
+    let mut rewriter = Rewriter::new(mapper.finish(), rules.expired_end, rules.listed, rules.dirty.end);
     for one in batches.chunks(1) {
         let offsets = offsets_of(&one[0].0);
         if rewriter.first_needed(offsets.start) < offsets.end {
@@ -63,7 +63,7 @@ pub(super) async fn compact(log: &[u8], rules: Rules) -> (Vec<u8>, Offset) {
 }
 
 pub(super) fn records_of(log: &[u8]) -> Vec<Record> {
-    kafka::batches(log).flat_map(|(_, batch)| decode(batch)).collect()
+    kafka::batches(log).filter(|(header, _)| !header.is_control()).flat_map(|(_, batch)| decode(batch)).collect()
 }
 
 /// Removes what a consumer does not see.
@@ -115,8 +115,12 @@ fn check_batches(before: &[u8], after: &[u8], rules: &Rules) {
     let (mut next, mut listed) = (Offset(0), Vec::new());
     for (header, batch) in kafka::batches(after) {
         assert_eq!(offsets_of(&header).start, std::mem::replace(&mut next, offsets_of(&header).end));
-        assert!(!header.is_transactional() && !header.is_control());
         let (old_header, old_batch) = before[&header.base_offset];
+        if header.is_control() {
+            assert!(next == rules.dirty.end && batch == old_batch, "only the last marker remains");
+            continue;
+        }
+        assert!(!header.is_transactional());
         if header.producer().id >= 0 {
             assert_eq!(header.stamp, old_header.stamp);
             listed.push(offsets_of(&header).start);
@@ -127,6 +131,8 @@ fn check_batches(before: &[u8], after: &[u8], rules: &Rules) {
             assert!(!is_whole || batch[HEADER_BYTES..] == old_batch[HEADER_BYTES..], "it is not recompressed");
         }
     }
+    let ends_with_marker = |log| kafka::batches(log).last().is_some_and(|(header, _)| header.is_control());
+    assert_eq!(ends_with_marker(after), before.values().last().is_some_and(|(header, _)| header.is_control()));
     assert_eq!((next, &listed), (rules.dirty.end, &rules.listed));
 }
 
@@ -162,7 +168,8 @@ proptest! {
             let mapped = model.iter().filter(|record| record.offset < end.0 as i64);
             let newest: BTreeMap<_, _> = mapped.map(|record| (record.key.clone(), record.offset)).collect();
             model.retain(|record| {
-                let has_expired = record.value.is_none() && record.offset < rules.expired_end.0 as i64;
+                let is_last = record.offset + 1 == rules.dirty.end.0 as i64;
+                let has_expired = record.value.is_none() && record.offset < rules.expired_end.0 as i64 && !is_last;
                 let is_newest = newest.get(&record.key).is_none_or(|newest| *newest <= record.offset);
                 record.key.is_none() || !has_expired && is_newest
             });
@@ -193,10 +200,10 @@ fn a_tombstone_does_not_expire_behind_a_batch_that_cannot_be_decoded() {
     // The header claims a second record.
     (broken[26], broken[60]) = (1, 2);
     seal(&mut broken);
-    let log = [encode(&[keyed(0, None)], 0), broken, encode(&[keyed(3, None)], 0)].concat();
-    let rules = Rules { dirty: Offset(4)..Offset(4), expired_end: Offset(4), ..Rules::first_pass(4) };
+    let log = [encode(&[keyed(0, None)], 0), broken, encode(&[keyed(3, None), keyed(4, None)], 0)].concat();
+    let rules = Rules { dirty: Offset(5)..Offset(5), expired_end: Offset(5), ..Rules::first_pass(5) };
     let counts: Vec<u64> = kafka::batches(&compact(&log, rules).0).map(|(header, _)| header.visible_count()).collect();
-    assert_eq!(counts, [0, 2, 1]);
+    assert_eq!(counts, [0, 2, 2]);
 }
 
 #[test]
