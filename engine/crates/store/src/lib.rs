@@ -211,6 +211,7 @@ pub(crate) struct Shared {
     background: Background,
     backlog: Arc<Backlog>,
     spares: write::spare::Spares,
+    space: write::space::Space,
     clean_markers: replica::clean_marker::CleanMarkers,
     health: Arc<Health>,
     /// An fsync has failed, so the shutdown must not be recorded as clean.
@@ -285,6 +286,7 @@ impl Store {
             background,
             backlog,
             spares: write::spare::Spares::default(),
+            space: write::space::Space::default(),
             clean_markers: replica::clean_marker::CleanMarkers::default(),
             health,
             fsync_failed: AtomicBool::new(false),
@@ -435,16 +437,6 @@ impl Store {
         std::fs::metadata(self.running.shared.files.path(uid)).map_or(0, |file| file.len())
     }
 
-    /// Returns the size of the segments' file system in bytes, if it is known.
-    pub fn total_bytes(&self) -> Option<u64> {
-        rustix::fs::statvfs(self.running.shared.files.dir()).ok().map(|stats| stats.f_blocks * stats.f_frsize)
-    }
-
-    /// Returns the free bytes on the segments' file system, or 0 if unknown.
-    pub fn free_bytes(&self) -> u64 {
-        disk::segment_files::free_bytes(self.running.shared.files.dir())
-    }
-
     /// Returns the tracker that reports whether the disk is stalled or rejects writes.
     pub fn health(&self) -> &Arc<Health> {
         &self.running.shared.health
@@ -458,8 +450,7 @@ impl Store {
             StoreError::shortage(&error)
                 .unwrap_or_else(|| StoreError::io("testing whether the disk accepts writes", error))
         };
-        shared.health.is_trial_due()
-            && shared.health.record_trial(disk::health::run_trial(&shared.files, &*shared.disk).map_err(refused))
+        shared.health.is_trial_due() && shared.health.record_trial(disk::health::run_trial(shared).map_err(refused))
     }
 
     /// Writes all pending batches, fsyncs everything, stops the threads and records a clean shutdown.

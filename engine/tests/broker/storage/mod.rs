@@ -9,6 +9,7 @@ mod power_loss;
 mod retention;
 mod revision_d547933;
 mod rollover;
+mod space;
 mod stalled_disk;
 mod tools;
 mod writeback;

@@ -19,7 +19,8 @@ pub trait Disk: Send + Sync + std::fmt::Debug {
     fn flush(&self, file: &File) -> io::Result<()>;
     /// Makes the file's data below `end` durable, like [`Disk::flush`], but avoids writing the data after it.
     fn flush_up_to(&self, file: &File, end: u64) -> io::Result<()>;
-    /// Reserves space without changing the file's size. Does nothing if the file system does not support it.
+    /// Reserves space without changing the file's size. Unless the file system is known to free the unused part when
+    /// the file is truncated, this only checks that the space is free.
     fn reserve(&self, file: &File, position: u64, length: u64) -> io::Result<()>;
     /// Starts writing a range to the device without waiting for it. Does nothing if the system does not support it.
     fn start_writeback(&self, file: &File, position: u64, length: u64) -> io::Result<()>;
@@ -279,12 +280,26 @@ mod sys {
         (stats.f_blocks > 0).then(|| stats.f_bavail.saturating_mul(stats.f_frsize))
     }
 
+    /// Returns true if truncating a file frees the space that was preallocated past its end. Btrfs keeps an entire
+    /// extent for as long as one of its blocks is in use, and overlayfs and network file systems may be backed by it.
+    #[cfg(target_os = "linux")]
+    fn frees_preallocation(file: &File) -> bool {
+        const EXT4: u32 = 0xef53;
+        const XFS: u32 = 0x5846_5342;
+        const F2FS: u32 = 0xf2f5_2010;
+        const TMPFS: u32 = 0x0102_1994;
+        rustix::fs::fstatfs(file).is_ok_and(|stats| matches!(stats.f_type as u32, EXT4 | XFS | F2FS | TMPFS))
+    }
+
     #[cfg(target_os = "linux")]
     pub(super) fn reserve(file: &File, position: u64, length: u64) -> io::Result<()> {
         use rustix::fs::{FallocateFlags, fallocate};
         // Check first, because a failing `fallocate` on ext4 takes all remaining space and keeps it.
         if free_bytes(file).is_some_and(|free_bytes| free_bytes < length) {
             return Err(Errno::NOSPC.into());
+        }
+        if !frees_preallocation(file) {
+            return Ok(());
         }
         match fallocate(file, FallocateFlags::KEEP_SIZE, position, length) {
             // Without `fallocate`, as on old tmpfs, a full disk is detected by the write instead.

@@ -14,14 +14,11 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use walrus_common::histogram::Histogram;
 use walrus_common::platform::clock;
-use walrus_common::platform::disk::Disk;
 use walrus_common::types::Durability;
 
-use super::segment_files;
-use super::segment_files::Files;
 use super::stall_detector::{IoGuard, StallDetector};
-use crate::StoreError;
 use crate::write::backlog::Backlog;
+use crate::{Shared, StoreError};
 
 /// Initial backoff between trial writes. It doubles whenever a write fails soon after a successful trial.
 const TRIAL_PAUSE_MIN: Duration = Duration::from_millis(200);
@@ -124,7 +121,15 @@ impl Health {
 
 /// Runs a trial that imitates a segment's first write: it creates a file, reserves space and writes. This exercises
 /// every resource that may have run out: bytes, inodes, quota and descriptors.
-pub(crate) fn run_trial(files: &Files, disk: &dyn Disk) -> io::Result<()> {
+pub(crate) fn run_trial(shared: &Shared) -> io::Result<()> {
+    let Shared { files, disk, space, .. } = shared;
+    let has_space = || space.available(shared) >= TRIAL_BYTES;
+    if !has_space() {
+        space.reclaim(shared);
+    }
+    if !has_space() {
+        return Err(io::Error::from_raw_os_error(libc::ENOSPC));
+    }
     let path = files.dir().join("trial");
     let tried = OpenOptions::new().write(true).create(true).truncate(true).open(&path).and_then(|file| {
         disk.reserve(&file, 0, TRIAL_BYTES)?;
@@ -134,10 +139,7 @@ pub(crate) fn run_trial(files: &Files, disk: &dyn Disk) -> io::Result<()> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    tried?;
-    // Not every file system can reserve space.
-    let has_space = segment_files::free_bytes(files.dir()) >= TRIAL_BYTES;
-    if has_space { Ok(()) } else { Err(io::Error::from_raw_os_error(libc::ENOSPC)) }
+    tried
 }
 
 #[cfg(test)]

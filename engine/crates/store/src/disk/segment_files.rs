@@ -330,9 +330,19 @@ pub(crate) fn parse_name(name: &str) -> Option<SegmentUid> {
     Some(SegmentUid::rewritten(partition_id, position.parse().ok()?, rewrite.parse().ok()?))
 }
 
-/// Returns the bytes available to this process on the file system of `dir`, or 0 if unknown.
-pub fn free_bytes(dir: &Path) -> u64 {
-    rustix::fs::statvfs(dir).map_or(0, |stats| stats.f_bavail * stats.f_frsize)
+/// The size of a file system.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Volume {
+    pub(crate) total_bytes: u64,
+    /// The bytes that this process may still allocate.
+    pub(crate) free_bytes: u64,
+}
+
+/// Returns the size of the file system of `dir`, or `None` if it reports none.
+pub(crate) fn volume(dir: &Path) -> Option<Volume> {
+    let stats = rustix::fs::statvfs(dir).ok().filter(|stats| stats.f_blocks > 0)?;
+    let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
+    Some(Volume { total_bytes: bytes(stats.f_blocks), free_bytes: bytes(stats.f_bavail) })
 }
 
 #[cfg(test)]

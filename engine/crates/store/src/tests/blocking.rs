@@ -1,9 +1,10 @@
 //! Tests of invariant 8: request threads do not wait for the file system.
 
+use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::task::{Context, Waker};
 
-use super::faults::store_on;
+use super::faults::{store_on, without_threads};
 use super::writeback::fill;
 use super::*;
 use crate::write::spare::HALF_BYTES_MIN;
@@ -51,6 +52,16 @@ fn fence_entries_can_be_read_while_the_file_is_being_written() {
     assert!(store.running.shared.fences.get(uid).is_some());
 }
 
+fn allocated_bytes(file: &File) -> u64 {
+    file.metadata().unwrap().blocks() * 512
+}
+
+fn can_preallocate(dir: &Path) -> bool {
+    let file = tempfile::tempfile_in(dir).unwrap();
+    RealDisk.reserve(&file, 0, 1 << 20).unwrap();
+    allocated_bytes(&file) > 0
+}
+
 /// Fills a segment past its half, waits for the spare file, and returns the spec of the successor.
 fn successor_with_a_spare(store: &Store, partition: u64) -> SegmentSpec {
     let first = SegmentSpec { segment_bytes: 2 * HALF_BYTES_MIN, ..spec(partition, Durability::PageCache) };
@@ -70,7 +81,8 @@ fn the_successor_of_a_busy_segment_needs_no_allocation_and_survives_a_crash() {
     let (store, disk) = store_on(dir.path());
     let [used, unused] = [1, 2].map(|partition| successor_with_a_spare(&store, partition));
     let unused_path = store.running.shared.files.spare_path(unused.uid);
-    assert!(std::fs::metadata(&unused_path).unwrap().blocks() * 512 >= unused.segment_bytes);
+    let is_allocated = allocated_bytes(&File::open(&unused_path).unwrap()) >= unused.segment_bytes;
+    assert_eq!(is_allocated, can_preallocate(dir.path()));
     assert_eq!(store.list().unwrap().len(), 2, "a spare file is not a replica");
     disk.set(Fault::Full);
     let segment = store.create(used);
@@ -94,4 +106,44 @@ fn spare_files_are_deleted_when_the_disk_is_full() {
     let other = store.create(spec(2, Durability::PageCache));
     append(&other, 0..1);
     assert!(other.wait_local_end_blocking(1).is_err() && !path.exists());
+}
+
+#[test]
+fn preallocated_space_is_released_unless_a_write_is_in_flight() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _disk) = store_on(dir.path());
+    let shared = without_threads(&store);
+    let segments: Vec<Segment> = (1..=100).map(|id| store.create(spec(id, Durability::PageCache))).collect();
+    segments.iter().for_each(|segment| append_durably(segment, 0..5));
+    let is_released = |segment: &Segment| {
+        let reserved_end = segment.inner().state.lock().reserved_end;
+        reserved_end == segment.size_bytes() && allocated_bytes(&segment_file(&store, segment.spec().uid)) < 100_000
+    };
+    let (busy, idle) = segments.split_first().unwrap();
+    append(busy, 5..10);
+    let write = write::group_commit::prepare(Arc::clone(busy.inner())).unwrap();
+    shared.space.reclaim(shared);
+    assert!(idle.iter().all(is_released) && !is_released(busy));
+    let result = write.run();
+    write::group_commit::complete(write, result);
+    shared.space.reclaim(shared);
+    assert!(is_released(busy));
+    append_durably(busy, 10..15);
+    expect(busy, 0..15);
+}
+
+#[test]
+fn an_unfinished_output_counts_as_part_of_the_reserve() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _disk) = store_on(dir.path());
+    let uid = SegmentUid::rewritten(PartitionId(1), 1, 1);
+    let output = store.create(SegmentSpec { uid, ..spec(1, Durability::PageCache) });
+    let ordinary = store.create(spec(2, Durability::PageCache));
+    [&output, &ordinary].into_iter().for_each(|segment| append_durably(segment, 0..5));
+    let space = &store.running.shared.space;
+    assert_eq!(space.output_bytes(), output.size_bytes());
+    output.abandon();
+    while space.output_bytes() > 0 {
+        std::thread::yield_now();
+    }
 }

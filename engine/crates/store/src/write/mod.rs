@@ -8,6 +8,7 @@ pub(crate) mod buffer_pool;
 pub(crate) mod group_commit;
 pub(crate) mod journal;
 pub(crate) mod preallocate;
+pub(crate) mod space;
 pub(crate) mod spare;
 pub(crate) mod writeback;
 pub(crate) mod zero_copy;

@@ -1,4 +1,5 @@
-//! Creates segment files and preallocates disk space ahead of the writes.
+//! Creates segment files and preallocates disk space ahead of the writes. [`super::space`] decides how much is
+//! available, and takes it back when the disk fills.
 
 use std::fs::File;
 use std::io::{self, IoSlice};
@@ -8,7 +9,6 @@ use std::time::{Duration, Instant};
 use walrus_common::types::Durability;
 
 use crate::SegmentSpec;
-use crate::disk::segment_files;
 use crate::format::{DATA_START, FileHeader};
 use crate::segment::Inner;
 use crate::segment::state::{OVERRUN_FROM_BYTES, State};
@@ -16,11 +16,14 @@ use crate::segment::state::{OVERRUN_FROM_BYTES, State};
 /// Size of a segment's first reservation. Later ones double, up to [`RESERVE_MAX_BYTES`].
 const RESERVE_MIN_BYTES: u64 = 1024 * 1024;
 const RESERVE_MAX_BYTES: u64 = 64 * 1024 * 1024;
+/// Limits each of those reservations to this fraction of the available space, so that hundreds of partitions can share
+/// a small disk.
+const STEP_SHARE: u64 = 256;
 /// A segment that fills its last reservation within this time gets all of its remaining space at once. A reservation
 /// may make the file system read its free-space maps, and on a saturated device that read stalls every writer.
 const FILLED_FAST: Duration = Duration::from_secs(2);
-/// Limits that reservation to 1/16 of the free space, because many segments may fill quickly in a burst and then go
-/// idle.
+/// Limits that reservation to 1/16 of the available space, because many segments may fill quickly in a burst and then
+/// go idle.
 pub(super) const FAST_SHARE: u64 = 16;
 
 /// Returns the segment's file if it is open and has space up to `end`, so that a write is only a memory copy.
@@ -43,36 +46,36 @@ pub(crate) fn prepare_file(segment: &Arc<Inner>, end: u64, reserved_end: u64) ->
         return Ok(file);
     }
     let filled_in = segment.state.lock().reserved_at.replace(Instant::now()).map(|before| before.elapsed());
-    let free_bytes = || segment_files::free_bytes(shared.files.dir());
-    let next = next_reservation(reserved_end, segment.spec.segment_bytes, filled_in, free_bytes);
-    let mut outcome = Ok(());
-    // A nearly full disk may still have space for this one batch.
-    for target in [next.max(end), end] {
-        outcome = shared.disk.reserve(&file, reserved_end, target - reserved_end);
-        if outcome.is_ok() {
-            segment.state.lock().reserved_end = target;
-            break;
+    let available_bytes = shared.space.available_to(segment);
+    let next = next_reservation(reserved_end, segment.spec.segment_bytes, filled_in, available_bytes);
+    let reserve = |target: u64, available_bytes: u64| -> io::Result<()> {
+        if target - reserved_end > available_bytes {
+            return Err(io::Error::from_raw_os_error(libc::ENOSPC));
         }
-        shared.spares.remove_all(shared);
+        shared.disk.reserve(&file, reserved_end, target - reserved_end)?;
+        shared.space.record_reservation(&file, target, target - reserved_end);
+        segment.state.lock().reserved_end = target;
+        Ok(())
+    };
+    if reserve(next.max(end), available_bytes).is_err() {
+        // A nearly full disk may still have space for this one batch.
+        shared.space.reclaim(shared);
+        reserve(end, shared.space.available_to(segment))?;
     }
-    outcome.map(|()| file)
+    shared.space.track(segment);
+    Ok(file)
 }
 
 /// Returns the end of the next reservation for a segment of at most `limit` bytes. `filled_in` is the time it took to
 /// fill the previous one.
-fn next_reservation(
-    reserved_end: u64,
-    limit: u64,
-    filled_in: Option<Duration>,
-    free_bytes: impl FnOnce() -> u64,
-) -> u64 {
+fn next_reservation(reserved_end: u64, limit: u64, filled_in: Option<Duration>, available_bytes: u64) -> u64 {
     // Small segments stay small. Large ones overrun their limit until the rollover, and must not wait for space then.
     let overrun = if limit >= OVERRUN_FROM_BYTES { limit / 8 } else { 0 };
     let rest = limit.saturating_add(overrun).saturating_sub(reserved_end).max(overrun);
     let step = reserved_end.next_power_of_two().clamp(RESERVE_MIN_BYTES, RESERVE_MAX_BYTES);
     let fills_fast = step == RESERVE_MAX_BYTES && filled_in.is_some_and(|time| time < FILLED_FAST);
-    let takes_all = fills_fast && rest <= free_bytes() / FAST_SHARE;
-    reserved_end + if takes_all { rest } else { step.min(rest) }
+    let takes_all = fills_fast && rest <= available_bytes / FAST_SHARE;
+    reserved_end + if takes_all { rest } else { step.min(rest).min(available_bytes / STEP_SHARE) }
 }
 
 /// Creates the segment's file early, to take that latency out of the first write. A concurrent write waits for it. A
@@ -112,6 +115,8 @@ fn create_file(segment: &Arc<Inner>) -> io::Result<Arc<File>> {
     state.durable_position = DATA_START;
     state.reserved_end = spare_bytes.unwrap_or(DATA_START);
     state.created_at = Some(tokio::time::Instant::now());
+    drop(state);
+    shared.space.track(segment);
     Ok(file)
 }
 
@@ -124,13 +129,14 @@ mod tests {
     #[test]
     fn a_segment_that_fills_fast_gets_all_its_space_if_there_is_plenty() {
         let next = |reserved_end, filled_in, free_bytes| {
-            next_reservation(reserved_end, 1024 * MIB, Some(Duration::from_secs(filled_in)), || free_bytes)
+            next_reservation(reserved_end, 1024 * MIB, Some(Duration::from_secs(filled_in)), free_bytes)
         };
         assert_eq!(next(64 * MIB, 1, 17_408 * MIB), 1152 * MIB);
         assert_eq!(next(64 * MIB, 1, 17_407 * MIB), 128 * MIB, "little is free");
         assert_eq!(next(64 * MIB, 2, u64::MAX), 128 * MIB, "it fills slowly");
         assert_eq!(next(16 * MIB, 0, u64::MAX), 32 * MIB, "the reservations are still growing");
         assert_eq!(next(1152 * MIB, 0, u64::MAX), 1280 * MIB, "the segment overruns its limit");
-        assert_eq!(next_reservation(2 * MIB, 3 * MIB, None, || 0), 3 * MIB, "a small one is capped at its limit");
+        assert_eq!(next_reservation(2 * MIB, 3 * MIB, None, u64::MAX), 3 * MIB, "a small one is capped at its limit");
+        assert_eq!(next(32 * MIB, 2, 512 * MIB), 34 * MIB, "the disk is small");
     }
 }

@@ -14,7 +14,6 @@ use tokio::time::Instant;
 use walrus_common::types::{Durability, SegmentUid};
 
 use super::preallocate::FAST_SHARE;
-use crate::disk::segment_files;
 use crate::segment::Inner;
 use crate::{SegmentSpec, Shared};
 
@@ -63,7 +62,7 @@ impl Spares {
     fn make(&self, segment: &Inner, bytes: u64) {
         let (shared, uid) = (&segment.shared, segment.spec.uid.next());
         let is_busy = segment.state.lock().created_at.is_some_and(|at| at.elapsed() < HALF_FULL_WITHIN);
-        if !is_busy || bytes > segment_files::free_bytes(shared.files.dir()) / FAST_SHARE {
+        if !is_busy || bytes > shared.space.available(shared) / FAST_SHARE {
             return;
         }
         match File::create(shared.files.spare_path(uid)).and_then(|file| shared.disk.reserve(&file, 0, bytes)) {
