@@ -29,3 +29,14 @@ fn records_can_use_the_space_that_idle_partitions_have_preallocated() {
     assert!((44..=52).contains(&stored_mib), "{stored_mib} MiB were stored");
     assert!(idle.iter().all(|topic| client.fetch_all(topic, 0).len() == 1));
 }
+
+/// Filling all of it would hold up that write for seconds on a slow disk, which would then count as stalled.
+#[test]
+fn the_first_synced_write_fills_only_one_step_of_the_journal() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let broker = Broker::start_in(dir.path(), &[]);
+    let mut client = RawClient::connect(broker.address);
+    assert_eq!(client.call("REGISTER t durability=synced"), "OK");
+    assert!(put(&mut client, "t", 1));
+    assert_eq!(std::fs::metadata(dir.path().join("journal")).expect("exists").len(), MIB as u64);
+}

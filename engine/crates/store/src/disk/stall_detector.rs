@@ -11,6 +11,7 @@
 //! ```
 //! A slow disk is not stalled: any completed operation counts as progress. Neither is a busy one. The kernel may submit
 //! the whole writeback backlog at once, and an fsync then waits behind it, so the timeout grows with the backlog.
+//! It also grows with the size of a synced write, which shows no progress until all of it is on the device.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -24,6 +25,8 @@ pub const STALL_TIMEOUT: Duration = Duration::from_millis(1000);
 /// The timeout also includes the time to write the backlog at this speed, in bytes per millisecond. It is far below
 /// that of a typical device, which other processes may share.
 const BACKLOG_BYTES_PER_MS: u64 = 64 << 10;
+/// The same for the largest write in flight, at the speed of a slow device.
+const WRITE_BYTES_PER_MS: u64 = 16 << 10;
 const STALL_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 
 /// Tracks one kind of operation on one disk.
@@ -33,6 +36,8 @@ pub struct StallDetector {
     slot: AtomicUsize,
     begun: [AtomicU64; 2],
     ended: [AtomicU64; 2],
+    /// The size of the largest write that was declared in each slot since it was last empty.
+    largest_bytes: [AtomicU64; 2],
     seen: Mutex<Seen>,
 }
 
@@ -61,6 +66,11 @@ impl StallDetector {
         IoGuard { stall_detector: Arc::clone(self), slot }
     }
 
+    /// Records that a long operation has completed one of its steps.
+    pub fn record_progress(self: &Arc<Self>) {
+        drop(self.begin());
+    }
+
     /// Returns true if an operation has been in flight for [`STALL_TIMEOUT`], plus an allowance for the disk's
     /// `backlog_bytes`, and none has completed in that time. Call it several times per second, because the polling
     /// interval limits its precision.
@@ -70,7 +80,9 @@ impl StallDetector {
         if waited.is_zero() {
             seen.backlog_bytes = backlog_bytes;
         }
-        let timeout = STALL_TIMEOUT + Duration::from_millis(seen.backlog_bytes / BACKLOG_BYTES_PER_MS);
+        let largest_bytes = self.largest_bytes.iter().map(|bytes| bytes.load(Ordering::Relaxed)).max().unwrap_or(0);
+        let allowance_ms = seen.backlog_bytes / BACKLOG_BYTES_PER_MS + largest_bytes / WRITE_BYTES_PER_MS;
+        let timeout = STALL_TIMEOUT + Duration::from_millis(allowance_ms);
         waited >= timeout.min(STALL_TIMEOUT_MAX)
     }
 
@@ -82,12 +94,20 @@ impl StallDetector {
         let ended = [0, 1].map(|slot| self.ended[slot].load(Ordering::Acquire));
         let is_empty = self.begun[other].load(Ordering::Relaxed) == ended[other];
         if is_empty {
+            self.largest_bytes[other].store(0, Ordering::Relaxed);
             self.slot.store(other, Ordering::Relaxed);
         }
         if is_empty || ended[0] + ended[1] != seen.ended {
             (seen.moved, seen.ended) = (now, ended[current] + ended[other]);
         }
         now.since(seen.moved)
+    }
+}
+
+impl IoGuard {
+    /// Declares that the operation has to write `bytes` to the device, which extends the timeout.
+    pub fn declare_write(&self, bytes: usize) {
+        self.stall_detector.largest_bytes[self.slot].fetch_max(bytes as u64, Ordering::Relaxed);
     }
 }
 
@@ -150,6 +170,19 @@ mod tests {
         assert_eq!(stalled_after_ms(0, 1 << 30), Some(1_000));
         assert_eq!(stalled_after_ms(125 << 20, 0), Some(3_000));
         assert_eq!(stalled_after_ms(8 << 30, 8 << 30), Some(10_000));
+    }
+
+    #[test]
+    fn a_large_write_extends_the_timeout_until_it_ends() {
+        let stall_detector = Arc::new(StallDetector::default());
+        let large = stall_detector.begin();
+        large.declare_write(32 << 20);
+        assert!(!poll(&stall_detector, 0, 3000));
+        assert!(poll(&stall_detector, 3000, 3200));
+        drop(large);
+        assert!(!poll(&stall_detector, 3200, 4000));
+        let _small = stall_detector.begin();
+        assert!(poll(&stall_detector, 4000, 5200));
     }
 
     #[test]

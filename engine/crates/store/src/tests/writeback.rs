@@ -290,3 +290,35 @@ fn stalled_writeback_is_a_stalled_disk_only_once_writers_wait_for_it() {
     drop(step);
     assert!(!is_stalled_at(11));
 }
+
+#[test]
+fn a_synced_segment_is_written_back_in_steps_before_its_fsync() {
+    for is_scheduled in [false, true] {
+        let mut fixture = Fixture::new(1 << 30);
+        let segment = fixture.store.create(spec(1, Durability::Synced));
+        for _ in 0..5 * PER_MIB {
+            segment.append_blocking(&[&RECORD], SplitPolicy::AllOrNone).unwrap();
+            // As the journal does, which leaves the pages dirty.
+            let write = write::group_commit::prepare(Arc::clone(segment.inner())).unwrap();
+            let result = write.run_unsynced();
+            write::group_commit::complete(write, result);
+        }
+        if is_scheduled {
+            fixture.pass(5000);
+        } else {
+            write::background_fsync::flush(segment.inner()).unwrap();
+        }
+        let seen = fixture.device.seen.lock();
+        assert_eq!((seen.written_back_end / MIB, seen.in_flight_bytes_max), (5, MIB));
+    }
+}
+
+#[test]
+fn a_large_synced_write_has_time_to_reach_a_slow_device() {
+    let fixture = Fixture::new(1 << 30);
+    let segment = fixture.store.create(spec(1, Durability::Synced));
+    segment.append_blocking(&[&vec![7; 16 << 20]], SplitPolicy::AllOrNone).unwrap();
+    let _write = write::group_commit::prepare(Arc::clone(segment.inner())).unwrap();
+    let is_stalled_at = |ms: u64| fixture.store.health().is_stalled(clock::Instant(ms * 1_000_000));
+    assert_eq!([0, 100, 1900, 2200].map(is_stalled_at), [false, false, false, true]);
+}

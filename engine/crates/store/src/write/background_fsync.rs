@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use walrus_common::types::Durability;
 
 use super::spare;
-use super::writeback::Schedule;
+use super::writeback::{Schedule, write_back_journaled};
 use crate::format::{FlushedMark, MARK_POSITION};
 use crate::segment::Inner;
 use crate::segment::state::State;
@@ -233,6 +233,7 @@ fn flush_and_mark(segment: &Inner) -> io::Result<()> {
         return Ok(());
     }
     let file = segment.shared.files.get(segment.spec.uid)?;
+    write_back_journaled(segment, &file, mark.position)?;
     segment.shared.health.background_fsyncs.time(|| segment.shared.disk.flush(&file))?;
     segment.shared.backlog.release(segment, mark.position);
     record_fsync(segment, &file, mark);

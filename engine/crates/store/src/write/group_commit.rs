@@ -276,6 +276,9 @@ fn prepare_as(segment: Arc<Inner>, caller: Caller) -> Option<Write> {
         (batch, position, state.reserved_end, file)
     };
     let io_guard = segment.begin_operation();
+    if segment.spec.durability == Durability::Synced {
+        io_guard.declare_write(batch.total_bytes());
+    }
     if !batch.is_raw() {
         batch.close(BatchHeader {
             form: RecordFormat::default(),

@@ -1,7 +1,7 @@
 //! The shared journal, which lets small synced batches of many segments share one fsync.
 //!
 //! Without it, ten producers that each wait for one record would cost ten fsyncs of ten files. Instead, all batches
-//! that are ready form a *round*, which is written to one preallocated, zero-filled file with a single fsync. Each
+//! that are ready form a *round*, which is written to one zero-filled file with a single fsync. Each
 //! batch is then written to its segment file without an fsync and acknowledged.
 //!
 //! The file has two halves. When one is full, the segments with batches in it are fsynced in the background, and only
@@ -20,25 +20,24 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 
 use parking_lot::{Condvar, Mutex};
-use walrus_common::platform::atomic_file::sync_parent;
 use walrus_common::platform::disk::Disk;
 use walrus_common::types::SegmentUid;
 
 use super::background_fsync;
 use super::background_fsync::Task;
 use super::group_commit::{Write, complete};
-use crate::disk::segment_files::Files;
+use super::journal_file::{self, JournalFile};
+use crate::disk::segment_files::{self, Files};
 use crate::format::{PartHeader, RoundHeader};
 use crate::recovery::salvage;
 use crate::segment::Inner;
 use crate::{Shared, StoreError, recovery};
 
-const HALF_BYTES: u64 = if cfg!(feature = "sim") { 256 << 10 } else { 32 << 20 };
 pub(crate) const PAGE: u64 = 4096;
 /// Whether a round is fsynced before it is acknowledged. False only in the build that the power-cut tests must detect.
 const FLUSHED: bool = !cfg!(feature = "lying-flush");
 /// Maximum size of a round.
-const ROUND_BYTES_MAX: usize = if cfg!(feature = "sim") { 128 << 10 } else { 1 << 20 };
+pub(super) const ROUND_BYTES_MAX: usize = if cfg!(feature = "sim") { 128 << 10 } else { 1 << 20 };
 
 /// The journal's queue and the state that its writer shares with other threads.
 #[derive(Debug)]
@@ -167,7 +166,8 @@ pub(crate) fn start(shared: &Arc<Shared>) -> io::Result<JoinHandle<()>> {
 /// Writes rounds to the journal file.
 pub(crate) struct Writer {
     shared: Arc<Shared>,
-    file: Option<File>,
+    file: Option<JournalFile>,
+    half_bytes: u64,
     /// The half being filled. It cannot be derived from `position`, because the end of the first half is also the start
     /// of the second.
     half: usize,
@@ -181,7 +181,18 @@ pub(crate) struct Writer {
 
 impl Writer {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        Writer { shared, file: None, half: 0, position: 0, sequence: 0, touched: Vec::new(), last_round_failed: false }
+        let total_bytes = segment_files::volume(shared.files.dir()).map_or(u64::MAX, |volume| volume.total_bytes);
+        let half_bytes = journal_file::half_bytes(total_bytes);
+        Writer {
+            shared,
+            file: None,
+            half_bytes,
+            half: 0,
+            position: 0,
+            sequence: 0,
+            touched: Vec::new(),
+            last_round_failed: false,
+        }
     }
 
     /// Waits for the next round and writes it. Returns false once the journal has stopped.
@@ -231,20 +242,22 @@ impl Writer {
         pieces.extend(body().map(IoSlice::new));
         pieces.push(IoSlice::new(padding));
         let position = self.next_position(unpadded.next_multiple_of(PAGE))?;
-        let file = self.file.as_ref().ok_or(io::ErrorKind::NotFound)?;
+        let end = position + unpadded.next_multiple_of(PAGE);
+        let file = match &mut self.file {
+            Some(file) => file,
+            unopened => unopened.insert(JournalFile::open(&self.shared.journal.path)?),
+        };
+        let file = file.filled_to(&self.shared, end)?;
         self.shared.health.synced_writes.time(|| self.shared.disk.write(file, position, &mut pieces, FLUSHED))?;
-        self.position = position + unpadded.next_multiple_of(PAGE);
+        self.position = end;
         self.sequence += 1;
         Ok(())
     }
 
     /// Returns the position for a round of `bytes`: after the previous round, or at the start of the other half.
     fn next_position(&mut self, bytes: u64) -> io::Result<u64> {
-        if self.file.is_none() {
-            self.file = Some(make_file(&self.shared.journal.path, &*self.shared.disk)?);
-        }
         let half = self.half;
-        let half_end = (half as u64 + 1) * HALF_BYTES;
+        let half_end = (half as u64 + 1) * self.half_bytes;
         if self.position + bytes <= half_end {
             return Ok(self.position);
         }
@@ -259,7 +272,7 @@ impl Writer {
         journal.release(other);
         journal.wait_for_half(other)?;
         self.half = other;
-        self.position = other as u64 * HALF_BYTES;
+        self.position = other as u64 * self.half_bytes;
         Ok(self.position)
     }
 
@@ -272,27 +285,6 @@ impl Writer {
 
 fn part_header(write: &Write) -> PartHeader {
     PartHeader { uid: write.segment.spec.uid, position: write.position, length: write.batch.total_bytes() as u32 }
-}
-
-/// Creates the journal file at its full size and fills it with zeros. Overwriting allocated blocks changes no file
-/// system metadata, so each round costs one write and one device cache flush.
-fn make_file(path: &Path, disk: &dyn Disk) -> io::Result<File> {
-    let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
-    let zeros = vec![0; 1024 * 1024];
-    // Keep the first page: if a crash left the file empty, `mark` has since written the journal id there.
-    let mut position = file.metadata()?.len().next_multiple_of(PAGE);
-    // Reserve all or nothing. The last free space of a disk is better spent on records.
-    if position < 2 * HALF_BYTES {
-        disk.reserve(&file, position, 2 * HALF_BYTES - position)?;
-    }
-    while position < 2 * HALF_BYTES {
-        let length = (2 * HALF_BYTES - position).min(zeros.len() as u64);
-        disk.write(&file, position, &mut [IoSlice::new(&zeros[..length as usize])], false)?;
-        position += length;
-    }
-    file.sync_all()?;
-    sync_parent(path)?;
-    Ok(file)
 }
 
 /// Writes an empty round with `id` to the start of the file, so that the next startup can tell it from a stale file.
@@ -420,7 +412,6 @@ fn complete_rounds(bytes: &[u8], id: u64) -> Vec<(RoundHeader, &[u8])> {
 #[cfg(all(test, not(feature = "sim")))]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use walrus_common::platform::disk::RealDisk;
     use walrus_common::types::{Durability, Epoch, PartitionId};
 
     use super::*;
@@ -432,10 +423,11 @@ mod tests {
         let store = Store::open(StoreConfig::new(dir.path().join("data"))).unwrap();
         let segment = store.create(spec(1));
         let mut writer = Writer::new(Arc::clone(&store.running.shared));
-        for start in [HALF_BYTES, 0, HALF_BYTES] {
+        let half_bytes = writer.half_bytes;
+        for start in [half_bytes, 0, half_bytes] {
             writer.touch(segment.inner());
             let first = writer.next_position(PAGE).unwrap();
-            for page in 0..HALF_BYTES / PAGE {
+            for page in 0..half_bytes / PAGE {
                 assert_eq!(writer.next_position(PAGE).unwrap(), first + page * PAGE);
                 writer.position += PAGE;
             }
@@ -443,18 +435,6 @@ mod tests {
             assert_eq!(writer.next_position(PAGE).unwrap(), start);
             assert!(writer.touched.is_empty(), "the segments of the full half were handed over for fsync");
         }
-    }
-
-    /// Simulates a power cut right after the file was created. Without the id, the next startup would reject the file.
-    #[test]
-    fn extending_an_empty_journal_file_keeps_its_id() {
-        let dir = tempfile::tempdir().unwrap();
-        let (path, disk) = (dir.path().join("journal"), RealDisk);
-        File::create(&path).unwrap();
-        assert!(mark(&path, 7, &disk).unwrap() && is_marked(&path, 7, &disk));
-        let file = make_file(&path, &disk).unwrap();
-        assert!(is_marked(&path, 7, &disk));
-        assert_eq!(file.metadata().unwrap().len(), 2 * HALF_BYTES);
     }
 
     /// The background thread waits for a segment's last write before it writes the footer. That write may be queued in
@@ -476,8 +456,8 @@ mod tests {
             let mut writer = Writer::new(shared);
             for _ in 0..4 {
                 writer.touch(segment.inner());
-                writer.next_position(HALF_BYTES).unwrap();
-                writer.position += HALF_BYTES;
+                writer.next_position(writer.half_bytes).unwrap();
+                writer.position += writer.half_bytes;
             }
             done.send(()).unwrap();
         });

@@ -7,6 +7,7 @@ pub(crate) mod batch;
 pub(crate) mod buffer_pool;
 pub(crate) mod group_commit;
 pub(crate) mod journal;
+mod journal_file;
 pub(crate) mod preallocate;
 pub(crate) mod space;
 pub(crate) mod spare;

@@ -266,6 +266,7 @@ impl Portion {
             drop(state);
             // The journal or the footer may have fsynced more in the meantime.
             if self.end.position > fsynced {
+                write_back_journaled(segment, file, self.end.position)?;
                 let disk = &segment.shared.disk;
                 segment.shared.health.background_fsyncs.time(|| {
                     if later_bytes < STEP_BYTES_MAX {
@@ -304,6 +305,25 @@ fn write_back(shared: &Shared, portions: &[Portion], step_bytes: u64) {
         }
     }
     in_flight.into_iter().for_each(finish);
+}
+
+/// Writes a synced segment to the device up to `end`, one step at a time, before its fsync.
+///
+/// Up to half of the journal may be dirty in one file, and is no part of the backlog. Left to the fsync, it would hold
+/// up the journal and the Raft log for so long that a slow disk would count as stalled.
+pub(crate) fn write_back_journaled(segment: &Inner, file: &File, end: u64) -> io::Result<()> {
+    if segment.spec.durability != Durability::Synced {
+        return Ok(());
+    }
+    let mut position = segment.state.lock().fsynced_position;
+    while position + STEP_BYTES_MAX < end {
+        segment.shared.disk.start_writeback(file, position, STEP_BYTES_MAX)?;
+        segment.shared.disk.wait_for_writeback(file, position, STEP_BYTES_MAX)?;
+        // The journal's writer may be waiting for this segment, with its batches counted as in flight.
+        segment.shared.health.stall_detector(Durability::Synced).record_progress();
+        position += STEP_BYTES_MAX;
+    }
+    Ok(())
 }
 
 /// Runs a step or an fsync on the segment's file, and returns true if it succeeded. After an error, the segment has

@@ -34,5 +34,7 @@ pub(crate) fn write_purged(path: &Path, last: LogId<RaftId>) -> Result<(), Metad
     log.committed = Some(last);
     log.purge(last);
     let mut file = LogFile::open(path, |_, _| Err("the file is not new".into()))?;
-    log.whole().and_then(|whole| file.checkpoint(&whole)).map_err(|error| MetadataError::io("write", path, error))
+    log.whole()
+        .and_then(|whole| file.checkpoint(&whole, &|| {}))
+        .map_err(|error| MetadataError::io("write", path, error))
 }

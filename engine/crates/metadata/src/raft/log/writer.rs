@@ -109,7 +109,7 @@ impl Writer {
             log.queue = Operations::default();
             (log.whole(), std::mem::take(&mut log.waiting))
         };
-        let result = whole.and_then(|whole| self.file.checkpoint(&whole));
+        let result = whole.and_then(|whole| self.file.checkpoint(&whole, &|| self.shared.writes.record_progress()));
         self.shared.log.lock().capacity_bytes = self.file.capacity_bytes() as usize;
         (result, waiting)
     }

@@ -20,12 +20,12 @@
 //! checkpoint number and hold later operations. When a half is full, the log continues in the other half with the next
 //! checkpoint. The old half is untouched until the checkpoint after that, so a torn checkpoint loses nothing.
 //!
-//! Each record is one synchronous write. Nothing in it is acknowledged, and no later record is written, until that
-//! write returns. An invalid record with nothing newer in the file is therefore a torn write and is discarded. If a
+//! Each record is written synchronously. Nothing in it is acknowledged, and no later record is written, until all of
+//! it is durable. An invalid record with nothing newer in the file is therefore a torn write and is discarded. If a
 //! newer valid record exists anywhere, the file is corrupt and is rejected.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
@@ -55,6 +55,8 @@ const OPERATION_HEADER: usize = 5;
 const HALF_BYTES: u64 = if cfg!(feature = "sim") { 128 << 10 } else { 4 << 20 };
 /// Maximum size of a half.
 const HALF_BYTES_MAX: u64 = 256 << 20;
+/// A checkpoint and a new file are written in steps of this size.
+const STEP_BYTES: usize = 1 << 20;
 
 /// The type of a log operation. The caller encodes the body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -117,7 +119,7 @@ impl LogFile {
         replay: impl FnMut(Kind, &[u8]) -> Result<(), String>,
     ) -> Result<Self, MetadataError> {
         if !path.try_exists().map_err(|error| MetadataError::io("find", path, error))? {
-            create(path, HALF_BYTES).map_err(|error| MetadataError::io("create", path, error))?;
+            create(path, HALF_BYTES, &|| {}).map_err(|error| MetadataError::io("create", path, error))?;
         }
         Ok(LogFile::load(path, true, replay)?.0)
     }
@@ -171,12 +173,15 @@ impl LogFile {
     }
 
     /// Switches to the other half and writes `operations`, which must encode the entire log. Grows the file if needed.
-    pub(crate) fn checkpoint(&mut self, operations: &Operations) -> io::Result<()> {
+    ///
+    /// Calls `progress` after each step. All nodes reach a checkpoint at about the same time, and without progress a
+    /// large one would make their disks count as stalled together.
+    pub(crate) fn checkpoint(&mut self, operations: &Operations, progress: &dyn Fn()) -> io::Result<()> {
         let record = encode(operations, self.checkpoint + 1, 0);
         // Keep half of the space free, or the next checkpoint would be due immediately.
         let needed = 2 * record.len() as u64;
         if needed > self.half_bytes {
-            match self.grow(operations, needed.next_power_of_two()) {
+            match self.grow(operations, needed.next_power_of_two(), progress) {
                 // The disk may be full, but the checkpoint still fits. The next checkpoint tries again.
                 Err(error) if record.len() as u64 <= self.half_bytes => {
                     tracing::warn!(%error, "failed to grow the metadata log file");
@@ -187,7 +192,7 @@ impl LogFile {
             }
         }
         self.checkpoint += 1;
-        self.file.write_all_at(&record, self.half_start())?;
+        write_in_steps(&self.file, &record, self.half_start(), progress)?;
         self.sequence = 1;
         self.position = record.len() as u64;
         Ok(())
@@ -199,16 +204,16 @@ impl LogFile {
     }
 
     /// Replaces the file with a larger one that starts with this checkpoint. The caller must fsync the directory.
-    fn grow(&mut self, operations: &Operations, half_bytes: u64) -> io::Result<()> {
+    fn grow(&mut self, operations: &Operations, half_bytes: u64, progress: &dyn Fn()) -> io::Result<()> {
         if half_bytes > HALF_BYTES_MAX {
             return Err(io::Error::new(io::ErrorKind::StorageFull, "the metadata log has reached its maximum size"));
         }
         let larger = self.path.with_extension("larger");
-        create(&larger, half_bytes)?;
+        create(&larger, half_bytes, progress)?;
         let file = OpenOptions::new().read(true).write(true).custom_flags(libc::O_DSYNC).open(&larger)?;
         let record = encode(operations, self.checkpoint + 1, 0);
         let start = DATA_START + (self.checkpoint + 1) % 2 * half_bytes;
-        file.write_all_at(&record, start)?;
+        write_in_steps(&file, &record, start, progress)?;
         let mut stamp = [0; 8];
         self.file.read_exact_at(&mut stamp, STAMP_POSITION)?;
         file.write_all_at(&stamp, STAMP_POSITION)?;
@@ -367,21 +372,31 @@ fn encode_header(half_bytes: u64) -> [u8; HEADER_BYTES] {
 }
 
 /// Creates the file under a temporary name, and renames it once it is complete.
-fn create(path: &Path, half_bytes: u64) -> io::Result<()> {
+fn create(path: &Path, half_bytes: u64, progress: &dyn Fn()) -> io::Result<()> {
     let temporary = path.with_extension("tmp");
-    let mut file = File::create(&temporary)?;
+    let file =
+        OpenOptions::new().write(true).create(true).truncate(true).custom_flags(libc::O_DSYNC).open(&temporary)?;
     let mut page = vec![0; DATA_START as usize];
     page[..HEADER_BYTES].copy_from_slice(&encode_header(half_bytes));
-    file.write_all(&page)?;
+    file.write_all_at(&page, 0)?;
     // Write zeros instead of leaving a hole, so that later writes need neither free space nor a file system journal
     // commit.
-    let zeros = vec![0; half_bytes.min(1 << 20) as usize];
-    for _ in 0..(2 * half_bytes).div_ceil(zeros.len() as u64) {
-        file.write_all(&zeros)?;
+    let zeros = vec![0; STEP_BYTES.min(half_bytes as usize)];
+    for position in (DATA_START..DATA_START + 2 * half_bytes).step_by(zeros.len()) {
+        write_in_steps(&file, &zeros, position, progress)?;
     }
     file.sync_all()?;
     fs::rename(&temporary, path)?;
     sync_parent(path)
+}
+
+/// Writes to a file that was opened with `O_DSYNC`, and calls `progress` whenever a step is on the device.
+fn write_in_steps(file: &File, bytes: &[u8], position: u64, progress: &dyn Fn()) -> io::Result<()> {
+    for (step, position) in bytes.chunks(STEP_BYTES).zip((position..).step_by(STEP_BYTES)) {
+        file.write_all_at(step, position)?;
+        progress();
+    }
+    Ok(())
 }
 
 /// Computes the CRC-32C that the metadata files use.

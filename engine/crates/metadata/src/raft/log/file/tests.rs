@@ -22,7 +22,7 @@ fn write(log: &mut LogFile, all: &mut Vec<String>, text: &str) {
     if !log.append(&entry(text)).expect("writes") {
         let mut whole = Operations::default();
         all.iter().for_each(|text| whole.push(Kind::Entry, text.as_bytes()));
-        log.checkpoint(&whole).expect("writes");
+        log.checkpoint(&whole, &|| {}).expect("writes");
     }
 }
 
@@ -81,7 +81,7 @@ fn the_halves_alternate_and_old_records_are_ignored() {
     for round in 2..6 {
         // The log was purged, so the checkpoint is small.
         let mut all = vec![format!("checkpoint {round}")];
-        log.checkpoint(&entry(&all[0])).expect("writes");
+        log.checkpoint(&entry(&all[0]), &|| {}).expect("writes");
         (0..round).for_each(|n| write(&mut log, &mut all, &format!("{round}.{n}")));
         assert_eq!(log.checkpoint, round);
         drop(log);
@@ -95,7 +95,7 @@ fn the_halves_alternate_and_old_records_are_ignored() {
 fn a_torn_checkpoint_falls_back_to_the_previous_half() {
     let dir = tempfile::tempdir().expect("temp dir");
     let (mut log, all) = written(dir.path(), 3);
-    log.checkpoint(&entry("torn")).expect("writes");
+    log.checkpoint(&entry("torn"), &|| {}).expect("writes");
     flip(dir.path(), log.half_start() + RECORD_HEADER as u64);
     drop(log);
     assert_eq!(open(dir.path()).expect("opens").1, all);
@@ -139,4 +139,18 @@ fn a_file_of_the_previous_version_is_upgraded() {
     drop(log);
     assert_eq!(open(dir.path()).expect("opens").1, all);
     assert_eq!(u32_at(&fs::read(path).expect("reads"), 8), VERSION);
+}
+
+#[test]
+fn growing_the_file_reports_progress_for_every_mebibyte() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let (mut log, _) = open(dir.path()).expect("creates");
+    let text = "x".repeat(2 << 20);
+    // The first checkpoint also fills a file of 16 MiB.
+    for expected in [16 + 3, 3] {
+        let steps = std::cell::Cell::new(0);
+        log.checkpoint(&entry(&text), &|| steps.set(steps.get() + 1)).expect("writes");
+        assert_eq!(steps.get(), expected);
+        assert!(open(dir.path()).expect("opens").1 == [text.as_str()]);
+    }
 }
