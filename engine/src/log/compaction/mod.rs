@@ -20,9 +20,11 @@ mod mapper;
 mod pass;
 mod plan;
 mod rewriter;
+mod space;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -44,6 +46,8 @@ pub struct Cleaner {
     log: Arc<Log>,
     throttle: Throttle,
     counts: Mutex<Counts>,
+    /// The disk space that records could use at the last check.
+    available_bytes: AtomicU64,
 }
 
 /// What a node's cleaner has done since it started.
@@ -72,7 +76,8 @@ struct Retry {
 impl Cleaner {
     /// Creates the cleaner. It does nothing until [`Cleaner::run`].
     pub fn new(log: Arc<Log>) -> Self {
-        Cleaner { throttle: Throttle::new(log.config.compaction_bytes_per_second), log, counts: Mutex::default() }
+        let throttle = Throttle::new(log.config.compaction_bytes_per_second);
+        Cleaner { log, throttle, counts: Mutex::default(), available_bytes: AtomicU64::new(u64::MAX) }
     }
 
     /// Returns the counters.
@@ -102,6 +107,7 @@ impl Cleaner {
         // Retention rolls segments over at the same interval, and a partition has no leader meanwhile.
         tokio::time::sleep(interval / 2).await;
         loop {
+            self.check_space().await;
             let passes = self.counts().passes;
             retries.retain(|id, _| self.log.partitions.by_id(*id).is_some());
             for partition in self.log.partitions.all() {
@@ -145,7 +151,8 @@ impl Cleaner {
     /// Returns true if this node should start a pass that maps nothing after `settled_end`.
     fn is_due(&self, partition: &Partition, settled_end: Offset, clock: &WallClock) -> bool {
         let is_due = |info: &PartitionInfo, settings: &Compaction| {
-            info.compaction.claim.is_none() && plan::plan(info, settings, settled_end, clock).is_some()
+            info.compaction.claim.is_none()
+                && plan::plan(info, &self.adapt(info, *settings), settled_end, clock).is_some()
         };
         self.with_led(partition, is_due).unwrap_or(false)
     }

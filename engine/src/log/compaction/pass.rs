@@ -44,7 +44,7 @@ pub(super) async fn run(cleaner: &Cleaner, partition: &Arc<Partition>, clock: &W
         return Ok(false);
     }
     let claim = Claim::begin(log, partition).await?;
-    let settings = claim.config.compaction(log.metadata.level());
+    let settings = claim.config.compaction(log.metadata.level()).map(|settings| cleaner.adapt(&claim.info, settings));
     let Some(plan) = settings.and_then(|settings| plan::plan(&claim.info, &settings, settled_end, clock)) else {
         return Ok(false);
     };
@@ -158,7 +158,11 @@ impl Pass<'_> {
                 self.copy(&input, &mut rewriter, &mut output).await?;
                 input_bytes += input.bytes;
                 let (end, bytes) = (input.offsets.end, output.bytes() + rewriter.out.len() as u64);
-                match inputs.next_if(|next| plan::may_merge(&self.claim.config, opened_at_ms, end, bytes, next)) {
+                let may_merge = |next: &Input| {
+                    plan::may_merge(&self.claim.config, opened_at_ms, end, bytes, next)
+                        && self.cleaner.has_space_to_merge(bytes + next.bytes)
+                };
+                match inputs.next_if(may_merge) {
                     Some(next) => input = next,
                     None => break,
                 }

@@ -15,19 +15,22 @@ use super::messages::ReplicaResponse;
 use super::store_batches;
 use crate::log::Log;
 
-/// An output must leave as many bytes free as it has, within these bounds. A large one thus stops long before producers
-/// find the disk full, and a small one can still free space on a disk that is almost full.
-const HEADROOM_BYTES: RangeInclusive<u64> = 4 << 20..=256 << 20;
+/// An output must leave as many bytes free as it has beyond the store's reserve, within these bounds. A large one thus
+/// stops before producers find the disk full, and one that fits in the reserve can free a disk that is full.
+const HEADROOM_BYTES: RangeInclusive<u64> = 1 << 20..=256 << 20;
 /// How long a request waits for an fsync before it tells the caller to ask again.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Appends batches to the local replica of an output. Blocks.
 pub(super) fn write(log: &Log, spec: SegmentSpec, batches: &Bytes) -> Result<ReplicaResponse, BatchError> {
     let output_bytes = log.replicas.get(spec.uid).map_or(0, |output| output.segment.size_bytes());
-    let headroom_bytes = output_bytes.clamp(*HEADROOM_BYTES.start(), *HEADROOM_BYTES.end());
-    // 0 means that the free space is unknown.
-    let is_full = (1..headroom_bytes + batches.len() as u64).contains(&log.store.free_bytes());
-    if let Some(error) = log.store.health().write_error().or(is_full.then_some(StoreError::DiskFull)) {
+    let reserve_bytes = log.store.reserve_bytes();
+    let unreserved_bytes = output_bytes.saturating_sub(reserve_bytes);
+    let headroom_bytes = unreserved_bytes.clamp(*HEADROOM_BYTES.start(), *HEADROOM_BYTES.end());
+    let is_full = log.store.total_bytes().is_some() && log.store.free_bytes() < headroom_bytes + batches.len() as u64;
+    // A disk that is full for producers still has its reserve.
+    let write_error = log.store.health().write_error().filter(|error| !matches!(error, StoreError::DiskFull));
+    if let Some(error) = write_error.or(is_full.then_some(StoreError::DiskFull)) {
         return Err(error.into());
     }
     let segment = open_output(log, spec)?;

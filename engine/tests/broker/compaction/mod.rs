@@ -3,6 +3,7 @@
 #[cfg(feature = "cli")]
 mod cli;
 mod faults;
+mod full_disk;
 #[cfg(target_os = "linux")]
 mod memory;
 mod policy;

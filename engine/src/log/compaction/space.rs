@@ -1,0 +1,64 @@
+//! Adapts compaction to a disk that is running out of space.
+//!
+//! A pass needs space for its output before it frees its input, and it cannot touch the open segment. Waiting for the
+//! usual rollover and dirty ratio could therefore leave the disk full of superseded records. The store's reserve lets a
+//! pass run even then, but only if its output fits, so the cleaner starts while more space is left.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use walrus_metadata::state::{Compaction, PartitionInfo};
+
+use super::{Cleaner, plan};
+use crate::log::lifecycle::rollover;
+use crate::log::partition::Partition;
+
+/// Fewer bytes are not worth an early rollover or pass, which needs files and metadata of its own.
+const WORTHWHILE_BYTES: u64 = 64 << 10;
+
+/// Returns true if records of this size must be compacted now, because soon there may be no space for a copy of them.
+fn is_urgent(uncompacted_bytes: u64, available_bytes: u64) -> bool {
+    uncompacted_bytes >= WORTHWHILE_BYTES.max(available_bytes / 2)
+}
+
+impl Cleaner {
+    /// Measures the available space, and rolls over the open segments that must be compacted now.
+    pub(super) async fn check_space(&self) {
+        let available_bytes = self.log.store.available_bytes();
+        self.available_bytes.store(available_bytes, Ordering::Relaxed);
+        let level = self.log.metadata.level();
+        let must_roll_over = |partition: &Arc<Partition>| {
+            partition.config().compaction(level).is_some()
+                && partition.led_segment().is_some_and(|open| is_urgent(open.size_bytes(), available_bytes))
+        };
+        let partitions: Vec<_> = self.log.partitions.all().into_iter().filter(must_roll_over).collect();
+        if !partitions.is_empty() {
+            tracing::info!(partitions = partitions.len(), available_bytes, "compacting early to free disk space");
+            rollover::hand_over(&self.log, partitions).await;
+            self.log.wait_reconciled().await;
+        }
+    }
+
+    /// Returns the settings to plan with: the topic's, but without the dirty ratio if space is short.
+    pub(super) fn adapt(&self, info: &PartitionInfo, settings: Compaction) -> Compaction {
+        let is_urgent = is_urgent(plan::dirty_bytes(info), self.available_bytes.load(Ordering::Relaxed));
+        if is_urgent { Compaction { min_dirty_ratio: 0.0, ..settings } } else { settings }
+    }
+
+    /// Returns true if the disk has space for an output of `bytes`. Otherwise the output is swapped in as it is, which
+    /// frees its inputs.
+    pub(super) fn has_space_to_merge(&self, bytes: u64) -> bool {
+        bytes <= self.log.store.available_bytes().saturating_add(self.log.store.reserve_bytes()) / 4
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn records_are_urgent_once_they_take_half_as_much_as_is_available() {
+        assert!(is_urgent(50 << 20, 100 << 20) && !is_urgent(49 << 20, 100 << 20));
+        assert!(is_urgent(65_536, 0) && !is_urgent(65_535, 0), "a nearly empty segment would roll over forever");
+    }
+}
