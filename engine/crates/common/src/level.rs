@@ -14,6 +14,7 @@
 //! | | Index limits, which keep the gap after a possible loss small |
 //! | | The requests that find the pending offsets of lost transactions |
 //! | | Cluster-wide defaults for topic settings |
+//! | | Forwarded Kafka batches |
 //!
 //! CONTRIBUTING.md describes how to put a feature behind a level.
 
@@ -54,6 +55,8 @@ impl Level {
     pub const ORPHANED_OFFSETS: Level = Level(3);
     /// The metadata can hold defaults for topic settings.
     pub const TOPIC_DEFAULTS: Level = Level(3);
+    /// A forwarded write can hold the Kafka batch of a producer with `acks=0`.
+    pub const FORWARDED_BATCHES: Level = Level(3);
 }
 
 impl Default for Level {

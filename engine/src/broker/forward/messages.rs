@@ -3,7 +3,7 @@
 //! ```text
 //! request    │ u32 length of the rest │ u8 kind │ u64 metadata index │ ...
 //! WRITE      │ u64 generation │ groups: │ u16 name bytes │ name │ u64 partition id │ u64 segment │ u64 epoch │
-//!            │ u8 all or none │ u32 records bytes │ records │
+//!            │ u8 content │ u32 records bytes │ records │
 //! REQUEST    │ u32 maximum bytes of records in the response │ JSON: a `BrokerRequest` │
 //!
 //! response   │ u32 length of the rest │ u8 kind │ ...
@@ -12,8 +12,9 @@
 //! STOPPING   no body
 //! error      │ u32 JSON bytes │ JSON: [kind, text] │
 //! ```
-//! The metadata index is the sender's applied Raft index. A receiver that is behind catches up before it handles the
-//! request.
+//! A group's content is 0 for records that may be split, 1 for records that may not, and 2 for one Kafka batch, which
+//! is encoded like one record. The metadata index is the sender's applied Raft index. A receiver that is behind
+//! catches up before it handles the request.
 
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
@@ -147,14 +148,29 @@ pub struct ForwardedGroup<'a> {
     /// Whether the records may be split at a segment boundary.
     pub take: SplitPolicy,
     pub records: Vec<&'a [u8]>,
+    /// The only element of `records` is a Kafka batch that was produced with `acks=0`.
+    pub is_batch: bool,
 }
 
-/// Encodes one [`ForwardedGroup`].
+const CONTENT_ATOMIC: u8 = 1;
+const CONTENT_BATCH: u8 = 2;
+
+/// Encodes a [`ForwardedGroup`] of records.
 pub fn put_group(out: &mut Vec<u8>, partition: &str, at: SegmentAt, take: SplitPolicy, records: &[&[u8]]) {
+    put_content(out, partition, at, if take == SplitPolicy::AllOrNone { CONTENT_ATOMIC } else { 0 }, records);
+}
+
+/// Encodes a [`ForwardedGroup`] of one Kafka batch. Needs [`walrus_common::level::Level::FORWARDED_BATCHES`], because
+/// earlier releases would store the batch as the value of a record.
+pub fn put_batch_group(out: &mut Vec<u8>, partition: &str, at: SegmentAt, batch: &[u8]) {
+    put_content(out, partition, at, CONTENT_BATCH, &[batch]);
+}
+
+fn put_content(out: &mut Vec<u8>, partition: &str, at: SegmentAt, content: u8, records: &[&[u8]]) {
     out.put_u16_le(partition.len() as u16);
     out.put_slice(partition.as_bytes());
     put_at(out, at);
-    out.put_u8(u8::from(take == SplitPolicy::AllOrNone));
+    out.put_u8(content);
     let bytes: usize = records.iter().map(|record| PREFIX_BYTES + record.len()).sum();
     out.put_u32_le(bytes as u32);
     records.iter().for_each(|record| put_record(out, record));
@@ -164,10 +180,17 @@ pub fn put_group(out: &mut Vec<u8>, partition: &str, at: SegmentAt, take: SplitP
 pub fn take_group<'a>(body: &mut &'a [u8]) -> Option<ForwardedGroup<'a>> {
     let partition = take_counted(body, |body| body.try_get_u16_le().ok().map(usize::from))?;
     let at = take_at(body)?;
-    let take = if body.try_get_u8().ok()? == 1 { SplitPolicy::AllOrNone } else { SplitPolicy::UpToLimit };
+    let content = body.try_get_u8().ok()?;
+    let take = if content == CONTENT_ATOMIC { SplitPolicy::AllOrNone } else { SplitPolicy::UpToLimit };
     let records = take_counted(body, |body| body.try_get_u32_le().ok().map(|bytes| bytes as usize))?;
     let records = Records::parse(records).ok()?.iter().collect();
-    Some(ForwardedGroup { partition: std::str::from_utf8(partition).ok()?, at, take, records })
+    Some(ForwardedGroup {
+        partition: std::str::from_utf8(partition).ok()?,
+        at,
+        take,
+        records,
+        is_batch: content == CONTENT_BATCH,
+    })
 }
 
 fn take_counted<'a>(body: &mut &'a [u8], count: impl FnOnce(&mut &'a [u8]) -> Option<usize>) -> Option<&'a [u8]> {

@@ -225,6 +225,23 @@ impl Log {
         append_to(self, partition, target, Payload::Batch { batch, options: BatchOptions::INTERNAL })
     }
 
+    /// Appends a batch without a producer id that another node has received with `acks=0`, but only if `at` is still
+    /// the open segment and epoch.
+    pub fn append_forwarded_batch(
+        self: &Arc<Self>,
+        partition: &Arc<Partition>,
+        at: SegmentAt,
+        batch: RecordBatch<'_>,
+    ) -> Result<Accepted, Blocked> {
+        let target = open_segment(self, partition, false)?;
+        let spec = target.segment.spec();
+        if at != (SegmentAt { uid: spec.uid, epoch: spec.epoch }) {
+            return Err(Blocked::OtherSegment);
+        }
+        let options = BatchOptions { acks_all: false, ..BatchOptions::INTERNAL };
+        append_to(self, partition, target, Payload::Batch { batch, options })
+    }
+
     /// Waits until a write buffer is free or a short timeout expires. Retry the append in either case, because another
     /// node may be the leader by now.
     pub async fn wait_for_write_buffer(&self) {

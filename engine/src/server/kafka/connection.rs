@@ -12,6 +12,7 @@ use super::authorize::{Requirement, require, requirement};
 use super::errors::Code;
 use super::leader_wait::ProducedPartitions;
 use super::produce::PendingProduces;
+use super::produce::forward::Redirect;
 use super::produce::order::{LeaderDeadline, PendingRetries};
 use super::produce::validation::Validator;
 use super::versions::Api;
@@ -135,6 +136,7 @@ pub(in crate::server) struct Connection {
     pub(super) leader_deadline: LeaderDeadline,
     pub(super) pending_retries: PendingRetries,
     pub(super) produced_to: ProducedPartitions,
+    pub(super) redirect: Redirect,
     pub(super) validator: Validator,
     stage: Stage,
 }
@@ -159,6 +161,7 @@ impl Connection {
             leader_deadline: LeaderDeadline::default(),
             pending_retries: PendingRetries::default(),
             produced_to: ProducedPartitions::default(),
+            redirect: Redirect::default(),
             validator: Validator::default(),
             stage: Stage::New,
         }
@@ -205,7 +208,10 @@ impl Connection {
         self.handle_input().await?;
         loop {
             match self.channel.next(stopping.as_mut(), &mut false).await? {
-                Event::Data { .. } => self.handle_input().await?,
+                Event::Data { bytes } => {
+                    self.handle_input().await?;
+                    self.signal_redirect(bytes).await?;
+                }
                 Event::Idle => {}
                 Event::End(end) => return Ok(end),
             }
@@ -243,6 +249,8 @@ impl Connection {
             }
             if request.header.api == Api::Produce {
                 self.produce(request.with_limits(&self.channel.broker.log.config, end), end).await?;
+                input.consume(end);
+            } else if self.redirect == Redirect::Signalled {
                 input.consume(end);
             } else {
                 // The request may wait a long time, so copy it and release the read buffer.

@@ -32,6 +32,7 @@ mod wire;
 use walrus_common::types::partition_name;
 
 pub(super) use self::connection::Connection;
+pub(super) use self::produce::validation::Validator;
 pub(super) use self::sasl::log_in;
 use crate::config::Config;
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use walrus_common::records::kafka::RecordBatch;
 use walrus_common::records::{PREFIX_BYTES, put_prefix};
 use walrus_common::types::Offset;
 use walrus_peer::frame::read_frame;
@@ -21,6 +22,7 @@ use crate::broker::{Broker, Origin, RequestContext};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::append::{Accepted, Blocked, Payload};
 use crate::log::partition::Partition;
+use crate::server::kafka::Validator;
 
 /// How long this node waits to apply the metadata up to the sender's index.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -102,7 +104,8 @@ async fn store(broker: &Arc<Broker>, sender: &Sender, mut body: &[u8], reply: &m
     let mut groups = Vec::new();
     while !body.is_empty() {
         let group = take_group(&mut body)?;
-        groups.push(append(broker, sender, generation, &group).await);
+        let batch = if group.is_batch { Some(batch_of(broker, &group).await?) } else { None };
+        groups.push(append(broker, sender, generation, &group, batch).await);
     }
     // Start writing all groups before waiting for the first one.
     groups.iter().flat_map(|group| &group.accepted).for_each(|(_, accepted)| accepted.segment.start_writing());
@@ -112,8 +115,25 @@ async fn store(broker: &Arc<Broker>, sender: &Sender, mut body: &[u8], reply: &m
     Some(())
 }
 
-/// Appends as many records of a group as this node can accept. It never waits for a leader change.
-async fn append(broker: &Arc<Broker>, sender: &Sender, generation: u64, group: &ForwardedGroup<'_>) -> Appended {
+/// Returns the Kafka batch of a group, or `None` if it is malformed or has a producer id. The sender has validated it,
+/// but the topic's rules need what the validation finds out about its records.
+async fn batch_of<'a>(broker: &Broker, group: &ForwardedGroup<'a>) -> Option<RecordBatch<'a>> {
+    let [bytes] = group.records[..] else { return None };
+    let mut batch = RecordBatch::parse(bytes).ok().filter(|batch| batch.stamp.is_none())?;
+    if batch.is_compressed() {
+        Validator::default().validate(&broker.log.read_budget.decoders, &mut batch).await.ok()?;
+    }
+    Some(batch)
+}
+
+/// Appends as many records of a group as this node can accept, or its `batch`. It never waits for a leader change.
+async fn append(
+    broker: &Arc<Broker>,
+    sender: &Sender,
+    generation: u64,
+    group: &ForwardedGroup<'_>,
+    batch: Option<RecordBatch<'_>>,
+) -> Appended {
     let mut appended = Appended { accepted: Vec::new(), rest: Remainder::Nothing };
     let mut left = &group.records[..];
     while !left.is_empty() {
@@ -127,11 +147,15 @@ async fn append(broker: &Arc<Broker>, sender: &Sender, generation: u64, group: &
             let payload = Payload::Forwarded { at: group.at, records: left, take: group.take };
             // While the guard is held, no write of a newer generation from this sender can be appended.
             let current = sender.enter(generation);
-            current.ok_or(Blocked::OtherSegment).and_then(|_current| broker.log.append(&partition, payload))
+            current.ok_or(Blocked::OtherSegment).and_then(|_current| match batch {
+                Some(batch) => broker.log.append_forwarded_batch(&partition, group.at, batch),
+                None => broker.log.append(&partition, payload),
+            })
         };
         match taken {
             Ok(accepted) => {
-                left = &left[accepted.count as usize..];
+                left = if batch.is_some() { &[] } else { &left[accepted.count as usize..] };
+                broker.counters.add_records(accepted.count);
                 appended.accepted.push((partition, accepted));
             }
             Err(Blocked::Pool) => broker.log.wait_for_write_buffer().await,
@@ -146,7 +170,6 @@ async fn append(broker: &Arc<Broker>, sender: &Sender, generation: u64, group: &
             }
         }
     }
-    broker.counters.add_records((group.records.len() - left.len()) as u64);
     appended
 }
 
@@ -189,7 +212,7 @@ mod tests {
         node.client().put("t", b"opens the segment").expect("is stored");
         let (partition, record) = (node.log().partitions.get("t").expect("exists"), vec![0; 1 << 20]);
         let (at, take) = (partition.last_at(), SplitPolicy::UpToLimit);
-        let group = ForwardedGroup { partition: "t", at, take, records: vec![&record] };
+        let group = ForwardedGroup { partition: "t", at, take, records: vec![&record], is_batch: false };
         let _stall = disk.hang();
         node.runtime.block_on(async {
             eventually("the write buffers are full", || {
@@ -197,7 +220,7 @@ mod tests {
                 matches!(node.log().append(&partition, payload), Err(Blocked::Pool)).then_some(())
             });
             let sender = Sender::default();
-            let mut appending = std::pin::pin!(append(node.broker(), &sender, 0, &group));
+            let mut appending = std::pin::pin!(append(node.broker(), &sender, 0, &group, None));
             assert!(tokio::time::timeout(Duration::ZERO, &mut appending).await.is_err(), "the write must wait");
             node.log().lease.revoke();
             let appended = tokio::time::timeout(REPLY_TIMEOUT, appending).await.expect("the wait ends");

@@ -1,5 +1,6 @@
 //! Clients that use any node while leadership rotates.
 
+mod acks_zero;
 mod any_node;
 mod fetch;
 mod kafka_admin;

@@ -1,7 +1,9 @@
 //! `Produce`: appends one record batch to each partition, and responds once all are committed.
 //!
-//! [`order`] explains how an idempotent producer's batches stay in order when one of them fails.
+//! [`order`] explains how an idempotent producer's batches stay in order when one of them fails, and [`forward`] how a
+//! producer with `acks=0` follows a leader that has moved.
 
+pub(super) mod forward;
 pub(super) mod init_producer_id;
 pub(super) mod order;
 mod transactional;
@@ -15,6 +17,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use walrus_common::records::kafka::RecordBatch;
 
+use self::forward::Redirect;
 use self::order::FAILURE_WINDOW;
 use self::transactional::Transaction;
 use super::authorize::Guarded;
@@ -108,6 +111,9 @@ impl Connection {
     /// Appends the batches of one request of `bytes` and queues its response.
     pub(super) async fn produce(&mut self, request: Request<'_>, bytes: usize) -> Result<(), Close> {
         let ProduceRequest { transactional_id, acks, topic_data, .. } = request.decode()?;
+        if acks != 0 && self.redirect == Redirect::Signalled {
+            return Ok(());
+        }
         self.channel.session.refresh();
         let transactional_id = transactional_id.map(|id| id.transactional_id(&self.channel.session, Operation::Write));
         let transactional_id = transactional_id.transpose().map_err(|(code, _)| code);
@@ -140,7 +146,13 @@ impl Connection {
                 partitions.push(match name {
                     Ok(name) if (-1..=1).contains(&acks) => {
                         let (batch, version) = (sent.records.unwrap_or_default(), request.header.version);
-                        self.append(name, sent.index, batch, version, acks == -1, transaction.as_mut()).await?
+                        let appended =
+                            self.append(name, sent.index, batch, version, acks == -1, transaction.as_mut()).await?;
+                        if acks == 0 && appended.code == Code::NotLeaderOrFollower {
+                            Box::pin(self.append_at_leader(name, sent.index, batch, version)).await?
+                        } else {
+                            appended
+                        }
                     }
                     Ok(_) => PartitionAppend::rejected(sent.index, Code::InvalidRequiredAcks),
                     Err(code) => PartitionAppend::rejected(sent.index, code),
@@ -152,7 +164,7 @@ impl Connection {
             && let Some(failed) = partitions.iter().find(|partition| partition.code != Code::None)
         {
             request.header.count(&self.channel.broker.counters, partitions.iter().map(|partition| partition.code));
-            // With `acks=0`, closing the connection is the only way to make the client refresh its metadata.
+            // With `acks=0`, closing the connection is the only way to tell the client of a failure.
             let text = format!("a Produce request with acks=0 has failed with {:?}", failed.code);
             return Err(Close::Rejected(BrokerError::new(ErrorKind::BadRequest, text)));
         }

@@ -12,14 +12,18 @@ const INLINE_OUTPUT_BYTES: usize = 512 << 10;
 
 /// The validation state of one connection.
 #[derive(Default)]
-pub(in crate::server::kafka) struct Validator {
+pub(in crate::server) struct Validator {
     /// Bytes decompressed on the connection's thread since it last yielded.
     inline_bytes: usize,
 }
 
 impl Validator {
     /// Checks that a compressed batch holds the records that its header declares.
-    pub(super) async fn validate(&mut self, decoders: &Decoders, batch: &mut RecordBatch<'_>) -> Result<(), BadBatch> {
+    pub(in crate::server) async fn validate(
+        &mut self,
+        decoders: &Decoders,
+        batch: &mut RecordBatch<'_>,
+    ) -> Result<(), BadBatch> {
         // One read from the socket may hold thousands of batches.
         if self.inline_bytes >= INLINE_OUTPUT_BYTES {
             self.inline_bytes = 0;
