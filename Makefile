@@ -92,7 +92,7 @@ CLUSTER = python3 scripts/cluster.py --walrus $(TARGET)/release/walrus $(if $(PO
   sim sim-bugs trace-check tlc tlc-small tlc-deep tlc-mutants \
   harness probe bench-all bench-baseline bench-micro publish \
   cluster-bootstrap cluster-status cluster-kill cluster-restart cluster-down cluster-test cluster-idle \
-  power-cuts power-cuts-control soak needs-root raft-entries rollover-pause cluster-starved cluster-segments
+  power-cuts power-cuts-control test-file-systems soak needs-root raft-entries rollover-pause cluster-starved cluster-segments
 
 help: ## Show this list
 	@awk 'BEGIN {FS = ":.*## "} /^[a-z-]+:.*## / {printf "  make %-19s %s\n", $$1, $$2}' Makefile
@@ -235,6 +235,9 @@ power-cuts: needs-root ## Cut the power of real clusters CUTS=20 times (SEED=1, 
 # This build loses data on purpose, so it gets its own directory and cannot be mistaken for the real broker.
 power-cuts-control: needs-root ## Show that the power-cut test detects a build that skips an fsync (needs root)
 	CARGO_TARGET_DIR=$(TARGET)/lying-flush cargo test -p walrus-engine --features lying-flush --test cluster -- --exact --nocapture power_cuts::a_build_that_omits_one_fsync_loses_records
+
+test-file-systems: needs-root ## Run the crash tests on ext4, XFS and Btrfs, or ONLY=xfs (needs root, xfsprogs, btrfs-progs)
+	CARGO_TARGET_DIR=$(TARGET) CUTS=$(or $(CUTS),6) SEED=$(SEED) scripts/test-file-systems.sh $(or $(ONLY),ext4 xfs btrfs)
 
 soak: needs-root ## Inject faults into a loaded cluster for MINUTES=20 (SEED=1, DURABILITY=synced; needs root)
 	MINUTES=$(MINUTES) SEED=$(SEED) DURABILITY=$(DURABILITY) $(SCENARIOS) --ignored --exact --nocapture soak::random_faults_violate_no_guarantee

@@ -12,6 +12,7 @@
 #![cfg(target_os = "linux")]
 
 mod error;
+mod file_system;
 mod full;
 mod machine;
 mod mounts;
@@ -20,6 +21,7 @@ mod stall;
 mod wall_clock;
 
 pub use error::{Error, or_skip};
+pub use file_system::FileSystem;
 pub use full::FullDisk;
 pub use machine::{DiskCache, DiskSize, Machine, cut_power};
 pub use mounts::isolate_mounts;

@@ -1,10 +1,10 @@
 //! Simulates power cuts with two stacked file systems.
 //!
 //! ```text
-//! server ──▶ the machine's disk: ext4, as seen by the server
+//! server ──▶ the machine's disk: ext4, XFS or Btrfs, as seen by the server
 //!               │ writeback or fsync
 //!               ▼
-//!            one large file on a second ext4, whose page cache plays the volatile cache of the disk
+//!            one large file on an ext4, whose page cache plays the volatile cache of the disk
 //!               │ fsync only
 //!               ▼
 //!            the medium: a file in memory
@@ -31,7 +31,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use crate::full::FullDisk;
 use crate::stall::DiskStall;
 use crate::wall_clock::WallClock;
-use crate::{Error, mounts};
+use crate::{Error, FileSystem, mounts};
 
 /// `_IOR('X', 125, u32)`: shuts an ext4 file system down.
 const EXT4_IOC_SHUTDOWN: libc::Ioctl = 0x8004_587d_u32 as libc::Ioctl;
@@ -98,10 +98,13 @@ impl Machine {
         let machine = Machine { disk: disk.to_owned(), scratch, clock: None, entered: false };
         machine.make_lower(size.bytes)?;
         machine.mount_lower()?;
-        machine.make_upper(size.files)?;
+        let file_system = FileSystem::from_env();
+        file_system.make(&machine.image(), BLOCK_BYTES, size.files)?;
         machine.mount_upper()?;
-        // Some servers require an empty data directory.
-        fs::remove_dir(disk.join("lost+found")).map_err(Error::io("remove lost+found"))?;
+        if file_system == FileSystem::Ext4 {
+            // Some servers require an empty data directory.
+            fs::remove_dir(disk.join("lost+found")).map_err(Error::io("remove lost+found"))?;
+        }
         machine.boot()?;
         Ok(machine)
     }
@@ -194,7 +197,7 @@ impl Machine {
         FullDisk::start(&self.disk)
     }
 
-    /// Reboots the machine after [`cut_power`]: replays the ext4 journal and generates a new boot id. All processes
+    /// Reboots the machine after [`cut_power`]: recovers the file system and generates a new boot id. All processes
     /// that used the disk must have exited or been killed.
     pub fn restore(&mut self) -> Result<(), Error> {
         mounts::unmount(&self.disk)?;
@@ -242,21 +245,13 @@ impl Machine {
         mounts::run(&mut make)
     }
 
-    fn make_upper(&self, files: Option<u64>) -> Result<(), Error> {
-        let mut make = Command::new("mke2fs");
-        make.args(["-q", "-F", "-t", "ext4", "-b", &BLOCK_BYTES.to_string(), "-E", "nodiscard,lazy_itable_init=1"]);
-        if let Some(files) = files {
-            make.args(["-N", &files.to_string()]);
-        }
-        mounts::run(make.arg(self.image()))
-    }
-
     fn mount_lower(&self) -> Result<(), Error> {
         mounts::mount(&["-o", "loop,noatime,lazytime"], &self.medium(), &self.lower())
     }
 
     fn mount_upper(&self) -> Result<(), Error> {
-        mounts::mount(&["-o", "loop,noatime"], &self.image(), &self.disk)
+        // Btrfs discards freed blocks by default, which would punch holes in the image.
+        mounts::mount(&["-o", "loop,noatime,nodiscard"], &self.image(), &self.disk)
     }
 
     /// Generates a new boot id.

@@ -4,6 +4,7 @@ mod corruption;
 mod data_directory;
 mod disk_full;
 mod earlier_version;
+mod file_systems;
 mod killed;
 mod power_loss;
 mod retention;
