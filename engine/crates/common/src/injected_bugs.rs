@@ -48,6 +48,8 @@ pub enum Bug {
     ReadMixesChains,
     /// A compaction maps the keys of segments that are not fsynced.
     CompactsUnsynced,
+    /// A compaction replaces a file while repair copies it, and gives the new file only the old replicas.
+    CompactionStarvesRepair,
     /// A compaction replaces the newest segment first.
     SwappedNewestFirst,
     /// A compaction removes a producer's last batch together with its header.
@@ -71,7 +73,7 @@ pub enum Bug {
 }
 
 /// All bugs, with their command-line names.
-pub const ALL: [(&str, Bug); 31] = [
+pub const ALL: [(&str, Bug); 32] = [
     ("acked-by-one", Bug::AckedByOne),
     ("copied-before-all-replied", Bug::CopiedBeforeAllReplied),
     ("crash-forgotten", Bug::CrashForgotten),
@@ -92,6 +94,7 @@ pub const ALL: [(&str, Bug); 31] = [
     ("high-watermark-by-lease-only", Bug::HighWatermarkByLeaseOnly),
     ("read-mixes-chains", Bug::ReadMixesChains),
     ("compacts-unsynced", Bug::CompactsUnsynced),
+    ("compaction-starves-repair", Bug::CompactionStarvesRepair),
     ("swapped-newest-first", Bug::SwappedNewestFirst),
     ("producer-header-removed", Bug::ProducerHeaderRemoved),
     ("incomplete-pass-recorded", Bug::IncompletePassRecorded),

@@ -35,7 +35,8 @@ const PRODUCER_IDLE_MAX: Duration = Duration::from_hours(24);
 /// Timeout for the batches in the producer state to be committed.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Compacts a partition. Returns false if no pass is due after all, or if this node no longer leads the partition.
+/// Compacts a partition. Returns false if no pass is due after all, if this node no longer leads the partition, or if
+/// the pass has given way to a change of a replica set.
 pub(super) async fn run(cleaner: &Cleaner, partition: &Arc<Partition>, clock: &WallClock) -> Result<bool, BrokerError> {
     let (log, began) = (&cleaner.log, Instant::now());
     let settled_end = stable::settled_end(log, partition).await?;
@@ -58,6 +59,10 @@ pub(super) async fn run(cleaner: &Cleaner, partition: &Arc<Partition>, clock: &W
     let input_bytes: u64 = inputs.iter().map(|input| input.bytes).sum();
     let inputs_end = inputs.last().map_or(end, |input| input.offsets.end);
     let replaced = pass.replace_all(inputs, Rewriter::new(mapped, plan.expired_end, listed, inputs_end)).await;
+    if replaced.is_err() && pass.claim.is_released() {
+        tracing::info!(partition = %partition.name, "stopped compacting because the claim was released; will retry");
+        return Ok(false);
+    }
     let output_bytes =
         if injected_bugs::is_on(Bug::IncompletePassRecorded) { replaced.unwrap_or(0) } else { replaced? };
 

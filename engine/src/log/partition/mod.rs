@@ -12,7 +12,7 @@ pub mod traffic;
 pub mod transactions;
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -209,10 +209,10 @@ pub struct Partition {
     /// Held while `producers` is rebuilt from the log.
     pub loading_producers: AsyncMutex<()>,
     transactions: OnceLock<Box<TransactionState>>,
-    /// True while a pass on this node has claimed the partition, or is about to.
-    pub is_compacting: AtomicBool,
     /// The offset at which a read last got no record from any replica.
     last_failed_read: Mutex<Option<Offset>>,
+    /// Number of passes and pins on this node that have the partition's compaction claim, or are about to take it.
+    pub claim_uses: AtomicU32,
     /// The records that this node has appended as the leader.
     pub produced: Traffic,
     /// The records that this node has delivered to consumers.
@@ -242,8 +242,8 @@ impl Partition {
             producers: Mutex::default(),
             loading_producers: AsyncMutex::default(),
             transactions: OnceLock::new(),
-            is_compacting: AtomicBool::new(false),
             last_failed_read: Mutex::default(),
+            claim_uses: AtomicU32::new(0),
             produced: Traffic::default(),
             consumed: Traffic::default(),
             chain: RwLock::new(Chain {

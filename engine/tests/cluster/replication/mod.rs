@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod compaction;
+mod compaction_and_repair;
 mod decommission;
 mod deposed_leader;
 mod failover;

@@ -19,8 +19,8 @@ mod transfer;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::task::JoinSet;
@@ -37,6 +37,7 @@ use walrus_store::{Segment, StoreError};
 use self::limits::Limits;
 use self::mover::Mover;
 use self::transfer::{blocking, open, pull, repair_ranges, repair_reported_corruption};
+use super::rewrite::Pin;
 use super::{data_loss, decommission, removal};
 use crate::log::Log;
 use crate::log::partition::Partition;
@@ -62,8 +63,9 @@ const JOBS_MAX: usize = 128;
 struct RepairState {
     /// Segments whose local replica has been verified as complete since startup.
     verified: HashSet<SegmentUid>,
-    /// When each segment was first seen under-replicated.
-    lacking_since: HashMap<SegmentUid, Instant>,
+    /// When each segment was first seen under-replicated. The key is its number, which survives compaction. Otherwise
+    /// frequent passes would keep a later candidate from ever getting its turn.
+    lacking_since: HashMap<(PartitionId, u64), Instant>,
     /// Segments that another node adopted first, or that are gone. A partial replica may be left here.
     abandoned: Vec<SegmentUid>,
     /// When each segment's repair last failed. Retries have the lowest priority, because they may keep failing.
@@ -108,7 +110,8 @@ impl RepairState {
         }
         let exists = |uid: &SegmentUid| state.segment(*uid).is_some();
         self.verified.retain(exists);
-        self.lacking_since.retain(|uid, _| exists(uid));
+        let is_listed = |id, number| state.partition_by_id(id).and_then(|it| it.segments.by_number(number)).is_some();
+        self.lacking_since.retain(|(id, number), _| is_listed(*id, *number));
         self.failed_at.retain(|uid, _| exists(uid));
         self.progress.retain(|id, _| state.partition_by_id(*id).is_some());
         let left = self.verified.len() + self.progress.len() + self.lacking_since.len();
@@ -125,6 +128,8 @@ struct Job {
     /// The replicas that stay in the set: those whose disks still exist, except one that is being moved.
     surviving: Vec<Replica>,
     kind: Kind,
+    /// Set once a copy that compaction could overtake has begun.
+    pin: OnceLock<Pin>,
 }
 
 impl Job {
@@ -204,7 +209,7 @@ async fn round(log: &Arc<Log>, limits: &Arc<Limits>, memory: &mut RepairState) -
         match done {
             Ok(true) => {
                 memory.verified.insert(uid);
-                memory.lacking_since.remove(&uid);
+                memory.lacking_since.remove(&(uid.partition_id, uid.position()));
                 log.backlog.remove(uid);
             }
             Ok(false) => {}
@@ -283,7 +288,7 @@ fn plan_segment(
         }
         Kind::Check
     } else if staying < state.target_replicas(&state.topic_of(partition).config) && !state.leaving.contains(&me) {
-        let since = memory.lacking_since.entry(uid).or_insert_with(Instant::now);
+        let since = memory.lacking_since.entry((partition.id, info.number)).or_insert_with(Instant::now);
         // A node with a blocked disk adopts no replicas.
         let takes_records = log.store.health().write_error().is_none();
         if !takes_records || since.elapsed() < GRACE * turn(log, state, &surviving, uid) {
@@ -292,12 +297,12 @@ fn plan_segment(
         Kind::Adopt
     } else {
         // If no other replica exists, the local file may be all that is left, so keep it.
-        if memory.lacking_since.remove(&uid).is_some() && !surviving.is_empty() {
+        if memory.lacking_since.remove(&(partition.id, info.number)).is_some() && !surviving.is_empty() {
             memory.abandoned.push(uid);
         }
         return true;
     };
-    jobs.push(Job { partition_id: partition.id, info: info.clone(), surviving, kind });
+    jobs.push(Job { partition_id: partition.id, info: info.clone(), surviving, kind, pin: OnceLock::new() });
     false
 }
 
@@ -415,7 +420,7 @@ fn not_ended() -> io::Error {
 async fn complete(
     log: &Arc<Log>,
     limits: &Limits,
-    partition: &Partition,
+    partition: &Arc<Partition>,
     segment: &Segment,
     job: &Job,
 ) -> io::Result<()> {

@@ -11,8 +11,8 @@
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::task::JoinSet;
@@ -205,7 +205,7 @@ fn job(state: &State, moved: &SegmentMove) -> Option<Job> {
     (is_unchanged && may_move(state, partition, info)).then(|| {
         let surviving: Vec<_> = info.replicas.iter().filter(|replica| replica.node_id != moved.from).cloned().collect();
         assert!(surviving.len() + 1 == info.replicas.len() && !moved.holders.contains(&moved.to), "{moved:?}");
-        Job { partition_id: partition.id, info: info.clone(), surviving, kind: Kind::Adopt }
+        Job { partition_id: partition.id, info: info.clone(), surviving, kind: Kind::Adopt, pin: OnceLock::new() }
     })
 }
 

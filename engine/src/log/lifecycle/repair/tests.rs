@@ -100,7 +100,7 @@ fn a_follower_that_is_still_writing_the_end_of_a_sealed_segment_does_not_lag() {
     let open = log.metadata.view(|state| state.named("t").last().clone());
     let info = SegmentInfo { number: uid.number, phase: Phase::Sealed { count: 2, bytes: 2, at_ms: 1 }, ..open };
     let surviving = vec![Replica { node_id: NodeId(2), disk_id: "other".into() }];
-    let job = Job { partition_id: partition.id, info, surviving, kind: Kind::Check };
+    let job = Job { partition_id: partition.id, info, surviving, kind: Kind::Check, pin: OnceLock::new() };
 
     let disk = Arc::new(FaultDisk::default());
     let store = Store::open_on(StoreConfig::new(dirs[1].path()), Arc::clone(&disk) as _).expect("opens");

@@ -5,15 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::platform::exec;
 use walrus_common::types::Epoch;
 use walrus_metadata::state::segment_spec::segment_spec;
 use walrus_metadata::state::{Phase, SegmentInfo};
 use walrus_store::{BatchError, Segment, StoreError};
 
-use super::Job;
 use super::limits::{FETCH_BYTES, Limits};
+use super::{Job, Kind};
 use crate::log::Log;
+use crate::log::lifecycle::rewrite::Pin;
 use crate::log::partition::Partition;
 use crate::log::rpc::call;
 use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
@@ -45,7 +47,7 @@ pub(super) async fn open(log: &Arc<Log>, partition: &Arc<Partition>, info: &Segm
 pub(super) async fn pull(
     log: &Arc<Log>,
     limits: &Limits,
-    partition: &Partition,
+    partition: &Arc<Partition>,
     segment: &Segment,
     job: &Job,
 ) -> io::Result<()> {
@@ -60,13 +62,29 @@ pub(super) async fn pull(
 pub(super) async fn pull_next(
     log: &Arc<Log>,
     limits: &Limits,
-    partition: &Partition,
+    partition: &Arc<Partition>,
     segment: &Segment,
     job: &Job,
 ) -> io::Result<()> {
-    let (bytes, _) = fetch(log, limits, partition, &job.info, segment.local_end()).await?;
-    let (segment, epoch) = (segment.clone(), job.info.epoch.max(segment.fence_epoch()));
-    blocking(move || store(&segment, epoch, &bytes)).await
+    let (bytes, _) = fetch(log, partition, &job.info, segment.local_end()).await?;
+    let length = bytes.len();
+    let epoch = job.info.epoch.max(segment.fence_epoch());
+    let segment = segment.clone();
+    blocking(move || store(&segment, epoch, &bytes)).await?;
+    // Pin only a copy that makes progress. One that keeps failing, as on a full disk, would stop every pass.
+    if needs_pin(job) {
+        job.pin.get_or_init(|| Pin::new(log, partition, job.info.number));
+    }
+    limits.throttle(length).await;
+    Ok(())
+}
+
+/// Returns true if compaction could keep the job from ever finishing.
+///
+/// A listed replica receives the next output anyway. A file that compaction has not written is replaced only once, and
+/// new ones keep appearing, so their pins could starve compaction.
+fn needs_pin(job: &Job) -> bool {
+    job.kind == Kind::Adopt && job.info.rewrite != 0 && !injected_bugs::is_on(Bug::CompactionStarvesRepair)
 }
 
 fn store(segment: &Segment, epoch: Epoch, bytes: &Bytes) -> Result<(), BatchError> {
@@ -82,13 +100,7 @@ fn store(segment: &Segment, epoch: Epoch, bytes: &Bytes) -> Result<(), BatchErro
 
 /// Fetches whole batches from index `from` on, from any other replica. Returns them with the index after their last
 /// record.
-async fn fetch(
-    log: &Arc<Log>,
-    limits: &Limits,
-    partition: &Partition,
-    info: &SegmentInfo,
-    from: u64,
-) -> io::Result<(Bytes, u64)> {
+async fn fetch(log: &Arc<Log>, partition: &Partition, info: &SegmentInfo, from: u64) -> io::Result<(Bytes, u64)> {
     let spec = segment_spec(partition.id, &partition.config(), info).into();
     let mut sources: Vec<_> = info.replicas.iter().filter(|replica| replica.node_id != log.config.node_id).collect();
     // Otherwise every fetch would wait for the timeout of an unreachable node.
@@ -99,7 +111,6 @@ async fn fetch(
             call(log, replica.node_id, read, &Bytes::new()).await
             && end_index > from
         {
-            limits.throttle(bytes.len()).await;
             return Ok((bytes, end_index));
         }
     }
@@ -133,7 +144,8 @@ pub(super) async fn repair_ranges(
     for range in corrupt {
         let mut next = range.start;
         while next < range.end {
-            let (bytes, end_index) = fetch(log, limits, partition, info, next).await?;
+            let (bytes, end_index) = fetch(log, partition, info, next).await?;
+            limits.throttle(bytes.len()).await;
             let handle = segment.clone();
             blocking(move || handle.repair(&bytes)).await?;
             next = end_index;

@@ -6,31 +6,36 @@
 //! ```
 //! *Invariant:* an output enters the chain only after a quorum has fsynced it, and its inputs are deleted only after
 //! that. A pass can therefore stop at any point. Its claim is then released, and the replicas delete its output.
+//!
+//! Changes of replica sets have priority: a [`Pin`] stops a pass, and a swap does not undo such a change.
 
 mod output;
+mod pin;
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::level::Level;
 use walrus_common::types::{Offset, PartitionId};
 use walrus_metadata::MetadataError;
 use walrus_metadata::state::segment_spec::segment_spec;
 use walrus_metadata::state::{
-    Cleaned, Command, CompactionStep, Incarnation, Outcome, PartitionInfo, Phase, State, TopicConfig,
+    Cleaned, Command, CompactionStep, Incarnation, Outcome, PartitionInfo, Phase, Replica, State, TopicConfig,
 };
 
 pub use self::output::Output;
 use self::output::Replicas;
+pub use self::pin::Pin;
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
 use crate::log::partition::Partition;
 use crate::log::partition::reader::{Limits, Read};
 use crate::log::read::read_anywhere;
 
-/// Interval between checks for the claims of failed passes.
+/// Interval between checks for the claims that failed passes and dropped pins have left.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(if cfg!(feature = "sim") { 100 } else { 1_000 });
 
 /// This incarnation's right to replace the sealed segments of a partition. Drop it after any error.
@@ -40,18 +45,25 @@ pub struct Claim {
     /// The topic's settings when the partition was claimed.
     pub config: TopicConfig,
     log: Arc<Log>,
-    partition: Compacting,
+    partition: ClaimUse,
     /// See [`walrus_metadata::state::CompactionState::steps`].
     steps: u64,
     quorum: usize,
 }
 
 /// Keeps [`run`] from releasing the claim of a partition.
-struct Compacting(Arc<Partition>);
+struct ClaimUse(Arc<Partition>);
 
-impl Drop for Compacting {
+impl ClaimUse {
+    /// Also returns true if no other pass or pin on this node uses the claim.
+    fn begin(partition: &Arc<Partition>) -> (Self, bool) {
+        (ClaimUse(Arc::clone(partition)), partition.claim_uses.fetch_add(1, Ordering::AcqRel) == 0)
+    }
+}
+
+impl Drop for ClaimUse {
     fn drop(&mut self) {
-        self.0.is_compacting.store(false, Ordering::Release);
+        self.0.claim_uses.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
@@ -65,9 +77,9 @@ impl Claim {
             let compaction = &state.partition_by_id(partition.id)?.compaction;
             compaction.claim.is_none().then_some(compaction.steps)
         };
-        let steps = log.metadata.view(unclaimed).filter(|_| !partition.is_compacting.swap(true, Ordering::AcqRel));
-        let steps = steps.ok_or_else(|| not_ready("another pass is compacting the partition"))?;
-        let partition = Compacting(Arc::clone(partition));
+        let (partition, is_alone) = ClaimUse::begin(partition);
+        let steps = log.metadata.view(unclaimed).filter(|_| is_alone);
+        let steps = steps.ok_or_else(|| not_ready("another pass or a repair has claimed the partition"))?;
         let id = partition.0.id;
         propose(log, id, steps, CompactionStep::Claim { holder: incarnation(log) }).await?;
         let claimed = log.metadata.view(|state| {
@@ -124,6 +136,14 @@ impl Claim {
     /// segment ends. Returns the size of its file in bytes, once this node reads from it.
     pub async fn swap(&mut self, output: Output) -> Result<u64, BrokerError> {
         let (end, bytes, synced) = output.complete().await?;
+        // The output has the replicas that its first input had when it was opened. Swapping it in after they have
+        // changed would drop a node that has just copied the input, or bring back one that is being decommissioned.
+        if self.log.metadata.view(|state| undoes_change(state, self.info.id))
+            && !injected_bugs::is_on(Bug::CompactionStarvesRepair)
+        {
+            self.step(CompactionStep::Release).await?;
+            return Err(interrupted());
+        }
         self.step(CompactionStep::Swap { end, bytes, synced }).await?;
         self.log.wait_reconciled().await;
         Ok(bytes)
@@ -134,6 +154,12 @@ impl Claim {
         self.step(CompactionStep::Finish { cleaned_end, cleaned }).await
     }
 
+    /// Returns true if the claim has been released, which happens when a change of a replica set takes priority.
+    pub fn is_released(&self) -> bool {
+        let is_current = |info: &PartitionInfo| info.compaction.steps == self.steps && info.compaction.claim.is_some();
+        !self.log.metadata.view(|state| state.partition_by_id(self.info.id).is_some_and(is_current))
+    }
+
     async fn step(&mut self, step: CompactionStep) -> Result<(), BrokerError> {
         propose(&self.log, self.info.id, self.steps, step).await?;
         self.steps += 1;
@@ -141,8 +167,18 @@ impl Claim {
     }
 }
 
-/// Releases the claims of this incarnation's failed passes, until the broker stops. That includes a claim whose
-/// proposal has timed out and was applied later. The Raft leader releases those of failed and restarted nodes.
+/// Returns true if the partition's output has other replicas than its first input has now.
+fn undoes_change(state: &State, id: PartitionId) -> bool {
+    let Some(info) = state.partition_by_id(id) else { return false };
+    let Some(output) = info.compaction.output() else { return false };
+    let exists = |replica: &&Replica| state.exists(replica);
+    let first = info.segments.by_number(output.number);
+    first.is_some_and(|first| first.replicas.iter().filter(exists).ne(output.replicas.iter().filter(exists)))
+}
+
+/// Releases the claims of this incarnation's failed passes and dropped pins, until the broker stops. That includes a
+/// claim whose proposal has timed out and was applied later. The Raft leader releases those of failed and restarted
+/// nodes.
 pub async fn run(log: Arc<Log>) {
     let releasing = async {
         loop {
@@ -154,7 +190,7 @@ pub async fn run(log: Arc<Log>) {
                 state.partitions.values().filter(is_mine).map(|info| (info.id, info.compaction.steps)).collect()
             });
             for (id, steps) in claims {
-                if log.partitions.by_id(id).is_some_and(|partition| !partition.is_compacting.load(Ordering::Acquire)) {
+                if log.partitions.by_id(id).is_some_and(|partition| partition.claim_uses.load(Ordering::Acquire) == 0) {
                     // The next round retries.
                     let _ = propose(&log, id, steps, CompactionStep::Release).await;
                 }

@@ -95,6 +95,11 @@ fn claim(node: &Running) -> Claim {
     eventually("the partition is claimed", || node.runtime.block_on(Claim::begin(node.log(), &partition)).ok())
 }
 
+fn pin(node: &Running, number: u64) -> Pin {
+    let _runtime = node.runtime.enter();
+    Pin::new(node.log(), &node.log().partitions.get("t").expect("is there"), number)
+}
+
 /// Writes an output for the offsets, with records of `bytes` bytes.
 fn write(node: &Running, claim: &mut Claim, offsets: Range<u64>, bytes: usize) -> Result<Output, BrokerError> {
     let (mut value, mut list) = (b"new".to_vec(), Vec::new());
@@ -233,4 +238,61 @@ fn nothing_is_confirmed_or_replaced_without_a_quorum_of_replicas() {
     });
     assert!(rejection.text.contains(&format!("node {replica}")), "{rejection}");
     assert_eq!(info(node).compaction.swaps, 0);
+}
+
+#[test]
+fn a_pin_stops_a_pass_that_would_replace_its_segment_and_keeps_new_passes_away() {
+    let cluster = Cluster::start(2, 2);
+    let [compacting, copying] = &cluster.nodes[..] else { unreachable!("there are two nodes") };
+    let mut pass = claim(compacting);
+    let output = write(compacting, &mut pass, 10..20, LARGE).expect("is written");
+    assert!(!pass.is_released());
+    let first = pin(copying, 2);
+    let holder = || Some(info(compacting).compaction.claim?.holder);
+    eventually("the pin has the claim", || holder() == Some(incarnation(copying.log())));
+    assert!(pass.is_released());
+    assert!(compacting.runtime.block_on(pass.swap(output)).is_err());
+    drop(pass);
+    for node in &cluster.nodes {
+        let partition = node.log().partitions.get("t").expect("is there");
+        assert!(node.runtime.block_on(Claim::begin(node.log(), &partition)).is_err());
+    }
+
+    // A second node's pin waits for the claim, and takes it once the first copy has ended.
+    let second = pin(compacting, 2);
+    drop(first);
+    eventually("the second pin has the claim", || holder() == Some(incarnation(compacting.log())));
+    drop(second);
+    cluster.wait_tidy();
+    cluster.expect_new_below(0);
+}
+
+#[test]
+fn a_pin_lets_a_pass_continue_beyond_its_segment() {
+    let cluster = Cluster::start(1, 1);
+    let node = &cluster.nodes[0];
+    let mut pass = claim(node);
+    replace(node, &mut pass, 0..10, 3).expect("is swapped in");
+    let _pin = pin(node, 1);
+    replace(node, &mut pass, 10..20, LARGE).expect("is swapped in");
+    node.runtime.block_on(pass.finish(Offset(20), Vec::new())).expect("is recorded");
+}
+
+#[test]
+fn a_swap_does_not_undo_a_change_of_the_replica_set() {
+    let cluster = Cluster::start(3, 3);
+    let node = &cluster.nodes[0];
+    let mut pass = claim(node);
+    let output = write(node, &mut pass, 0..10, 3).expect("is written");
+    let info = info(node);
+    let first = &info.segments[0];
+    // Repair would reverse a change of the members, but leaves their order alone.
+    let to = first.replicas.iter().rev().cloned().collect();
+    let incarnation_id = node.log().metadata.incarnation_id();
+    let change = Command::SetReplicas { incarnation_id, uid: first.uid(info.id), from: first.replicas.clone(), to };
+    assert_ne!(node.runtime.block_on(node.log().metadata.propose(change)).expect("is applied"), Outcome::Stale);
+    assert!(node.runtime.block_on(pass.swap(output)).is_err());
+    assert!(pass.is_released());
+    drop(pass);
+    replace(node, &mut claim(node), 0..10, 3).expect("the next pass has the new replica set");
 }
