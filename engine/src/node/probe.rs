@@ -5,9 +5,12 @@ use std::time::Duration;
 
 use walrus_common::types::{NodeId, PartitionId};
 use walrus_metadata::sim::replicas::ReplicaSetChange;
-use walrus_metadata::state::State;
+use walrus_metadata::state::segment_spec::{record_bytes, segment_spec};
+use walrus_metadata::state::{PartitionInfo, Phase, SegmentInfo, State};
 
 use crate::broker::Broker;
+use crate::broker::status::under_replicated_segments;
+use crate::log::Log;
 use crate::log::partition::AppendState;
 
 /// A read-only handle to a node. It does not keep the node alive.
@@ -72,5 +75,63 @@ impl Probe {
     /// Returns the number of members in the node's metadata.
     pub fn members(&self) -> usize {
         self.0.upgrade().map_or(0, |broker| broker.log.metadata.view(|state| state.nodes.len()))
+    }
+
+    /// Describes the first reason why, in this node's view, not every partition is fully replicated.
+    pub fn pending_repair(&self) -> Option<String> {
+        self.first_pending(|log, state, info| {
+            if !state.exists(&log.replicas.me) {
+                Some("the node has not registered its disk")
+            } else if under_replicated_segments(state, info) > 0 {
+                Some("it is under-replicated")
+            } else {
+                log.backlog.lagging_partitions(state, &log.replicas.me).contains(&info.id).then_some("the node lags")
+            }
+        })
+    }
+
+    /// Describes the first sealed segment that lists this node although its file is incomplete. It reads the disk.
+    pub fn missing_file(&self) -> Option<String> {
+        self.first_pending(|log, state, info| {
+            let is_short = |segment: &SegmentInfo| {
+                let Phase::Sealed { count, .. } = segment.phase else { return false };
+                let spec = segment_spec(info.id, &state.topic_of(info).config, segment);
+                log.replicas.is_named(&segment.replicas) && !log.store.held(spec, count).is_ok_and(|held| held >= count)
+            };
+            info.segments.iter().any(is_short).then_some("a listed replica is incomplete")
+        })
+    }
+
+    /// Describes the first partition that has records which compaction has not covered, or which retention must delete.
+    pub fn pending_cleanup(&self) -> Option<String> {
+        self.first_pending(|log, state, info| {
+            let config = &state.topic_of(info).config;
+            let sealed = |segment: &SegmentInfo| match segment.phase {
+                Phase::Sealed { count, bytes, .. } => Some((segment.base_offset + count, record_bytes(bytes))),
+                Phase::Open | Phase::Sealing { .. } => None,
+            };
+            let is_dirty = info.segments.iter().filter_map(sealed).any(|(end, _)| end > info.compaction.cleaned_end)
+                || log.partitions.by_id(info.id).is_none_or(|partition| partition.tail() > info.last().base_offset);
+            let later_bytes: u64 = info.segments.iter().skip(1).filter_map(sealed).map(|(_, bytes)| bytes).sum();
+            if info.compaction.claim.is_some() {
+                Some("it is claimed for compaction")
+            } else if is_dirty && config.compaction(state.level).is_some() {
+                Some("it has records that are not compacted")
+            } else {
+                let is_too_large = config.effective_retention_bytes().is_some_and(|limit| later_bytes >= limit);
+                is_too_large.then_some("it exceeds retention.bytes")
+            }
+        })
+    }
+
+    fn first_pending(&self, pending: impl Fn(&Log, &State, &PartitionInfo) -> Option<&'static str>) -> Option<String> {
+        let Some(broker) = self.0.upgrade() else { return Some("it is not running".to_owned()) };
+        broker.log.metadata.view(|state| {
+            let describe = |info: &PartitionInfo| {
+                pending(&broker.log, state, info).map(|reason| format!("partition {}: {reason}", info.name()))
+            };
+            let is_behind = state.partitions.is_empty().then(|| "it has no metadata yet".to_owned());
+            is_behind.or_else(|| state.partitions.values().find_map(describe))
+        })
     }
 }

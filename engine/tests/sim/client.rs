@@ -4,10 +4,13 @@ use std::io;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
+use kafka_protocol::messages::ResponseHeader;
+use kafka_protocol::protocol::{self, Decodable, HeaderVersion};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 use walrus_client::protocol::Request;
 use walrus_common::platform::net::TcpStream;
+use walrus_testkit::frames::frame;
 
 /// The client port of every node.
 pub const PORT: u16 = 9091;
@@ -43,6 +46,13 @@ impl Client {
     pub async fn call_kafka(&mut self, frame: &[u8]) -> io::Result<Bytes> {
         self.send(frame).await?;
         timeout(REPLY_TIMEOUT, self.read_frame(u32::from_be_bytes)).await?
+    }
+
+    /// Sends one Kafka request and decodes its response.
+    pub async fn request<R: protocol::Request>(&mut self, request: &R, version: i16) -> io::Result<R::Response> {
+        let mut body = self.call_kafka(&frame(request, version, 1)).await?;
+        ResponseHeader::decode(&mut body, R::Response::header_version(version)).expect("a response header");
+        Ok(R::Response::decode(&mut body, version).expect("a response of this version"))
     }
 
     /// Sends one request and returns the body of its reply.

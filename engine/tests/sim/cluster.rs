@@ -21,8 +21,9 @@ use walrus_engine::node::probe::Probe;
 use crate::client::PORT;
 use crate::clock::SimClock;
 use crate::disk::SimDisk;
+use crate::features::{Feature, Features};
+use crate::groups::SESSION_TIMEOUT_MS;
 use crate::plan::Plan;
-use crate::workload::Workload;
 
 /// The name of the host on which all clients run.
 pub const CLIENTS: &str = "clients";
@@ -32,6 +33,9 @@ pub const FOUNDERS: u64 = 3;
 
 /// The fsync interval for page-cache durability.
 pub const FLUSH_INTERVAL_MS: u64 = 700;
+
+/// At this rate, copying a compacted partition takes several times as long as the interval between its passes.
+const SLOW_REPAIR_BYTES_PER_SECOND: u64 = 8000;
 
 /// What is lost in a crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,7 +51,7 @@ pub enum Loss {
 /// A simulated machine.
 pub struct Host {
     pub id: NodeId,
-    workload: Workload,
+    features: Features,
     has_blackouts: bool,
     root: PathBuf,
     /// Number of crashes so far. Each crash moves the data to a new directory.
@@ -69,7 +73,7 @@ impl Host {
     pub fn new(id: u64, plan: &Plan, root: PathBuf) -> Rc<Self> {
         Rc::new(Host {
             id: NodeId(id),
-            workload: plan.workload,
+            features: plan.features,
             has_blackouts: plan.limits.blackouts,
             root,
             crashes: Cell::new(0),
@@ -123,7 +127,11 @@ impl Host {
         // The founders are the seeds, and the nodes that are added later use `--join`.
         let founders: Vec<String> = (1..=FOUNDERS).map(|id| format!("n{id}:6000")).collect();
         let (seeds, join) = if self.id <= NodeId(FOUNDERS) { (founders, Vec::new()) } else { (Vec::new(), founders) };
-        let is_compacted = self.workload == Workload::Compaction;
+        let is_cleaned = self.features.has_any([Feature::Compaction, Feature::Retention]);
+        // Without compaction, there is so much to copy that a slow repair would dominate the run.
+        let is_repair_slow =
+            self.features.has(Feature::Compaction) && self.features.has_any([Feature::Repair, Feature::Decommission]);
+        let defaults = Config::default();
         Config {
             node_id: self.id,
             data_dir: self.dir(),
@@ -145,12 +153,19 @@ impl Host {
             lease_timeout_ms: 800 + 200 * ((self.id.0 + self.crashes.get()) % 3),
             // Only the internal topics use this default. Their logs must roll over and be rewritten.
             segment_entries: 12,
-            // The interval at which a node looks for partitions to compact.
-            monitor_check_ms: if is_compacted { 200 } else { Config::default().monitor_check_ms },
+            // The interval at which a node looks for partitions to compact or to trim.
+            monitor_check_ms: if is_cleaned { 200 } else { defaults.monitor_check_ms },
+            repair_bytes_per_second: if is_repair_slow {
+                SLOW_REPAIR_BYTES_PER_SECOND
+            } else {
+                defaults.repair_bytes_per_second
+            },
+            group_min_session_timeout_ms: SESSION_TIMEOUT_MS,
+            group_consumer_session_timeout_ms: SESSION_TIMEOUT_MS,
             flush_interval_ms: FLUSH_INTERVAL_MS,
             // Small enough that the simulated load is throttled now and then. With lazy disks, that would stop it.
             writeback_backlog_bytes: Some(if self.has_blackouts { 1 << 20 } else { 1024 }),
-            ..Config::default()
+            ..defaults
         }
     }
 

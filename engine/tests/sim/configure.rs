@@ -3,36 +3,51 @@
 use std::io;
 use std::rc::Rc;
 
-use kafka_protocol::messages::{IncrementalAlterConfigsResponse, ResponseHeader};
-use kafka_protocol::protocol::Decodable;
+use walrus_common::sim::random;
 use walrus_common::types::split_partition;
-use walrus_testkit::frames::{alter_request, frame};
+use walrus_testkit::frames::alter_request;
 use walrus_testkit::transactions::COMPACTION_SETTINGS;
 
 use crate::client::Client;
-use crate::load::{Shared, pause};
+use crate::features::Feature;
+use crate::load::{Shared, Topic, pause};
 
-/// Makes all topics compacted.
-pub async fn compact(shared: &Shared) {
+/// About 30 records. The topic's segments shrink to an eighth of that.
+const RETENTION_BYTES: &str = "6000";
+/// Settings that affect open segments or passes, and that the checks allow with and without their value.
+const TOGGLED: [(&str, &str); 4] =
+    [("flush.messages", "1"), ("min.insync.replicas", "1"), ("segment.ms", "400"), ("min.compaction.lag.ms", "150")];
+
+/// Gives the topics the settings of the run's features.
+pub async fn set_up(shared: &Shared) {
+    let is_compacted = shared.features.has(Feature::Compaction);
     for topic in &shared.topics {
-        for (setting, value) in COMPACTION_SETTINGS {
-            while !alter(shared.any_node(), split_partition(&topic.name).0, setting, Some(value)).await.unwrap_or(false)
-            {
-                pause(20, 50).await;
-            }
+        for (setting, value) in COMPACTION_SETTINGS.into_iter().filter(|_| is_compacted) {
+            set(shared, topic, setting, value).await;
         }
+        if topic.has_retention {
+            set(shared, topic, "cleanup.policy", if is_compacted { "compact,delete" } else { "delete" }).await;
+            set(shared, topic, "retention.bytes", RETENTION_BYTES).await;
+        }
+    }
+}
+
+/// Makes every record due for compaction, including those in the open segments.
+pub async fn compact_everything(shared: &Shared) {
+    for topic in &shared.topics {
+        set(shared, topic, "max.compaction.lag.ms", "200").await;
     }
 }
 
 /// Constantly changes a harmless setting. Such changes must not restart operations in progress on the topic, or those
 /// would never finish. Occasionally it makes a topic synced for a moment.
-pub async fn run(shared: Rc<Shared>) {
+pub async fn change_constantly(shared: Rc<Shared>) {
     // No segment reaches this size, so the setting has no effect.
     for segment_bytes in (1u64 << 30).. {
         if shared.stop.get() {
             return;
         }
-        let topic = split_partition(&shared.topics[shared.any_topic()].name).0;
+        let topic = &shared.topics[shared.any_topic()];
         // Failures do not matter.
         let _ = alter(shared.any_node(), topic, "segment.bytes", Some(&segment_bytes.to_string())).await;
         if segment_bytes % 32 == 31 {
@@ -45,11 +60,25 @@ pub async fn run(shared: Rc<Shared>) {
     }
 }
 
+/// Sets and removes settings now and then. Every change stops a running pass, so constant ones would leave none.
+pub async fn change_occasionally(shared: Rc<Shared>) {
+    while !shared.stop.get() {
+        let (setting, value) = TOGGLED[random::next() as usize % TOGGLED.len()];
+        let value = random::next().is_multiple_of(2).then_some(value);
+        // Failures do not matter.
+        let _ = alter(shared.any_node(), &shared.topics[shared.any_topic()], setting, value).await;
+        pause(50, 600).await;
+    }
+}
+
+async fn set(shared: &Shared, topic: &Topic, setting: &str, value: &str) {
+    while !alter(shared.any_node(), topic, setting, Some(value)).await.unwrap_or(false) {
+        pause(20, 50).await;
+    }
+}
+
 /// Returns true if the node confirms the change.
-async fn alter(node: u64, topic: &str, setting: &str, value: Option<&str>) -> io::Result<bool> {
-    let request = alter_request(topic, setting, value);
-    let mut body = Client::connect(node).await?.call_kafka(&frame(&request, 0, 1)).await?;
-    ResponseHeader::decode(&mut body, 0).map_err(io::Error::other)?;
-    let response = IncrementalAlterConfigsResponse::decode(&mut body, 0).map_err(io::Error::other)?;
-    Ok(response.responses[0].error_code == 0)
+async fn alter(node: u64, topic: &Topic, setting: &str, value: Option<&str>) -> io::Result<bool> {
+    let request = alter_request(split_partition(&topic.name).0, setting, value);
+    Ok(Client::connect(node).await?.request(&request, 0).await?.responses[0].error_code == 0)
 }

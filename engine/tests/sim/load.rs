@@ -15,9 +15,11 @@ use walrus_testkit::history::{History, Nanos};
 
 use crate::client::Client;
 use crate::consume::{final_state, read_all, read_by_cursor, read_by_offset};
+use crate::features::{Feature, Features};
+use crate::groups::Group;
+use crate::plan::Plan;
 use crate::produce::{append, put};
-use crate::transactions::Clients;
-use crate::workload::Workload;
+use crate::transactions::{self, Clients};
 use crate::{configure, idempotent_producer};
 
 const PRODUCERS: u32 = 3;
@@ -32,6 +34,7 @@ pub struct Topic {
     pub durability: Durability,
     pub segment_entries: u64,
     pub segment_bytes: Option<u64>,
+    pub has_retention: bool,
     /// True once producers have stopped choosing this topic.
     pub is_idle: Cell<bool>,
     /// The partition id, which is set at the end of the run.
@@ -42,11 +45,15 @@ pub struct Topic {
 }
 
 impl Topic {
-    pub fn new(number: usize, durability: Durability, segment_entries: u64, segment_bytes: Option<u64>) -> Self {
+    /// Creates a topic of the plan. They count from 1.
+    fn new(number: usize, plan: &Plan) -> Self {
+        let (durability, segment_entries) = plan.topics[number - 1];
+        let segment_bytes = plan.segment_bytes;
+        let has_retention = plan.features.has(Feature::Retention) && number == plan.topics.len();
         let (is_idle, id, history, logs) = Default::default();
         // Every second one is partition 1 of a topic with two partitions.
         let name = if number.is_multiple_of(2) { format!("t{number}/1") } else { format!("t{number}") };
-        Topic { name, durability, segment_entries, segment_bytes, is_idle, id, history, logs }
+        Topic { name, durability, segment_entries, segment_bytes, has_retention, is_idle, id, history, logs }
     }
 
     /// Counts an error reply or a lost connection.
@@ -57,7 +64,7 @@ impl Topic {
 
 /// State shared between the clients and the driver of the run.
 pub struct Shared {
-    pub workload: Workload,
+    pub features: Features,
     pub topics: Vec<Topic>,
     /// Number of nodes that have ever been started. Their ids count from 1.
     pub nodes: Cell<u64>,
@@ -69,14 +76,16 @@ pub struct Shared {
     pub stop: Cell<bool>,
     /// Starts the final read of all topics through every node.
     pub read_all: Cell<bool>,
-    /// Set when the final read has finished.
-    pub all_read: Cell<bool>,
+    /// What the clients wait for after that, until they have finished.
+    pub awaited: Cell<Option<&'static str>>,
 }
 
 impl Shared {
-    pub fn new(workload: Workload, topics: Vec<Topic>, nodes: u64) -> Self {
-        let (leaving, working, stop, read_all, all_read) = Default::default();
-        Shared { workload, topics, nodes: Cell::new(nodes), leaving, working, stop, read_all, all_read }
+    pub fn new(plan: &Plan, nodes: u64) -> Self {
+        let topics = (1..=plan.topics.len()).map(|number| Topic::new(number, plan)).collect();
+        let awaited = Cell::new(Some("a node does not show all records"));
+        let (leaving, working, stop, read_all) = Default::default();
+        Shared { features: plan.features, topics, nodes: Cell::new(nodes), leaving, working, stop, read_all, awaited }
     }
 
     /// Returns the numbers of acknowledged and of sent records, across all topics.
@@ -110,7 +119,7 @@ pub async fn pause(from_ms: u64, to_ms: u64) {
 }
 
 /// Creates the topics, runs the clients until they are stopped, and then reads all topics.
-pub async fn run(shared: Rc<Shared>, transactional: Option<Rc<Clients>>) {
+pub async fn run(shared: Rc<Shared>, keyed: Option<Rc<Clients>>, groups: Vec<Rc<Group>>) {
     for topic in &shared.topics {
         while !register(shared.any_node(), topic).await.unwrap_or(false) {
             pause(20, 50).await;
@@ -120,26 +129,24 @@ pub async fn run(shared: Rc<Shared>, transactional: Option<Rc<Clients>>) {
             format!("{}: {:?}, {} records per segment", topic.name, topic.durability, topic.segment_entries),
         );
     }
-    if shared.workload == Workload::Compaction {
-        configure::compact(&shared).await;
-    }
-    match &transactional {
-        Some(clients) => clients.roles().into_iter().for_each(|role| {
-            let clients = Rc::clone(clients);
-            work(&shared, async move { clients.run(role).await });
-        }),
+    configure::set_up(&shared).await;
+    match &keyed {
+        Some(clients) => start_keyed_clients(&shared, clients),
         None => start_record_clients(&shared),
+    }
+    for group in &groups {
+        group.start(&shared);
     }
     while !shared.read_all.get() {
         // The request may fail during a fault. It is repeated until the node has left.
         let _ = request_leave(&shared).await;
         pause(20, 30).await;
     }
-    if let Some(clients) = &transactional {
+    if let Some(clients) = &keyed {
         clients.read_all().await;
     }
     for topic in &shared.topics {
-        for node in (1..=shared.nodes.get()).filter(|_| transactional.is_none()) {
+        for node in (1..=shared.nodes.get()).filter(|_| keyed.is_none()) {
             let log = read_all(node, topic).await;
             let (records, gaps) = (log.records.len(), log.gaps.len());
             trace::note("clients", format!("node {node} has {records} records of {}, {gaps} gaps", topic.name));
@@ -149,7 +156,27 @@ pub async fn run(shared: Rc<Shared>, transactional: Option<Rc<Clients>>) {
         topic.id.set(id);
         topic.history.borrow_mut().final_state = final_state;
     }
-    shared.all_read.set(true);
+    if shared.features.has(Feature::Transactions) {
+        shared.awaited.set(Some("a transaction stays open"));
+        transactions::wait_until_all_end(&shared).await;
+    }
+    // This follows the final read, because the last passes remove the traces that a faulty one has left.
+    if shared.features.has(Feature::Compaction) {
+        shared.awaited.set(Some("a setting cannot be changed"));
+        configure::compact_everything(&shared).await;
+    }
+    shared.awaited.set(None);
+}
+
+fn start_keyed_clients(shared: &Rc<Shared>, clients: &Rc<Clients>) {
+    let has_transactions = shared.features.has(Feature::Transactions);
+    for role in if has_transactions { clients.roles() } else { clients.roles_without_transactions() } {
+        let clients = Rc::clone(clients);
+        work(shared, async move { clients.run(role).await });
+    }
+    if shared.features.has(Feature::Settings) {
+        work(shared, configure::change_occasionally(Rc::clone(shared)));
+    }
 }
 
 fn start_record_clients(shared: &Rc<Shared>) {
@@ -158,7 +185,9 @@ fn start_record_clients(shared: &Rc<Shared>) {
     }
     work(shared, append(Rc::clone(shared), PRODUCERS + 1));
     work(shared, idempotent_producer::produce(Rc::clone(shared), IDEMPOTENT_PRODUCER));
-    work(shared, configure::run(Rc::clone(shared)));
+    if shared.features.has(Feature::Settings) {
+        work(shared, configure::change_constantly(Rc::clone(shared)));
+    }
     for reader in 0..READERS {
         work(shared, read_by_offset(Rc::clone(shared), reader));
     }

@@ -1,5 +1,6 @@
 //! Deterministic simulation. Three or four real nodes run on one thread with a simulated network, clock and disk, under
-//! random crashes, partitions and delays. A checker verifies everything that clients observed.
+//! random crashes, partitions and delays. Each seed combines several features. Checkers verify everything that
+//! clients observed, and that all background work finishes once the faults have ended.
 //!
 //! Each seed runs in its own process, so that no state leaks between runs.
 //!
@@ -8,7 +9,7 @@
 //! sim --bugs                  check that every injected bug is found
 //! sim --seeds 1000            run 1000 seeds (--first 7 starts at seed 7)
 //! sim --seed 42 [--trace]     run one seed in this process (--trace prints every event)
-//! sim --bug NAME --seeds 20   enable an injected bug and run seeds of its workload until it is found
+//! sim --bug NAME --seeds 20   enable an injected bug and run the seeds that suit it until it is found
 //! sim --steps DIR --seeds 20  write the traces that `make trace-check` validates against the specification
 //! ```
 
@@ -20,6 +21,8 @@ mod consume;
 mod disk;
 mod entropy;
 mod faults;
+mod features;
+mod groups;
 mod idempotent_producer;
 mod load;
 mod plan;
@@ -27,7 +30,6 @@ mod produce;
 mod run;
 mod seeds;
 mod transactions;
-mod workload;
 
 use std::path::PathBuf;
 use std::process::ExitCode;

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use walrus_common::types::Durability;
+use walrus_common::injected_bugs::Bug;
+use walrus_common::types::{Durability, NodeId};
 use walrus_store::format::DATA_START;
 
 use crate::cluster::FOUNDERS;
 use crate::faults::{FaultLimits, Rng};
-use crate::workload::Workload;
+use crate::features::{Feature, Features};
 
 /// In some runs, the last node joins while faults are being injected.
 pub const NODES: u64 = 4;
@@ -16,7 +17,7 @@ const TOPICS_MAX: u64 = 3;
 /// The parameters of a run, other than its faults.
 #[derive(Debug)]
 pub struct Plan {
-    pub workload: Workload,
+    pub features: Features,
     /// The durability and the records per segment of each topic.
     pub topics: Vec<(Durability, u64)>,
     /// The size limit of the topics' segments, if it is not the default.
@@ -27,6 +28,8 @@ pub struct Plan {
     /// True if clock drift stays within the bound that leases assume.
     pub clocks_in_bounds: bool,
     pub limits: FaultLimits,
+    /// The machine that may lose its replicas at any time.
+    pub fragile: NodeId,
     /// The last topic becomes idle after a while.
     pub has_idle_topic: bool,
     /// The node that is down in the final phase.
@@ -36,55 +39,96 @@ pub struct Plan {
 }
 
 impl Plan {
-    pub fn draw(seed: u64, rng: &mut Rng) -> Self {
-        let workload = Workload::of_seed(seed);
-        let is_transactional = workload != Workload::Records;
+    pub fn of_seed(seed: u64) -> Self {
+        Plan::draw(&mut Rng::new(seed))
+    }
+
+    pub fn draw(rng: &mut Rng) -> Self {
+        let features = Features::draw(rng);
+        let is_keyed = features.is_keyed();
+        let is_compacted = features.has(Feature::Compaction);
+        let replaces_disk = features.has(Feature::Repair);
         // Any machine may lose power if all topics are synced, and in some runs that allow reported losses.
         let all_synced = rng.below(4) == 0;
         // A transaction needs several leaders at once, so few would complete between the usual faults.
-        let calm = if is_transactional { 1 + rng.below(3) as u32 } else { 1 };
-        let blackouts = is_transactional && !all_synced && rng.below(3) == 0;
+        let calm = if is_keyed { 1 + rng.below(3) as u32 } else { 1 };
+        let blackouts = is_keyed && !all_synced && rng.below(3) == 0;
         let power = all_synced || blackouts || rng.below(4) == 0;
-        let limits = FaultLimits { power, blackouts, three_nodes: rng.below(4) == 0, calm };
+        let limits = FaultLimits { power, blackouts, three_nodes: rng.below(4) == 0 && !replaces_disk, calm };
+        // The fourth node may never start, and then has no disk to replace.
+        let fragile = NodeId(1 + rng.below(if replaces_disk { FOUNDERS } else { NODES }));
         let mut durability =
             || if all_synced || rng.below(4) == 0 { Durability::Synced } else { Durability::PageCache };
         let durabilities: Vec<Durability> = (0..TOPICS_MAX).map(|_| durability()).collect();
-        let count = (1 + rng.below(TOPICS_MAX) as usize).max(if is_transactional { 2 } else { 1 });
+        let count = (1 + rng.below(TOPICS_MAX) as usize).max(if is_keyed { 2 } else { 1 });
         // A transaction takes many round trips and writes few records.
-        let (segment_entries, latencies_ms) = match workload {
-            Workload::Records => ([20, 60, 200, 100_000], [4, 10, 30]),
-            Workload::Transactions => ([8, 20, 50, 100_000], [4, 10, 20]),
-            Workload::Compaction => ([8, 15, 20, 50], [4, 4, 10]),
+        let (segment_entries, latencies_ms) = match (is_keyed, is_compacted) {
+            (false, _) => ([20, 60, 200, 100_000], [4, 10, 30]),
+            (true, false) => ([8, 20, 50, 100_000], [4, 10, 20]),
+            (true, true) => ([8, 15, 20, 50], [4, 4, 10]),
         };
         let topics =
             durabilities.into_iter().take(count).map(|durability| (durability, segment_entries[rng.below(4) as usize]));
         let topics = topics.collect();
         // Without a small limit, every pass merges all its inputs into one output.
-        let has_small_segments = workload == Workload::Compaction && (blackouts || rng.below(2) == 0);
+        let has_small_segments = is_compacted && (blackouts || rng.below(2) == 0);
         let segment_bytes = has_small_segments.then_some(DATA_START + 2048);
         let slowest = Duration::from_millis(latencies_ms[rng.below(3) as usize]);
         // Leases assume a clock drift of at most 1%. The safety of writes does not depend on that, but that of
         // transactions does.
-        let clocks_in_bounds = rng.below(3) != 0 || is_transactional;
+        let clocks_in_bounds = rng.below(3) != 0 || is_keyed;
         let mut rate = || {
             let (small, wrong) = (rng.below(18), rng.below(4));
             if clocks_in_bounds { 0.991 + small as f64 / 1000.0 } else { [0.25, 0.6, 1.0, 3.0][wrong as usize] }
         };
         let rates = (0..NODES).map(|_| rate()).collect();
-        let has_idle_topic = count > 1 && rng.below(2) == 0 && !is_transactional;
-        let away = (rng.below(3) == 0 && !is_transactional).then(|| 1 + rng.below(FOUNDERS));
-        let disks_are_late = seed.is_multiple_of(2);
+        let has_idle_topic = count > 1 && rng.below(2) == 0 && !is_keyed;
+        let away = (rng.below(3) == 0 && !is_keyed).then(|| 1 + rng.below(FOUNDERS));
+        let disks_are_late = rng.below(2) == 0;
         Plan {
-            workload,
+            features,
             topics,
             segment_bytes,
             slowest,
             rates,
             clocks_in_bounds,
             limits,
+            fragile,
             has_idle_topic,
             away,
             disks_are_late,
         }
+    }
+
+    /// Returns true if the run has the features that an injected bug needs, and no others, which would only slow the
+    /// search down. Also leaves out the runs whose faults or checks are unlikely to reveal the bug.
+    pub fn suits(&self, bug: Bug) -> bool {
+        let needed: &[Feature] = match bug {
+            Bug::BatchAfterMarker
+            | Bug::DelayedEndAccepted
+            | Bug::LookupCrossesGap
+            | Bug::LookupStopsAtSegment
+            | Bug::MarkerInAnySegment
+            | Bug::RecoveryAdvancesStable
+            | Bug::RewriteOmitsPending
+            | Bug::VerificationOutlivesSegment => &[Feature::Transactions],
+            Bug::CompactsUnsynced
+            | Bug::IncompletePassRecorded
+            | Bug::ProducerHeaderRemoved
+            | Bug::ReadMixesChains
+            | Bug::SwappedNewestFirst => &[Feature::Transactions, Feature::Compaction],
+            Bug::CompactionStarvesRepair => &[Feature::Compaction, Feature::Repair],
+            Bug::DecommissionUnchecked => &[Feature::Settings, Feature::Decommission],
+            Bug::UnfetchedReplicaListed => &[Feature::Settings, Feature::Repair],
+            _ => &[Feature::Settings],
+        };
+        let can_show = match bug {
+            Bug::CompactsUnsynced | Bug::LookupCrossesGap => self.limits.blackouts,
+            Bug::CrashForgotten => self.topics.iter().any(|(durability, _)| *durability == Durability::PageCache),
+            Bug::HighWatermarkByLeaseOnly | Bug::LeaseFromReply | Bug::LeasesForgotten => self.clocks_in_bounds,
+            Bug::DecommissionUnchecked | Bug::UnfetchedReplicaListed => !self.limits.power,
+            _ => true,
+        };
+        can_show && self.features == Features::of(needed.iter().copied())
     }
 }

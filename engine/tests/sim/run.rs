@@ -11,6 +11,7 @@ use walrus_common::sim::disk_latency::Pace;
 use walrus_common::sim::{fence_check, random, steps, trace};
 use walrus_common::types::{Durability, NodeId, PartitionId};
 use walrus_common::{injected_bugs, sim};
+use walrus_engine::node::probe::Probe;
 use walrus_metadata::sim::replicas;
 use walrus_metadata::sim::replicas::ReplicaSetChange;
 use walrus_testkit::checker::{self, Violation};
@@ -19,11 +20,12 @@ use walrus_testkit::transactions::Decision;
 use crate::Options;
 use crate::cluster::{CLIENTS, FOUNDERS, Host, Loss, network};
 use crate::faults::{Faults, Rng};
+use crate::features::Feature;
+use crate::groups::{Group, Protocol};
 use crate::idempotent_producer::OUT_OF_ORDER_ERROR;
 use crate::load::{self, IDEMPOTENT_PRODUCER, Shared, Topic};
 use crate::plan::{NODES, Plan};
 use crate::transactions::{self, Clients};
-use crate::workload::Workload;
 
 const TICK: Duration = Duration::from_millis(2);
 /// Timeout for the cluster to form.
@@ -39,6 +41,12 @@ const REAL_SECONDS_MAX: u32 = 180;
 const STABILIZATION_TIME: Duration = Duration::from_secs(8);
 /// When the idle topic, if any, stops receiving writes, counted from the start of the faults.
 const IDLE_AFTER: Duration = Duration::from_secs(1);
+/// When a node starts to leave in the runs that decommission one, counted likewise.
+const LEAVE_AFTER: Duration = Duration::from_secs(5);
+/// Timeout, after the faults have ended, for each kind of background work.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(45);
+/// Number of ticks between two checks of that work.
+const PROGRESS_CHECK_TICKS: u32 = 10;
 /// How long a node with a stalled disk may stay leader, on top of its lease. Detecting the stall takes up to 1.2 s.
 const STALL_MAX: Duration = Duration::from_secs(2);
 /// Minimum number of replicas that hold an acknowledged record.
@@ -70,14 +78,15 @@ pub fn one(seed: u64, options: &Options) -> bool {
     let outcome = Run::new(seed, Path::new(".")).go(options.trace);
     steps::finish().expect("the steps can be written");
     let (hash, events) = trace::digest();
+    let features = Plan::of_seed(seed).features;
     match outcome {
         Ok(summary) => {
-            println!("seed {seed}: ok, trace {hash:016x} of {events} events, {summary}");
+            println!("seed {seed}: ok, trace {hash:016x} of {events} events, {features:?}, {summary}");
             true
         }
         Err(broken) => {
             report(seed, options, &broken);
-            println!("seed {seed}: FAILED, trace {hash:016x} of {events} events");
+            println!("seed {seed}: FAILED, trace {hash:016x} of {events} events, {features:?}");
             false
         }
     }
@@ -108,8 +117,9 @@ struct Run {
     plan: Plan,
     hosts: Vec<Rc<Host>>,
     shared: Rc<Shared>,
-    /// The clients of a transactional workload.
-    transactional: Option<Rc<Clients>>,
+    /// The clients of a run with keyed records.
+    keyed: Option<Rc<Clients>>,
+    groups: Vec<Rc<Group>>,
     faults: Faults,
     /// For each host as of the last tick: whether it is the Raft leader, and the segments that it appends to.
     seen: Vec<(bool, Vec<(PartitionId, u64)>)>,
@@ -120,47 +130,84 @@ struct Run {
 impl Run {
     fn new(seed: u64, root: &Path) -> Self {
         let mut rng = Rng::new(seed);
-        let plan = Plan::draw(seed, &mut rng);
+        let plan = Plan::draw(&mut rng);
         trace::note("plan", format!("{plan:?}"));
         let mut sim = network(seed, TICK, plan.slowest);
         let hosts: Vec<Rc<Host>> = (1..=NODES).map(|id| Host::new(id, &plan, root.to_owned())).collect();
         for host in hosts.iter().filter(|host| host.id <= NodeId(FOUNDERS)) {
             host.add_to(&mut sim);
         }
-        let topics = (1..)
-            .zip(&plan.topics)
-            .map(|(number, (durability, entries))| Topic::new(number, *durability, *entries, plan.segment_bytes));
-        let shared = Rc::new(Shared::new(plan.workload, topics.collect(), FOUNDERS));
-        let transactional = (plan.workload != Workload::Records).then(|| Rc::new(transactions::clients(&shared)));
-        let faults = Faults::new(rng, hosts.clone(), plan.limits);
+        let shared = Rc::new(Shared::new(&plan, FOUNDERS));
+        let keyed = plan.features.is_keyed().then(|| Rc::new(transactions::clients(&shared)));
+        let groups = [(Feature::ClassicGroup, Protocol::Classic), (Feature::ConsumerGroup, Protocol::Consumer)];
+        let groups = groups.into_iter().filter(|(feature, _)| plan.features.has(*feature));
+        let groups = groups.map(|(_, protocol)| Rc::new(Group::new(protocol, &shared))).collect();
+        let faults = Faults::new(rng, hosts.clone(), plan.limits, plan.fragile);
         let (seen, stalled_since) = (vec![(false, Vec::new()); hosts.len()], vec![None; hosts.len()]);
-        Run { sim, plan, hosts, shared, transactional, faults, seen, stalled_since }
+        Run { sim, plan, hosts, shared, keyed, groups, faults, seen, stalled_since }
     }
 
     fn go(mut self, shows_history: bool) -> Result<String, Vec<String>> {
         self.run_until(BOOT_TIMEOUT, "the nodes are one cluster", false, Run::are_one_cluster)?;
-        let (shared, transactional) = (Rc::clone(&self.shared), self.transactional.clone());
+        let load = load::run(Rc::clone(&self.shared), self.keyed.clone(), self.groups.clone());
         self.sim.client(CLIENTS, async move {
-            load::run(shared, transactional).await;
+            load.await;
             Ok(())
         });
         self.run_until(BOOT_TIMEOUT, "a record is acknowledged", false, |run| {
             run.acked().iter().any(|count| *count > 0)
         })?;
-        if let Some(clients) = self.transactional.clone() {
+        if let Some(clients) = self.keyed.clone().filter(|_| self.plan.features.has(Feature::Transactions)) {
             let has_committed = |_: &Run| clients.history().confirmed(Decision::Commit) > 0;
             self.run_until(BOOT_TIMEOUT, "a transaction is committed", false, has_committed)?;
         }
-        let (rest, end) = (self.sim.elapsed() + IDLE_AFTER, self.sim.elapsed() + FAULT_DURATION);
-        self.run_until(FAULT_DURATION, "the first fault phase ends", true, |run| run.sim.elapsed() >= rest)?;
+        self.inject_faults()?;
+        self.continue_with_two_nodes()?;
+        if self.plan.features.has_any([Feature::Repair, Feature::Decommission]) {
+            self.finish_decommission()?;
+            self.wait_for_nodes("every partition is fully replicated under load", Probe::pending_repair)?;
+        }
+        self.shared.stop.set(true);
+        let stopped_at = load::now();
+        self.wait_for(PROGRESS_TIMEOUT, "the groups have settled", |run| {
+            run.groups.iter().find_map(|group| group.unsettled(stopped_at))
+        })?;
+        self.groups.iter().for_each(|group| group.finish());
+        self.run_until(RECOVERY_TIMEOUT, "every request is answered", false, |run| run.shared.working.get() == 0)?;
+        self.finish_decommission()?;
+        self.shared.read_all.set(true);
+        self.wait_for(RECOVERY_TIMEOUT, "the clients have finished", |run| run.shared.awaited.get().map(Into::into))?;
+        self.wait_for_nodes("compaction and retention have finished", Probe::pending_cleanup)?;
+        self.wait_for_nodes("every partition is fully replicated", Probe::pending_repair)?;
+        self.wait_for_nodes("every node has its files", Probe::missing_file)?;
+        self.verdict(shows_history)
+    }
+
+    /// Injects the random faults and the operator's actions, and then ends all faults.
+    fn inject_faults(&mut self) -> Result<(), Vec<String>> {
+        let began = self.sim.elapsed();
+        let run_for = |run: &mut Run, time: Duration| {
+            run.run_until(time + TICK, "a fault phase ends", true, |run| run.sim.elapsed() >= began + time)
+        };
+        run_for(self, IDLE_AFTER)?;
         if let Some(last) = self.shared.topics.last().filter(|_| self.plan.has_idle_topic) {
             last.is_idle.set(true);
         }
-        self.run_until(FAULT_DURATION + TICK, "the second fault phase ends", true, |run| run.sim.elapsed() >= end)?;
+        if self.plan.features.has(Feature::Decommission) {
+            self.faults.add_spare_node(&mut self.sim, began + IDLE_AFTER);
+            run_for(self, LEAVE_AFTER)?;
+            self.faults.decommission(&mut self.sim, began + LEAVE_AFTER);
+        }
+        run_for(self, FAULT_DURATION)?;
         self.faults.heal(&mut self.sim);
-        self.continue_with_two_nodes()?;
-        self.shared.stop.set(true);
-        self.run_until(RECOVERY_TIMEOUT, "every request is answered", false, |run| run.shared.working.get() == 0)?;
+        if self.plan.features.has(Feature::Repair) {
+            self.faults.replace_disk(&mut self.sim);
+        }
+        Ok(())
+    }
+
+    /// Waits until the leaving node, if any, has been removed, and restarts it so that it joins again.
+    fn finish_decommission(&mut self) -> Result<(), Vec<String>> {
         let deadline = self.sim.elapsed() + RECOVERY_TIMEOUT;
         while !self.faults.finish_decommission(&mut self.sim, Duration::ZERO) {
             if self.sim.elapsed() > deadline {
@@ -168,17 +215,42 @@ impl Run {
             }
             self.step()?;
         }
-        // Restart the decommissioned node immediately.
         self.faults.heal(&mut self.sim);
-        self.shared.read_all.set(true);
-        self.run_until(RECOVERY_TIMEOUT, "every node shows all topics", false, |run| run.shared.all_read.get())?;
-        self.verdict(shows_history)
+        Ok(())
+    }
+
+    /// Waits until all nodes run, and `pending` finds no work left on any of them.
+    fn wait_for_nodes(&mut self, what: &str, pending: fn(&Probe) -> Option<String>) -> Result<(), Vec<String>> {
+        self.wait_for(PROGRESS_TIMEOUT, what, |run| {
+            run.hosts.iter().filter(|host| host.has_started()).find_map(|host| {
+                let reason = host.probe().map_or_else(|| Some("it is not running".into()), |probe| pending(&probe))?;
+                Some(format!("node {}: {reason}", host.id))
+            })
+        })
+    }
+
+    /// Like [`Run::run_until`] without faults, for a condition that can say why it does not hold.
+    fn wait_for(
+        &mut self,
+        longest: Duration,
+        what: &str,
+        pending: impl Fn(&Run) -> Option<String>,
+    ) -> Result<(), Vec<String>> {
+        let deadline = self.sim.elapsed() + longest;
+        while let Some(reason) = pending(self) {
+            if self.sim.elapsed() >= deadline {
+                return Err(vec![format!("L: timed out after {longest:?} waiting until {what}: {reason}")]);
+            }
+            (0..PROGRESS_CHECK_TICKS).try_for_each(|_| self.step())?;
+        }
+        trace::note("progress", what);
+        Ok(())
     }
 
     /// Returns the number of acknowledged records in each topic that is not idle.
     fn acked(&self) -> Vec<usize> {
         let busy = self.shared.topics.iter().enumerate().filter(|(_, topic)| !topic.is_idle.get());
-        let acked = |(index, topic): (usize, &Topic)| match &self.transactional {
+        let acked = |(index, topic): (usize, &Topic)| match &self.keyed {
             Some(clients) => clients.history().acked(index),
             None => topic.history.borrow().acked(),
         };
@@ -342,8 +414,12 @@ impl Run {
     }
 
     fn verdict(self, shows_history: bool) -> Result<String, Vec<String>> {
-        let mut broken = Vec::new();
-        if let Some(clients) = &self.transactional {
+        let groups = self.groups.iter().filter(|_| self.plan.clocks_in_bounds);
+        let mut broken: Vec<String> = groups.flat_map(|group| group.violations()).collect();
+        for topic in self.shared.topics.iter().filter(|topic| topic.has_retention) {
+            topic.history.borrow_mut().final_state.lost = replicas::gaps(topic.id.get());
+        }
+        if let Some(clients) = &self.keyed {
             let mut history = clients.history();
             for (partition, topic) in history.partitions.iter_mut().zip(&self.shared.topics) {
                 partition.lost = topic.history.borrow().final_state.lost.clone();
@@ -373,11 +449,12 @@ impl Run {
         }));
         if broken.is_empty() {
             let ((acked, sent), time) = (self.shared.acked_and_sent(), self.sim.elapsed().as_secs_f64());
-            let work = match &self.transactional {
+            let work = match &self.keyed {
                 Some(clients) => clients.history().summary(),
                 None => format!("{acked} of {sent} records acknowledged"),
             };
-            Ok(format!("{work}, {} topics report losses, {time:.1} s", honest.len()))
+            let commits: usize = self.groups.iter().map(|group| group.acked()).sum();
+            Ok(format!("{work}, {commits} commits by groups, {} topics report losses, {time:.1} s", honest.len()))
         } else {
             Err(broken)
         }

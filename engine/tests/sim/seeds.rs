@@ -7,12 +7,15 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use walrus_common::injected_bugs;
 
-use crate::workload::Workload;
+use crate::features::Feature;
+use crate::plan::Plan;
 
 /// Number of seeds in a plain `cargo test`.
 const TEST_SEEDS: u64 = 50;
-/// Every injected bug must be found within this many seeds of its workload. Most are found within the first twenty.
+/// Every injected bug must be found within this many seeds that suit it. Most are found within the first twenty.
 const BUG_SEEDS: u64 = 1000;
+/// A search for an injected bug reports its progress after this many seeds.
+const PROGRESS_SEEDS: usize = 50;
 /// Injected bugs that are quick to find. A plain `cargo test` uses them to check that the simulation can fail at all.
 const QUICK_BUGS: [&str; 3] = ["acked-by-one", "producers-forgotten", "seal-at-one-high-watermark"];
 
@@ -60,9 +63,9 @@ fn in_parallel(seeds: &[u64], bug: Option<&str>, steps: Option<&Path>, each: imp
 }
 
 /// Runs `count` seeds and returns false if any fails. `steps` is the directory for protocol traces, which exist only
-/// for [`Workload::Records`]: their specifications have no segments that are trimmed or replaced.
+/// for the seeds that the specifications describe.
 pub fn run_all(first: u64, count: u64, steps: Option<&Path>) -> bool {
-    let is_wanted = |seed: &u64| steps.is_none() || Workload::of_seed(*seed) == Workload::Records;
+    let is_wanted = |seed: &u64| steps.is_none() || Plan::of_seed(*seed).features.is_specified();
     let seeds: Vec<u64> = (first..).filter(is_wanted).take(count as usize).collect();
     let began = Instant::now();
     let failed = Mutex::new(Vec::new());
@@ -82,12 +85,18 @@ pub fn run_all(first: u64, count: u64, steps: Option<&Path>) -> bool {
     failed.is_empty()
 }
 
-/// Runs up to `count` seeds of an injected bug's workload until one detects it. Returns false if none does.
+/// Runs up to `count` of the seeds that suit an injected bug, until one detects it. Returns false if none does.
 pub fn find_bug(bug: &str, first: u64, count: u64) -> bool {
     let (_, injected) = injected_bugs::ALL.iter().find(|(name, _)| *name == bug).expect("the name was checked");
-    let seeds: Vec<u64> = Workload::for_bug(*injected).seeds(first).take(count as usize).collect();
+    let seeds: Vec<u64> =
+        (first..=u64::MAX).filter(|seed| Plan::of_seed(*seed).suits(*injected)).take(count as usize).collect();
+    let number_of = |seed: u64| seeds.partition_point(|earlier| *earlier <= seed);
+    let began = Instant::now();
     let found = Mutex::new(None::<(u64, String)>);
     in_parallel(&seeds, Some(bug), None, |seed, output| {
+        if output.status.success() && number_of(seed).is_multiple_of(PROGRESS_SEEDS) {
+            println!("bug {bug}: still searching after {} of {count} seeds", number_of(seed));
+        }
         // A failure counts only if the seed passes without the bug, which rules out false alarms and a lack of memory.
         if output.status.success() || !run(seed, None, None).status.success() {
             return true;
@@ -104,8 +113,8 @@ pub fn find_bug(bug: &str, first: u64, count: u64) -> bool {
         return false;
     };
     let property = text.lines().find(|line| line.starts_with("  ")).unwrap_or(&text).trim();
-    let number = seeds.partition_point(|earlier| *earlier <= seed);
-    println!("bug {bug}: found by seed {seed}, number {number} of {count}: {property}");
+    let seconds = began.elapsed().as_secs();
+    println!("bug {bug}: found by seed {seed}, number {} of {count}, in {seconds} s: {property}", number_of(seed));
     true
 }
 
@@ -122,7 +131,17 @@ fn is_deterministic(seed: u64) -> bool {
 
 /// Runs the checks of a plain `cargo test`.
 pub fn test() -> bool {
-    let deterministic = [0, 3, 4].into_iter().all(is_deterministic);
+    let first_with = |features: &[Feature]| {
+        let has_all = |seed: &u64| features.iter().all(|feature| Plan::of_seed(*seed).features.has(*feature));
+        (0..u64::MAX).find(has_all).expect("every combination occurs")
+    };
+    let with_text_clients = (0..u64::MAX).find(|seed| !Plan::of_seed(*seed).features.is_keyed());
+    let seeds = [
+        with_text_clients.expect("every combination occurs"),
+        first_with(&[Feature::Transactions, Feature::Retention, Feature::ClassicGroup]),
+        first_with(&[Feature::Compaction, Feature::Repair, Feature::ConsumerGroup]),
+    ];
+    let deterministic = seeds.into_iter().all(is_deterministic);
     let succeeded = run_all(0, TEST_SEEDS, None);
     let found = QUICK_BUGS.iter().all(|name| find_bug(name, 0, BUG_SEEDS));
     deterministic && succeeded && found
@@ -130,7 +149,14 @@ pub fn test() -> bool {
 
 /// Searches for every injected bug. Returns false if any is missed.
 pub fn find_all_bugs() -> bool {
-    let missed = injected_bugs::ALL.iter().filter(|(name, _)| !find_bug(name, 0, BUG_SEEDS)).count();
-    println!("simulation: {} of {} bugs found", injected_bugs::ALL.len() - missed, injected_bugs::ALL.len());
-    missed == 0
+    let count = injected_bugs::ALL.len();
+    let mut missed = Vec::new();
+    for (number, (name, _)) in (1..).zip(injected_bugs::ALL) {
+        println!("bug {name}: searching ({number} of {count})");
+        if !find_bug(name, 0, BUG_SEEDS) {
+            missed.push(name);
+        }
+    }
+    println!("simulation: {} of {count} bugs found; missed: {missed:?}", count - missed.len());
+    missed.is_empty()
 }

@@ -3,6 +3,7 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, HashMap};
+use std::ops::Range;
 use std::time::Duration;
 
 use walrus_common::sim::{elapsed, trace};
@@ -36,6 +37,8 @@ struct ReplicaTracker {
     led: HashMap<PartitionId, (u64, Duration)>,
     /// Leader of the most recently sealed segment, until [`take_deposed`] is called.
     deposed: Option<NodeId>,
+    /// The start and end of every gap that a partition has had. The metadata forgets those that retention has passed.
+    gaps: BTreeSet<(PartitionId, u64, u64)>,
     broken: Option<String>,
 }
 
@@ -92,6 +95,9 @@ pub(crate) fn applied(state: &State, command: &Command, outcome: &Outcome) {
                 | Command::Compact { .. }
         ) {
             tracker.replica_sets = replica_sets(state);
+            for partition in state.partitions.values() {
+                tracker.gaps.extend(partition.lost.iter().map(|loss| (partition.id, loss.from.0, loss.next.0)));
+            }
         }
     });
 }
@@ -142,6 +148,13 @@ pub fn take_replica_set_changes() -> Vec<ReplicaSetChange> {
 /// Returns the leader of a segment that was sealed since the last call. That node may not have applied the seal yet.
 pub fn take_deposed() -> Option<NodeId> {
     TRACKER.with_borrow_mut(|tracker| tracker.deposed.take())
+}
+
+/// Returns all offsets that a partition has ever reported as lost. The ranges may overlap.
+pub fn gaps(partition: PartitionId) -> Vec<Range<u64>> {
+    TRACKER.with_borrow(|tracker| {
+        tracker.gaps.iter().filter(|(id, ..)| *id == partition).map(|(_, from, next)| *from..*next).collect()
+    })
 }
 
 /// Returns the first violation, if any.

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
+use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
-use kafka_protocol::messages::{FetchRequest, OffsetFetchRequest, OffsetFetchResponse};
+use kafka_protocol::messages::{FetchRequest, ListOffsetsRequest, OffsetFetchRequest, OffsetFetchResponse};
 use walrus_client::protocol::reply::Fetched;
 use walrus_client::protocol::{Reply, Request};
 use walrus_common::types::split_partition;
@@ -17,11 +18,15 @@ use crate::history::Nanos;
 /// How long the last stable offset may stay behind after the clients have stopped. It is many transaction timeouts.
 const STABLE_TIMEOUT: Duration = Duration::from_secs(30);
 const BYTES_MAX: i32 = 1 << 20;
+/// The timestamp that asks `ListOffsets` for the log start offset.
+const EARLIEST: i64 = -2;
 
 struct Consumer<'a, E: Environment> {
     clients: &'a Clients<E>,
     partition: usize,
     leader: Route<'a, E>,
+    /// The last known log start offset. No read starts before it.
+    start: u64,
 }
 
 /// The result of a Kafka fetch.
@@ -33,10 +38,26 @@ struct Position {
 
 impl<'a, E: Environment> Consumer<'a, E> {
     fn new(clients: &'a Clients<E>, partition: usize) -> Self {
-        Consumer { clients, partition, leader: Route::new(clients, Target::Leader(partition)) }
+        Consumer { clients, partition, leader: Route::new(clients, Target::Leader(partition)), start: 0 }
+    }
+
+    /// Learns how far retention has advanced. Returns false if the leader does not answer.
+    async fn update_start(&mut self) -> bool {
+        if !self.clients.history().partitions[self.partition].has_retention {
+            return true;
+        }
+        let (topic, index) = split_partition(&self.clients.partitions[self.partition]);
+        let wanted = ListOffsetsPartition::default().with_partition_index(index as i32).with_timestamp(EARLIEST);
+        let topic = ListOffsetsTopic::default().with_name(name(topic)).with_partitions(vec![wanted]);
+        let request = ListOffsetsRequest::default().with_replica_id((-1).into()).with_topics(vec![topic]);
+        let response = self.leader.try_call(&request, 5, |it| it.topics[0].partitions[0].error_code).await;
+        let Some(response) = response else { return false };
+        self.start = self.start.max(response.topics[0].partitions[0].offset as u64);
+        true
     }
 
     async fn fetch(&mut self, from: u64, max_bytes: i32) -> Option<Position> {
+        let from = from.max(self.start);
         let (topic, index) = split_partition(&self.clients.partitions[self.partition]);
         let wanted = FetchPartition::default()
             .with_partition(index as i32)
@@ -60,6 +81,7 @@ impl<'a, E: Environment> Consumer<'a, E> {
 
     /// Sends one `FETCH`, and returns the next offset.
     async fn fetch_text(&self, stream: &mut E::Stream, from: u64, max_records: u64) -> Option<u64> {
+        let from = from.max(self.start);
         let (topic, environment) = (self.clients.partitions[self.partition].as_str(), &self.clients.environment);
         let (mut frame, sent_at) = (Vec::new(), environment.now());
         Request::Fetch { topic, offset: from, max_records, max_bytes: None, wait_ms: None }.encode(&mut frame);
@@ -93,12 +115,15 @@ impl<'a, E: Environment> Consumer<'a, E> {
                 Some(position) if from >= position.high_watermark || self.clients.environment.now() > deadline => {
                     return position;
                 }
-                _ => self.clients.pause(50, 100).await,
+                _ => {
+                    self.update_start().await;
+                    self.clients.pause(50, 100).await;
+                }
             }
         }
     }
 
-    async fn scan_text(&self, node: u64) {
+    async fn scan_text(&mut self, node: u64) {
         let mut from = 0;
         loop {
             if let Ok(mut stream) = self.clients.environment.connect(node).await {
@@ -109,6 +134,7 @@ impl<'a, E: Environment> Consumer<'a, E> {
                     from = next;
                 }
             }
+            self.update_start().await;
             self.clients.pause(20, 50).await;
         }
     }
@@ -133,7 +159,10 @@ pub(super) async fn follow<E: Environment>(clients: &Clients<E>, partition: usiz
         } else {
             consumer.fetch(from, clients.one_of(&[1, 1000, BYTES_MAX])).await.map(|position| position.next)
         };
-        reached = reached.max(next.unwrap_or(0));
+        match next {
+            Some(next) => reached = reached.max(next),
+            None => _ = consumer.update_start().await,
+        }
         clients.pause(5, 30).await;
     }
 }
@@ -170,7 +199,11 @@ pub(super) async fn read_all<E: Environment>(clients: &Clients<E>) {
         }
         // A second scan shows whether a value has outlived a tombstone that the first one lacked.
         let end = consumer.scan(deadline).await;
+        while !consumer.update_start().await {
+            clients.pause(50, 100).await;
+        }
         let state = &mut clients.history().partitions[partition];
+        state.log_start_offset = consumer.start;
         (state.last_stable_offset, state.high_watermark) = (end.last_stable_offset, end.high_watermark);
     }
     for group in 0..IDS {

@@ -12,7 +12,7 @@ pub struct History {
     /// In the order in which they began.
     pub transactions: Vec<Transaction>,
     pub writes: Vec<Write>,
-    /// The last reads cover every partition from offset 0 to its end.
+    /// The last reads cover every partition from its log start offset to its end.
     pub reads: Vec<Read>,
     pub offset_reads: Vec<OffsetRead>,
     pub rejections: Vec<Rejection>,
@@ -24,6 +24,9 @@ pub struct Partition {
     /// The name in the text protocol, such as `orders/1`.
     pub name: String,
     pub is_compacted: bool,
+    /// Retention may delete its oldest records.
+    pub has_retention: bool,
+    pub log_start_offset: u64,
     pub last_stable_offset: u64,
     pub high_watermark: u64,
     /// The offsets that are reported lost. The clients do not fill this in.

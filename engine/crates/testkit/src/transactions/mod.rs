@@ -44,8 +44,8 @@ pub enum Role {
     Transactional(usize),
     /// Takes over that transactional id now and then.
     Rival(usize),
-    /// An idempotent producer without transactions.
-    Plain,
+    /// The idempotent producer with this number. It has no transactions.
+    Plain(usize),
     /// Reads the partition with this index, in both protocols.
     Consumer(usize),
 }
@@ -75,7 +75,12 @@ impl<E: Environment> Clients<E> {
     /// Returns the roles, all of which the caller must [run](Clients::run) concurrently.
     pub fn roles(&self) -> Vec<Role> {
         let consumers = (0..self.partitions.len()).map(Role::Consumer);
-        (0..IDS).map(Role::Transactional).chain([Role::Rival(0), Role::Plain]).chain(consumers).collect()
+        (0..IDS).map(Role::Transactional).chain([Role::Rival(0), Role::Plain(0)]).chain(consumers).collect()
+    }
+
+    /// Like [`Clients::roles`], with idempotent producers in place of the transactional ones.
+    pub fn roles_without_transactions(&self) -> Vec<Role> {
+        (0..IDS).map(Role::Plain).chain((0..self.partitions.len()).map(Role::Consumer)).collect()
     }
 
     /// Runs one client until the environment stops it. Call [`Clients::read_all`] when all have stopped.
@@ -83,7 +88,7 @@ impl<E: Environment> Clients<E> {
         match role {
             Role::Transactional(id) => drop(producer::transact(self, id, false).await),
             Role::Rival(id) => drop(producer::transact(self, id, true).await),
-            Role::Plain => drop(producer::produce_plainly(self).await),
+            Role::Plain(number) => drop(producer::produce_plainly(self, number).await),
             Role::Consumer(partition) => consumer::follow(self, partition).await,
         }
     }

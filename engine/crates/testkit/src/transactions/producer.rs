@@ -31,6 +31,8 @@ const RARE_KEYS: u64 = 40;
 /// A transaction timeout that is often reached, and one that only a fault reaches.
 const SHORT_TIMEOUT_MS: u64 = 500;
 const LONG_TIMEOUT_MS: u64 = 3000;
+/// Number of producer ids that each idempotent producer may use up.
+const PLAIN_IDS: i64 = 10_000;
 
 /// Writes batches with sequence numbers.
 struct Writer<'a, E: Environment> {
@@ -98,9 +100,9 @@ fn begin<E: Environment>(clients: &Clients<E>, transaction: Transaction) -> usiz
 }
 
 /// Runs an idempotent producer without transactions.
-pub(super) async fn produce_plainly<E: Environment>(clients: &Clients<E>) -> Option<()> {
+pub(super) async fn produce_plainly<E: Environment>(clients: &Clients<E>, number: usize) -> Option<()> {
     let (mut writer, environment) = (Writer::new(clients, None), &clients.environment);
-    writer.restart_as(Identity { id: 1, epoch: 0 });
+    writer.restart_as(Identity { id: 1 + PLAIN_IDS * number as i64, epoch: 0 });
     loop {
         let plain = Transaction { is_plain: true, commit_sent_at: Some(environment.now()), ..Transaction::default() };
         let transaction = begin(clients, plain);

@@ -17,6 +17,8 @@
 //!
 //! A partition that reports a loss may lack the records in a gap, and transactional ones before it. It may also store a
 //! batch again. It must still hide aborted records, and keep the last record of a key that is outside the gaps.
+//!
+//! Retention may delete a batch before its producer repeats it, and a record before any consumer has seen it.
 
 #[cfg(test)]
 mod tests;
@@ -25,7 +27,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use crate::history::Nanos;
-use crate::transactions::{Decision, History, Partition, Protocol, Read, Rejection};
+use crate::transactions::{Decision, History, Partition, Protocol, Read, Rejection, Write};
 
 /// A violated guarantee. Partitions, transactions and writes are indexes into the history.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -240,7 +242,8 @@ impl Checker<'_> {
                 self.report(Violation::Reused { partition, offset });
             }
             let first = *offsets.entry(write).or_insert(offset);
-            if first != offset && history.partitions[partition].lost.is_empty() {
+            let state = &history.partitions[partition];
+            if first != offset && state.lost.is_empty() && first.min(offset) >= state.log_start_offset {
                 self.report(Violation::Twice { partition, offsets: [first, offset] });
             }
         }
@@ -284,18 +287,21 @@ impl Checker<'_> {
     /// Returns true if a later record of the same key may have been committed by the time of `read`, and is not lost.
     fn may_be_superseded(&self, read: &Read, offset: u64, stored: &Stored) -> bool {
         let (history, key) = (self.history, self.history.writes[stored[&offset]].key);
+        // The last value of a key shows in the final reads, unless retention has deleted it. A tombstone can always
+        // come and go unseen.
+        let start = history.partitions[read.partition].log_start_offset;
+        let may_vanish = |write: &Write| write.is_tombstone || write.offset.unwrap_or(offset + 1) < start;
         let counts = |write: usize| {
             let write = history.writes[write];
-            // The last value of a key shows in the final reads, but a tombstone can come and go unseen.
-            let is_unseen_tombstone = write.is_tombstone && !self.is_refused(write.transaction);
+            let is_unseen = may_vanish(&write) && !self.is_refused(write.transaction);
             (write.partition, write.key) == (read.partition, key)
                 && self.is_commit_sent(write.transaction, read.completed_at)
-                && (self.committed.contains_key(&write.transaction) || is_unseen_tombstone)
+                && (self.committed.contains_key(&write.transaction) || is_unseen)
         };
         let is_lost = |offset: u64| history.partitions[read.partition].lost.iter().any(|gap| gap.contains(&offset));
         let mut unacknowledged = history.writes.iter().enumerate().filter(|(_, it)| it.offset.is_none());
         stored.range(offset + 1..).any(|(at, write)| counts(*write) && !is_lost(*at))
-            || unacknowledged.any(|(index, write)| write.is_tombstone && counts(index))
+            || unacknowledged.any(|(index, write)| may_vanish(write) && counts(index))
     }
 
     /// Only Kafka reads count, because they come from the leader. Another node may not know of the last pass yet.
@@ -320,7 +326,9 @@ impl Checker<'_> {
         if state.last_stable_offset < state.high_watermark {
             self.report(Violation::Stuck { partition, at: state.last_stable_offset });
         }
-        if !state.lost.is_empty() {
+        // Without transactions, a former leader may answer with the high watermark that it knows.
+        let is_plain = !stored.is_empty() && self.history.transactions.iter().all(|transaction| transaction.is_plain);
+        if !state.lost.is_empty() || is_plain {
             return;
         }
         let mut reached: Vec<(Nanos, u64)> =

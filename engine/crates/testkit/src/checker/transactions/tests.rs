@@ -149,6 +149,8 @@ fn the_last_stable_offset_neither_goes_back_nor_gets_stuck() {
     let expected =
         [Violation::StableWentBack { partition: 0, from: END, to: 8 }, Violation::Stuck { partition: 1, at: 9 }];
     assert_eq!(check(&history), expected);
+    history.write(End::Plain, &[(0, END - 1)]).reads.iter_mut().for_each(|read| read.offsets = 0..0);
+    assert_eq!(check(&history), expected[1..], "a history without transactions is exempt");
 }
 
 #[test]
@@ -231,4 +233,18 @@ fn a_deleted_key_never_returns() {
     assert_eq!(check(&history), []);
     history.read(0, &[1]).offsets = 0..2;
     assert_eq!(check(&history), [Violation::Resurrected { partition: 0, offset: 1, tombstone: 2 }]);
+}
+
+#[test]
+fn retention_explains_a_repeated_batch_and_an_unseen_successor_only_below_the_log_start_offset() {
+    let check_with = |log_start_offset| {
+        let mut history = history(true);
+        history.partitions[0].log_start_offset = log_start_offset;
+        history.write(End::Plain, &[(0, 1)]).write(End::Unknown, &[(0, 2)]).read(0, &[]).offsets = 0..2;
+        history.write(End::Plain, &[(1, 2)]).read(1, &[2]).records.push((5, Some(2)));
+        history.partitions[1].log_start_offset = log_start_offset;
+        check(&history)
+    };
+    assert_eq!(check_with(3), []);
+    assert_eq!(check_with(2), [missing(0, 1, 0), Violation::Twice { partition: 1, offsets: [2, 5] }]);
 }

@@ -1,5 +1,7 @@
 //! The fault schedule, derived from the seed.
 
+mod operator;
+
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -96,8 +98,7 @@ pub struct Faults {
 
 impl Faults {
     /// Creates the schedule. `hosts` includes those that have not started yet and may join later.
-    pub fn new(mut rng: Rng, hosts: Vec<Rc<Host>>, limits: FaultLimits) -> Self {
-        let fragile = NodeId(1 + rng.below(hosts.len() as u64));
+    pub fn new(mut rng: Rng, hosts: Vec<Rc<Host>>, limits: FaultLimits, fragile: NodeId) -> Self {
         let ongoing_max = 2 + rng.below(3) as usize;
         let (ongoing, next, second_cut, blackout, leaving, new_holder) = Default::default();
         Faults { rng, hosts, ongoing, next, second_cut, blackout, ongoing_max, limits, fragile, leaving, new_holder }

@@ -1,0 +1,79 @@
+//! The features that a seed combines. Each is drawn independently, because most faults sit where two of them meet.
+//! Running all of them in every seed would be slow, and would hide the faults that need a quiet cluster.
+
+use std::fmt;
+
+use crate::faults::Rng;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Feature {
+    /// Transactional producers.
+    Transactions,
+    /// All topics are compacted, with frequent passes and tombstones that expire.
+    Compaction,
+    /// The last topic keeps only a few segments.
+    Retention,
+    /// A consumer group with the classic protocol.
+    ClassicGroup,
+    /// A consumer group with the protocol of KIP-848.
+    ConsumerGroup,
+    /// A disk is replaced as the faults end, and must be filled under load.
+    Repair,
+    /// A node is decommissioned during the faults, and must leave and join again under load.
+    Decommission,
+    /// An admin client keeps changing the settings of topics.
+    Settings,
+}
+
+/// Each feature, and the percentage of seeds that have it.
+const SHARES: [(Feature, u64); 8] = [
+    (Feature::Transactions, 35),
+    (Feature::Compaction, 35),
+    (Feature::Retention, 20),
+    (Feature::ClassicGroup, 25),
+    (Feature::ConsumerGroup, 25),
+    (Feature::Repair, 30),
+    (Feature::Decommission, 25),
+    (Feature::Settings, 50),
+];
+
+/// A set of features.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Features(u8);
+
+impl Features {
+    pub fn draw(rng: &mut Rng) -> Self {
+        let drawn = SHARES.into_iter().filter(|(_, percent)| rng.below(100) < *percent);
+        Features::of(drawn.map(|(feature, _)| feature))
+    }
+
+    pub fn of(features: impl IntoIterator<Item = Feature>) -> Self {
+        Features(features.into_iter().fold(0, |bits, feature| bits | (1 << feature as u8)))
+    }
+
+    pub fn has(self, feature: Feature) -> bool {
+        self.has_any([feature])
+    }
+
+    pub fn has_any(self, features: impl IntoIterator<Item = Feature>) -> bool {
+        self.0 & Features::of(features).0 != 0
+    }
+
+    /// Returns true if the load consists of Kafka producers of keyed records and of `read_committed` consumers.
+    /// Otherwise it consists of text clients and an idempotent producer, whose checker needs every record of the log.
+    pub fn is_keyed(self) -> bool {
+        self.has_any([Feature::Transactions, Feature::Compaction, Feature::Retention])
+    }
+
+    /// Returns true if the specifications describe the run. They have no segments that are trimmed or replaced, which
+    /// also rules out the logs of coordinators.
+    pub fn is_specified(self) -> bool {
+        !self.is_keyed() && !self.has_any([Feature::ClassicGroup, Feature::ConsumerGroup])
+    }
+}
+
+impl fmt::Debug for Features {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(SHARES.iter().map(|(feature, _)| feature).filter(|it| self.has(**it))).finish()
+    }
+}
