@@ -24,6 +24,8 @@ STATE = """({
         .filter((box) => box.scrollWidth > box.clientWidth).map((box) => box.innerText.slice(0, 60)),
     broken: [...document.querySelectorAll("a[href^='#']")].map((link) => link.hash)
         .filter((hash) => !document.getElementById(hash.slice(1))),
+    plots: [...document.querySelectorAll(".plot")].filter((plot) => plot.offsetParent)
+        .map((plot) => [...plot.children].filter((size) => size.offsetParent).length),
     scripts: document.scripts.length,
 })"""
 
@@ -55,6 +57,7 @@ def check(browser, url, height_max, save):
         press(browser, "Enter", 13)
         state = browser.evaluate(STATE)
         assert state["shown"] == [tab] and not state["overflow"] and not state["scrolled"], state
+        assert all(sizes == 1 for sizes in state["plots"]), f"a plot is shown in exactly one size: {state}"
         save(tab)
     assert load(browser, url + "#cost")["shown"] == ["cost"], "a link opens its tab"
     assert load(browser, url + "#rows")["shown"] == ["raw"], "a link into a tab opens that tab"

@@ -1,10 +1,16 @@
 //! The data model of a chart, and its files. A chart is a list of bars with an optional plot below it.
 //!
 //! ```text
-//! report/figures.rs ──▶ Figure ─┬─▶ report/html.rs   bars as HTML, which wraps on narrow screens
+//! report/figures.rs ──▶ Figure ─┬─▶ report/html.rs   the page: bars as HTML, which wraps, and the plot from svg.rs
 //!                               └─▶ svg.rs ──▶ PNG   a standalone image in charts/
 //! ```
+//!
+//! `bars` and `plots` draw with `plotters`, which owns the scales, ticks and axes.
 
+mod bars;
+mod canvas;
+mod palette;
+mod plots;
 #[cfg(feature = "png")]
 mod png;
 pub mod svg;
@@ -12,6 +18,7 @@ pub mod svg;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+pub use self::palette::{Tone, style_sheet};
 use crate::results::ReportError;
 use crate::results::measure::{Ratio, Reading};
 
@@ -19,8 +26,6 @@ use crate::results::measure::{Ratio, Reading};
 pub const CHART_DIR: &str = "charts";
 /// File name of the first chart, without its extension.
 pub const FIRST: &str = "writes-per-second";
-/// The colours of the systems and of the plots, shared by the page and the images.
-pub const PALETTE: &str = include_str!("palette.css");
 
 /// A chart of one measure under one load.
 #[derive(Debug, Clone)]
@@ -29,6 +34,8 @@ pub struct Figure {
     pub subtitle: String,
     /// Never empty. All bars share one scale.
     pub sections: Vec<Section>,
+    /// Formats a value on the axis of the bars.
+    pub tick: fn(f64) -> String,
     pub plot: Option<Plot>,
 }
 
@@ -46,8 +53,7 @@ pub struct Section {
 pub struct Bar {
     pub name: String,
     pub variant: String,
-    /// The class in [`PALETTE`] that gives the system its colour.
-    pub tone: String,
+    pub tone: Tone,
     pub reading: Reading,
 }
 
@@ -64,7 +70,7 @@ pub enum Plot {
 #[derive(Debug, Clone)]
 pub struct Series {
     pub name: String,
-    pub tone: String,
+    pub tone: Tone,
     pub points: Vec<(f64, f64)>,
 }
 
@@ -86,10 +92,11 @@ impl Figure {
     /// every bar.
     pub fn scale(&self) -> f64 {
         let bars = self.sections.iter().flat_map(|section| &section.bars);
-        let (median, max) = bars.fold((f64::MIN_POSITIVE, f64::MIN_POSITIVE), |(median, max), bar| {
+        let (median, max) = bars.fold((0.0, 0.0), |(median, max), bar| {
             (bar.reading.spread.median.max(median), bar.reading.spread.max.max(max))
         });
-        max.min(1.25 * median)
+        // An axis needs a length even if every value is zero.
+        if median > 0.0 { max.min(1.25 * median) } else { 1.0 }
     }
 
     /// Returns the file name without its extension, which is derived from the title.

@@ -46,7 +46,7 @@ mod tests {
     #[test]
     fn text_is_visible_without_installed_fonts() {
         let draw = |words: &str| {
-            let text = format!("<style>{}</style><text y='20'>{words}</text>", crate::chart::PALETTE);
+            let text = format!("<style>{}</style><text y='20'>{words}</text>", crate::chart::style_sheet());
             from_svg(&format!("<svg xmlns='http://www.w3.org/2000/svg' width='80' height='40'>{text}</svg>"))
                 .expect("a PNG")
         };

@@ -133,6 +133,7 @@ fn figure(view: &View<'_>, case: &RowKey, groups: &[&RowGroup<'_>], measure: Mea
         title: labels::case_name(case) + &what,
         subtitle: format!("{about}\n{load}{length}. {repeats} {better} is better.").trim().to_owned(),
         sections,
+        tick: measure.tick(),
         plot: None,
     })
 }

@@ -1,12 +1,13 @@
 //! HTML building blocks.
 //!
-//! Published runs are untrusted input, and `maud` escapes all text. Only the style sheets are inserted verbatim. Rows
-//! end with a newline, which keeps the diffs of committed pages readable.
+//! Published runs are untrusted input, and `maud` escapes all text. Only the style sheets and the plots, whose text
+//! `plotters` escapes, are inserted verbatim. Rows end with a newline, which keeps the diffs of committed pages
+//! readable.
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use super::scorecard::{Line, Scorecard};
-use crate::chart::{self, Bar, Figure};
+use crate::chart::{self, Bar, Figure, Tone};
 use crate::results::measure::{Footnotes, Ratio, Reading};
 use crate::results::stats::Better;
 
@@ -19,7 +20,7 @@ pub fn document(title: &str, main: &Markup) -> String {
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width,initial-scale=1";
                 title { (title) }
-                style { "\n" (PreEscaped(chart::PALETTE)) (PreEscaped(include_str!("style.css"))) }
+                style { "\n" (PreEscaped(chart::style_sheet())) (PreEscaped(include_str!("style.css"))) }
             }
             body { main { (main) } }
         }
@@ -62,7 +63,7 @@ impl<'s> Sheet<'s> {
             div.card { table.score style={ "--columns:" (card.columns.len()) } {
                 thead { tr {
                     th scope="col" { (heading) }
-                    @for column in &card.columns { th.system.(column.tone) scope="col" { (column.name) } }
+                    @for column in &card.columns { th.system.(column.tone.class()) scope="col" { (column.name) } }
                     @if let Some(name) = card.ratio_name() { th.ratio scope="col" { (name) } }
                 } }
                 tbody { @for line in &card.lines { "\n" (self.line(card, line)) } }
@@ -81,7 +82,7 @@ impl<'s> Sheet<'s> {
             @for (column, cell) in card.columns.iter().zip(&line.cells) {
                 td { @if let Some(cell) = cell {
                     div.value { (self.reading(cell)) }
-                    div.track { i.(column.tone) style=(format!("width:{:.1}%", line.share(cell) * 100.0)) {} }
+                    div.track { i.(column.tone.class()) style=(format!("width:{:.1}%", line.share(cell) * 100.0)) {} }
                 } @else { small { "not run" } } }
             }
             @if card.ratio_name().is_some() {
@@ -113,8 +114,8 @@ impl<'s> Sheet<'s> {
                 }
                 @for bar in &section.bars { "\n" (self.bar(bar, figure.scale())) }
             }
-            @if let Some((plot, height)) = figure.plot.as_ref().map(chart::svg::plot) {
-                svg width="100%" height=(height) role="img" aria-label={ "Plot: " (figure.title) } { (plot) }
+            @if let Some(plot) = &figure.plot {
+                div.plot role="img" aria-label={ "Plot: " (figure.title) } { (chart::svg::plot(plot)) }
             }
         } }
     }
@@ -127,7 +128,7 @@ impl<'s> Sheet<'s> {
             div.name { b { (bar.name) } " " small { (bar.variant) } }
             div.length {
                 div.track style=(format!("--share:{:.3}", max / scale)) {
-                    i.(bar.tone) style=(format!("width:{median:.1}%")) {}
+                    i.(bar.tone.class()) style=(format!("width:{median:.1}%")) {}
                     @if spread.max > spread.min { u style=(format!("left:{min:.1}%")) {} }
                 }
                 div.value { (self.reading(&bar.reading)) }
@@ -146,5 +147,5 @@ impl<'s> Sheet<'s> {
 }
 
 fn ratio(ratio: &Ratio) -> Markup {
-    html! { b { (ratio.text) } " " span.verdict.(ratio.standing) { (ratio.standing) } }
+    html! { b { (ratio.text) } " " span.verdict.(Tone::of_standing(ratio.standing).class()) { (ratio.standing) } }
 }

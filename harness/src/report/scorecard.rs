@@ -7,6 +7,7 @@ use walrus_drivers::Deployment;
 
 use super::survival;
 use super::view::{self, Client, View};
+use crate::chart::Tone;
 use crate::results::csv::LoadMode;
 use crate::results::measure::{Caveat, Measure, Ratio, Reading};
 use crate::results::stats::Better;
@@ -64,7 +65,7 @@ pub struct Scorecard {
 #[derive(Debug, Clone)]
 pub struct Column {
     pub name: String,
-    pub tone: String,
+    pub tone: Tone,
     deployment: Deployment,
 }
 

@@ -93,6 +93,7 @@ pub fn figure(view: &View<'_>) -> Option<Figure> {
         title: "Writes lost in a power cut".to_owned(),
         subtitle: "Seconds of acknowledged writes that were missing after the worst cut. Lower is better.".to_owned(),
         sections,
+        tick: seconds,
         plot: None,
     })
 }

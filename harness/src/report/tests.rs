@@ -223,6 +223,36 @@ fn the_sustained_timeline_has_the_ramp_the_disk_limit_and_the_gap() {
 }
 
 #[test]
+fn a_chart_has_labelled_axes_and_a_dark_colour_for_everything_that_it_draws() {
+    let figures = Figures::of(&View::of(&load(&fixture::full())));
+    let percentiles = figures.latency.iter().find(|figure| figure.plot.is_some()).expect("a plot");
+    for (figure, labels) in [
+        (&figures.throughput[0], ["400 k", "1 M", "30 s", "ramp", "longest gap 2.4 s"]),
+        (percentiles, ["20 ms", "p50", "p99.9", "1 ms", "100 ms"]),
+    ] {
+        let image = chart::svg::image(figure);
+        for label in labels {
+            assert!(image.contains(&format!(">\n{label}\n</text>")), "{label} is missing from {image}");
+        }
+        for property in ["fill", "stroke"] {
+            for rest in image.split(&format!(" {property}=\"#")).skip(1) {
+                assert!(image.contains(&format!("[{property}='#{}']", &rest[..6])), "{property} {}", &rest[..6]);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_chart_of_zeros_can_be_drawn_and_names_are_escaped() {
+    let mut f = fixture::external(&["<script>"]);
+    f.crashes.push(power_cut("<script>", Setting::Durable, 3.0, 0.0));
+    let results = load(&f);
+    let images: String = Figures::of(&View::of(&results)).iter().map(chart::svg::image).collect();
+    assert!(images.contains("Writes lost in a power cut"));
+    assert!(!images.contains("<script>") && !page_of(&results).contains("<script>"));
+}
+
+#[test]
 fn external_clusters_are_the_columns() {
     let two = card(&fixture::external(&["cluster-a", "cluster-b"]));
     assert_eq!(two.title(), "cluster-a vs cluster-b");
@@ -315,7 +345,9 @@ fn the_readme_and_the_committed_pages_match_their_results() {
     let (main, _) = Scorecard::of(&view).split();
     let is_current = readme.contains(&[MARKERS[0], &text::markdown(&main), MARKERS[1]].concat())
         && read("results/reference/summary.md") == summary(&view)
-        && read("results/reference/index.html") == page_of(&results);
+        && read("results/reference/index.html") == page_of(&results)
+        && Some(read("results/reference/charts/writes-per-second.svg"))
+            == figures::first(&view).as_ref().map(chart::svg::image);
     assert!(is_current, "run: harness report results/reference --readme README.md");
     assert!(readme.lines().count() <= 100);
     let all = published::page(&root.join("results")).expect("valid published runs");

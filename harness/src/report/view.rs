@@ -2,6 +2,7 @@
 
 use walrus_drivers::Deployment;
 
+use crate::chart::Tone;
 use crate::results::csv::{LoadMode, SummaryRow};
 use crate::results::measure::{Caveat, Measure, Reading};
 use crate::results::units::{human_us, thousands};
@@ -109,17 +110,17 @@ impl<'a> View<'a> {
         }
     }
 
-    /// Returns the class in the palette that gives a system its colour.
-    pub fn tone(&self, system: &str) -> String {
+    /// Returns the colour of a system.
+    pub fn tone(&self, system: &str) -> Tone {
         let rows = self.results.rows.iter().map(|row| row.system.as_str());
         let mut others: Vec<&str> = rows.chain(self.results.survival.iter().map(|row| row.system.as_str())).collect();
         others.retain(|other| labels::rank(other).0 == 3 && labels::is_system(other) && *other < system);
         others.sort_unstable();
         others.dedup();
         match labels::rank(system) {
-            _ if !labels::is_system(system) => "limit".to_owned(),
-            (..3, name) => name.to_lowercase(),
-            _ => format!("other{}", others.len() % 5),
+            _ if !labels::is_system(system) => Tone::LIMIT,
+            (place @ ..3, _) => Tone::MAIN[place],
+            _ => Tone::OTHERS[others.len() % Tone::OTHERS.len()],
         }
     }
 

@@ -5,7 +5,7 @@ use serde::Serialize;
 use crate::results::RowKey;
 use crate::results::csv::SummaryRow;
 use crate::results::stats::{Better, Spread};
-use crate::results::units::{human_us, rounded, thousands, three_digits};
+use crate::results::units::{human, human_us, rounded, thousands, three_digits};
 
 /// Values that differ by less than this factor count as similar, because a single run cannot resolve less.
 const SIMILAR: f64 = 1.1;
@@ -86,6 +86,16 @@ impl Measure {
             | Self::CompactedMbPerS
             | Self::CompactedMbPerCpuS => Better::Higher,
             _ => Better::Lower,
+        }
+    }
+
+    /// Returns the function that formats a value briefly, for an axis.
+    pub fn tick(self) -> fn(f64) -> String {
+        match self {
+            Self::RecordsPerS | Self::DrainPerS => human,
+            Self::P99Us | Self::QuietP99Us => human_us,
+            Self::GapMs => |ms| human_us(ms * 1e3),
+            _ => thousands,
         }
     }
 

@@ -1,0 +1,47 @@
+//! The SVG surface that `plotters` draws on, and the styles of text.
+
+use plotters::coord::Shift;
+use plotters::prelude::*;
+use plotters::style::text_anchor::{HPos, Pos, VPos};
+
+use super::Tone;
+
+/// A rectangle of an image, with coordinates in pixels.
+pub(super) type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
+pub(super) type Drawn = Result<(), DrawingAreaErrorKind<std::io::Error>>;
+
+/// `plotters` divides a font's size by this to get the size in SVG.
+const FONT_UNITS_PER_PIXEL: f64 = 1.24;
+
+/// Returns an `svg` element of this size with whatever `draw` puts on it.
+pub(super) fn render(size: (u32, u32), draw: impl FnOnce(&Area<'_>) -> Drawn) -> String {
+    let mut svg = String::new();
+    {
+        let area = SVGBackend::with_string(&mut svg, size).into_drawing_area();
+        draw(&area).and_then(|()| area.present()).expect("drawing into a string needs no file and no font");
+    }
+    svg
+}
+
+/// Splits the top `height` pixels off `rest`.
+pub(super) fn take<'a>(rest: &mut Area<'a>, height: u32) -> Area<'a> {
+    let (top, below) = rest.split_vertically(height);
+    *rest = below;
+    top
+}
+
+/// Returns the style of text that starts at its position, and is centred on it vertically.
+pub(super) fn plain(pixels: u32, tone: Tone) -> TextStyle<'static> {
+    let font = ("sans-serif", f64::from(pixels) * FONT_UNITS_PER_PIXEL).into_font();
+    font.color(&tone.rgb()).pos(Pos::new(HPos::Left, VPos::Center))
+}
+
+pub(super) fn bold(pixels: u32, tone: Tone) -> TextStyle<'static> {
+    let style = plain(pixels, tone);
+    TextStyle { font: style.font.style(FontStyle::Bold), ..style }
+}
+
+/// Writes text that ends at the right edge of `area`.
+pub(super) fn write_at_right(area: &Area<'_>, y: i32, words: &str, style: &TextStyle<'_>) -> Drawn {
+    area.draw_text(words, &style.pos(Pos::new(HPos::Right, VPos::Center)), (area.dim_in_pixel().0 as i32, y))
+}
