@@ -130,10 +130,10 @@ fn walrus() -> PathBuf {
 }
 
 /// Runs a workload on three Walrus nodes and returns its rows.
-fn three_nodes(workload: &str) -> String {
+fn three_nodes(system: &str, workload: &str) -> String {
     walrus();
     let dir = scratch();
-    let succeeded = harness_of("walrus", dir.path(), workload, &[]).status().unwrap().success();
+    let succeeded = harness_of(system, dir.path(), workload, &[]).status().unwrap().success();
     let summary = read(&dir.path().join("results/one/summary.csv"));
     assert!(succeeded, "{summary}");
     let left: Vec<_> = std::fs::read_dir(dir.path()).unwrap().flatten().map(|e| e.file_name()).collect();
@@ -141,7 +141,7 @@ fn three_nodes(workload: &str) -> String {
     summary
         .lines()
         .enumerate()
-        .filter(|(line, row)| *line == 0 || row.contains(",walrus,"))
+        .filter(|(line, row)| *line == 0 || row.contains(&format!(",{system},")))
         .fold(String::new(), |rows, (_, row)| rows + row + "\n")
 }
 
@@ -155,7 +155,7 @@ fn assert_three_replicas_verified(rows: &str) {
 
 #[test]
 fn cluster_rows_are_verified_and_record_nodes_and_replicas() {
-    let rows = three_nodes("cluster");
+    let rows = three_nodes("walrus", "cluster");
     assert_three_replicas_verified(&rows);
     // Three modes: through any node, to the leader, and with all replicas.
     assert_eq!(column(&rows, "variant"), ["put-tuned", "put-direct-tuned", "put-all-tuned"]);
@@ -187,7 +187,7 @@ fn transactions_and_compaction_are_measured_and_verified() {
 
 #[test]
 fn a_failover_reports_its_pause() {
-    let rows = three_nodes("failover");
+    let rows = three_nodes("walrus-kafka", "failover");
     assert_three_replicas_verified(&rows);
     let flags = column(&rows, "marks");
     let gap = flags[0].split(' ').find_map(|flag| flag.strip_prefix("gap_ms="));

@@ -70,16 +70,17 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns the id of the topic's leader or, for the `raft` variant, of the Raft leader.
-    fn leader_of(&self, topic: &str) -> Option<u64> {
-        let id = if self.wants_raft_leader {
-            let query = |node: &Node| node.ask(|client| Some(client.metrics().ok()?.to_owned()));
-            self.nodes.iter().find_map(|node| query(node)?["current_leader"].as_u64())
-        } else {
-            let query = |node: &Node| node.ask(|client| Some(client.state(topic).ok()?.to_owned()));
-            self.nodes.iter().find_map(|node| query(node)?["leader_node"].as_u64())
-        };
-        id.map(|id| id & NODE_ID_MASK)
+    /// Returns the id of the node that a failover kills: for the `raft` variant the Raft leader, and otherwise the
+    /// topic's leader. If that is also the Raft leader, the next node takes its place, as with Kafka's controller.
+    fn victim(&self, topic: &str) -> Option<u64> {
+        let metrics = |node: &Node| node.ask(|client| Some(client.metrics().ok()?.to_owned()));
+        let raft_leader = self.nodes.iter().find_map(|node| metrics(node)?["current_leader"].as_u64())? & NODE_ID_MASK;
+        if self.wants_raft_leader {
+            return Some(raft_leader);
+        }
+        let state = |node: &Node| node.ask(|client| Some(client.state(topic).ok()?.to_owned()));
+        let leader = self.nodes.iter().find_map(|node| state(node)?["leader_node"].as_u64())? & NODE_ID_MASK;
+        Some(if leader == raft_leader { leader % self.nodes.len() as u64 + 1 } else { leader })
     }
 }
 
@@ -114,7 +115,7 @@ impl Server for Cluster {
     }
 
     fn kill_leader_of(&mut self, topic: &str) -> Result<(), DriverError> {
-        let node = self.leader_of(topic).and_then(|leader| self.nodes.get_mut(leader.checked_sub(1)? as usize));
+        let node = self.victim(topic).and_then(|leader| self.nodes.get_mut(leader.checked_sub(1)? as usize));
         let child = node.and_then(|node| node.child.take());
         child.map_or_else(|| Err(DriverError::System(format!("{topic} has no leader"))), |mut child| child.kill())
     }

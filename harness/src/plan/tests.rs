@@ -87,9 +87,25 @@ fn a_block_is_removed_with_its_last_system() {
 
 #[test]
 fn chosen_workloads_keep_the_order_of_the_command_line() {
-    let plan = plan("quick", &["failover", "writes-burst"], &["walrus"]);
+    let plan = plan("quick", &["failover", "writes-burst"], &["walrus-kafka"]);
     let names: Vec<&str> = plan.blocks.iter().map(|block| block.workload.as_str()).collect();
     assert_eq!(names, ["failover", "writes-burst"]);
+}
+
+#[test]
+fn both_brokers_fail_over_under_librdkafka_with_the_same_settings() {
+    for profile in ["smoke", "quick", "reference"] {
+        let producer = |row: &RowName| {
+            let words: Vec<String> = row.variant.split('-').map(str::to_owned).collect();
+            let mut table = settings::for_row(None, &row.system, &words, Durability::PageCache, true).unwrap();
+            table.retain(|name, _| name.starts_with("producer."));
+            table
+        };
+        let plan = plan(profile, &["failover"], &[]);
+        let rows = &plan.blocks[0].rows;
+        assert!(rows.len() > 1 && !producer(&rows[0]).is_empty(), "{profile}");
+        assert!(rows.iter().all(|row| producer(row) == producer(&rows[0])), "{profile}");
+    }
 }
 
 fn with_baseline(profile: &str, systems: &[&str]) -> Result<Plan, String> {

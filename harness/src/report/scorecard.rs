@@ -184,10 +184,6 @@ impl Scorecard {
             };
             self.columns.iter().map(best_of).collect()
         };
-        // The time to fail over depends on the brokers' timeouts, not on the client.
-        if case.workload.starts_with("failover") {
-            return best(&any);
-        }
         let filled = |row: &[Option<&RowGroup<'_>>]| row.iter().flatten().count();
         let options = groups.iter().map(|model| (model, best(&|key| view.is_like(&model.key, key))));
         let like =
@@ -217,7 +213,7 @@ impl Scorecard {
         let is_like = groups.iter().all(|group| view.is_like(&first.key, &group.key));
         let read = |group: &RowGroup<'_>| {
             let mut reading = view.read(group, measure)?;
-            if !is_like && !case.workload.starts_with("failover") {
+            if !is_like {
                 reading.caveats.push(Caveat::OTHER_CLIENT);
             }
             Some(reading)

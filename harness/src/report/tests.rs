@@ -173,17 +173,23 @@ fn overlapping_repeats_are_similar() {
 }
 
 #[test]
-fn failover_compares_the_slowest_walrus_with_the_fastest_kafka() {
+fn failover_compares_the_slowest_walrus_with_the_fastest_kafka_under_the_same_client() {
     let mut f = Fixture::default();
     for (system, variant, ms) in [
-        ("walrus", "put", 1000),
-        ("walrus", "put-raft", 1500),
+        ("walrus", "put-tuned", 1800),
+        ("walrus-kafka", "tuned-session", 1000),
+        ("walrus-kafka", "raft-tuned-session", 1500),
         ("kafka", "tuned", 9000),
         ("kafka", "tuned-session", 2000),
     ] {
         f.add(&tail_row("failover", system, variant, 1e4, 1.0), |row| row.flags = format!("gap_ms={ms}"));
     }
-    assert_eq!(ratio(&line(&f, "Failover")).as_deref(), Some("0.75 better"));
+    let failover = line(&f, "Failover");
+    assert_eq!(ratio(&failover).as_deref(), Some("0.75 better"));
+    assert!(cell(&failover, 0).caveats.is_empty() && cell(&failover, 1).caveats == [Caveat::SESSION]);
+
+    f.summary.retain(|row| row.system != "walrus-kafka");
+    assert_eq!(ratio(&line(&f, "Failover")), None, "the clients differ");
 }
 
 #[test]

@@ -103,10 +103,12 @@ impl<'a> View<'a> {
 
     /// Returns true if two rows of a case were driven by the same client with the same settings.
     pub fn is_like(&self, a: &RowKey, b: &RowKey) -> bool {
+        // `raft` chooses the node that a failover kills, and changes nothing in the client.
+        let settings = |key: &RowKey| key.variant.replace("raft-", "");
         match (self.client(a), self.client(b)) {
             (Client::Embedded, Client::Embedded) => true,
             (Client::Own, Client::Own) => a.system == b.system,
-            (first, second) => first == second && a.variant == b.variant,
+            (first, second) => first == second && settings(a) == settings(b),
         }
     }
 
@@ -172,7 +174,7 @@ impl<'a> View<'a> {
             (measure == Measure::AddedMemoryMb && name == "Kafka", Caveat::CLEANER_HEAP),
             (is_transactional && name == "Walrus" && measure != Measure::MemoryMb, Caveat::COORDINATOR_FSYNC),
             (measure == Measure::CommitsPerS && name == "Kafka" && key.phase.is_empty(), Caveat::BACKOFF),
-            (is_failover && key.has("session"), Caveat::SESSION),
+            (is_failover && name == "Kafka" && key.has("session"), Caveat::SESSION),
             (key.system == "rocksdb", Caveat::INDEX),
         ];
         all.into_iter().filter_map(|(applies, caveat)| applies.then_some(caveat)).collect()

@@ -188,8 +188,8 @@ pub fn full() -> Fixture {
         add(tail("typical-replicated"), 3, if is_ours { "" } else { "saturated" });
         add(tail_row("latency", system, "light-tuned", 10e3, pick(3.9e3, 10e3)), 1, "");
     }
-    for (system, variant, gap_ms) in [("walrus", "put-tuned", 1390), ("kafka", "tuned-session", 2390)] {
-        f.add(&tail_row("failover", system, variant, 10e3, 1e6), |row| {
+    for (system, with_librdkafka, gap_ms) in [("walrus", "walrus-kafka", 1390), ("kafka", "kafka", 2390)] {
+        f.add(&tail_row("failover", with_librdkafka, "tuned-session", 10e3, 1e6), |row| {
             (row.nodes, row.replicas, row.load_mode, row.flags) = (3, 3, LoadMode::Open, format!("gap_ms={gap_ms}"));
         });
         f.crashes

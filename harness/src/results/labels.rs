@@ -106,7 +106,7 @@ pub(crate) fn count(count: impl ToString + Copy, noun: &str) -> String {
 /// Describes a variant: `PUT, tuned`.
 pub(crate) fn variant_name(key: &RowKey) -> String {
     let word = |word| match (word, key.system.as_str()) {
-        ("" | "light", _) => None,
+        ("" | "light", _) | ("session", "walrus-kafka") => None,
         ("put", "rocksdb") => Some("Put"),
         ("batch", "rocksdb") => Some("WriteBatch"),
         ("put", _) => Some("PUT"),
