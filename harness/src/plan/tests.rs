@@ -134,7 +134,7 @@ fn each_broker_row_runs_before_its_baseline_in_half_of_the_repeats() {
 fn other_systems_get_no_baseline_row() {
     let plan = with_baseline("quick", &["walrus", "kafka"]).unwrap();
     let count = |name: &str| plan.blocks[0].rows.iter().filter(|row| row.system == name).count();
-    assert_eq!((count("walrus"), count(BASELINE), count("kafka")), (1, 1, 1));
+    assert_eq!(["walrus", "walrus-kafka", BASELINE, "kafka"].map(count), [1, 1, 2, 1]);
 }
 
 #[test]

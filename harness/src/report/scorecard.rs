@@ -248,16 +248,17 @@ impl Scorecard {
         if names.len() > 1 { names.join(" vs ") } else { format!("{} benchmark", names.first().unwrap_or(&"Walrus")) }
     }
 
-    /// Counts the wins and losses of the first column in one sentence. Returns `None` if no line has a ratio.
+    /// Counts the wins and losses of the first column in one sentence. Returns `None` if no line has a verdict.
     pub fn tally(&self) -> Option<String> {
         let standings: Vec<&str> = self.lines.iter().filter_map(Line::ratio).map(|ratio| ratio.standing).collect();
         let [better, worse, similar] =
             ["better", "worse", "similar"].map(|word| standings.iter().filter(|standing| **standing == word).count());
-        let rest = match self.lines.len() - standings.len() {
+        let verdicts = better + worse + similar;
+        let rest = match self.lines.len() - verdicts {
             0 => String::new(),
-            rest => format!(", with no ratio in {rest}"),
+            rest => format!(", with no verdict in {rest}"),
         };
-        (!standings.is_empty()).then(|| {
+        (verdicts > 0).then(|| {
             let (name, better) = (&self.columns[0].name, labels::count(better, "row"));
             let similar = if similar == 0 { String::new() } else { format!(", similar in {similar}") };
             format!("{name} is better in {better}{similar} and worse in {worse}{rest}.")

@@ -57,7 +57,7 @@ fn the_scorecard_shows_losses_as_plainly_as_wins() {
     assert_eq!(ratio(&line(&f, "Reads")).as_deref(), Some("0.49 worse"));
     assert_eq!(ratio(&line(&f, "Longest gap")).as_deref(), Some("5.85 worse"));
     assert_eq!(ratio(&line(&f, "Peak memory")).as_deref(), Some("0.010 better"));
-    let tally = "Walrus is better in 7 rows, similar in 1 and worse in 3, with no ratio in 1.";
+    let tally = "Walrus is better in 7 rows, similar in 1 and worse in 3, with no verdict in 1.";
     assert_eq!(card(&f).tally().as_deref(), Some(tally));
 }
 
@@ -79,7 +79,7 @@ fn a_line_compares_the_same_client_with_the_same_settings() {
 }
 
 #[test]
-fn a_saturated_or_cold_row_has_a_badge_and_no_ratio_anywhere() {
+fn a_saturated_row_or_a_cold_loser_has_a_badge_and_no_ratio_anywhere() {
     for (flag, badge) in [("saturated", "saturated"), ("not-warm", "not warm"), ("warm-up-cut", "not warm")] {
         let f = duel(|row| row.flags = if row.repeat == 2 { flag.into() } else { String::new() });
         let page = page_of(&load(&f));
@@ -87,6 +87,46 @@ fn a_saturated_or_cold_row_has_a_badge_and_no_ratio_anywhere() {
         assert!(!page.contains("class=\"verdict"), "{flag}");
     }
     assert!(page_of(&load(&duel(|row| row.flags = "client-bound".into()))).contains("<b>1.50</b>"));
+}
+
+#[test]
+fn a_cold_winner_still_wins() {
+    let mut f = duel(|row| {
+        row.records_per_s *= 2.0;
+        row.flags = "not-warm".into();
+    });
+    for (system, p99_us, flags) in [("walrus-kafka", 20e3, ""), ("kafka", 10e3, "not-warm")] {
+        f.add(&tail_row("typical", system, "tuned", 50e3, p99_us), |row| row.flags = flags.into());
+    }
+    assert_eq!(ratio(&line(&f, "Burst")).as_deref(), Some("0.75 worse"));
+    assert_eq!(ratio(&line(&f, "End-to-end")).as_deref(), Some("2.00 worse"));
+    f.summary.iter_mut().for_each(|row| row.flags = "not-warm".into());
+    assert_eq!(ratio(&line(&f, "Burst")), None, "the loser is cold too");
+}
+
+#[test]
+fn there_is_no_verdict_if_the_client_limited_both_systems() {
+    let mut f = duel(|_| {});
+    f.summary.iter_mut().for_each(|row| row.flags = "client-bound".into());
+    assert_eq!(ratio(&line(&f, "Burst")).as_deref(), Some("1.50 no verdict"));
+    assert_eq!(card(&f).tally(), None);
+}
+
+#[test]
+fn the_default_run_has_the_first_line_of_the_readme() {
+    let reference = Path::new(env!("CARGO_MANIFEST_DIR")).join("../results/reference");
+    let mut results = Results::load(&reference).expect("results");
+    let headline = |results: &Results| {
+        let first = Scorecard::of(&View::of(results)).lines.remove(0);
+        (ratio(&first), first.label, first.about)
+    };
+    let in_readme = headline(&results);
+    let blocks = crate::plan::profile::find("quick").expect("the default profile").block;
+    results.rows.retain(|row| {
+        let name = labels::row_name(&RowKey::of(row));
+        blocks.iter().any(|block| block.workload == row.workload && block.rows.contains(&name))
+    });
+    assert_eq!(headline(&results), in_readme);
 }
 
 #[test]

@@ -130,8 +130,10 @@ impl Caveat {
         "saturated",
         "The load exceeded what the machine or the system could handle, so there is no ratio.",
     );
-    pub const NOT_WARM: Self =
-        Self::unfit("not warm", "The warm-up ended early. The system may do better, so there is no ratio.");
+    pub const NOT_WARM: Self = Self::plain(
+        "not warm",
+        "The warm-up ended early. The system may do better, so there is no ratio unless it is ahead.",
+    );
     pub const NOT_STEADY: Self = Self::unfit(
         "not steady",
         "The run did not reach a steady state on the disk, or its partitions did not roll over, so there is no ratio.",
@@ -141,8 +143,11 @@ impl Caveat {
     pub const LOST_ALL: Self =
         Self::unfit("lost all", "The cut came before the first fsync, so a later cut could have lost more.");
     pub const SOME_FAILED: Self = Self::plain("run failed", "One of the runs failed. The value comes from the others.");
-    pub const CLIENT_BOUND: Self =
-        Self::plain("client-bound", "The client was the bottleneck in at least one run. The broker may be faster.");
+    pub const CLIENT_BOUND: Self = Self::plain(
+        "client-bound",
+        "The client was the bottleneck in at least one run, so the broker may be faster. If that holds for both, there \
+         is no verdict.",
+    );
     pub const REFUSED: Self = Self::plain("errors", "Some writes were answered with an error instead of being stored.");
     pub const HEAP: Self = Self::plain("Java heap", "Most of this is the Java heap, whose size is a setting.");
     pub const SESSION: Self =
@@ -201,7 +206,7 @@ impl Reading {
 pub struct Ratio {
     /// The quotient of the two values as they are printed, so that a reader can check it.
     pub text: String,
-    /// `better`, `worse` or `similar`, from the first system's point of view.
+    /// `better`, `worse` or `similar`, from the first system's point of view, or `no verdict`.
     pub standing: &'static str,
 }
 
@@ -213,12 +218,22 @@ impl Ratio {
             return None;
         }
         let value = rounded(a.median) / rounded(b.median);
+        let is_first_ahead = (value > 1.0) == (better == Better::Higher);
+        // A full warm-up could only widen a system's lead, but it could close a deficit.
+        let behind = if is_first_ahead { second } else { first };
+        if behind.caveats.contains(&Caveat::NOT_WARM) {
+            return None;
+        }
+        let measures_the_client = [first, second].iter().all(|one| one.caveats.contains(&Caveat::CLIENT_BOUND));
         let repeats_overlap = a.min <= b.max && b.min <= a.max;
-        let standing = match better {
-            _ if repeats_overlap || (1.0 / SIMILAR..=SIMILAR).contains(&value) => "similar",
-            Better::Higher if value > 1.0 => "better",
-            Better::Lower if value < 1.0 => "better",
-            _ => "worse",
+        let standing = if measures_the_client {
+            "no verdict"
+        } else if repeats_overlap || (1.0 / SIMILAR..=SIMILAR).contains(&value) {
+            "similar"
+        } else if is_first_ahead {
+            "better"
+        } else {
+            "worse"
         };
         let decimals = match value {
             10.0.. => 1,
