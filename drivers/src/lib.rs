@@ -115,8 +115,8 @@ pub enum Usage {
     /// Producers write in transactions. Each uses this many transactional ids in turn.
     Transactions { ids: u32 },
     /// Records start with a key of [`KEY_BYTES`], and the topics are compacted after the load. The first `records`
-    /// records overwrite each other's keys.
-    Compaction { records: u64 },
+    /// records overwrite each other's keys. With `has_zstd`, the producer compresses them.
+    Compaction { records: u64, has_zstd: bool },
 }
 
 /// In a keyed setup, drivers send this many leading bytes of a record as its key, and rejoin key and value when they

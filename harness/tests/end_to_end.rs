@@ -174,15 +174,35 @@ fn retention_deletes_records_and_the_rest_is_verified() {
 }
 
 #[test]
-fn transactions_and_compaction_are_measured_and_verified() {
+fn transactions_are_measured_and_verified() {
+    assert!(flag_values(&two_verified_rows("transactions"), "commits_per_s").iter().all(|per_s| *per_s > 0.0));
+}
+
+#[test]
+fn compaction_is_measured_and_verified_with_and_without_zstd() {
+    let summary = two_verified_rows("compaction");
+    assert!(flag_values(&summary, "mb_per_cpu_s").iter().all(|per_s| *per_s > 0.0));
+    let before = flag_values(&summary, "size_before_mb");
+    let after = flag_values(&summary, "size_after_mb");
+    assert!((2.0..4.0).contains(&(before[0] / before[1])), "zstd shrinks the values as it does JSON: {summary}");
+    assert!((0..2).all(|row| (0.1..0.4).contains(&(after[row] / before[row]))), "{summary}");
+}
+
+/// Runs a workload of two cases on Walrus with librdkafka, and returns `summary.csv`.
+fn two_verified_rows(workload: &str) -> String {
     walrus();
-    for (workload, rows, flag) in [("transactions", 2, "commits_per_s="), ("compaction", 1, "mb_per_cpu_s=")] {
-        let dir = scratch();
-        let succeeded = harness_of("walrus-kafka", dir.path(), workload, &[]).status().unwrap().success();
-        let summary = read(&dir.path().join("results/one/summary.csv"));
-        assert!(succeeded && summary.matches(flag).count() == rows, "{summary}");
-        assert_eq!(column(&summary, "verified"), vec!["true"; rows]);
-    }
+    let dir = scratch();
+    let succeeded = harness_of("walrus-kafka", dir.path(), workload, &[]).status().unwrap().success();
+    let summary = read(&dir.path().join("results/one/summary.csv"));
+    assert!(succeeded && column(&summary, "verified") == ["true"; 2], "{summary}");
+    summary
+}
+
+/// Returns the value of a flag in every row.
+fn flag_values(summary: &str, name: &str) -> Vec<f64> {
+    let value =
+        |flags: &str| flags.split(' ').find_map(|flag| flag.strip_prefix(name)?.strip_prefix('=')?.parse().ok());
+    column(summary, "marks").into_iter().map(|flags| value(flags).unwrap()).collect()
 }
 
 #[test]

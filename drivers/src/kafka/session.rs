@@ -31,7 +31,7 @@ const KEYED_PRODUCER: [(&str, &str); 3] =
 const TRANSACTIONAL_PRODUCER: [(&str, &str); 3] =
     [("linger.ms", "0"), ("socket.nagle.disable", "true"), ("retry.backoff.ms", "1")];
 
-/// The producer of the records that are compacted later. Without compression, the stored bytes are the payload.
+/// The producer of the records that are compacted later.
 const COMPACTION_PRODUCER: [(&str, &str); 2] = [("enable.idempotence", "true"), ("batch.size", "65536")];
 
 /// The topic settings that start compaction. Replaced segments are deleted at once, which shows when it has ended.
@@ -151,7 +151,11 @@ impl KafkaSession {
             return Ok(Arc::clone(instance));
         }
         let config = match self.usage {
-            Usage::Compaction { .. } => self.config(&COMPACTION_PRODUCER),
+            Usage::Compaction { has_zstd, .. } => {
+                let mut config = self.config(&COMPACTION_PRODUCER);
+                config.set("compression.type", if has_zstd { "zstd" } else { "none" });
+                config
+            }
             _ if self.partitions > 1 => self.config(&KEYED_PRODUCER),
             _ => self.settings.producer(&self.endpoint),
         };

@@ -155,7 +155,7 @@ fn the_baseline_profile_runs_no_ceilings() {
 fn transactions_and_compaction_are_not_part_of_the_default_run() {
     let is_new = |block: &&Block| matches!(block.case.kind, Kind::Transactions | Kind::Compaction);
     let count = |profile| plan(profile, &[], &[]).blocks.iter().filter(is_new).count();
-    assert_eq!((count("quick"), count("reference")), (0, 3));
+    assert_eq!((count("quick"), count("reference")), (0, 4));
 }
 
 #[test]

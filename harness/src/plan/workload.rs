@@ -16,15 +16,16 @@
 //! groups = 1                # consumer groups that follow the writes (default: none)
 //! tls = true                # with TLS and a login (default: false)
 //! transactional_ids = 2     # that each producer uses in turn; transactions only (default: 1)
+//! zstd = true               # compressed values that resemble JSON; compaction only (default: false)
 //! ```
 
 use serde::Deserialize;
 use walrus_drivers::{Durability, KEY_BYTES, Usage};
 
-use crate::results::ALTERNATING;
 use crate::results::csv::LoadMode;
+use crate::results::{ALTERNATING, ZSTD};
 use crate::worker::load::OPEN_LOOP_BYTES_MAX;
-use crate::worker::record::{COMPRESSION_RATIO, RecordBytes};
+use crate::worker::record::{COMPRESSION_RATIO, JSON_COMPRESSION_RATIO_MAX, RecordBytes};
 
 /// The built-in workloads.
 const TEXTS: [(&str, &str); 15] = [
@@ -125,7 +126,7 @@ pub struct Case {
     pub retention_bytes: Option<u64>,
     /// Volume of the backlog, if there is one. Set by the plan.
     pub backlog_bytes: u64,
-    /// Set by [`Case::fit_compaction`] for a compaction case.
+    /// For a compaction case, [`Case::fit_compaction`] sets the number of records.
     pub usage: Usage,
 }
 
@@ -138,21 +139,32 @@ impl Case {
     /// Returns an eighth of the retention, which is Walrus's default, or a part of the volume that is compacted. All
     /// brokers must roll over alike.
     pub fn segment_bytes(&self) -> Option<u64> {
-        let compacted = self.compacted().map(|(_, bytes)| bytes / COMPACTED_SEGMENTS);
+        let compacted = self.compacted_stored_bytes().map(|bytes| bytes / COMPACTED_SEGMENTS);
         self.retention_bytes.map(|bytes| bytes / 8).or(compacted)
     }
 
     /// Makes a compaction case compact at most `bytes_max`. Other cases do not change.
     pub fn fit_compaction(&mut self, bytes_max: u64) {
-        if self.kind == Kind::Compaction {
-            self.usage = Usage::Compaction { records: bytes_max.min(COMPACTED_BYTES_MAX) / self.keyed_record_bytes() };
+        let record_bytes = self.keyed_record_bytes();
+        if let Usage::Compaction { records, .. } = &mut self.usage {
+            *records = bytes_max.min(COMPACTED_BYTES_MAX) / record_bytes;
         }
     }
 
     /// Returns the number of records that are compacted, and the bytes of their keys and values.
     pub fn compacted(&self) -> Option<(u64, u64)> {
-        let Usage::Compaction { records } = self.usage else { return None };
+        let Usage::Compaction { records, .. } = self.usage else { return None };
         Some((records, records * self.keyed_record_bytes()))
+    }
+
+    /// Returns the least space that the records that are compacted take on the disk, in bytes.
+    pub fn compacted_stored_bytes(&self) -> Option<u64> {
+        let (_, bytes) = self.compacted()?;
+        Some(if self.has_zstd() { bytes / JSON_COMPRESSION_RATIO_MAX } else { bytes })
+    }
+
+    fn has_zstd(&self) -> bool {
+        matches!(self.usage, Usage::Compaction { has_zstd: true, .. })
     }
 
     /// Returns the bytes of the values that a compaction case writes. No broker compacts its open segment, so the
@@ -190,6 +202,7 @@ impl Case {
             Kind::ReadWarm => "warm".to_owned(),
             Kind::Tail => "tail".to_owned(),
             _ if matches!(self.usage, Usage::Transactions { ids: 2.. }) => ALTERNATING.to_owned(),
+            _ if self.has_zstd() => ZSTD.to_owned(),
             _ => String::new(),
         };
         let one = if self.window_bytes.is_none() { "one" } else { "" };
@@ -279,6 +292,8 @@ struct Cases {
     tls: bool,
     #[serde(default = "one")]
     transactional_ids: u32,
+    #[serde(default)]
+    zstd: bool,
 }
 
 fn page_cache() -> Durability {
@@ -309,6 +324,7 @@ impl Cases {
             if self.kind.has_rate() { own.iter().copied().map(Some).collect() } else { vec![None] };
         let usage = match self.kind {
             Kind::Transactions => Usage::Transactions { ids: self.transactional_ids },
+            Kind::Compaction => Usage::Compaction { records: 0, has_zstd: self.zstd },
             _ => Usage::Plain,
         };
         for &producers in &self.producers {

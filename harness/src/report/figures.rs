@@ -41,8 +41,8 @@ impl Figures {
                 "typical-backlog" => all.throughput.extend(chart(Measure::DrainPerS)),
                 "transactions" => all.latency.extend(chart(Measure::P99Us).map(|it| with_percentiles(it, view, case))),
                 "compaction" => {
-                    all.cost
-                        .extend([Measure::CompactedMbPerCpuS, Measure::AddedMemoryMb].into_iter().filter_map(chart));
+                    let measures = [Measure::CompactedMbPerCpuS, Measure::AddedMemoryMb, Measure::SizeAfterMb];
+                    all.cost.extend(measures.into_iter().filter_map(chart));
                 }
                 "writes-burst" => {
                     all.cost.extend([Measure::CpuPerMillion, Measure::MemoryMb].into_iter().filter_map(chart));
@@ -115,6 +115,7 @@ fn figure(view: &View<'_>, case: &RowKey, groups: &[&RowGroup<'_>], measure: Mea
         Measure::RecordsPerS | Measure::CommitsPerS | Measure::CompactedMbPerS => String::new(),
         Measure::CompactedMbPerCpuS => " per CPU second of the broker".to_owned(),
         Measure::AddedMemoryMb => ": added memory".to_owned(),
+        Measure::SizeAfterMb => ": size afterwards".to_owned(),
         Measure::DrainPerS => ": drain rate".to_owned(),
         Measure::P99Us => format!(": p99 {}", view::latency_name(case)),
         Measure::QuietP99Us => ": p99 of a quiet topic beside them".to_owned(),

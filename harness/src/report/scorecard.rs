@@ -12,7 +12,7 @@ use crate::results::csv::LoadMode;
 use crate::results::measure::{Caveat, Measure, Ratio, Reading};
 use crate::results::stats::Better;
 use crate::results::units::seconds;
-use crate::results::{ALTERNATING, RowGroup, RowKey, labels};
+use crate::results::{ALTERNATING, RowGroup, RowKey, ZSTD, labels};
 
 /// More columns do not fit a phone.
 const COLUMNS_MAX: usize = 4;
@@ -27,7 +27,7 @@ const OPTIONAL: [&[&str]; 3] = [TLS, TRANSACTIONS, COMPACTION];
 /// A line's label, the workloads that can supply it, the cases that qualify, and the measure.
 type Source = (&'static str, &'static [&'static str], fn(&RowKey) -> bool, Measure);
 
-const SOURCES: [Source; 18] = [
+const SOURCES: [Source; 21] = [
     ("Burst writes", &["writes-burst"], is_closed, Measure::RecordsPerS),
     ("Sustained writes", &["sustained"], is_closed, Measure::RecordsPerS),
     ("Typical workload", &["typical"], is_closed, Measure::RecordsPerS),
@@ -43,9 +43,12 @@ const SOURCES: [Source; 18] = [
     ("Transactions", TRANSACTIONS, |case| case.phase.is_empty(), Measure::CommitsPerS),
     ("Transactions, two ids each", TRANSACTIONS, |case| case.phase == ALTERNATING, Measure::CommitsPerS),
     ("Commit p99 latency, two ids", TRANSACTIONS, |case| case.phase == ALTERNATING, Measure::P99Us),
-    ("Compaction speed", COMPACTION, |_| true, Measure::CompactedMbPerS),
-    ("Compaction per broker CPU", COMPACTION, |_| true, Measure::CompactedMbPerCpuS),
-    ("Memory added by compaction", COMPACTION, |_| true, Measure::AddedMemoryMb),
+    ("Compaction speed", COMPACTION, |case| case.phase.is_empty(), Measure::CompactedMbPerS),
+    ("Compaction per broker CPU", COMPACTION, |case| case.phase.is_empty(), Measure::CompactedMbPerCpuS),
+    ("Memory added by compaction", COMPACTION, |case| case.phase.is_empty(), Measure::AddedMemoryMb),
+    ("Compaction speed, zstd", COMPACTION, |case| case.phase == ZSTD, Measure::CompactedMbPerS),
+    ("Compaction per broker CPU, zstd", COMPACTION, |case| case.phase == ZSTD, Measure::CompactedMbPerCpuS),
+    ("Size after compaction, zstd", COMPACTION, |case| case.phase == ZSTD, Measure::SizeAfterMb),
 ];
 
 fn is_closed(case: &RowKey) -> bool {

@@ -207,6 +207,22 @@ fn compaction_has_ratios_for_speed_and_cpu_but_not_for_memory() {
 }
 
 #[test]
+fn compaction_with_zstd_has_lines_of_its_own_with_the_size_afterwards() {
+    let mut f = Fixture::default();
+    for (system, size_mb) in [("walrus-kafka", 90), ("kafka", 60)] {
+        f.add(&plain_row("compaction", system, "tuned", 1e6), |row| {
+            row.run_id = format!("compaction.p1-zstd.{}", row.run_id);
+            row.flags = format!("mb_per_cpu_s=300 size_before_mb=400 size_after_mb={size_mb}");
+        });
+    }
+    let labels: Vec<String> = card(&f).lines.into_iter().map(|line| line.label).collect();
+    assert!(labels.len() == 3 && labels.iter().all(|label| label.ends_with(", zstd")), "{labels:?}");
+    let size = line(&f, "Size after");
+    assert_eq!((ratio(&size).as_deref(), &*cell(&size, 0).detail), (Some("1.50 worse"), "400 MB before"));
+    assert!(page_of(&load(&f)).contains("Compaction with zstd: size afterwards"));
+}
+
+#[test]
 fn overlapping_repeats_are_similar() {
     let f = duel(|row| row.records_per_s *= if row.repeat == 3 { 1.5 } else { 1.0 });
     assert_eq!(ratio(&line(&f, "Burst")).as_deref(), Some("1.50 similar"));

@@ -150,6 +150,7 @@ impl<'a> View<'a> {
                 format!("{} MB in {length}", median(|row| Some(row.payload_bytes_total as f64 / 1e6), thousands))
             }
             Measure::AddedMemoryMb => format!("{} MB in all", median(|row| row.peak_rss_mb, thousands)),
+            Measure::SizeAfterMb => format!("{} MB before", median(|row| row.flag_value("size_before_mb"), thousands)),
             _ => String::new(),
         };
         Some(Reading { spread, text: measure.format(spread.median), detail, caveats: self.caveats(group, measure) })
@@ -165,7 +166,7 @@ impl<'a> View<'a> {
         let all = [
             // A backlog is drained at full speed, so it is meant to saturate the machine.
             (self.is_saturated(group) && measure != Measure::DrainPerS, Caveat::SATURATED),
-            (has("not-warm") || has("warm-up-cut"), Caveat::NOT_WARM),
+            ((has("not-warm") || has("warm-up-cut")) && measure != Measure::SizeAfterMb, Caveat::NOT_WARM),
             (has("fits-in-cache") || has("time-limit") && has("ramp_s"), Caveat::NOT_STEADY),
             (self.results.failed().any(|row| RowKey::of(row) == *key), Caveat::SOME_FAILED),
             (has("client-bound") && is_speed && labels::is_system(&key.system), Caveat::CLIENT_BOUND),

@@ -5,7 +5,7 @@ use walrus_drivers::{Deployment, Durability};
 
 use crate::results::csv::SummaryRow;
 use crate::results::units::thousands;
-use crate::results::{ALTERNATING, RowKey};
+use crate::results::{ALTERNATING, RowKey, ZSTD};
 
 /// Returns the display name of a system.
 pub(crate) fn system_name(system: &str) -> &str {
@@ -81,6 +81,7 @@ pub(crate) fn case_title(key: &RowKey) -> String {
         ("read", "cold") => "Reads from the disk",
         ("read", "tail") => "Reads at the end of the log",
         ("transactions", ALTERNATING) => "Transactions, two ids each",
+        ("compaction", ZSTD) => "Compaction with zstd",
         ("cluster", _) if key.offered_per_s > 0 => "Fixed rate",
         (name, _) => workload(name).0,
     };

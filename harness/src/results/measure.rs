@@ -38,6 +38,8 @@ pub enum Measure {
     CompactedMbPerCpuS,
     /// MB by which the resident memory grew during the run, at its peak.
     AddedMemoryMb,
+    /// MB that a topic takes on the disk after compaction.
+    SizeAfterMb,
 }
 
 impl Measure {
@@ -74,6 +76,7 @@ impl Measure {
             Self::CompactedMbPerS => Some(row.payload_mb_per_s),
             Self::CompactedMbPerCpuS => row.flag_value("mb_per_cpu_s"),
             Self::AddedMemoryMb => row.flag_value("added_rss_mb"),
+            Self::SizeAfterMb => row.flag_value("size_after_mb"),
         }
     }
 
@@ -107,7 +110,7 @@ impl Measure {
             Self::GapMs => human_us(value * 1e3),
             Self::ServerCores => format!("{} cores", three_digits(value)),
             Self::CpuPerMillion => format!("{} s per million", three_digits(value)),
-            Self::MemoryMb | Self::AddedMemoryMb => format!("{} MB", thousands(value)),
+            Self::MemoryMb | Self::AddedMemoryMb | Self::SizeAfterMb => format!("{} MB", thousands(value)),
             Self::CommitsPerS => format!("{} commits/s", thousands(value)),
             Self::CompactedMbPerS => format!("{} MB/s", thousands(value)),
             Self::CompactedMbPerCpuS => format!("{} MB per CPU s", thousands(value)),

@@ -31,6 +31,8 @@ use self::survival::SurvivalRow;
 pub const ENV_FILE: &str = "env.json";
 /// The word in the run id of a case whose producers alternate between transactional ids.
 pub const ALTERNATING: &str = "alternating";
+/// The word in the run id of a case that compacts compressed records.
+pub const ZSTD: &str = "zstd";
 
 /// An error while reading results or generating a report.
 #[derive(Debug, thiserror::Error)]
@@ -173,7 +175,8 @@ pub struct RowKey {
     pub system: String,
     /// Keywords joined by `-`.
     pub variant: String,
-    /// `warm`, `cold` or `tail` for reads, [`ALTERNATING`] for such transactions, otherwise empty.
+    /// `warm`, `cold` or `tail` for reads, [`ALTERNATING`] for such transactions, [`ZSTD`] for such a compaction,
+    /// otherwise empty.
     pub phase: &'static str,
     pub deployment: Deployment,
     pub durability: Durability,
@@ -241,7 +244,7 @@ fn phase(row: &SummaryRow) -> &'static str {
     let case = row.run_id.split('.').nth(1).unwrap_or("");
     let has = |text: &str, word: &str| text.split('-').any(|w| w == word);
     if !matches!(row.load_mode, LoadMode::Read | LoadMode::Tail) {
-        return if has(case, ALTERNATING) { ALTERNATING } else { "" };
+        return [ALTERNATING, ZSTD].into_iter().find(|word| has(case, word)).unwrap_or("");
     }
     ["warm", "cold", "tail"]
         .into_iter()

@@ -3,6 +3,8 @@
 //! The size of the directory shows the progress of any broker, and asks nothing of it. Compaction has ended with the
 //! last change of that size. Verification then confirms that no overwritten record is left.
 
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use walrus_drivers::{Server, Setup, System, dir_bytes};
@@ -27,15 +29,22 @@ const STALLED: Duration = Duration::from_mins(1);
 impl Run<'_> {
     pub(super) fn measure_compaction(&self, server: &mut MaybeServer, outcome: &mut Outcome) -> Result<(), RunError> {
         let (records, bytes) = self.task.case.compacted().expect("the case compacts");
+        let stored_bytes = self.task.case.compacted_stored_bytes().expect("the case compacts");
+        // The directory also holds the broker's own files, which are not part of the topic's size.
+        let other_bytes = used_bytes(&self.setup.data_dir);
+        let topic_mb = || used_bytes(&self.setup.data_dir).saturating_sub(other_bytes) as f64 / 1e6;
         // The kill follows the compaction instead of the writes.
         let written = Run { setup: self.setup.clone(), kill: false, ..*self }.load(server, outcome, true)?;
         let server = server.as_deref_mut().ok_or_else(|| RunError::System("the system has no server".into()))?;
         if written.rejected > 0 || Some(written.bytes) < self.task.load.payload_bytes {
             return Err(RunError::System(format!("only {} records were written before compaction", written.records)));
         }
-        let (duration, reading) = compact(self.system, &self.setup, server, bytes, self.env.device.as_ref())?;
+        let before_mb = topic_mb();
+        let (duration, reading) = compact(self.system, &self.setup, server, stored_bytes, self.env.device.as_ref())?;
         let drained = Drained { duration_s: duration.as_secs_f64(), records, bytes, ..Drained::default() };
         self.account(&drained, 0.0, &reading, outcome);
+        outcome.summary.add_flag(&format!("size_before_mb={before_mb:.2}"));
+        outcome.summary.add_flag(&format!("size_after_mb={:.2}", topic_mb()));
         if self.kill {
             outcome.summary.add_flag("killed");
             server.kill()?;
@@ -47,7 +56,7 @@ impl Run<'_> {
     }
 }
 
-/// Turns compaction on for a topic with `bytes` to compact. Returns how long it took, and what it cost.
+/// Turns compaction on for a topic that stores at least `bytes` to compact. Returns how long it took, and its cost.
 pub(super) fn compact(
     system: &dyn System,
     setup: &Setup,
@@ -86,6 +95,18 @@ pub(super) fn compact(
     }
 }
 
+/// Returns the bytes of data in a directory. Unlike `dir_bytes`, it leaves out holes: Kafka gives the indexes of its
+/// open segment their full length in advance, which would count against it.
+fn used_bytes(dir: &Path) -> u64 {
+    let used = |entry: std::fs::DirEntry| match entry.metadata() {
+        Ok(meta) if meta.is_dir() => used_bytes(&entry.path()),
+        Ok(meta) => meta.len().min(meta.blocks() * 512),
+        // The broker has deleted it.
+        Err(_) => 0,
+    };
+    std::fs::read_dir(dir).into_iter().flatten().flatten().map(used).sum()
+}
+
 /// Follows the size of a data directory during compaction. All sizes are in bytes.
 #[derive(Debug)]
 struct Shrinking {
@@ -120,6 +141,16 @@ impl Shrinking {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_hole_is_not_part_of_the_size() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let topic = dir.path().join("topic");
+        std::fs::create_dir(&topic).expect("a directory");
+        std::fs::write(topic.join("log"), [1; 300]).expect("a file");
+        std::fs::File::create(topic.join("index")).and_then(|file| file.set_len(1 << 20)).expect("a sparse file");
+        assert_eq!(used_bytes(dir.path()), 300);
+    }
 
     #[test]
     fn only_large_changes_count_and_compaction_is_not_over_while_the_overwritten_bytes_remain() {

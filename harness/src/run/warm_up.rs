@@ -47,7 +47,7 @@ pub struct WarmUp {
 pub struct Part {
     spec: Spec,
     command: Option<Vec<String>>,
-    /// The bytes to compact after the load, if the row compacts.
+    /// The stored bytes to compact after the load, if the row compacts.
     compacted_bytes: Option<u64>,
 }
 
@@ -80,7 +80,7 @@ impl WarmUp {
     pub fn own_load(self, system: &dyn System, setup: &Setup, task: &Task) -> Result<Part, RunError> {
         let load = Load { seconds: Some(self.window_s), ..task.load.clone() };
         let mut part = Part { command: system.worker_command(setup)?, ..Part::new(system, setup.clone(), load, "own") };
-        if let Some((_, bytes)) = task.case.compacted() {
+        if let Some(bytes) = task.case.compacted_stored_bytes() {
             (part.spec.job, part.compacted_bytes) = (Job::Load(task.load.clone()), Some(bytes));
         }
         Ok(part)

@@ -11,14 +11,17 @@
 //! Each record identifies its producer, its topic and its position, and shows whether any byte changed. The `sequence`
 //! field counts from 0 without gaps for each producer and topic. Bodies and their checksums are prepared before the
 //! clock starts, so only the header is computed per record. In a keyed setup the header is the key, the name is that of
-//! the partition, and the second half of the body is zeros, so that lz4 halves it.
+//! the partition, and the second half of the body is zeros, so that lz4 halves it. For compaction with zstd the body
+//! resembles JSON, because an encoder's quality shows on text and not on zeros.
 
-use walrus_drivers::Setup;
+use walrus_drivers::{Setup, Usage};
 
 /// Size of the producer, sequence and check fields.
 pub const HEADER_BYTES: usize = walrus_drivers::KEY_BYTES;
 /// The factor by which lz4 shrinks the records of a keyed setup, at best.
 pub const COMPRESSION_RATIO: u64 = 2;
+/// zstd shrinks records that resemble JSON by less than this factor.
+pub const JSON_COMPRESSION_RATIO_MAX: u64 = 4;
 
 /// Maximum memory of one producer's pool.
 const POOL_BYTES_MAX: usize = 8 << 20;
@@ -143,6 +146,56 @@ pub fn peek(record: &[u8]) -> Option<Header> {
         .then_some(Header { producer: u32::from_le_bytes(*producer), sequence: u64::from_le_bytes(*sequence) })
 }
 
+/// The contents of a record after its header.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Body {
+    Random,
+    /// Random bytes, and then as many zeros.
+    HalfZeros,
+    /// An order in JSON with random fields, cut off at the record's length.
+    Json,
+}
+
+impl Body {
+    pub fn of(setup: &Setup) -> Body {
+        match setup.usage {
+            Usage::Compaction { has_zstd: true, .. } => Body::Json,
+            _ if setup.is_keyed() => Body::HalfZeros,
+            _ => Body::Random,
+        }
+    }
+
+    fn generate(self, len: usize, random: &mut Random) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(len);
+        let filled = if self == Body::HalfZeros { len / COMPRESSION_RATIO as usize } else { len };
+        while bytes.len() < filled {
+            match self {
+                Body::Json => bytes.extend_from_slice(order(random).as_bytes()),
+                Body::Random | Body::HalfZeros => bytes.extend_from_slice(&random.next().to_le_bytes()),
+            }
+        }
+        bytes.resize(len, 0);
+        bytes
+    }
+}
+
+/// Returns about 230 bytes of JSON, with the usual mix of fixed names, a few choices, numbers and an identifier.
+fn order(random: &mut Random) -> String {
+    let mut below = |end: u64| random.next() % end;
+    let order = serde_json::json!({
+        "account": below(1_000_000),
+        "country": (["BR", "DE", "IN", "JP", "US"][below(5) as usize]),
+        "created_ms": 1_800_000_000_000 + below(86_400_000),
+        "id": format!("{:016x}{:016x}", below(u64::MAX), below(u64::MAX)),
+        "lines": [
+            { "cents": below(20_000), "count": 1 + below(5), "product": below(50_000) },
+            { "cents": below(20_000), "count": 1 + below(5), "product": below(50_000) },
+        ],
+        "state": (["open", "paid", "packed", "delivered"][below(4) as usize]),
+    });
+    order.to_string()
+}
+
 /// Prepared records of one producer.
 #[derive(Debug)]
 pub struct Pool {
@@ -160,18 +213,15 @@ struct Slot {
 }
 
 impl Pool {
-    /// Generates the records. Bodies are deterministic and differ between producers.
+    /// Generates records with random bodies.
     pub fn new(producer: u32, sizes: RecordBytes) -> Pool {
-        Pool::generate(producer, sizes, POOL_RECORDS, 1)
+        Pool::with_body(producer, sizes, Body::Random)
     }
 
-    /// Generates records of which only half is random. The pool is as large as possible, so that a batch does not
-    /// compress better by holding the same body twice.
-    pub fn compressible(producer: u32, sizes: RecordBytes) -> Pool {
-        Pool::generate(producer, sizes, usize::MAX, COMPRESSION_RATIO as usize)
-    }
-
-    fn generate(producer: u32, sizes: RecordBytes, records_max: usize, ratio: usize) -> Pool {
+    /// Generates the records. Bodies are deterministic and differ between producers.
+    pub fn with_body(producer: u32, sizes: RecordBytes, body: Body) -> Pool {
+        // A batch would compress too well if it held the same body twice.
+        let records_max = if body == Body::Random { POOL_RECORDS } else { usize::MAX };
         let mut random = Random::new(u64::from(producer) + 1);
         let records = (POOL_BYTES_MAX / sizes.max.max(1)).clamp(4, records_max);
         let span = (sizes.max - sizes.min + 1) as u64;
@@ -179,21 +229,17 @@ impl Pool {
         for index in 0..records {
             // Stratified sizes, unlike random ones, give every pool the same mean.
             let step = (index as u64 * 2 + 1) * span / (records as u64 * 2);
-            pool.push(sizes.min + step as usize, ratio, &mut random);
+            pool.push(sizes.min + step as usize, body, &mut random);
         }
         pool.shuffle(&mut random);
         pool
     }
 
-    fn push(&mut self, len: usize, ratio: usize, random: &mut Random) {
+    fn push(&mut self, len: usize, body: Body, random: &mut Random) {
         let start = self.bytes.len();
         self.bytes.resize(start + HEADER_BYTES, 0);
-        let body_len = len.saturating_sub(HEADER_BYTES);
-        while self.bytes.len() < start + HEADER_BYTES + body_len / ratio {
-            self.bytes.extend_from_slice(&random.next().to_le_bytes());
-        }
-        let end = start + HEADER_BYTES + body_len;
-        self.bytes.resize(end, 0);
+        self.bytes.extend(body.generate(len.saturating_sub(HEADER_BYTES), random));
+        let end = self.bytes.len();
         let body_crc = crc32c(&self.bytes[start + HEADER_BYTES..end]);
         self.slots.push(Slot { start, end, body_crc });
     }

@@ -256,7 +256,7 @@ fn only_the_records_of_committed_transactions_count_and_may_be_read() {
 fn a_compacted_topic_must_hold_exactly_the_last_value_of_each_key() {
     type Log = VecDeque<Vec<u8>>;
     let stored = |change: fn(&mut Log, Vec<u8>)| {
-        let usage = Usage::Compaction { records: 1000 };
+        let usage = Usage::Compaction { records: 1000, has_zstd: false };
         let setup = Setup { usage, producers: 1, partitions: 1, retention_bytes: None, ..setup() };
         let broker = broker(Fault::None, 0, usize::MAX);
         let load = Load { record_bytes: SIZES, payload_bytes: Some(1100 * SIZES.max as u64), ..Load::default() };

@@ -16,7 +16,7 @@ use crate::worker::histogram::{self, Latencies};
 use crate::worker::load::ack_log::AckLog;
 use crate::worker::load::{Limit, ProducerLoop, ProducerResult, Progress, Schedule};
 use crate::worker::protocol::{Drained, Event, Load};
-use crate::worker::record::{Assignment, COMPRESSION_RATIO};
+use crate::worker::record::{Assignment, Body, COMPRESSION_RATIO};
 
 /// The state that the threads of a load share.
 struct Job<'a> {
@@ -121,10 +121,15 @@ impl<'a> Job<'a> {
             let ack_log = load.ack_log.as_deref().map(|path| AckLog::open(path, id)).transpose();
             let ack_log = ack_log.map_err(|source| DriverError::Io { what: "opening the ack log".into(), source })?;
             let pauses_after = load.kill_at_s.or(load.has_closed_ramp().then_some(0.0)).map(Duration::from_secs_f64);
-            let mut producer_loop =
-                ProducerLoop::new(id, Assignment::of(setup), &setup.partition_names(), load.record_bytes)
-                    .with_ack_log(ack_log)
-                    .with_pauses(pauses_after.filter(|_| self.quiet_per_s(id).is_none()));
+            let mut producer_loop = ProducerLoop::new(
+                id,
+                Assignment::of(setup),
+                &setup.partition_names(),
+                load.record_bytes,
+                Body::of(setup),
+            )
+            .with_ack_log(ack_log)
+            .with_pauses(pauses_after.filter(|_| self.quiet_per_s(id).is_none()));
             self.followers.wait_ready()?;
             let limit = self.limit(Instant::now(), Some(WAIT_S_MAX));
             producer_loop.prefill(producer.as_mut(), self.prefill_records(), setup.in_flight_bytes, &limit)?;

@@ -20,7 +20,7 @@ pub use self::open_loop::Schedule;
 use self::pauses::Pauses;
 use crate::worker::acks::AckTracker;
 use crate::worker::histogram::Latencies;
-use crate::worker::record::{Assignment, Checker, Header, Pool, RecordBytes};
+use crate::worker::record::{Assignment, Body, Checker, Header, Pool, RecordBytes};
 use crate::worker::verify::AckedSet;
 
 /// Timeout for outstanding acknowledgements at the end of the load.
@@ -83,13 +83,13 @@ pub struct ProducerLoop {
 
 impl ProducerLoop {
     /// Prepares the records of producer `id`.
-    pub fn new(id: u32, assignment: Assignment, names: &[String], sizes: RecordBytes) -> ProducerLoop {
+    pub fn new(id: u32, assignment: Assignment, names: &[String], sizes: RecordBytes, body: Body) -> ProducerLoop {
         let topic = |slot| Checker::new(&names[assignment.topic(id, slot)]);
         ProducerLoop {
             id,
             assignment,
             checkers: (0..assignment.topics_of(id)).map(topic).collect(),
-            pool: if assignment.is_shared { Pool::compressible(id, sizes) } else { Pool::new(id, sizes) },
+            pool: Pool::with_body(id, sizes, body),
             acks: AckTracker::default(),
             ack_buffer: Vec::with_capacity(4096),
             next_sequence_number: 0,

@@ -51,6 +51,7 @@ fn producer_loop() -> ProducerLoop {
         Assignment { producers: 1, topics: 3, is_shared: false },
         &["a".into(), "b".into(), "c".into()],
         SIZES,
+        Body::Random,
     )
 }
 
