@@ -115,6 +115,7 @@ fn leave_offset_pending(nodes: &[Running], id: &str) {
 }
 
 /// Repeats `attempt` on each node until it succeeds on one.
+#[allow(clippy::needless_pass_by_value, reason = "every caller passes a closure")]
 fn on_any<T>(nodes: &[Running], attempt: impl AsyncFn(&Running) -> Option<T>) -> T {
     eventually("the coordinator responds", || nodes.iter().find_map(|node| node.runtime.block_on(attempt(node))))
 }

@@ -57,6 +57,7 @@ pub(super) struct KeyMap {
 }
 
 impl KeyMap {
+    #[allow(clippy::unnecessary_min_or_max, reason = "the table is tiny in the simulation")]
     pub(super) fn new(keys_max: usize) -> Self {
         assert!((1..=KEYS_MAX).contains(&keys_max), "a pass must make progress, and a slot must stay free");
         let mut slots = transient_vec(SLOTS_MAX);

@@ -85,7 +85,7 @@ fn all_nodes_act_on_the_same_defaults_whatever_their_flags() {
     // Each node leads one of the partitions at first.
     let accepted = |cluster: &Cluster| {
         let put = |index| cluster.client(1).put(&format!("t/{index}"), b"large");
-        (0..3).map(put).filter(Result::is_ok).count()
+        (0..3).flat_map(put).count()
     };
     for node in 1..=3 {
         let limit = || cluster.state(node, "t")["settings"]["append"]["max_batch_bytes"].as_u64();

@@ -36,6 +36,7 @@ fn block_device_id(dir: &Path) -> Option<u64> {
 }
 
 /// Like [`block_device_id`] for Btrfs, which names that directory after its UUID because it can span several devices.
+#[allow(clippy::cast_lossless, reason = "the type of an ioctl request differs between glibc and musl")]
 fn btrfs_id(dir: &Path) -> Option<u64> {
     /// `struct btrfs_ioctl_fs_info_args`, whose bytes 16 to 32 are the UUID.
     type Info = [u8; 1024];
