@@ -101,7 +101,7 @@ mod tests {
         new.runtime.block_on(async {
             let refusal = broker.raise_level(None).await.expect_err("the name is taken");
             assert!(refusal.to_string().contains(TRANSACTIONS_TOPIC), "{refusal}");
-            assert_eq!(broker.check_level(Level::TRANSACTIONS).await, Err(refusal));
+            assert_eq!(broker.check_level(Levels::SUPPORTED.max).await, Err(refusal));
             topics::delete(broker, TRANSACTIONS_TOPIC).await.expect("the topic is not internal yet");
             broker.raise_level(None).await.expect("the name is free");
 
