@@ -32,6 +32,7 @@ use hyper::http::uri::Authority;
 use hyper::{Method, Request, Response, StatusCode};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
+use walrus_client::protocol::metrics::DAMAGE_NOTICE;
 use walrus_common::platform::net;
 use walrus_common::platform::net::TcpListener;
 use walrus_security::PasswordCache;
@@ -125,7 +126,7 @@ impl Admin {
         match status::readiness_problem(&self.broker).await {
             // Failing would take nodes that serve everything else out of service, and hide them from the remedy.
             None if self.broker.transactions.damaged() > 0 => {
-                text(StatusCode::OK, format!("ready\nwarning: this node {}\n", crate::transactions::DAMAGE_NOTICE))
+                text(StatusCode::OK, format!("ready\nwarning: this node {DAMAGE_NOTICE}\n"))
             }
             None => text(StatusCode::OK, "ready\n"),
             Some(reason) => text(StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")),

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
+use walrus_common::address::{host_port, without_brackets};
 use walrus_metadata::state::DEFAULT_LISTENER;
 
 use super::validate::require;
@@ -171,20 +172,10 @@ fn are_distinct<T: Ord>(items: impl IntoIterator<Item = T>) -> bool {
     items.into_iter().all(|item| seen.insert(item))
 }
 
-/// Formats `host:port`. An IPv6 address may be given with or without brackets.
-pub fn host_port(host: &str, port: u16) -> String {
-    let host = without_brackets(host);
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
-}
-
 /// Splits `host:port`. Returns `None` if either part is missing or malformed.
 fn split_address(address: &str) -> Option<(&str, u16)> {
     let (host, port) = address.rsplit_once(':').filter(|(host, _)| !host.is_empty() && is_host(host))?;
     Some((host, port.parse().ok()?))
-}
-
-fn without_brackets(host: &str) -> &str {
-    host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
 }
 
 /// Returns true for a host name or IP address without a port or scheme.
@@ -202,14 +193,6 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-
-    #[test]
-    fn an_ipv6_address_is_accepted_with_or_without_brackets() {
-        for host in ["::1", "[::1]"] {
-            assert_eq!(host_port(host, 9091), "[::1]:9091");
-        }
-        assert_eq!(host_port("node1", 9091), "node1:9091");
-    }
 
     #[test]
     fn a_listener_advertises_the_given_address_or_a_reachable_default() {

@@ -19,19 +19,17 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Parser;
+pub use walrus_client::protocol::CLIENT_FRAME_BYTES_MAX;
 use walrus_common::level::Levels;
 use walrus_common::types::{Durability, NodeId};
 use walrus_metadata::Timeouts;
 use walrus_store::StoreConfig;
 
-pub use self::address::{Auth, ListenerConfig, host_port};
+pub use self::address::{Auth, ListenerConfig};
 pub use self::command::{CHECK_CONFIG, command};
 pub use self::load::{LoadError, Loaded, load};
 pub use self::topic_default::TopicDefault;
 pub use self::validate::ConfigError;
-
-/// Upper limit for `--max-frame-bytes` and `max.message.bytes`.
-pub const CLIENT_FRAME_BYTES_MAX: usize = 128 << 20;
 
 // The sections of `--help`.
 const NODE: &str = "Node";

@@ -2,8 +2,10 @@
 
 use std::net::ToSocketAddrs;
 
+use walrus_common::address::host_port;
+
 use super::validate::require;
-use super::{Auth, Config, ConfigError, host_port};
+use super::{Auth, Config, ConfigError};
 
 const NEEDS_SECURE_MODE: &str = "has no effect in open mode; add --security-dir, or remove this setting";
 

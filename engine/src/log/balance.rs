@@ -5,9 +5,8 @@ use std::sync::atomic::AtomicU64;
 
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, mpsc, oneshot};
-use walrus_common::types::NodeId;
+use walrus_common::types::{DiskUsage, NodeId};
 use walrus_metadata::balance::Handover;
-use walrus_metadata::balance::disks::DiskUsage;
 
 /// Handovers for this node to carry out, and the channel that confirms them.
 type Request = (Vec<Handover>, oneshot::Sender<()>);

@@ -20,10 +20,8 @@ pub const BUDGET_BYTES: usize = 144 << 20;
 const SMALL_DECODERS: usize = 8;
 /// Enough for the batches that clients send with their default settings.
 const SMALL: DecoderLimits = DecoderLimits { block_bytes: 8 << 20, window_bytes: 1 << 20, output_bytes: 16 << 20 };
-/// Enough for every batch that the broker accepts.
-pub const LARGE: DecoderLimits = DecoderLimits { block_bytes: 64 << 20, window_bytes: 16 << 20, output_bytes: 1 << 30 };
 
-const _: () = assert!(SMALL_DECODERS * SMALL.memory_bytes() + LARGE.memory_bytes() <= BUDGET_BYTES);
+const _: () = assert!(SMALL_DECODERS * SMALL.memory_bytes() + DecoderLimits::MAX.memory_bytes() <= BUDGET_BYTES);
 
 /// The decoders of a node.
 pub struct Decoders {
@@ -47,12 +45,12 @@ impl Decoders {
     /// If the permit has the largest decoder already; see [`DecoderPermit::needs_upgrade`].
     pub async fn upgrade(&self, permit: &mut DecoderPermit) {
         let limits = std::mem::take(permit).decoder.limits();
-        assert_ne!(limits, LARGE, "there is no larger decoder");
+        assert_ne!(limits, DecoderLimits::MAX, "there is no larger decoder");
         let semaphore = if limits == SMALL { &self.large } else { &self.small };
         // The semaphores are never closed.
         permit.slot = Arc::clone(semaphore).acquire_owned().await.ok();
         if limits == SMALL {
-            permit.decoder = Decoder::new(LARGE);
+            permit.decoder = Decoder::new(DecoderLimits::MAX);
         } else {
             permit.decoder = self.idle.lock().pop().unwrap_or_else(|| Decoder::new(SMALL));
             permit.idle = Some(Arc::clone(&self.idle));
@@ -78,7 +76,7 @@ impl DecoderPermit {
 
     /// Returns true if the last batch failed to decompress and a larger decoder exists.
     pub fn needs_upgrade(&self) -> bool {
-        self.decoder.has_failed() && self.decoder.limits() != LARGE
+        self.decoder.has_failed() && self.decoder.limits() != DecoderLimits::MAX
     }
 }
 

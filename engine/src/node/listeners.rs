@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 
+use walrus_common::address::host_port;
 use walrus_common::platform::net::{self, TcpListener};
 
 use super::NodeError;
 use crate::admin;
-use crate::config::{Config, ListenerConfig, host_port};
+use crate::config::{Config, ListenerConfig};
 use crate::server::Listener;
 
 /// Binds every listener of the configuration. There is at least one.

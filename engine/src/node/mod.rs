@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
+use walrus_common::address::host_port;
 use walrus_common::platform::net::DetachedListener;
 use walrus_common::platform::{Platform, exec, fd_limit, net};
 use walrus_metadata::{Metadata, MetadataError, Setup};
@@ -40,7 +41,7 @@ pub use self::process::run;
 use self::supervisor::Supervisor;
 use crate::broker::settings::defaults;
 use crate::broker::{Broker, Security, status};
-use crate::config::{Config, ConfigError, host_port};
+use crate::config::{Config, ConfigError};
 use crate::groups::cursors::checkpoint::{Committer, commit_moved};
 use crate::groups::cursors::expiry;
 use crate::log::Log;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
-use walrus_common::records::kafka::{self, Decision, Decoder, EntireRecord, RecordReader};
+use walrus_common::records::kafka::{self, Decision, Decoder, DecoderLimits, EntireRecord, RecordReader};
 use walrus_common::records::{RecordFormat, Records};
 use walrus_metadata::StoppedMetadata;
 use walrus_metadata::state::{Phase, State};
@@ -15,7 +15,6 @@ use walrus_store::inspect::{Finding, SegmentFile, StoppedStore};
 
 use super::report::{Problem, locate, name_of};
 use super::{Outcome, ToolError, cannot_read, open_store};
-use crate::memory::decompression;
 
 pub(super) fn run(out: &mut impl Write, path: &Path, records: bool, json: bool) -> Result<Outcome, ToolError> {
     let mut printer = Printer { out, json };
@@ -74,7 +73,7 @@ fn dump_file(printer: &mut Printer<impl Write>, path: &Path, with_records: bool)
         ("sealed_records", json!(file.footer.map(|footer| footer.count))),
     ];
     printer.line("segment", fields)?;
-    let (mut decoder, mut findings) = (Decoder::new(decompression::LARGE), Vec::new());
+    let (mut decoder, mut findings) = (Decoder::new(DecoderLimits::MAX), Vec::new());
     let scan = file.scan(|position, header, bytes| {
         // A Kafka record batch contains its offset, so it needs no metadata.
         let first = kafka::Header::read(bytes).filter(|_| header.form == RecordFormat::Kafka);

@@ -48,9 +48,6 @@ use crate::log::transactions::{BoxFuture, Verification, Verifier, VerifyError, u
 const PARTITIONS: u32 = if cfg!(feature = "sim") { 2 } else { 16 };
 /// Segment size of the internal topic. The log is compacted after a segment that is at least half full.
 const SEGMENT_BYTES: u64 = 32 << 20;
-/// What health checks say about a node with a [damaged](Coordinators::damaged) coordinator, after "node N".
-pub const DAMAGE_NOTICE: &str = "has a transaction coordinator that has lost records and stopped; start any node that \
-                                 may still have them, or run `walrus-cli cluster accept-transaction-loss`";
 
 /// Returns the settings with which the internal topic is created. Like the groups' topic, it is fsynced and every node
 /// is a replica. If a power cut could erase a decision, the participants could get opposite markers.

@@ -1,5 +1,6 @@
 //! Types, record formats and platform abstractions that all Walrus crates share.
 
+pub mod address;
 pub mod golden;
 pub mod histogram;
 pub mod injected_bugs;

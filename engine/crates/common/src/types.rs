@@ -377,3 +377,12 @@ impl fmt::Display for SegmentUid {
         if self.rewrite() == 0 { Ok(()) } else { write!(f, "-{}", self.rewrite()) }
     }
 }
+
+/// The sealed segments that one node stores, and those that it has yet to receive.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DiskUsage {
+    pub stored_bytes: u64,
+    pub incoming_segments: u64,
+    pub incoming_bytes: u64,
+}

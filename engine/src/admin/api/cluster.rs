@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use walrus_client::protocol::metrics::DAMAGE_NOTICE;
 use walrus_common::types::NodeId;
 use walrus_metadata::state::{NodeInfo, PartitionInfo, Phase, State};
 use walrus_metadata::{RaftMetrics, node_of};
@@ -133,7 +134,7 @@ fn problems(snapshot: &Snapshot, me: NodeId, not_ready: Option<&str>) -> Vec<Val
             add("warning", format!("Node {id} is not ready: {reason}"));
         }
         if summary.is_some_and(|summary| summary.damaged_coordinators > 0) {
-            add("critical", format!("Node {id} {}", crate::transactions::DAMAGE_NOTICE));
+            add("critical", format!("Node {id} {DAMAGE_NOTICE}"));
         }
         if let Some(minutes) = summary.map(|summary| summary.stalled_ms / 60_000).filter(|it| *it >= STALLED_MINUTES) {
             let remedy = "run `walrus-cli transaction list`";
@@ -196,15 +197,14 @@ fn role(own: &RaftMetrics, id: NodeId) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::broker::status::{BrokerMetrics, NodeStatus};
 
     #[test]
     fn the_role_lookup_ignores_the_generation_in_a_raft_id() {
         let node = json!({ "addr": "" });
-        let mut response = json!(NodeStatus { raft: RaftMetrics::new_initial(1), broker: BrokerMetrics::default() });
+        let mut response = json!(RaftMetrics::new_initial(1));
         response["membership_config"]["membership"] =
             json!({ "configs": [[1, 65536 + 2]], "nodes": { "1": node, "65538": node, "3": node } });
-        let own = NodeStatus::from_json(&response.to_string()).expect("a valid response").raft;
+        let own = serde_json::from_str(&response.to_string()).expect("valid metrics");
         assert_eq!(role(&own, NodeId(1)), Some("voter"));
         assert_eq!(role(&own, NodeId(2)), Some("voter"));
         assert_eq!(role(&own, NodeId(3)), Some("learner"));

@@ -4,11 +4,11 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use tokio::time::Instant;
+use walrus_client::protocol::metrics::GroupLag;
 use walrus_common::types::{Offset, PartitionId, SeekTo, split_partition};
 use walrus_metadata::state::State;
 
 use super::forward::messages::BrokerRequest;
-use super::status::GroupLag;
 use super::{Broker, BrokerResponse, Origin, RETRY_INTERVAL, RequestContext};
 use crate::error::{BrokerError, ErrorKind};
 use crate::groups::cursors::CursorError;

@@ -8,13 +8,12 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde_json::{Value, json};
+use walrus_client::protocol::metrics::{BalanceMetrics, BrokerMetrics, NodeShare};
 use walrus_common::types::{NodeId, Offset, SegmentUid};
 use walrus_metadata::state::{PartitionInfo, Phase, Replica, SegmentInfo, State};
 
 pub use self::topic_metrics::{TopicMetrics, topic_metrics};
-pub use self::types::{
-    BalanceMetrics, BrokerMetrics, GroupLag, NodeShare, NodeStatus, PartitionPhase, PartitionStatus, ReplicationMetrics,
-};
+pub use self::types::{NodeStatus, PartitionPhase, PartitionStatus, ReplicationMetrics};
 use super::Broker;
 use crate::access::{Operation, Resource, Session, topic_of};
 use crate::error::BrokerError;

@@ -11,6 +11,8 @@ pub use walrus_common::records::{PREFIX_BYTES, put_prefix};
 
 /// Default maximum size of a request body (`--max-frame-bytes`): 8 MiB.
 pub const DEFAULT_MAX_FRAME_BYTES: usize = 8 << 20;
+/// Upper limit for `--max-frame-bytes` and `max.message.bytes`.
+pub const CLIENT_FRAME_BYTES_MAX: usize = 128 << 20;
 
 /// An invalid frame length. The rest of the stream cannot be parsed, so the server replies with one `ERR` and closes
 /// the connection.

@@ -12,6 +12,7 @@
 pub mod command;
 pub mod error_code;
 pub(crate) mod frame;
+pub mod metrics;
 mod name;
 pub mod reply;
 mod verb;
@@ -22,7 +23,7 @@ pub use walrus_common::types::{SeekTo, TopicSettings};
 
 pub use self::command::{Request, RequestError};
 pub use self::error_code::{ErrorCode, Retry};
-pub use self::frame::{DEFAULT_MAX_FRAME_BYTES, FrameError, Frames};
+pub use self::frame::{CLIENT_FRAME_BYTES_MAX, DEFAULT_MAX_FRAME_BYTES, FrameError, Frames};
 pub use self::name::{valid_name, valid_partition};
 pub use self::reply::Reply;
 pub use self::verb::Verb;

@@ -19,7 +19,7 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::{Request, StrBytes};
 use walrus_client::ClientConfig;
-use walrus_engine::config::host_port;
+use walrus_common::address::host_port;
 use walrus_security::Scram;
 
 use connection::Connection;

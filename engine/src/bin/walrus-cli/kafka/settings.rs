@@ -7,7 +7,7 @@ use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::describe_configs_response::DescribeConfigsResourceResult;
 use kafka_protocol::messages::incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
 use kafka_protocol::messages::{DescribeConfigsRequest, IncrementalAlterConfigsRequest};
-use walrus_engine::config::CLIENT_FRAME_BYTES_MAX;
+use walrus_client::protocol::CLIENT_FRAME_BYTES_MAX;
 
 use super::{Cluster, KafkaError, To, check, text};
 

@@ -12,8 +12,7 @@ use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::fetch_response::{AbortedTransaction, PartitionData};
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use walrus_client::ClientConfig;
-use walrus_common::records::kafka::{Decoder, Header, RecordView, batches, has_checksum, views};
-use walrus_engine::memory::decompression;
+use walrus_common::records::kafka::{Decoder, DecoderLimits, Header, RecordView, batches, has_checksum, views};
 
 use crate::failure::Failure;
 use crate::kafka::{Backoff, Cluster, EARLIEST, KafkaError, LATEST, READ_COMMITTED, To, check, topic_name};
@@ -51,7 +50,7 @@ pub(super) struct ChunkDecoder {
 
 impl ChunkDecoder {
     pub(super) fn new() -> Self {
-        ChunkDecoder { decoder: Decoder::new(decompression::LARGE), buffer: Vec::new() }
+        ChunkDecoder { decoder: Decoder::new(DecoderLimits::MAX), buffer: Vec::new() }
     }
 
     /// Calls `visit` with each record of the chunk, its offset and the header of its batch.

@@ -3,9 +3,9 @@
 use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
 use std::time::{Duration, Instant};
 
+use walrus_client::protocol::CLIENT_FRAME_BYTES_MAX;
 use walrus_client::protocol::{ErrorCode, Retry};
 use walrus_client::{ClientConfig, ClientError, Outcome, Pipeline, PipelineConfig, RecordBatch};
-use walrus_engine::config::CLIENT_FRAME_BYTES_MAX;
 
 use crate::output::{per_second, thousands};
 

@@ -9,8 +9,7 @@
 
 use std::cmp::Reverse;
 
-use serde::{Deserialize, Serialize};
-use walrus_common::types::{NodeId, SegmentUid};
+use walrus_common::types::{DiskUsage, NodeId, SegmentUid};
 
 use crate::state::{PartitionInfo, Phase, SegmentInfo, State};
 
@@ -30,15 +29,6 @@ pub struct SegmentMove {
     pub holders: Vec<NodeId>,
     pub from: NodeId,
     pub to: NodeId,
-}
-
-/// The sealed segments that one node stores, and those that it has yet to receive.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct DiskUsage {
-    pub stored_bytes: u64,
-    pub incoming_segments: u64,
-    pub incoming_bytes: u64,
 }
 
 /// The result of [`Layout::plan`].

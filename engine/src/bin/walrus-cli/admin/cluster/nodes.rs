@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use kafka_protocol::messages::DescribeClusterRequest;
 use serde::Deserialize;
+use walrus_client::protocol::metrics::BrokerMetrics;
 use walrus_client::{Client, ClientConfig};
+use walrus_common::address::host_port;
 use walrus_common::level::Level;
 use walrus_common::types::NodeId;
-use walrus_engine::broker::status::NodeStatus;
-use walrus_engine::config::host_port;
-use walrus_metadata::node_of;
+use walrus_metadata::{RaftMetrics, node_of};
 
-use crate::admin::unexpected_reply;
+use crate::admin::parse_reply;
 use crate::failure::Failure;
 use crate::kafka::{Cluster, To, check};
 
@@ -35,6 +35,13 @@ pub(super) struct Member {
     pub(super) leaving: bool,
 }
 
+/// The reply to `METRICS`.
+#[derive(Debug)]
+pub(super) struct NodeStatus {
+    pub(super) raft: RaftMetrics,
+    pub(super) broker: BrokerMetrics,
+}
+
 /// How clients reach a node.
 #[derive(Debug)]
 pub(super) struct Endpoint {
@@ -55,7 +62,13 @@ pub(super) fn endpoints(cluster: &mut Cluster) -> Result<BTreeMap<NodeId, Endpoi
 }
 
 pub(super) fn metrics(client: &mut Client) -> Result<NodeStatus, Failure> {
-    NodeStatus::from_json(client.metrics()?).map_err(unexpected_reply)
+    #[derive(Deserialize)]
+    struct Outer {
+        walrus: BrokerMetrics,
+    }
+    let json = client.metrics()?;
+    // Two passes, because serde cannot deserialize the numeric map keys of a flattened field.
+    Ok(NodeStatus { raft: parse_reply(json)?, broker: parse_reply::<Outer>(json)?.walrus })
 }
 
 /// Asks all nodes for their metrics at the same time, and returns those that arrive.

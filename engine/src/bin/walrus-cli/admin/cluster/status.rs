@@ -4,13 +4,12 @@ use std::io::{self, Write};
 
 use serde::Serialize;
 use walrus_client::protocol::ErrorCode;
+use walrus_client::protocol::metrics::{BrokerMetrics, DAMAGE_NOTICE};
 use walrus_common::level::Level;
 use walrus_common::types::NodeId;
-use walrus_engine::broker::status::{BrokerMetrics, NodeStatus};
-use walrus_engine::transactions::DAMAGE_NOTICE;
 use walrus_metadata::node_of;
 
-use super::nodes::{self, Endpoint, Member, Membership};
+use super::nodes::{self, Endpoint, Member, Membership, NodeStatus};
 use crate::admin::partitions::{Disks, Partition, Partitions};
 use crate::admin::{count, parse_reply};
 use crate::failure::Failure;

@@ -7,12 +7,14 @@ use kafka_protocol::messages::describe_producers_request::TopicRequest;
 use kafka_protocol::messages::describe_transactions_response::TransactionState;
 use kafka_protocol::messages::{DescribeProducersRequest, DescribeTransactionsRequest, ListTransactionsRequest};
 use serde::Serialize;
-use walrus_engine::groups::kafka::TRANSACTIONS_TOPIC;
+use walrus_metadata::state::INTERNAL_TOPICS;
 
 use crate::admin::partitions::Partitions;
 use crate::admin::position::Selection;
 use crate::failure::Failure;
 use crate::kafka::{Cluster, KafkaError, To, by_leader, check, text, topic_name};
+
+const TRANSACTIONS_TOPIC: &str = INTERNAL_TOPICS[1];
 
 /// The state of a transaction that has not been decided.
 pub(super) const ONGOING: &str = "Ongoing";

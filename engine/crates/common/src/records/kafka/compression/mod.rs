@@ -48,6 +48,9 @@ pub struct DecoderLimits {
 }
 
 impl DecoderLimits {
+    /// Enough for every batch that a broker accepts.
+    pub const MAX: Self = DecoderLimits { block_bytes: 64 << 20, window_bytes: 16 << 20, output_bytes: 1 << 30 };
+
     /// Returns the maximum memory of a decoder with these limits. It keeps either a block or a zstd state.
     pub const fn memory_bytes(&self) -> usize {
         let zstd_bytes = zstd::memory_bytes(self.window_bytes);
