@@ -25,7 +25,8 @@ use output::Output;
 use session::Session;
 use verbs::VerbCommand;
 
-fn main() -> ExitCode {
+/// Runs the command in the arguments of this process.
+pub fn main() -> ExitCode {
     let args = Args::from_command_line();
     let output = Output::new(args.json, args.raw, args.color);
     let mut session = Session::new(args.client_config(), output);

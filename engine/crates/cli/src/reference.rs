@@ -6,7 +6,7 @@ use clap::{Arg, Command, CommandFactory};
 
 use crate::args::Args;
 
-const START: &str = "UPDATE_DOCS=1 cargo test --bin walrus-cli reference -->\n";
+const START: &str = "UPDATE_DOCS=1 cargo test -p walrus-cli reference -->\n";
 
 /// Appends the table of a command's own arguments.
 fn arguments(text: &mut String, command: &Command, is_top: bool) {
@@ -58,12 +58,12 @@ fn the_reference_matches_the_commands() {
     let mut reference = String::from("\n### Options of all commands\n");
     arguments(&mut reference, &cli, true);
     commands(&mut reference, &cli, "");
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/cli.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/cli.md");
     let docs = std::fs::read_to_string(path).expect("the page exists");
     let (head, found) = docs.split_once(START).expect("the page has the marker");
     if std::env::var_os("UPDATE_DOCS").is_some() {
         std::fs::write(path, format!("{head}{START}{reference}")).expect("the page is writable");
     } else {
-        assert_eq!(found, reference, "run UPDATE_DOCS=1 cargo test --bin walrus-cli reference");
+        assert_eq!(found, reference, "run UPDATE_DOCS=1 cargo test -p walrus-cli reference");
     }
 }
