@@ -296,7 +296,7 @@ impl Store {
         });
         #[cfg(test)]
         if config.hand_over_always {
-            shared.slow_writes.pin();
+            shared.slow_writes.pin(true);
         }
         let threads = Threads::start(&shared, waking, tasks);
         let threads = threads.map_err(|error| StoreError::io("starting the store's threads", error))?;

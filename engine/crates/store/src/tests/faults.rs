@@ -17,6 +17,8 @@ pub(super) fn store_on(dir: &Path) -> (Store, Arc<FaultDisk>) {
 
 /// Stops the store's threads, so that the test can perform their steps in a chosen order.
 pub(super) fn without_threads(store: &Store) -> &Shared {
+    // On a busy machine a write may look throttled. The next one would then be left to threads that no longer exist.
+    store.running.shared.slow_writes.pin(false);
     let threads = store.running.threads.lock().take().unwrap();
     assert!(threads.stop(&store.running.shared));
     &store.running.shared

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::faults::store_on;
 use super::*;
 use crate::replica::Certainty;
 use crate::replica::fences::index_limits::HEADROOM_MIN;
@@ -22,8 +23,7 @@ fn flushes_of_a_start(rebooted: bool) -> u64 {
     if rebooted {
         pretend_reboot(dir.path());
     }
-    let disk = Arc::new(FaultDisk::default());
-    let store = Store::open_on(StoreConfig::new(dir.path()), Arc::clone(&disk) as Arc<dyn Disk>).unwrap();
+    let (store, disk) = store_on(dir.path());
     for partition in 1..=PARTITIONS {
         assert_eq!(store.recover(spec(partition, Durability::Synced)).unwrap().1.count, 3);
     }
@@ -35,6 +35,24 @@ fn startup_after_a_crash_fsyncs_each_active_partition_at_most_once() {
     for rebooted in [false, true] {
         let flushes = flushes_of_a_start(rebooted);
         assert!(flushes <= PARTITIONS + 20, "{flushes} fsyncs for {PARTITIONS} partitions, rebooted: {rebooted}");
+    }
+}
+
+/// Without that fsync, another power failure could bring the torn bytes back, behind records that were appended since.
+#[test]
+fn after_a_reboot_recovery_fsyncs_a_file_only_if_it_truncated_a_torn_tail() {
+    for torn_bytes in [0, 5] {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, _) = store_on(dir.path());
+        let segment = store.create(spec(1, Durability::PageCache));
+        [0..10, 10..20].into_iter().for_each(|batch| append_durably(&segment, batch));
+        segment_file(&store, segment.spec().uid).set_len(segment.size_bytes() - torn_bytes).unwrap();
+        crash(store);
+        pretend_reboot(dir.path());
+        let (store, disk) = store_on(dir.path());
+        let before = disk.flushes();
+        let count = store.recover(*segment.spec()).unwrap().1.count;
+        assert_eq!((count, disk.flushes() - before), if torn_bytes > 0 { (10, 1) } else { (20, 0) });
     }
 }
 

@@ -229,6 +229,8 @@ pub(super) fn an_incomplete_replica_serves_its_records_and_catches_up_to_the_sea
     replica.end_at(20);
     expect(&replica, 0..10);
     assert!(replica.read(10, 1, 1).unwrap().is_empty());
+    let straddling = leader.read_batches(10, usize::MAX).unwrap();
+    assert!(matches!(replica.append_batches(Epoch(3), &straddling.bytes), Err(BatchError::Sealed { count: 20 })));
     let past = leader.read_batches(20, 1).unwrap();
     replica.append_batches(Epoch(3), &leader.read_batches(10, 1).unwrap().bytes).unwrap();
     assert!(matches!(replica.append_batches(Epoch(3), &past.bytes), Err(BatchError::Sealed { count: 20 })));

@@ -354,11 +354,20 @@ pub(crate) struct SlowWrites {
     until_ms: AtomicU64,
     /// When to stop checking whether writes sleep, in milliseconds since `start`.
     suspicious_until_ms: AtomicU64,
+    /// Overrides the measurement.
+    #[cfg(test)]
+    pinned: std::sync::OnceLock<bool>,
 }
 
 impl SlowWrites {
     pub(crate) fn new() -> Self {
-        SlowWrites { start: Instant::now(), until_ms: AtomicU64::new(0), suspicious_until_ms: AtomicU64::new(0) }
+        SlowWrites {
+            start: Instant::now(),
+            until_ms: AtomicU64::new(0),
+            suspicious_until_ms: AtomicU64::new(0),
+            #[cfg(test)]
+            pinned: std::sync::OnceLock::new(),
+        }
     }
 
     /// Runs a page-cache write and records whether the kernel throttled it.
@@ -386,13 +395,17 @@ impl SlowWrites {
         until_ms > 0 && (self.start.elapsed().as_millis() as u64) < until_ms
     }
 
-    /// Treats all future writes as throttled.
+    /// Treats all future writes as throttled, or none of them.
     #[cfg(test)]
-    pub(crate) fn pin(&self) {
-        self.until_ms.store(u64::MAX, Ordering::Relaxed);
+    pub(crate) fn pin(&self, is_throttled: bool) {
+        self.pinned.get_or_init(|| is_throttled);
     }
 
     pub(crate) fn now(&self) -> bool {
+        #[cfg(test)]
+        if let Some(is_throttled) = self.pinned.get() {
+            return *is_throttled;
+        }
         #[cfg(feature = "sim")]
         if walrus_common::sim::disk_latency::holds_writers_back() {
             return true;
