@@ -47,7 +47,7 @@ impl Waiters {
     }
 
     /// Returns true if no task or thread is waiting.
-    #[cfg(feature = "sim")]
+    #[cfg(any(test, feature = "sim"))]
     pub(crate) fn is_empty(&self) -> bool {
         self.wakers.lock().is_empty()
     }

@@ -246,6 +246,8 @@ fn unmark_clean(shared: &Shared, waking: &[Arc<Inner>]) -> bool {
             Ok(()) => {
                 let mut state = segment.state.lock();
                 (state.clean, state.in_flight) = (false, false);
+                drop(state);
+                segment.waiters.wake_all();
             }
             Err(StoreError::DiskFull) => {
                 segment.fail_unwritten(&io::Error::from_raw_os_error(libc::ENOSPC), "updating the fence entry");

@@ -203,6 +203,29 @@ pub(super) fn the_index_limit_covers_every_record_that_was_stored(config: StoreC
     assert!((stored..=stored + 4 * HEADROOM_MIN).contains(&fenced.index_limit.unwrap()), "{fenced:?}");
 }
 
+/// The failure drops the batch, so no write follows that would wake the fence.
+#[test]
+fn a_fence_is_woken_if_the_segment_failed_while_its_write_waited_for_the_index_limit() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = store_on(dir.path());
+    let segment = limited(&store, spec(1, Durability::PageCache));
+    let renewal = store.running.shared.clean_markers.lock_order();
+    segment.try_append_list(&vec![0; 8 * HEADROOM_MIN as usize], 2 * HEADROOM_MIN).unwrap();
+    segment.start_writing();
+    segment.inner().fail(&std::io::Error::from_raw_os_error(libc::EIO), "fsync");
+    let (done, drained) = std::sync::mpsc::channel();
+    let inner = Arc::clone(segment.inner());
+    std::thread::spawn(move || {
+        inner.drain();
+        done.send(())
+    });
+    while segment.inner().waiters.is_empty() {
+        std::thread::yield_now();
+    }
+    drop(renewal);
+    drained.recv_timeout(Duration::from_secs(20)).unwrap();
+}
+
 pub(super) fn only_a_suspect_page_cache_replica_reports_its_index_limit(config: StoreConfig) {
     let store = Store::open(config).unwrap();
     let reported = |partition, durability, suspect, limit| {
