@@ -220,7 +220,7 @@ pub(crate) struct Shared {
     suspect_files: Mutex<HashSet<SegmentUid>>,
     /// The page cache may have been lost since the last incarnation, which did not shut down cleanly.
     machine_crashed: bool,
-    flushed: FlushedAtStart,
+    flushed: Mutex<FlushedAtStart>,
 }
 
 impl Shared {
@@ -292,7 +292,7 @@ impl Store {
             fsync_failed: AtomicBool::new(false),
             suspect_files: Mutex::default(),
             machine_crashed: identity.machine_crashed(),
-            flushed,
+            flushed: Mutex::new(flushed),
         });
         #[cfg(test)]
         if config.hand_over_always {

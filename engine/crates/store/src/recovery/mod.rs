@@ -120,7 +120,7 @@ fn find(
     };
     shared.files.truncate(spec.uid, scan.end).map_err(|error| StoreError::io(what(), error))?;
     // A truncation must be fsynced, or the torn bytes could reappear after records that are appended later.
-    let on_device = shared.flushed.has(spec.uid) && scan.torn_bytes == 0 && !scan.header_corrupt;
+    let on_device = shared.flushed.lock().has(spec.uid) && scan.torn_bytes == 0 && !scan.header_corrupt;
     let segment = Segment::new(shared, spec, scan.count, scan.into_state(), observer);
     *segment.inner().summarizer.lock() = summarizer;
     // Make the recovered records durable before reporting them, so that another crash cannot take them back.

@@ -26,18 +26,27 @@ pub(crate) struct Start {
 /// The segment files whose contents are known to be durable at startup.
 #[derive(Debug)]
 pub(crate) enum FlushedAtStart {
-    /// All files: the machine has rebooted, so their contents come from the device.
-    All,
+    /// The machine has rebooted, so the contents of all other files come from the device.
+    AllExcept(HashSet<SegmentUid>),
     /// Only the files that journal replay wrote and fsynced.
-    Some(HashSet<SegmentUid>),
+    Only(HashSet<SegmentUid>),
 }
 
 impl FlushedAtStart {
     pub(crate) fn has(&self, uid: SegmentUid) -> bool {
         match self {
-            FlushedAtStart::All => true,
-            FlushedAtStart::Some(segments) => segments.contains(&uid),
+            FlushedAtStart::AllExcept(segments) => !segments.contains(&uid),
+            FlushedAtStart::Only(segments) => segments.contains(&uid),
         }
+    }
+
+    /// Excludes a segment that has failed. Its owner will reopen the file, and recovery would otherwise advance the
+    /// flushed mark over this incarnation's writes without an fsync.
+    pub(crate) fn exclude(&mut self, uid: SegmentUid) {
+        match self {
+            FlushedAtStart::AllExcept(segments) => segments.insert(uid),
+            FlushedAtStart::Only(segments) => segments.remove(&uid),
+        };
     }
 }
 
@@ -79,7 +88,8 @@ impl Start {
             // The file is no longer needed. A new one avoids the bad sectors or makes the device remap them.
             let _ = std::fs::remove_file(&journal_path);
         }
-        let flushed = if rebooted { FlushedAtStart::All } else { FlushedAtStart::Some(replayed.segments) };
+        let flushed =
+            if rebooted { FlushedAtStart::AllExcept(HashSet::new()) } else { FlushedAtStart::Only(replayed.segments) };
         Ok(Start { identity, files, fences, flushed })
     }
 }

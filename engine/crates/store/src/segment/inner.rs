@@ -302,6 +302,7 @@ impl Inner {
         if write_ended {
             self.shared.health.record_failure(&failure);
         }
+        self.shared.flushed.lock().exclude(self.spec.uid);
         #[cfg(feature = "sim")]
         self.trace_step(Step::Failed);
         let mut state = self.state.lock();

@@ -56,6 +56,20 @@ fn after_a_reboot_recovery_fsyncs_a_file_only_if_it_truncated_a_torn_tail() {
     }
 }
 
+/// Invariant 6.
+#[test]
+fn after_a_reboot_a_replica_that_ran_out_of_space_is_fsynced_when_it_is_reopened() {
+    let dir = tempfile::tempdir().unwrap();
+    crash(store_on(dir.path()).0);
+    pretend_reboot(dir.path());
+    let (store, disk) = store_on(dir.path());
+    let segment = store.create(spec(1, Durability::PageCache));
+    append_durably(&segment, 0..10);
+    segment.inner().fail_unwritten(&std::io::Error::from_raw_os_error(libc::ENOSPC), "reserving space");
+    let before = disk.flushes();
+    assert_eq!((empty_replica(&store, 1).local_end(), disk.flushes() - before), (10, 1));
+}
+
 /// Simulates a power failure and returns whether recovery reports a possible loss for each of two partitions.
 fn possible_losses(config: &StoreConfig) -> [bool; 2] {
     pretend_reboot(&config.data_dir);
