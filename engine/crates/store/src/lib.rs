@@ -25,8 +25,10 @@
 #![cfg_attr(feature = "sim", allow(dead_code, reason = "the simulation has no I/O threads to stop"))]
 
 mod backend;
+mod buffer;
 pub mod disk;
 mod error;
+mod flush;
 pub mod format;
 pub mod inspect;
 mod recovery;
@@ -48,12 +50,17 @@ use walrus_common::records::RecordFormat;
 use walrus_common::types::{DirectoryStamp, Durability, Epoch, Member, SegmentUid};
 
 use self::backend::threads::Threads;
+pub use self::buffer::batch::Batch;
+use self::buffer::pool::Pool;
 pub use self::disk::health::Health;
 use self::disk::segment_files::Files;
 pub use self::disk::stall_detector::StallDetector;
 pub use self::error::StoreError;
+use self::flush::background::Background;
+pub use self::flush::throttle::Role;
+use self::flush::throttle::WritebackThrottle;
 use self::recovery::data_dir::Identity;
-use self::recovery::startup::{FlushedAtStart, Start};
+use self::recovery::startup::{FlushedAtStart, Start, fsync_all};
 use self::replica::fences::Fences;
 pub use self::replica::raw_batches::{BatchError, EncodedBatches};
 pub use self::replica::{Certainty, FencedReplica};
@@ -61,11 +68,6 @@ pub use self::segment::Segment;
 pub use self::segment::lend::{FileRange, OpenLoan, RecordBytes};
 use self::segment::state::{FooterState, State};
 pub use self::segment::summary::{EndedTransaction, ProducerBatch, Summary, TransactionIndex};
-use self::write::background_fsync::Background;
-use self::write::backlog::Backlog;
-pub use self::write::backlog::Role;
-pub use self::write::batch::Batch;
-use self::write::buffer_pool::Pool;
 
 /// The most records by which a segment may overrun `segment_entries`, unless a single append crosses that limit.
 pub const OVERRUN_RECORDS_MAX: u64 = 1 << 29;
@@ -209,10 +211,10 @@ pub(crate) struct Shared {
     readers: segment::read::Readers,
     summary_budget: segment::summary::Budget,
     background: Background,
-    backlog: Arc<Backlog>,
+    throttle: Arc<WritebackThrottle>,
     spares: write::spare::Spares,
     space: write::space::Space,
-    clean_markers: replica::clean_marker::CleanMarkers,
+    clean_markers: flush::clean_marker::CleanMarkers,
     health: Arc<Health>,
     /// An fsync has failed, so the shutdown must not be recorded as clean.
     fsync_failed: AtomicBool,
@@ -266,8 +268,8 @@ impl Store {
     /// Like [`Store::open_on`], for a directory that also holds other files. The caller must write [`Store::stamp`] to
     /// those files and then call [`Store::begun`].
     pub fn begin(config: StoreConfig, disk: Arc<dyn Disk>) -> Result<Store, StoreError> {
-        let backlog = Arc::new(Backlog::new(config.backlog_bytes));
-        let health = Arc::new(Health::new(Arc::clone(&backlog)));
+        let throttle = Arc::new(WritebackThrottle::new(config.backlog_bytes));
+        let health = Arc::new(Health::new(Arc::clone(&throttle)));
         let Start { identity, files, fences, flushed } = Start::new(&config, &disk, &health)?;
         let (queue, waking) = backend::threads::make_queue(&config, &*disk);
         let (background, tasks) = Background::new(Duration::from_millis(config.flush_interval_ms));
@@ -284,10 +286,10 @@ impl Store {
             readers: segment::read::Readers::default(),
             summary_budget: segment::summary::Budget::new(config.summary_bytes),
             background,
-            backlog,
+            throttle,
             spares: write::spare::Spares::default(),
             space: write::space::Space::default(),
-            clean_markers: replica::clean_marker::CleanMarkers::default(),
+            clean_markers: flush::clean_marker::CleanMarkers::default(),
             health,
             fsync_failed: AtomicBool::new(false),
             suspect_files: Mutex::default(),
@@ -346,7 +348,7 @@ impl Store {
     /// Makes the segment directory durable, and each of `segments` up to its local end. Blocks. A segment whose fsync
     /// fails accepts no more records.
     pub fn sync(&self, segments: &[Segment]) -> Result<(), StoreError> {
-        write::background_fsync::sync_now(&self.running.shared, segments)
+        flush::background::sync_now(&self.running.shared, segments)
     }
 
     /// Returns the name of the I/O backend: `io_uring` or `blocking`.
@@ -423,13 +425,13 @@ impl Store {
 
     /// Returns the page-cache data that has not been written to the device, in bytes.
     pub fn backlog_bytes(&self) -> u64 {
-        self.running.shared.backlog.bytes()
+        self.running.shared.throttle.backlog_bytes()
     }
 
     /// Waits until a throttled segment may be written to again, or for at most 50 ms. Check
     /// [`Segment::is_throttled`] again afterwards.
     pub async fn wait_for_writeback(&self) {
-        self.running.shared.backlog.renewed().await;
+        self.running.shared.throttle.renewed().await;
     }
 
     /// Returns the size of a segment's file in bytes, or 0 if it has none.
@@ -465,7 +467,7 @@ impl Running {
         let Some(threads) = self.threads.lock().take() else { return };
         let flushed = threads.stop(&self.shared);
         // The threads fsynced only this incarnation's writes. Those of a crashed predecessor may still be dirty.
-        let all_flushed = || graceful && recovery::fsync_all(&self.shared.files, &*self.shared.disk).is_ok();
+        let all_flushed = || graceful && fsync_all(&self.shared.files, &*self.shared.disk).is_ok();
         if flushed && (!self.identity.inherits_unflushed() || all_flushed()) {
             self.identity.record_clean_shutdown();
         }

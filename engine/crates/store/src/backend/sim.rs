@@ -13,10 +13,11 @@ use tokio::time::{Instant, sleep};
 use walrus_common::platform::disk::Disk;
 use walrus_common::sim::disk_latency;
 
+use crate::flush::background;
+use crate::flush::background::Task;
 use crate::segment::Inner;
-use crate::write::background_fsync::Task;
 use crate::write::group_commit::{Queue, Write, complete, prepare};
-use crate::write::{background_fsync, journal};
+use crate::write::journal;
 use crate::{Shared, StoreConfig};
 
 /// Maximum latency of a normal write, in microseconds.
@@ -96,7 +97,7 @@ impl Threads {
             writes.into_iter().for_each(end);
         }
         let mut schedule = shared.background.schedule.lock();
-        background_fsync::perform(shared, &mut schedule, self.tasks.lock().try_iter());
+        background::perform(shared, &mut schedule, self.tasks.lock().try_iter());
         schedule.flush_all(shared);
         !shared.fsync_failed.load(Ordering::Relaxed)
     }
@@ -138,7 +139,7 @@ async fn work(shared: Arc<Shared>, tasks: Arc<Mutex<Receiver<Task>>>) {
         sleep(BACKGROUND_INTERVAL).await;
         disk_latency::answer().await;
         let mut schedule = shared.background.schedule.lock();
-        background_fsync::perform(&shared, &mut schedule, tasks.lock().try_iter());
+        background::perform(&shared, &mut schedule, tasks.lock().try_iter());
         if disk_latency::is_lazy() {
             schedule.write_awaited_footers(&shared);
         } else {

@@ -13,10 +13,10 @@ use super::blocking;
 use super::eventfd;
 #[cfg(target_os = "linux")]
 use super::uring;
-use crate::replica::clean_marker;
-use crate::write::background_fsync::Task;
+use crate::flush::background::Task;
+use crate::flush::{background, clean_marker};
 use crate::write::group_commit::{Queue, write_here};
-use crate::write::{background_fsync, journal};
+use crate::write::journal;
 use crate::{Shared, StoreConfig};
 
 /// The handles of the store's threads.
@@ -39,7 +39,7 @@ impl Threads {
         let writers = start_writers(shared, waking)?;
         let journal = journal::start(shared)?;
         let clean_markers = clean_marker::start(shared)?;
-        let background = background_fsync::start(shared, tasks)?;
+        let background = background::start(shared, tasks)?;
         Ok(Threads { backend, writers, journal, clean_markers, background })
     }
 

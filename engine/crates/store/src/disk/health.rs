@@ -17,7 +17,7 @@ use walrus_common::platform::clock;
 use walrus_common::types::Durability;
 
 use super::stall_detector::{IoGuard, StallDetector};
-use crate::write::backlog::Backlog;
+use crate::flush::throttle::WritebackThrottle;
 use crate::{Shared, StoreError};
 
 /// Initial backoff between trial writes. It doubles whenever a write fails soon after a successful trial.
@@ -39,7 +39,7 @@ pub struct Health {
     cached: Arc<StallDetector>,
     /// Writes that include an fsync.
     synced: Arc<StallDetector>,
-    backlog: Arc<Backlog>,
+    throttle: Arc<WritebackThrottle>,
     is_blocked: AtomicBool,
     block: Mutex<WriteBlock>,
 }
@@ -54,8 +54,8 @@ struct WriteBlock {
 }
 
 impl Health {
-    pub(crate) fn new(backlog: Arc<Backlog>) -> Self {
-        Health { backlog, ..Health::default() }
+    pub(crate) fn new(throttle: Arc<WritebackThrottle>) -> Self {
+        Health { throttle, ..Health::default() }
     }
 
     /// Records the start of a write for stall detection.
@@ -75,12 +75,12 @@ impl Health {
     pub fn is_stalled(&self, now: clock::Instant) -> bool {
         // Do not short-circuit: each detector must be polled regularly.
         let [cached, synced] = [&self.cached, &self.synced].map(|writes| writes.is_stalled(now, self.backlog_bytes()));
-        self.backlog.is_stalled(now) || cached || synced
+        self.throttle.is_stalled(now) || cached || synced
     }
 
     /// Returns the page-cache data that has not reached the device, in bytes.
     pub fn backlog_bytes(&self) -> u64 {
-        self.backlog.bytes()
+        self.throttle.backlog_bytes()
     }
 
     /// Returns the reason that writes are blocked, such as a full disk. Takes no lock while the disk is healthy.

@@ -15,7 +15,8 @@ use crate::format::{
     BATCH_HEADER_BYTES, BATCH_MAGIC_BYTES, BatchHeader, Crc, DATA_START, FOOTER_BYTES, FileHeader, FlushedMark, Footer,
     FormatError, MARK_POSITION,
 };
-use crate::recovery::{Window, read_footer};
+use crate::recovery::read_footer;
+use crate::recovery::scan::Window;
 
 /// A segment file that is open for reading.
 #[derive(Debug)]

@@ -1,19 +1,20 @@
 //! Store startup: locks and validates the data directory, replays the journal and loads the fence entries.
 
 use std::collections::HashSet;
+use std::io;
 use std::sync::Arc;
 
 use walrus_common::platform::disk::Disk;
 use walrus_common::platform::fd_limit;
 use walrus_common::types::{Durability, SegmentUid};
 
-use super::consistency;
 use super::data_dir::Identity;
+use super::{consistency, read_footer};
 use crate::disk::segment_files::Files;
 use crate::replica::fences;
 use crate::replica::fences::Fences;
 use crate::write::journal;
-use crate::{Health, StoreConfig, StoreError, recovery};
+use crate::{Health, StoreConfig, StoreError};
 
 /// The data directory, locked, with the journal replayed.
 pub(crate) struct Start {
@@ -75,7 +76,7 @@ impl Start {
         let machine_crashed = identity.machine_crashed();
         let rebooted = identity.rebooted();
         // If the page cache survived, the segment files have every journaled batch and only need an fsync.
-        let suspect = replayed.is_torn && (machine_crashed || recovery::fsync_all(&files, &**disk).is_err());
+        let suspect = replayed.is_torn && (machine_crashed || fsync_all(&files, &**disk).is_err());
         identity.begin_incarnation(suspect)?;
         let stamp = identity.stamp().now;
         let writes = Arc::clone(health.stall_detector(Durability::Synced));
@@ -92,4 +93,16 @@ impl Start {
             if rebooted { FlushedAtStart::AllExcept(HashSet::new()) } else { FlushedAtStart::Only(replayed.segments) };
         Ok(Start { identity, files, fences, flushed })
     }
+}
+
+/// Fsyncs every segment file that an earlier incarnation may have left dirty. Files with a footer are already durable.
+pub(crate) fn fsync_all(files: &Files, disk: &dyn Disk) -> io::Result<()> {
+    for uid in files.list()? {
+        let file = files.get(uid)?;
+        // If the end of the file is unreadable, assume that it has no footer.
+        if !matches!(read_footer(&file, disk, uid), Ok(Some(_))) {
+            disk.flush(&file)?;
+        }
+    }
+    Ok(())
 }

@@ -11,7 +11,6 @@
 //!               past that length, even after a restart.
 //! ```
 
-pub(crate) mod clean_marker;
 pub(crate) mod fences;
 pub(crate) mod raw_batches;
 
@@ -32,6 +31,7 @@ use walrus_common::types::{Durability, Epoch, SegmentUid};
 use self::fences::EntryKind;
 use self::fences::index_limits::Admission;
 use self::raw_batches::BatchError;
+use crate::flush::clean_marker;
 use crate::segment::Inner;
 use crate::segment::state::State;
 use crate::{Observer, Recovered, Segment, SegmentSpec, Store, StoreError, recovery};

@@ -13,11 +13,11 @@ use walrus_common::platform::disk;
 use walrus_common::sim::fence_check;
 use walrus_common::types::{Durability, Epoch};
 
+use crate::buffer::batch::Batch;
+use crate::flush::background::with_sticky_failure;
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader, DATA_START};
 use crate::segment::Inner;
 use crate::segment::state::{FooterState, State};
-use crate::write::background_fsync::with_sticky_failure;
-use crate::write::batch::Batch;
 use crate::write::group_commit;
 use crate::{Segment, StoreError, recovery};
 

@@ -14,15 +14,15 @@ use walrus_common::sim::steps::Step;
 use walrus_common::types::Durability;
 
 use super::Segment;
+use crate::buffer::batch::Batch;
 use crate::disk::stall_detector::IoGuard;
+use crate::flush::background::Task;
 use crate::format::BATCH_HEADER_BYTES;
 use crate::segment::state::{FooterState, Incoming, State};
 use crate::segment::summary::Summarizer;
 use crate::waiters::Waiters;
-use crate::write::background_fsync::Task;
-use crate::write::batch::Batch;
 use crate::write::group_commit::Caller;
-use crate::write::{group_commit, preallocate, spare, zero_copy};
+use crate::write::{group_commit, preallocate, spare, unbuffered};
 use crate::{Appended, Observer, SegmentSpec, Shared, StoreError};
 
 /// The stage at which an I/O operation failed.
@@ -104,11 +104,11 @@ impl Inner {
         Ok(appended)
     }
 
-    /// Returns the file if `incoming` may use a zero-copy write. The append must be large, the segment must be
+    /// Returns the file if `incoming` may use an unbuffered write. The append must be large, the segment must be
     /// unreplicated, and neither this batch nor an earlier one may have to wait.
-    pub(super) fn file_for_zero_copy(&self, state: &State, incoming: Incoming<'_>) -> Option<Arc<File>> {
+    pub(super) fn file_for_unbuffered_write(&self, state: &State, incoming: Incoming<'_>) -> Option<Arc<File>> {
         let bytes = incoming.bytes();
-        let is_allowed = zero_copy::is_large_enough(bytes, &self.shared.pool)
+        let is_allowed = unbuffered::is_large_enough(bytes, &self.shared.pool)
             && self.spec.durability == Durability::PageCache
             && self.observer.is_none()
             && !state.in_flight

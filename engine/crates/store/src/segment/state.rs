@@ -49,10 +49,10 @@ use walrus_common::records::kafka::RecordBatch;
 use walrus_common::types::{Durability, Epoch, Offset};
 
 use super::index::{Bookmarks, SparseIndex};
+use crate::buffer::batch::{Batch, FILLER_BYTES_MAX};
+use crate::buffer::pool::Pool;
+use crate::flush::throttle::Allowance;
 use crate::format::DATA_START;
-use crate::write::backlog::Allowance;
-use crate::write::batch::{Batch, FILLER_BYTES_MAX};
-use crate::write::buffer_pool::Pool;
 use crate::write::group_commit;
 use crate::{Appended, OVERRUN_RECORDS_MAX, SegmentSpec, StoreError};
 
@@ -146,7 +146,7 @@ pub(crate) struct State {
     /// File position up to which the data has been fsynced.
     pub(crate) fsynced_position: u64,
     /// The segment may have a clean marker, which must be removed before the next write. See
-    /// [`crate::replica::clean_marker`].
+    /// [`crate::flush::clean_marker`].
     pub(crate) clean: bool,
     /// Appends from an older epoch are rejected.
     pub(crate) fence_epoch: Epoch,

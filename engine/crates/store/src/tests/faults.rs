@@ -5,8 +5,9 @@ use std::io;
 use super::replicas::NoopObserver;
 use super::*;
 use crate::BatchError;
+use crate::flush::footer;
 use crate::recovery::salvage;
-use crate::segment::{Inner, footer};
+use crate::segment::Inner;
 use crate::write::group_commit;
 
 pub(super) fn store_on(dir: &Path) -> (Store, Arc<FaultDisk>) {

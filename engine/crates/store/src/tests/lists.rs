@@ -1,4 +1,4 @@
-//! Tests of appending encoded record lists, including zero-copy writes.
+//! Tests of appending encoded record lists, including unbuffered writes.
 
 use super::*;
 
@@ -129,7 +129,7 @@ pub fn lists_fill_a_segment_and_end_it(config: StoreConfig) {
     segment.wait_local_end_blocking(800).unwrap();
     segment.seal(800).unwrap();
     expect(&segment, 0..800);
-    // The size limit also applies to zero-copy writes.
+    // The size limit also applies to unbuffered writes.
     let segment = store.create(spec(2, Durability::PageCache));
     let bytes = vec![0; 64 << 20];
     assert!(matches!(segment.try_append_list(&bytes, 16 << 20), Err(StoreError::TooLarge { .. })));

@@ -3,7 +3,7 @@
 use walrus_common::platform::disk::PIECES_MAX;
 
 use super::*;
-use crate::write::buffer_pool::CHUNK_BYTES;
+use crate::buffer::pool::CHUNK_BYTES;
 
 pub fn many_partitions_share_a_small_pool(config: StoreConfig) {
     let store = Store::open(StoreConfig { pool_bytes: 512 * 1024, ..config }).unwrap();

@@ -195,7 +195,7 @@ fn index_limit(store: &Store, segment: &Segment) -> u64 {
 pub(super) fn the_index_limit_covers_every_record_that_was_stored(config: StoreConfig) {
     let store = Store::open(config.clone()).unwrap();
     let segment = limited(&store, spec(1, Durability::PageCache));
-    // Empty records, in lists that are large enough for a zero-copy write.
+    // Empty records, in lists that are large enough for an unbuffered write.
     let append_empty = |count: u64| {
         let appended = segment.try_append_list(&vec![0; 4 * count as usize], count).unwrap();
         segment.wait_local_end_blocking(appended.first_index + count).unwrap();

@@ -56,3 +56,22 @@ fn try_read_declines_large_uncached_unloaded_and_corrupt_reads() {
     assert!(segment.try_read(0, 1, 1000).is_none(), "corrupt");
     assert_eq!(disk.blocking_reads(), 0);
 }
+
+pub fn reads_start_anywhere_and_keep_their_limits(config: StoreConfig) {
+    let store = Store::open(config).unwrap();
+    let segment = store.create(spec(1, Durability::PageCache));
+    for start in (0..3000).step_by(100) {
+        append_durably(&segment, start..start + 100);
+    }
+    for from in [0, 1, 99, 100, 101, 1555, 2999] {
+        let one = segment.read(from, 1, 1).unwrap();
+        assert_eq!(one.len(), 1);
+        assert_eq!(records_of(&one[0]), [record(from)], "one record however small the limit");
+        let some = segment.read(from, 150, 1 << 20).unwrap();
+        assert_eq!(some.iter().map(|batch| batch.count).sum::<u64>(), 150.min(3000 - from));
+        let bytes: usize = segment.read(from, u64::MAX, 20_000).unwrap().iter().map(|batch| batch.records.len()).sum();
+        assert!(bytes <= 20_000, "{bytes}");
+        expect(&segment, from..3000);
+    }
+    assert!(segment.read(3000, 1, 1).unwrap().is_empty());
+}

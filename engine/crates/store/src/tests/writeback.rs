@@ -9,9 +9,9 @@ use walrus_common::platform::clock;
 
 use super::faults::without_threads;
 use super::*;
+use crate::flush::throttle::ALLOWANCE_BYTES;
+use crate::flush::writeback::{TURN_BYTES_MIN, TURN_PAUSE};
 use crate::format::{FlushedMark, MARK_POSITION};
-use crate::write::backlog::ALLOWANCE_BYTES;
-use crate::write::writeback::{TURN_BYTES_MIN, TURN_PAUSE};
 
 static RECORD: [u8; 64 << 10] = [7; 64 << 10];
 const MIB: u64 = 1 << 20;
@@ -97,7 +97,7 @@ impl Fixture {
         without_threads(&store);
         // Keep the schedule's time ahead of the real one, so that the speed of the test does not matter.
         let now = Instant::now() + Duration::from_hours(1);
-        *store.running.shared.background.schedule.lock() = write::writeback::Schedule::new(Duration::from_secs(5), now);
+        *store.running.shared.background.schedule.lock() = flush::writeback::Schedule::new(Duration::from_secs(5), now);
         *device.seen.lock() = Seen::default();
         Fixture { store, device, config, now, _dir: dir }
     }
@@ -283,7 +283,7 @@ fn stalled_writeback_is_a_stalled_disk_only_once_writers_wait_for_it() {
     let fixture = Fixture::new(MIB);
     let is_stalled_at = |second: u64| fixture.store.health().is_stalled(clock::Instant(second * 1_000_000_000));
     let segment = fixture.segment(1, 1);
-    let step = fixture.store.running.shared.backlog.begin_writeback();
+    let step = fixture.store.running.shared.throttle.begin_writeback();
     assert!(!(0..10).any(is_stalled_at));
     fill(&segment, PER_MIB);
     assert!(is_stalled_at(10));
@@ -306,7 +306,7 @@ fn a_synced_segment_is_written_back_in_steps_before_its_fsync() {
         if is_scheduled {
             fixture.pass(5000);
         } else {
-            write::background_fsync::flush(segment.inner()).unwrap();
+            flush::background::flush(segment.inner()).unwrap();
         }
         let seen = fixture.device.seen.lock();
         assert_eq!((seen.written_back_end / MIB, seen.in_flight_bytes_max), (5, MIB));

@@ -21,11 +21,11 @@ use walrus_common::platform::disk;
 use walrus_common::records::RecordFormat;
 use walrus_common::types::Durability;
 
-use super::batch::Batch;
 use super::preallocate;
+use crate::buffer::batch::Batch;
 use crate::disk::stall_detector::IoGuard;
+use crate::flush::clean_marker;
 use crate::format::{BatchHeader, DATA_START};
-use crate::replica::clean_marker;
 use crate::segment::Inner;
 
 /// Synced batches up to this size go through the shared journal.

@@ -23,11 +23,10 @@ use parking_lot::{Condvar, Mutex};
 use walrus_common::platform::disk::Disk;
 use walrus_common::types::SegmentUid;
 
-use super::background_fsync;
-use super::background_fsync::Task;
 use super::group_commit::{Write, complete};
 use super::journal_file::{self, JournalFile};
 use crate::disk::segment_files::{self, Files};
+use crate::flush::background::{self, Task};
 use crate::format::{PartHeader, RoundHeader};
 use crate::recovery::salvage;
 use crate::segment::Inner;
@@ -99,7 +98,7 @@ impl Journal {
     /// replay at the next startup, and every later batch is fsynced on its own.
     pub(crate) fn release(&self, half: usize) {
         let Some(segments) = self.to_flush[half].lock().take() else { return };
-        background_fsync::each(&segments, background_fsync::fsync_or_fail);
+        background::each(&segments, background::fsync_or_fail);
         if segments.iter().any(|segment| segment.state.lock().fsync_failed) {
             self.held.store(true, Ordering::Release);
         } else {
@@ -335,7 +334,7 @@ pub(crate) fn replay(path: &Path, id: u64, files: &Files, disk: &dyn Disk) -> Re
     };
     let segments: Vec<(SegmentUid, Vec<Part<'_>>)> = parts_by_segment(&bytes, id).into_iter().collect();
     let results = Mutex::new(Vec::with_capacity(segments.len()));
-    background_fsync::each(&segments, |(uid, parts)| {
+    background::each(&segments, |(uid, parts)| {
         // Fail the startup: the error may be transient, and only the journal has these batches.
         let failed = |error| StoreError::io(format!("replaying the journal into segment {uid}"), error);
         let result = replay_segment(*uid, parts, files, disk).map_err(failed);

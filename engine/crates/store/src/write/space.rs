@@ -113,7 +113,7 @@ impl Space {
     fn volume(&self, shared: &Shared) -> Option<Volume> {
         let mut volume = segment_files::volume(shared.files.dir())?;
         if let Some(unreported) = &mut *self.unreported.lock() {
-            volume.free_bytes = unreported.free_bytes(volume.free_bytes, shared.backlog.bytes());
+            volume.free_bytes = unreported.free_bytes(volume.free_bytes, shared.throttle.backlog_bytes());
         }
         Some(volume)
     }

@@ -7,21 +7,19 @@
 //!
 //! A replica is *suspect* if it may have lost records that it acknowledged. A power failure makes every page-cache
 //! replica suspect, even one whose file has disappeared. For that reason the entry is written before the replica's
-//! first acknowledgement. Only replicas with a clean marker are exempt (see [`crate::replica::clean_marker`]).
+//! first acknowledgement. Only replicas with a clean marker are exempt (see [`crate::flush::clean_marker`]).
 
+mod file;
 pub(crate) mod index_limits;
 
-use std::collections::{HashMap, HashSet};
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, IoSlice};
-use std::path::{Path, PathBuf};
+use std::collections::HashMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use parking_lot::Mutex;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
-use walrus_common::platform::atomic_file;
 #[cfg(feature = "sim")]
 use walrus_common::platform::disk;
 use walrus_common::platform::disk::Disk;
@@ -29,15 +27,14 @@ use walrus_common::platform::disk::Disk;
 use walrus_common::sim::steps;
 #[cfg(feature = "sim")]
 use walrus_common::sim::steps::Step;
-use walrus_common::types::{Durability, Epoch, PartitionId, SegmentUid};
+use walrus_common::types::{Durability, Epoch, SegmentUid};
 
+use self::file::FencesFile;
+pub(crate) use self::file::{StoredFences, read};
 use self::index_limits::Windows;
 use crate::StoreError;
 use crate::disk::stall_detector::StallDetector;
 use crate::format::FenceEntry;
-
-/// Minimum file size: 16,384 entries. It is smaller in the simulation, which copies the file at every crash.
-const CAPACITY_BYTES_MIN: u64 = if cfg!(feature = "sim") { 32 << 10 } else { 1 << 20 };
 
 /// What is known about a replica when it is registered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,29 +57,11 @@ pub(crate) struct Fences {
     /// The durable entries. They have a lock of their own, so that a reader never waits for a write to the file.
     entries: Entries,
     /// Held from reading an entry until its change is durable.
-    inner: Mutex<Inner>,
+    inner: Mutex<FencesFile>,
     /// Locked after `inner` and before `entries`, and never during I/O.
     windows: Arc<Mutex<Windows>>,
     /// New replicas get an index limit.
     has_limits: AtomicBool,
-}
-
-#[derive(Debug)]
-struct Inner {
-    path: PathBuf,
-    disk: Arc<dyn Disk>,
-    /// The directory stamp of this incarnation. See [`crate::recovery::consistency`].
-    stamp: u64,
-    writes: Arc<StallDetector>,
-    file: Option<File>,
-    end: u64,
-    capacity: u64,
-    entries: Entries,
-    windows: Arc<Mutex<Windows>>,
-    /// Segments that this incarnation may have accepted records for on the strength of an existing entry.
-    relied_on: HashSet<SegmentUid>,
-    /// A write failed, so the file's contents are unknown until it is rewritten.
-    failed: bool,
 }
 
 impl Fences {
@@ -90,33 +69,17 @@ impl Fences {
     /// the number of power failures so far, and `writes` tracks the file's writes for stall detection.
     pub(crate) fn open(
         path: PathBuf,
-        found: StoredFences,
+        mut found: StoredFences,
         stamp: u64,
         crashes: u64,
         disk: Arc<dyn Disk>,
         writes: Arc<StallDetector>,
     ) -> Result<Self, StoreError> {
-        let what = format!("opening {}", path.display());
-        let failed = |error| StoreError::io(what.clone(), error);
-        let StoredFences { mut entries, end, capacity, .. } = found;
-        for entry in entries.values_mut().filter(|entry| entry.clean_length.is_some()) {
+        for entry in found.entries.values_mut().filter(|entry| entry.clean_length.is_some()) {
             // The clean marker protected the replica from all power failures so far.
             entry.complete_since = crashes;
         }
-        let (entries, relied_on) = (Arc::new(Mutex::new(entries)), HashSet::new());
-        let windows = Arc::default();
-        let mut inner =
-            Inner { path, disk, stamp, writes, file: None, end, capacity, entries, windows, relied_on, failed: false };
-        if capacity > end {
-            // Append in place, so that the node can start on a full disk.
-            inner.file = Some(OpenOptions::new().read(true).write(true).open(&inner.path).map_err(failed)?);
-            inner.append(&stamp_entry(stamp).encode()).map_err(failed)?;
-            if let Err(error) = atomic_file::reserve_spare(&inner.path, capacity) {
-                tracing::debug!(%error, "failed to reserve space for the next fences file");
-            }
-        } else {
-            inner.rewrite().map_err(failed)?;
-        }
+        let inner = FencesFile::open(path, found, stamp, disk, writes)?;
         Ok(Fences {
             crashes,
             entries: Arc::clone(&inner.entries),
@@ -286,129 +249,6 @@ impl Fences {
         }
         self.record(known, |entry| entry.forgotten = true)
     }
-}
-
-impl Inner {
-    /// Persists the entries with one write, and applies them in memory only if that succeeds.
-    fn put(&mut self, changed: Vec<FenceEntry>) -> Result<(), StoreError> {
-        if changed.is_empty() {
-            return Ok(());
-        }
-        let _io_guard = self.writes.begin();
-        self.check()?;
-        let bytes: Vec<u8> = changed.iter().flat_map(FenceEntry::encode).collect();
-        self.append(&bytes).map_err(|error| StoreError::io(format!("writing {}", self.path.display()), error))?;
-        for entry in changed {
-            #[cfg(feature = "sim")]
-            steps::replica(disk::address(&self.disk), entry.uid, Step::Noted { settled: entry.clean_length.is_some() });
-            if entry.forgotten {
-                self.entries.lock().remove(&entry.uid);
-                self.windows.lock().remove(entry.uid);
-                self.relied_on.remove(&entry.uid);
-            } else {
-                self.entries.lock().insert(entry.uid, entry);
-            }
-        }
-        Ok(())
-    }
-
-    /// Rewrites the file from memory if an earlier write failed.
-    fn check(&mut self) -> Result<(), StoreError> {
-        if self.failed {
-            self.rewrite().map_err(|error| StoreError::io(format!("writing {}", self.path.display()), error))?;
-        }
-        Ok(())
-    }
-
-    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        while self.end + bytes.len() as u64 > self.capacity {
-            self.rewrite()?;
-            self.capacity = self.capacity.max(self.end + bytes.len() as u64);
-        }
-        let file = self.file.as_ref().ok_or(io::ErrorKind::NotFound)?;
-        self.disk.write(file, self.end, &mut [IoSlice::new(bytes)], true).inspect_err(|_| self.failed = true)?;
-        self.end += bytes.len() as u64;
-        Ok(())
-    }
-
-    /// Atomically replaces the file with the current entries, followed by zeros. If this fails before the rename, the
-    /// old file remains valid.
-    fn rewrite(&mut self) -> io::Result<()> {
-        let mut bytes = stamp_entry(self.stamp).encode().to_vec();
-        bytes.extend(self.entries.lock().values().flat_map(FenceEntry::encode));
-        let end = bytes.len() as u64;
-        let grown = atomic_file::reserve_spare(&self.path, (2 * end).max(CAPACITY_BYTES_MIN));
-        // On a full disk, make do with the space that was reserved earlier.
-        let capacity = atomic_file::spare_bytes(&self.path);
-        if capacity < end {
-            grown?;
-        }
-        bytes.resize(capacity as usize, 0);
-        let file = atomic_file::write(&self.path, &bytes)?;
-        (self.file, self.end, self.capacity) = (Some(file), end, capacity);
-        // Until the rename is durable, a crash could leave either file.
-        self.failed = true;
-        atomic_file::install(&self.path, capacity)?;
-        self.failed = false;
-        Ok(())
-    }
-}
-
-/// The directory stamp is stored as the fence epoch of this segment, which cannot exist: partition ids start at 1.
-const STAMP_UID: SegmentUid = SegmentUid { partition_id: PartitionId(0), number: 0 };
-
-fn stamp_entry(stamp: u64) -> FenceEntry {
-    FenceEntry {
-        uid: STAMP_UID,
-        fence_epoch: Epoch(stamp),
-        complete_since: 0,
-        suspect: false,
-        clean_length: None,
-        index_limit: None,
-        forgotten: false,
-    }
-}
-
-/// The contents of the file at startup.
-#[derive(Debug, Default)]
-pub(crate) struct StoredFences {
-    pub(crate) entries: HashMap<SegmentUid, FenceEntry>,
-    /// The directory stamp of the last incarnation that used the file.
-    pub(crate) stamp: Option<u64>,
-    /// File position after which there are only zeros.
-    end: u64,
-    capacity: u64,
-}
-
-/// Reads the file and returns the last entry of each segment.
-///
-/// An invalid entry is treated as torn by a power failure and skipped, because its write was never confirmed to a
-/// caller. Valid entries after it are kept: a fence epoch that is higher than reported is safe.
-pub(crate) fn read(path: &Path) -> io::Result<StoredFences> {
-    let bytes = match fs::read(path) {
-        Ok(bytes) => bytes,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(StoredFences::default()),
-        Err(error) => return Err(error),
-    };
-    let mut entries = HashMap::new();
-    let mut end = 0;
-    for (index, slot) in bytes.chunks_exact(FenceEntry::BYTES).enumerate() {
-        if slot.iter().any(|byte| *byte != 0) {
-            end = ((index + 1) * FenceEntry::BYTES) as u64;
-        }
-        match FenceEntry::decode(slot) {
-            Ok(entry) if entry.forgotten => {
-                entries.remove(&entry.uid);
-            }
-            Ok(entry) => {
-                entries.insert(entry.uid, entry);
-            }
-            Err(_) if slot.iter().all(|byte| *byte == 0) => {}
-            Err(error) => tracing::warn!(path = %path.display(), %error, "skipping a torn fence entry"),
-        }
-    }
-    let stamp = entries.remove(&STAMP_UID).map(|entry| entry.fence_epoch.0);
-    Ok(StoredFences { entries, stamp, end, capacity: bytes.len() as u64 })
 }
 
 #[cfg(test)]

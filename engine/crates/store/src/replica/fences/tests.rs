@@ -1,7 +1,12 @@
 //! Tests of the `fences` file.
 
-use walrus_common::platform::disk::RealDisk;
+use std::fs::{self, OpenOptions};
+use std::path::Path;
 
+use walrus_common::platform::disk::RealDisk;
+use walrus_common::types::PartitionId;
+
+use super::file::CAPACITY_BYTES_MIN;
 use super::*;
 
 pub(super) fn open(dir: &Path, crashes: u64) -> Fences {

@@ -3,13 +3,15 @@
 #![allow(clippy::unwrap_used)]
 
 use std::os::unix::fs::FileExt;
+use std::sync::atomic::Ordering;
 
 use proptest::prelude::*;
-use walrus_common::records::kafka::{Decision, Producer, RecordBatch};
+use walrus_common::records::RecordFormat;
+use walrus_common::records::kafka::{self, Decision, Producer, RecordBatch};
 use walrus_common::types::{Durability, Epoch, Offset, PartitionId, SegmentUid};
 
 use super::*;
-use crate::format::{Crc, FOOTER_BYTES, Footer};
+use crate::format::{BatchHeader, Crc, FOOTER_BYTES, Footer};
 use crate::waiters::block_on;
 use crate::{SegmentSpec, Store, StoreConfig};
 

@@ -15,11 +15,11 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use walrus_common::types::Durability;
 
-use super::spare;
 use super::writeback::{Schedule, write_back_journaled};
 use crate::format::{FlushedMark, MARK_POSITION};
 use crate::segment::Inner;
 use crate::segment::state::State;
+use crate::write::spare;
 use crate::{Segment, Shared, StoreError};
 
 /// Maximum number of concurrent fsyncs.
@@ -80,7 +80,7 @@ impl Background {
                 self.dirty.lock().push(Arc::clone(segment));
             }
             state.backlog_bytes += bytes;
-            if segment.shared.backlog.add(bytes) {
+            if segment.shared.throttle.add(bytes) {
                 self.send(Task::Wake);
             }
         }
@@ -118,7 +118,7 @@ fn run(shared: &Shared, tasks: &Receiver<Task>) {
             received => received.ok(),
         };
         // Writers wait for this thread, so it counts as stalled wherever it blocks.
-        let _io_guard = shared.backlog.begin_writeback();
+        let _io_guard = shared.throttle.begin_writeback();
         let mut schedule = shared.background.schedule.lock();
         if !perform(shared, &mut schedule, first.into_iter().chain(tasks.try_iter()).take(TASKS_MAX)) {
             return schedule.flush_all(shared);
@@ -235,7 +235,7 @@ fn flush_and_mark(segment: &Inner) -> io::Result<()> {
     let file = segment.shared.files.get(segment.spec.uid)?;
     write_back_journaled(segment, &file, mark.position)?;
     segment.shared.health.background_fsyncs.time(|| segment.shared.disk.flush(&file))?;
-    segment.shared.backlog.release(segment, mark.position);
+    segment.shared.throttle.release(segment, mark.position);
     record_fsync(segment, &file, mark);
     Ok(())
 }
@@ -249,7 +249,7 @@ fn end_mark(segment: &Inner) -> FlushedMark {
 /// Advances the flushed mark after a successful fsync up to `mark`.
 pub(crate) fn record_fsync(segment: &Inner, file: &File, mark: FlushedMark) {
     // Every completed fsync counts as progress for the stall detector.
-    drop(segment.shared.backlog.begin_writeback());
+    drop(segment.shared.throttle.begin_writeback());
     // Report progress to the stall detector: a device that is busy with thousands of fsyncs is not stalled.
     drop(segment.begin_operation());
     // The data is durable even if this fails, and a stale mark only understates that.

@@ -9,7 +9,7 @@ use std::ops::{Deref, DerefMut};
 use std::ptr::{self, NonNull};
 use std::sync::Arc;
 
-use super::buffer_pool::CHUNK_BYTES;
+use super::pool::CHUNK_BYTES;
 
 /// A buffer of [`CHUNK_BYTES`] bytes, initially zeroed.
 #[derive(Debug)]

@@ -1,8 +1,8 @@
-//! Zero-copy writes. A large append that is already encoded is written to the file straight from the caller's buffer
+//! Unbuffered writes. A large append that is already encoded is written to the file straight from the caller's buffer
 //! and is in the page cache when the append returns.
 //!
 //! This path is used only while the segment has no pending or in-flight batch, and its file is open and has space.
-//! Otherwise the records are copied into the pending batch. Other threads see a zero-copy write as an ordinary
+//! Otherwise the records are copied into the pending batch. Other threads see an unbuffered write as an ordinary
 //! in-flight batch.
 
 use std::fs::File;
@@ -12,8 +12,8 @@ use std::sync::Arc;
 use parking_lot::MutexGuard;
 use walrus_common::platform::clock::now_ms;
 
-use super::buffer_pool::Pool;
 use crate::Appended;
+use crate::buffer::pool::Pool;
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader, Crc, DATA_START};
 use crate::segment::Inner;
 use crate::segment::state::{Incoming, State};

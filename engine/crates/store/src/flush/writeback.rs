@@ -24,10 +24,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 use walrus_common::types::Durability;
 
-use super::background_fsync::{self, each, fsync_or_fail};
+use super::background::{self, each, fsync_or_fail};
+use super::footer;
 use crate::Shared;
 use crate::format::FlushedMark;
-use crate::segment::{Inner, footer};
+use crate::segment::Inner;
 
 /// Bounds of a step. Less dirty data than the lower one is left to the fsync.
 const STEP_BYTES_MIN: u64 = if cfg!(feature = "sim") { 512 } else { 256 << 10 };
@@ -53,7 +54,7 @@ const ROUNDS_PER_INTERVAL: u32 = 10;
 const FSYNCS_PER_INTERVAL: u32 = 500;
 
 /// The segments that have data to write back. A dirty page-cache segment is in `waiting` or `due`, or is about to
-/// arrive from [`background_fsync::Background`].
+/// arrive from [`background::Background`].
 #[derive(Debug)]
 pub(crate) struct Schedule {
     interval: Duration,
@@ -94,14 +95,15 @@ impl Schedule {
     /// Does at most one turn of the work that is due at `now`. Returns when to call it again.
     pub(crate) fn run(&mut self, shared: &Shared, now: Instant) -> Instant {
         self.waiting.append(&mut shared.background.take_dirty());
-        shared.backlog.adjust_limit();
+        shared.throttle.adjust_limit();
         if now >= self.interval_began + self.interval {
             self.interval_began = now;
             self.end_interval(shared);
         }
-        self.burst_began = (shared.backlog.bytes() >= BURST_BYTES).then(|| self.burst_began.unwrap_or(now));
+        self.burst_began = (shared.throttle.backlog_bytes() >= BURST_BYTES).then(|| self.burst_began.unwrap_or(now));
         let burst_end = self.burst_began.map(|began| began + 2 * (self.interval / ROUNDS_PER_INTERVAL));
-        if let Some(end) = burst_end.filter(|end| now < *end && self.sealed.is_empty() && !shared.backlog.is_urgent()) {
+        if let Some(end) = burst_end.filter(|end| now < *end && self.sealed.is_empty() && !shared.throttle.is_urgent())
+        {
             return end;
         }
         if now >= self.next_round() {
@@ -110,13 +112,13 @@ impl Schedule {
         }
         // An fsync of each quiet segment frees little and takes long. While writeback is urgent, the largest backlogs
         // therefore get at least every second turn.
-        self.served_largest = shared.backlog.is_urgent() && (self.due.is_empty() || !self.served_largest);
+        self.served_largest = shared.throttle.is_urgent() && (self.due.is_empty() || !self.served_largest);
         if self.served_largest {
             self.move_largest_to_front();
         }
         self.take_turn(shared);
         self.write_footers(shared);
-        if shared.backlog.is_urgent() {
+        if shared.throttle.is_urgent() {
             now
         } else if self.due.is_empty() {
             self.next_round().min(self.interval_began + self.interval)
@@ -138,7 +140,7 @@ impl Schedule {
 
     /// Does the work that is needed only once per flush interval.
     pub(crate) fn end_interval(&mut self, shared: &Shared) {
-        background_fsync::sync_dir(shared);
+        background::sync_dir(shared);
         shared.spares.remove_unused(shared);
         let active = shared.background.take_active();
         // Synced records are already durable. Their fsync only advances the flushed mark.
@@ -152,7 +154,7 @@ impl Schedule {
 
     /// Fsyncs all dirty segments and writes all footers, without pacing.
     pub(crate) fn flush_all(&mut self, shared: &Shared) {
-        background_fsync::sync_dir(shared);
+        background::sync_dir(shared);
         let mut dirty = shared.background.take_dirty();
         dirty.extend(self.waiting.drain(..).chain(self.due.drain(..)).chain(shared.background.active()));
         dirty.retain(|segment| std::mem::take(&mut segment.state.lock().dirty));
@@ -165,14 +167,14 @@ impl Schedule {
     pub(crate) fn write_awaited_footers(&mut self, shared: &Shared) {
         let awaited: Vec<Arc<Inner>> = self.sealed.extract_if(.., |segment| !segment.waiters.is_empty()).collect();
         if !awaited.is_empty() {
-            background_fsync::sync_dir(shared);
+            background::sync_dir(shared);
             footer::write_all(shared, &awaited);
         }
     }
 
     fn take_turn(&mut self, shared: &Shared) {
-        let share = if shared.backlog.is_urgent() { URGENT_TURN_SHARE } else { TURN_SHARE };
-        let turn_bytes = (shared.backlog.bytes() / share).clamp(TURN_BYTES_MIN, TURN_BYTES_MAX);
+        let share = if shared.throttle.is_urgent() { URGENT_TURN_SHARE } else { TURN_SHARE };
+        let turn_bytes = (shared.throttle.backlog_bytes() / share).clamp(TURN_BYTES_MIN, TURN_BYTES_MAX);
         let (mut portions, mut left) = (Vec::new(), turn_bytes);
         while left > 0
             && portions.len() < TURN_FILES_MAX
@@ -187,7 +189,7 @@ impl Schedule {
         }
         write_back(shared, &portions, (turn_bytes / 8).next_power_of_two().min(STEP_BYTES_MAX));
         // A file's data is not durable until its name is.
-        background_fsync::sync_dir(shared);
+        background::sync_dir(shared);
         each(&portions.chunks(FILES_PER_THREAD).collect::<Vec<_>>(), |some| some.iter().for_each(Portion::fsync));
         self.due.extend(portions.into_iter().filter(|portion| portion.is_partial).map(|portion| portion.segment));
     }
@@ -201,7 +203,7 @@ impl Schedule {
         let ready: Vec<Arc<Inner>> = self.sealed.extract_if(.., is_ready).collect();
         if !ready.is_empty() {
             // A footer is trusted at startup, so the file's name must be durable first.
-            background_fsync::sync_dir(shared);
+            background::sync_dir(shared);
             footer::write_all(shared, &ready);
         }
         if !self.sealed.is_empty() {
@@ -275,11 +277,11 @@ impl Portion {
                         disk.flush_up_to(file, self.end.position)
                     }
                 })?;
-                background_fsync::record_fsync(segment, file, self.end);
+                background::record_fsync(segment, file, self.end);
             }
             Ok(())
         });
-        segment.shared.backlog.release(segment, self.end.position);
+        segment.shared.throttle.release(segment, self.end.position);
     }
 }
 
@@ -287,8 +289,8 @@ impl Portion {
 fn write_back(shared: &Shared, portions: &[Portion], step_bytes: u64) {
     let finish = |(segment, range): (&Arc<Inner>, Range<u64>)| {
         attempt(segment, |file| shared.disk.wait_for_writeback(file, range.start, range.end - range.start));
-        shared.backlog.adjust_limit();
-        shared.backlog.release(segment, range.end);
+        shared.throttle.adjust_limit();
+        shared.throttle.release(segment, range.end);
     };
     let mut in_flight = VecDeque::with_capacity(STEPS_IN_FLIGHT);
     for portion in portions {
@@ -330,10 +332,10 @@ pub(crate) fn write_back_journaled(segment: &Inner, file: &File, end: u64) -> io
 /// failed or is deleted, and none of its data counts as backlog any longer.
 fn attempt(segment: &Arc<Inner>, operation: impl FnOnce(&File) -> io::Result<()>) -> bool {
     let shared = &segment.shared;
-    let _io_guard = shared.backlog.begin_writeback();
-    let result = background_fsync::with_sticky_failure(segment, || operation(&*shared.files.get(segment.spec.uid)?));
+    let _io_guard = shared.throttle.begin_writeback();
+    let result = background::with_sticky_failure(segment, || operation(&*shared.files.get(segment.spec.uid)?));
     if let Err(error) = &result {
-        shared.backlog.release(segment, u64::MAX);
+        shared.throttle.release(segment, u64::MAX);
         if error.kind() != io::ErrorKind::NotFound && segment.state.lock().failure.is_none() {
             segment.fail(error, "fsync");
         }

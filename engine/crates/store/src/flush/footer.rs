@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::Inner;
-use super::index::Bookmarks;
-use super::state::FooterState;
-use super::summary::Summarizer;
+use super::background::{each, flush, with_sticky_failure};
 use crate::Shared;
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader, Crc, DATA_START, Footer};
-use crate::write::background_fsync::{each, flush, with_sticky_failure};
+use crate::segment::Inner;
+use crate::segment::index::Bookmarks;
+use crate::segment::state::FooterState;
+use crate::segment::summary::Summarizer;
 
 /// Writes the footers of `segments`, and removes the fence entries of those that succeeded.
 pub(crate) fn write_all(shared: &Shared, segments: &[Arc<Inner>]) {

@@ -48,9 +48,9 @@ pub enum Role {
     Follower,
 }
 
-/// The backlog of one store.
+/// Counts the backlog of one store, and throttles its writers.
 #[derive(Debug, Default)]
-pub(crate) struct Backlog {
+pub(crate) struct WritebackThrottle {
     /// The sum of `State::backlog_bytes` over all segments.
     bytes: AtomicU64,
     limit: AtomicU64,
@@ -76,27 +76,32 @@ pub(crate) struct Allowance {
     position: u64,
 }
 
-impl Backlog {
+impl WritebackThrottle {
     /// Creates an empty backlog. Without a `limit`, it stays a tenth below the kernel's threshold.
     pub(crate) fn new(limit: Option<u64>) -> Self {
         let with_margin = |threshold: u64| (threshold / 10 * 9).clamp(DEFAULT_BYTES_MIN, DEFAULT_BYTES_MAX);
         let thresholds = limit.is_none().then(page_cache::writeback_thresholds).flatten();
         let limit_max = limit.or(thresholds.map(|found| with_margin(found.process))).unwrap_or(DEFAULT_BYTES_UNKNOWN);
         let machine_bytes_max = thresholds.map(|found| with_margin(found.machine));
-        Backlog { limit: AtomicU64::new(limit_max), limit_max, machine_bytes_max, ..Backlog::default() }
+        WritebackThrottle {
+            limit: AtomicU64::new(limit_max),
+            limit_max,
+            machine_bytes_max,
+            ..WritebackThrottle::default()
+        }
     }
 
-    pub(crate) fn bytes(&self) -> u64 {
+    pub(crate) fn backlog_bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 
     fn is_full(&self) -> bool {
-        self.bytes() > self.limit.load(Ordering::Relaxed)
+        self.backlog_bytes() > self.limit.load(Ordering::Relaxed)
     }
 
     /// Returns true if writeback must not wait for the next round.
     pub(crate) fn is_urgent(&self) -> bool {
-        self.bytes() > self.urgent_bytes()
+        self.backlog_bytes() > self.urgent_bytes()
     }
 
     fn urgent_bytes(&self) -> u64 {
@@ -127,7 +132,7 @@ impl Backlog {
     /// Adapts the default limit to the load and to other processes, such as other nodes on this machine.
     pub(crate) fn adjust_limit(&self) {
         let Some(machine_bytes_max) = self.machine_bytes_max else { return };
-        let (own, released, now) = (self.bytes(), self.released.swap(0, Ordering::Relaxed), Instant::now());
+        let (own, released, now) = (self.backlog_bytes(), self.released.swap(0, Ordering::Relaxed), Instant::now());
         let (floor, mut last_large) = (self.limit_max / SHARE_MIN, self.last_large.lock());
         // A small backlog is within any limit, which saves the system calls at everyday rates.
         if own >= floor / 4 {
@@ -147,7 +152,7 @@ impl Backlog {
             return false;
         }
         let (renewal, now) = (self.renewals.load(Ordering::Relaxed), Instant::now());
-        let expires = self.bytes().saturating_sub(self.limit_max) <= self.limit_max / 16;
+        let expires = self.backlog_bytes().saturating_sub(self.limit_max) <= self.limit_max / 16;
         let bytes = if role == Role::Follower { FOLLOWER_FACTOR * ALLOWANCE_BYTES } else { ALLOWANCE_BYTES };
         let mut state = segment.state.lock();
         let position = state.file_end();

@@ -13,7 +13,7 @@
 //! One lock is held from the idle check until the marker is durable, so adding and removing a marker cannot be
 //! reordered.
 //!
-//! The same thread renews the [index limits](super::fences::index_limits), which a write may also have to wait for.
+//! The same thread renews the [index limits](crate::replica::fences::index_limits), which a write may also have to wait for.
 
 use std::collections::HashSet;
 use std::io;
@@ -25,7 +25,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::time::Instant;
 use walrus_common::types::{Durability, SegmentUid};
 
-use super::fences::EntryKind;
+use crate::replica::fences::EntryKind;
 use crate::segment::Inner;
 use crate::write::group_commit::{Write, prepare};
 use crate::{Shared, StoreError};

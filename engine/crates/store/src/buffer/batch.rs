@@ -7,7 +7,7 @@ use walrus_common::records::RecordFormat;
 use walrus_common::types::Durability;
 
 use super::arena::Chunk;
-use super::buffer_pool::{CHUNK_BYTES, Pool};
+use super::pool::{CHUNK_BYTES, Pool};
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader, Crc, RECORD_PREFIX_BYTES};
 
 /// Returns the size at which a batch stops accepting appends. An append is never split, so a batch can be larger.

@@ -1,0 +1,219 @@
+//! Scans a segment file batch by batch, to find where its records end and which of them are corrupt.
+//!
+//! Everything below the flushed mark was durable, so an invalid batch there is *corruption*. It is reported, reads of
+//! its range fail, and the records after it are kept.
+//!
+//! Above the mark, the segment ends at the first invalid batch. After a process crash that is a torn write, which was
+//! never acknowledged. After a power failure, a page-cache segment may also have lost acknowledged records.
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+
+use walrus_common::platform::disk::Disk;
+use walrus_common::types::{Durability, Epoch, SegmentUid};
+
+use crate::format::{
+    BATCH_HEADER_BYTES, BATCH_MAGIC_BYTES, BatchHeader, DATA_START, FileHeader, FlushedMark, FormatError, MARK_POSITION,
+};
+use crate::segment::index::SparseIndex;
+use crate::segment::state::State;
+use crate::{SegmentSpec, Shared};
+
+/// Size of one read during a scan.
+pub(super) const WINDOW_BYTES: u64 = 1024 * 1024;
+
+/// The result of scanning a segment file.
+#[derive(Debug, Default)]
+pub(super) struct Scan {
+    pub(super) count: u64,
+    pub(super) epoch: Epoch,
+    pub(super) end: u64,
+    pub(super) torn_bytes: u64,
+    index: SparseIndex,
+    pub(super) corrupt_ranges: Vec<Range<u64>>,
+    pub(super) header_corrupt: bool,
+}
+
+impl Scan {
+    pub(super) fn into_state(self) -> State {
+        State {
+            index: self.index,
+            durable_position: self.end,
+            reserved_end: self.end,
+            corrupt_ranges: self.corrupt_ranges,
+            loaded: true,
+            ..State::default()
+        }
+    }
+}
+
+/// Reads and verifies the batches of a file, up to record `limit`. Passes each valid batch to `visit`.
+pub(super) fn scan(
+    file: &File,
+    shared: &Shared,
+    spec: &SegmentSpec,
+    limit: u64,
+    mut visit: impl FnMut(&[u8]),
+) -> io::Result<Scan> {
+    let (disk, uid) = (&*shared.disk, spec.uid);
+    let mut window = Window::new(file, disk)?;
+    let header = window.at(0, FileHeader::BYTES as u64)?.map(FileHeader::decode);
+    let mark = window.at(MARK_POSITION, FlushedMark::BYTES as u64)?.map(FlushedMark::decode).unwrap_or_default();
+    let is_unmarked = mark == FlushedMark::default();
+    // After a power failure, any page that was not fsynced may be missing. Otherwise a gap is corruption, even if the
+    // flushed mark that would prove it is lost.
+    let is_torn =
+        spec.durability == Durability::PageCache && (shared.machine_crashed || shared.fences.may_be_torn(uid));
+    let header_corrupt = match header {
+        Some(Ok(header)) if header.uid == uid => false,
+        Some(Err(FormatError::Version(found))) => {
+            return Err(io::Error::other(format!("unsupported format version {found}")));
+        }
+        Some(Ok(header)) if !is_unmarked => {
+            return Err(io::Error::other(format!("the file belongs to segment {}", header.uid)));
+        }
+        // No record is acknowledged before the header is written, so a file with no header and no batches is empty.
+        _ if is_unmarked && !window.has_batches(uid, is_torn)? => {
+            return Ok(Scan { end: DATA_START, ..Scan::default() });
+        }
+        _ => true,
+    };
+    let is_corrupt = header_corrupt || shared.fences.get(uid).is_some_and(|entry| entry.suspect);
+    let marked_end = if is_corrupt && !is_torn { window.length } else { mark.position };
+    let mut scan = Scan { end: DATA_START, header_corrupt, ..Scan::default() };
+    let mut verified = 0;
+    while scan.count < limit {
+        if let Some(batch) = window.batch(scan.end, uid)?.filter(|batch| batch.base_index == scan.count) {
+            visit(window.at(scan.end, batch.total_bytes())?.unwrap_or_default());
+            scan.take(&batch);
+            verified += u64::from(batch.count);
+        } else if scan.end >= marked_end || !scan.skip_corruption(&mut window, uid, mark)? {
+            break;
+        }
+    }
+    let corrupt: u64 = scan.corrupt_ranges.iter().map(|range| range.end - range.start).sum();
+    assert_eq!(verified + corrupt, scan.count, "invariant 5: each record of segment {uid} is verified or reported");
+    let keeps_fsynced_data = scan.count >= limit || scan.end >= mark.position.min(window.length);
+    assert!(keeps_fsynced_data, "invariant 5: the scan of segment {uid} stopped below the flushed mark");
+    scan.torn_bytes = window.nonzero_after(scan.end)?;
+    Ok(scan)
+}
+
+impl Scan {
+    fn take(&mut self, batch: &BatchHeader) {
+        self.index.record(batch.base_index, self.end);
+        self.count = batch.base_index + u64::from(batch.count);
+        self.epoch = batch.epoch;
+        self.end += batch.total_bytes();
+    }
+
+    /// Skips to the next valid batch after a corrupt one. If there is none, records the range up to the flushed mark as
+    /// corrupt and returns false.
+    fn skip_corruption(&mut self, window: &mut Window<'_>, uid: SegmentUid, mark: FlushedMark) -> io::Result<bool> {
+        if let Some((found, batch)) = window.next_batch(self.end + 1, uid, self.count + 1)? {
+            self.corrupt_ranges.push(self.count..batch.base_index);
+            self.end = found;
+            self.count = batch.base_index;
+            self.index.record_always(batch.base_index, found);
+            return Ok(true);
+        }
+        if mark.index > self.count {
+            self.corrupt_ranges.push(self.count..mark.index);
+            self.count = mark.index;
+        }
+        self.end = self.end.max(mark.position);
+        Ok(false)
+    }
+}
+
+/// A buffered view of a file, so that scanning small batches takes few system calls.
+pub(crate) struct Window<'a> {
+    file: &'a File,
+    disk: &'a dyn Disk,
+    length: u64,
+    start: u64,
+    bytes: Vec<u8>,
+}
+
+impl<'a> Window<'a> {
+    pub(crate) fn new(file: &'a File, disk: &'a dyn Disk) -> io::Result<Self> {
+        Ok(Window { file, disk, length: file.metadata()?.len(), start: 0, bytes: Vec::new() })
+    }
+
+    /// Returns the bytes in a range, or `None` if it extends past the end of the file.
+    pub(crate) fn at(&mut self, position: u64, length: u64) -> io::Result<Option<&[u8]>> {
+        if position + length > self.length {
+            return Ok(None);
+        }
+        let end = self.start + self.bytes.len() as u64;
+        if position < self.start || position + length > end {
+            let wanted = length.max(WINDOW_BYTES).min(self.length - position);
+            self.bytes.resize(wanted as usize, 0);
+            self.start = position;
+            self.disk.read(self.file, position, &mut self.bytes)?;
+        }
+        let from = (position - self.start) as usize;
+        Ok(Some(&self.bytes[from..from + length as usize]))
+    }
+
+    /// Returns the header of the batch at `position` if it is valid and belongs to segment `uid`.
+    pub(crate) fn batch(&mut self, position: u64, uid: SegmentUid) -> io::Result<Option<BatchHeader>> {
+        let header = self.at(position, BATCH_HEADER_BYTES as u64)?.and_then(|bytes| BatchHeader::decode(bytes).ok());
+        let Some(header) = header.filter(|header| header.uid == uid && header.count > 0) else { return Ok(None) };
+        let Some(bytes) = self.at(position, header.total_bytes())? else { return Ok(None) };
+        Ok(header.verify(bytes).is_ok().then_some(header))
+    }
+
+    /// Returns true if the file has a batch of the segment. With `is_torn`, only a batch at the start counts, which
+    /// avoids searching the many files that are empty.
+    fn has_batches(&mut self, uid: SegmentUid, is_torn: bool) -> io::Result<bool> {
+        let first = self.batch(DATA_START, uid)?;
+        Ok(first.is_some() || (!is_torn && self.next_batch(DATA_START, uid, 0)?.is_some()))
+    }
+
+    /// Returns the position and header of the next valid batch from `position` that starts at `from_index` or later.
+    pub(crate) fn next_batch(
+        &mut self,
+        mut position: u64,
+        uid: SegmentUid,
+        from_index: u64,
+    ) -> io::Result<Option<(u64, BatchHeader)>> {
+        while position + BATCH_HEADER_BYTES as u64 <= self.length {
+            let Some(found) = self.find_magic(position)? else { break };
+            if let Some(batch) = self.batch(found, uid)?.filter(|batch| batch.base_index >= from_index) {
+                return Ok(Some((found, batch)));
+            }
+            position = found + 1;
+        }
+        Ok(None)
+    }
+
+    /// Returns the next position, from `position` on, that holds the batch magic.
+    fn find_magic(&mut self, mut position: u64) -> io::Result<Option<u64>> {
+        while position < self.length {
+            let length = WINDOW_BYTES.min(self.length - position);
+            let Some(bytes) = self.at(position, length)? else { break };
+            if let Some(found) = bytes.windows(4).position(|four| four == BATCH_MAGIC_BYTES) {
+                return Ok(Some(position + found as u64));
+            }
+            if length < WINDOW_BYTES {
+                break;
+            }
+            position += length - 3;
+        }
+        Ok(None)
+    }
+
+    /// Counts the nonzero bytes after `position`. Preallocated space reads as zeros.
+    pub(crate) fn nonzero_after(&mut self, mut position: u64) -> io::Result<u64> {
+        let mut count = 0;
+        while position < self.length {
+            let length = WINDOW_BYTES.min(self.length - position);
+            let Some(bytes) = self.at(position, length)? else { break };
+            count += bytes.iter().filter(|byte| **byte != 0).count() as u64;
+            position += length;
+        }
+        Ok(count)
+    }
+}
