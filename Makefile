@@ -151,7 +151,7 @@ test-harness: setup harness ## Test the benchmark harness
 # The previous release gets its own target directory, for the same reason as in bench-baseline.
 test-upgrade: ## Upgrade a loaded cluster from the previous release, downgrade it, and upgrade it again
 	@git cat-file -e '$(PREVIOUS_RELEASE)^{commit}' || { echo "The previous release is not in this clone. Run: git fetch --unshallow"; exit 1; }
-	@git --no-pager diff --exit-code --no-renames --diff-filter=MD $(PREVIOUS_RELEASE) -- 'engine/*/golden/level*' || \
+	@git --no-pager diff --exit-code --find-renames=100% --diff-filter=MD $(PREVIOUS_RELEASE) -- 'engine/*/golden/level*' || \
 	  { echo "The formats of a released feature level must not change. See CONTRIBUTING.md."; exit 1; }
 	mkdir -p $(PREVIOUS) && git archive $(PREVIOUS_RELEASE) | tar -x -C $(PREVIOUS)
 	cd $(PREVIOUS) && CARGO_TARGET_DIR=$(PREVIOUS)/target cargo build --locked -p walrus-engine --no-default-features --bin walrus

@@ -4,7 +4,7 @@
 //! write   client ──▶ server ──▶ log::append ──▶ store::Segment ──▶ disk
 //!                                                    └─▶ log::replication ═══▶ followers ──▶ their stores
 //! ack     client ◀── server ◀── high watermark ◀── stored by a majority ◀══════════┘
-//! read    client ──▶ server ──▶ broker ──▶ groups ──▶ log::read ──▶ store, on this node or another
+//! read    client ──▶ server ──▶ broker ──▶ cursors ──▶ log::read ──▶ store, on this node or another
 //! ```
 //!
 //! Raft replicates only the metadata: the segments of each partition, and the leader and replicas of each segment.
@@ -15,8 +15,11 @@ pub mod access;
 pub mod admin;
 pub mod broker;
 pub mod config;
+pub mod connection_number;
+pub mod context;
+pub mod coordinators;
+pub mod cursors;
 pub mod error;
-pub mod groups;
 pub mod log;
 pub mod logging;
 pub mod memory;
@@ -25,4 +28,3 @@ pub mod node;
 pub mod server;
 pub mod shutdown;
 pub mod tools;
-pub mod transactions;

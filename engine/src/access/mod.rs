@@ -54,7 +54,8 @@ impl Session {
 
     /// Returns the session of a client that has logged in from `host`.
     pub fn new(log: &Log, principal: Principal, host: IpAddr) -> Self {
-        let mut login = Login { principal, host: host.to_canonical(), access: log.metadata.access(), version: 0 };
+        let mut login =
+            Login { principal, host: host.to_canonical(), access: log.context().metadata.access(), version: 0 };
         Session { rules: login.load_rules(), login: Some(login) }
     }
 

@@ -21,12 +21,12 @@ impl Admin {
         let Some((user, password)) = credentials(headers) else {
             return Err(Failure(StatusCode::UNAUTHORIZED, "log in with HTTP Basic authentication".to_owned()));
         };
-        if user != Principal::ADMIN && log.metadata.caught_up().is_none() {
+        if user != Principal::ADMIN && log.context().metadata.caught_up().is_none() {
             let text =
                 "this node serves only admin until it has caught up with the cluster; retry, or use another node";
             return Err(Failure(StatusCode::SERVICE_UNAVAILABLE, text.to_owned()));
         }
-        let access = log.metadata.access().borrow().clone();
+        let access = log.context().metadata.access().borrow().clone();
         if let Some(principal) = self.passwords.find(&user, &password, &access) {
             return Ok(Session::new(log, principal, host));
         }

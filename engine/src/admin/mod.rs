@@ -75,7 +75,7 @@ pub async fn run(listener: TcpListener, broker: Arc<Broker>, login_runtime: Hand
     tokio::select! {
         never = connection::accept(&listener, tls, &login_runtime, Some(&admin)) => match never {},
         never = admin.api.watch_nodes() => match never {},
-        () = admin.broker.log.shutdown.stopped() => {}
+        () = admin.broker.context.shutdown.stopped() => {}
     }
 }
 

@@ -22,7 +22,7 @@ use walrus_security::Stream;
 
 use crate::broker::status::history::Sample;
 use crate::broker::{Broker, status};
-use crate::groups::kafka::{Description, MemberDescription};
+use crate::coordinators::groups::{Description, MemberDescription};
 use crate::log::replication::messages::Purpose;
 
 /// The kind of every frame.
@@ -119,12 +119,12 @@ pub(super) struct Nodes {
 
 impl Nodes {
     pub(super) fn new(broker: Arc<Broker>) -> Self {
-        Nodes { pool: Arc::new(RpcPool::new(broker.log.peers.clone(), Purpose::Console as u8, IDLE_MAX)), broker }
+        Nodes { pool: Arc::new(RpcPool::new(broker.context.peers.clone(), Purpose::Console as u8, IDLE_MAX)), broker }
     }
 
     /// Returns true if the cluster's feature level allows requests to other nodes.
     pub(super) fn can_ask_others(&self) -> bool {
-        self.broker.log.metadata.level() >= Level::CONSOLE
+        self.broker.context.metadata.level() >= Level::CONSOLE
     }
 
     /// Returns the responses of those `nodes` that may be asked and respond in time.
@@ -135,8 +135,8 @@ impl Nodes {
     ) -> BTreeMap<NodeId, Response> {
         let log = &self.broker.log;
         let is_cheap = matches!(request, Request::Node | Request::History);
-        let timeout = log.scaled(if is_cheap { TIMEOUT } else { GROUPS_TIMEOUT });
-        let (me, mut requests) = (log.config.node_id, JoinSet::new());
+        let timeout = log.context().scaled(if is_cheap { TIMEOUT } else { GROUPS_TIMEOUT });
+        let (me, mut requests) = (log.context().config.node_id, JoinSet::new());
         for node in nodes.into_iter().filter(|node| *node == me || self.can_ask_others()) {
             let (broker, pool, request) = (Arc::clone(&self.broker), Arc::clone(&self.pool), request.clone());
             requests.spawn(tokio::time::timeout(timeout, async move {
@@ -184,7 +184,7 @@ async fn answer(broker: &Broker, request: Request) -> Response {
         Request::History => Response::History(broker.history.samples()),
         Request::Groups => Response::Groups(groups(broker).await),
         Request::Members { group } => {
-            let described = async { broker.consumers.of(&group).ok()?.describe(&group).await.ok() };
+            let described = async { broker.groups.of(&group).ok()?.describe(&group).await.ok() };
             Response::Members(described.await.map(members).unwrap_or_default())
         }
     }
@@ -192,7 +192,7 @@ async fn answer(broker: &Broker, request: Request) -> Response {
 
 fn summary(broker: &Broker) -> NodeSummary {
     let (counters, log) = (&broker.counters, &broker.log);
-    let applied = *log.metadata.applied().borrow();
+    let applied = *log.context().metadata.applied().borrow();
     NodeSummary {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         not_ready: status::not_ready(broker).map(str::to_owned),
@@ -203,8 +203,8 @@ fn summary(broker: &Broker) -> NodeSummary {
         records_in: counters.records_in.load(Ordering::Relaxed),
         bytes_in: counters.bytes_in.load(Ordering::Relaxed),
         bytes_out: counters.bytes_out.load(Ordering::Relaxed),
-        free_bytes: log.store.free_bytes(),
-        disk_write_blocked: log.store.health().write_error().is_some(),
+        free_bytes: log.store().free_bytes(),
+        disk_write_blocked: log.store().health().write_error().is_some(),
         stalled_ms: crate::log::transactions::unstable(log).stalled_for.as_millis() as u64,
         damaged_coordinators: broker.transactions.damaged(),
     }
@@ -213,7 +213,7 @@ fn summary(broker: &Broker) -> NodeSummary {
 /// Returns the groups of each coordinator on this node.
 async fn groups(broker: &Broker) -> Vec<Option<Vec<GroupSummary>>> {
     let mut all = Vec::new();
-    for coordinator in broker.consumers.here() {
+    for coordinator in broker.groups.here() {
         let listed = coordinator.list().await.ok();
         let mut offsets: BTreeMap<_, _> =
             coordinator.known_positions().into_iter().map(|known| (known.group, known.offsets)).collect();

@@ -23,11 +23,11 @@ use crate::access::quotas::{Buckets, QuotaKind};
 use crate::access::{Session, audit};
 use crate::broker::Broker;
 use crate::broker::status::{self, ReplicationMetrics, TopicMetrics};
+use crate::coordinators::transactions::Coordinators;
 use crate::log::Log;
 use crate::log::compaction::{Cleaner, Counts};
 use crate::log::transactions::{Unstable, unstable};
 use crate::metrics::{Counters, ProtocolCounters};
-use crate::transactions::Coordinators;
 
 /// Renamed metrics, as (current name, old name). The old names are still exported, so that dashboards keep working.
 const DEPRECATED_NAMES: &[(&str, &str)] = &[
@@ -242,7 +242,7 @@ fn topics(out: &mut Scrape, log: &Log, session: &Session) {
 }
 
 fn groups(out: &mut Scrape, broker: &Broker) {
-    let counts = broker.consumers.group_counts();
+    let counts = broker.groups.group_counts();
     let rows = counts.iter().map(|(&(group_type, state), &count)| {
         (vec![("type", group_type.name().to_owned()), ("state", state.to_owned())], ConstGauge::new(count))
     });
@@ -321,7 +321,7 @@ fn partitions(out: &mut Scrape, broker: &BrokerMetrics, replication: &Replicatio
 }
 
 fn storage(out: &mut Scrape, broker: &BrokerMetrics, log: &Log) {
-    out.gauge("walrus_disk_size_bytes", "Size of the data directory's device", log.store.total_bytes());
+    out.gauge("walrus_disk_size_bytes", "Size of the data directory's device", log.store().total_bytes());
     out.gauge("walrus_disk_free_bytes", "Free space on the data directory's device", broker.free_bytes);
     out.gauge(
         "walrus_disk_write_blocked",
@@ -338,13 +338,13 @@ fn storage(out: &mut Scrape, broker: &BrokerMetrics, log: &Log) {
         "Replicas of open segments that this node cannot read",
         broker.unreadable_replicas,
     );
-    let (health, kind) = (log.store.health(), |kind: &str| vec![("kind", kind.to_owned())]);
+    let (health, kind) = (log.store().health(), |kind: &str| vec![("kind", kind.to_owned())]);
     let fsyncs = [(kind("write"), &health.synced_writes), (kind("background"), &health.background_fsyncs)];
     out.histograms("walrus_fsync_duration_seconds", "Time to make records durable", fsyncs);
     out.histograms(
         "walrus_rollover_duration_seconds",
         "Time from closing a segment until the next one has a leader",
-        [(Labels::new(), &log.rollovers)],
+        [(Labels::new(), log.rollover_durations())],
     );
 }
 

@@ -45,10 +45,10 @@ impl Broker {
         let reply_bytes_max = context.reply_bytes_max;
         let max_bytes = if context.origin == Origin::Node { max_bytes.min(reply_bytes_max) } else { max_bytes };
         let mut limits = Limits { offset, max_records, max_bytes, reply_bytes_max, form };
-        let wait = Duration::from_millis(wait_ms.unwrap_or(0).min(self.log.config.max_fetch_wait_ms));
+        let wait = Duration::from_millis(wait_ms.unwrap_or(0).min(self.context.config.max_fetch_wait_ms));
         let deadline = Instant::now() + wait;
-        let leader_deadline = deadline + Duration::from_millis(self.log.config.request_timeout_ms);
-        let timed_out = || Instant::now() >= leader_deadline || self.log.lease.is_isolated();
+        let leader_deadline = deadline + Duration::from_millis(self.context.config.request_timeout_ms);
+        let timed_out = || Instant::now() >= leader_deadline || self.context.lease.is_isolated();
         loop {
             let observed = partition.route_and_last();
             let read = self.read_once(partition, limits, context).await;
@@ -159,10 +159,10 @@ impl Broker {
     async fn wait_for_tail(&self, partition: &Partition, observed: (Route, SegmentAt)) {
         let changed = partition.changed_since(observed);
         let leased = async {
-            if self.log.lease.is_valid() {
+            if self.context.lease.is_valid() {
                 std::future::pending::<()>().await;
             }
-            self.log.metadata.ready().await;
+            self.context.metadata.ready().await;
         };
         let either = async {
             tokio::select! {
@@ -192,7 +192,7 @@ impl Broker {
         tokio::select! {
             () = readable => {}
             () = tokio::time::sleep_until(deadline) => {}
-            () = self.log.lease.isolated() => {}
+            () = self.context.lease.isolated() => {}
         }
         match partition.chain().route() {
             Route::Deleted => Err(BrokerError::unknown_topic(&partition.name)),

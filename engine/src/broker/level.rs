@@ -5,14 +5,14 @@ use walrus_common::level::Level;
 use walrus_metadata::state::{Command, Outcome, State};
 
 use super::Broker;
+use crate::coordinators::groups::TRANSACTIONS_TOPIC;
 use crate::error::{BrokerError, ErrorKind};
-use crate::groups::kafka::TRANSACTIONS_TOPIC;
 
 impl Broker {
     /// Returns the cluster's level, the levels that each node supported when it last started, and which are leaving.
     pub async fn level_status(&self) -> Result<Value, BrokerError> {
-        self.log.metadata.catch_up().await?;
-        Ok(self.log.metadata.view(|state| {
+        self.context.metadata.catch_up().await?;
+        Ok(self.context.metadata.view(|state| {
             let nodes = state.nodes.iter().map(|(node_id, node)| {
                 json!({
                     "node_id": node_id,
@@ -30,7 +30,7 @@ impl Broker {
     /// The default is the highest level that *any* node supports. An incomplete rolling upgrade is then reported as an
     /// error, whichever node is asked.
     pub async fn raise_level(&self, level: Option<Level>) -> Result<Value, BrokerError> {
-        let metadata = &self.log.metadata;
+        let metadata = &self.context.metadata;
         metadata.catch_up().await?;
         let (previous, highest) =
             metadata.view(|state| (state.level, state.nodes.values().map(|node| node.levels.max).max()));
@@ -44,15 +44,15 @@ impl Broker {
 
     /// Checks that the cluster's level can be raised to `level`, without changing it.
     pub async fn check_level(&self, level: Level) -> Result<(), BrokerError> {
-        self.log.metadata.catch_up().await?;
+        self.context.metadata.catch_up().await?;
         self.check_reserved_topic(level)?;
-        self.level_result(level, self.log.metadata.view(|state| state.check_level(level)))
+        self.level_result(level, self.context.metadata.view(|state| state.check_level(level)))
     }
 
     /// Fails if `level` enables transactions while a client's topic has the name of their log.
     fn check_reserved_topic(&self, level: Level) -> Result<(), BrokerError> {
         let exists = |state: &State| state.level < Level::TRANSACTIONS && state.topics.contains_key(TRANSACTIONS_TOPIC);
-        if level >= Level::TRANSACTIONS && self.log.metadata.view(exists) {
+        if level >= Level::TRANSACTIONS && self.context.metadata.view(exists) {
             let text = format!(
                 "feature level {level} needs the name {TRANSACTIONS_TOPIC} for transactions; copy that topic's records \
                  if you need them, and delete it"
@@ -74,7 +74,10 @@ impl Broker {
                 )
             }
             _ => {
-                format!("the cluster is at feature level {}, and a level cannot be lowered", self.log.metadata.level())
+                format!(
+                    "the cluster is at feature level {}, and a level cannot be lowered",
+                    self.context.metadata.level()
+                )
             }
         };
         Err(BrokerError::new(ErrorKind::BadRequest, text))

@@ -47,32 +47,34 @@ use self::status::PartitionStatus;
 use self::status::history::History;
 use self::unreachable::UnreachableNodes;
 use crate::access::quotas::Buckets;
+use crate::context::Context;
+use crate::coordinators::groups::Coordinators;
+use crate::coordinators::transactions;
+use crate::cursors;
+use crate::cursors::get::CursorError;
+use crate::cursors::{GroupStatus, NodeCursors, get};
 use crate::error::{BrokerError, ErrorKind};
-use crate::groups;
-use crate::groups::cursors::CursorError;
-use crate::groups::kafka::Coordinators;
-use crate::groups::{GroupStatus, Groups, cursors};
 use crate::log::Log;
 use crate::log::compaction::Cleaner;
 use crate::log::partition::reader::Read;
 use crate::log::partition::{Partition, Route};
 use crate::memory::MemoryBudget;
 use crate::metrics::Counters;
-use crate::transactions;
 
 /// Delay before a retry when there is no metadata change to wait for.
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The state that a node's connections share.
 pub struct Broker {
+    pub context: Arc<Context>,
     /// The partitions and their records.
     pub log: Arc<Log>,
     /// The certificates and logins, or `None` in open mode.
     pub security: Option<Security>,
     /// The cursors of the text protocol's `GET` groups.
-    pub groups: Arc<Groups>,
+    pub cursors: Arc<NodeCursors>,
     /// The coordinators of Kafka consumer groups.
-    pub consumers: Arc<Coordinators>,
+    pub groups: Arc<Coordinators>,
     /// The coordinators of Kafka transactions.
     pub transactions: Arc<transactions::Coordinators>,
     /// Compacts the partitions that this node leads.
@@ -173,18 +175,19 @@ enum ForwardOutcome {
 impl Broker {
     /// Creates the broker. It starts no tasks.
     pub fn new(log: Log, security: Option<Security>) -> Self {
-        let budget = |bytes| Arc::new(MemoryBudget::new(log.config.read_buffer_bytes, bytes));
-        let request_memory_bytes = log.config.request_memory_bytes;
+        let context = Arc::clone(log.context());
+        let budget = |bytes| Arc::new(MemoryBudget::new(context.config.read_buffer_bytes, bytes));
+        let request_memory_bytes = context.config.request_memory_bytes;
         let (buffers, replies, read_ahead) =
             (budget(request_memory_bytes), budget(request_memory_bytes), budget(request_memory_bytes / 4));
-        let connections_max = log.config.max_connections.min(fd_limit::for_clients(fd_limit::limit()));
+        let connections_max = context.config.max_connections.min(fd_limit::for_clients(fd_limit::limit()));
         let log = Arc::new(log);
         Broker {
-            groups: Arc::new(Groups::new(Arc::clone(&log), read_ahead)),
-            consumers: Arc::new(Coordinators::new(Arc::clone(&log))),
+            cursors: Arc::new(NodeCursors::new(Arc::clone(&log), read_ahead)),
+            groups: Arc::new(Coordinators::new(Arc::clone(&log))),
             transactions: Arc::new(transactions::Coordinators::new(Arc::clone(&log))),
             cleaner: Arc::new(Cleaner::new(Arc::clone(&log))),
-            forwards: Forwards::new(log.peers.clone(), log.metadata.clone()),
+            forwards: Forwards::new(context.peers.clone(), context.metadata.clone()),
             senders: Senders::default(),
             unreachable: UnreachableNodes::default(),
             partition_limit: PartitionLimit::new(&log),
@@ -201,6 +204,7 @@ impl Broker {
             write_turn: AtomicUsize::new(0),
             read_turn: AtomicUsize::new(0),
             log,
+            context,
         }
     }
 
@@ -249,7 +253,7 @@ impl Broker {
                 tokio::select! {
                     biased;
                     response = self.fetch(&request, partition, context, &mut report.waited) => response,
-                    () = self.log.shutdown.stopping() => {
+                    () = self.context.shutdown.stopping() => {
                         // A forwarding node retries at the next leader.
                         if is_client { Err(BrokerError::stopping()) } else { Ok(BrokerResponse::NotLeader) }
                     }
@@ -262,7 +266,7 @@ impl Broker {
 
     /// Returns the leader deadline of a request that starts now.
     fn default_deadline(&self) -> Instant {
-        Instant::now() + Duration::from_millis(self.log.config.request_timeout_ms)
+        Instant::now() + Duration::from_millis(self.context.config.request_timeout_ms)
     }
 
     /// Handles a request on the partition's leader, which may be this node. Waits until the deadline if there is none.
@@ -276,7 +280,7 @@ impl Broker {
         // The leader may wait for its lease and then for the cursor to be stored. Allow for both, because the group
         // never sees the record of a response that arrives too late.
         let wait = match request {
-            BrokerRequest::Next { .. } => 2 * Duration::from_millis(self.log.config.request_timeout_ms),
+            BrokerRequest::Next { .. } => 2 * Duration::from_millis(self.context.config.request_timeout_ms),
             _ => Duration::ZERO,
         };
         loop {
@@ -315,10 +319,10 @@ impl Broker {
         reply_bytes_max: usize,
     ) -> Result<BrokerResponse, CursorError> {
         match *request {
-            BrokerRequest::Seek { group, to, .. } => cursors::seek(&self.groups, partition, group, to).await?,
-            BrokerRequest::DeleteGroup { group, .. } => cursors::delete_group(&self.groups, partition, group).await?,
+            BrokerRequest::Seek { group, to, .. } => get::seek(&self.cursors, partition, group, to).await?,
+            BrokerRequest::DeleteGroup { group, .. } => get::delete_group(&self.cursors, partition, group).await?,
             BrokerRequest::Next { group, .. } => {
-                let record = cursors::next(&self.groups, partition, group, reply_bytes_max).await?;
+                let record = get::next(&self.cursors, partition, group, reply_bytes_max).await?;
                 let number = split_partition(&partition.name).1;
                 let response = |(offset, payload)| BrokerResponse::Record { partition: number, offset, payload };
                 return Ok(record.map_or(BrokerResponse::NoRecord, response));
@@ -364,7 +368,8 @@ impl Broker {
     }
 
     async fn cursors_of(&self, topic: &str, origin: Origin) -> Result<Vec<GroupStatus>, BrokerError> {
-        self.describe(BrokerRequest::Groups { topic }, origin, |partition| groups::describe(&self.log, partition)).await
+        self.describe(BrokerRequest::Groups { topic }, origin, |partition| cursors::describe(&self.log, partition))
+            .await
     }
 
     /// Returns the leader's response to `request`, and falls back to this node's view.

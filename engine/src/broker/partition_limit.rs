@@ -8,8 +8,8 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use walrus_common::types::PARTITIONS_MAX;
 use walrus_metadata::MetadataError;
 
+use crate::coordinators::groups;
 use crate::error::BrokerError;
-use crate::groups::kafka;
 use crate::log::Log;
 
 /// Counts the partitions that this node is creating.
@@ -19,7 +19,9 @@ pub(super) struct PartitionLimit {
 
 impl PartitionLimit {
     pub(super) fn new(log: &Log) -> Self {
-        log.metadata.limit_partitions(log.config.max_partitions, &[kafka::TOPIC, kafka::TRANSACTIONS_TOPIC]);
+        log.context()
+            .metadata
+            .limit_partitions(log.context().config.max_partitions, &[groups::TOPIC, groups::TRANSACTIONS_TOPIC]);
         PartitionLimit { in_flight: Semaphore::new(PARTITIONS_MAX as usize) }
     }
 
@@ -33,10 +35,10 @@ impl PartitionLimit {
 
     /// Checks that `count` partitions fit in addition to the existing and reserved ones.
     pub(super) async fn check(&self, log: &Log, count: u32) -> Result<(), BrokerError> {
-        let limit = log.config.max_partitions;
+        let limit = log.context().config.max_partitions;
         let fits = || {
             let in_flight = PARTITIONS_MAX as usize - self.in_flight.available_permits();
-            count as usize + in_flight + log.metadata.view(|state| state.partitions.len()) <= limit
+            count as usize + in_flight + log.context().metadata.view(|state| state.partitions.len()) <= limit
         };
         if !fits() {
             // A topic may just have been deleted through another node.

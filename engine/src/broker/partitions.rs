@@ -13,8 +13,8 @@ use walrus_common::types::SeekTo;
 
 use super::forward::messages::BrokerRequest;
 use super::{Broker, BrokerResponse, RETRY_INTERVAL, RequestContext};
+use crate::cursors::get;
 use crate::error::{BrokerError, ErrorKind};
-use crate::groups::cursors;
 
 /// Maximum backoff before the partitions of a topic are polled again.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
@@ -33,14 +33,14 @@ impl Broker {
 
     /// Returns a group's next record if it was read ahead. Never waits and does no I/O.
     pub fn try_next(&self, topic: &str, group: &str, bytes_max: usize) -> Option<Bytes> {
-        let first = self.log.partitions.get(topic)?;
+        let first = self.log.partitions().get(topic)?;
         if first.partitions() == 1 || topic.contains('/') {
-            return cursors::try_next(&self.groups, &first, group, bytes_max);
+            return get::try_next(&self.cursors, &first, group, bytes_max);
         }
         // Do not advance the turn here: stay with a partition until its read-ahead records are used up.
         in_turn(self.read_turn.load(Ordering::Relaxed), first.partitions()).find_map(|number| {
-            let partition = self.log.partitions.get(&format!("{topic}/{number}"))?;
-            cursors::try_next(&self.groups, &partition, group, bytes_max)
+            let partition = self.log.partitions().get(&format!("{topic}/{number}"))?;
+            get::try_next(&self.cursors, &partition, group, bytes_max)
         })
     }
 

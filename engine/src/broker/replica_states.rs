@@ -36,12 +36,12 @@ impl Broker {
 
     async fn replica_states_within(&self, max_age: Duration) -> Arc<ReplicaStates> {
         let called_at = Instant::now();
-        let has_lease = self.log.lease.is_valid();
+        let has_lease = self.context.lease.is_valid();
         let unreachable = if has_lease {
             self.unreachable.check(&self.log).await
         } else {
             // The other nodes are probably unreachable.
-            Arc::new(self.log.metadata.view(|state| state.nodes.keys().copied().collect()))
+            Arc::new(self.context.metadata.view(|state| state.nodes.keys().copied().collect()))
         };
         let mut cached = self.replica_states.0.lock().await;
         if let Some(entry) = &*cached
@@ -74,7 +74,7 @@ mod tests {
             node.broker().replica_states.0.blocking_lock().as_ref()?.had_lease.then_some(states)
         });
         drop(nodes);
-        eventually("the lease expires", || (!node.log().lease.is_valid()).then_some(()));
+        eventually("the lease expires", || (!node.context().lease.is_valid()).then_some(()));
         let without_lease = states();
         assert!(!Arc::ptr_eq(&with_lease, &without_lease));
         assert!(Arc::ptr_eq(&without_lease, &states()));

@@ -125,7 +125,7 @@ impl<'a> AppendRouter<'a> {
             if !waiting && !moved {
                 continue;
             }
-            if Instant::now() >= self.deadline || broker.log.lease.is_isolated() {
+            if Instant::now() >= self.deadline || broker.context.lease.is_isolated() {
                 self.groups.iter_mut().for_each(|group| group.reject(BrokerError::no_leader_for_append()));
                 return;
             }
@@ -243,17 +243,8 @@ impl PartitionWrite<'_> {
                     self.rest = &self.rest[accepted.count as usize..];
                     self.parts.push(Part::Here(partition, accepted));
                 }
-                Err(Blocked::Pool) => broker.log.wait_for_write_buffer().await,
-                Err(Blocked::Throttled) => broker.log.store.wait_for_writeback().await,
-                Err(
-                    Blocked::RollingOver
-                    | Blocked::OtherSegment
-                    | Blocked::NoLease
-                    | Blocked::UnknownProducers
-                    | Blocked::UnknownTransactions,
-                ) => {
-                    return Step::Wait;
-                }
+                Err(Blocked::BackPressure(lacking)) => broker.log.wait_for_capacity(lacking).await,
+                Err(Blocked::NotReady(_)) => return Step::Wait,
                 Err(Blocked::Elsewhere(node_id)) => return Step::Send(node_id),
                 Err(Blocked::Deleted) => self.partition = Err(partition.name.to_string()),
                 Err(Blocked::Duplicate(_)) => self.reject(BrokerError::duplicate_batch()),
@@ -267,7 +258,7 @@ impl PartitionWrite<'_> {
         let Err(name) = &self.partition else { return };
         match topics::find_or_create(broker, session, name).await {
             Ok(()) => {
-                if let Some(partition) = broker.log.partitions.get(name) {
+                if let Some(partition) = broker.log.partitions().get(name) {
                     self.partition = Ok(partition);
                 }
             }

@@ -20,13 +20,13 @@ use super::Broker;
 use super::settings::{self, Change};
 use crate::access::{Operation, Session, audit, topic_of};
 use crate::config::Config;
+use crate::coordinators::groups;
+use crate::coordinators::transactions;
 use crate::error::{BrokerError, ErrorKind};
-use crate::groups::kafka;
 use crate::log::corruption::find_unreadable;
 use crate::log::lifecycle::producer_replay;
 use crate::log::rpc::call;
 use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
-use crate::transactions;
 
 /// Like [`register`], on behalf of a client. The client needs Create, or Describe if the topic exists.
 pub async fn register_for(
@@ -38,7 +38,7 @@ pub async fn register_for(
     let topic = topic_of(name);
     if !session.may_create(topic.name()) && session.allows(Operation::Describe, topic) {
         broker.log.catch_up().await?;
-        if broker.log.partitions.get(name).is_some() {
+        if broker.log.partitions().get(name).is_some() {
             return check_settings(broker, name, settings);
         }
     }
@@ -55,10 +55,10 @@ pub async fn register_for(
 pub async fn register(broker: &Broker, name: &str, settings: TopicSettings) -> Result<bool, BrokerError> {
     reject_reserved(name)?;
     // The internal topic always gets its own settings, because its partition count determines each group's coordinator.
-    let settings = if name == kafka::TOPIC { kafka::topic_settings(&broker.log.config) } else { settings };
-    if broker.log.partitions.get(name).is_some() {
+    let settings = if name == groups::TOPIC { groups::topic_settings(&broker.context.config) } else { settings };
+    if broker.log.partitions().get(name).is_some() {
         broker.log.catch_up().await?;
-        if broker.log.partitions.get(name).is_some() {
+        if broker.log.partitions().get(name).is_some() {
             return check_settings(broker, name, settings).map(|()| false);
         }
     }
@@ -78,8 +78,8 @@ pub async fn register(broker: &Broker, name: &str, settings: TopicSettings) -> R
             "a topic cannot be called `.` or `..`; choose another name",
         ));
     }
-    let config = if name == kafka::TOPIC {
-        config_of(&broker.log.config, settings)
+    let config = if name == groups::TOPIC {
+        config_of(&broker.context.config, settings)
     } else {
         broker.setting_defaults().new_topic(settings)
     };
@@ -97,13 +97,13 @@ pub async fn create(
     validate_only: bool,
 ) -> Result<TopicConfig, BrokerError> {
     reject_reserved(name)?;
-    let node = &broker.log.config;
+    let node = &broker.context.config;
     broker.log.catch_up().await?;
     let defaults = broker.setting_defaults();
     let requested = settings::alter(defaults.new_topic(settings), changes, &defaults)?;
-    let config = if name == kafka::TOPIC { config_of(node, kafka::topic_settings(node)) } else { requested };
+    let config = if name == groups::TOPIC { config_of(node, groups::topic_settings(node)) } else { requested };
     let exists = || BrokerError::new(ErrorKind::TopicExists, format!("topic {name} already exists"));
-    if broker.log.partitions.get(name).is_some() {
+    if broker.log.partitions().get(name).is_some() {
         return Err(exists());
     }
     if validate_only {
@@ -111,7 +111,7 @@ pub async fn create(
     } else if !propose_creation(broker, name, config.clone()).await? {
         // A proposal can arrive twice, so a topic with these very settings may be this request's own.
         let is_same = |state: &State| state.topics.get(name).is_some_and(|topic| topic.config == config);
-        if !broker.log.metadata.view(is_same) {
+        if !broker.context.metadata.view(is_same) {
             return Err(exists());
         }
     }
@@ -120,23 +120,23 @@ pub async fn create(
 
 /// Creates the transaction coordinators' internal topic, unless it exists. Clients cannot create it themselves.
 pub async fn create_transaction_log(broker: &Broker) -> Result<(), BrokerError> {
-    let config = config_of(&broker.log.config, transactions::topic_settings(&broker.log.config));
-    propose_creation(broker, kafka::TRANSACTIONS_TOPIC, config).await.map(drop)
+    let config = config_of(&broker.context.config, transactions::topic_settings(&broker.context.config));
+    propose_creation(broker, groups::TRANSACTIONS_TOPIC, config).await.map(drop)
 }
 
 fn reject_reserved(name: &str) -> Result<(), BrokerError> {
-    if name == kafka::TRANSACTIONS_TOPIC { reject_internal(name) } else { Ok(()) }
+    if name == groups::TRANSACTIONS_TOPIC { reject_internal(name) } else { Ok(()) }
 }
 
 /// Creates a topic, and returns false if one with this name exists.
 async fn propose_creation(broker: &Broker, name: &str, config: TopicConfig) -> Result<bool, BrokerError> {
     // Consumer groups and transactions must work in a cluster that is at its limit.
-    let is_exempt = kafka::is_internal(name);
+    let is_exempt = groups::is_internal(name);
     let _reserved =
         if is_exempt { None } else { Some(broker.partition_limit.reserve(&broker.log, config.partitions).await?) };
     let (placement, others) = (Placement::default(), Vec::new());
     let command = Command::CreateTopic { name: name.to_owned(), config, placement, others, at_ms: now_ms() };
-    let outcome = broker.log.metadata.propose(command).await?;
+    let outcome = broker.context.metadata.propose(command).await?;
     // Wait even if another request created the topic first, because this node may not have opened it yet.
     broker.log.wait_reconciled().await;
     Ok(matches!(outcome, Outcome::Created(_)))
@@ -144,7 +144,7 @@ async fn propose_creation(broker: &Broker, name: &str, config: TopicConfig) -> R
 
 /// Checks that `--max-partitions` allows `count` new partitions of this topic, without creating them.
 pub async fn check_partition_limit(broker: &Broker, name: &str, count: u32) -> Result<(), BrokerError> {
-    if name == kafka::TOPIC { Ok(()) } else { broker.partition_limit.check(&broker.log, count).await }
+    if name == groups::TOPIC { Ok(()) } else { broker.partition_limit.check(&broker.log, count).await }
 }
 
 /// Builds a topic's config from `settings`, with this node's defaults for the missing values, but not the cluster's.
@@ -170,7 +170,7 @@ pub(super) fn config_of(node: &Config, settings: TopicSettings) -> TopicConfig {
 }
 
 fn check_settings(broker: &Broker, name: &str, settings: TopicSettings) -> Result<(), BrokerError> {
-    let same = broker.log.metadata.view(|state| {
+    let same = broker.context.metadata.view(|state| {
         let config = &state.topics.get(name)?.config;
         let same = |asked: Option<u64>, is: u64| asked.is_none_or(|asked| asked == is);
         let same_limit = |asked: Option<u64>, is: Option<u64>| asked.is_none() || asked == is;
@@ -201,7 +201,7 @@ fn check_settings(broker: &Broker, name: &str, settings: TopicSettings) -> Resul
 pub async fn add_partitions(broker: &Broker, name: &str, partitions: u32) -> Result<(), BrokerError> {
     reject_internal(name)?;
     broker.log.catch_up().await?;
-    let topic = broker.log.partitions.get(name).ok_or_else(|| BrokerError::unknown_topic(name))?;
+    let topic = broker.log.partitions().get(name).ok_or_else(|| BrokerError::unknown_topic(name))?;
     let existing = topic.partitions();
     if partitions <= existing || partitions > PARTITIONS_MAX {
         let text =
@@ -215,7 +215,7 @@ pub async fn add_partitions(broker: &Broker, name: &str, partitions: u32) -> Res
 
 /// Rejects a client's attempt to write to, change or delete an internal topic.
 pub fn reject_internal(name: &str) -> Result<(), BrokerError> {
-    if !kafka::is_internal(name) {
+    if !groups::is_internal(name) {
         return Ok(());
     }
     let text = format!("{name} is an internal topic; clients can only read it");
@@ -233,7 +233,7 @@ pub async fn configure(
     reject_internal(name)?;
     broker.log.catch_up().await?;
     let found = broker
-        .log
+        .context
         .metadata
         .view(|state| state.topics.get(name).map(|topic| (topic.id, Some(topic.configured), topic.config.clone())));
     let (id, configured, current) = found.ok_or_else(|| BrokerError::unknown_topic(name))?;
@@ -260,12 +260,12 @@ pub(super) async fn wait_until_in_effect(broker: &Arc<Broker>, topic: Option<&st
             None => state.partitions.values().filter_map(leader).collect(),
         }
     };
-    let deadline = Instant::now() + Duration::from_millis(broker.log.config.request_timeout_ms);
+    let deadline = Instant::now() + Duration::from_millis(broker.context.config.request_timeout_ms);
     let unreachable = broker.unreachable.check(&broker.log).await;
-    let mut nodes = broker.log.metadata.view(leaders);
-    broker.log.metadata.view(|state| nodes.extend(state.nodes.keys().filter(|id| !unreachable.contains(*id))));
+    let mut nodes = broker.context.metadata.view(leaders);
+    broker.context.metadata.view(|state| nodes.extend(state.nodes.keys().filter(|id| !unreachable.contains(*id))));
     loop {
-        nodes = &wait_until_all_applied(broker, nodes).await & &broker.log.metadata.view(leaders);
+        nodes = &wait_until_all_applied(broker, nodes).await & &broker.context.metadata.view(leaders);
         let Some(node_id) = nodes.first() else { return Ok(()) };
         if Instant::now() >= deadline {
             let text = format!("the settings are stored, but node {node_id} has not applied them yet; try again");
@@ -282,7 +282,7 @@ pub async fn delete_records(broker: &Broker, name: &str, upto: Option<Offset>) -
     let (first, high_watermark) = broker.offsets(&partition).ok_or_else(BrokerError::no_leader)?;
     let upto = upto.unwrap_or_else(|| partition.chain().end_of_records(high_watermark));
     let config = partition.config();
-    if config.ignores_retention && config.compaction(broker.log.metadata.level()).is_some() {
+    if config.ignores_retention && config.compaction(broker.context.metadata.level()).is_some() {
         // Kafka always refuses. But an unreadable record stops consumers and compaction until it is deleted.
         let Some(offset) = find_unreadable(&broker.log, &partition, first..upto.min(high_watermark)).await else {
             let text = "a compacted topic keeps the last record of each key; add `delete` to its cleanup.policy first";
@@ -301,7 +301,7 @@ pub async fn delete_records(broker: &Broker, name: &str, upto: Option<Offset>) -
 
 /// Proposes a metadata change and waits until this node's partitions reflect it.
 pub(super) async fn propose_and_apply(broker: &Broker, command: Command) -> Result<(), BrokerError> {
-    let outcome = broker.log.metadata.propose(command).await?;
+    let outcome = broker.context.metadata.propose(command).await?;
     broker.log.wait_reconciled().await;
     if outcome == Outcome::Stale {
         return Err(BrokerError::new(ErrorKind::NotReady, "another request has made a change meanwhile; try again"));
@@ -314,7 +314,7 @@ pub async fn delete(broker: &Arc<Broker>, name: &str) -> Result<(), BrokerError>
     check_deletable(broker, name)?;
     // The topic may have been deleted and recreated, so the local id may be stale.
     broker.log.catch_up().await?;
-    let topic = broker.log.partitions.get(name).ok_or_else(|| BrokerError::unknown_topic(name))?;
+    let topic = broker.log.partitions().get(name).ok_or_else(|| BrokerError::unknown_topic(name))?;
     delete_by_id(broker, name, topic.id).await
 }
 
@@ -324,7 +324,7 @@ pub async fn delete_by_id(broker: &Arc<Broker>, name: &str, id: PartitionId) -> 
     // Logged before the proposal, which may take effect even if this node never learns its outcome.
     tracing::info!(topic = name, "deleting a topic at a client's request");
     let command = Command::DeleteTopic { name: name.to_owned(), id };
-    let Outcome::Deleted { leaders } = broker.log.metadata.propose(command).await? else {
+    let Outcome::Deleted { leaders } = broker.context.metadata.propose(command).await? else {
         return Err(BrokerError::unknown_topic(name));
     };
     broker.log.wait_reconciled().await;
@@ -335,7 +335,7 @@ pub async fn delete_by_id(broker: &Arc<Broker>, name: &str, id: PartitionId) -> 
 /// Rejects the deletion of an internal topic. Below the level of transactions, a topic with the name of their log was
 /// created by a client of an earlier release, and must be deleted before the level can be raised.
 fn check_deletable(broker: &Broker, name: &str) -> Result<(), BrokerError> {
-    let is_clients = name == kafka::TRANSACTIONS_TOPIC && broker.log.metadata.level() < Level::TRANSACTIONS;
+    let is_clients = name == groups::TRANSACTIONS_TOPIC && broker.context.metadata.level() < Level::TRANSACTIONS;
     if is_clients { Ok(()) } else { reject_internal(name) }
 }
 
@@ -353,11 +353,11 @@ async fn wait_until_all_applied(broker: &Arc<Broker>, nodes: BTreeSet<NodeId>) -
 /// lease is just as good, because it counts only once the node has applied the log up to the grant. Returns true if the
 /// node confirmed.
 async fn wait_until_applied(broker: &Arc<Broker>, node_id: NodeId) -> bool {
-    if node_id == broker.log.config.node_id {
+    if node_id == broker.context.config.node_id {
         return true;
     }
-    let lease_expired = tokio::time::sleep(lease::waited(broker.log.metadata.view(State::lease_limit)));
-    let index = *broker.log.metadata.applied().borrow();
+    let lease_expired = tokio::time::sleep(lease::waited(broker.context.metadata.view(State::lease_limit)));
+    let index = *broker.context.metadata.applied().borrow();
     let applied = async {
         let response = call(&broker.log, node_id, ReplicaRequest::Follow { index }, &Bytes::new()).await;
         if !matches!(response, Ok((ReplicaResponse::Pong, _))) {
@@ -376,7 +376,7 @@ pub async fn find_or_create(broker: &Broker, session: &Session, name: &str) -> R
     reject_internal(name)?;
     match broker.log.partition(name).await {
         Ok(_) => Ok(()),
-        Err(rejection) if rejection.kind == ErrorKind::UnknownTopic && broker.log.config.auto_create => {
+        Err(rejection) if rejection.kind == ErrorKind::UnknownTopic && broker.context.config.auto_create => {
             register_for(broker, session, name, TopicSettings::default()).await
         }
         Err(rejection) => Err(rejection),
@@ -388,11 +388,11 @@ impl Broker {
     /// too, so that the cluster does not wait for it. Fails if the node rejoins with a new generation during the
     /// request.
     pub async fn decommission(&self, node_id: NodeId, lost: bool) -> Result<(), BrokerError> {
-        let generation = || self.log.metadata.view(|state| state.nodes.get(&node_id).map(|node| node.generation));
+        let generation = || self.context.metadata.view(|state| state.nodes.get(&node_id).map(|node| node.generation));
         let initial_generation = generation();
-        self.log.metadata.catch_up().await?;
+        self.context.metadata.catch_up().await?;
         let stays = |state: &State| state.members() > usize::from(!state.leaving.contains(&node_id));
-        let Some(generation) = generation().filter(|_| self.log.metadata.view(stays)) else {
+        let Some(generation) = generation().filter(|_| self.context.metadata.view(stays)) else {
             let text = format!("node {node_id} does not exist, or is the last node of the cluster");
             return Err(BrokerError::new(ErrorKind::BadRequest, text));
         };
@@ -400,7 +400,7 @@ impl Broker {
         if initial_generation == Some(generation) {
             tracing::info!(node = %node_id, disk_lost = lost, "decommissioning a node at a client's request");
         }
-        if initial_generation != Some(generation) || self.log.metadata.propose(command).await? == Outcome::Stale {
+        if initial_generation != Some(generation) || self.context.metadata.propose(command).await? == Outcome::Stale {
             let text = "the node has just rejoined with a new generation, or all other nodes are leaving";
             return Err(BrokerError::new(ErrorKind::NotReady, text));
         }
@@ -445,7 +445,7 @@ mod tests {
             .client()
             .register("t", TopicSettings { replicas: Some(1), ..TopicSettings::default() })
             .expect("is registered");
-        let leader = nodes[0].broker().log.metadata.view(|state| state.named("t").last().leader).0 as usize - 1;
+        let leader = nodes[0].broker().context.metadata.view(|state| state.named("t").last().leader).0 as usize - 1;
         let (mut deleting, mut writing) = (nodes[(leader + 1) % 3].client(), nodes[leader].client());
         writing.put("t", b"old").expect("is stored");
         let held = nodes[leader].stall_metadata();

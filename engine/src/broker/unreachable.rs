@@ -36,7 +36,7 @@ impl UnreachableNodes {
         {
             return Arc::clone(unreachable);
         }
-        let unreachable = if log.lease.is_valid() { Arc::new(ping_all(log).await) } else { Arc::default() };
+        let unreachable = if log.context().lease.is_valid() { Arc::new(ping_all(log).await) } else { Arc::default() };
         *last = Some((Instant::now(), Arc::clone(&unreachable)));
         unreachable
     }
@@ -45,7 +45,7 @@ impl UnreachableNodes {
     /// of that name.
     pub async fn for_listener(&self, log: &Arc<Log>, listener: &str) -> BTreeSet<NodeId> {
         let mut unusable = BTreeSet::clone(&*self.check(log).await);
-        log.metadata.view(|state| {
+        log.context().metadata.view(|state| {
             let lacking = state.nodes.iter().filter(|(_, node)| node.address_of(listener).is_none());
             unusable.extend(lacking.map(|(node_id, _)| *node_id));
         });
@@ -55,12 +55,13 @@ impl UnreachableNodes {
 
 async fn ping_all(log: &Arc<Log>) -> BTreeSet<NodeId> {
     let mut requests = JoinSet::new();
-    let others: Vec<NodeId> = log.metadata.view(|state| state.nodes.keys().copied().collect());
-    for node_id in others.into_iter().filter(|node_id| *node_id != log.config.node_id) {
+    let others: Vec<NodeId> = log.context().metadata.view(|state| state.nodes.keys().copied().collect());
+    for node_id in others.into_iter().filter(|node_id| *node_id != log.context().config.node_id) {
         let log = Arc::clone(log);
         requests.spawn(async move {
             let response =
-                timeout(log.scaled(PING_TIMEOUT), call(&log, node_id, ReplicaRequest::Ping, &Bytes::new())).await;
+                timeout(log.context().scaled(PING_TIMEOUT), call(&log, node_id, ReplicaRequest::Ping, &Bytes::new()))
+                    .await;
             // A node that responds with an error (full disk, no lease) is still reachable.
             (!matches!(response, Ok(Ok(_)))).then_some(node_id)
         });

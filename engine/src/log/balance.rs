@@ -1,7 +1,6 @@
 //! The state that the [balancer](super::lifecycle::balancer) shares with the rest of the node.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicU64;
 
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, mpsc, oneshot};
@@ -15,25 +14,39 @@ type Request = (Vec<Handover>, oneshot::Sender<()>);
 pub struct Balance {
     sender: mpsc::Sender<Request>,
     receiver: AsyncMutex<mpsc::Receiver<Request>>,
+    progress: Mutex<Progress>,
+}
+
+/// What balancing has done on this node.
+#[derive(Debug, Clone, Default)]
+pub struct Progress {
     /// Number of open segments that this node has rolled over on request.
-    pub handovers: AtomicU64,
+    pub handovers: u64,
     /// Number of plans that had nothing to do. `walrus-cli cluster rebalance` waits for the next one.
-    pub balanced_checks: AtomicU64,
+    pub balanced_checks: u64,
     /// Size of the sealed segments that have moved to this node.
-    pub moved_bytes: AtomicU64,
+    pub moved_bytes: u64,
     /// The disks of all nodes, as of this node's last plan.
-    pub disks: Mutex<BTreeMap<NodeId, DiskUsage>>,
+    pub disks: BTreeMap<NodeId, DiskUsage>,
 }
 
 impl Default for Balance {
     fn default() -> Self {
         let (sender, receiver) = mpsc::channel(1);
-        let (handovers, balanced_checks, moved_bytes, disks) = Default::default();
-        Balance { sender, receiver: AsyncMutex::new(receiver), handovers, balanced_checks, moved_bytes, disks }
+        Balance { sender, receiver: AsyncMutex::new(receiver), progress: Mutex::default() }
     }
 }
 
 impl Balance {
+    pub fn progress(&self) -> Progress {
+        self.progress.lock().clone()
+    }
+
+    /// Records progress.
+    pub fn update(&self, change: impl FnOnce(&mut Progress)) {
+        change(&mut self.progress.lock());
+    }
+
     /// Has this node carry out handovers, and waits for that. Returns false if it is busy with others or declines.
     pub async fn request(&self, handovers: Vec<Handover>) -> bool {
         let (confirm, confirmed) = oneshot::channel();

@@ -49,7 +49,7 @@ async fn is_unreadable(log: &Arc<Log>, partition: &Partition, offset: Offset) ->
         partition.chain().locate(offset).map(|(entry, offset)| (entry.uid(partition.id), offset - entry.base_offset))
     };
     let Some((uid, from)) = locate() else { return false };
-    let Some(info) = log.metadata.view(|state| state.segment(uid).cloned()) else { return false };
+    let Some(info) = log.context.metadata.view(|state| state.segment(uid).cloned()) else { return false };
     let spec = segment_spec(partition.id, &partition.config(), &info).into();
     let mut has_failed = false;
     for replica in &info.replicas {
@@ -60,5 +60,5 @@ async fn is_unreadable(log: &Arc<Log>, partition: &Partition, offset: Offset) ->
         }
     }
     // The replicas also fail if they have deleted the file, because compaction has replaced it or it has moved.
-    has_failed && log.catch_up().await.is_ok() && log.metadata.view(|state| state.segment(uid) == Some(&info))
+    has_failed && log.catch_up().await.is_ok() && log.context.metadata.view(|state| state.segment(uid) == Some(&info))
 }

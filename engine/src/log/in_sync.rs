@@ -1,7 +1,7 @@
 //! Determines the in-sync replicas (ISR) and the high watermark of every partition from the reports of all nodes.
 //!
 //! The metadata lists where replicas belong, not what they hold. Each node therefore reports the partitions in which it
-//! lacks data ([`crate::log::backlog`]), and each leader reports the followers that lag in its open
+//! lacks data ([`crate::log::catch_up`]), and each leader reports the followers that lag in its open
 //! segment. The ISR is informational: commits and recovery use quorums and never read it.
 //!
 //! **Invariant:** the ISR of a partition is never larger than the number of healthy replicas of any of its segments,
@@ -52,11 +52,11 @@ pub async fn reports(log: &Arc<Log>, nodes: BTreeSet<NodeId>, timeout: Duration)
 impl ReplicaStates {
     /// Requests the reports of all nodes that are not in `skipped`.
     pub async fn collect(log: &Arc<Log>, skipped: &BTreeSet<NodeId>) -> Self {
-        let mut nodes: BTreeSet<NodeId> = log.metadata.view(|state| state.nodes.keys().copied().collect());
+        let mut nodes: BTreeSet<NodeId> = log.context.metadata.view(|state| state.nodes.keys().copied().collect());
         nodes.retain(|node_id| !skipped.contains(node_id));
-        nodes.insert(log.config.node_id);
-        let reports = reports(log, nodes, log.scaled(REPORT_TIMEOUT)).await;
-        log.metadata.view(|state| Self::new(state, reports))
+        nodes.insert(log.context.config.node_id);
+        let reports = reports(log, nodes, log.context.scaled(REPORT_TIMEOUT)).await;
+        log.context.metadata.view(|state| Self::new(state, reports))
     }
 
     fn new(state: &State, mut nodes: BTreeMap<NodeId, NodeReport>) -> Self {
@@ -146,7 +146,7 @@ impl ReplicaStates {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::backlog::tests::{INCARNATION_ID, cluster};
+    use crate::log::catch_up::tests::{INCARNATION_ID, cluster};
 
     /// Returns the ISR of `t` after `change` has edited the reports of a healthy cluster.
     fn in_sync(state: &State, change: impl FnOnce(&mut BTreeMap<NodeId, NodeReport>)) -> Vec<u64> {

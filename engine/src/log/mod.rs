@@ -9,10 +9,9 @@
 //! ```
 
 pub mod append;
-pub mod backlog;
 pub mod balance;
+pub mod catch_up;
 pub mod compaction;
-pub mod connections;
 pub mod corruption;
 #[cfg(test)]
 mod golden;
@@ -24,100 +23,82 @@ pub mod read_committed;
 pub mod replication;
 pub mod rpc;
 mod stable;
-pub mod state_log;
 pub mod time_search;
 mod transaction_hooks;
 pub mod transactions;
 
-use std::collections::HashMap;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use walrus_common::histogram::Histogram;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
-use walrus_common::types::NodeId;
-use walrus_metadata::Metadata;
-use walrus_metadata::lease::Lease;
+use walrus_common::types::SegmentUid;
 use walrus_metadata::state::{Phase, Replica, State};
-use walrus_peer::Peers;
 use walrus_peer::rpc::RpcPool;
+use walrus_security::Stream;
 use walrus_store::Store;
 
-use self::backlog::Backlog;
 use self::balance::Balance;
+use self::catch_up::CatchUp;
 use self::partition::Partition;
-use self::partition::name_hash::NameHasher;
-use self::partition::producer_budget::ProducerBudget;
+use self::partition::name_hash::{NameHash, NameHasher};
+use self::partition::producer_budget::{self, ProducerBudget};
 use self::partition::reader::ReadBudget;
 use self::partition::registry::PartitionRegistry;
+use self::replication::follower;
 use self::replication::leader::LedSegments;
 use self::replication::liveness::Liveness;
 use self::replication::local_replicas::LocalReplicas;
 use self::replication::messages::Purpose;
-use self::replication::queue::ReplicaQueue;
-use self::replication::recoveries::Recoveries;
 use self::transaction_hooks::Transactions;
-use crate::config::Config;
+use crate::context::Context;
 use crate::error::BrokerError;
-use crate::shutdown::Shutdown;
+use crate::memory::decompression::Decoders;
 
 /// Maximum number of concurrent reads of sealed segments from other nodes.
 const FETCHES_MAX: usize = 64;
 
-/// The state that all modules of the log share.
+/// This node's part of the replicated log. Only the modules of the log see its fields.
 pub struct Log {
-    pub config: Config,
+    context: Arc<Context>,
     /// Local segment storage.
-    pub store: Store,
-    /// The Raft-replicated metadata: partitions, their segments and cursors.
-    pub metadata: Metadata,
-    /// This node may acknowledge writes only while the lease is valid.
-    pub lease: Lease,
-    /// Connections to other nodes.
-    pub peers: Peers,
-    pub partitions: Arc<PartitionRegistry>,
+    store: Store,
+    partitions: Arc<PartitionRegistry>,
     /// Bounds the memory of the partitions' producer tables.
-    pub producer_budget: ProducerBudget,
+    producer_budget: ProducerBudget,
     /// Hashes the names of users and transactional ids for the partitions' tables.
-    pub names: NameHasher,
+    names: NameHasher,
     /// The local replicas of unsealed segments.
-    pub replicas: Arc<LocalReplicas>,
+    replicas: Arc<LocalReplicas>,
     /// The replicated segments that this node leads.
-    pub led: Arc<LedSegments>,
-    /// The segments that this node is recovering.
-    pub recoveries: Recoveries,
-    /// Outgoing replication queues by node id.
-    pub queues: Mutex<HashMap<NodeId, Arc<ReplicaQueue>>>,
+    led: Arc<LedSegments>,
     /// The connections for [`rpc::call`].
-    pub rpc_pool: RpcPool,
+    rpc_pool: RpcPool,
     /// Tracks the nodes that do not respond to requests.
-    pub liveness: Liveness,
+    liveness: Liveness,
     /// Limits concurrent remote reads. Thousands of consumers may read at once, and their memory is charged only after
     /// the records arrive.
-    pub fetches: Semaphore,
+    fetches: Semaphore,
     /// Memory for local reads and for decompression.
     pub read_budget: ReadBudget,
     /// The metadata index up to which the reconciler has updated the partitions.
-    pub applied_here: watch::Sender<u64>,
+    applied_here: watch::Sender<u64>,
     /// Set once the startup cleanup has deleted obsolete segment files.
-    pub cleaned: AtomicBool,
+    cleaned: AtomicBool,
     /// Segments that this node has yet to catch up with.
-    pub backlog: Backlog,
-    pub balance: Balance,
-    /// Durations of the rollovers that this node began.
-    pub rollovers: Histogram,
-    pub transactions: Transactions,
-    pub connections: connections::ConnectionCounter,
-    pub shutdown: Shutdown,
+    catching_up: CatchUp,
+    balance: Balance,
+    rollovers: Histogram,
+    transactions: Transactions,
 }
 
 impl Log {
     /// Creates the log. No task runs yet.
-    pub fn new(config: Config, store: Store, metadata: Metadata) -> Self {
+    pub fn new(context: Arc<Context>, store: Store) -> Self {
+        let Context { config, metadata, peers, .. } = &*context;
         let applied_here = watch::Sender::new(0);
         metadata.track_reconciler(applied_here.subscribe());
         let partitions = Arc::<PartitionRegistry>::default();
@@ -125,44 +106,100 @@ impl Log {
         Log {
             producer_budget: ProducerBudget::new(config.producer_state_bytes),
             names: NameHasher::default(),
-            config,
             replicas: Arc::new(LocalReplicas::new(store.clone(), Arc::clone(&partitions), me)),
             store,
-            lease: metadata.lease(),
-            peers: metadata.peers(),
-            rpc_pool: RpcPool::new(metadata.peers(), Purpose::Call as u8, rpc::IDLE_MAX),
-            transactions: Transactions::new(metadata.peers()),
-            metadata,
+            rpc_pool: RpcPool::new(peers.clone(), Purpose::Call as u8, rpc::IDLE_MAX),
+            transactions: Transactions::new(peers.clone()),
             partitions,
             led: Arc::default(),
-            recoveries: Recoveries::default(),
-            queues: Mutex::default(),
             liveness: Liveness::default(),
             fetches: Semaphore::new(FETCHES_MAX),
             read_budget: ReadBudget::default(),
             applied_here,
             cleaned: AtomicBool::new(false),
-            backlog: Backlog::default(),
+            catching_up: CatchUp::default(),
             balance: Balance::default(),
             rollovers: Histogram::default(),
-            connections: connections::ConnectionCounter::default(),
-            shutdown: Shutdown::default(),
+            context,
         }
     }
 
-    /// Returns the data directory's disk id in hexadecimal.
-    pub fn disk_id(&self) -> String {
-        self.replicas.me.disk_id.clone()
+    /// Returns the context of the node that this log belongs to.
+    pub fn context(&self) -> &Arc<Context> {
+        &self.context
     }
 
-    /// Returns a timeout for other nodes, extended by the current [backoff](walrus_peer::backoff).
-    pub fn scaled(&self, timeout: Duration) -> Duration {
-        self.peers.backoff().scale(timeout)
+    /// Returns the local segment storage, for its health and its disk usage.
+    pub fn store(&self) -> &Store {
+        &self.store
+    }
+
+    /// Returns the partitions that this node knows.
+    pub fn partitions(&self) -> &Arc<PartitionRegistry> {
+        &self.partitions
+    }
+
+    /// Returns the budget for decompression, which reads share with the validation of writes.
+    pub fn decoders(&self) -> &Decoders {
+        &self.read_budget.decoders
+    }
+
+    /// Hashes the name of a user or a transactional id, as the partitions' tables store it.
+    pub fn hash_name(&self, name: &str) -> NameHash {
+        self.names.hash(name)
+    }
+
+    /// Subscribes to the metadata index that the partitions reflect.
+    pub fn reconciled(&self) -> watch::Receiver<u64> {
+        self.applied_here.subscribe()
+    }
+
+    /// Returns the sealed segments whose local replicas cannot be read.
+    pub fn unreadable_replicas(&self) -> Vec<SegmentUid> {
+        self.replicas.unreadable()
+    }
+
+    /// Returns the memory of all partitions' producer tables.
+    pub fn producer_state_bytes(&self) -> usize {
+        producer_budget::used_bytes(&self.partitions)
+    }
+
+    /// Returns how many producers were forgotten to stay within `--producer-state-bytes`.
+    pub fn producers_evicted(&self) -> u64 {
+        self.producer_budget.evicted()
+    }
+
+    /// Returns the durations of the rollovers that this node began.
+    pub fn rollover_durations(&self) -> &Histogram {
+        &self.rollovers
+    }
+
+    pub fn balance_progress(&self) -> balance::Progress {
+        self.balance.progress()
+    }
+
+    /// Returns this node and its data directory, as replica sets name them.
+    pub fn local_replica(&self) -> &Replica {
+        &self.replicas.me
+    }
+
+    /// Returns true if this node has yet to catch up with a segment of the partition.
+    #[cfg(feature = "sim")]
+    pub fn lags(&self, state: &State, id: walrus_common::types::PartitionId) -> bool {
+        self.catching_up.lagging_partitions(state, &self.replicas.me).contains(&id)
+    }
+
+    /// Stores what a leader replicates over `stream`, until it closes. `number` orders the connections of one leader.
+    pub async fn follow(&self, stream: Stream, number: u64) -> io::Result<()> {
+        // This incarnation has dropped the fence entries of segments that it no longer stores. Current metadata shows
+        // those segments as ended, but the metadata loaded at start-up may not, so wait until it has caught up once.
+        self.context.metadata.was_ready().await;
+        follower::serve(&self.replicas, &self.context.metadata, stream, number).await
     }
 
     /// Waits until the partitions reflect all metadata that this node has applied so far.
     pub async fn wait_reconciled(&self) {
-        let index = *self.metadata.applied().borrow();
+        let index = *self.context.metadata.applied().borrow();
         self.wait_applied(index).await;
     }
 
@@ -174,7 +211,7 @@ impl Log {
 
     /// Waits until the partitions reflect all metadata that the cluster committed before this call.
     pub async fn catch_up(&self) -> Result<(), BrokerError> {
-        self.metadata.catch_up().await?;
+        self.context.metadata.catch_up().await?;
         self.wait_reconciled().await;
         Ok(())
     }
@@ -184,7 +221,7 @@ impl Log {
     /// Call this *after* reading the high watermark. A lease is renewed only after the metadata that came with it is
     /// applied, so even after a pause, a valid lease means that the metadata shows who owns the segment.
     pub fn knows_tail(&self, partition: &Partition) -> bool {
-        let (at, incarnation_id) = (partition.last_at(), self.metadata.incarnation_id());
+        let (at, incarnation_id) = (partition.last_at(), self.context.metadata.incarnation_id());
         let is_ours = |state: &State| {
             state.partition_by_id(at.uid.partition_id).is_some_and(|info| {
                 let last = info.last();
@@ -193,13 +230,14 @@ impl Log {
                     && (last.number, last.epoch, last.leader_incarnation) == (at.uid.number, at.epoch, incarnation_id)
             })
         };
-        self.lease.is_valid() && (injected_bugs::is_on(Bug::HighWatermarkByLeaseOnly) || self.metadata.view(is_ours))
+        self.context.lease.is_valid()
+            && (injected_bugs::is_on(Bug::HighWatermarkByLeaseOnly) || self.context.metadata.view(is_ours))
     }
 
     /// Returns true if the partition has no leader because its last segment is being recovered. Unlike a rollover, that
     /// can take arbitrarily long.
     pub fn is_recovering(&self, partition: &Partition) -> bool {
-        self.metadata.view(|state| {
+        self.context.metadata.view(|state| {
             state.partition_by_id(partition.id).is_some_and(|info| matches!(info.last().phase, Phase::Sealing { .. }))
         })
     }

@@ -47,10 +47,10 @@ pub async fn offset_after_corruption(
         let (entry, offset) = chain.locate(offset)?;
         (entry.uid(partition.id), entry.segment.clone()?, entry.base_offset, offset)
     };
-    let info = log.metadata.view(|state| state.segment(uid).cloned())?;
+    let info = log.context.metadata.view(|state| state.segment(uid).cloned())?;
     let Phase::Sealed { count, .. } = info.phase else { return None };
     let index = offset - base_offset;
-    for replica in info.replicas.iter().filter(|replica| replica.node_id != log.config.node_id) {
+    for replica in info.replicas.iter().filter(|replica| replica.node_id != log.context.config.node_id) {
         let spec = segment_spec(partition.id, &partition.config(), &info).into();
         let ask = ReplicaRequest::Held { spec, disk_id: replica.disk_id.clone(), count };
         // An unreachable replica may have the record.
@@ -89,7 +89,7 @@ pub async fn read_elsewhere(
     let mut tried = first.clone();
     let mut read = read_sealed(log, partition, tried.1, &tried.2, limits).await?;
     // The replica may just have moved to another node, or compaction may have replaced a file.
-    while read.is_none() && log.lease.is_valid() && log.catch_up().await.is_ok() {
+    while read.is_none() && log.context.lease.is_valid() && log.catch_up().await.is_ok() {
         if std::mem::replace(&mut tried, locate()) == tried {
             break;
         }
@@ -115,7 +115,7 @@ pub async fn read_elsewhere(
 /// Returns the nodes in a segment's replica set.
 fn replicas_of(log: &Log, uid: SegmentUid) -> Vec<NodeId> {
     let nodes = |state: &State| Some(state.segment(uid)?.replicas.iter().map(|replica| replica.node_id).collect());
-    log.metadata.view(nodes).unwrap_or_default()
+    log.context.metadata.view(nodes).unwrap_or_default()
 }
 
 /// Reads a sealed segment from any of `replicas` whose chain has had as many `swaps`. Returns `None` if none returns
@@ -129,11 +129,11 @@ async fn read_sealed(
 ) -> Result<Option<Read>, ReadError> {
     // The semaphore is never closed.
     let _turn = log.fetches.acquire().await;
-    let index = *log.metadata.applied().borrow();
+    let index = *log.context.metadata.applied().borrow();
     let fetch = ReplicaRequest::Records { partition_id: partition.id, limits, index, swaps };
     let mut to_ask = replicas.to_vec();
     // This node comes last. It can help only if the replica has just moved here.
-    to_ask.sort_by_key(|node_id| (*node_id == log.config.node_id, log.liveness.failed_recently(*node_id)));
+    to_ask.sort_by_key(|node_id| (*node_id == log.context.config.node_id, log.liveness.failed_recently(*node_id)));
     // The second pass retries the slow nodes without the short timeout.
     for timeout in [FIRST_READ_TIMEOUT, Duration::MAX] {
         for node_id in std::mem::take(&mut to_ask) {
@@ -185,11 +185,11 @@ pub async fn summary_anywhere(
         if needs == Needs::Producers && summary.producer_batches().is_none() { Summary::default() } else { summary }
     };
     let mut best = usable(partition.summary(uid).await);
-    let index = *log.metadata.applied().borrow();
+    let index = *log.context.metadata.applied().borrow();
     let mut has_source = partition.segment(uid).is_some();
     // A slow node is worth waiting for only if the records would have to come from such a node too.
     for may_wait in [false, true] {
-        for node_id in replicas_of(log, uid).into_iter().filter(|node_id| *node_id != log.config.node_id) {
+        for node_id in replicas_of(log, uid).into_iter().filter(|node_id| *node_id != log.context.config.node_id) {
             if best.end() == count || if may_wait { has_source } else { log.liveness.failed_recently(node_id) } {
                 continue;
             }

@@ -104,7 +104,7 @@ impl<'a> Search<'a> {
     ) -> Self {
         let (candidates, permit) = (BinaryHeap::new(), DecoderPermit::default());
         let mut search = Search { log, partition, times, candidates, best: None, permit };
-        log.metadata.view(|state| {
+        log.context.metadata.view(|state| {
             let Some(info) = state.partition_by_id(partition.id) else { return };
             for (segment, max_ms) in info.segments.iter().zip(seal_times::max_times(info, now_ms())) {
                 let end = match segment.phase {

@@ -11,6 +11,7 @@ use walrus_metadata::state::SegmentAt;
 use walrus_peer::Peers;
 use walrus_peer::rpc::RpcPool;
 
+use super::Log;
 use super::partition::Partition;
 use super::partition::index_cache::IndexCache;
 use super::partition::transactions::{ENTRY_BYTES, TransactionNumber};
@@ -104,20 +105,22 @@ impl Transactions {
         Transactions { verifier: OnceLock::new(), offset_markers: OnceLock::new(), indexes, spare_entries, pool }
     }
 
-    /// Sets the verifier. Call this once, before the node accepts connections.
-    pub fn set_verifier(&self, verifier: Weak<dyn Verifier>) {
-        assert!(self.verifier.set(verifier).is_ok(), "the verifier is set once");
+    pub(super) fn offset_markers(&self) -> Option<Arc<dyn OffsetMarkers>> {
+        self.offset_markers.get()?.upgrade()
     }
+}
 
-    /// Sets the receiver of the markers for consumer offsets. Call this once, before the node accepts connections.
-    pub fn set_offset_markers(&self, offset_markers: Weak<dyn OffsetMarkers>) {
-        assert!(self.offset_markers.set(offset_markers).is_ok(), "the receiver of offset markers is set once");
+impl Log {
+    /// Connects the log to the coordinators. Call this once, before the node accepts connections.
+    pub fn set_coordinators(&self, verifier: Weak<dyn Verifier>, offset_markers: Weak<dyn OffsetMarkers>) {
+        assert!(self.transactions.verifier.set(verifier).is_ok(), "the coordinators are set once");
+        assert!(self.transactions.offset_markers.set(offset_markers).is_ok(), "the coordinators are set once");
     }
 
     /// Asks the coordinator. Returns one result for each partition of the request.
-    pub async fn verify(&self, request: Verification) -> Vec<Result<TransactionNumber, VerifyError>> {
+    pub async fn verify_transaction(&self, request: Verification) -> Vec<Result<TransactionNumber, VerifyError>> {
         let count = request.partitions.len();
-        let mut results = match self.verifier.get().and_then(Weak::upgrade) {
+        let mut results = match self.transactions.verifier.get().and_then(Weak::upgrade) {
             Some(verifier) => verifier.verify(request).await,
             None => Vec::new(),
         };
@@ -129,11 +132,7 @@ impl Transactions {
 
     /// See [`OffsetMarkers::pending`].
     pub async fn pending_offsets(&self, partition: Arc<Partition>) -> Option<Vec<TransactionKey>> {
-        let offsets = self.offset_markers().filter(|offsets| offsets.owns(&partition))?;
+        let offsets = self.transactions.offset_markers().filter(|offsets| offsets.owns(&partition))?;
         offsets.pending(partition).await
-    }
-
-    pub(super) fn offset_markers(&self) -> Option<Arc<dyn OffsetMarkers>> {
-        self.offset_markers.get()?.upgrade()
     }
 }

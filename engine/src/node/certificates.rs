@@ -19,7 +19,7 @@ const WARNING_INTERVAL: Duration = Duration::from_hours(1);
 pub(super) async fn run(broker: Arc<Broker>) {
     let Some(security) = &broker.security else { return };
     tokio::select! {
-        () = broker.log.shutdown.stopped() => {}
+        () = broker.context.shutdown.stopped() => {}
         () = watch(&security.tls) => {}
     }
 }

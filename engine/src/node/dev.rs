@@ -98,9 +98,9 @@ fn remove(dir: &Path) -> io::Result<()> {
 pub(super) fn announce(node: &Node) {
     let log = &node.broker.log;
     let line = json!({
-        "bootstrap": log.metadata.view(|state| Some(state.nodes.get(&log.config.node_id)?.client_address.clone())),
+        "bootstrap": log.context().metadata.view(|state| Some(state.nodes.get(&log.context().config.node_id)?.client_address.clone())),
         "console": node.admin_address.map(|address| format!("http://{address}/")),
-        "data_dir": log.config.data_dir.to_string_lossy(),
+        "data_dir": log.context().config.data_dir.to_string_lossy(),
         "pid": std::process::id(),
     });
     if let Err(error) = writeln!(io::stdout(), "{line}") {

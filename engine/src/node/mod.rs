@@ -42,12 +42,13 @@ use self::supervisor::Supervisor;
 use crate::broker::settings::defaults;
 use crate::broker::{Broker, Security, status};
 use crate::config::{Config, ConfigError};
-use crate::groups::cursors::checkpoint::{Committer, commit_moved};
-use crate::groups::cursors::expiry;
+use crate::context::Context;
+use crate::cursors::checkpoint::{Committer, commit_moved};
+use crate::cursors::expiry;
 use crate::log::Log;
+use crate::log::lifecycle::claim;
 use crate::log::lifecycle::{
-    balancer, disk_full, producer_replay, readiness, reconciler, removal, repair, retention, rewrite, rollover,
-    watchdog,
+    balancer, disk_full, producer_replay, readiness, reconciler, removal, repair, retention, rollover, watchdog,
 };
 use crate::server::{Listener, LoginThread, peers};
 use crate::{admin, broker, server};
@@ -145,20 +146,19 @@ impl Node {
             never = starting => match never {},
         };
         let broker = Arc::new(broker);
-        let offset_markers = Arc::downgrade(&broker.consumers);
-        broker.log.transactions.set_offset_markers(offset_markers);
+        let offset_markers = Arc::downgrade(&broker.groups);
         let verifier = Arc::downgrade(&broker.transactions);
-        broker.log.transactions.set_verifier(verifier);
+        broker.log.set_coordinators(verifier, offset_markers);
         log_limits(&broker);
-        listeners::log(&broker.log.config, &listeners, &broker.log.metadata.peer_address());
-        broker.log.metadata.track_request_threads(Handle::current());
+        listeners::log(&broker.context.config, &listeners, &broker.context.metadata.peer_address());
+        broker.context.metadata.track_request_threads(Handle::current());
         let supervisor = Supervisor::default();
         let mut internal = vec![
             supervisor.spawn(reconciler::run(Arc::clone(&broker.log))),
             supervisor.spawn(watchdog::run(Arc::clone(&broker.log))),
             supervisor.spawn(disk_full::run(Arc::clone(&broker.log))),
             supervisor.spawn(repair::run(Arc::clone(&broker.log))),
-            supervisor.spawn(rewrite::run(Arc::clone(&broker.log))),
+            supervisor.spawn(claim::run(Arc::clone(&broker.log))),
             supervisor.spawn(balancer::run(Arc::clone(&broker.log))),
             supervisor.spawn(readiness::run(Arc::clone(&broker.log))),
             supervisor.spawn(certificates::run(Arc::clone(&broker))),
@@ -174,9 +174,9 @@ impl Node {
         // A single node becomes ready quickly, so wait for that. A cluster member may depend on other nodes: after a
         // timeout it logs the reason and serves what it can.
         let initialized = tokio::spawn(initialize_or_abort(Arc::clone(&broker), addresses[0]));
-        let alone = broker.log.metadata.view(|state| match state.nodes.len() {
+        let alone = broker.context.metadata.view(|state| match state.nodes.len() {
             // A node that has just joined has no metadata yet, not even about itself.
-            0 => !broker.log.config.has_peers(),
+            0 => !broker.context.config.has_peers(),
             nodes => nodes == 1,
         });
         let timeout = if alone { Duration::MAX } else { READY_TIMEOUT };
@@ -188,16 +188,16 @@ impl Node {
         }
         let tasks = vec![
             supervisor.spawn(server::run(listeners, Arc::clone(&broker), login_runtime)),
-            supervisor.spawn(Committer::run(Arc::clone(&broker.groups))),
+            supervisor.spawn(Committer::run(Arc::clone(&broker.cursors))),
             supervisor.spawn(retention::run(Arc::clone(&broker.log))),
             supervisor.spawn(Arc::clone(&broker.cleaner).run()),
             supervisor.spawn(expiry::run(Arc::clone(&broker.log))),
-            supervisor.spawn(Arc::clone(&broker.consumers).run()),
+            supervisor.spawn(Arc::clone(&broker.groups).run()),
             supervisor.spawn(Arc::clone(&broker.transactions).run()),
             supervisor.spawn(producer_replay::run(Arc::clone(&broker.log))),
             supervisor.spawn(defaults::run(Arc::clone(&broker), topic_defaults)),
         ];
-        let peer_address = broker.log.metadata.peer_address();
+        let peer_address = broker.context.metadata.peer_address();
         Ok(Node {
             broker,
             addresses,
@@ -246,25 +246,31 @@ impl Node {
     pub async fn failed(&self) -> MetadataError {
         tokio::select! {
             biased;
-            error = self.broker.log.metadata.unsupported_level() => error,
-            error = self.broker.log.metadata.claimed() => error,
-            error = self.broker.log.metadata.raft_stopped() => error,
+            error = self.broker.context.metadata.unsupported_level() => error,
+            error = self.broker.context.metadata.claimed() => error,
+            error = self.broker.context.metadata.raft_stopped() => error,
         }
     }
 
     /// Hands over the partitions that this node leads. It keeps serving meanwhile, and forwards requests to the new
     /// leaders. Returns true if other nodes have taken over all of them.
     async fn leave(&self) -> bool {
-        if self.broker.log.metadata.view(|state| state.nodes.len() <= 1) {
+        if self.broker.context.metadata.view(|state| state.nodes.len() <= 1) {
             return false;
         }
-        self.broker.log.shutdown.stop_leading();
+        self.broker.context.shutdown.stop_leading();
         let left = async {
-            self.broker.log.metadata.announce_stop().await;
+            self.broker.context.metadata.announce_stop().await;
             loop {
                 self.broker.log.wait_reconciled().await;
-                let led: Vec<_> =
-                    self.broker.log.partitions.all().into_iter().filter(|partition| partition.is_led_here()).collect();
+                let led: Vec<_> = self
+                    .broker
+                    .log
+                    .partitions()
+                    .all()
+                    .into_iter()
+                    .filter(|partition| partition.is_led_here())
+                    .collect();
                 if led.is_empty() {
                     return;
                 }
@@ -273,7 +279,7 @@ impl Node {
         };
         // Without a lease this node cannot reach a majority, so the handover cannot succeed.
         let lease_expired = async {
-            while self.broker.log.lease.is_valid() {
+            while self.broker.context.lease.is_valid() {
                 tokio::time::sleep(broker::RETRY_INTERVAL).await;
             }
         };
@@ -293,24 +299,24 @@ impl Node {
     /// Stops gracefully: hands over leadership, commits cursors and fsyncs all acknowledged records.
     pub async fn stop(self) {
         let has_left = self.leave().await;
-        if self.broker.log.metadata.transfer_leadership().await && has_left {
+        if self.broker.context.metadata.transfer_leadership().await && has_left {
             // The new Raft leader may have assigned segments to this node before it learned of the shutdown.
             self.leave().await;
         }
-        self.broker.log.shutdown.stop();
+        self.broker.context.shutdown.stop();
         for task in self.tasks {
             // A panic has already been reported, and the remaining tasks must still be stopped.
             let _ = task.await;
         }
-        commit_moved(&self.broker.groups).await;
-        self.broker.log.shutdown.stop_all();
+        commit_moved(&self.broker.cursors).await;
+        self.broker.context.shutdown.stop_all();
         for task in self.internal {
             let _ = task.await;
         }
         let broker = self.broker;
         let closed = exec::spawn_blocking(move || {
-            broker.log.metadata.shutdown();
-            broker.log.store.shutdown();
+            broker.context.metadata.shutdown();
+            broker.log.store().shutdown();
         });
         let _ = closed.await;
     }
@@ -319,7 +325,7 @@ impl Node {
 /// Logs the connection limit, as a warning if the file descriptor limit keeps it below `--max-connections`.
 fn log_limits(broker: &Broker) {
     let (descriptors, connections_max) = (fd_limit::limit(), broker.connections_max);
-    if connections_max < broker.log.config.max_connections {
+    if connections_max < broker.context.config.max_connections {
         tracing::warn!(
             descriptors,
             connections_max,
@@ -391,22 +397,23 @@ async fn open(
     let (metadata, data_connections) = Metadata::open(setup).await?;
     let (begun, member) = (store.clone(), metadata.member());
     exec::spawn_blocking(move || begun.begun(Some(member))).await.map_err(|_| NodeError::Aborted)?;
-    Ok((Broker::new(Log::new(config, store, metadata), security), data_connections))
+    Ok((Broker::new(Log::new(Arc::new(Context::new(config, metadata)), store), security), data_connections))
 }
 
 /// Runs [`initialize`] and logs the result, unless the node is stopped first.
 async fn initialize_or_abort(broker: Arc<Broker>, local: SocketAddr) -> Result<(), NodeError> {
     let initialized = tokio::select! {
         initialized = initialize(&broker) => initialized,
-        error = broker.log.metadata.unsupported_level() => return Err(error.into()),
-        () = broker.log.shutdown.stopped() => return Err(NodeError::Aborted),
+        error = broker.context.metadata.unsupported_level() => return Err(error.into()),
+        () = broker.context.shutdown.stopped() => return Err(NodeError::Aborted),
     };
     match &initialized {
         Ok(()) => {
-            let (backend, partitions) = (broker.log.store.backend(), broker.log.partitions.all().len());
-            let feature_level = broker.log.metadata.level();
+            let (backend, partitions) = (broker.log.store().backend(), broker.log.partitions().count());
+            let feature_level = broker.context.metadata.level();
             tracing::info!(address = %local, backend, partitions, %feature_level, "ready");
-            let (seeds, nodes) = (broker.log.config.seeds.len(), broker.log.metadata.view(|state| state.nodes.len()));
+            let (seeds, nodes) =
+                (broker.context.config.seeds.len(), broker.context.metadata.view(|state| state.nodes.len()));
             if (1..=nodes / 2).contains(&seeds) {
                 tracing::warn!(
                     seeds,
@@ -424,13 +431,13 @@ async fn initialize_or_abort(broker: Arc<Broker>, local: SocketAddr) -> Result<(
 /// Waits until the cluster has registered this incarnation and the partitions reflect the metadata, then removes the
 /// leftovers of earlier incarnations. A single node also waits until its unsealed segments are recovered.
 async fn initialize(broker: &Arc<Broker>) -> Result<(), NodeError> {
-    let caught_up = broker.log.metadata.ready().await;
+    let caught_up = broker.context.metadata.ready().await;
     broker.log.wait_reconciled().await;
     // A single node must not delete records under the retention of its last run. `defaults::run` reports a failure.
-    let _ = defaults::announce(broker, &defaults::from_flags(&broker.log.config)?).await;
-    let alone = broker.log.metadata.view(|state| state.nodes.len() <= 1);
+    let _ = defaults::announce(broker, &defaults::from_flags(&broker.context.config)?).await;
+    let alone = broker.context.metadata.view(|state| state.nodes.len() <= 1);
     if alone {
-        for partition in broker.log.partitions.all() {
+        for partition in broker.log.partitions().all() {
             partition.wait_writable().await;
         }
     }
@@ -447,6 +454,5 @@ async fn initialize(broker: &Arc<Broker>) -> Result<(), NodeError> {
         }
         tokio::time::sleep(CLEANUP_RETRY_INTERVAL).await;
     }
-    broker.log.cleaned.store(true, Ordering::Release);
     Ok(())
 }

@@ -24,14 +24,14 @@ impl Probe {
 
     /// Returns true if the node believes that it is the Raft leader.
     pub fn leads_raft(&self) -> bool {
-        self.0.upgrade().is_some_and(|broker| broker.log.metadata.leader() == Some(broker.log.config.node_id))
+        self.0.upgrade().is_some_and(|broker| broker.context.metadata.leader() == Some(broker.context.config.node_id))
     }
 
     /// Returns the open segments that the node believes it leads under a valid lease, as (partition id, segment
     /// number).
     pub fn writable(&self) -> Vec<(PartitionId, u64)> {
         let Some(broker) = self.0.upgrade() else { return Vec::new() };
-        let partitions = broker.log.partitions.all();
+        let partitions = broker.log.partitions().all();
         let open = partitions.iter().filter(|partition| broker.log.knows_tail(partition)).filter_map(|partition| {
             let chain = partition.chain();
             matches!(chain.writing, AppendState::Open).then(|| (partition.id, chain.last().number))
@@ -41,51 +41,53 @@ impl Probe {
 
     /// Returns how often compaction has replaced segments, in all partitions.
     pub fn swaps(&self) -> u64 {
-        self.0.upgrade().map_or(0, |broker| broker.log.partitions.all().iter().map(|partition| partition.swaps()).sum())
+        self.0
+            .upgrade()
+            .map_or(0, |broker| broker.log.partitions().all().iter().map(|partition| partition.swaps()).sum())
     }
 
     /// Returns whether the node's replica of a sealed segment is complete, or `None` if that is unknown right now.
     pub fn holds(&self, segment: &ReplicaSetChange) -> Option<bool> {
-        let held = self.0.upgrade()?.log.store.held(segment.spec, segment.count).ok()?;
+        let held = self.0.upgrade()?.log.store().held(segment.spec, segment.count).ok()?;
         Some(held >= segment.count)
     }
 
     /// Returns true if the node's metadata lists `node_id` as a member.
     pub fn knows(&self, node_id: NodeId) -> bool {
-        self.0.upgrade().is_some_and(|broker| broker.log.metadata.view(|state| state.nodes.contains_key(&node_id)))
+        self.0.upgrade().is_some_and(|broker| broker.context.metadata.view(|state| state.nodes.contains_key(&node_id)))
     }
 
     /// Returns the latest generation of `node_id` in the node's metadata.
     pub fn generation(&self, node_id: NodeId) -> Option<u64> {
-        self.0.upgrade()?.log.metadata.view(|state| state.generation(node_id))
+        self.0.upgrade()?.log.context().metadata.view(|state| state.generation(node_id))
     }
 
     /// Returns the length of the longest lease that a node may hold, according to this node's metadata.
     pub fn lease_limit(&self) -> Duration {
-        self.0.upgrade().map_or(Duration::ZERO, |broker| broker.log.metadata.view(State::lease_limit))
+        self.0.upgrade().map_or(Duration::ZERO, |broker| broker.context.metadata.view(State::lease_limit))
     }
 
     /// Returns the number of Raft voters, or 0 during a membership change.
     pub fn voters(&self) -> usize {
         let Some(broker) = self.0.upgrade() else { return 0 };
-        let membership = broker.log.metadata.raft_metrics().membership_config;
+        let membership = broker.context.metadata.raft_metrics().membership_config;
         if let [one] = &membership.membership().get_joint_config()[..] { one.len() } else { 0 }
     }
 
     /// Returns the number of members in the node's metadata.
     pub fn members(&self) -> usize {
-        self.0.upgrade().map_or(0, |broker| broker.log.metadata.view(|state| state.nodes.len()))
+        self.0.upgrade().map_or(0, |broker| broker.context.metadata.view(|state| state.nodes.len()))
     }
 
     /// Describes the first reason why, in this node's view, not every partition is fully replicated.
     pub fn pending_repair(&self) -> Option<String> {
         self.first_pending(|log, state, info| {
-            if !state.exists(&log.replicas.me) {
+            if !state.exists(log.local_replica()) {
                 Some("the node has not registered its disk")
             } else if under_replicated_segments(state, info) > 0 {
                 Some("it is under-replicated")
             } else {
-                log.backlog.lagging_partitions(state, &log.replicas.me).contains(&info.id).then_some("the node lags")
+                log.lags(state, info.id).then_some("the node lags")
             }
         })
     }
@@ -96,7 +98,8 @@ impl Probe {
             let is_short = |segment: &SegmentInfo| {
                 let Phase::Sealed { count, .. } = segment.phase else { return false };
                 let spec = segment_spec(info.id, &state.topic_of(info).config, segment);
-                log.replicas.is_named(&segment.replicas) && !log.store.held(spec, count).is_ok_and(|held| held >= count)
+                segment.replicas.contains(log.local_replica())
+                    && !log.store().held(spec, count).is_ok_and(|held| held >= count)
             };
             info.segments.iter().any(is_short).then_some("a listed replica is incomplete")
         })
@@ -111,7 +114,7 @@ impl Probe {
                 Phase::Open | Phase::Sealing { .. } => None,
             };
             let is_dirty = info.segments.iter().filter_map(sealed).any(|(end, _)| end > info.compaction.cleaned_end)
-                || log.partitions.by_id(info.id).is_none_or(|partition| partition.tail() > info.last().base_offset);
+                || log.partitions().by_id(info.id).is_none_or(|partition| partition.tail() > info.last().base_offset);
             let later_bytes: u64 = info.segments.iter().skip(1).filter_map(sealed).map(|(_, bytes)| bytes).sum();
             if info.compaction.claim.is_some() {
                 Some("it is claimed for compaction")
@@ -126,7 +129,7 @@ impl Probe {
 
     fn first_pending(&self, pending: impl Fn(&Log, &State, &PartitionInfo) -> Option<&'static str>) -> Option<String> {
         let Some(broker) = self.0.upgrade() else { return Some("it is not running".to_owned()) };
-        broker.log.metadata.view(|state| {
+        broker.context.metadata.view(|state| {
             let describe = |info: &PartitionInfo| {
                 pending(&broker.log, state, info).map(|reason| format!("partition {}: {reason}", info.name()))
             };

@@ -15,6 +15,7 @@ pub(crate) use walrus_testkit::eventually;
 use super::Node;
 use crate::broker::Broker;
 use crate::config::Config;
+use crate::context::Context;
 use crate::log::Log;
 
 /// Records per segment.
@@ -69,7 +70,7 @@ impl Running {
         }
         eventually("all nodes are voters", || {
             let voters = |running: &Running| {
-                let metrics = running.broker().log.metadata.raft_metrics();
+                let metrics = running.broker().context.metadata.raft_metrics();
                 metrics.membership_config.membership().get_joint_config().first().map_or(0, BTreeSet::len)
             };
             nodes.iter().all(|running| voters(running) == dirs.len()).then_some(())
@@ -79,6 +80,10 @@ impl Running {
 
     pub(crate) fn broker(&self) -> &Arc<Broker> {
         self.node.broker()
+    }
+
+    pub(crate) fn context(&self) -> &Context {
+        &self.broker().context
     }
 
     pub(crate) fn log(&self) -> &Arc<Log> {
@@ -93,7 +98,7 @@ impl Running {
     pub(crate) fn stall_metadata(&self) -> Sender<()> {
         let (release, held) = channel();
         let (stopped, stops) = channel();
-        self.broker().log.metadata.spawn(async move {
+        self.broker().context.metadata.spawn(async move {
             // The caller waits for this message, so the thread is stalled by the time it gets `release`.
             let _ = stopped.send(());
             let _ = held.recv();
@@ -106,6 +111,6 @@ impl Running {
 impl Drop for Running {
     fn drop(&mut self) {
         // Otherwise the metadata thread briefly outlives the node, and a restart may reuse its directory.
-        self.broker().log.metadata.shutdown();
+        self.broker().context.metadata.shutdown();
     }
 }

@@ -30,8 +30,8 @@ use crate::log::Log;
 pub(super) async fn wait_for_lease(log: &Log) -> bool {
     tokio::select! {
         biased;
-        _ = log.metadata.ready() => true,
-        () = log.lease.isolated() => false,
+        _ = log.context().metadata.ready() => true,
+        () = log.context().lease.isolated() => false,
     }
 }
 
@@ -47,7 +47,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("temp dir");
         let node = Running::start(1, dir.path(), &[]);
         let stall = node.stall_metadata();
-        eventually("the lease expires", || (!node.log().lease.is_valid()).then_some(()));
+        eventually("the lease expires", || (!node.context().lease.is_valid()).then_some(()));
         node.runtime.block_on(async {
             let mut gate = std::pin::pin!(super::wait_for_lease(node.log()));
             let during_stall = tokio::time::timeout(Duration::from_secs(4), &mut gate).await;

@@ -66,7 +66,7 @@ pub async fn run(listeners: Vec<Listener>, broker: Arc<Broker>, login_runtime: H
     let mut acceptors: JoinSet<()> =
         ports.map(|(port, listener)| accept(listener.socket, port, accepted.clone())).collect();
     let mut connections = JoinSet::new();
-    let stopping = broker.log.shutdown.stopping();
+    let stopping = broker.context.shutdown.stopping();
     tokio::pin!(stopping);
     loop {
         tokio::select! {
@@ -100,7 +100,7 @@ async fn accept(listener: TcpListener, port: Arc<Port>, accepted: mpsc::Sender<(
 }
 
 async fn serve(socket: TcpStream, slot: LoginSlot, port: Arc<Port>) {
-    let (stopping, number) = (port.broker.log.shutdown.stopping(), port.broker.log.connections.accept());
+    let (stopping, number) = (port.broker.context.shutdown.stopping(), port.broker.context.connections.accept());
     let admitted = tokio::select! {
         biased;
         () = stopping => None,

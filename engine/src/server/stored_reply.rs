@@ -129,7 +129,7 @@ impl Part {
     /// Reads the records again. Returns `None` if the log no longer has the same bytes.
     async fn reload(&mut self, broker: &Arc<Broker>) -> Option<()> {
         let Source { ref partition, mut offset, mut count, max_bytes, form } = *self.source.as_ref()?;
-        let reply_bytes_max = self.bytes.max(2 * broker.log.config.batch_bytes_max());
+        let reply_bytes_max = self.bytes.max(2 * broker.context.config.batch_bytes_max());
         let context =
             RequestContext { origin: Origin::Client, reply_bytes_max, leader_deadline: None, zero_copy: false };
         let mut all = Vec::with_capacity(self.bytes);
@@ -223,7 +223,7 @@ impl<O: PendingResponses> Channel<O> {
         let broker = Arc::clone(&self.broker);
         // The reply has started, so it is too late to report `Overloaded`.
         while self.wait_for_memory(memory, part.bytes).await?.is_err() {
-            if broker.log.shutdown.is_stopping() {
+            if broker.context.shutdown.is_stopping() {
                 return Err(Close::Io);
             }
         }

@@ -37,16 +37,16 @@ impl<O: PendingResponses> Channel<O> {
             // The input was read before the quota was set. It is still charged, which makes a later pause longer.
             return Ok(());
         }
-        let interval = Duration::from_millis(self.broker.log.config.frame_timeout_ms);
+        let interval = Duration::from_millis(self.broker.context.config.frame_timeout_ms);
         let mut check_at = Instant::now() + interval;
-        while let Some(until) = self.meter.paused_until(kind).filter(|_| !self.broker.log.shutdown.is_stopping()) {
+        while let Some(until) = self.meter.paused_until(kind).filter(|_| !self.broker.context.shutdown.is_stopping()) {
             if check_at <= Instant::now() {
                 if has_peer_closed(self.stream.socket()) {
                     return Err(Close::Deadline);
                 }
                 check_at = Instant::now() + interval;
             }
-            let (changed, stopping) = (self.session.changed(), self.broker.log.shutdown.stopping());
+            let (changed, stopping) = (self.session.changed(), self.broker.context.shutdown.stopping());
             let woken = async {
                 tokio::select! {
                     () = sleep_until(until.min(check_at)) => {}

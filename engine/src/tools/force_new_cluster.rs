@@ -16,7 +16,7 @@ use walrus_store::inspect::StoppedStore;
 
 use super::report::{Problem, Span, name_of};
 use super::{Outcome, ToolError, cannot_read, open_store};
-use crate::groups::kafka::TRANSACTIONS_TOPIC;
+use crate::coordinators::groups::TRANSACTIONS_TOPIC;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Options<'a> {

@@ -46,7 +46,7 @@ impl Level {
     /// Log compaction: the commands and requests of a pass, and segments that lack some of their records.
     pub const COMPACTION: Level = Level(2);
     /// The consumer groups of KIP-848 and their records in `__consumer_offsets`.
-    pub const INCREMENTAL_GROUPS: Level = Level(2);
+    pub const CONSUMER_GROUPS: Level = Level(2);
     /// The metadata records which of a user's two credentials is the older one.
     pub const NEWEST_PASSWORD: Level = Level(3);
     /// Index limits in fence entries, and in the fence responses and seals that are derived from them.

@@ -11,3 +11,4 @@ pub mod records;
 pub mod sim;
 pub mod topic_settings;
 pub mod types;
+pub mod wall_clock;

@@ -13,7 +13,7 @@ use super::snapshot::{NodeTotals, Snapshot, TopicTotals};
 use crate::access::Session;
 use crate::admin::shows_topic;
 use crate::broker::status;
-use crate::groups::kafka;
+use crate::coordinators::groups;
 use crate::log::in_sync::ReplicaStates;
 use crate::log::partition::Partition;
 
@@ -31,7 +31,7 @@ impl Api {
     pub(in crate::admin) async fn status(&self, session: &Session) -> Value {
         let snapshot = self.snapshot().await;
         let mut status = self.describe_cluster(session, &snapshot);
-        status["topics"] = self.broker.log.metadata.view(|state| {
+        status["topics"] = self.broker.context.metadata.view(|state| {
             let names = state.topics.keys().filter(|name| is_listed(session, name));
             let shown = names.flat_map(|name| state.partitions_of(name)).take(STATUS_PARTITIONS_MAX);
             shown.map(|info| self.partition_row(state, &snapshot.states, &info.name(), info)).collect()
@@ -41,24 +41,24 @@ impl Api {
 
     fn describe_cluster(&self, session: &Session, snapshot: &Snapshot) -> Value {
         let log = &self.broker.log;
-        let (raft, not_ready) = (log.metadata.raft_metrics(), status::not_ready(&self.broker));
-        let (known, leaving) = log.metadata.view(|state| (state.nodes.clone(), state.leaving.clone()));
+        let (raft, not_ready) = (log.context().metadata.raft_metrics(), status::not_ready(&self.broker));
+        let (known, leaving) = log.context().metadata.view(|state| (state.nodes.clone(), state.leaving.clone()));
         let node = |(id, info): (&NodeId, &NodeInfo)| {
             let mut row = node_row(snapshot, *id, info);
             row["raft_role"] = role(&raft, *id).into();
             row["leaving"] = leaving.contains(id).into();
-            row["incoming_bytes"] = log.balance.disks.lock().get(id).map_or(0, |disk| disk.incoming_bytes).into();
+            row["incoming_bytes"] = log.balance_progress().disks.get(id).map_or(0, |disk| disk.incoming_bytes).into();
             row
         };
         let visible = || snapshot.topics.iter().filter(|(name, _)| is_listed(session, name)).map(|(_, topic)| topic);
         json!({
-            "node_id": log.config.node_id,
+            "node_id": log.context().config.node_id,
             "at_ms": snapshot.at_ms,
             "version": env!("CARGO_PKG_VERSION"),
-            "feature_level": log.metadata.level(),
+            "feature_level": log.context().metadata.level(),
             "needs_upgrade": known.len() > 1 && !self.nodes.can_ask_others(),
             "not_ready": not_ready,
-            "problems": problems(snapshot, log.config.node_id, not_ready),
+            "problems": problems(snapshot, log.context().config.node_id, not_ready),
             "raft": {
                 "leader": raft.current_leader.map(node_of),
                 "term": raft.current_term,
@@ -82,7 +82,7 @@ impl Api {
         let is_known = |partition: &Arc<Partition>| {
             states.high_watermark(partition.id).is_some() || partition.chain().last().segment.is_some()
         };
-        let partition = self.broker.log.partitions.get(name).filter(is_known);
+        let partition = self.broker.log.partitions().get(name).filter(is_known);
         let next_offset = partition.map(|partition| status::high_watermark(states, &partition));
         json!({
             "topic": name,
@@ -110,7 +110,7 @@ impl Api {
 }
 
 fn is_listed(session: &Session, topic: &str) -> bool {
-    !kafka::is_internal(topic) && shows_topic(session, topic)
+    !groups::is_internal(topic) && shows_topic(session, topic)
 }
 
 fn total(snapshot: &Snapshot, count: impl Fn(&TopicTotals) -> usize) -> usize {

@@ -16,7 +16,7 @@ use crate::access::Session;
 use crate::admin::peers::{GroupSummary, Member, Request, Response};
 use crate::admin::routes::{Failure, List};
 use crate::admin::{shows_group, shows_topic};
-use crate::groups::kafka;
+use crate::coordinators::groups;
 
 /// Minimum time for which the groups are cached. Their number is independent of the number of partitions.
 const AGE_MIN: Duration = Duration::from_millis(1500);
@@ -87,7 +87,7 @@ impl Api {
         partitions.retain(|((topic, _), _)| shows_topic(session, topic));
         let mut row = group.row(session);
         row["partition_list"] = page_of(&partitions, page, |((topic, index), Progress { committed, member })| {
-            self.broker.log.metadata.view(|state| {
+            self.broker.context.metadata.view(|state| {
                 let info = state.partition(topic, *index);
                 json!({
                     "topic": topic,
@@ -121,7 +121,7 @@ impl Api {
     /// Calls `visit` for each offset whose partition still exists.
     fn visit(&self, offsets: &[(PartitionId, u64)], mut visit: impl FnMut(&PartitionInfo, Offset)) {
         for chunk in offsets.chunks(LOCKED_PARTITIONS_MAX) {
-            self.broker.log.metadata.view(|state| {
+            self.broker.context.metadata.view(|state| {
                 let found = chunk.iter().filter_map(|(id, offset)| Some((state.partition_by_id(*id)?, *offset)));
                 found.for_each(|(info, offset)| visit(info, Offset(offset)));
             });
@@ -136,9 +136,9 @@ impl Api {
         let snapshot = self.snapshot().await;
         let leaders: Vec<NodeId> = self
             .broker
-            .log
+            .context
             .metadata
-            .view(|state| state.partitions_of(kafka::TOPIC).map(|info| info.last().leader).collect());
+            .view(|state| state.partitions_of(groups::TOPIC).map(|info| info.last().leader).collect());
         let asked: BTreeSet<NodeId> = leaders.iter().copied().filter(|node| snapshot.is_reachable(*node)).collect();
         let (mut found, mut coordinators) = (Vec::new(), 0);
         for (node, response) in self.nodes.ask(asked, Request::Groups).await {

@@ -65,7 +65,7 @@ impl Api {
     }
 
     pub(super) fn events(&self, session: &Session) -> Value {
-        let mut events = self.broker.log.metadata.events().list();
+        let mut events = self.broker.context.metadata.events().list();
         events.retain_mut(|event| {
             let before = event.subjects.len();
             event.subjects.retain(|(topic, _)| shows_topic(session, topic));
@@ -83,16 +83,16 @@ impl Api {
         loop {
             tokio::time::sleep(WATCH_INTERVAL).await;
             // Without a lease, the check reports no node.
-            let had_lease = log.lease.is_valid();
+            let had_lease = log.context().lease.is_valid();
             let now = self.broker.unreachable.check(log).await;
-            if !had_lease || !log.lease.is_valid() {
+            if !had_lease || !log.context().lease.is_valid() {
                 continue;
             }
             let members = self.members();
             let lost = now.difference(&before).map(|&node| Change::NodeUnreachable { node });
             let back = before.difference(&now).filter(|node| members.contains(node));
             for change in lost.chain(back.map(|&node| Change::NodeReachable { node })) {
-                log.metadata.events().record(change, None);
+                log.context().metadata.events().record(change, None);
             }
             before = now;
         }
@@ -101,14 +101,14 @@ impl Api {
     /// Returns the ids of all nodes. This node is included even while it is joining.
     fn members(&self) -> BTreeSet<NodeId> {
         let log = &self.broker.log;
-        log.metadata.view(|state| state.nodes.keys().copied().chain([log.config.node_id]).collect())
+        log.context().metadata.view(|state| state.nodes.keys().copied().chain([log.context().config.node_id]).collect())
     }
 
     /// Calls `visit` for every partition, and releases the metadata lock in between.
     fn visit_partitions(&self, mut visit: impl FnMut(&State, &PartitionInfo)) {
         let mut next = Some(PartitionId(0));
         while let Some(first) = next {
-            next = self.broker.log.metadata.view(|state| {
+            next = self.broker.context.metadata.view(|state| {
                 let mut rest = state.partitions.range(first..);
                 rest.by_ref().take(LOCKED_PARTITIONS_MAX).for_each(|(_, info)| visit(state, info));
                 rest.next().map(|(id, _)| *id)
@@ -117,7 +117,7 @@ impl Api {
     }
 
     fn max_age(&self) -> Duration {
-        let partitions = self.broker.log.metadata.view(|state| state.partitions.len());
+        let partitions = self.broker.context.metadata.view(|state| state.partitions.len());
         (AGE_MIN + AGE_PER_PARTITION * partitions as u32).min(AGE_MAX)
     }
 

@@ -54,7 +54,7 @@ impl Snapshot {
         let members = api.members();
         let (mut responses, states) =
             tokio::join!(api.nodes.ask(members.clone(), Request::Node), api.broker.replica_states());
-        let local = Arc::clone(&api.broker.log.partitions);
+        let local = Arc::clone(api.broker.log.partitions());
         let mut snapshot = Snapshot { at_ms: now_ms(), states, local, nodes: BTreeMap::new(), topics: BTreeMap::new() };
         exec::block_in_place(|| {
             for node in members {

@@ -13,7 +13,7 @@ use crate::admin::routes::{Failure, List};
 use crate::admin::shows_topic;
 use crate::broker::settings::{self, Source};
 use crate::broker::status;
-use crate::groups::kafka;
+use crate::coordinators::groups;
 
 /// Number of segments that are shown per partition, counted from the newest.
 const SEGMENTS_MAX: usize = 24;
@@ -24,14 +24,14 @@ impl Api {
     pub(in crate::admin) async fn topics(&self, session: &Session, list: &List, internal: bool) -> Value {
         let snapshot = self.snapshot().await;
         let is_shown =
-            |name: &str| (internal || !kafka::is_internal(name)) && name.to_lowercase().contains(&list.search);
+            |name: &str| (internal || !groups::is_internal(name)) && name.to_lowercase().contains(&list.search);
         let mut topics: Vec<_> =
             snapshot.topics.iter().filter(|(name, _)| is_shown(name) && shows_topic(session, name)).collect();
         if list.largest_first {
             topics.sort_by_key(|(_, totals)| Reverse(totals.bytes));
         }
         self.broker
-            .log
+            .context
             .metadata
             .view(|state| page_of(&topics, list.page, |(name, totals)| topic_row(state, name, totals)))
     }
@@ -43,7 +43,7 @@ impl Api {
         page: usize,
         unhealthy: bool,
     ) -> Result<Value, Failure> {
-        let (snapshot, metadata) = (self.snapshot().await, &self.broker.log.metadata);
+        let (snapshot, metadata) = (self.snapshot().await, &self.broker.context.metadata);
         let config = self.config_of(name)?;
         // The topic may have been created since the snapshot was taken.
         let new = TopicTotals { partitions: config.partitions as usize, ..TopicTotals::default() };
@@ -67,7 +67,7 @@ impl Api {
     }
 
     pub(super) fn config_of(&self, topic: &str) -> Result<TopicConfig, Failure> {
-        let config = self.broker.log.metadata.view(|state| Some(state.topics.get(topic)?.config.clone()));
+        let config = self.broker.context.metadata.view(|state| Some(state.topics.get(topic)?.config.clone()));
         config.ok_or_else(|| Failure::not_found(format!("there is no topic `{topic}`; it may have been deleted")))
     }
 }

@@ -10,10 +10,10 @@ use walrus_metadata::state::State;
 
 use super::forward::messages::BrokerRequest;
 use super::{Broker, BrokerResponse, Origin, RETRY_INTERVAL, RequestContext};
+use crate::coordinators::groups::{Committed, GroupError, Positions};
+use crate::cursors::get::CursorError;
+use crate::cursors::{GroupKind, GroupStatus};
 use crate::error::{BrokerError, ErrorKind};
-use crate::groups::cursors::CursorError;
-use crate::groups::kafka::{Committed, GroupError, Positions};
-use crate::groups::{GroupKind, GroupStatus};
 use crate::log::partition::Partition;
 use crate::log::partition::reader::Limits;
 use crate::log::time_search::Search;
@@ -72,7 +72,7 @@ impl Broker {
         let lag = |state: &State| {
             Some(state.partition_by_id(partition.id)?.records_between(position.max(first), high_watermark))
         };
-        self.log.metadata.view(lag).unwrap_or_default()
+        self.context.metadata.view(lag).unwrap_or_default()
     }
 
     /// Returns a partition's log start offset and high watermark, waiting for a leader up to the request timeout. Only
@@ -100,11 +100,11 @@ impl Broker {
         to: SeekTo,
         context: RequestContext,
     ) -> Result<bool, BrokerError> {
-        let Ok(internal) = self.consumers.partition_of(group) else { return Ok(false) };
+        let Ok(internal) = self.groups.partition_of(group) else { return Ok(false) };
         let known = self.positions(Some(group), context).await?;
         let partition = self.log.partition(name).await?;
         let topic = split_partition(name).0;
-        let reads = |id| self.log.partitions.by_id(id).is_some_and(|read| split_partition(&read.name).0 == topic);
+        let reads = |id| self.log.partitions().by_id(id).is_some_and(|read| split_partition(&read.name).0 == topic);
         if !known.iter().flat_map(|positions| positions.offsets.keys()).any(|id| reads(*id)) {
             return Ok(false);
         }
@@ -133,7 +133,7 @@ impl Broker {
         context: RequestContext,
     ) -> Result<Option<Offset>, BrokerError> {
         // These records are not sent to the client, so its reply limit does not apply.
-        let context = RequestContext { reply_bytes_max: self.log.config.max_frame_bytes, ..context };
+        let context = RequestContext { reply_bytes_max: self.context.config.max_frame_bytes, ..context };
         let time_ms = i64::try_from(time_ms).unwrap_or(i64::MAX);
         let mut search = Search::begin(&self.log, partition, time_ms..=time_ms, high_watermark);
         while let Some(Limits { offset, max_records, max_bytes, form, .. }) = search.next_read().await {
@@ -154,8 +154,8 @@ impl Broker {
         context: RequestContext,
     ) -> Result<Vec<Positions>, BrokerError> {
         let internal = match group {
-            Some(group) => self.consumers.partition_of(group).into_iter().collect(),
-            None => self.consumers.partitions(),
+            Some(group) => self.groups.partition_of(group).into_iter().collect(),
+            None => self.groups.partitions(),
         };
         let mut all = Vec::new();
         for partition in internal {
@@ -173,7 +173,7 @@ impl Broker {
         internal: &Arc<Partition>,
         group: Option<&str>,
     ) -> Result<BrokerResponse, CursorError> {
-        let positions = self.consumers.for_partition(internal).positions(group).await.map_err(cursor_error)?;
+        let positions = self.groups.for_partition(internal).positions(group).await.map_err(cursor_error)?;
         Ok(BrokerResponse::json(&positions))
     }
 
@@ -185,14 +185,14 @@ impl Broker {
         offset: Offset,
     ) -> Result<(), CursorError> {
         let committed = Committed { offset: offset.0 as i64, metadata: String::new() };
-        let coordinator = self.consumers.for_partition(internal);
+        let coordinator = self.groups.for_partition(internal);
         coordinator.commit(group, None, &[(partition_id, committed)]).await.map_err(cursor_error)
     }
 
     /// Returns the lag per topic of the groups that this node coordinates, from local state only. Keeps the
     /// [`SHOWN_MAX`] rows with the largest lag.
     pub(super) fn lags(&self) -> Vec<GroupLag> {
-        let known = self.consumers.here().into_iter().flat_map(|coordinator| coordinator.known_positions());
+        let known = self.groups.here().into_iter().flat_map(|coordinator| coordinator.known_positions());
         let mut rows: Vec<GroupLag> = known.flat_map(|positions| self.lags_of(&positions)).collect();
         if rows.len() > SHOWN_MAX {
             rows.sort_by_key(|row| Reverse(row.lag));
@@ -204,7 +204,7 @@ impl Broker {
     fn lags_of(&self, positions: &Positions) -> Vec<GroupLag> {
         let mut by_topic = std::collections::BTreeMap::<String, u64>::new();
         for (id, offset) in &positions.offsets {
-            if let Some(partition) = self.log.partitions.by_id(*id) {
+            if let Some(partition) = self.log.partitions().by_id(*id) {
                 let lag = self.lag(&partition, Offset(*offset as u64), partition.acknowledged_bounds());
                 *by_topic.entry(split_partition(&partition.name).0.to_owned()).or_default() += lag;
             }

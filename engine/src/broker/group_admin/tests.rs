@@ -7,7 +7,7 @@ use walrus_common::types::{SegmentUid, TopicSettings};
 
 use super::*;
 use crate::broker::topics;
-use crate::groups::kafka;
+use crate::coordinators::groups;
 use crate::node::test_nodes::{RECORDS, Running, eventually};
 
 const CONTEXT: RequestContext =
@@ -23,15 +23,15 @@ fn seeking_to_the_end_fails_while_the_partition_has_no_leader() {
     nodes[0].client().register("t", settings).expect("is registered");
     nodes[0].client().append("t", [b"a".as_slice(), b"b", b"c"]).expect("is stored");
     let leads = |state: &State| (state.named("t").id, state.named("t").last().leader);
-    let (partition_id, leader) = nodes[0].log().metadata.view(leads);
+    let (partition_id, leader) = nodes[0].context().metadata.view(leads);
     drop(nodes.remove(leader.0 as usize - 1));
 
     let broker = Arc::clone(nodes[0].broker());
     nodes[0].runtime.block_on(async {
-        topics::register(&broker, kafka::TOPIC, kafka::topic_settings(&broker.log.config))
+        topics::register(&broker, groups::TOPIC, groups::topic_settings(&broker.context.config))
             .await
             .expect("is registered");
-        let internal = broker.consumers.partition_of("g").expect("is there");
+        let internal = broker.groups.partition_of("g").expect("is there");
         let set = BrokerRequest::SetPosition { topic: &internal.name, group: "g", partition_id, offset: Offset(2) };
         broker.handle(set, CONTEXT).await.expect("is stored");
         let seek = BrokerRequest::Seek { topic: "t", group: "g", to: SeekTo::Last };
@@ -53,7 +53,7 @@ fn leaderless_partitions_do_not_delay_reads_from_the_others() {
     (0..6).for_each(|partition| client.put(&format!("t/{partition}"), b"x").expect("is stored"));
     drop(nodes.pop());
     let began = Instant::now();
-    let (mut read, timeout) = (0, Duration::from_millis(nodes[0].log().config.request_timeout_ms));
+    let (mut read, timeout) = (0, Duration::from_millis(nodes[0].context().config.request_timeout_ms));
     while client.get("t", Some("g")).is_ok_and(|record| record.is_some()) {
         read += 1;
         assert!(began.elapsed() < timeout, "{read} records");
@@ -71,15 +71,15 @@ impl TestCoordinator {
     fn start(dir: &Path) -> Self {
         let node = Running::start(1, dir, &[]);
         node.client().register("t", TopicSettings::default()).expect("is registered");
-        let partition_id = node.log().metadata.view(|state| state.named("t").id);
-        let register = topics::register(node.broker(), kafka::TOPIC, kafka::topic_settings(&node.log().config));
+        let partition_id = node.context().metadata.view(|state| state.named("t").id);
+        let register = topics::register(node.broker(), groups::TOPIC, groups::topic_settings(&node.context().config));
         let _is_there_already = node.runtime.block_on(register);
         TestCoordinator { node, partition_id }
     }
 
     fn commit(&self, offset: i64) {
         let committed = [(self.partition_id, Committed { offset, metadata: String::new() })];
-        let coordinator = self.node.broker().consumers.of("g").expect("is there");
+        let coordinator = self.node.broker().groups.of("g").expect("is there");
         let commit = coordinator.commit("g", None, &committed);
         self.node.runtime.block_on(commit).expect("is stored");
     }
@@ -91,8 +91,8 @@ impl TestCoordinator {
 
     /// The first segment of the group's log.
     fn first_segment(&self) -> SegmentUid {
-        let internal = self.node.broker().consumers.partition_of("g").expect("is there");
-        let number = self.node.log().metadata.view(|state| state.named(&internal.name).segments[0].number);
+        let internal = self.node.broker().groups.partition_of("g").expect("is there");
+        let number = self.node.context().metadata.view(|state| state.named(&internal.name).segments[0].number);
         SegmentUid { partition_id: internal.id, number }
     }
 }

@@ -73,9 +73,9 @@ pub async fn configure(
     broker.log.catch_up().await?;
     let current: TopicDefaults = broker.setting_defaults().cluster;
     let kept = if replaces { SettingValues::new() } else { current.dynamic().clone() };
-    let values = alter(kept, current.agreed(), changes, &broker.log.config)?;
+    let values = alter(kept, current.agreed(), changes, &broker.context.config)?;
     let is_changed = values != *current.dynamic();
-    if is_changed && broker.log.metadata.level() < Level::TOPIC_DEFAULTS {
+    if is_changed && broker.context.metadata.level() < Level::TOPIC_DEFAULTS {
         return Err(BrokerError::new(ErrorKind::BadRequest, needs_level()));
     }
     if validate_only {
@@ -96,8 +96,8 @@ fn needs_level() -> String {
 /// Makes one attempt to report this node's `flags` to the cluster, unless it knows them. The error says why they are
 /// not in effect.
 pub async fn announce(broker: &Broker, flags: &SettingValues) -> Result<(), String> {
-    let metadata = &broker.log.metadata;
-    let node_id = broker.log.config.node_id;
+    let metadata = &broker.context.metadata;
+    let node_id = broker.context.config.node_id;
     if metadata.view(|state| state.topic_defaults.requested_by(node_id) != flags) {
         if metadata.level() < Level::TOPIC_DEFAULTS {
             return Err(needs_level());
@@ -123,7 +123,7 @@ pub async fn announce(broker: &Broker, flags: &SettingValues) -> Result<(), Stri
 /// Repeats [`announce`] until this node's `flags` are in effect or the node stops, and warns while they are not.
 pub async fn run(broker: Arc<Broker>, flags: SettingValues) {
     let announcing = async {
-        broker.log.metadata.ready().await;
+        broker.context.metadata.ready().await;
         for check in 0.. {
             let Err(reason) = announce(&broker, &flags).await else { return };
             if check % CHECKS_PER_WARNING == CHECKS_UNTIL_WARNING {
@@ -134,7 +134,7 @@ pub async fn run(broker: Arc<Broker>, flags: SettingValues) {
     };
     tokio::select! {
         biased;
-        () = broker.log.shutdown.stopping() => {}
+        () = broker.context.shutdown.stopping() => {}
         () = announcing => {}
     }
 }

@@ -90,8 +90,8 @@ pub struct Defaults<'a> {
 
 impl Broker {
     pub fn setting_defaults(&self) -> Defaults<'_> {
-        let node = &self.log.config;
-        self.log.metadata.view(|state| Defaults {
+        let node = &self.context.config;
+        self.context.metadata.view(|state| Defaults {
             node,
             members: state.members(),
             cluster: state.topic_defaults.clone(),

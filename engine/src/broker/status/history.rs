@@ -83,7 +83,7 @@ pub async fn run(broker: Arc<Broker>) {
         let now = now_ms();
         tokio::select! {
             biased;
-            () = broker.log.shutdown.stopping() => return,
+            () = broker.context.shutdown.stopping() => return,
             () = tokio::time::sleep(Duration::from_millis(nearest(now) + INTERVAL_MS - now)) => {}
         }
         let (total, at_ms) = (Sample::total(&broker.counters), nearest(now_ms()));

@@ -18,21 +18,21 @@ use super::Broker;
 use crate::access::{Operation, Resource, Session, topic_of};
 use crate::error::BrokerError;
 use crate::log::in_sync::ReplicaStates;
-use crate::log::partition::{AppendState, Chain, Partition, Route, producer_budget};
+use crate::log::partition::{AppendState, Chain, Partition, Route};
 
 /// Returns this node's view of a partition.
 pub fn partition(broker: &Broker, partition: &Partition) -> Result<PartitionStatus, BrokerError> {
     let name = &*partition.name;
     let status = broker
-        .log
+        .context
         .metadata
         .view(|state| state.partition_by_id(partition.id).map(|info| describe(state, partition, info)));
     let mut status = status.ok_or_else(|| BrokerError::unknown_topic(name))?;
-    let unreadable = broker.log.replicas.unreadable().into_iter().filter(|uid| uid.partition_id == partition.id);
+    let unreadable = broker.log.unreadable_replicas().into_iter().filter(|uid| uid.partition_id == partition.id);
     status.unreadable_replicas = unreadable.map(SegmentUid::position).collect();
     if !name.contains('/') && partition.partitions() > 1 {
         let leaders = |state: &State| state.partitions_of(name).map(|info| info.last().leader).collect();
-        status.partition_leaders = Some(broker.log.metadata.view(leaders));
+        status.partition_leaders = Some(broker.context.metadata.view(leaders));
     }
     // Check this last, because leadership may have moved while the state was read.
     status.from_leader = broker.log.knows_tail(partition);
@@ -91,7 +91,7 @@ fn phase(phase: &Phase, writing: &AppendState) -> PartitionPhase {
 /// Returns the node id of the partition's leader, or `null` if there is none.
 fn leader(broker: &Broker, chain: &Chain) -> Value {
     match chain.route() {
-        Route::Here => json!(broker.log.config.node_id),
+        Route::Here => json!(broker.context.config.node_id),
         Route::Node(node_id) => json!(node_id),
         Route::Wait | Route::Deleted => Value::Null,
     }
@@ -111,16 +111,16 @@ pub fn compacted_offset(state: &State, info: &PartitionInfo) -> Option<Offset> {
 /// the topics and groups that `session` may not describe.
 pub async fn topics(broker: &Broker, session: &Session) -> Vec<u8> {
     let states = broker.replica_states().await;
-    let mut partitions = broker.log.partitions.all();
+    let mut partitions = broker.log.partitions().all();
     partitions.retain(|partition| session.allows(Operation::Describe, topic_of(&partition.name)));
     partitions.sort_by(|a, b| a.name.cmp(&b.name));
     // An operator needs the names to read from a survivor, so a node without a lease still lists them.
-    let is_stale = !broker.log.lease.is_valid();
+    let is_stale = !broker.context.lease.is_valid();
     let rows: Vec<Value> = partitions
         .iter()
         .map(|partition| {
             let next_offset = high_watermark(&states, partition);
-            let replication = broker.log.metadata.view(|state| {
+            let replication = broker.context.metadata.view(|state| {
                 let info = state.partition_by_id(partition.id)?;
                 let visible = info
                     .cursors
@@ -156,8 +156,8 @@ pub async fn topics(broker: &Broker, session: &Session) -> Vec<u8> {
 
 /// Returns the `METRICS` response.
 pub fn node(broker: &Broker) -> NodeStatus {
-    let raft = broker.log.metadata.raft_metrics();
-    NodeStatus { raft, broker: broker_metrics(broker, &broker.log.metadata.view(Totals::of)) }
+    let raft = broker.context.metadata.raft_metrics();
+    NodeStatus { raft, broker: broker_metrics(broker, &broker.context.metadata.view(Totals::of)) }
 }
 
 /// Cluster-wide totals from the metadata.
@@ -196,18 +196,18 @@ pub fn under_replicated_segments(state: &State, info: &PartitionInfo) -> usize {
 /// Returns the reason why the node is not ready for requests, or `None` if it is ready.
 pub fn not_ready(broker: &Broker) -> Option<&'static str> {
     // Check this first: a stopping node also gives up Raft leadership, which would be a misleading reason.
-    if broker.log.shutdown.is_leaving() {
+    if broker.context.shutdown.is_leaving() {
         return Some("the node is being stopped");
     }
     let is_non_member =
-        |state: &State| !state.nodes.is_empty() && !state.nodes.contains_key(&broker.log.config.node_id);
-    if broker.log.metadata.view(is_non_member) {
+        |state: &State| !state.nodes.is_empty() && !state.nodes.contains_key(&broker.context.config.node_id);
+    if broker.context.metadata.view(is_non_member) {
         return Some("the node is not a member of the cluster: it has left, or is still joining");
     }
-    if broker.log.metadata.leader().is_none() {
+    if broker.context.metadata.leader().is_none() {
         return Some("no Raft leader is known");
     }
-    if !broker.log.metadata.lease().is_valid() {
+    if !broker.context.metadata.lease().is_valid() {
         return Some("the lease has expired");
     }
     (!broker.initialized.load(Ordering::Relaxed)).then_some("partitions are being opened")
@@ -218,12 +218,12 @@ pub async fn readiness_problem(broker: &Broker) -> Option<String> {
     if let Some(reason) = not_ready(broker) {
         return Some(reason.to_owned());
     }
-    if !broker.log.metadata.is_voter() {
+    if !broker.context.metadata.is_voter() {
         return Some("the node is not a Raft voter".to_owned());
     }
     let states = broker.replica_states().await;
-    let catching_up = broker.log.metadata.view(|state| {
-        let lagging = states.lagging_partitions(state, broker.log.config.node_id);
+    let catching_up = broker.context.metadata.view(|state| {
+        let lagging = states.lagging_partitions(state, broker.context.config.node_id);
         let (count, first) = (lagging.len(), lagging.first()?);
         // In secure mode, the answer goes to clients that have not logged in.
         let example = if broker.security.is_some() { String::new() } else { format!(", including `{first}`") };
@@ -246,43 +246,42 @@ pub async fn replication_metrics(broker: &Broker) -> ReplicationMetrics {
         last.phase != Phase::Open || last.leader == NodeId::NONE || unreachable.contains(&last.leader)
     };
     let states = broker.replica_states().await;
-    let has_lease = broker.log.lease.is_valid();
-    broker.log.metadata.view(|state| ReplicationMetrics {
+    let has_lease = broker.context.lease.is_valid();
+    broker.context.metadata.view(|state| ReplicationMetrics {
         unreachable_nodes: unreachable.len() as u64,
         leaderless_partitions: has_lease.then(|| state.partitions.values().filter(is_leaderless).count() as u64),
-        lagging_partitions: states.lagging_partitions(state, broker.log.config.node_id).len() as u64,
+        lagging_partitions: states.lagging_partitions(state, broker.context.config.node_id).len() as u64,
         under_replicated_partitions: under_replicated_partitions(state, &states) as u64,
     })
 }
 
 /// Counts the partitions whose last segment this node leads.
 fn leader_partitions(broker: &Broker) -> usize {
-    let me = broker.log.config.node_id;
-    broker.log.metadata.view(|state| state.partitions.values().filter(|info| info.last().leader == me).count())
+    let me = broker.context.config.node_id;
+    broker.context.metadata.view(|state| state.partitions.values().filter(|info| info.last().leader == me).count())
 }
 
 /// Returns the remaining lease time, or `None` if the lease does not expire, as in a single-node cluster.
 pub fn lease_remaining_ms(broker: &Broker) -> Option<u64> {
     const LONGEST_MS: u64 = 24 * 3_600_000;
-    Some(broker.log.metadata.lease().remaining_ms()).filter(|left| *left < LONGEST_MS)
+    Some(broker.context.metadata.lease().remaining_ms()).filter(|left| *left < LONGEST_MS)
 }
 
 fn balance_metrics(broker: &Broker) -> BalanceMetrics {
-    let balance = &broker.log.balance;
-    let disks = balance.disks.lock().clone();
-    broker.log.metadata.view(|state| {
+    let balance = broker.log.balance_progress();
+    broker.context.metadata.view(|state| {
         let share = |node: &NodeId| NodeShare {
             node: *node,
             rack: state.rack(*node).map(str::to_owned),
             leaders: state.partitions.values().filter(|info| info.last().leader == *node).count() as u64,
-            disk: disks.get(node).copied().unwrap_or_default(),
+            disk: balance.disks.get(node).copied().unwrap_or_default(),
         };
         BalanceMetrics {
-            handovers: balance.handovers.load(Ordering::Relaxed),
-            balanced_checks: Some(balance.balanced_checks.load(Ordering::Relaxed)),
-            delay_ms: broker.log.config.balance_delay_ms,
-            moves_disabled: broker.log.config.balance_bytes_per_second == 0,
-            moved_bytes: balance.moved_bytes.load(Ordering::Relaxed),
+            handovers: balance.handovers,
+            balanced_checks: Some(balance.balanced_checks),
+            delay_ms: broker.context.config.balance_delay_ms,
+            moves_disabled: broker.context.config.balance_bytes_per_second == 0,
+            moved_bytes: balance.moved_bytes,
             rack_exposed_segments: state.rack_exposed_segments() as u64,
             nodes: state.nodes.keys().map(share).collect(),
         }
@@ -294,33 +293,33 @@ fn broker_metrics(broker: &Broker, totals: &Totals) -> BrokerMetrics {
     let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     BrokerMetrics {
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        feature_level: broker.log.metadata.level().0.into(),
-        feature_level_max: broker.log.config.levels.max.0.into(),
-        backend: broker.log.store.backend().to_owned(),
-        disk_id: broker.log.disk_id(),
-        free_bytes: broker.log.store.free_bytes(),
-        writeback_backlog_bytes: broker.log.store.backlog_bytes(),
-        disk_write_blocked: broker.log.store.health().write_error().is_some(),
+        feature_level: broker.context.metadata.level().0.into(),
+        feature_level_max: broker.context.config.levels.max.0.into(),
+        backend: broker.log.store().backend().to_owned(),
+        disk_id: broker.log.local_replica().disk_id.clone(),
+        free_bytes: broker.log.store().free_bytes(),
+        writeback_backlog_bytes: broker.log.store().backlog_bytes(),
+        disk_write_blocked: broker.log.store().health().write_error().is_some(),
         ready: not_ready(broker).is_none(),
         lease_remaining_ms: lease_remaining_ms(broker),
-        timeout_factor: broker.log.peers.backoff().factor().into(),
+        timeout_factor: broker.context.peers.backoff().factor().into(),
         leader_partitions: leader_partitions(broker) as u64,
         uptime_ms: counters.started.elapsed().as_millis() as u64,
         topics: totals.topics as u64,
         partitions: totals.partitions as u64,
         segments: totals.segments as u64,
         under_replicated_segments: totals.under_replicated as u64,
-        unreadable_replicas: broker.log.replicas.unreadable().len() as u64,
+        unreadable_replicas: broker.log.unreadable_replicas().len() as u64,
         data_loss_events: totals.losses,
         connections: counters.connections.load(Ordering::Relaxed) as u64,
         connections_max: broker.connections_max as u64,
         connections_refused: count(&counters.connections_rejected),
         connection_buffer_bytes: (broker.buffers.used_bytes() + broker.replies.used_bytes()) as u64,
-        read_ahead_bytes: broker.groups.read_ahead.used_bytes() as u64,
-        producer_state_bytes: producer_budget::used_bytes(&broker.log.partitions) as u64,
-        producers_evicted: broker.log.producer_budget.evicted(),
-        group_state_bytes: broker.consumers.state_bytes() as u64,
-        group_member_bytes: broker.consumers.member_bytes() as u64,
+        read_ahead_bytes: broker.cursors.read_ahead.used_bytes() as u64,
+        producer_state_bytes: broker.log.producer_state_bytes() as u64,
+        producers_evicted: broker.log.producers_evicted(),
+        group_state_bytes: broker.groups.state_bytes() as u64,
+        group_member_bytes: broker.groups.member_bytes() as u64,
         damaged_coordinators: broker.transactions.damaged(),
         connection_timeouts: count(&counters.connection_timeouts),
         consumers: broker.lags(),

@@ -24,8 +24,8 @@ pub struct TopicMetrics {
 
 /// Returns the metrics of the [`TOPICS_MAX`] topics with the most traffic and data, and the number of other topics.
 pub fn topic_metrics(log: &Log) -> (Vec<(String, TopicMetrics)>, u64) {
-    let partitions = log.partitions.all();
-    log.metadata.view(|state| {
+    let partitions = log.partitions().all();
+    log.context().metadata.view(|state| {
         let mut topics = BTreeMap::<&str, TopicMetrics>::new();
         for partition in &partitions {
             let Some(info) = state.partition_by_id(partition.id) else { continue };
@@ -34,7 +34,7 @@ pub fn topic_metrics(log: &Log) -> (Vec<(String, TopicMetrics)>, u64) {
             topic.bytes_in += partition.produced.bytes();
             topic.records_out += partition.consumed.records();
             topic.bytes_out += partition.consumed.bytes();
-            if info.last().leader == log.config.node_id {
+            if info.last().leader == log.context().config.node_id {
                 // Look the segment up by number, because the chain may still end with one that is now sealed.
                 let open = partition.segment(info.last().uid(info.id));
                 topic.size_bytes +=

@@ -1,30 +1,28 @@
 //! The append path. An append never waits: it either goes to the open segment or returns a [`Blocked`] reason that says
 //! what to wait for.
 
+mod blocked;
 pub mod rules;
 pub mod transactional;
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use walrus_common::platform::clock::now_ms;
 use walrus_common::records::Records;
 use walrus_common::records::kafka::{ProducerSequence, RecordBatch};
-use walrus_common::types::{NodeId, Offset};
+use walrus_common::types::Offset;
 use walrus_metadata::state::{AppendRules, SegmentAt};
 use walrus_security::acl::ResourceType;
 use walrus_store::{Role, Segment, SplitPolicy, StoreError};
 
+pub use self::blocked::{BackPressure, Blocked, NotReady};
 use super::Log;
 use super::lifecycle::rollover;
 use super::partition::name_hash::NameHash;
 use super::partition::producer_state::BatchStatus;
 use super::partition::{AppendState, Partition};
 use crate::error::{BrokerError, ErrorKind};
-
-/// How long a write waits for a write buffer before it checks the leader again. A stalled disk never frees buffers.
-const WRITE_BUFFER_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The records of one append.
 #[derive(Clone, Copy)]
@@ -156,40 +154,6 @@ impl Target {
     }
 }
 
-/// The reason why no record was appended.
-#[derive(Debug)]
-pub enum Blocked {
-    /// The write buffers are full: call [`Log::wait_for_write_buffer`], then try again.
-    Pool,
-    /// The partition is written faster than the device allows: call [`walrus_store::Store::wait_for_writeback`], then
-    /// try again.
-    Throttled,
-    /// The next segment is being opened: wait for [`Partition::wait_writable`], then try again.
-    RollingOver,
-    /// This node's lease has expired. Either it is renewed or another node takes over.
-    NoLease,
-    /// The producer state is not loaded: call [`crate::log::lifecycle::producer_replay::load`], then try again.
-    UnknownProducers,
-    /// The open transactions are not known: call [`crate::log::transactions::last_stable_offset`], then try again.
-    UnknownTransactions,
-    /// The node with this id leads the partition.
-    Elsewhere(NodeId),
-    /// The open segment is not the one that the caller named.
-    OtherSegment,
-    /// The partition was deleted. A new one with the same name may exist.
-    Deleted,
-    /// The Kafka record batch duplicates one in a sealed segment, which starts at this offset.
-    Duplicate(Offset),
-    /// The append was rejected.
-    Rejected(BrokerError),
-}
-
-impl From<BrokerError> for Blocked {
-    fn from(rejection: BrokerError) -> Self {
-        Blocked::Rejected(rejection)
-    }
-}
-
 impl Log {
     /// Appends records to a partition, and starts a rollover if they fill the segment.
     pub fn append(self: &Arc<Self>, partition: &Arc<Partition>, payload: Payload<'_>) -> Result<Accepted, Blocked> {
@@ -206,7 +170,7 @@ impl Log {
         let target = open_segment(self, partition, acks_all)?;
         let spec = target.segment.spec();
         if matches!(payload, Payload::Forwarded { at, .. } if at != SegmentAt { uid: spec.uid, epoch: spec.epoch }) {
-            return Err(Blocked::OtherSegment);
+            return Err(Blocked::NotReady(NotReady::OtherSegment));
         }
         append_to(self, partition, target, payload)
     }
@@ -220,7 +184,7 @@ impl Log {
     ) -> Result<Accepted, Blocked> {
         let target = open_segment(self, partition, true)?;
         if target.segment.spec().uid.number != number {
-            return Err(Blocked::OtherSegment);
+            return Err(Blocked::NotReady(NotReady::OtherSegment));
         }
         append_to(self, partition, target, Payload::Batch { batch, options: BatchOptions::INTERNAL })
     }
@@ -236,16 +200,10 @@ impl Log {
         let target = open_segment(self, partition, false)?;
         let spec = target.segment.spec();
         if at != (SegmentAt { uid: spec.uid, epoch: spec.epoch }) {
-            return Err(Blocked::OtherSegment);
+            return Err(Blocked::NotReady(NotReady::OtherSegment));
         }
         let options = BatchOptions { acks_all: false, ..BatchOptions::INTERNAL };
         append_to(self, partition, target, Payload::Batch { batch, options })
-    }
-
-    /// Waits until a write buffer is free or a short timeout expires. Retry the append in either case, because another
-    /// node may be the leader by now.
-    pub async fn wait_for_write_buffer(&self) {
-        let _ = tokio::time::timeout(WRITE_BUFFER_TIMEOUT, self.store.pool_available()).await;
     }
 }
 
@@ -264,10 +222,10 @@ fn append_idempotent<E: From<Blocked>>(
     let base_offset = target.base_offset;
     let open = partition.chain().opened();
     if open.number != target.segment.spec().uid.number {
-        return Err(Blocked::RollingOver.into());
+        return Err(Blocked::NotReady(NotReady::RollingOver).into());
     }
     if !producers.follow(open) {
-        return Err(Blocked::UnknownProducers.into());
+        return Err(Blocked::NotReady(NotReady::UnknownProducers).into());
     }
     let too_early = || {
         let text = "an earlier batch was rejected and must be retried first";
@@ -290,7 +248,7 @@ fn append_idempotent<E: From<Blocked>>(
         Ok(status) => status,
         // Another leader may have stored the missing batches. Sequence errors are fatal, so only a current leader may
         // return one.
-        Err(_) if !log.knows_tail(partition) => return Err(Blocked::NoLease.into()),
+        Err(_) if !log.knows_tail(partition) => return Err(Blocked::NotReady(NotReady::NoLease).into()),
         Err(rejection) => return Err(Blocked::Rejected(rejection).into()),
     };
     match status {
@@ -322,7 +280,9 @@ fn open_segment(log: &Log, partition: &Partition, acks_all: bool) -> Result<Targ
     let last = chain.last();
     let segment = match (&chain.writing, &last.segment) {
         (AppendState::Open, Some(segment)) => segment.clone(),
-        (AppendState::Open, None) | (AppendState::RollingOver, _) => return Err(Blocked::RollingOver),
+        (AppendState::Open, None) | (AppendState::RollingOver, _) => {
+            return Err(Blocked::NotReady(NotReady::RollingOver));
+        }
         (AppendState::Elsewhere(node_id), _) => return Err(Blocked::Elsewhere(*node_id)),
         (AppendState::Rejecting(rejection), _) => return Err(Blocked::Rejected(rejection.clone())),
         (AppendState::Deleted, _) => return Err(Blocked::Deleted),
@@ -341,11 +301,11 @@ fn append_to(
     payload: Payload<'_>,
 ) -> Result<Accepted, Blocked> {
     let Target { segment, base_offset, rules, .. } = &target;
-    if !log.lease.is_valid() {
-        return Err(Blocked::NoLease);
+    if !log.context.lease.is_valid() {
+        return Err(Blocked::NotReady(NotReady::NoLease));
     }
     if segment.is_throttled(Role::Leader) {
-        return Err(Blocked::Throttled);
+        return Err(Blocked::BackPressure(BackPressure::Writeback));
     }
     if rules.requires_keys && !matches!(payload, Payload::Batch { batch, .. } if batch.contents.has_keys) {
         rules::reject_keyless(log, !matches!(payload, Payload::Batch { .. }))?;
@@ -385,10 +345,10 @@ fn append_to(
             }
             Ok(target.accepted(appended.first_index, appended.count, append_time_ms))
         }
-        Err(StoreError::PoolEmpty) => Err(Blocked::Pool),
+        Err(StoreError::PoolEmpty) => Err(Blocked::BackPressure(BackPressure::WriteBuffers)),
         Err(StoreError::Closed) => {
             rollover::start(log, partition, segment, None);
-            Err(Blocked::RollingOver)
+            Err(Blocked::NotReady(NotReady::RollingOver))
         }
         // The records would not fit in any segment.
         Err(error @ StoreError::TooLarge { .. }) => {
@@ -401,7 +361,7 @@ fn append_to(
         // None of the records were appended, so it is safe to retry in the next segment.
         Err(error) => {
             rollover::start(log, partition, segment, Some(&error));
-            Err(Blocked::RollingOver)
+            Err(Blocked::NotReady(NotReady::RollingOver))
         }
     }
 }

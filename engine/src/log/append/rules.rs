@@ -51,7 +51,7 @@ pub fn admit_records<'a>(
 /// keeps all records, and its writers must not fail in the middle of a rolling upgrade.
 #[cold]
 pub(super) fn reject_keyless(log: &Log, is_text: bool) -> Result<(), BrokerError> {
-    if log.metadata.level() < Level::COMPACTION {
+    if log.context.metadata.level() < Level::COMPACTION {
         return Ok(());
     }
     let text = if is_text {
@@ -106,7 +106,7 @@ pub(super) fn check_available(log: &Log, segment: &Segment, replicas: u32, minim
 /// Fails unless at least `minimum` replicas are known to hold the sealed segment that contains `offset`.
 #[cold]
 pub(super) fn check_sealed(log: &Log, partition: &Partition, offset: Offset, minimum: u32) -> Result<(), BrokerError> {
-    let holders = log.metadata.view(|state| {
+    let holders = log.context.metadata.view(|state| {
         let segments = &state.partition_by_id(partition.id)?.segments;
         let segment = segments.iter().rfind(|segment| segment.base_offset <= offset)?;
         let complete = segment.replicas.iter().filter(|replica| !segment.incomplete.contains(&replica.node_id));

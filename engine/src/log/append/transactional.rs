@@ -8,6 +8,7 @@ use walrus_common::platform::clock::now_ms;
 use walrus_common::records::kafka::{Decision, Producer, RecordBatch};
 use walrus_metadata::state::SegmentAt;
 
+use super::NotReady;
 use super::{Accepted, BatchOptions, Blocked, Payload, Target, append_idempotent, append_to, open_segment};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
@@ -95,7 +96,7 @@ impl Log {
         let target = open_segment(self, partition, true)?;
         let spec = target.segment.spec();
         if at != (SegmentAt { uid: spec.uid, epoch: spec.epoch }) && !injected_bugs::is_on(Bug::MarkerInAnySegment) {
-            return Err(Blocked::OtherSegment.into());
+            return Err(Blocked::NotReady(NotReady::OtherSegment).into());
         }
         let mut writes = lock_writes(partition, &target)?;
         match number {
@@ -132,7 +133,7 @@ pub(super) fn check_outside_transaction(
         Err(TransactionBlocked::Append(blocked)) => Err(blocked),
         // Another user could otherwise slip a batch in after each rollover. In open mode the check only catches a
         // faulty client, which is not worth making plain writes depend on the indexes of earlier segments.
-        Err(_) if options.user.is_some() => Err(Blocked::UnknownTransactions),
+        Err(_) if options.user.is_some() => Err(Blocked::NotReady(NotReady::UnknownTransactions)),
         _ => Ok(()),
     }
 }
@@ -146,7 +147,7 @@ fn lock_writes<'a>(partition: &'a Partition, target: &Target) -> Result<MutexGua
     let mut writes = state.writes();
     let is_loaded = writes.follow(&partition.chain(), state);
     if writes.segment() != target.segment.spec().uid.number {
-        return Err(Blocked::RollingOver.into());
+        return Err(Blocked::NotReady(NotReady::RollingOver).into());
     }
     if is_loaded { Ok(writes) } else { Err(TransactionBlocked::Unprepared) }
 }

@@ -12,15 +12,17 @@
 //! *Invariant:* a record is removed only if it was aborted, if it is an expired tombstone, or if a later committed
 //! record with its key is fsynced on a write quorum. A pass may end after any step.
 //!
-//! `tla/Compaction.tla` specifies the protocol, [`rewrite`](super::lifecycle::rewrite) replaces the files, and
+//! `tla/Compaction.tla` specifies the protocol, [`swap`] replaces the files, and
 //! `docs/decisions/016-compaction.md` gives the reasons.
 
 mod key_map;
 mod mapper;
+mod output;
 mod pass;
 mod plan;
 mod rewriter;
 mod space;
+mod swap;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,10 +33,10 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::types::{Offset, PartitionId};
+use walrus_common::wall_clock::WallClock;
 use walrus_metadata::state::{Compaction, PartitionInfo};
 
 use super::Log;
-use super::lifecycle::retention::WallClock;
 use super::lifecycle::throttle::Throttle;
 use super::partition::Partition;
 
@@ -76,7 +78,7 @@ struct Retry {
 impl Cleaner {
     /// Creates the cleaner. It does nothing until [`Cleaner::run`].
     pub fn new(log: Arc<Log>) -> Self {
-        let throttle = Throttle::new(log.config.compaction_bytes_per_second);
+        let throttle = Throttle::new(log.context.config.compaction_bytes_per_second);
         Cleaner { log, throttle, counts: Mutex::default(), available_bytes: AtomicU64::new(u64::MAX) }
     }
 
@@ -96,12 +98,12 @@ impl Cleaner {
     pub async fn run(self: Arc<Self>) {
         tokio::select! {
             () = self.check_periodically() => {}
-            () = self.log.shutdown.stopping() => {}
+            () = self.log.context.shutdown.stopping() => {}
         }
     }
 
     async fn check_periodically(&self) {
-        let interval = Duration::from_millis(self.log.config.monitor_check_ms);
+        let interval = Duration::from_millis(self.log.context.config.monitor_check_ms);
         let (mut clock, mut retries) = (WallClock::default(), BTreeMap::<PartitionId, Retry>::new());
         clock.observe(now_ms(), Instant::now());
         // Retention rolls segments over at the same interval, and a partition has no leader meanwhile.
@@ -159,8 +161,9 @@ impl Cleaner {
 
     /// Calls `read` with a partition's metadata if it is compacted and this node leads it.
     fn with_led<R>(&self, partition: &Partition, read: impl FnOnce(&PartitionInfo, &Compaction) -> R) -> Option<R> {
-        let settings = partition.config().compaction(self.log.metadata.level()).filter(|_| partition.is_led_here())?;
-        self.log.metadata.view(|state| Some(read(state.partition_by_id(partition.id)?, &settings)))
+        let settings =
+            partition.config().compaction(self.log.context.metadata.level()).filter(|_| partition.is_led_here())?;
+        self.log.context.metadata.view(|state| Some(read(state.partition_by_id(partition.id)?, &settings)))
     }
 }
 

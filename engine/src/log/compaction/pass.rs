@@ -11,6 +11,7 @@ use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::{exec, random};
 use walrus_common::records::kafka::{self, Header};
 use walrus_common::types::Offset;
+use walrus_common::wall_clock::WallClock;
 use walrus_metadata::state::Cleaned;
 use walrus_metadata::state::segment_spec::record_bytes;
 
@@ -20,9 +21,9 @@ use super::mapper::{AbortedSet, Mapped, Mapper, offsets_of};
 use super::plan::{self, Input, Plan};
 use super::rewriter::Rewriter;
 use crate::error::{BrokerError, ErrorKind};
+use crate::log::compaction::output::Output;
+use crate::log::compaction::swap::Claim;
 use crate::log::lifecycle::producer_replay;
-use crate::log::lifecycle::retention::WallClock;
-use crate::log::lifecycle::rewrite::{Claim, Output};
 use crate::log::partition::Partition;
 use crate::log::partition::reader::Read;
 use crate::log::{Log, stable};
@@ -45,7 +46,8 @@ pub(super) async fn run(cleaner: &Cleaner, partition: &Arc<Partition>, clock: &W
         return Ok(false);
     }
     let claim = Claim::begin(log, partition).await?;
-    let settings = claim.config.compaction(log.metadata.level()).map(|settings| cleaner.adapt(&claim.info, settings));
+    let settings =
+        claim.config.compaction(log.context.metadata.level()).map(|settings| cleaner.adapt(&claim.info, settings));
     let Some(plan) = settings.and_then(|settings| plan::plan(&claim.info, &settings, settled_end, clock)) else {
         return Ok(false);
     };
@@ -93,7 +95,7 @@ async fn listed_batches(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<Op
     listed.sort_unstable();
     if let Some(newest) = listed.last().filter(|newest| **newest >= base_offset) {
         let committed =
-            tokio::time::timeout(log.scaled(COMMIT_TIMEOUT), open.wait_committed(*newest - base_offset + 1));
+            tokio::time::timeout(log.context.scaled(COMMIT_TIMEOUT), open.wait_committed(*newest - base_offset + 1));
         committed.await.map_err(|_| not_ready("the latest records are not committed"))??;
     }
     Ok(Some(listed))

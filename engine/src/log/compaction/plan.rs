@@ -4,11 +4,10 @@
 use std::ops::Range;
 
 use walrus_common::types::Offset;
+use walrus_common::wall_clock::WallClock;
 use walrus_metadata::state::seal_times::SealTimes;
 use walrus_metadata::state::segment_spec::record_bytes;
 use walrus_metadata::state::{CLEANED_MAX, Cleaned, Compaction, PartitionInfo, Phase, SegmentInfo, TopicConfig};
-
-use crate::log::lifecycle::retention::WallClock;
 
 /// Why a pass is due.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -26,7 +26,7 @@ impl Cleaner {
     pub(super) async fn check_space(&self) {
         let available_bytes = self.log.store.available_bytes();
         self.available_bytes.store(available_bytes, Ordering::Relaxed);
-        let level = self.log.metadata.level();
+        let level = self.log.context.metadata.level();
         let must_roll_over = |partition: &Arc<Partition>| {
             partition.config().compaction(level).is_some()
                 && partition.led_segment().is_some_and(|open| is_urgent(open.size_bytes(), available_bytes))

@@ -42,7 +42,7 @@ pub async fn record(log: &Arc<Log>, partition: &Partition, info: &SegmentInfo) -
     }
     let (from, next) = (info.base_offset + left, info.base_offset + count);
     let command = Command::RecordLoss { uid, replicas: info.replicas.clone(), count, left };
-    let outcome = log.metadata.propose(command).await;
+    let outcome = log.context.metadata.propose(command).await;
     // Stale: the replicas were deleted, moved or compacted since the repair was planned.
     if !matches!(outcome, Ok(Outcome::Stale)) {
         tracing::error!(partition = %partition.name, segment = %uid, %from, %next, "acknowledged records are lost: no replica holds them");

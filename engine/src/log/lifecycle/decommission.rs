@@ -31,7 +31,7 @@ struct Departure {
 
 /// Runs one pass over all segments. `complete` holds the segments whose local replica is verified as complete.
 pub async fn round(log: &Arc<Log>, complete: &HashSet<SegmentUid>) {
-    let departures = log.metadata.view(|state| plan(log, state, complete));
+    let departures = log.context.metadata.view(|state| plan(log, state, complete));
     let mut short = HashSet::new();
     for Departure { spec, count, from, to } in departures {
         // Skip a node for the rest of the round once it fails, or its timeouts would delay all other segments.
@@ -43,8 +43,9 @@ pub async fn round(log: &Arc<Log>, complete: &HashSet<SegmentUid>) {
             short.insert(node_id);
             continue;
         }
-        let command = Command::SetReplicas { incarnation_id: log.metadata.incarnation_id(), uid: spec.uid, from, to };
-        if let Err(error) = log.metadata.propose(command).await {
+        let command =
+            Command::SetReplicas { incarnation_id: log.context.metadata.incarnation_id(), uid: spec.uid, from, to };
+        if let Err(error) = log.context.metadata.propose(command).await {
             tracing::debug!(segment = %spec.uid, %error, "failed to remove a departing node from the replica set");
             return;
         }
@@ -75,7 +76,7 @@ fn departure(
     let Phase::Sealed { count, .. } = info.phase else { return None };
     let leaves = |replica: &Replica| state.leaving.contains(&replica.node_id);
     let to: Vec<Replica> = info.replicas.iter().filter(|one| state.exists(one) && !leaves(one)).cloned().collect();
-    let me = log.config.node_id;
+    let me = log.context.config.node_id;
     let asks = to.iter().map(|replica| replica.node_id).min() == Some(me);
     let config = &state.topic_of(partition).config;
     let spec = segment_spec(partition.id, config, info);
@@ -88,7 +89,7 @@ async fn first_that_lacks(log: &Arc<Log>, spec: SegmentSpec, count: u64, nodes: 
     if injected_bugs::is_on(Bug::DecommissionUnchecked) {
         return None;
     }
-    for replica in nodes.iter().filter(|replica| replica.node_id != log.config.node_id) {
+    for replica in nodes.iter().filter(|replica| replica.node_id != log.context.config.node_id) {
         let last = ReplicaRequest::Read { spec: spec.into(), from: count.saturating_sub(1), max_bytes: 1 };
         match call(log, replica.node_id, last, &Bytes::new()).await {
             Ok((ReplicaResponse::Batches { end_index, .. }, _)) if end_index >= count => {}

@@ -18,7 +18,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Probes a blocked disk periodically until the broker stops.
 pub async fn run(log: Arc<Log>) {
-    let stopping = log.shutdown.stopping();
+    let stopping = log.context.shutdown.stopping();
     tokio::pin!(stopping);
     loop {
         tokio::select! {

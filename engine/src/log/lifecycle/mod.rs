@@ -6,12 +6,13 @@
 //! full, old or failed ──▶ rollover ──▶ SealAndOpen
 //! uneven nodes ──▶ balancer ──▶ rollover
 //! sealed ──▶ repair (incomplete, corrupt or missing replicas) ──▶ data_loss (no replica is complete)
-//!        ├─▶ rewrite (compaction replaces the file) ──▶ removal
+//!        ├─▶ log::compaction (replaces the file; see claim) ──▶ removal
 //!        └─▶ retention ──▶ removal
 //! ```
 
 pub mod balancer;
 mod chain;
+pub mod claim;
 pub mod data_loss;
 pub mod decommission;
 pub mod disk_full;
@@ -23,7 +24,6 @@ pub mod recovery;
 pub mod removal;
 pub mod repair;
 pub mod retention;
-pub mod rewrite;
 pub mod rollover;
 pub mod throttle;
 pub mod watchdog;

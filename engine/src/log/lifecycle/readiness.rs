@@ -1,4 +1,4 @@
-//! Updates the [backlog](crate::log::backlog) from the reports of partition leaders, until this node is ready.
+//! Updates the [backlog](crate::log::catch_up) from the reports of partition leaders, until this node is ready.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 pub async fn run(log: Arc<Log>) {
     let update = async {
         loop {
-            match log.metadata.view(|state| log.backlog.prune(state, &log.replicas.me)) {
+            match log.context.metadata.view(|state| log.catching_up.prune(state, &log.replicas.me)) {
                 Some(open) => {
                     confirm(&log, open).await;
                     tokio::time::sleep(INTERVAL).await;
@@ -30,7 +30,7 @@ pub async fn run(log: Arc<Log>) {
     };
     tokio::select! {
         () = update => {}
-        () = log.shutdown.stopping() => {}
+        () = log.context.shutdown.stopping() => {}
     }
 }
 
@@ -43,8 +43,8 @@ async fn confirm(log: &Arc<Log>, mut open: Vec<SegmentAt>) {
     }
     let states = ReplicaStates::collect(log, &BTreeSet::new()).await;
     for at in open {
-        if states.lagging_followers(at.uid).is_some_and(|lagging| !lagging.contains(&log.config.node_id)) {
-            log.backlog.remove(at.uid);
+        if states.lagging_followers(at.uid).is_some_and(|lagging| !lagging.contains(&log.context.config.node_id)) {
+            log.catching_up.remove(at.uid);
         }
     }
 }

@@ -31,6 +31,7 @@ use crate::log::partition::transactions::try_last_stable_offset;
 use crate::log::partition::{AppendState, Chain, Partition};
 use crate::log::replication::leader::LedSegment;
 use crate::log::replication::queue::ReplicaQueue;
+use crate::log::replication::recoveries::Recoveries;
 use crate::log::replication::sender::Sender;
 use crate::log::stable::last_stable_offset;
 
@@ -38,6 +39,14 @@ use crate::log::stable::last_stable_offset;
 const OPENERS: usize = 8;
 /// Delay before this node requests recovery of a segment that it cannot lead.
 const DECLINE_PAUSE: Duration = Duration::from_millis(500);
+
+/// What the reconciler keeps between its passes.
+#[derive(Default)]
+struct Owned {
+    /// The outgoing replication queue of each node.
+    queues: Mutex<HashMap<NodeId, Arc<ReplicaQueue>>>,
+    recoveries: Recoveries,
+}
 
 /// What changed since the last pass.
 struct Changes {
@@ -80,19 +89,22 @@ impl Opening {
 
 /// Applies metadata changes until the broker stops.
 pub async fn run(log: Arc<Log>) {
-    let mut applied = log.metadata.applied();
-    let stopped = log.shutdown.stopped();
+    let mut applied = log.context.metadata.applied();
+    let stopped = log.context.shutdown.stopped();
     tokio::pin!(stopped);
-    let (mut seen, mut seen_commands) = (HashMap::new(), 0);
+    let mut seen = HashMap::new();
+    let mut seen_commands = 0;
+    let owned = Arc::new(Owned::default());
     loop {
         let index = *applied.borrow_and_update();
-        let changes = log.metadata.view(|state| changes(state, &mut seen, &mut seen_commands));
+        let changes = log.context.metadata.view(|state| changes(state, &mut seen, &mut seen_commands));
         if !changes.partitions.is_empty() || !changes.gone.is_empty() {
             let reconciling = Arc::clone(&log);
+            let owned = Arc::clone(&owned);
             let runtime = tokio::runtime::Handle::current();
             let pass = exec::spawn_blocking(move || {
                 let _entered = runtime.enter();
-                reconcile(&reconciling, changes);
+                reconcile(&reconciling, &owned, changes);
             });
             if pass.await.is_err() {
                 tracing::error!("failed to apply a metadata change");
@@ -136,7 +148,7 @@ fn changes(state: &State, seen: &mut HashMap<PartitionId, ChainVersion>, seen_co
 }
 
 /// Applies the changes. Blocks, because it may fsync fence entries and segment files.
-fn reconcile(log: &Arc<Log>, changes: Changes) {
+fn reconcile(log: &Arc<Log>, owned: &Owned, changes: Changes) {
     let mut unwanted: Vec<SegmentUid> = Vec::new();
     for id in changes.gone {
         if let Some(partition) = log.partitions.by_id(id) {
@@ -152,7 +164,7 @@ fn reconcile(log: &Arc<Log>, changes: Changes) {
         });
         reconfigure::apply(log, &partition, &config, info.last());
         unwanted.append(&mut chain::follow(log, &partition, &info, complete_from));
-        follow_last(log, &partition, info, &mut work);
+        follow_last(log, owned, &partition, info, &mut work);
     }
     // Remove in one batch, because writers wait for the fsync, and remove first, because new segments may need the
     // space.
@@ -164,13 +176,13 @@ fn reconcile(log: &Arc<Log>, changes: Changes) {
         tokio::spawn(async move { rollover::begin_seal(&log, work.left_open).await });
     }
     if !work.recoveries.is_empty() {
-        tokio::spawn(recovery::run(Arc::clone(log), work.recoveries));
+        tokio::spawn(recovery::run(Arc::clone(log), owned.recoveries.clone(), work.recoveries));
     }
 }
 
-fn follow_last(log: &Arc<Log>, partition: &Arc<Partition>, info: PartitionInfo, work: &mut Work) {
-    let me = log.config.node_id;
-    let incarnation_id = log.metadata.incarnation_id();
+fn follow_last(log: &Arc<Log>, owned: &Owned, partition: &Arc<Partition>, info: PartitionInfo, work: &mut Work) {
+    let me = log.context.config.node_id;
+    let incarnation_id = log.context.metadata.incarnation_id();
     let last = info.last();
     let at = SegmentAt { uid: SegmentUid { partition_id: partition.id, number: last.number }, epoch: last.epoch };
     let mine = last.leader == me && last.leader_incarnation == incarnation_id;
@@ -182,7 +194,7 @@ fn follow_last(log: &Arc<Log>, partition: &Arc<Partition>, info: PartitionInfo, 
                 if matches!(partition.chain().writing, AppendState::Elsewhere(_)) {
                     set_writing(partition, AppendState::RollingOver);
                 }
-                work.openings.push(prepare(log, partition, info));
+                work.openings.push(prepare(log, owned, partition, info));
             }
         }
         Phase::Open if last.leader == me => {
@@ -266,22 +278,22 @@ fn open_replicas(log: &Arc<Log>, mut replicas: Vec<SegmentSpec>) {
 }
 
 /// Creates the handle of a segment that this node will lead. It accepts no appends until [`open`].
-fn prepare(log: &Arc<Log>, partition: &Arc<Partition>, info: PartitionInfo) -> Opening {
+fn prepare(log: &Log, owned: &Owned, partition: &Arc<Partition>, info: PartitionInfo) -> Opening {
     let last = info.last();
     let spec = segment_spec(partition.id, &partition.config(), last);
-    let me = log.config.node_id;
+    let me = log.context.config.node_id;
     let others: Vec<Arc<ReplicaQueue>> = last
         .replicas
         .iter()
         .filter(|replica| replica.node_id != me)
-        .map(|replica| queue_for(log, replica.node_id))
+        .map(|replica| queue_for(log, owned, replica.node_id))
         .collect();
     let at = SegmentAt { uid: spec.uid, epoch: spec.epoch };
     let (segment, leading) = if last.replicas.len() == 1 {
         (log.store.create(spec), None)
     } else {
         let needed = reconfigure::commit_quorum(&partition.config(), last);
-        let leading = LedSegment::new(at, last.replicas.clone(), needed, others, log.lease.clone());
+        let leading = LedSegment::new(at, last.replicas.clone(), needed, others, log.context.lease.clone());
         let leading = Arc::new(leading);
         (log.store.create_observed(spec, Arc::<LedSegment>::clone(&leading)), Some(leading))
     };
@@ -290,12 +302,12 @@ fn prepare(log: &Arc<Log>, partition: &Arc<Partition>, info: PartitionInfo) -> O
 }
 
 /// Returns the replication queue for a node, and starts its sender on first use.
-fn queue_for(log: &Arc<Log>, node_id: NodeId) -> Arc<ReplicaQueue> {
-    let mut queues = log.queues.lock();
+fn queue_for(log: &Log, owned: &Owned, node_id: NodeId) -> Arc<ReplicaQueue> {
+    let mut queues = owned.queues.lock();
     let queue = queues.entry(node_id).or_insert_with(|| {
-        let queue = Arc::new(ReplicaQueue::new(node_id, log.config.write_buffer_bytes));
-        let (led, peers) = (Arc::clone(&log.led), log.peers.clone());
-        let (metadata, shutdown) = (log.metadata.clone(), log.shutdown.clone());
+        let queue = Arc::new(ReplicaQueue::new(node_id, log.context.config.write_buffer_bytes));
+        let (led, peers) = (Arc::clone(&log.led), log.context.peers.clone());
+        let (metadata, shutdown) = (log.context.metadata.clone(), log.context.shutdown.clone());
         tokio::spawn(Sender { queue: Arc::clone(&queue), led, peers, metadata, shutdown }.run());
         queue
     });
@@ -311,7 +323,7 @@ fn open(log: &Arc<Log>, openings: Vec<Opening>) {
         decline(log, late.iter().map(Opening::at).collect());
     }
     let segments: Vec<(Segment, bool)> = openings.iter().map(|opening| (opening.segment.clone(), true)).collect();
-    if let Err(error) = log.replicas.register(&segments, None, log.metadata.level()) {
+    if let Err(error) = log.replicas.register(&segments, None, log.context.metadata.level()) {
         tracing::error!(%error, "failed to open segments; requesting their recovery");
         return decline(log, openings.iter().map(Opening::at).collect());
     }
@@ -332,7 +344,7 @@ fn open(log: &Arc<Log>, openings: Vec<Opening>) {
             let (log, partition) = (Arc::clone(log), Arc::clone(&partition));
             tokio::spawn(async move { last_stable_offset(&log, &partition).await });
         }
-        if log.shutdown.is_leaving() {
+        if log.context.shutdown.is_leaving() {
             // The Raft leader chose this node without knowing that it is shutting down.
             rollover::start(log, &partition, &segment, None);
         }

@@ -79,7 +79,7 @@ mod tests {
         }
         let log = nodes[0].log();
         nodes[0].runtime.block_on(log.catch_up()).expect("there is a quorum");
-        let durabilities = log.metadata.view(|state| {
+        let durabilities = log.context.metadata.view(|state| {
             let (info, config) = (state.named("t"), &state.topics["t"].config);
             [0, 1, 2, 3].map(|offset| {
                 let segment = info.segments.iter().rfind(|segment| segment.base_offset.0 <= offset);

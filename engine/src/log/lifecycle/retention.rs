@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::records::kafka::TIME_AHEAD_MS_MAX;
 use walrus_common::types::{Offset, PartitionId};
+use walrus_common::wall_clock::WallClock;
 use walrus_metadata::state::seal_times::SealTimes;
 use walrus_metadata::state::segment_spec::record_bytes;
 use walrus_metadata::state::{Command, PartitionInfo, Phase, State, TopicInfo};
@@ -17,10 +18,6 @@ use super::rollover;
 use crate::log::Log;
 use crate::log::partition::Partition;
 
-/// A larger drift between the wall clock and the monotonic clock counts as a jump.
-const JUMP_MS: u64 = 1000;
-/// Maximum time for which the wall clock must run steadily, after startup or a jump, before it is trusted.
-const STEADY_MS_MAX: u64 = 60_000;
 /// Minimum size at which an open segment is rolled over because all its records were deleted. Some applications delete
 /// consumed records every 30 seconds, and each rollover is a metadata change for every node.
 const DELETED_BYTES_MIN: u64 = 16 << 20;
@@ -30,18 +27,18 @@ const DELETED_BYTES_MIN: u64 = 16 << 20;
 pub async fn run(log: Arc<Log>) {
     tokio::select! {
         () = check_periodically(&log) => {}
-        () = log.shutdown.stopping() => {}
+        () = log.context.shutdown.stopping() => {}
     }
 }
 
 async fn check_periodically(log: &Arc<Log>) {
     let mut clock = WallClock::default();
     loop {
-        tokio::time::sleep(Duration::from_millis(log.config.monitor_check_ms)).await;
+        tokio::time::sleep(Duration::from_millis(log.context.config.monitor_check_ms)).await;
         clock.observe(now_ms(), Instant::now());
         let aged = log.partitions.all().into_iter().filter(|partition| has_aged(log, partition, &clock)).collect();
         rollover::hand_over(log, aged).await;
-        let with_deleted = log.metadata.view(with_deleted_records);
+        let with_deleted = log.context.metadata.view(with_deleted_records);
         for partition in log.partitions.all() {
             let config = partition.config();
             let has_limit = config.effective_retention_ms().is_some() || config.effective_retention_bytes().is_some();
@@ -55,12 +52,13 @@ async fn check_periodically(log: &Arc<Log>) {
 /// Returns true if this node leads the partition, and its open segment has records and has reached its age limit.
 fn has_aged(log: &Log, partition: &Partition, clock: &WallClock) -> bool {
     let config = partition.config();
-    let max_lag_ms = config.compaction(log.metadata.level()).and_then(|compaction| compaction.max_lag_ms);
+    let max_lag_ms = config.compaction(log.context.metadata.level()).and_then(|compaction| compaction.max_lag_ms);
     let Some(limit) = config.effective_segment_ms().into_iter().chain(max_lag_ms).min() else { return false };
     if partition.led_segment().is_none_or(|open| open.committed() == 0) {
         return false;
     }
-    let opened_at_ms = log.metadata.view(|state| Some(state.partition_by_id(partition.id)?.last().opened_at_ms));
+    let opened_at_ms =
+        log.context.metadata.view(|state| Some(state.partition_by_id(partition.id)?.last().opened_at_ms));
     // An opening time in the future comes from a wrong clock, and must not keep the segment open.
     opened_at_ms.zip(clock.trusted(limit)).is_some_and(|(opened_at_ms, now_ms)| now_ms.abs_diff(opened_at_ms) > limit)
 }
@@ -87,7 +85,7 @@ async fn retain(log: &Arc<Log>, partition: &Arc<Partition>, clock: Option<&WallC
     let open_time_ms = Some(open.max_time_ms(open.committed()));
     // `None` unless the wall clock has been steady for long enough.
     let now_ms = partition.config().effective_retention_ms().and_then(|limit| clock?.trusted(limit));
-    let plan = log.metadata.view(|state| {
+    let plan = log.context.metadata.view(|state| {
         // After a pause, this node may still hold a segment that is already sealed. Its size would count twice.
         let info = state.partition_by_id(partition.id).filter(|info| info.last().number == open.spec().uid.number)?;
         let TopicInfo { config, configured, .. } = state.topic_of(info);
@@ -105,7 +103,7 @@ async fn retain(log: &Arc<Log>, partition: &Arc<Partition>, clock: Option<&WallC
     let Some((trim, age, is_deleted)) = plan else { return };
     // The reconciler deletes the files once the trim is applied.
     if let Some(trim) = trim
-        && let Err(error) = log.metadata.propose(trim).await
+        && let Err(error) = log.context.metadata.propose(trim).await
     {
         tracing::error!(partition = %partition.name, %error, "failed to trim expired segments");
     }
@@ -182,32 +180,6 @@ fn age(info: &PartitionInfo, limit: u64, max_time_ms: Option<i64>, now_ms: u64) 
         Age::Old
     } else {
         Age::Young
-    }
-}
-
-/// Detects jumps of the wall clock by comparing it with the monotonic clock.
-#[derive(Debug, Default)]
-pub struct WallClock {
-    /// The first reading of both clocks after the last jump.
-    since: Option<(u64, Instant)>,
-    now_ms: u64,
-    steady_for_ms: u64,
-}
-
-impl WallClock {
-    /// Records a reading of both clocks. Call this periodically.
-    pub fn observe(&mut self, now_ms: u64, now: Instant) {
-        let (since_ms, since) = *self.since.get_or_insert((now_ms, now));
-        self.now_ms = now_ms;
-        self.steady_for_ms = now.duration_since(since).as_millis() as u64;
-        if now_ms.abs_diff(since_ms + self.steady_for_ms) > JUMP_MS {
-            (self.since, self.steady_for_ms) = (Some((now_ms, now)), 0);
-        }
-    }
-
-    /// Returns the wall time if the clock has been steady for long enough to enforce a retention of `limit_ms`.
-    pub fn trusted(&self, limit_ms: u64) -> Option<u64> {
-        (self.steady_for_ms >= STEADY_MS_MAX.min(limit_ms / 8)).then_some(self.now_ms)
     }
 }
 
@@ -336,21 +308,5 @@ mod tests {
                 (Age::Young, Some(Offset(20)))
             );
         }
-    }
-
-    #[test]
-    fn the_clock_is_not_trusted_right_after_a_jump() {
-        let start = Instant::now();
-        let mut clock = WallClock::default();
-        let mut observe = |wall_ms, monotonic_ms| {
-            clock.observe(wall_ms, start + Duration::from_millis(monotonic_ms));
-            (clock.trusted(800), clock.trusted(u64::MAX))
-        };
-        assert_eq!(observe(5000, 0), (None, None));
-        assert_eq!(observe(5100, 100), (Some(5100), None));
-        assert_eq!(observe(65_000, 60_000), (Some(65_000), Some(65_000)));
-        assert_eq!(observe(1 << 50, 60_100), (None, None), "it jumps ahead");
-        assert_eq!(observe(65_200, 60_200), (None, None), "and back");
-        assert_eq!(observe(65_300, 60_300), (Some(65_300), None));
     }
 }

@@ -50,7 +50,7 @@ pub fn start_when_fast(log: &Arc<Log>, partition: &Arc<Partition>, segment: &Seg
 async fn wait_for_fast_metadata(log: &Log, segment: &Segment) {
     for _ in 0..PROBES_MAX {
         let began = Instant::now();
-        let probe = log.metadata.propose(Command::SealAndOpen { closings: Vec::new(), at_ms: now_ms() }).await;
+        let probe = log.context.metadata.propose(Command::SealAndOpen { closings: Vec::new(), at_ms: now_ms() }).await;
         log.wait_reconciled().await;
         if probe.is_ok() && began.elapsed() < SLOW_PROPOSAL || !segment.is_open() {
             return;
@@ -145,8 +145,9 @@ pub(super) fn record_end(log: &Log, chain: &mut Chain) {
 async fn close(log: &Log, partition: &Partition, segment: &Segment) -> Result<Closing, SegmentAt> {
     let led = log.led.get(segment.spec().uid);
     // Hand over leadership after a stall, because the same disk would probably stall the next segment too.
-    let is_stuck =
-        led.as_ref().is_some_and(|(_, leading)| leading.waiting(segment) >= Some(log.scaled(watchdog::STUCK_AFTER)));
+    let is_stuck = led
+        .as_ref()
+        .is_some_and(|(_, leading)| leading.waiting(segment) >= Some(log.context.scaled(watchdog::STUCK_AFTER)));
     segment.close();
     let at = SegmentAt { uid: segment.spec().uid, epoch: segment.spec().epoch };
     let count = drain(log, segment).await.ok_or(at)?;
@@ -164,7 +165,7 @@ async fn close(log: &Log, partition: &Partition, segment: &Segment) -> Result<Cl
         holders: None,
         next: Placement::default(),
         cursors: partition.cursors().final_positions().await,
-        hands_over: is_stuck || log.shutdown.is_leaving(),
+        hands_over: is_stuck || log.context.shutdown.is_leaving(),
         max_time_ms: Some(segment.max_time_ms(count)),
         ahead_ms: None,
         // A transactional partition has this state since its leader opened the segment. Any other asks to become one.
@@ -182,12 +183,12 @@ async fn drain(log: &Log, segment: &Segment) -> Option<u64> {
         let _ = segment.wait_local_end(assigned).await;
         return Some(segment.local_end());
     }
-    let drained = tokio::time::timeout(log.scaled(DRAIN_TIMEOUT), segment.wait_committed(assigned)).await;
+    let drained = tokio::time::timeout(log.context.scaled(DRAIN_TIMEOUT), segment.wait_committed(assigned)).await;
     if let Some((_, leading)) = log.led.get(segment.spec().uid) {
         leading.hurry();
     }
     match drained {
-        Ok(Ok(())) if segment.failure().is_none() && log.lease.is_valid() => Some(assigned),
+        Ok(Ok(())) if segment.failure().is_none() && log.context.lease.is_valid() => Some(assigned),
         _ => None,
     }
 }
@@ -195,7 +196,7 @@ async fn drain(log: &Log, segment: &Segment) -> Option<u64> {
 /// Proposes the seals until the metadata shows each segment as sealed or in recovery. Splits a command that is too
 /// large.
 async fn propose(log: &Log, mut closings: Vec<(Arc<Partition>, Closing)>) {
-    let stopped = log.shutdown.stopped();
+    let stopped = log.context.shutdown.stopped();
     tokio::pin!(stopped);
     let mut most = closings.len();
     loop {
@@ -204,7 +205,7 @@ async fn propose(log: &Log, mut closings: Vec<(Arc<Partition>, Closing)>) {
             return;
         }
         let list = closings.iter().take(most).map(|(_, closing)| closing.clone()).collect();
-        let proposal = log.metadata.propose(Command::SealAndOpen { closings: list, at_ms: now_ms() });
+        let proposal = log.context.metadata.propose(Command::SealAndOpen { closings: list, at_ms: now_ms() });
         let outcome = tokio::select! {
             outcome = proposal => outcome,
             () = &mut stopped => return,
@@ -231,7 +232,7 @@ fn reject(closings: &[(Arc<Partition>, Closing)], rejection: &BrokerError) {
 
 /// Returns true if the local metadata shows the segment as open in this epoch.
 fn is_open(log: &Log, at: SegmentAt) -> bool {
-    log.metadata.view(|state| {
+    log.context.metadata.view(|state| {
         state.partition_by_id(at.uid.partition_id).is_some_and(|partition| {
             let last = partition.last();
             last.number == at.uid.number && last.epoch == at.epoch && last.phase == Phase::Open
@@ -250,7 +251,7 @@ fn is_transient(error: &MetadataError) -> bool {
 /// Requests recovery of the segments, and retries until the metadata shows that it has started. The Raft leader chooses
 /// the recoverer.
 pub async fn begin_seal(log: &Log, mut segments: Vec<SegmentAt>) {
-    let stopped = log.shutdown.stopped();
+    let stopped = log.context.shutdown.stopped();
     tokio::pin!(stopped);
     loop {
         // A newer epoch means that a recovery has already started.
@@ -259,7 +260,7 @@ pub async fn begin_seal(log: &Log, mut segments: Vec<SegmentAt>) {
         if some.is_empty() {
             return;
         }
-        let proposal = log.metadata.propose(Command::BeginSeal { segments: some, recoverers: Vec::new() });
+        let proposal = log.context.metadata.propose(Command::BeginSeal { segments: some, recoverers: Vec::new() });
         let outcome = tokio::select! {
             outcome = proposal => outcome,
             () = &mut stopped => return,
@@ -273,7 +274,7 @@ pub async fn begin_seal(log: &Log, mut segments: Vec<SegmentAt>) {
 }
 
 fn is_last(log: &Log, at: SegmentAt) -> bool {
-    log.metadata.view(|state| {
+    log.context.metadata.view(|state| {
         state
             .partition_by_id(at.uid.partition_id)
             .is_some_and(|partition| partition.last().number == at.uid.number && partition.last().epoch == at.epoch)

@@ -1,4 +1,4 @@
-//! The in-memory cursors of a partition, which its leader holds between commits. [`crate::groups`] moves them.
+//! The in-memory cursors of a partition, which its leader holds between commits. [`crate::cursors`] moves them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

@@ -10,7 +10,7 @@ use walrus_metadata::state::SegmentAt;
 
 /// The recoveries in progress. A second recovery in the same epoch could hear from different replicas and choose a
 /// different end. The old leader could then acknowledge records that the first recovery truncates.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Recoveries(Arc<Mutex<HashSet<SegmentAt>>>);
 
 impl Recoveries {

@@ -35,7 +35,7 @@ pub(super) fn write(log: &Log, spec: SegmentSpec, batches: &Bytes) -> Result<Rep
     }
     let segment = open_output(log, spec)?;
     let stored = store_batches(&segment, spec.epoch, batches)?;
-    Ok(ReplicaResponse::Stored { stored, bytes: segment.size_bytes(), disk_id: log.disk_id() })
+    Ok(ReplicaResponse::Stored { stored, bytes: segment.size_bytes(), disk_id: log.local_replica().disk_id.clone() })
 }
 
 /// Responds with `Pong` once the local replica of an output or a sealed segment holds `count` records durably.

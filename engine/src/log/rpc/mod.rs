@@ -56,7 +56,7 @@ pub async fn call(
     call: ReplicaRequest,
     batches: &Bytes,
 ) -> io::Result<(ReplicaResponse, Bytes)> {
-    if node_id == log.config.node_id {
+    if node_id == log.context.config.node_id {
         return Ok(answer(log, call, batches).await);
     }
     let is_slow = matches!(
@@ -67,7 +67,7 @@ pub async fn call(
             | ReplicaRequest::Sync { .. }
     );
     let timeout = if is_slow { RECORDS_TIMEOUT } else { CALL_TIMEOUT };
-    let asked = tokio::time::timeout(log.scaled(timeout), ask(log, node_id, &call, batches)).await;
+    let asked = tokio::time::timeout(log.context.scaled(timeout), ask(log, node_id, &call, batches)).await;
     let answer = asked.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     log.liveness.record(node_id, answer.is_ok());
     answer
@@ -78,7 +78,7 @@ pub async fn call(
 pub fn declared_dead(log: &Log) -> Vec<NodeId> {
     let mut unreachable = log.liveness.long_unreachable();
     if !unreachable.is_empty() {
-        log.metadata.view(|state| unreachable.retain(|node_id| state.declared_dead.contains(node_id)));
+        log.context.metadata.view(|state| unreachable.retain(|node_id| state.declared_dead.contains(node_id)));
     }
     unreachable
 }
@@ -132,7 +132,7 @@ pub async fn serve(log: &Arc<Log>, mut stream: Stream) -> io::Result<()> {
     let mut input = BytesMut::new();
     while let Some(frame) = read_frame(&mut stream, &mut input).await? {
         let (call, batches) = decode_call(frame).map_err(io::Error::other)?;
-        if matches!(call, ReplicaRequest::Ping) && log.lease.is_isolated() {
+        if matches!(call, ReplicaRequest::Ping) && log.context.lease.is_isolated() {
             // This node rejects clients. Without a reply, the caller leaves it out of the brokers that it lists.
             break;
         }
@@ -159,14 +159,14 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
             return (compaction::sync(log, spec.into(), count).await, Bytes::new());
         }
         ReplicaRequest::Report => return (ReplicaResponse::Report(report(log)), Bytes::new()),
-        ReplicaRequest::Quorum => return (ReplicaResponse::Quorum(log.metadata.quorum_status()), Bytes::new()),
+        ReplicaRequest::Quorum => return (ReplicaResponse::Quorum(log.context.metadata.quorum_status()), Bytes::new()),
         ReplicaRequest::HandOver { handovers } => {
             let is_done = log.balance.request(handovers).await;
             return if is_done { (ReplicaResponse::Pong, Bytes::new()) } else { failed("cannot roll over now") };
         }
         // Current metadata identifies upcoming segments. The fence is valid even if catching up times out.
         ReplicaRequest::Fence { ref segments } => {
-            let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.metadata.was_ready()).await;
+            let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.context.metadata.was_ready()).await;
             let _ = tokio::time::timeout(OPEN_TIMEOUT, open_replicas(log, segments)).await;
         }
         _ => {}
@@ -181,7 +181,7 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
         | ReplicaRequest::HandOver { .. }
         | ReplicaRequest::Quorum => Ok((ReplicaResponse::Pong, Bytes::new())),
         // The caller is looking for a node that can store records. The Raft leader picks none without a lease.
-        ReplicaRequest::Ping if !log.lease.is_valid() => Err(BatchError::from(StoreError::Closed)),
+        ReplicaRequest::Ping if !log.context.lease.is_valid() => Err(BatchError::from(StoreError::Closed)),
         ReplicaRequest::Ping => log
             .store
             .health()
@@ -196,7 +196,7 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
             compaction::write(&log, spec.into(), &batches).map(|reply| (reply, Bytes::new()))
         }
         ReplicaRequest::Held { spec, disk_id, count } => {
-            let held = if disk_id == log.disk_id() {
+            let held = if disk_id == log.local_replica().disk_id.clone() {
                 log.store.held(spec.into(), count)
             } else if is_current(&log) {
                 Ok(0)
@@ -216,7 +216,7 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
 /// Returns true if this node may report that another disk with its node id is gone. Without a lease, this node could
 /// itself be the replaced one, restarted with its old disk.
 fn is_current(log: &Log) -> bool {
-    log.lease.is_valid()
+    log.context.lease.is_valid()
 }
 
 fn failed(reason: impl Into<String>) -> (ReplicaResponse, Bytes) {
@@ -259,7 +259,7 @@ fn preserve_file(log: &Log, uid: SegmentUid) {
 /// Opens the replicas of a fence request one by one. Recovering a file after a crash can take minutes, so this
 /// continues in the background while the request responds for the other replicas.
 async fn open_replicas(log: &Arc<Log>, segments: &[(Spec, String)]) {
-    let disk_id = log.disk_id();
+    let disk_id = log.local_replica().disk_id.clone();
     let here = segments.iter().filter(|(_, disk)| *disk == disk_id).map(|(spec, _)| SegmentSpec::from(*spec));
     let unopened: Vec<SegmentSpec> = here.filter(|spec| is_unopened(log, spec.uid)).collect();
     if unopened.is_empty() {
@@ -270,7 +270,7 @@ async fn open_replicas(log: &Arc<Log>, segments: &[(Spec, String)]) {
         // The caller keeps retrying, and one thread is enough.
         let Ok(_alone) = log.replicas.opener.try_lock() else { return };
         for spec in unopened {
-            if !log.metadata.view(|state| is_closed(state, spec.uid)) {
+            if !log.context.metadata.view(|state| is_closed(state, spec.uid)) {
                 // A failure has been logged, and the next request retries.
                 let _ = log.replicas.open_in_chain(spec);
             }
@@ -288,16 +288,16 @@ fn is_unopened(log: &Log, uid: SegmentUid) -> bool {
 fn fence(log: &Log, segments: &[(Spec, String)]) -> Result<Vec<Result<FenceReply, Epoch>>, StoreError> {
     /// Marks the answers that are filled in once the store has fenced the replicas.
     const PENDING: Epoch = Epoch::MAX;
-    let disk_id = log.disk_id();
+    let disk_id = log.local_replica().disk_id.clone();
     // Obtain the proof first, so that it covers the metadata reads below.
-    let caught_up = log.metadata.caught_up();
+    let caught_up = log.context.metadata.caught_up();
     let mut answers: Vec<Result<FenceReply, Epoch>> = Vec::with_capacity(segments.len());
     let mut to_fence: Vec<(Segment, Epoch)> = Vec::new();
     for (spec, disk) in segments {
         let spec = SegmentSpec::from(*spec);
         if *disk != disk_id {
             answers.push(if is_current(log) { Ok(FenceReply::Unknown) } else { Err(Epoch::NONE) });
-        } else if log.metadata.view(|state| is_closed(state, spec.uid)) {
+        } else if log.context.metadata.view(|state| is_closed(state, spec.uid)) {
             // The caller acts on outdated metadata.
             answers.push(Err(Epoch::NONE));
         } else if is_unopened(log, spec.uid) {
@@ -354,7 +354,7 @@ fn trace_fence(log: &Log, segments: &[(Spec, String)], answers: &[Result<FenceRe
             Ok(FenceResult::Unknown) => (None, false),
             Err(_) => continue,
         };
-        segment(log.config.node_id, uid, Step::Fence { epoch, length, exact });
+        segment(log.context.config.node_id, uid, Step::Fence { epoch, length, exact });
     }
 }
 
@@ -368,7 +368,7 @@ fn is_closed(state: &State, uid: SegmentUid) -> bool {
 
 /// Returns the local replica of a segment, whether it is sealed or not.
 fn find(log: &Log, spec: SegmentSpec) -> Result<Segment, StoreError> {
-    let is_listed_if_sealed = log.metadata.view(|state| {
+    let is_listed_if_sealed = log.context.metadata.view(|state| {
         let is_listed = || state.segment(spec.uid).is_some_and(|segment| log.replicas.is_named(&segment.replicas));
         is_closed(state, spec.uid).then(is_listed)
     });
@@ -409,7 +409,7 @@ fn write_batches(log: &Log, spec: Spec, batches: &Bytes) -> Result<ReplicaRespon
     let stored = store_batches(&segment, spec.epoch, batches)?;
     #[cfg(feature = "sim")]
     segment.trace_step(walrus_common::sim::steps::Step::Copied { epoch: spec.epoch, from });
-    Ok(ReplicaResponse::Stored { stored, bytes: segment.size_bytes(), disk_id: log.disk_id() })
+    Ok(ReplicaResponse::Stored { stored, bytes: segment.size_bytes(), disk_id: log.local_replica().disk_id.clone() })
 }
 
 /// Appends batches to a replica, and returns its local end once they are stored. Blocks.
@@ -449,7 +449,7 @@ mod tests {
         let fenced = || ask(ReplicaRequest::Fence { segments: vec![(spec, "another".into())] });
         assert!(matches!(held(), ReplicaResponse::Held(0)));
         assert!(matches!(fenced(), ReplicaResponse::Fenced(answers) if answers == [Ok(FenceReply::Unknown)]));
-        log.lease.revoke();
+        log.context.lease.revoke();
         assert!(matches!(held(), ReplicaResponse::Failed { .. }));
         assert!(matches!(fenced(), ReplicaResponse::Fenced(answers) if answers == [Err(Epoch::NONE)]));
     }
@@ -465,7 +465,7 @@ mod tests {
         let log = node.log();
         let last = log.partitions.get("t").expect("is there").chain().last().segment.clone().expect("is led here");
         let spec = SegmentSpec { epoch: last.spec().epoch.next(), ..*last.spec() };
-        let fence = ReplicaRequest::Fence { segments: vec![(spec.into(), log.disk_id())] };
+        let fence = ReplicaRequest::Fence { segments: vec![(spec.into(), log.local_replica().disk_id.clone())] };
         let (reply, _) = node.runtime.block_on(call(log, NodeId(1), fence, &Bytes::new())).expect("a response");
         assert!(matches!(reply, ReplicaResponse::Fenced(answers) if answers[0].is_ok()));
         drop((last, node));

@@ -23,9 +23,9 @@ pub fn report(log: &Log) -> NodeReport {
         LedPartition { uid, high_watermark, last_stable_offset, record_bytes, lagging }
     };
     NodeReport {
-        incarnation_id: log.metadata.incarnation_id(),
-        is_stopping: log.shutdown.is_leaving(),
-        lagging: log.metadata.view(|state| log.backlog.lagging_partitions(state, &log.replicas.me)),
+        incarnation_id: log.context.metadata.incarnation_id(),
+        is_stopping: log.context.shutdown.is_leaving(),
+        lagging: log.context.metadata.view(|state| log.catching_up.lagging_partitions(state, &log.replicas.me)),
         led: log.partitions.all().iter().filter(|partition| partition.is_led_here()).map(describe).collect(),
     }
 }

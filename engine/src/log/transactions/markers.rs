@@ -36,7 +36,7 @@ pub enum MarkerTarget {
 /// Returns where a partition's marker must go. Call this *before* checking that the marker is still due: the segment
 /// then cannot be later than the first one in which the producer's next transaction writes.
 pub fn marker_target(log: &Log, partition_id: PartitionId) -> MarkerTarget {
-    log.metadata.view(|state| match state.partition_by_id(partition_id).map(PartitionInfo::last) {
+    log.context.metadata.view(|state| match state.partition_by_id(partition_id).map(PartitionInfo::last) {
         Some(last) if last.phase == Phase::Open => {
             let uid = SegmentUid { partition_id, number: last.number };
             MarkerTarget::Leader(last.leader, SegmentAt { uid, epoch: last.epoch })
@@ -51,7 +51,7 @@ pub fn marker_target(log: &Log, partition_id: PartitionId) -> MarkerTarget {
 pub async fn write_markers(log: &Arc<Log>, node_id: NodeId, requests: Vec<MarkerRequest>) -> Vec<bool> {
     let count = requests.len();
     assert!(count <= MARKERS_MAX, "the caller splits its markers");
-    if node_id == log.config.node_id {
+    if node_id == log.context.config.node_id {
         return write_here(log, requests).await;
     }
     match peers::call(log, node_id, &Request::Markers(requests)).await {
@@ -66,7 +66,7 @@ pub async fn write_markers(log: &Arc<Log>, node_id: NodeId, requests: Vec<Marker
 
 /// Writes markers concurrently, so that they share fsyncs and none waits for another partition.
 pub(super) async fn write_here(log: &Arc<Log>, requests: Vec<MarkerRequest>) -> Vec<bool> {
-    let deadline = Instant::now() + log.scaled(WRITE_TIMEOUT);
+    let deadline = Instant::now() + log.context.scaled(WRITE_TIMEOUT);
     let write = |request| async move { tokio::time::timeout_at(deadline, write_one(log, request)).await == Ok(true) };
     join_all(requests.into_iter().map(write)).await
 }
@@ -97,7 +97,7 @@ pub async fn abort_orphan(log: &Arc<Log>, partition: &Arc<Partition>, producer: 
         return Err(BrokerError::new(ErrorKind::InvalidTransactionState, text));
     }
     let written = write(log, partition, partition.last_at(), producer, None, Decision::Abort);
-    let written = tokio::time::timeout(Duration::from_millis(log.config.request_timeout_ms), written).await;
+    let written = tokio::time::timeout(Duration::from_millis(log.context.config.request_timeout_ms), written).await;
     written.unwrap_or_else(|_| Err(BrokerError::append_outcome_unknown()))?;
     tracing::warn!(partition = %partition.name, producer = producer.id, "an operator aborted an open transaction");
     Ok(())
@@ -120,8 +120,7 @@ async fn write(
                 return accepted.outcome(log, partition).await.rejection.map_or(Ok(()), Err);
             }
             Err(TransactionBlocked::Unprepared) => prepare(log, std::slice::from_ref(partition)).await?,
-            Err(TransactionBlocked::Append(Blocked::Pool)) => log.wait_for_write_buffer().await,
-            Err(TransactionBlocked::Append(Blocked::Throttled)) => log.store.wait_for_writeback().await,
+            Err(TransactionBlocked::Append(Blocked::BackPressure(lacking))) => log.wait_for_capacity(lacking).await,
             Err(TransactionBlocked::Append(Blocked::Rejected(rejection))) => return Err(rejection),
             Err(_) => return Err(BrokerError::no_leader_for_append()),
         }

@@ -50,22 +50,22 @@ async fn prepare(log: &Arc<Log>, partitions: &[Arc<Partition>]) -> Result<(), Br
         }
         Ok(())
     };
-    let limit = Duration::from_millis(log.config.request_timeout_ms);
+    let limit = Duration::from_millis(log.context.config.request_timeout_ms);
     tokio::time::timeout(limit, prepared).await.unwrap_or_else(|_| Err(BrokerError::no_leader_for_append()))
 }
 
 /// Rolls the partitions over without changing their leader, and marks them as transactional in the same command.
 async fn make_transactional(log: &Arc<Log>, partitions: &[&Arc<Partition>]) -> Result<(), BrokerError> {
     // The coordinator may have applied the level before this node.
-    if log.metadata.level() < Level::TRANSACTIONS {
-        log.metadata.catch_up().await?;
+    if log.context.metadata.level() < Level::TRANSACTIONS {
+        log.context.metadata.catch_up().await?;
     }
-    if log.metadata.level() < Level::TRANSACTIONS {
+    if log.context.metadata.level() < Level::TRANSACTIONS {
         return Err(MetadataError::LevelTooLow { feature: "transactions", needed: Level::TRANSACTIONS }.into());
     }
     let stay = partitions.iter().map(|partition| {
         partition.transactions();
-        (Arc::clone(partition), log.config.node_id)
+        (Arc::clone(partition), log.context.config.node_id)
     });
     let (stay, log) = (stay.collect(), Arc::clone(log));
     // A rollover must finish even if the caller stops waiting. A panic in it has already been logged.
@@ -96,7 +96,7 @@ pub async fn verify_writes(
     }
     let partitions = segments.keys().copied().collect();
     let request = Verification { transactional_id: transactional_id.to_owned(), producer, partitions };
-    let results = segments.into_iter().zip(log.transactions.verify(request).await);
+    let results = segments.into_iter().zip(log.verify_transaction(request).await);
     let results: Vec<_> =
         results.map(|((id, segment), number)| (id, number.map(|number| Verified { segment, number }))).collect();
     #[cfg(feature = "sim")]
@@ -117,13 +117,13 @@ pub async fn outcomes(
     match route {
         Route::Node(leader) if here.stable_end == range.start && !range.is_empty() => {
             let (swaps, Range { start: from, end: to }) = (partition.swaps(), range);
-            let index = *log.metadata.applied().borrow();
+            let index = *log.context.metadata.applied().borrow();
             let request = Request::Outcomes { partition_id: partition.id, from, to, index, swaps };
             match peers::call(log, leader, &request).await {
                 Ok(Response::Outcomes(outcomes)) => Ok(outcomes),
                 response => {
                     // The leader may have applied a swap first. The caller starts over once this node has applied it.
-                    if response.is_ok() && log.lease.is_valid() {
+                    if response.is_ok() && log.context.lease.is_valid() {
                         log.catch_up().await?;
                     }
                     Err(BrokerError::new(ErrorKind::NotReady, "the partition's leader is unavailable; try again"))

@@ -53,7 +53,7 @@ pub(in crate::log) enum Response {
 
 /// Sends a request to another node once, and waits for the response.
 pub(super) async fn call(log: &Log, node_id: NodeId, request: &Request) -> io::Result<Response> {
-    tokio::time::timeout(log.scaled(CALL_TIMEOUT), call_once(&log.transactions.pool, node_id, request)).await?
+    tokio::time::timeout(log.context.scaled(CALL_TIMEOUT), call_once(&log.transactions.pool, node_id, request)).await?
 }
 
 /// Serves the requests of one connection.
@@ -64,7 +64,7 @@ pub async fn serve(log: &Arc<Log>, mut stream: Stream) -> io::Result<()> {
         let (request, _) = decode_call(frame).map_err(io::Error::other)?;
         #[cfg(feature = "sim")]
         walrus_common::sim::delay_sometimes(16, 2000).await;
-        let response = tokio::time::timeout(log.scaled(CALL_TIMEOUT), answer(log, request)).await;
+        let response = tokio::time::timeout(log.context.scaled(CALL_TIMEOUT), answer(log, request)).await;
         stream.send(&encode_call(&response.ok().flatten().unwrap_or(Response::Unavailable), &[])).await?;
     }
     Ok(())

@@ -81,7 +81,7 @@ impl Cluster {
 
     /// Sends a marker from the first node.
     fn send(&self, request: MarkerRequest) -> bool {
-        let (from, to) = (&self.nodes[0], self.leader().0.log().config.node_id);
+        let (from, to) = (&self.nodes[0], self.leader().0.context().config.node_id);
         from.runtime.block_on(write_markers(from.log(), to, vec![request])) == [true]
     }
 
@@ -214,9 +214,9 @@ fn a_late_gap_aborts_the_transactions_that_are_open_there() {
     cluster.end(P, 2, Decision::Commit);
     assert_eq!(cluster.ends(), (1, 5));
     let (log, runtime) = (cluster.nodes[0].log(), &cluster.nodes[0].runtime);
-    let replicas = log.metadata.view(|state| state.segment(uid).expect("is sealed").replicas.clone());
+    let replicas = log.context.metadata.view(|state| state.segment(uid).expect("is sealed").replicas.clone());
     runtime
-        .block_on(log.metadata.propose(Command::RecordLoss { uid, replicas, count: 3, left: 2 }))
+        .block_on(log.context.metadata.propose(Command::RecordLoss { uid, replicas, count: 3, left: 2 }))
         .expect("is applied");
     runtime.block_on(log.catch_up()).expect("the metadata is available");
     assert_eq!(cluster.ends(), (5, 5));

@@ -28,12 +28,10 @@ use super::output::Output;
 use super::reply_memory::ReplyMemory;
 use crate::access::Session;
 use crate::access::quotas::Meter;
-use crate::broker::{Broker, RETRY_INTERVAL};
+use crate::broker::Broker;
 use crate::error::BrokerError;
 use crate::log::append::Blocked;
-use crate::log::lifecycle::producer_replay::load;
 use crate::log::partition::Partition;
-use crate::log::transactions::last_stable_offset;
 
 /// Delay before retrying when a memory budget is exhausted.
 const MEMORY_PAUSE: Duration = Duration::from_millis(10);
@@ -126,7 +124,7 @@ pub(super) struct Channel<O> {
 impl<O: PendingResponses> Channel<O> {
     pub(super) fn new(Admitted { stream, session, seat, port, bytes, since, .. }: Admitted) -> Self {
         let broker = Arc::clone(&port.broker);
-        let idle = Duration::from_millis(broker.log.config.idle_timeout_ms);
+        let idle = Duration::from_millis(broker.context.config.idle_timeout_ms);
         Channel {
             stream,
             _seat: seat,
@@ -345,10 +343,10 @@ impl<O: PendingResponses> Channel<O> {
     ) -> Result<Result<(), BrokerError>, Close> {
         // A request that waits for memory must not hold any that others wait for.
         *memory = ReplyMemory::default();
-        let deadline = Instant::now() + Duration::from_millis(self.broker.log.config.request_timeout_ms);
+        let deadline = Instant::now() + Duration::from_millis(self.broker.context.config.request_timeout_ms);
         loop {
             let grown = memory.grow(&self.broker, bytes);
-            if grown.is_ok() || Instant::now() >= deadline || self.broker.log.shutdown.is_stopping() {
+            if grown.is_ok() || Instant::now() >= deadline || self.broker.context.shutdown.is_stopping() {
                 return Ok(grown);
             }
             self.send_while(Box::pin(tokio::time::sleep(MEMORY_PAUSE))).await?;
@@ -362,49 +360,10 @@ impl<O: PendingResponses> Channel<O> {
         partition: &Arc<Partition>,
         blocked: Blocked,
     ) -> Result<Result<(), BrokerError>, Close> {
-        let limit = Duration::from_millis(self.broker.log.config.request_timeout_ms);
+        let log = Arc::clone(&self.broker.log);
         match blocked {
-            Blocked::NoLease | Blocked::RollingOver | Blocked::OtherSegment if self.broker.log.lease.is_isolated() => {
-                Ok(Err(BrokerError::isolated()))
-            }
-            Blocked::Pool => {
-                let log = Arc::clone(&self.broker.log);
-                self.send_while(Box::pin(async move { log.wait_for_write_buffer().await })).await?;
-                Ok(Ok(()))
-            }
-            Blocked::Throttled => {
-                let store = self.broker.log.store.clone();
-                self.send_while(Box::pin(async move { store.wait_for_writeback().await })).await?;
-                Ok(Ok(()))
-            }
-            Blocked::RollingOver | Blocked::OtherSegment => {
-                let waited = self.send_while(Box::pin(tokio::time::timeout(limit, partition.wait_writable()))).await?;
-                Ok(waited.map_err(|_| BrokerError::no_leader_for_append()))
-            }
-            Blocked::NoLease => {
-                let broker = Arc::clone(&self.broker);
-                let led = partition.chain().route();
-                let may_go_on = async move {
-                    // Sleep first even if the lease is valid again: the partition may not reflect the metadata yet.
-                    loop {
-                        tokio::time::sleep(RETRY_INTERVAL).await;
-                        let lease = &broker.log.lease;
-                        if lease.is_valid() || lease.is_isolated() || partition.chain().route() != led {
-                            return;
-                        }
-                    }
-                };
-                let waited = self.send_while(Box::pin(tokio::time::timeout(limit, may_go_on))).await?;
-                Ok(waited.map_err(|_| BrokerError::no_leader_for_append()))
-            }
-            Blocked::UnknownProducers => {
-                let (broker, partition) = (Arc::clone(&self.broker), Arc::clone(partition));
-                self.send_while(Box::pin(async move { load(&broker.log, &partition).await })).await
-            }
-            Blocked::UnknownTransactions => {
-                let log = Arc::clone(&self.broker.log);
-                Ok(self.send_while(Box::pin(last_stable_offset(&log, partition))).await?.map(drop))
-            }
+            Blocked::BackPressure(lacking) => self.send_while(Box::pin(log.wait_for_capacity(lacking))).await.map(Ok),
+            Blocked::NotReady(reason) => self.send_while(Box::pin(log.wait_until_ready(partition, reason))).await,
             // The caller forwards the append, so there is nothing to wait for.
             Blocked::Elsewhere(_) => Ok(Ok(())),
             Blocked::Deleted => Ok(Err(BrokerError::unknown_topic(&partition.name))),

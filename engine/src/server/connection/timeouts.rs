@@ -43,7 +43,7 @@ impl<O: PendingResponses> Channel<O> {
 
     /// Returns true if the client must give way to others. Bytes that wait in the kernel count as sent.
     fn has_stalled(&self) -> bool {
-        let timeout = Duration::from_millis(self.broker.log.config.frame_timeout_ms);
+        let timeout = Duration::from_millis(self.broker.context.config.frame_timeout_ms);
         let overdue = self.frame.and_then(|frame| frame.overdue_bytes(timeout, self.input.bytes().len()));
         self.broker.buffers.is_overdrawn()
             && overdue.is_some_and(|bytes| !self.stream.has_received(bytes.min(self.missing)))
@@ -51,8 +51,8 @@ impl<O: PendingResponses> Channel<O> {
 
     /// Returns the earliest time at which the client times out.
     fn deadline(&self) -> Option<Instant> {
-        let frame = Duration::from_millis(self.broker.log.config.frame_timeout_ms);
-        let idle = Duration::from_millis(self.broker.log.config.idle_timeout_ms);
+        let frame = Duration::from_millis(self.broker.context.config.frame_timeout_ms);
+        let idle = Duration::from_millis(self.broker.context.config.idle_timeout_ms);
         let unsent = self.output.blocked_since().map(|since| {
             if self.allows_slow_reader && !self.broker.replies.is_scarce() {
                 // Check again after one frame timeout, because memory may have become scarce by then.
@@ -70,7 +70,7 @@ impl<O: PendingResponses> Channel<O> {
     #[cold]
     fn timeout_reason(&self) -> Close {
         if self.frame.is_some() && self.output.blocked_since().is_none() {
-            let text = format!("the frame was not complete within {} ms", self.broker.log.config.frame_timeout_ms);
+            let text = format!("the frame was not complete within {} ms", self.broker.context.config.frame_timeout_ms);
             return Close::Rejected(BrokerError::new(ErrorKind::BadRequest, text));
         }
         Close::Deadline

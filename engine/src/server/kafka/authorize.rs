@@ -8,7 +8,7 @@ use super::errors::{ApiError, Code, api_error};
 use super::versions::Api;
 use super::wire::{Decode, Encode, Malformed, Reader};
 use crate::access::{Operation, Resource, Session};
-use crate::groups::kafka::GroupError;
+use crate::coordinators::groups::GroupError;
 use crate::server::connection::Close;
 
 /// What a client needs for an API.

@@ -21,8 +21,8 @@ use super::{frame_bytes, frame_bytes_max, request_size};
 use crate::access::Resource;
 use crate::access::quotas::QuotaKind;
 use crate::config::Config;
+use crate::connection_number::ConnectionNumber;
 use crate::error::{BrokerError, ErrorKind};
-use crate::log::connections::ConnectionNumber;
 use crate::metrics::Counters;
 use crate::server::connection::{Channel, Close, End, Event, PendingResponses, close_gracefully};
 use crate::server::gate;
@@ -169,7 +169,7 @@ impl Connection {
 
     /// Serves the client until it disconnects, violates the protocol or times out, or the broker shuts down.
     pub(in crate::server) async fn run(mut self) -> Result<(), Close> {
-        let lease = self.channel.broker.log.lease.clone();
+        let lease = self.channel.broker.context.lease.clone();
         let served = tokio::select! {
             biased;
             () = lease.isolation_deadline() => Err(Close::Isolated),
@@ -204,7 +204,7 @@ impl Connection {
     }
 
     async fn serve(&mut self) -> Result<End, Close> {
-        let mut stopping = Box::pin(self.channel.broker.log.shutdown.stopping());
+        let mut stopping = Box::pin(self.channel.broker.context.shutdown.stopping());
         self.handle_input().await?;
         loop {
             match self.channel.next(stopping.as_mut(), &mut false).await? {
@@ -243,12 +243,12 @@ impl Connection {
                     _ if self.channel.pending_responses.is_empty() => Stage::Established,
                     stage => stage,
                 };
-                if self.channel.broker.log.lease.is_isolated() {
+                if self.channel.broker.context.lease.is_isolated() {
                     return Err(Close::Isolated);
                 }
             }
             if request.header.api == Api::Produce {
-                self.produce(request.with_limits(&self.channel.broker.log.config, end), end).await?;
+                self.produce(request.with_limits(&self.channel.broker.context.config, end), end).await?;
                 input.consume(end);
             } else if self.redirect == Redirect::Signalled {
                 input.consume(end);
@@ -263,7 +263,7 @@ impl Connection {
                 if is_fetch && self.channel.must_pause(QuotaKind::Consume) {
                     Box::pin(self.channel.pause(QuotaKind::Consume, input)).await?;
                 }
-                let request = Request::parse(&bytes)?.with_limits(&self.channel.broker.log.config, end);
+                let request = Request::parse(&bytes)?.with_limits(&self.channel.broker.context.config, end);
                 Box::pin(self.dispatch(request)).await?;
             }
             self.channel.wait_for_capacity().await?;
@@ -276,7 +276,7 @@ impl Connection {
             self.channel.missing = PREFIX_BYTES - bytes.len();
             return Ok(None);
         };
-        let most = frame_bytes_max(&self.channel.broker.log.config);
+        let most = frame_bytes_max(&self.channel.broker.context.config);
         let bytes_announced = u32::from_be_bytes(*prefix);
         let end = PREFIX_BYTES
             + frame_bytes(*prefix, most).ok_or_else(|| {
@@ -286,7 +286,7 @@ impl Connection {
             })?;
         // Checked as soon as the API key has arrived, so that such a request takes no memory.
         let has_key = bytes.len() >= PREFIX_BYTES + size_of::<Api>();
-        let limit = request_size::bytes_max(&self.channel.broker.log.config);
+        let limit = request_size::bytes_max(&self.channel.broker.context.config);
         if end > PREFIX_BYTES + limit && has_key && !starts_with_produce(bytes) {
             let text =
                 format!("requests other than Produce are limited to {limit} bytes; raise --request-memory-bytes");
@@ -298,7 +298,7 @@ impl Connection {
 
     /// Holds a request while this node has no lease. See [`gate`].
     async fn pass_gate(&mut self) -> Result<(), Close> {
-        if self.channel.broker.log.lease.is_valid() {
+        if self.channel.broker.context.lease.is_valid() {
             return Ok(());
         }
         let log = Arc::clone(&self.channel.broker.log);

@@ -4,8 +4,8 @@ use walrus_common::records::kafka::BadBatch;
 
 use super::wire::{Encode, Writer};
 use crate::access::ResourceType;
+use crate::coordinators::groups::GroupError;
 use crate::error::{BrokerError, ErrorKind};
-use crate::groups::kafka::GroupError;
 use crate::log::transactions::VerifyError;
 use crate::metrics::Label;
 

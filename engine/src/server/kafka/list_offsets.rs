@@ -50,7 +50,7 @@ async fn find_all<'a>(
     isolation: Isolation,
 ) -> Vec<ListOffsetsTopicResponse<'a>> {
     // All partitions share one deadline, because the client has a timeout for the whole request.
-    let timeout = Duration::from_millis(broker.log.config.request_timeout_ms);
+    let timeout = Duration::from_millis(broker.context.config.request_timeout_ms);
     let deadline = LeaderWait::new(timeout, requested.iter().map(|topic| topic.partitions.len()).sum());
     let mut all = Vec::new();
     let mut lookup = Lookup::default();

@@ -16,11 +16,11 @@ pub(super) struct Lookup {
 
 impl Lookup {
     pub(super) async fn partition(&mut self, log: &Log, name: &str) -> Result<Arc<Partition>, BrokerError> {
-        if let Some(partition) = log.partitions.get(name) {
+        if let Some(partition) = log.partitions().get(name) {
             return Ok(partition);
         }
         self.catch_up(log).await?;
-        log.partitions.get(name).ok_or_else(|| BrokerError::unknown_topic(name))
+        log.partitions().get(name).ok_or_else(|| BrokerError::unknown_topic(name))
     }
 
     pub(super) async fn catch_up(&mut self, log: &Log) -> Result<(), BrokerError> {

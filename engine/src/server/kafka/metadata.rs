@@ -19,8 +19,8 @@ use super::topic_ids::{find_topic, topic_id};
 use super::wire::{Malformed, Uuid, broker_id};
 use crate::access::{Operation, Resource, Session};
 use crate::broker::{Broker, topics};
+use crate::coordinators::groups;
 use crate::error::ErrorKind;
-use crate::groups::kafka;
 use crate::log::Log;
 use crate::log::in_sync::ReplicaStates;
 use crate::log::partition::Route;
@@ -67,11 +67,11 @@ impl Connection {
                 }
             }
         }
-        let nodes = broker.log.metadata.view(|state| nodes(state, &listener)).into_iter();
+        let nodes = broker.context.metadata.view(|state| nodes(state, &listener)).into_iter();
         let response = MetadataResponse {
             // Omit unreachable nodes, so that clients do not try to connect to them.
             brokers: nodes.filter(|(id, _)| !unreachable.contains(id)).map(|(_, node)| node).collect(),
-            cluster_id: broker.log.metadata.member().cluster_id,
+            cluster_id: broker.context.metadata.member().cluster_id,
             controller_id: controller_id(&broker.log, &unreachable),
             topics,
             cluster_authorized_operations: cluster_operations(&session, sent.include_cluster_authorized_operations),
@@ -99,8 +99,8 @@ pub(super) fn nodes(state: &State, listener: &str) -> Vec<(NodeId, MetadataRespo
 
 /// Returns the node to which clients send admin requests. That is the Raft leader, but any node can serve them.
 pub(super) fn controller_id(log: &Log, unreachable: &BTreeSet<NodeId>) -> i32 {
-    let usable = |leader| if unreachable.contains(&leader) { log.config.node_id } else { leader };
-    log.metadata.leader().map(usable).map_or(-1, broker_id)
+    let usable = |leader| if unreachable.contains(&leader) { log.context().config.node_id } else { leader };
+    log.context().metadata.leader().map(usable).map_or(-1, broker_id)
 }
 
 /// Returns the `cluster_authorized_operations` field. As in Kafka, it is empty without Describe on the cluster.
@@ -124,7 +124,7 @@ async fn describe_all(
 ) -> Vec<MetadataResponseTopic> {
     let states = broker.recent_replica_states().await;
     let Some(mut wanted) = wanted else {
-        let mut all: Vec<String> = broker.log.metadata.view(|state| state.topics.keys().cloned().collect());
+        let mut all: Vec<String> = broker.context.metadata.view(|state| state.topics.keys().cloned().collect());
         all.retain(|name| session.allows(Operation::Describe, Resource::Topic(name)));
         return all.iter().filter_map(|name| describe(broker, name, unreachable, &states)).collect();
     };
@@ -177,7 +177,7 @@ async fn find_or_create<'a>(
         check_name(name.echo()).and_then(|()| name.topic(session, Operation::Describe)).map_err(|(code, _)| code)?;
     match lookup.partition(&broker.log, name).await {
         Err(rejection)
-            if rejection.kind == ErrorKind::UnknownTopic && may_create && broker.log.config.kafka_auto_create =>
+            if rejection.kind == ErrorKind::UnknownTopic && may_create && broker.context.config.kafka_auto_create =>
         {
             create(broker, session, name).await.map(|()| name)
         }
@@ -186,7 +186,7 @@ async fn find_or_create<'a>(
 }
 
 async fn create(broker: &Broker, session: &Session, name: &str) -> Result<(), Code> {
-    let (partitions, rotation) = (Some(broker.log.config.kafka_partitions), Some(Rotation::Balance));
+    let (partitions, rotation) = (Some(broker.context.config.kafka_partitions), Some(Rotation::Balance));
     let settings = TopicSettings { partitions, rotation, ..TopicSettings::default() };
     match topics::register_for(broker, session, name, settings).await {
         // Another client has just created the topic with different settings.
@@ -225,7 +225,7 @@ fn describe(
     unreachable: &BTreeSet<NodeId>,
     states: &ReplicaStates,
 ) -> Option<MetadataResponseTopic> {
-    let (first, found) = broker.log.metadata.view(|state| {
+    let (first, found) = broker.context.metadata.view(|state| {
         let describe = |info: &PartitionInfo| {
             let replicas = replicas_of(state, info);
             let in_sync = states.in_sync(state, info).into_iter().filter(|id| !unreachable.contains(id));
@@ -242,9 +242,9 @@ fn describe(
         Some((state.topics.get(name)?.id, state.partitions_of(name).map(describe).collect::<Vec<_>>()))
     })?;
     let partitions = found.into_iter().map(|(id, last_leader, described)| {
-        let route = broker.log.partitions.by_id(id).map(|partition| partition.chain().route());
+        let route = broker.log.partitions().by_id(id).map(|partition| partition.chain().route());
         let leader = match route {
-            Some(Route::Here) => broker.log.config.node_id,
+            Some(Route::Here) => broker.context.config.node_id,
             Some(Route::Node(node_id)) => node_id,
             // Keep the last leader, which will redirect the client once there is a new one.
             Some(Route::Wait | Route::Deleted) | None => last_leader,
@@ -258,7 +258,7 @@ fn describe(
     Some(MetadataResponseTopic {
         name: Some(name.to_owned()),
         topic_id: topic_id(&broker.log, first),
-        is_internal: kafka::is_internal(name),
+        is_internal: groups::is_internal(name),
         partitions: partitions.collect(),
         ..Default::default()
     })

@@ -41,7 +41,7 @@ impl Connection {
             return Ok(None);
         }
         let broker = &self.channel.broker;
-        let timeout = Duration::from_millis(broker.log.config.request_timeout_ms);
+        let timeout = Duration::from_millis(broker.context.config.request_timeout_ms);
         let permits = u32::try_from(MEMORY_PER_BYTE * bytes).unwrap_or(u32::MAX);
         let acquiring = Arc::clone(&broker.large_requests).acquire_many_owned(permits);
         let acquired = self.channel.send_while(Box::pin(tokio::time::timeout(timeout, acquiring))).await?;

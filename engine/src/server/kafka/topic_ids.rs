@@ -15,7 +15,7 @@ use crate::log::partition::Partition;
 
 /// Returns the id of the topic whose partition 0 is `first`.
 pub(super) fn topic_id(log: &Log, first: PartitionId) -> Uuid {
-    (log.metadata.cluster_id() >> 65 << 64) | u128::from(first.0)
+    (log.context().metadata.cluster_id() >> 65 << 64) | u128::from(first.0)
 }
 
 /// Returns the id of a topic's partition 0.
@@ -26,7 +26,7 @@ pub(super) fn first_partition_id(id: Uuid) -> PartitionId {
 /// Returns partition 0 of the topic with this id. Catches up with the cluster's metadata before reporting it as unknown.
 pub(super) async fn find_topic(log: &Log, lookup: &mut Lookup, id: Uuid) -> Result<Arc<Partition>, BrokerError> {
     let find = || {
-        let partition = log.partitions.by_id(first_partition_id(id))?;
+        let partition = log.partitions().by_id(first_partition_id(id))?;
         (!partition.name.contains('/') && topic_id(log, partition.id) == id).then_some(partition)
     };
     if let Some(first) = find() {

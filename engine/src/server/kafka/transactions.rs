@@ -20,12 +20,12 @@ use super::messages::transactions::{
 };
 use crate::access::{Operation, Resource};
 use crate::broker::{Broker, topics};
+use crate::coordinators::groups;
+use crate::coordinators::transactions::{Coordinator, Phase, Record, TransactionError};
 use crate::error::{BrokerError, ErrorKind};
-use crate::groups::kafka;
 use crate::log::partition::Route;
 use crate::log::transactions::{Decision, Producer};
 use crate::server::connection::Close;
-use crate::transactions::{Coordinator, Phase, Record, TransactionError};
 
 /// The first version of `AddPartitionsToTxn`, `AddOffsetsToTxn` and `EndTxn` that has `PRODUCER_FENCED`.
 const FENCED_VERSION: i16 = 2;
@@ -86,7 +86,7 @@ pub(super) async fn create_transactions_topic(
     }
     let unavailable = |_| (Code::CoordinatorNotAvailable, None);
     broker.log.catch_up().await.map_err(unavailable)?;
-    if broker.log.metadata.level() < Level::TRANSACTIONS {
+    if broker.context.metadata.level() < Level::TRANSACTIONS {
         // librdkafka, which sends an old version, retries forever unless the code is about authorization.
         let code = if version < 3 { Code::TransactionalIdAuthorizationFailed } else { Code::UnsupportedVersion };
         return Err((code, Some("transactions need feature level 2; run `walrus-cli cluster upgrade`")));
@@ -148,11 +148,12 @@ impl Connection {
         let mut found = Vec::new();
         for topic in topics {
             let name = match topic.name.topic(&self.channel.session, Operation::Write) {
-                Ok(name) if kafka::is_internal(name) => Err(Code::InvalidTopic),
+                Ok(name) if groups::is_internal(name) => Err(Code::InvalidTopic),
                 name => name.map_err(|(code, _)| code),
             };
             found.extend(topic.partitions.iter().map(|index| {
-                let partition = internal_name(name?, *index).and_then(|it| self.channel.broker.log.partitions.get(&it));
+                let partition =
+                    internal_name(name?, *index).and_then(|it| self.channel.broker.log.partitions().get(&it));
                 partition.map(|partition| partition.id).ok_or(Code::UnknownTopicOrPartition)
             }));
         }
@@ -169,7 +170,7 @@ impl Connection {
         let partition = async {
             let group = group?;
             create_offsets_topic(&broker).await?;
-            broker.consumers.partition_of(group).map_err(|error| Code::from(&error))
+            broker.groups.partition_of(group).map_err(|error| Code::from(&error))
         };
         let added = match self.channel.send_while(Box::pin(partition)).await? {
             Ok(partition) => self.add_to_transaction(id, producer, &[partition.id]).await?,
@@ -241,7 +242,7 @@ impl Connection {
     /// Omits deleted topics, and those that the client may not describe.
     fn describe_transaction(&self, record: &Record) -> DescribedTransaction<'static> {
         let mut topics = BTreeMap::<String, Vec<i32>>::new();
-        for partition in record.participants.keys().filter_map(|id| self.channel.broker.log.partitions.by_id(*id)) {
+        for partition in record.participants.keys().filter_map(|id| self.channel.broker.log.partitions().by_id(*id)) {
             let (topic, index) = split_partition(&partition.name);
             if self.channel.session.allows(Operation::Describe, Resource::Topic(topic)) {
                 topics.entry(topic.to_owned()).or_default().push(index as i32);

@@ -122,7 +122,7 @@ impl Api {
             | Api::DescribeProducers
             | Api::DescribeTransactions
             | Api::ListTransactions => level >= Level::TRANSACTIONS,
-            Api::ConsumerGroupDescribe => level >= Level::INCREMENTAL_GROUPS,
+            Api::ConsumerGroupDescribe => level >= Level::CONSUMER_GROUPS,
             _ => true,
         }
     }
@@ -163,14 +163,14 @@ pub(super) fn describe(
         min_version: *served.versions.start(),
         max_version: *served.versions.end(),
     };
-    let level = log.metadata.level();
+    let level = log.context().metadata.level();
     let api_keys = SERVED.iter().filter(|served| served.api.is_listed_at(level)).map(describe).collect();
     Ok((request.header, ApiVersionsResponse { error_code, api_keys, ..features::describe(log) }))
 }
 
 /// Checks that the client has reached the node that it expects. Another one may have taken over the address.
 fn check_address(log: &Log, request: &ApiVersionsRequest<'_>) -> Code {
-    let is_other_cluster = request.cluster_id.is_some_and(|id| id != log.metadata.member().cluster_id);
-    let is_other_node = request.node_id >= 0 && request.node_id != broker_id(log.config.node_id);
+    let is_other_cluster = request.cluster_id.is_some_and(|id| id != log.context().metadata.member().cluster_id);
+    let is_other_node = request.node_id >= 0 && request.node_id != broker_id(log.context().config.node_id);
     if is_other_cluster || is_other_node { Code::RebootstrapRequired } else { Code::None }
 }

@@ -49,7 +49,7 @@ pub struct Attempt {
 
 impl Attempt {
     pub fn begin(port: &Port) -> Self {
-        let metadata = &port.broker.log.metadata;
+        let metadata = &port.broker.context.metadata;
         // In this order, or the node could catch up between the two.
         let is_current = metadata.caught_up().is_some();
         let access = Arc::clone(&metadata.access().borrow());
@@ -93,7 +93,7 @@ impl<'a> PendingClient<'a> {
 
     /// Like [`PendingClient::read`], within the idle timeout, or within the frame timeout once a request has begun.
     async fn read_in_time(&mut self) -> Result<Option<()>, tokio::time::error::Elapsed> {
-        let config = &self.port.broker.log.config;
+        let config = &self.port.broker.context.config;
         let timeout_ms = if self.bytes.is_empty() { config.idle_timeout_ms } else { config.frame_timeout_ms };
         tokio::time::timeout_at(self.since + Duration::from_millis(timeout_ms), self.read()).await
     }
@@ -110,7 +110,7 @@ impl<'a> PendingClient<'a> {
                 ));
                 return None;
             }
-            if let Some(protocol) = classify(&self.bytes, kafka::frame_bytes_max(&port.broker.log.config)) {
+            if let Some(protocol) = classify(&self.bytes, kafka::frame_bytes_max(&port.broker.context.config)) {
                 return Some(protocol);
             }
             let Ok(read) = self.read_in_time().await else {
@@ -125,7 +125,7 @@ impl<'a> PendingClient<'a> {
     /// such a failure, as it does for any later request.
     pub(super) async fn wait_for_first_request(&mut self) -> Option<Protocol> {
         let protocol = self.detect().await?;
-        let frame_bytes_max = self.port.broker.log.config.max_frame_bytes;
+        let frame_bytes_max = self.port.broker.context.config.max_frame_bytes;
         let is_too_large = |end: usize| protocol == Protocol::Text && end - PREFIX_BYTES > frame_bytes_max;
         while self.bytes.len() < BUFFER_BYTES.min(frame_bytes_max)
             && !protocol.request_end(&self.bytes).is_some_and(|end| end <= self.bytes.len() || is_too_large(end))

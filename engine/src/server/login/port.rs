@@ -120,7 +120,7 @@ impl Port {
         let broker = &self.broker;
         if let Some(principal) = &principal
             && !principal.is_admin()
-            && broker.log.metadata.caught_up().is_none()
+            && broker.context.metadata.caught_up().is_none()
         {
             return Err(not_caught_up(Some(principal.name()), host));
         }

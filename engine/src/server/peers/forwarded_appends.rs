@@ -20,6 +20,7 @@ use crate::broker::forward::messages::{
 };
 use crate::broker::{Broker, Origin, RequestContext};
 use crate::error::{BrokerError, ErrorKind};
+use crate::log::append::NotReady;
 use crate::log::append::{Accepted, Blocked, Payload};
 use crate::log::partition::Partition;
 use crate::server::kafka::Validator;
@@ -36,7 +37,7 @@ const KEPT_BYTES: usize = 1 << 20;
 pub(super) async fn serve(broker: &Arc<Broker>, sender: &Sender, mut stream: Stream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let mut input = BytesMut::new();
-    let mut stopped = std::pin::pin!(broker.log.shutdown.stopped());
+    let mut stopped = std::pin::pin!(broker.context.shutdown.stopped());
     loop {
         let frame = tokio::select! {
             biased;
@@ -121,7 +122,7 @@ async fn batch_of<'a>(broker: &Broker, group: &ForwardedGroup<'a>) -> Option<Rec
     let [bytes] = group.records[..] else { return None };
     let mut batch = RecordBatch::parse(bytes).ok().filter(|batch| batch.stamp.is_none())?;
     if batch.is_compressed() {
-        Validator::default().validate(&broker.log.read_budget.decoders, &mut batch).await.ok()?;
+        Validator::default().validate(broker.log.decoders(), &mut batch).await.ok()?;
     }
     Some(batch)
 }
@@ -137,7 +138,7 @@ async fn append(
     let mut appended = Appended { accepted: Vec::new(), rest: Remainder::Nothing };
     let mut left = &group.records[..];
     while !left.is_empty() {
-        let Some(partition) = broker.log.partitions.get(group.partition) else {
+        let Some(partition) = broker.log.partitions().get(group.partition) else {
             // Either this node has not applied the partition's creation or the sender has not applied its deletion. The
             // sender looks it up again.
             appended.rest = Remainder::NotLeader;
@@ -147,7 +148,7 @@ async fn append(
             let payload = Payload::Forwarded { at: group.at, records: left, take: group.take };
             // While the guard is held, no write of a newer generation from this sender can be appended.
             let current = sender.enter(generation);
-            current.ok_or(Blocked::OtherSegment).and_then(|_current| match batch {
+            current.ok_or(Blocked::NotReady(NotReady::OtherSegment)).and_then(|_current| match batch {
                 Some(batch) => broker.log.append_forwarded_batch(&partition, group.at, batch),
                 None => broker.log.append(&partition, payload),
             })
@@ -158,8 +159,7 @@ async fn append(
                 broker.counters.add_records(accepted.count);
                 appended.accepted.push((partition, accepted));
             }
-            Err(Blocked::Pool) => broker.log.wait_for_write_buffer().await,
-            Err(Blocked::Throttled) => broker.log.store.wait_for_writeback().await,
+            Err(Blocked::BackPressure(lacking)) => broker.log.wait_for_capacity(lacking).await,
             Err(Blocked::Rejected(rejection)) => {
                 appended.rest = Remainder::Rejected(rejection);
                 break;
@@ -210,19 +210,23 @@ mod tests {
         let settings = TopicSettings { segment_entries: Some(1 << 20), ..TopicSettings::default() };
         node.client().register("t", settings).expect("is registered");
         node.client().put("t", b"opens the segment").expect("is stored");
-        let (partition, record) = (node.log().partitions.get("t").expect("exists"), vec![0; 1 << 20]);
+        let (partition, record) = (node.log().partitions().get("t").expect("exists"), vec![0; 1 << 20]);
         let (at, take) = (partition.last_at(), SplitPolicy::UpToLimit);
         let group = ForwardedGroup { partition: "t", at, take, records: vec![&record], is_batch: false };
         let _stall = disk.hang();
         node.runtime.block_on(async {
             eventually("the write buffers are full", || {
                 let payload = Payload::Forwarded { at, records: &group.records, take };
-                matches!(node.log().append(&partition, payload), Err(Blocked::Pool)).then_some(())
+                matches!(
+                    node.log().append(&partition, payload),
+                    Err(Blocked::BackPressure(crate::log::append::BackPressure::WriteBuffers))
+                )
+                .then_some(())
             });
             let sender = Sender::default();
             let mut appending = std::pin::pin!(append(node.broker(), &sender, 0, &group, None));
             assert!(tokio::time::timeout(Duration::ZERO, &mut appending).await.is_err(), "the write must wait");
-            node.log().lease.revoke();
+            node.context().lease.revoke();
             let appended = tokio::time::timeout(REPLY_TIMEOUT, appending).await.expect("the wait ends");
             assert_eq!((appended.accepted.len(), appended.rest), (0, Remainder::NotLeader));
         });

@@ -13,7 +13,6 @@ use walrus_security::Stream;
 
 use crate::admin;
 use crate::broker::Broker;
-use crate::log::replication::follower;
 use crate::log::replication::messages::Purpose;
 use crate::log::{rpc, transactions};
 
@@ -26,7 +25,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 /// Accepts connections until the last shutdown stage, then gives in-flight requests `DRAIN_TIMEOUT` to finish.
 pub async fn run(mut listener: PeerListener, broker: Arc<Broker>) {
     let (mut connections, mut accepted_so_far) = (JoinSet::new(), 0);
-    let stopped = broker.log.shutdown.stopped();
+    let stopped = broker.context.shutdown.stopped();
     tokio::pin!(stopped);
     loop {
         tokio::select! {
@@ -49,7 +48,7 @@ pub async fn run(mut listener: PeerListener, broker: Arc<Broker>) {
 
 async fn serve(broker: Arc<Broker>, mut connection: DataConnection, number: u64) {
     let node = connection.node_id;
-    let stopped = broker.log.shutdown.stopped();
+    let stopped = broker.context.shutdown.stopped();
     let byte = tokio::time::timeout(PURPOSE_TIMEOUT, connection.stream.read_u8()).await;
     let Ok(Ok(byte)) = byte else { return };
     let ended = match Purpose::from_byte(byte) {
@@ -84,8 +83,5 @@ async fn serve_log(broker: &Arc<Broker>, purpose: Purpose, stream: Stream, numbe
     if purpose == Purpose::Markers {
         return transactions::peers::serve(&broker.log, stream).await;
     }
-    // This incarnation has dropped the fence entries of segments that it no longer stores. Current metadata shows those
-    // segments as ended, but the metadata loaded at start-up may not, so wait until it has caught up once.
-    broker.log.metadata.was_ready().await;
-    follower::serve(&broker.log.replicas, &broker.log.metadata, stream, number).await
+    broker.log.follow(stream, number).await
 }

@@ -63,7 +63,7 @@ impl Connection {
                         batch.rejected(rest.len() as u32, rejection);
                         return Ok(Stored::Here);
                     }
-                    self.writes.look_up_again(&self.channel.broker.log.partitions, group);
+                    self.writes.look_up_again(self.channel.broker.log.partitions(), group);
                     continue;
                 }
             };
@@ -72,7 +72,7 @@ impl Connection {
                     rest = &rest[accepted.count as usize..];
                     batch.accepted(&partition, accepted);
                 }
-                Err(Blocked::Deleted) => self.writes.look_up_again(&self.channel.broker.log.partitions, group),
+                Err(Blocked::Deleted) => self.writes.look_up_again(self.channel.broker.log.partitions(), group),
                 Err(Blocked::Rejected(rejection)) if rejection.kind == ErrorKind::MessageTooLarge => {
                     rest = &rest[1..];
                     batch.rejected(1, rejection);
@@ -98,7 +98,8 @@ impl Connection {
         slices: &[&[u8]],
         batch: &mut Batch,
     ) -> Result<(), Close> {
-        let mut router = AppendRouter::new(Duration::from_millis(self.channel.broker.log.config.request_timeout_ms));
+        let mut router =
+            AppendRouter::new(Duration::from_millis(self.channel.broker.context.config.request_timeout_ms));
         for index in group..self.writes.groups() {
             let records = &slices[self.writes.range(index)];
             let records = if index == group { &records[taken..] } else { records };
@@ -122,7 +123,7 @@ impl Connection {
             return Ok(());
         }
         loop {
-            let Some(partition) = self.writes.pick(&self.channel.broker.log.partitions, name) else {
+            let Some(partition) = self.writes.pick(self.channel.broker.log.partitions(), name) else {
                 match find_or_create(&self.channel.broker, &self.channel.session, name).await {
                     Ok(()) => continue,
                     Err(rejection) => {
@@ -158,7 +159,8 @@ impl Connection {
         records: Records<'_>,
     ) -> Result<(), Close> {
         let slices: Vec<&[u8]> = records.iter().collect();
-        let mut router = AppendRouter::new(Duration::from_millis(self.channel.broker.log.config.request_timeout_ms));
+        let mut router =
+            AppendRouter::new(Duration::from_millis(self.channel.broker.context.config.request_timeout_ms));
         router.add_atomic(partition, &slices);
         let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
         self.channel.send_while(Box::pin(router.store(&broker, &session))).await?;

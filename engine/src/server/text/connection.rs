@@ -69,7 +69,7 @@ impl Connection {
     }
 
     async fn serve(&mut self) -> Result<End, Close> {
-        let mut stopping = Box::pin(self.channel.broker.log.shutdown.stopping());
+        let mut stopping = Box::pin(self.channel.broker.context.shutdown.stopping());
         self.handle_input().await?;
         loop {
             let mut read_first = self.gathered.wants_more();
@@ -175,7 +175,7 @@ impl Connection {
 
     /// Collects the `PUT`s at the front of `bytes`. Returns the bytes consumed, including the frame in [`Next`].
     fn collect_writes<'a>(&mut self, bytes: &'a [u8]) -> (usize, Next<'a>) {
-        let mut frames = Frames::new(bytes, self.channel.broker.log.config.max_frame_bytes);
+        let mut frames = Frames::new(bytes, self.channel.broker.context.config.max_frame_bytes);
         while let Some(frame) = frames.next() {
             let body = match frame {
                 Ok(body) => body,
@@ -185,7 +185,7 @@ impl Connection {
                 Ok(Request::Put { topic, payload }) => {
                     // The payload is the end of the frame.
                     let end = frames.consumed();
-                    self.writes.add(&self.channel.broker.log.partitions, topic, end - payload.len()..end);
+                    self.writes.add(self.channel.broker.log.partitions(), topic, end - payload.len()..end);
                 }
                 Ok(request) => return (frames.consumed(), Next::Request(request)),
                 Err(error) => {

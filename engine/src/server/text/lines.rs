@@ -23,7 +23,7 @@ impl Connection {
     /// Collects the `PUT` lines at the front of `bytes`. Returns the bytes consumed, including the line in [`Next`].
     pub(super) fn collect_lines<'a>(&mut self, bytes: &'a [u8]) -> (usize, Next<'a>) {
         let log = &self.channel.broker.log;
-        let bytes_max = LINE_BYTES_MAX.min(log.config.max_frame_bytes);
+        let bytes_max = LINE_BYTES_MAX.min(log.context().config.max_frame_bytes);
         let mut consumed = 0;
         loop {
             let (start, rest) = (consumed, &bytes[consumed..]);
@@ -46,7 +46,7 @@ impl Connection {
             match Request::parse(line) {
                 Ok(Request::Put { topic, payload }) => {
                     let end = start + line.len();
-                    self.writes.add(&log.partitions, topic, end - payload.len()..end);
+                    self.writes.add(log.partitions(), topic, end - payload.len()..end);
                 }
                 Ok(request) => return (consumed, Next::Request(request)),
                 Err(error) => return (consumed, reject(line, &error)),

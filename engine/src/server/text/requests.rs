@@ -36,13 +36,13 @@ async fn dispatch_gated(
     if matches!(request, Request::Fetch { .. } | Request::Metrics | Request::Topics) {
         return dispatch_authorized(broker, session, request, context, report).await;
     }
-    if !broker.log.lease.is_valid() && !gate::wait_for_lease(&broker.log).await {
+    if !broker.context.lease.is_valid() && !gate::wait_for_lease(&broker.log).await {
         return Err(BrokerError::isolated());
     }
     tokio::select! {
         biased;
         response = dispatch_authorized(broker, session, request, context, report) => response,
-        () = broker.log.lease.isolated() => {
+        () = broker.context.lease.isolated() => {
             let text = "this node lost contact with the majority of the cluster; the request may have been carried out";
             Err(BrokerError::new(ErrorKind::Timeout, text))
         }
@@ -74,7 +74,7 @@ async fn dispatch_authorized(
             audit::outcome(session, "accepted the loss of transaction state", request, &response);
         }
         Request::ClusterUpgrade { .. } => {
-            audit::outcome(session, "set the feature level", broker.log.metadata.level(), &response);
+            audit::outcome(session, "set the feature level", broker.context.metadata.level(), &response);
         }
         _ => {}
     }
@@ -146,7 +146,7 @@ async fn dispatch(
 
 /// Returns the size limit of a `FETCH`, capped so that the reply fits in a frame. A single record always fits.
 fn fetch_bytes(broker: &Broker, max_bytes: Option<u64>) -> usize {
-    (max_bytes.unwrap_or(DEFAULT_FETCH_BYTES) as usize).min(broker.log.config.max_frame_bytes / 2)
+    (max_bytes.unwrap_or(DEFAULT_FETCH_BYTES) as usize).min(broker.context.config.max_frame_bytes / 2)
 }
 
 impl Connection {
@@ -208,7 +208,7 @@ impl Connection {
             Request::Fetch { max_bytes, wait_ms, .. } => (max_bytes.unwrap_or(DEFAULT_FETCH_BYTES), wait_ms.is_some()),
             _ => (0, false),
         };
-        let announced_bytes = (announced_bytes as usize).min(self.channel.broker.log.config.max_frame_bytes);
+        let announced_bytes = (announced_bytes as usize).min(self.channel.broker.context.config.max_frame_bytes);
         // Reserving ahead lets another node send a full reply. It is optional, because the request may have to wait for
         // a leader; a request that waits for data reserves nothing.
         if !waits && self.channel.broker.replies.has_spare(announced_bytes) {

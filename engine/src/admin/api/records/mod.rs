@@ -127,7 +127,7 @@ impl Api {
     fn select(&self, snapshot: &Snapshot, topic: &str, range: Range<u32>, from: Offset) -> Positions {
         let (indices, mut ranked): (Vec<u32>, Vec<(bool, u32)>) = (range.collect(), Vec::new());
         for chunk in indices.chunks(LOCKED_PARTITIONS_MAX) {
-            self.broker.log.metadata.view(|state| {
+            self.broker.context.metadata.view(|state| {
                 let found = chunk.iter().filter_map(|index| state.partition(topic, *index));
                 ranked.extend(found.map(|info| (snapshot.high_watermark(info) <= info.first_offset(), info.index)));
             });
@@ -138,7 +138,7 @@ impl Api {
 
     fn source(&self, snapshot: &Snapshot, topic: &str, index: u32, from: Offset) -> Option<Source> {
         let log = &self.broker.log;
-        let (id, first, gaps, sealed_average, has_leader) = log.metadata.view(|state| {
+        let (id, first, gaps, sealed_average, has_leader) = log.context().metadata.view(|state| {
             let info = state.partition(topic, index)?;
             let average = match info.segments.iter().nth_back(1).map(|segment| &segment.phase) {
                 Some(Phase::Sealed { count, bytes, .. }) => bytes / count.max(&1),
@@ -146,7 +146,7 @@ impl Api {
             };
             Some((info.id, info.first_offset(), info.lost.clone(), average, snapshot.is_reachable(info.last().leader)))
         })?;
-        let partition = log.partitions.by_id(id)?;
+        let partition = log.partitions().by_id(id)?;
         let stored = first..status::high_watermark(&snapshot.states, &partition).max(first);
         let record_bytes = snapshot.states.record_bytes(id).max(sealed_average).max(1);
         let from = from.clamp(stored.start, stored.end);

@@ -69,7 +69,7 @@ fn field(Clipped { start, bytes }: &Clipped) -> Value {
 }
 
 pub(super) fn context(broker: &Broker) -> RequestContext {
-    let reply_bytes_max = broker.log.config.max_frame_bytes;
+    let reply_bytes_max = broker.context.config.max_frame_bytes;
     RequestContext { origin: Origin::Client, reply_bytes_max, leader_deadline: None, zero_copy: false }
 }
 
@@ -99,7 +99,7 @@ pub(super) async fn read(
         if permit.needs_upgrade() {
             // A reader that waits for a decoder holds no records; it reads them again.
             drop(read);
-            broker.log.read_budget.decoders.upgrade(&mut permit).await;
+            broker.log.decoders().upgrade(&mut permit).await;
             continue;
         }
         messages.extend(decoded);

@@ -1,6 +1,7 @@
-//! Tests of the parts of a pass that need no broker.
+//! Tests of the parts of a pass. Only `swaps` needs a broker.
 
 mod batches;
 mod planning;
 mod records;
 mod sizes;
+mod swaps;

@@ -5,13 +5,13 @@ use std::time::Duration;
 use proptest::prelude::*;
 use tokio::time::Instant;
 use walrus_common::types::Offset;
+use walrus_common::wall_clock::WallClock;
 use walrus_metadata::state::{
     CLEANED_MAX, Cleaned, Compaction, PartitionInfo, Phase, SegmentInfo, TopicConfig, fixtures,
 };
 use walrus_store::format::DATA_START;
 
 use crate::log::compaction::plan::{Input, Reason, cleaned_after, may_merge, plan};
-use crate::log::lifecycle::retention::WallClock;
 
 const MINUTE_MS: u64 = 60_000;
 const SETTINGS: Compaction =

@@ -14,7 +14,6 @@ pub mod pacing;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -49,9 +48,9 @@ pub async fn run(log: Arc<Log>) {
     let rounds = async {
         let (mut balancer, mut critical_rack) = (Balancer::default(), None);
         loop {
-            tokio::time::sleep(pacing::interval(&log.config)).await;
+            tokio::time::sleep(pacing::interval(&log.context.config)).await;
             warn_of_critical_rack(&log, &mut critical_rack);
-            match log.metadata.leases().filter(|_| log.metadata.view(|state| state.nodes.len() > 1)) {
+            match log.context.metadata.leases().filter(|_| log.context.metadata.view(|state| state.nodes.len() > 1)) {
                 Some(leases) => balancer.round(&log, &leases).await,
                 None => balancer = Balancer::default(),
             }
@@ -60,12 +59,12 @@ pub async fn run(log: Arc<Log>) {
     tokio::select! {
         () = rounds => {}
         () = serve(&log) => {}
-        () = log.shutdown.stopping() => {}
+        () = log.context.shutdown.stopping() => {}
     }
 }
 
 fn warn_of_critical_rack(log: &Log, known: &mut Option<String>) {
-    let critical = log.metadata.view(|state| state.critical_rack().map(str::to_owned));
+    let critical = log.context.metadata.view(|state| state.critical_rack().map(str::to_owned));
     if let Some(rack) = critical.as_ref().filter(|_| critical != *known) {
         tracing::warn!(
             rack,
@@ -89,12 +88,14 @@ pub fn all_running(
 
 impl Balancer {
     async fn round(&mut self, log: &Arc<Log>, leases: &Leases) {
-        let nodes = log.metadata.view(|state| leases.usable(state));
+        let nodes = log.context.metadata.view(|state| leases.usable(state));
         let reports = in_sync::reports(log, nodes.keys().copied().collect(), REPORT_TIMEOUT).await;
-        let (now, interval) = (Instant::now(), pacing::interval(&log.config));
-        log.metadata.view(|state| self.loads.observe(state, reports.values().flat_map(|report| &report.led), now));
+        let (now, interval) = (Instant::now(), pacing::interval(&log.context.config));
+        log.context
+            .metadata
+            .view(|state| self.loads.observe(state, reports.values().flat_map(|report| &report.led), now));
         if self.stability.observe(all_running(nodes, &reports), now)
-            < Duration::from_millis(log.config.balance_delay_ms)
+            < Duration::from_millis(log.context.config.balance_delay_ms)
         {
             (self.backoff, self.has_caught_up) = (Backoff::default(), false);
             return;
@@ -102,13 +103,15 @@ impl Balancer {
         if !self.backoff.is_over(interval, now) {
             return;
         }
-        let plan =
-            log.metadata.view(|state| plan_handovers(state, leases, |id| self.loads.of(id), !self.has_caught_up));
+        let plan = log
+            .context
+            .metadata
+            .view(|state| plan_handovers(state, leases, |id| self.loads.of(id), !self.has_caught_up));
         let partitions: usize = plan.handovers.values().map(Vec::len).sum();
         if partitions > 0 {
             tracing::info!(partitions, "rolling over segments to balance the cluster");
         } else {
-            log.balance.balanced_checks.fetch_add(1, Ordering::Relaxed);
+            log.balance.update(|progress| progress.balanced_checks += 1);
         }
         if request(log, plan.handovers).await && !plan.is_partial {
             self.has_caught_up = true;
@@ -138,7 +141,7 @@ pub async fn request(log: &Arc<Log>, by_leader: BTreeMap<NodeId, Vec<Handover>>)
 /// Carries out the requests for the partitions that this node leads.
 async fn serve(log: &Arc<Log>) {
     while let Some((handovers, confirm)) = log.balance.next_request().await {
-        if log.shutdown.is_leaving() || !log.lease.is_valid() {
+        if log.context.shutdown.is_leaving() || !log.context.lease.is_valid() {
             continue;
         }
         let still_open = |Handover { segment, to }| {
@@ -146,7 +149,7 @@ async fn serve(log: &Arc<Log>) {
             (partition.is_led_here() && partition.last_at() == segment).then_some((partition, to))
         };
         let partitions: Vec<_> = handovers.into_iter().filter_map(still_open).collect();
-        log.balance.handovers.fetch_add(partitions.len() as u64, Ordering::Relaxed);
+        log.balance.update(|progress| progress.handovers += partitions.len() as u64);
         rollover::hand_over_to(log, partitions).await;
         // The caller may have timed out.
         let _ = confirm.send(());

@@ -69,7 +69,7 @@ pub async fn load_before_deletion(log: &Arc<Log>, partition: &Arc<Partition>) ->
 pub async fn run(log: Arc<Log>) {
     tokio::select! {
         () = read_ahead_regularly(&log) => {}
-        () = log.shutdown.stopping() => {}
+        () = log.context.shutdown.stopping() => {}
     }
 }
 
@@ -77,7 +77,7 @@ async fn read_ahead_regularly(log: &Arc<Log>) {
     // The number of each partition's open segment at the previous check.
     let mut before = HashMap::new();
     loop {
-        tokio::time::sleep(Duration::from_millis(log.config.monitor_check_ms)).await;
+        tokio::time::sleep(Duration::from_millis(log.context.config.monitor_check_ms)).await;
         let mut now = HashMap::new();
         for partition in log.partitions.all() {
             let number = partition.chain().last().number;
@@ -237,7 +237,7 @@ async fn from_records(
 fn write_times(log: &Log, partition: &Partition, start: Offset, end: Offset) -> impl Fn(Offset) -> Instant + use<> {
     let (now, now_ms) = (Instant::now(), now_ms());
     let [start_ms, end_ms] = [start, end].map(|offset| {
-        let opened_at_ms = log.metadata.view(|state| {
+        let opened_at_ms = log.context.metadata.view(|state| {
             let segments = &state.partition_by_id(partition.id)?.segments;
             segments.iter().rfind(|segment| segment.base_offset <= offset).map(|segment| segment.opened_at_ms)
         });
@@ -257,7 +257,7 @@ fn write_times(log: &Log, partition: &Partition, start: Offset, end: Offset) -> 
 /// the last segment opened, if that is earlier than now, so that clock skew between nodes cannot exclude the last
 /// sealed segment.
 fn first_recent(log: &Log, partition: &Partition) -> Option<Offset> {
-    log.metadata.view(|state| {
+    log.context.metadata.view(|state| {
         let info = state.partition_by_id(partition.id)?;
         let since_ms = now_ms().min(info.last().opened_at_ms).saturating_sub(RETRY_WINDOW_MS);
         let is_recent = |phase: &Phase| matches!(phase, Phase::Sealed { at_ms, .. } if *at_ms >= since_ms);

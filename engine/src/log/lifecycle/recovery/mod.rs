@@ -99,11 +99,11 @@ enum TaskResult {
 
 /// Recovers the segments, skipping those whose recovery is already running. Returns once the metadata no longer lists
 /// this node as the recoverer of any of them.
-pub async fn run(log: Arc<Log>, recoveries: Vec<Recovery>) {
-    let begin = |recovery| State::begin(&log.recoveries, recovery);
+pub async fn run(log: Arc<Log>, running: Recoveries, recoveries: Vec<Recovery>) {
+    let begin = |recovery| State::begin(&running, recovery);
     let mut states: HashMap<SegmentUid, State> = recoveries.into_iter().filter_map(begin).collect();
     let mut tasks: JoinSet<TaskResult> = JoinSet::new();
-    let stopped = log.shutdown.stopped();
+    let stopped = log.context.shutdown.stopped();
     tokio::pin!(stopped);
     let mut proposing = false;
     loop {
@@ -199,8 +199,8 @@ impl State {
 }
 
 fn is_mine(log: &Log, at: SegmentAt) -> bool {
-    let (node_id, incarnation_id) = (log.config.node_id, log.metadata.incarnation_id());
-    log.metadata.view(|state| {
+    let (node_id, incarnation_id) = (log.context.config.node_id, log.context.metadata.incarnation_id());
+    log.context.metadata.view(|state| {
         state.partition_by_id(at.uid.partition_id).is_some_and(|partition| {
             let last = partition.last();
             let mine = last.phase == Phase::Sealing { recoverer: node_id, recoverer_incarnation: incarnation_id };
@@ -371,7 +371,7 @@ fn trace_decision(log: &Log, closing: &Closing) {
     use walrus_common::sim::steps::{Step, segment};
     let holders = closing.holders.iter().flatten().map(|replica| replica.node_id).collect();
     let (SegmentAt { uid, epoch }, count, possible_loss) = (closing.segment, closing.count, closing.possible_loss);
-    segment(log.config.node_id, uid, Step::Propose { epoch, count, possible_loss, holders });
+    segment(log.context.config.node_id, uid, Step::Propose { epoch, count, possible_loss, holders });
     walrus_common::sim::fence_check::decided(uid, epoch, count);
 }
 
@@ -456,7 +456,7 @@ fn propose(log: &Arc<Log>, states: &HashMap<SegmentUid, State>, tasks: &mut Join
     closings.iter().for_each(|closing| trace_decision(log, closing));
     let log = Arc::clone(log);
     tasks.spawn(async move {
-        match log.metadata.propose(Command::SealAndOpen { closings, at_ms: now_ms() }).await {
+        match log.context.metadata.propose(Command::SealAndOpen { closings, at_ms: now_ms() }).await {
             Ok(_) => {}
             Err(error) => {
                 if !matches!(error, MetadataError::Unknown | MetadataError::NoLeader) {

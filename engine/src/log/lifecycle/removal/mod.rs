@@ -8,6 +8,8 @@
 //! - The metadata is checked at the time of deletion, not when the deletion was requested.
 //! - A replica that this node has proposed to add to a replica set is kept until the outcome is known.
 
+use std::sync::atomic::Ordering;
+
 use walrus_common::types::SegmentUid;
 use walrus_metadata::CaughtUp;
 use walrus_metadata::state::{Replica, State};
@@ -20,7 +22,7 @@ use crate::log::Log;
 pub fn discard(log: &Log, uids: &[SegmentUid]) {
     for uid in uids.iter().filter(|uid| log.replicas.is_offered(**uid)) {
         // A proposal with an unknown outcome can no longer take effect once the segment is gone.
-        if log.metadata.view(|state| state.segment(*uid).is_none()) {
+        if log.context.metadata.view(|state| state.segment(*uid).is_none()) {
             log.replicas.withdraw(*uid);
         }
     }
@@ -34,12 +36,12 @@ pub fn discard(log: &Log, uids: &[SegmentUid]) {
         }
         log.led.remove(*uid);
     }
-    let Some(caught_up) = log.metadata.caught_up() else { return };
-    let me = local_replica(log);
+    let Some(caught_up) = log.context.metadata.caught_up() else { return };
+    let me = &log.replicas.me;
     // Check again: closing the replicas blocks, and repair may have proposed one meanwhile.
-    let is_unwanted = |state: &State, uid: SegmentUid| is_leftover(state, uid, &me) && !log.replicas.is_offered(uid);
+    let is_unwanted = |state: &State, uid: SegmentUid| is_leftover(state, uid, me) && !log.replicas.is_offered(uid);
     let uids: Vec<SegmentUid> =
-        log.metadata.view(|state| uids.iter().copied().filter(|uid| is_unwanted(state, *uid)).collect());
+        log.context.metadata.view(|state| uids.iter().copied().filter(|uid| is_unwanted(state, *uid)).collect());
     remove_files(log, &uids, caught_up);
     if let Err(error) = log.store.forget_fences(&uids) {
         tracing::warn!(%error, "failed to remove the fence entries of deleted segments");
@@ -49,26 +51,24 @@ pub fn discard(log: &Log, uids: &[SegmentUid]) {
 /// Deletes the files of segments that no longer exist or no longer have a replica here. Must run once at startup,
 /// before repair fetches replicas that the metadata does not list yet.
 pub fn remove_leftovers(log: &Log, caught_up: CaughtUp) -> Result<(), StoreError> {
-    let me = local_replica(log);
+    let me = &log.replicas.me;
     let mut leftovers = log.store.list()?;
-    log.metadata.view(|state| leftovers.retain(|uid| is_leftover(state, *uid, &me)));
+    log.context.metadata.view(|state| leftovers.retain(|uid| is_leftover(state, *uid, me)));
     remove_files(log, &leftovers, caught_up);
-    log.store.forget_fences_of(|uid| log.metadata.view(|state| is_leftover(state, uid, &me)))
+    log.store.forget_fences_of(|uid| log.context.metadata.view(|state| is_leftover(state, uid, me)))?;
+    log.cleaned.store(true, Ordering::Release);
+    Ok(())
 }
 
 /// Deletes segment files. A failed deletion is retried at the next start.
 fn remove_files(log: &Log, segments: &[SegmentUid], _proof: CaughtUp) {
     for uid in segments {
         #[cfg(feature = "sim")]
-        walrus_metadata::sim::replicas::removed(*uid, &local_replica(log));
+        walrus_metadata::sim::replicas::removed(*uid, &log.replicas.me);
         if let Err(error) = log.store.remove(*uid) {
             tracing::warn!(segment = %uid, %error, "failed to remove a segment file");
         }
     }
-}
-
-fn local_replica(log: &Log) -> Replica {
-    Replica { node_id: log.config.node_id, disk_id: log.disk_id() }
 }
 
 fn is_leftover(state: &State, uid: SegmentUid, me: &Replica) -> bool {

@@ -10,7 +10,7 @@ use crate::node::test_nodes::{RECORDS, Running, eventually};
 
 /// Returns the first segment of the only partition, once it is sealed.
 fn first_sealed(log: &Log) -> Option<(SegmentUid, SegmentInfo)> {
-    log.metadata.view(|state| {
+    log.context.metadata.view(|state| {
         let partition = state.partitions.values().next()?;
         let segment =
             partition.segments.iter().next().filter(|segment| matches!(segment.phase, Phase::Sealed { .. }))?;
@@ -26,12 +26,12 @@ fn path(dir: &TempDir, uid: SegmentUid) -> PathBuf {
 fn set_replicas(at: &Running, uid: SegmentUid, from: &[Replica], to: &[Replica]) {
     at.runtime.block_on(async {
         let command = Command::SetReplicas {
-            incarnation_id: at.log().metadata.incarnation_id(),
+            incarnation_id: at.context().metadata.incarnation_id(),
             uid,
             from: from.to_vec(),
             to: to.to_vec(),
         };
-        let outcome = at.log().metadata.propose(command).await.expect("is applied");
+        let outcome = at.context().metadata.propose(command).await.expect("is applied");
         assert_eq!(outcome, Outcome::Applied(vec![true]));
         at.log().wait_reconciled().await;
     });

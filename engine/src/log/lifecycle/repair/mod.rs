@@ -37,7 +37,7 @@ use walrus_store::{Segment, StoreError};
 use self::limits::Limits;
 use self::mover::Mover;
 use self::transfer::{blocking, open, pull, repair_ranges, repair_reported_corruption};
-use super::rewrite::Pin;
+use super::claim::Pin;
 use super::{data_loss, decommission, removal};
 use crate::log::Log;
 use crate::log::partition::Partition;
@@ -160,7 +160,7 @@ enum Kind {
 
 /// Runs repair rounds until the broker stops.
 pub async fn run(log: Arc<Log>) {
-    let stopping = log.shutdown.stopping();
+    let stopping = log.context.shutdown.stopping();
     tokio::pin!(stopping);
     // Wait for the startup cleanup, which would delete a fetched replica that the metadata does not list yet.
     while !log.cleaned.load(Ordering::Acquire) {
@@ -169,10 +169,12 @@ pub async fn run(log: Arc<Log>) {
             () = &mut stopping => return,
         }
     }
-    log.metadata.view(|state| log.backlog.initialize(state, &log.replicas.me, log.metadata.incarnation_id()));
-    let limits = Arc::new(Limits::new(log.config.repair_bytes_per_second));
+    log.context
+        .metadata
+        .view(|state| log.catching_up.initialize(state, &log.replicas.me, log.context.metadata.incarnation_id()));
+    let limits = Arc::new(Limits::new(log.context.config.repair_bytes_per_second));
     let mut memory = RepairState::default();
-    let mut mover = Mover::new(log.config.balance_bytes_per_second);
+    let mut mover = Mover::new(log.context.config.balance_bytes_per_second);
     let rounds = async {
         loop {
             let more = round(&log, &limits, &mut memory).await || mover.round(&log).await;
@@ -188,7 +190,7 @@ pub async fn run(log: Arc<Log>) {
 /// Repairs up to [`JOBS_MAX`] segments. Returns whether the next round should start at once.
 async fn round(log: &Arc<Log>, limits: &Arc<Limits>, memory: &mut RepairState) -> bool {
     repair_reported_corruption(log, limits).await;
-    let jobs = log.metadata.view(|state| plan(log, state, memory));
+    let jobs = log.context.metadata.view(|state| plan(log, state, memory));
     // The reconciler removes a replica that a seal has left out. That must not hit the one fetched in its place.
     log.wait_reconciled().await;
     discard(log, std::mem::take(&mut memory.abandoned)).await;
@@ -205,12 +207,12 @@ async fn round(log: &Arc<Log>, limits: &Arc<Limits>, memory: &mut RepairState) -
         progressed |= done.is_ok();
         memory.failed_at.remove(&uid);
         // The repair may have created the file again after compaction or retention removed it.
-        memory.abandoned.extend(log.metadata.view(|state| state.segment(uid).is_none()).then_some(uid));
+        memory.abandoned.extend(log.context.metadata.view(|state| state.segment(uid).is_none()).then_some(uid));
         match done {
             Ok(true) => {
                 memory.verified.insert(uid);
                 memory.lacking_since.remove(&(uid.partition_id, uid.position()));
-                log.backlog.remove(uid);
+                log.catching_up.remove(uid);
             }
             Ok(false) => {}
             Err(error) => {
@@ -274,7 +276,7 @@ fn plan_segment(
     memory: &mut RepairState,
     jobs: &mut Jobs,
 ) -> bool {
-    let (me, uid) = (log.config.node_id, info.uid(partition.id));
+    let (me, uid) = (log.context.config.node_id, info.uid(partition.id));
     let failed_at = memory.failed_at.get(&uid);
     if failed_at.is_some_and(|at| at.elapsed() < GRACE || jobs.again.len() >= JOBS_MAX) {
         return false;
@@ -315,7 +317,7 @@ fn turn(log: &Log, state: &State, surviving: &[Replica], uid: SegmentUid) -> u32
     ring.rotate_left(first);
     let staying: Vec<Replica> = surviving.iter().filter(|one| !state.leaving.contains(&one.node_id)).cloned().collect();
     ring.sort_by_key(|node_id| state.replicas_in_rack_of(*node_id, &staying));
-    ring.iter().position(|node_id| *node_id == log.config.node_id).unwrap_or(0) as u32
+    ring.iter().position(|node_id| *node_id == log.context.config.node_id).unwrap_or(0) as u32
 }
 
 /// Repairs one segment. Returns whether the local replica is complete; if not, the segment has changed.
@@ -325,7 +327,9 @@ async fn perform(log: &Arc<Log>, limits: &Limits, job: &Job) -> io::Result<bool>
         Kind::Check => {
             let segment = partition.segment(job.uid()).ok_or(io::ErrorKind::NotFound)?;
             match check(log, limits, &partition, segment, job).await {
-                Ok(true) if job.info.incomplete.contains(&log.config.node_id) => record_complete(log, job).await,
+                Ok(true) if job.info.incomplete.contains(&log.context.config.node_id) => {
+                    record_complete(log, job).await
+                }
                 checked => checked,
             }
         }
@@ -351,7 +355,7 @@ async fn check(
     job: &Job,
 ) -> io::Result<bool> {
     let uid = job.uid();
-    let is_known_to_lag = log.backlog.contains(uid) || job.info.incomplete.contains(&log.config.node_id);
+    let is_known_to_lag = log.catching_up.contains(uid) || job.info.incomplete.contains(&log.context.config.node_id);
     if !is_known_to_lag && segment.sealed_count().is_some_and(|count| segment.local_end() < count) {
         // A quorum seals a segment, so a healthy follower may still be receiving it. That must not make it unready.
         let _ = tokio::time::timeout(TRAILING_TIMEOUT, segment.finished()).await;
@@ -367,10 +371,10 @@ async fn check(
         return Ok(true);
     }
     // Readiness waits for this replica only if there is another one to repair it from.
-    if job.surviving.iter().any(|replica| replica.node_id != log.config.node_id) {
-        log.backlog.insert(uid);
+    if job.surviving.iter().any(|replica| replica.node_id != log.context.config.node_id) {
+        log.catching_up.insert(uid);
     } else {
-        log.backlog.remove(uid);
+        log.catching_up.remove(uid);
     }
     if let Some(corrupt) = interior_corruption(&segment).await? {
         // The next round verifies that the whole replica is on disk.
@@ -404,12 +408,12 @@ async fn record_complete(log: &Log, job: &Job) -> io::Result<bool> {
     let uid = job.uid();
     let replicas = &job.info.replicas;
     let command = Command::SetReplicas {
-        incarnation_id: log.metadata.incarnation_id(),
+        incarnation_id: log.context.metadata.incarnation_id(),
         uid,
         from: replicas.clone(),
         to: replicas.clone(),
     };
-    Ok(log.metadata.propose(command).await.map_err(io::Error::other)? != Outcome::Stale)
+    Ok(log.context.metadata.propose(command).await.map_err(io::Error::other)? != Outcome::Stale)
 }
 
 fn not_ended() -> io::Error {
@@ -468,13 +472,13 @@ async fn adopt(log: &Arc<Log>, limits: &Limits, partition: &Arc<Partition>, job:
         return Err(not_ended());
     }
     let mut to = job.surviving.clone();
-    to.push(Replica { node_id: log.config.node_id, disk_id: log.disk_id() });
-    let incarnation_id = log.metadata.incarnation_id();
+    to.push(Replica { node_id: log.context.config.node_id, disk_id: log.local_replica().disk_id.clone() });
+    let incarnation_id = log.context.metadata.incarnation_id();
     let command = Command::SetReplicas { incarnation_id, uid, from: job.info.replicas.clone(), to };
     // Protect the replica from removal: the proposal may commit before the local metadata shows it.
     let is_first_offer = log.replicas.offer(uid);
     // After an error the protection stays, because the proposal may still commit.
-    let outcome = log.metadata.propose(command).await.map_err(io::Error::other)?;
+    let outcome = log.context.metadata.propose(command).await.map_err(io::Error::other)?;
     // So may an earlier one: once the replica has moved back, the replica set matches its `from` again.
     if is_first_offer {
         log.replicas.withdraw(uid);

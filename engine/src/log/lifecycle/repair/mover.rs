@@ -11,7 +11,6 @@
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::io;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -71,7 +70,7 @@ impl Mover {
 
     /// Works on the moves for one slice. Returns whether the next round should start at once.
     pub(super) async fn round(&mut self, log: &Arc<Log>) -> bool {
-        if self.checked_at.is_none_or(|at| at.elapsed() >= pacing::interval(&log.config)) {
+        if self.checked_at.is_none_or(|at| at.elapsed() >= pacing::interval(&log.context.config)) {
             self.plan(log).await;
             self.is_allowed = self.check_cluster(log).await;
             self.checked_at = Some(Instant::now());
@@ -86,7 +85,7 @@ impl Mover {
         log.wait_reconciled().await;
         let (mut running, mut obsolete, until) = (JoinSet::new(), Vec::new(), Instant::now() + SLICE);
         for (moved, errors) in std::mem::take(&mut self.batch) {
-            match (log.metadata.view(|state| job(state, &moved)), self.limits.clone()) {
+            match (log.context.metadata.view(|state| job(state, &moved)), self.limits.clone()) {
                 (Some(job), Some(limits)) if self.is_allowed => {
                     let log = Arc::clone(log);
                     running.spawn(async move { (moved, errors, advance(&log, &limits, &job, until).await) });
@@ -102,7 +101,7 @@ impl Mover {
             self.is_allowed &= done.is_ok();
             match done {
                 Ok(true) => {
-                    log.balance.moved_bytes.fetch_add(moved.bytes, Ordering::Relaxed);
+                    log.balance.update(|progress| progress.moved_bytes += moved.bytes);
                 }
                 Ok(false) => self.batch.push((moved, errors)),
                 Err(_) if errors + 1 < ATTEMPTS_MAX => self.batch.push((moved, errors + 1)),
@@ -119,7 +118,7 @@ impl Mover {
 
     /// Replaces the queue and publishes the progress, if the plan may be outdated.
     async fn plan(&mut self, log: &Log) {
-        let interval = pacing::interval(&log.config);
+        let interval = pacing::interval(&log.context.config);
         let has_failures = !self.given_up_at.is_empty();
         self.given_up_at.retain(|_, at| at.elapsed() < interval * GIVEN_UP_INTERVALS);
         let is_due = |state: &State| {
@@ -129,13 +128,13 @@ impl Mover {
                 |(at, commands): (Instant, u64)| at.elapsed() >= pause && (commands != state.commands || has_failures);
             self.planned.is_none_or(is_old)
         };
-        let found = log.metadata.view(|state| is_due(state).then(|| (state.commands, Layout::of(state))));
+        let found = log.context.metadata.view(|state| is_due(state).then(|| (state.commands, Layout::of(state))));
         let Some((commands, layout)) = found else { return };
         // A panic has already been logged.
         let Ok(plan) = exec::spawn_blocking(move || layout.plan()).await else { return };
-        *log.balance.disks.lock() = plan.usage.into_iter().collect();
+        log.balance.update(|progress| progress.disks = plan.usage.into_iter().collect());
         let is_mine =
-            |moved: &SegmentMove| moved.to == log.config.node_id && !self.given_up_at.contains_key(&moved.uid);
+            |moved: &SegmentMove| moved.to == log.context.config.node_id && !self.given_up_at.contains_key(&moved.uid);
         self.queue = plan.moves.into_iter().filter(is_mine).collect();
         self.planned = Some((Instant::now(), commands));
     }
@@ -147,8 +146,10 @@ impl Mover {
             (self.stability, self.obstacle) = (Stability::default(), None);
             return false;
         }
-        let nodes: BTreeMap<_, _> =
-            log.metadata.view(|state| state.nodes.iter().map(|(id, node)| (*id, node.incarnation_id)).collect());
+        let nodes: BTreeMap<_, _> = log
+            .context
+            .metadata
+            .view(|state| state.nodes.iter().map(|(id, node)| (*id, node.incarnation_id)).collect());
         // Repair must not keep waiting for the timeouts of a node that has failed.
         let asked = nodes.keys().copied().filter(|node_id| !log.liveness.failed_recently(*node_id)).collect();
         let reports = in_sync::reports(log, asked, REPORT_TIMEOUT).await;
@@ -156,7 +157,7 @@ impl Mover {
         if running.is_none() {
             self.report_obstacle("a node is down");
         }
-        let delay = Duration::from_millis(log.config.balance_delay_ms) * DELAY_FACTOR;
+        let delay = Duration::from_millis(log.context.config.balance_delay_ms) * DELAY_FACTOR;
         if self.stability.observe(running, Instant::now()) < delay {
             return false;
         }
@@ -175,7 +176,8 @@ impl Mover {
 
     /// Starts the next moves for which the disk has room.
     fn fill_batch(&mut self, log: &Log) {
-        let stored_bytes = log.balance.disks.lock().get(&log.config.node_id).map_or(0, |disk| disk.stored_bytes);
+        let stored_bytes =
+            log.balance.progress().disks.get(&log.context.config.node_id).map_or(0, |disk| disk.stored_bytes);
         let room = log.store.free_bytes().saturating_sub(stored_bytes / RESERVE_DIVISOR);
         let room = if log.store.health().write_error().is_some() { 0 } else { room };
         let mut bytes = 0;
@@ -186,7 +188,7 @@ impl Mover {
             && let Some(next) = self.queue.remove(index)
         {
             // The plan may include a move that was about to finish.
-            if log.metadata.view(|state| job(state, &next).is_some()) {
+            if log.context.metadata.view(|state| job(state, &next).is_some()) {
                 bytes += next.bytes;
                 self.batch.push((next, 0));
             }

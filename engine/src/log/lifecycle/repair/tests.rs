@@ -46,13 +46,13 @@ fn failed_repairs_are_retried_last() {
         partition.segments.iter().filter(is_sealed).map(uid).collect::<Vec<_>>()
     };
     let sealed = eventually("more are sealed than a round takes", || {
-        Some(node.log().metadata.view(sealed)).filter(|sealed| sealed.len() > JOBS_MAX)
+        Some(node.context().metadata.view(sealed)).filter(|sealed| sealed.len() > JOBS_MAX)
     });
     let (last, failed) = sealed.split_last().expect("there are many");
     let long_ago = Instant::now().checked_sub(GRACE).expect("the machine has run for longer");
     let mut memory = RepairState::default();
     memory.failed_at.extend(failed.iter().map(|uid| (*uid, long_ago)));
-    let jobs = node.log().metadata.view(|state| plan(node.log(), state, &mut memory));
+    let jobs = node.context().metadata.view(|state| plan(node.log(), state, &mut memory));
     assert_eq!((jobs[0].info.number, jobs.len()), (last.number, JOBS_MAX));
 }
 
@@ -62,7 +62,7 @@ fn an_incomplete_replica_counts_again_once_it_is_repaired() {
     let dirs = [(); 3].map(|()| tempfile::tempdir().expect("temp dir"));
     let mut nodes = Running::start_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
     let (mut client, mut third, mut attempts) = (nodes[0].client(), nodes.pop(), 0);
-    let first = |name: &str| nodes[0].log().metadata.view(|state| state.named(name).segments[0].clone());
+    let first = |name: &str| nodes[0].context().metadata.view(|state| state.named(name).segments[0].clone());
     let name = eventually("a segment is sealed without node 3", || {
         third.get_or_insert_with(|| Running::start(3, dirs[2].path(), &[&nodes[0]]));
         attempts += 1;
@@ -94,10 +94,10 @@ fn a_follower_that_is_still_writing_the_end_of_a_sealed_segment_does_not_lag() {
     // The metadata does not list this segment, so the node's own repair task ignores it.
     let uid = SegmentUid { partition_id: partition.id, number: 99 };
     eventually("the backlog is initialized", || {
-        log.backlog.insert(uid);
-        log.backlog.contains(uid).then(|| log.backlog.remove(uid))
+        log.catching_up.insert(uid);
+        log.catching_up.contains(uid).then(|| log.catching_up.remove(uid))
     });
-    let open = log.metadata.view(|state| state.named("t").last().clone());
+    let open = log.context.metadata.view(|state| state.named("t").last().clone());
     let info = SegmentInfo { number: uid.number, phase: Phase::Sealed { count: 2, bytes: 2, at_ms: 1 }, ..open };
     let surviving = vec![Replica { node_id: NodeId(2), disk_id: "other".into() }];
     let job = Job { partition_id: partition.id, info, surviving, kind: Kind::Check, pin: OnceLock::new() };
@@ -125,10 +125,10 @@ fn a_follower_that_is_still_writing_the_end_of_a_sealed_segment_does_not_lag() {
         let mut checked = std::pin::pin!(check(log, &limits, &partition, segment.clone(), &job));
         let early = tokio::time::timeout(TRAILING_TIMEOUT / 2, &mut checked).await;
         drop(hanging);
-        assert!(!log.backlog.contains(uid), "the node became unready");
+        assert!(!log.catching_up.contains(uid), "the node became unready");
         assert!(early.is_err(), "the check waits for the last batch");
         segment.wait_local_end_blocking(2).expect("is written");
         assert!(checked.await.expect("is verified"));
-        assert!(!log.backlog.contains(uid));
+        assert!(!log.catching_up.contains(uid));
     });
 }

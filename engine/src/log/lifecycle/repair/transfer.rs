@@ -15,7 +15,7 @@ use walrus_store::{BatchError, Segment, StoreError};
 use super::limits::{FETCH_BYTES, Limits};
 use super::{Job, Kind};
 use crate::log::Log;
-use crate::log::lifecycle::rewrite::Pin;
+use crate::log::lifecycle::claim::Pin;
 use crate::log::partition::Partition;
 use crate::log::rpc::call;
 use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
@@ -102,7 +102,8 @@ fn store(segment: &Segment, epoch: Epoch, bytes: &Bytes) -> Result<(), BatchErro
 /// record.
 async fn fetch(log: &Arc<Log>, partition: &Partition, info: &SegmentInfo, from: u64) -> io::Result<(Bytes, u64)> {
     let spec = segment_spec(partition.id, &partition.config(), info).into();
-    let mut sources: Vec<_> = info.replicas.iter().filter(|replica| replica.node_id != log.config.node_id).collect();
+    let mut sources: Vec<_> =
+        info.replicas.iter().filter(|replica| replica.node_id != log.context.config.node_id).collect();
     // Otherwise every fetch would wait for the timeout of an unreachable node.
     sources.sort_by_cached_key(|replica| log.liveness.failed_recently(replica.node_id));
     for replica in sources {
@@ -122,7 +123,7 @@ pub(super) async fn repair_reported_corruption(log: &Arc<Log>, limits: &Limits) 
     let found = log.replicas.take_corruption();
     for (uid, index) in found {
         let Some(partition) = log.partitions.by_id(uid.partition_id) else { continue };
-        let info = log.metadata.view(|state| state.segment(uid).cloned());
+        let info = log.context.metadata.view(|state| state.segment(uid).cloned());
         let (Some(segment), Some(info)) = (partition.segment(uid), info) else { continue };
         // If the corruption extends further, later reads will report it.
         let range = index..index + 1;

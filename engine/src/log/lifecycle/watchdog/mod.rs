@@ -45,7 +45,7 @@ pub async fn run(log: Arc<Log>) {
 }
 
 async fn watch_commits(log: &Arc<Log>) {
-    let stopping = log.shutdown.stopping();
+    let stopping = log.context.shutdown.stopping();
     tokio::pin!(stopping);
     loop {
         tokio::select! {
@@ -57,7 +57,7 @@ async fn watch_commits(log: &Arc<Log>) {
 }
 
 async fn watch_replica_sets(log: &Arc<Log>) {
-    let stopping = log.shutdown.stopping();
+    let stopping = log.context.shutdown.stopping();
     tokio::pin!(stopping);
     let mut monitor = ReplicaSetMonitor::default();
     loop {
@@ -70,8 +70,8 @@ async fn watch_replica_sets(log: &Arc<Log>) {
 }
 
 fn check_commits(log: &Arc<Log>) {
-    let timeout = Duration::from_millis(log.config.request_timeout_ms);
-    let lease = log.lease.is_valid();
+    let timeout = Duration::from_millis(log.context.config.request_timeout_ms);
+    let lease = log.context.lease.is_valid();
     for (segment, leading) in log.led.all() {
         if lease {
             leading.lease_renewed(&segment);
@@ -93,11 +93,14 @@ fn check_commits(log: &Arc<Log>) {
             segment.fail_waiters();
         }
         if lease
-            && waiting >= log.scaled(STUCK_AFTER)
+            && waiting >= log.context.scaled(STUCK_AFTER)
             && let Some(partition) = log.partitions.by_id(leading.at.uid.partition_id)
         {
-            let limit = partition.chain().rules.max_batch_bytes.map_or(log.config.max_frame_bytes as u64, u64::from);
-            if waiting >= log.scaled(STUCK_AFTER) + transfer_time(limit, segment.bytes_from(segment.committed())) {
+            let limit =
+                partition.chain().rules.max_batch_bytes.map_or(log.context.config.max_frame_bytes as u64, u64::from);
+            if waiting
+                >= log.context.scaled(STUCK_AFTER) + transfer_time(limit, segment.bytes_from(segment.committed()))
+            {
                 rollover::start(log, &partition, &segment, None);
             }
         }
@@ -164,7 +167,7 @@ impl ReplicaSetMonitor {
             .retain(|id, _| under_replicated.iter().any(|under_replicated| under_replicated.partition.id == *id));
         self.rolled_at.retain(|_, at| at.elapsed() < REPLACE_PAUSE);
         let incarnation_ids: Vec<u64> =
-            log.metadata.view(|state| state.nodes.values().map(|node| node.incarnation_id).collect());
+            log.context.metadata.view(|state| state.nodes.values().map(|node| node.incarnation_id).collect());
         if incarnation_ids != self.incarnation_ids {
             // A node has started, and its readiness may wait for a rollover.
             self.rolled_at.clear();
@@ -230,8 +233,8 @@ struct UnderReplicated {
 /// Returns the partitions led here whose open segment has a spare node, or a departing or lost replica. This prefilter
 /// takes one pass over the metadata, so it stays cheap with thousands of partitions.
 fn candidates(log: &Log) -> Vec<Arc<Partition>> {
-    let me = log.config.node_id;
-    let found: Vec<PartitionId> = log.metadata.view(|state| {
+    let me = log.context.config.node_id;
+    let found: Vec<PartitionId> = log.context.metadata.view(|state| {
         if state.nodes.len() <= 1 {
             return Vec::new();
         }
@@ -253,7 +256,7 @@ fn assess(log: &Log, partition: Arc<Partition>) -> Option<UnderReplicated> {
     if !partition.is_led_here() {
         return None;
     }
-    let (set, nodes, full, leaving) = log.metadata.view(|state| {
+    let (set, nodes, full, leaving) = log.context.metadata.view(|state| {
         let info = state.partition_by_id(partition.id)?;
         // A replica on a replaced disk does not count, and its node becomes a spare.
         let replicas = info.last().replicas.iter().filter(|replica| state.exists(replica));

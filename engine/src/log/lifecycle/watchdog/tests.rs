@@ -33,7 +33,7 @@ fn a_failed_replica_is_restored_by_a_rollover() {
         let of_partition = |info: &walrus_metadata::state::PartitionInfo| {
             (SegmentUid { partition_id: info.id, number: info.last().number }, info.last().leader)
         };
-        nodes[0].log().metadata.view(|state| of_partition(state.named(name)))
+        nodes[0].context().metadata.view(|state| of_partition(state.named(name)))
     };
     let name = ["a", "b", "c"].into_iter().find(|name| {
         client.register(name, settings()).expect("is registered");

@@ -34,7 +34,7 @@ impl Connection {
         if let Err(error) = self.require_secure_mode() {
             return Ok(Err(error));
         }
-        let metadata = self.channel.broker.log.metadata.clone();
+        let metadata = self.channel.broker.context.metadata.clone();
         let caught_up = self.channel.send_while(Box::pin(metadata.catch_up())).await?;
         Ok(caught_up.map(|()| Arc::clone(&metadata.access().borrow())).map_err(|error| api_error(&error.into())))
     }
@@ -50,7 +50,8 @@ impl Connection {
 
 async fn apply(broker: &Broker, session: &Session, entries: Vec<Entry>) -> Vec<Result<(), ApiError>> {
     let changes: Vec<Change> = entries.iter().flatten().flatten().cloned().collect();
-    let mut outcomes = broker.log.metadata.change_access(&changes).await.map(Vec::into_iter).map_err(BrokerError::from);
+    let mut outcomes =
+        broker.context.metadata.change_access(&changes).await.map(Vec::into_iter).map_err(BrokerError::from);
     let mut conclude = |change: &Change| {
         let (action, subject) = audit_text(change);
         if outcomes.is_err() {

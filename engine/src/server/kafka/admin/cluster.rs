@@ -49,12 +49,12 @@ impl Connection {
         let listener = Arc::clone(&self.channel.port.name);
         let unreachable =
             self.channel.send_while(Box::pin(broker.unreachable.for_listener(&broker.log, &listener))).await?;
-        let brokers = broker.log.metadata.view(|state| nodes(state, &listener)).into_iter().map(|(id, node)| {
+        let brokers = broker.context.metadata.view(|state| nodes(state, &listener)).into_iter().map(|(id, node)| {
             let MetadataResponseBroker { node_id, host, port, rack } = node;
             DescribeClusterBroker { broker_id: node_id, host, port, rack, is_fenced: unreachable.contains(&id) }
         });
         let response = DescribeClusterResponse {
-            cluster_id: broker.log.metadata.member().cluster_id,
+            cluster_id: broker.context.metadata.member().cluster_id,
             controller_id: controller_id(&broker.log, &unreachable),
             brokers: brokers.filter(|node| include_fenced_brokers || !node.is_fenced).collect(),
             cluster_authorized_operations: cluster_operations(&self.channel.session, with_operations),
@@ -68,7 +68,7 @@ impl Connection {
     pub(in crate::server::kafka) async fn describe_quorum(&mut self, request: Request<'_>) -> Result<(), Close> {
         let DescribeQuorumRequest { topics } = request.decode()?;
         let log = Arc::clone(&self.channel.broker.log);
-        let limit = Duration::from_millis(log.config.request_timeout_ms);
+        let limit = Duration::from_millis(log.context().config.request_timeout_ms);
         let is_metadata_log = matches!(&topics[..], [topic] if topic.topic_name == METADATA_TOPIC
             && matches!(&topic.partitions[..], [partition] if partition.partition_index == 0));
         let found = if is_metadata_log {
@@ -80,7 +80,7 @@ impl Connection {
             Err((Code::UnknownTopicOrPartition, "the only quorum is partition 0 of __cluster_metadata"))
         };
         let response = match found {
-            Ok(status) => log.metadata.view(|state| describe(state, &status)),
+            Ok(status) => log.context().metadata.view(|state| describe(state, &status)),
             Err((error_code, text)) => {
                 DescribeQuorumResponse { error_code, error_message: Some(text), ..Default::default() }
             }
@@ -102,7 +102,7 @@ impl Connection {
 /// Retries until a Raft leader responds.
 async fn ask_raft_leader(log: &Arc<Log>) -> QuorumStatus {
     loop {
-        if let Some(leader) = log.metadata.leader()
+        if let Some(leader) = log.context().metadata.leader()
             && let Ok((ReplicaResponse::Quorum(Some(status)), _)) =
                 call(log, leader, ReplicaRequest::Quorum, &Bytes::new()).await
         {

@@ -135,7 +135,7 @@ async fn find_described(
 ) -> Result<Described, ApiError> {
     let is_node = |name: &str| {
         name.is_empty()
-            || broker.log.metadata.view(|state| state.nodes.keys().any(|node_id| node_id.to_string() == name))
+            || broker.context.metadata.view(|state| state.nodes.keys().any(|node_id| node_id.to_string() == name))
     };
     match resource.resource_type {
         TOPIC => {

@@ -23,7 +23,7 @@ const UPGRADE: i8 = 1;
 
 /// Returns the feature fields of an `ApiVersions` response.
 pub(in crate::server::kafka) fn describe(log: &Log) -> ApiVersionsResponse<'static> {
-    let (supported, level) = (log.config.levels, log.metadata.level().0 as i16);
+    let (supported, level) = (log.context().config.levels, log.context().metadata.level().0 as i16);
     let (min_version, max_version) = (supported.min.0 as i16, supported.max.0 as i16);
     ApiVersionsResponse {
         supported_features: vec![SupportedFeatureKey { name: FEATURE, min_version, max_version }],

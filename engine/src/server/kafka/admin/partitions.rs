@@ -71,7 +71,7 @@ impl Connection {
         let requested: Option<HashSet<(&str, i32)>> = requested
             .map(|topics| topics.iter().flat_map(|it| it.partitions.iter().map(|index| (it.topic, *index))).collect());
         let mut sizes: BTreeMap<String, Vec<DescribeLogDirsPartition>> = BTreeMap::new();
-        for partition in log.partitions.all() {
+        for partition in log.partitions().all() {
             let (name, number) = split_partition(&partition.name);
             let partition_index = number as i32;
             if requested.as_ref().is_none_or(|requested| requested.contains(&(name, partition_index))) {
@@ -86,14 +86,14 @@ impl Connection {
             }
         }
         let mut directory = DescribeLogDirsResult {
-            log_dir: log.config.data_dir.display().to_string(),
+            log_dir: log.context().config.data_dir.display().to_string(),
             topics: sizes.into_iter().map(|(name, partitions)| DescribeLogDirsTopic { name, partitions }).collect(),
             // A node that is being decommissioned gets no new segments.
-            is_cordoned: log.metadata.view(|state| state.leaving.contains(&log.config.node_id)),
+            is_cordoned: log.context().metadata.view(|state| state.leaving.contains(&log.context().config.node_id)),
             ..Default::default()
         };
-        if let Some(total_bytes) = log.store.total_bytes() {
-            (directory.total_bytes, directory.usable_bytes) = (total_bytes as i64, log.store.free_bytes() as i64);
+        if let Some(total_bytes) = log.store().total_bytes() {
+            (directory.total_bytes, directory.usable_bytes) = (total_bytes as i64, log.store().free_bytes() as i64);
         }
         self.respond(request.header, &DescribeLogDirsResponse { results: vec![directory], ..Default::default() });
         Ok(())
@@ -133,7 +133,7 @@ async fn add_partitions(
     };
     if let Some(lists) = wanted.assignments.as_ref().filter(|lists| !lists.is_empty()) {
         let config = first.config();
-        let replicas = broker.log.metadata.view(|state| state.target_replicas(&config));
+        let replicas = broker.context.metadata.view(|state| state.target_replicas(&config));
         let added = count - has;
         if lists.len() != added as usize || lists.iter().any(|list| list.broker_ids.len() != replicas) {
             let text = format!("the lists do not fit {topic}; give {added} with {replicas} replicas each, or none");

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use crate::access::{Operation, Session, audit};
+use crate::coordinators::groups;
 use crate::error::BrokerError;
-use crate::groups::kafka;
 use crate::log::Log;
 use crate::log::partition::Partition;
 use crate::log::transactions::{self, Producer, ProducerDescription};
@@ -111,7 +111,7 @@ async fn abort(
     if marker.transaction_result {
         return Err(Code::InvalidRequest);
     }
-    if kafka::is_internal(topic) {
+    if groups::is_internal(topic) {
         return Err(Code::InvalidTopic);
     }
     let partition = find(log, topic, index).await.map_err(|rejection| Code::from(rejection.kind))?;

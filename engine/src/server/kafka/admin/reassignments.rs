@@ -52,7 +52,7 @@ impl Connection {
             };
             ElectionResult { partition_id, error_code, error_message: text }
         };
-        let replica_election_results = broker.log.metadata.view(|state| {
+        let replica_election_results = broker.context.metadata.view(|state| {
             if let Some(topics) = topic_partitions {
                 let all = topics.into_iter().map(|ElectionTopic { topic, partitions }| {
                     let results = partitions.into_iter().map(|index| result(index, find(state, topic, index)));

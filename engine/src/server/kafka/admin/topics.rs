@@ -29,7 +29,7 @@ impl CreatableTopic<'_> {
         // The cluster places replicas itself, so assignments only determine the numbers of partitions and replicas.
         let partitions = if self.assignments.is_empty() { self.num_partitions } else { self.assignments.len() as i32 };
         let partitions = match partitions {
-            -1 => broker.log.config.kafka_partitions,
+            -1 => broker.context.config.kafka_partitions,
             number => u32::try_from(number).unwrap_or(0),
         };
         if !(1..=PARTITIONS_MAX).contains(&partitions) {
@@ -60,14 +60,14 @@ impl CreatableTopic<'_> {
     /// Rejects more `replicas` than the cluster has nodes, because the client would rely on copies that do not exist.
     /// `--dev` accepts them, so that tests can use the settings of production.
     async fn check_replicas(&self, broker: &Broker, name: &str, replicas: u32) -> Result<(), ApiError> {
-        let members = || broker.log.metadata.view(State::members);
-        if broker.log.config.dev || replicas as usize <= members() {
+        let members = || broker.context.metadata.view(State::members);
+        if broker.context.config.dev || replicas as usize <= members() {
             return Ok(());
         }
         broker.log.catch_up().await.map_err(|rejection| api_error(&rejection))?;
         let members = members();
         // Applications create their topics at every start, and tolerate only `TOPIC_ALREADY_EXISTS`.
-        if replicas as usize <= members || broker.log.partitions.get(name).is_some() {
+        if replicas as usize <= members || broker.log.partitions().get(name).is_some() {
             return Ok(());
         }
         let has_lists = !self.assignments.is_empty();
@@ -98,7 +98,7 @@ impl Connection {
                     topic_id,
                     num_partitions: config.partitions as i32,
                     // As in `Metadata`, the replication factor is capped at the number of nodes.
-                    replication_factor: broker.log.metadata.view(|state| state.target_replicas(&config)) as i16,
+                    replication_factor: broker.context.metadata.view(|state| state.target_replicas(&config)) as i16,
                     configs: created_configs(&broker, &config),
                     ..Default::default()
                 },
@@ -157,7 +157,7 @@ async fn create(
         audit::outcome(session, "created a topic", name, &created);
     }
     let config = created.map_err(|rejection| api_error(&rejection))?;
-    let first = broker.log.partitions.get(name).filter(|_| !validate_only);
+    let first = broker.log.partitions().get(name).filter(|_| !validate_only);
     Ok((first.map_or(0, |first| topic_id(&broker.log, first.id)), config))
 }
 

@@ -62,7 +62,7 @@ struct FetchPartition<'a> {
 impl FetchPartition<'_> {
     /// Starts to count the requested bytes. Returns `None` if only a read can tell what the response should be.
     fn unread(&self, broker: &Broker) -> Option<Unread> {
-        let partition = broker.log.partitions.get(&internal_name(self.topic.ok()?, self.index)?)?;
+        let partition = broker.log.partitions().get(&internal_name(self.topic.ok()?, self.index)?)?;
         Unread::new(partition, Offset(u64::try_from(self.offset).ok()?), self.max_bytes)
     }
 }
@@ -211,11 +211,11 @@ impl Connection {
             fetch.max_bytes = fetch.max_bytes.min(rate.get() as usize);
         }
         let checked_version = self.channel.session.version();
-        let longest = Duration::from_millis(broker.log.config.max_fetch_wait_ms);
+        let longest = Duration::from_millis(broker.context.config.max_fetch_wait_ms);
         let mut deadline = Instant::now() + fetch.wait.min(longest);
         // A request reserves no reply memory while it waits for records.
         let (mut memory, mut has_capacity) = (ReplyMemory::default(), true);
-        let mut min_bytes = fetch.min_bytes.min(fetch.max_bytes.min(broker.log.config.max_frame_bytes).max(1));
+        let mut min_bytes = fetch.min_bytes.min(fetch.max_bytes.min(broker.context.config.max_frame_bytes).max(1));
         if min_bytes > 1
             && let Some(unread) = fetch.partitions.iter().map(|wanted| wanted.unread(&broker)).collect()
         {
@@ -239,7 +239,7 @@ impl Connection {
                 || found
                     .iter()
                     .any(|found| found.code != Code::None || bytes > 0 && found.is_truncated(fetch.isolation));
-            if !is_enough && Instant::now() < deadline && !broker.log.shutdown.is_stopping() {
+            if !is_enough && Instant::now() < deadline && !broker.context.shutdown.is_stopping() {
                 memory = ReplyMemory::default();
                 let missing = min_bytes - bytes;
                 let unread = |(wanted, found): (&FetchPartition<'_>, &PartitionData)| {
@@ -343,7 +343,7 @@ async fn read_all(
     zero_copy: bool,
 ) -> Vec<PartitionData> {
     // Regardless of the client's limit, a response exceeds `--max-frame-bytes` by at most one batch.
-    let mut bytes_left = fetch.max_bytes.min(broker.log.config.max_frame_bytes);
+    let mut bytes_left = fetch.max_bytes.min(broker.context.config.max_frame_bytes);
     let leader_wait = LeaderWait::new(ROLLOVER_TIMEOUT, fetch.partitions.len());
     let mut all = Vec::with_capacity(fetch.partitions.len());
     let mut bytes = 0;
@@ -379,5 +379,5 @@ async fn read_all(
 /// Call it after the read. Ids only rise, so the partitions of an earlier topic have lower ones.
 fn is_from_topic(broker: &Broker, id: PartitionId, found: &PartitionData) -> bool {
     found.next.as_ref().is_none_or(|(partition, _)| partition.id >= id)
-        && broker.log.metadata.view(|state| state.partition_by_id(id).is_some())
+        && broker.context.metadata.view(|state| state.partition_by_id(id).is_some())
 }

@@ -47,7 +47,7 @@ pub(super) async fn read(
         Err(rejection) => return PartitionData::error(code_of(rejection.kind)),
     };
     if offset >= partition.tail()
-        && (!broker.log.lease.is_valid() || !is_led_here(broker, &partition, leader_wait).await)
+        && (!broker.context.lease.is_valid() || !is_led_here(broker, &partition, leader_wait).await)
     {
         // Another node may have newer records. Fail quickly, because the other partitions may have records to return.
         return PartitionData::error(Code::NotLeaderOrFollower);
@@ -147,7 +147,7 @@ impl Reading<'_> {
         }
         let stable = last_stable_offset(log, partition).await.map_err(|rejection| code_of(rejection.kind))?;
         // A rollover may have begun meanwhile. An offset that was stable stays so.
-        if !log.lease.is_valid() {
+        if !log.context().lease.is_valid() {
             return Err(Code::NotLeaderOrFollower);
         }
         // The offsets of a gap must not count as records.
@@ -223,7 +223,7 @@ mod tests {
         let mut client = nodes[0].client();
         client.register("t", TopicSettings { replicas: Some(1), ..TopicSettings::default() }).expect("is registered");
         client.put("t", b"x").expect("is stored");
-        let partition = |node: &Running| eventually("it knows the topic", || node.log().partitions.get("t"));
+        let partition = |node: &Running| eventually("it knows the topic", || node.log().partitions().get("t"));
         let leader = eventually("a node leads", || nodes.iter().position(|node| partition(node).is_led_here()));
         let code_of = |node: &Running| {
             let wanted = FetchPartition {

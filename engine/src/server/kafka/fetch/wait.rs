@@ -76,7 +76,8 @@ pub(super) async fn wait_for_bytes(broker: &Broker, partitions: Vec<Unread>, min
             tails.push((Arc::clone(&unread.partition), tail));
             total_bytes += bytes;
         }
-        let may_wait = Instant::now() < deadline && !broker.log.shutdown.is_stopping() && broker.log.lease.is_valid();
+        let may_wait =
+            Instant::now() < deadline && !broker.context.shutdown.is_stopping() && broker.context.lease.is_valid();
         (may_wait && total_bytes < min_bytes && !tails.is_empty()).then_some(tails)
     };
     while let Some(tails) = check() {
@@ -104,7 +105,7 @@ pub(super) async fn wait_for_data(
     tokio::select! {
         () = any => {}
         () = tokio::time::sleep_until(deadline) => {}
-        () = broker.log.shutdown.stopping() => {}
+        () = broker.context.shutdown.stopping() => {}
     }
 }
 

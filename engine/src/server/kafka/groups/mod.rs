@@ -1,6 +1,6 @@
 //! The consumer group APIs: `FindCoordinator`, group membership, and listing, describing and deleting groups.
 
-mod incremental;
+mod consumer;
 mod offsets;
 
 use std::collections::{HashMap, HashSet};
@@ -23,9 +23,9 @@ use super::transactions::create_transactions_topic;
 use super::wire::broker_id;
 use crate::access::{Operation, Resource, audit};
 use crate::broker::{Broker, topics};
+use crate::coordinators::groups;
+use crate::coordinators::groups::{Description, GroupError, GroupType, JoinRequest};
 use crate::error::ErrorKind;
-use crate::groups::kafka;
-use crate::groups::kafka::{Description, GroupError, GroupType, JoinRequest};
 use crate::log::partition::Route;
 use crate::server::connection::Close;
 
@@ -45,9 +45,9 @@ impl Connection {
         &self,
         group: Guarded<'a>,
         operation: Operation,
-    ) -> Result<(Arc<kafka::Coordinator>, &'a str), GroupError> {
+    ) -> Result<(Arc<groups::Coordinator>, &'a str), GroupError> {
         let group = group.group(&self.channel.session, operation)?;
-        Ok((self.channel.broker.consumers.of(group)?, group))
+        Ok((self.channel.broker.groups.of(group)?, group))
     }
 
     /// Checks a member's permission again after it has waited for the other members, which can take minutes.
@@ -221,10 +221,9 @@ impl Connection {
         let mut all = Vec::new();
         // Groups whose coordinator is changing would be missing. Return an error, so that the client retries instead of
         // trusting a partial list.
-        let is_changing =
-            broker.consumers.partitions().iter().any(|partition| partition.chain().route() == Route::Wait);
+        let is_changing = broker.groups.partitions().iter().any(|partition| partition.chain().route() == Route::Wait);
         let mut error_code = if is_changing { Code::CoordinatorNotAvailable } else { Code::None };
-        for coordinator in broker.consumers.here() {
+        for coordinator in broker.groups.here() {
             match self.channel.send_while(Box::pin(coordinator.list())).await? {
                 Ok(listed) => all.extend(listed),
                 Err(_) => error_code = Code::CoordinatorNotAvailable,
@@ -338,8 +337,8 @@ fn client_host(address: Option<IpAddr>) -> String {
 
 /// Creates `__consumer_offsets` on first use.
 pub(super) async fn create_offsets_topic(broker: &Broker) -> Result<(), Code> {
-    if broker.log.partitions.get(kafka::TOPIC).is_none() {
-        let made = topics::register(broker, kafka::TOPIC, kafka::topic_settings(&broker.log.config)).await;
+    if broker.log.partitions().get(groups::TOPIC).is_none() {
+        let made = topics::register(broker, groups::TOPIC, groups::topic_settings(&broker.context.config)).await;
         if made.is_err_and(|rejection| rejection.kind != ErrorKind::TopicExists) {
             return Err(Code::CoordinatorNotAvailable);
         }
@@ -355,20 +354,20 @@ async fn coordinator_of(
     key: &str,
 ) -> Result<(i32, String, i32), Code> {
     let route = if key_type == GROUP_KEY {
-        broker.consumers.partition_of(key).map_err(|error| Code::from(&error))?.chain().route()
+        broker.groups.partition_of(key).map_err(|error| Code::from(&error))?.chain().route()
     } else {
         broker.transactions.of(key)?.route()
     };
     let node_id = match route {
-        Route::Here => broker.log.config.node_id,
+        Route::Here => broker.context.config.node_id,
         Route::Node(node_id) => node_id,
         Route::Wait | Route::Deleted => return Err(Code::CoordinatorNotAvailable),
     };
     // Do not send the client to an unreachable node: its connection attempt could take ten seconds to fail.
-    if node_id != broker.log.config.node_id && broker.unreachable.check(&broker.log).await.contains(&node_id) {
+    if node_id != broker.context.config.node_id && broker.unreachable.check(&broker.log).await.contains(&node_id) {
         return Err(Code::CoordinatorNotAvailable);
     }
-    let address = broker.log.metadata.view(|state| state.nodes.get(&node_id)?.address_of(listener).map(address_of));
+    let address = broker.context.metadata.view(|state| state.nodes.get(&node_id)?.address_of(listener).map(address_of));
     let (host, port) = address.ok_or(Code::CoordinatorNotAvailable)?;
     Ok((broker_id(node_id), host, port))
 }

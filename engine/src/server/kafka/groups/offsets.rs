@@ -7,7 +7,7 @@ use walrus_common::types::{PartitionId, split_partition};
 
 use super::code;
 use crate::access::{Operation, Resource, audit};
-use crate::groups::kafka::{Committed, GroupError};
+use crate::coordinators::groups::{Committed, GroupError};
 use crate::log::transactions::Producer;
 use crate::server::connection::Close;
 use crate::server::kafka::authorize::Guarded;
@@ -253,14 +253,14 @@ impl Connection {
 
     /// Returns the internal id of a partition, or `None` if it does not exist.
     fn partition_id(&self, topic: &str, index: i32) -> Option<PartitionId> {
-        self.channel.broker.log.partitions.get(&internal_name(topic, index)?).map(|found| found.id)
+        self.channel.broker.log.partitions().get(&internal_name(topic, index)?).map(|found| found.id)
     }
 
     /// Groups partitions by topic. Omits the topics that the client may not describe.
     fn partitions_in<'a>(&self, ids: impl Iterator<Item = &'a PartitionId>) -> Vec<(String, Vec<i32>)> {
         let mut by_topic: BTreeMap<String, Vec<i32>> = BTreeMap::new();
         for id in ids {
-            if let Some(found) = self.channel.broker.log.partitions.by_id(*id) {
+            if let Some(found) = self.channel.broker.log.partitions().by_id(*id) {
                 let (topic, number) = split_partition(&found.name);
                 by_topic.entry(topic.to_owned()).or_default().push(number as i32);
             }

@@ -69,12 +69,12 @@ impl Connection {
         version: i16,
     ) -> Result<PartitionAppend, Close> {
         let broker = Arc::clone(&self.channel.broker);
-        let limit = Duration::from_millis(broker.log.config.request_timeout_ms);
+        let limit = Duration::from_millis(broker.context.config.request_timeout_ms);
         // Only the leader's own connections keep the batches of an idempotent producer in order.
-        let may_forward = broker.log.metadata.level() >= Level::FORWARDED_BATCHES
+        let may_forward = broker.context.metadata.level() >= Level::FORWARDED_BATCHES
             && kafka::Header::read(batch).is_some_and(|header| header.stamp.is_none());
         let name = internal_name(topic, index).filter(|_| may_forward);
-        while let Some(partition) = name.as_ref().and_then(|name| broker.log.partitions.get(name)) {
+        while let Some(partition) = name.as_ref().and_then(|name| broker.log.partitions().get(name)) {
             let (route, at) = partition.route_and_last();
             if let Route::Node(node_id) = route {
                 let mut group = Vec::new();
@@ -124,7 +124,7 @@ impl Connection {
         }
         self.channel.drain_and_send().await?;
         // With TLS this writes to the socket, and waits if the client has stopped reading.
-        let limit = Duration::from_millis(self.channel.broker.log.config.request_timeout_ms);
+        let limit = Duration::from_millis(self.channel.broker.context.config.request_timeout_ms);
         Ok(timeout(limit, self.channel.stream.shutdown()).await.map_err(|_| Close::Deadline)??)
     }
 }

@@ -3,6 +3,7 @@
 //! [`order`] explains how an idempotent producer's batches stay in order when one of them fails, and [`forward`] how a
 //! producer with `acks=0` follows a leader that has moved.
 
+mod append;
 pub(super) mod forward;
 pub(super) mod init_producer_id;
 pub(super) mod order;
@@ -12,10 +13,9 @@ pub(super) mod validation;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
-use tokio::time::{Instant, timeout};
-use walrus_common::records::kafka::RecordBatch;
+use tokio::time::Instant;
+use walrus_common::types::Offset;
 
 use self::forward::Redirect;
 use self::order::FAILURE_WINDOW;
@@ -23,27 +23,20 @@ use self::transactional::Transaction;
 use super::authorize::Guarded;
 use super::connection::{Connection, Header, Request};
 use super::errors::Code;
-use super::internal_name;
-use super::leader_wait::ProducedPartitions;
 use super::messages::records::{PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceResponse};
 use crate::access::Operation;
 use crate::access::quotas::QuotaKind;
-use crate::broker::{Broker, RETRY_INTERVAL};
+use crate::broker::Broker;
+use crate::coordinators::groups;
 use crate::error::{BrokerError, ErrorKind};
-use crate::groups::kafka;
 use crate::log::Log;
-use crate::log::append::{Accepted, BatchOptions, Blocked, Payload};
+use crate::log::append::Accepted;
 use crate::log::partition::Partition;
-use crate::log::transactions::{Producer, TransactionBlocked};
 use crate::metrics::Counters;
 use crate::server::connection::{Close, PendingResponses};
 
 /// Maximum number of pending requests per connection.
 const REQUESTS_MAX: usize = 1024;
-/// The oldest supported version. Older ones carry message formats that Walrus does not store.
-const VERSION_MIN: i16 = 3;
-/// From this version on, batches may be compressed with zstd.
-const ZSTD_VERSION: i16 = 7;
 
 /// The queue of a connection's pending `Produce` responses.
 #[derive(Default)]
@@ -86,6 +79,19 @@ impl PartitionAppend {
         PartitionAppend { index, accepted: None, code, message: None, base_offset: -1, append_time_ms: -1 }
     }
 
+    /// Describes a batch that an earlier request has stored at `offset`.
+    fn stored(index: i32, offset: Offset) -> Self {
+        let base_offset = offset.0 as i64;
+        PartitionAppend { index, accepted: None, code: Code::None, message: None, base_offset, append_time_ms: -1 }
+    }
+
+    fn accepted(index: i32, partition: Arc<Partition>, accepted: Accepted) -> Self {
+        let mut append = Self::stored(index, accepted.first_offset());
+        append.append_time_ms = accepted.append_time_ms.map_or(-1, |time_ms| time_ms as i64);
+        append.accepted = Some((partition, accepted));
+        append
+    }
+
     fn poll_complete(&mut self, cx: &mut Context<'_>, log: &Arc<Log>) -> Poll<()> {
         let Some((partition, accepted)) = &self.accepted else { return Poll::Ready(()) };
         accepted.poll_outcome(cx, log, partition).map(|outcome| {
@@ -95,16 +101,6 @@ impl PartitionAppend {
             self.accepted = None;
         })
     }
-}
-
-/// Admits a batch above `--max-frame-bytes` if its topic has a limit of its own that allows it.
-#[cold]
-fn check_large_batch(log: &Log, partition: &str, bytes: usize) -> Result<(), Code> {
-    // The topic may be new. Clients retry after this error, but not after `MESSAGE_TOO_LARGE`.
-    let partition = log.partitions.get(partition).ok_or(Code::UnknownTopicOrPartition)?;
-    let limit = partition.chain().rules.max_batch_bytes.unwrap_or(0) as usize;
-    // The node that accepted the setting may have more memory than this one.
-    if bytes <= limit.min(log.config.batch_bytes_max()) { Ok(()) } else { Err(Code::MessageTooLarge) }
 }
 
 impl Connection {
@@ -133,7 +129,7 @@ impl Connection {
         if let Some(transaction) = &mut transaction {
             checked.extend(topic_data.iter().map(|topic| self.writable(topic.name)));
             let allowed = topic_data.iter().zip(&checked).filter_map(|(topic, name)| Some((topic, name.ok()?)));
-            let batches = allowed.filter(|(_, name)| !kafka::is_internal(name)).flat_map(|(topic, name)| {
+            let batches = allowed.filter(|(_, name)| !groups::is_internal(name)).flat_map(|(topic, name)| {
                 topic.partition_data.iter().map(move |sent| (name, sent.index, sent.records.unwrap_or_default()))
             });
             let (batches, log) = (batches.collect(), Arc::clone(&self.channel.broker.log));
@@ -184,180 +180,6 @@ impl Connection {
     /// Returns the name of a topic if the client may write to it.
     fn writable<'a>(&self, topic: Guarded<'a>) -> Result<&'a str, Code> {
         topic.topic(&self.channel.session, Operation::Write).map_err(|(code, _)| code)
-    }
-
-    /// Validates one batch and appends it.
-    async fn append(
-        &mut self,
-        name: &str,
-        index: i32,
-        batch: &[u8],
-        version: i16,
-        acks_all: bool,
-        transaction: Option<&mut Transaction<'_>>,
-    ) -> Result<PartitionAppend, Close> {
-        let rejected = |code| Ok(PartitionAppend::rejected(index, code));
-        if version < VERSION_MIN {
-            return rejected(Code::UnsupportedVersion);
-        }
-        if kafka::is_internal(name) {
-            return rejected(Code::InvalidTopic);
-        }
-        let Some(name) = internal_name(name, index) else { return rejected(Code::UnknownTopicOrPartition) };
-        if batch.len() > self.channel.broker.log.config.max_frame_bytes
-            && let Err(code) = check_large_batch(&self.channel.broker.log, &name, batch.len())
-        {
-            return rejected(code);
-        }
-        let mut batch = match RecordBatch::parse(batch) {
-            Ok(batch) if batch.is_zstd() && version < ZSTD_VERSION => {
-                return rejected(Code::UnsupportedCompressionType);
-            }
-            Ok(batch) => batch,
-            Err(bad) => {
-                tracing::debug!(partition = %name, %bad, "rejected a record batch");
-                return rejected(bad.into());
-            }
-        };
-        if batch.is_compressed()
-            && let Err(bad) = self.validator.validate(&self.channel.broker.log.read_budget.decoders, &mut batch).await
-        {
-            tracing::debug!(partition = %name, %bad, "rejected a compressed record batch");
-            return rejected(bad.into());
-        }
-        let transaction = transaction.filter(|_| batch.is_transactional());
-        if batch.is_transactional() && transaction.is_none() {
-            return rejected(Code::TransactionalIdAuthorizationFailed);
-        }
-        let Some(stamp) = batch.stamp else {
-            return self
-                .append_batch(&name, index, batch, BatchOptions { is_behind: false, acks_all, user: None }, None)
-                .await;
-        };
-        let is_behind = self.pending_retries.has_earlier(&name, stamp);
-        let user = self.channel.session.principal().map(|user| self.channel.broker.log.names.hash(user.name()));
-        let options = BatchOptions { is_behind, acks_all, user };
-        let partition = self.append_batch(&name, index, batch, options, transaction).await?;
-        if !is_behind || partition.code == Code::None {
-            self.pending_retries.record_outcome(&name, stamp, partition.code);
-        }
-        Ok(partition)
-    }
-
-    /// Appends a valid batch, waiting for a leader if there is none. `transaction` is given for a transactional batch.
-    async fn append_batch(
-        &mut self,
-        name: &str,
-        index: i32,
-        batch: RecordBatch<'_>,
-        options: BatchOptions,
-        mut transaction: Option<&mut Transaction<'_>>,
-    ) -> Result<PartitionAppend, Close> {
-        let rejected = |code| Ok(PartitionAppend::rejected(index, code));
-        let limit = Duration::from_millis(self.channel.broker.log.config.request_timeout_ms);
-        loop {
-            if batch.stamp.is_some() && self.channel.pending_responses.failed_at.is_some() {
-                return rejected(Code::NotLeaderOrFollower);
-            }
-            let log = Arc::clone(&self.channel.broker.log);
-            let partition = match log.partitions.get(name) {
-                Some(partition) => partition,
-                None if self.leader_deadline.is_over(Instant::now(), limit) => {
-                    return rejected(Code::NotLeaderOrFollower);
-                }
-                None => match self.channel.send_while(Box::pin(log.partition(name))).await? {
-                    Ok(partition) => partition,
-                    Err(rejection) => return Ok(self.reject(name, index, &rejection)),
-                },
-            };
-            let appended = if let Some((transaction, stamp)) = transaction.as_deref_mut().zip(batch.stamp) {
-                let producer = Producer { id: stamp.producer_id, epoch: stamp.epoch };
-                let result = transaction.result(&partition, producer);
-                let verified = result.and_then(Result::ok);
-                match log.append_transactional(&partition, batch, transaction.id_hash(), verified, options) {
-                    Ok(accepted) => Ok(accepted),
-                    Err(TransactionBlocked::Append(blocked)) => Err(blocked),
-                    Err(TransactionBlocked::Unprepared | TransactionBlocked::Unverified) => {
-                        match result {
-                            // A later leader may have stored the batch, and only it could recognize the duplicate.
-                            Some(Err(_)) if !log.knows_tail(&partition) => return rejected(Code::NotLeaderOrFollower),
-                            Some(Err(code)) => return rejected(code),
-                            _ if self.leader_deadline.is_over(Instant::now(), limit) => {
-                                return rejected(Code::NotLeaderOrFollower);
-                            }
-                            _ => {}
-                        }
-                        self.channel.send_while(Box::pin(transaction.verify(&log, producer, vec![partition]))).await?;
-                        continue;
-                    }
-                }
-            } else {
-                log.append(&partition, Payload::Batch { batch, options })
-            };
-            match appended {
-                Ok(accepted) => {
-                    self.channel.broker.counters.add_records(accepted.count);
-                    let base_offset = accepted.first_offset().0 as i64;
-                    return Ok(PartitionAppend {
-                        index,
-                        append_time_ms: accepted.append_time_ms.map_or(-1, |time_ms| time_ms as i64),
-                        accepted: Some((partition, accepted)),
-                        code: Code::None,
-                        message: None,
-                        base_offset,
-                    });
-                }
-                Err(Blocked::Duplicate(offset)) => {
-                    return Ok(PartitionAppend {
-                        index,
-                        accepted: None,
-                        code: Code::None,
-                        message: None,
-                        base_offset: offset.0 as i64,
-                        append_time_ms: -1,
-                    });
-                }
-                // The client refreshes its metadata and retries at the leader.
-                Err(Blocked::Elsewhere(_)) => return rejected(Code::NotLeaderOrFollower),
-                Err(Blocked::NoLease | Blocked::RollingOver | Blocked::OtherSegment)
-                    if self.leader_deadline.is_over(Instant::now(), limit) =>
-                {
-                    return rejected(Code::NotLeaderOrFollower);
-                }
-                Err(Blocked::RollingOver) => {
-                    // See `leader_wait`. A waiting request also holds its buffer, which other clients may need.
-                    let delays_others = matches!(self.produced_to, ProducedPartitions::Several)
-                        || self.channel.broker.buffers.is_scarce();
-                    if delays_others && log.is_recovering(&partition) {
-                        return rejected(Code::NotLeaderOrFollower);
-                    }
-                    // Wait in short steps, because a rollover that cannot finish turns into a recovery.
-                    let _ =
-                        self.channel.send_while(Box::pin(timeout(RETRY_INTERVAL, partition.wait_writable()))).await?;
-                }
-                Err(Blocked::Rejected(rejection)) if options.is_behind && rejection.kind == ErrorKind::NotReady => {
-                    return rejected(Code::NotLeaderOrFollower);
-                }
-                Err(Blocked::Deleted) => {}
-                Err(blocked) => {
-                    if let Err(rejection) = self.channel.unblock(&partition, blocked).await? {
-                        return Ok(self.reject(name, index, &rejection));
-                    }
-                }
-            }
-        }
-    }
-
-    fn reject(&mut self, partition: &str, index: i32, rejection: &BrokerError) -> PartitionAppend {
-        if rejection.kind == ErrorKind::NotReady {
-            self.leader_deadline.expire(Instant::now());
-        }
-        tracing::debug!(partition, %rejection, "rejected a record batch");
-        let mut rejected = PartitionAppend::rejected(index, rejection.kind.into());
-        if matches!(rejection.kind, ErrorKind::InvalidRecord | ErrorKind::InvalidTimestamp) {
-            rejected.message = Some(Arc::clone(&rejection.text));
-        }
-        rejected
     }
 }
 

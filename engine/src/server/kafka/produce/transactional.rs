@@ -30,7 +30,7 @@ pub(super) struct Transaction<'a> {
 
 impl<'a> Transaction<'a> {
     pub(super) fn new(log: &Log, id: &'a str, version: i16) -> Self {
-        Transaction { id, id_hash: log.names.hash(id), version, results: BTreeMap::new() }
+        Transaction { id, id_hash: log.hash_name(id), version, results: BTreeMap::new() }
     }
 
     /// Returns the transactional id in the form that partitions compare.
@@ -50,7 +50,7 @@ impl<'a> Transaction<'a> {
         for (topic, index, batch) in batches {
             if let Some(header) = Header::read(batch).filter(Header::is_transactional)
                 && *first_producer.get_or_insert(header.producer()) == header.producer()
-                && let Some(partition) = internal_name(topic, index).and_then(|name| log.partitions.get(&name))
+                && let Some(partition) = internal_name(topic, index).and_then(|name| log.partitions().get(&name))
                 && matches!(partition.chain().writing, AppendState::Open)
             {
                 partitions.push(partition);

@@ -1,6 +1,6 @@
 //! Consumer groups: rebalancing, static membership and committed offsets.
 
-mod incremental;
+mod consumer;
 
 use std::thread;
 

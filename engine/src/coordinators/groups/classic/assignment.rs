@@ -1,0 +1,130 @@
+//! Converts between the members of a group and the [`Assignment`] that the log stores.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use walrus_common::platform::clock::now_ms;
+
+use super::member::{Member, member_bytes};
+use super::{Group, Phase};
+use crate::coordinators::groups::records::{Assigned, Assignment};
+use crate::coordinators::groups::{GroupError, check_capacity};
+use crate::memory::MemoryBudget;
+
+impl Group {
+    /// Checks the protocol type and name of a `SyncGroup` request. Older requests have neither.
+    pub(in crate::coordinators::groups) fn check_protocol(
+        &self,
+        (protocol_type, name): (Option<&str>, Option<&str>),
+    ) -> Result<(), GroupError> {
+        let is_same = protocol_type.is_none_or(|protocol_type| protocol_type == self.protocol_type)
+            && name.is_none_or(|name| name == self.protocol);
+        if is_same { Ok(()) } else { Err(GroupError::NoCommonProtocol) }
+    }
+
+    /// Checks that the assignments that the leader sent, by member id, fit the budget.
+    pub(in crate::coordinators::groups) fn check_assignment(
+        &self,
+        assignments: &HashMap<String, Vec<u8>>,
+        budget: &Arc<MemoryBudget>,
+    ) -> Result<(), GroupError> {
+        let mut bytes: usize = 0;
+        let mut held = 0;
+        for (id, member) in self.members.iter() {
+            bytes += member_bytes(&member.client_id, member.instance_id.as_deref(), &member.protocols);
+            bytes += assignments.get(id).map_or(0, Vec::len);
+            held += member.memory.bytes();
+        }
+        check_capacity(budget, self.members.bytes(), bytes.saturating_sub(held))
+    }
+
+    /// Returns the members with the assignments that the leader sent, or with their current ones.
+    pub(in crate::coordinators::groups) fn assignment(
+        &self,
+        assignments: Option<&HashMap<String, Vec<u8>>>,
+    ) -> Assignment {
+        let member = |(id, member): (&String, &Member)| Assigned {
+            id: id.clone(),
+            instance_id: member.instance_id.clone(),
+            client_id: member.client_id.clone(),
+            address: member.address,
+            session_ms: member.session.as_millis() as u64,
+            rebalance_ms: member.rebalance.as_millis() as u64,
+            metadata: member.metadata(&self.protocol),
+            partitions: assignments.map_or_else(
+                || member.partitions.clone(),
+                |assignments| assignments.get(id).cloned().unwrap_or_default(),
+            ),
+        };
+        Assignment {
+            generation: self.generation,
+            protocol_type: self.protocol_type.clone(),
+            protocol: self.protocol.clone(),
+            leader: self.leader.clone(),
+            // Rewriting an empty group must not postpone the expiry of its offsets.
+            time_ms: if self.is_occupied { now_ms() } else { self.assigned_ms },
+            members: self.members.iter().map(member).collect(),
+        }
+    }
+
+    /// Returns the current assignment, or `None` during a rebalance and if the group is not a classic one.
+    pub(in crate::coordinators::groups) fn stable_assignment(&self) -> Option<Assignment> {
+        (self.consumer.is_none() && matches!(self.phase, Phase::Stable | Phase::Empty)).then(|| self.assignment(None))
+    }
+
+    /// Returns what a compaction stores for a group that is rebalancing: no members, as of now. Without it, the next
+    /// coordinator would take the group for long abandoned and expire its offsets before the members return.
+    pub(in crate::coordinators::groups) fn placeholder(&self) -> Assignment {
+        let (generation, protocol_type) = (self.generation, self.protocol_type.clone());
+        Assignment { generation, protocol_type, time_ms: now_ms(), ..Assignment::default() }
+    }
+
+    /// Applies an assignment from the log. The sessions of members that were unknown here start now.
+    pub(in crate::coordinators::groups) fn assign(
+        &mut self,
+        assignment: Assignment,
+        budget: &Arc<MemoryBudget>,
+        now: Instant,
+    ) {
+        if assignment.members.is_empty() && matches!(self.phase, Phase::Joining { .. } | Phase::Syncing) {
+            // A placeholder is meant only for the next coordinator.
+            return;
+        }
+        self.consumer = None;
+        self.complete_pending(now);
+        let Assignment { generation, protocol_type, protocol, leader, time_ms, members } = assignment;
+        (self.is_occupied, self.assigned_ms) = (!members.is_empty(), time_ms);
+        self.phase = if members.is_empty() { Phase::Empty } else { Phase::Stable };
+        let mut before = self.members.take_all();
+        for Assigned { id, instance_id, client_id, address, session_ms, rebalance_ms, metadata, partitions } in members
+        {
+            let known = before.remove(&id);
+            let seen = known.as_ref().map_or(now, |known| known.seen);
+            // The leader's `SyncGroup` only counts once its assignment is in the log.
+            let sync_by = known.as_ref().and_then(|known| known.sync_by).filter(|_| id != leader);
+            let joined_here = known.filter(|known| known.has_joined_here);
+            let has_joined_here = joined_here.is_some();
+            let protocols = joined_here.map_or_else(|| vec![(protocol.clone(), metadata)], |known| known.protocols);
+            let bytes = member_bytes(&client_id, instance_id.as_deref(), &protocols) + partitions.len();
+            let member = Member {
+                instance_id,
+                client_id,
+                address,
+                session: Duration::from_millis(session_ms),
+                rebalance: Duration::from_millis(rebalance_ms),
+                protocols,
+                partitions,
+                seen,
+                waiter: None,
+                sync_by,
+                has_joined_here,
+                memory: budget.force_reserve(bytes),
+            };
+            self.members.insert(id, member);
+        }
+        (self.generation, self.protocol_type, self.protocol, self.leader) =
+            (generation, protocol_type, protocol, leader);
+    }
+}

@@ -1,0 +1,21 @@
+//! Pins the JSON of stored events and of offsets sent between nodes. See [`walrus_common::golden`].
+
+use super::Positions;
+use super::records::{GroupEpochs, LegacyEvent, StoredMember};
+use walrus_common::golden;
+
+#[test]
+fn events() {
+    golden::check_local::<LegacyEvent>(include_str!("level1/events.json"));
+}
+
+#[test]
+fn positions() {
+    golden::check::<Positions>(include_str!("level1/positions.json"));
+}
+
+#[test]
+fn consumer_groups() {
+    golden::check::<GroupEpochs>(include_str!("level2/epochs.json"));
+    golden::check::<StoredMember>(include_str!("level2/members.json"));
+}

@@ -1,0 +1,290 @@
+//! Kafka consumer groups: membership, partition assignment and committed offsets.
+//!
+//! ```text
+//! request ──▶ coordinator (leader of the group's internal partition) ──▶ rebalance, or consumer (KIP-848)
+//!                 │ each durable change is an event in that partition's log
+//!                 ▼
+//!              state_log ──▶ committed ──▶ response       the next leader replays the log
+//! ```
+//! A classic rebalance in progress exists only in memory; after a leader change, the members join again.
+//! `tla/Coordinator.tla` specifies the durable state.
+
+mod classic;
+mod consumer;
+mod coordinator;
+#[cfg(test)]
+mod golden;
+mod messages;
+mod offsets;
+mod pending;
+mod records;
+mod state;
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use walrus_common::platform::clock::now_ms;
+use walrus_common::platform::random::random_u64;
+use walrus_common::types::{Durability, PartitionId, Rotation, TopicSettings, partition_name, split_partition};
+use walrus_common::wall_clock::WallClock;
+use walrus_metadata::state::{Command, ConfigChange, TopicConfig};
+
+pub use self::consumer::{AWAY_EPOCH, ConsumerDescription, Heartbeat, HeartbeatReply, Identity, JOIN_EPOCH};
+pub use self::coordinator::Coordinator;
+pub use self::messages::{Description, GroupType, JoinRequest, Joined, MemberDescription};
+pub use self::records::{Assignor, Committed, PartitionRef};
+use crate::config::Config;
+use crate::coordinators::state_log::NotLeader;
+use crate::log::Log;
+use crate::log::partition::{Partition, Route};
+use crate::log::transactions::VerifyError;
+use crate::memory::MemoryBudget;
+
+/// The internal topic that stores group state. Some clients rely on this name.
+pub const TOPIC: &str = walrus_metadata::state::INTERNAL_TOPICS[0];
+/// The internal topic that stores the state of transactions.
+pub const TRANSACTIONS_TOPIC: &str = walrus_metadata::state::INTERNAL_TOPICS[1];
+/// Number of internal partitions, and thus the maximum number of coordinators. Changing it would rehash the groups.
+/// The simulation has fewer, because idle partitions only slow it down.
+const PARTITIONS: u32 = if cfg!(feature = "sim") { 2 } else { 16 };
+/// Replication factor of the internal topic, which is capped at the number of nodes. Every node is a Raft voter, so
+/// groups survive as many failures as the cluster only if every node is also a replica.
+const REPLICAS: u32 = i16::MAX as u32;
+/// Segment size of the internal topic. The log is compacted after a segment that is at least half full.
+const SEGMENT_BYTES: u64 = 32 << 20;
+
+/// Maximum size of the members of one group, whatever `--group-member-bytes` allows. The log stores them in one batch.
+const GROUP_MEMBERS_BYTES_MAX: usize = 64 << 20;
+/// Memory charged for a member or a pending member id, not counting its client id, protocols and assignment.
+const MEMBER_BYTES: usize = 1024;
+
+/// The protocol type of a group of consumers, with either protocol.
+const CONSUMER_PROTOCOL_TYPE: &str = "consumer";
+
+/// Returns whether `name` is an internal topic or one of its partitions. Clients may read those, but not change them.
+pub fn is_internal(name: &str) -> bool {
+    matches!(split_partition(name).0, TOPIC | TRANSACTIONS_TOPIC)
+}
+
+/// Returns the settings with which the internal topic is created.
+pub fn topic_settings(config: &Config) -> TopicSettings {
+    TopicSettings {
+        partitions: Some(PARTITIONS),
+        replicas: Some(REPLICAS),
+        rotation: Some(Rotation::Balance),
+        // Temporary data needs no fsync, and the first synced write would create the journal of 64 MiB.
+        durability: Some(if config.dev { Durability::PageCache } else { Durability::Synced }),
+        segment_bytes: Some(SEGMENT_BYTES),
+        ..TopicSettings::default()
+    }
+}
+
+/// Returns a new member id, for a client that does not choose its own.
+pub fn new_member_id(client_id: &str) -> String {
+    format!("{client_id:.64}-{:016x}", random_u64().unwrap_or_default())
+}
+
+/// Checks that a group whose members hold `held` bytes of the budget may take `growth` more. It must leave at least as
+/// much free as it then holds. Otherwise one runaway application would keep the consumers of all others from joining.
+fn check_capacity(budget: &MemoryBudget, held: usize, growth: usize) -> Result<(), GroupError> {
+    let free = budget.limit_bytes().saturating_sub(budget.used_bytes() + growth);
+    let fits = growth == 0 || held + growth <= free.min(GROUP_MEMBERS_BYTES_MAX);
+    if fits { Ok(()) } else { Err(GroupError::TooManyMembers) }
+}
+
+/// The reason why a group request was rejected. Each variant maps to a Kafka error code.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum GroupError {
+    /// Another node coordinates the group, or soon will.
+    NotCoordinator,
+    /// The internal topic does not exist yet.
+    NoCoordinator,
+    /// The member id is unknown. The client must rejoin as a new member.
+    UnknownMember,
+    /// The request names a generation other than the current one.
+    IllegalGeneration,
+    /// A rebalance is in progress. The member must rejoin.
+    Rebalancing,
+    /// The member must repeat its `JoinGroup` request with this id.
+    MemberIdRequired(String),
+    /// Another process has joined with the same instance id.
+    Fenced,
+    /// No assignment protocol is supported by all members.
+    NoCommonProtocol,
+    /// The group still has members.
+    NotEmpty,
+    /// There is no such group.
+    UnknownGroup,
+    /// There is no memory for another member, assignment or group.
+    TooManyMembers,
+    /// There is no memory for another committed offset.
+    TooManyOffsets,
+    /// The session timeout is outside the configured bounds.
+    InvalidSessionTimeout,
+    /// The group has members that are not consumers, such as the workers of Kafka Connect.
+    NotConsumerGroup,
+    /// The group has consumers that use the other protocol. The client retries until they have left.
+    OtherProtocol,
+    /// A heartbeat has an epoch that the member cannot have. The member must give up its partitions and rejoin.
+    FencedMemberEpoch,
+    /// An offset request has an outdated member epoch. The member may retry with its current one.
+    StaleMemberEpoch,
+    /// A member with the same instance id has not left.
+    UnreleasedInstanceId,
+    /// The regular expression of a subscription is invalid, for this reason.
+    InvalidPattern(String),
+    /// A heartbeat may have been delayed on a connection that the member has abandoned.
+    OldConnection,
+    /// No ACL allows the client's request on this group.
+    Forbidden,
+    /// The transaction coordinator has not confirmed that the group takes part in an ongoing transaction.
+    Transaction(VerifyError),
+}
+
+impl From<NotLeader> for GroupError {
+    fn from(_: NotLeader) -> Self {
+        GroupError::NotCoordinator
+    }
+}
+
+/// A group's committed offsets, for lag reports.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Positions {
+    pub group: String,
+    /// Current number of members.
+    pub members: usize,
+    /// The next offset to read, by partition id.
+    pub offsets: HashMap<PartitionId, i64>,
+}
+
+/// This node's coordinators, one per internal partition, created on first use.
+pub struct Coordinators {
+    log: Arc<Log>,
+    memory: Arc<MemoryBudget>,
+    by_partition_id: Mutex<HashMap<PartitionId, Arc<Coordinator>>>,
+}
+
+impl Coordinators {
+    pub fn new(log: Arc<Log>) -> Self {
+        let memory = Arc::new(MemoryBudget::new(0, log.context().config.group_member_bytes));
+        Coordinators { log, memory, by_partition_id: Mutex::default() }
+    }
+
+    /// Returns the internal partition that a group hashes to.
+    pub fn partition_of(&self, group: &str) -> Result<Arc<Partition>, GroupError> {
+        let number = crc_fast::crc32_iscsi(group.as_bytes()) % PARTITIONS;
+        self.log.partitions().get(&partition_name(TOPIC, number)).ok_or(GroupError::NoCoordinator)
+    }
+
+    /// Returns a group's coordinator. If another node leads the group's partition, its methods fail with
+    /// [`GroupError::NotCoordinator`].
+    pub fn of(&self, group: &str) -> Result<Arc<Coordinator>, GroupError> {
+        self.partition_of(group).map(|partition| self.for_partition(&partition))
+    }
+
+    /// Returns the internal partitions. There are none until the first group is used.
+    pub fn partitions(&self) -> Vec<Arc<Partition>> {
+        (0..PARTITIONS).filter_map(|number| self.log.partitions().get(&partition_name(TOPIC, number))).collect()
+    }
+
+    /// Returns the coordinators of the internal partitions that this node leads.
+    pub fn here(&self) -> Vec<Arc<Coordinator>> {
+        let partitions = self.partitions().into_iter().filter(|partition| partition.is_led_here());
+        partitions.map(|partition| self.for_partition(&partition)).collect()
+    }
+
+    /// Returns the memory charged for groups and committed offsets.
+    pub fn state_bytes(&self) -> usize {
+        self.here().iter().map(|coordinator| coordinator.state_bytes()).sum()
+    }
+
+    /// Returns the number of groups that this node coordinates, by type and state.
+    pub fn group_counts(&self) -> BTreeMap<(GroupType, &'static str), u64> {
+        // These series exist even without groups, so that a dashboard shows 0 rather than nothing.
+        let mut counts = BTreeMap::from([GroupType::Classic, GroupType::Consumer].map(|it| ((it, "Stable"), 0)));
+        for coordinator in self.here() {
+            coordinator.state.peek(|state| {
+                state.groups.values().for_each(|group| *counts.entry(group.type_and_state()).or_default() += 1);
+            });
+        }
+        counts
+    }
+
+    /// Returns the memory charged for members.
+    pub fn member_bytes(&self) -> usize {
+        self.memory.used_bytes()
+    }
+
+    /// Runs periodic maintenance on all coordinators until the broker stops.
+    pub async fn run(self: Arc<Self>) {
+        tokio::select! {
+            () = self.maintain_all() => {}
+            () = self.log.context().shutdown.stopping() => {}
+        }
+    }
+
+    async fn maintain_all(&self) {
+        let (retention_ms, mut clock) = (self.log.context().config.group_retention_ms, WallClock::default());
+        loop {
+            tokio::time::sleep(Duration::from_millis(self.log.context().config.monitor_check_ms)).await;
+            clock.observe(now_ms(), Instant::now());
+            // Nothing expires by a clock that has just jumped.
+            let trusted_ms = clock.trusted(retention_ms).filter(|_| retention_ms > 0);
+            let cutoff_ms = trusted_ms.map_or(0, |now_ms| now_ms.saturating_sub(retention_ms));
+            self.raise_replicas().await;
+            // Includes the partitions that other nodes lead: their coordinators release the state they still hold.
+            for partition in self.partitions().iter().filter(|partition| partition.chain().route() != Route::Wait) {
+                let coordinator = self.for_partition(partition);
+                // After an error, either another node has taken over or the next pass retries.
+                let _ = coordinator.maintain(cutoff_ms).await;
+            }
+        }
+    }
+
+    /// Gives an internal topic that an earlier version created the current replication factor.
+    async fn raise_replicas(&self) {
+        let outdated = self.log.context().metadata.view(|state| {
+            let topic = state.topics.get(TOPIC).filter(|topic| topic.config.replicas < REPLICAS)?;
+            let config = TopicConfig { replicas: REPLICAS, ..topic.config.clone() };
+            let (name, changes) = (TOPIC.to_owned(), vec![ConfigChange::Replace(Box::new(config))]);
+            Some(Command::ConfigureTopic { name, id: topic.id, configured: Some(topic.configured), changes })
+        });
+        if let Some(command) = outdated {
+            // After an error, the next pass retries.
+            let _ = self.log.context().metadata.propose(command).await;
+        }
+    }
+
+    /// Returns the coordinator of an internal partition. See [`Coordinators::of`].
+    pub fn for_partition(&self, partition: &Arc<Partition>) -> Arc<Coordinator> {
+        let new = || Arc::new(Coordinator::new(Arc::clone(&self.log), Arc::clone(partition), Arc::clone(&self.memory)));
+        Arc::clone(self.by_partition_id.lock().entry(partition.id).or_insert_with(new))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_group_grows_only_while_it_holds_no_more_than_is_free() {
+        let budget = Arc::new(MemoryBudget::new(0, 100));
+        let _all_groups = budget.force_reserve(40);
+        let fits = |(held, growth)| check_capacity(&budget, held, growth).is_ok();
+        assert_eq!([(40, 10), (40, 11), (0, 30), (0, 31)].map(fits), [true, false, true, false]);
+        let _taken_over = budget.force_reserve(100);
+        assert_eq!([(40, 0), (0, 1)].map(fits), [true, false]);
+    }
+
+    #[test]
+    fn a_large_budget_does_not_let_a_group_outgrow_a_batch() {
+        let budget = MemoryBudget::new(0, 1 << 30);
+        let fits = |growth| check_capacity(&budget, GROUP_MEMBERS_BYTES_MAX - 1, growth).is_ok();
+        assert_eq!([1, 2].map(fits), [true, false]);
+    }
+}

@@ -1,0 +1,222 @@
+//! Offsets that a transaction has committed, until its marker decides their fate.
+//!
+//! Each partition of a group has a list of pending offsets in write order, and the later write wins: a plain commit
+//! clears the list, and committing an entry removes those before it. A marker has no record of its own. It is stored as
+//! the ordinary offsets and the shortened lists that result from it, in one batch.
+//!
+//! *Invariant:* every pending offset is followed by the marker of its transaction. The transaction coordinator sends
+//! that marker after it has verified the write, so a write is appended only if neither the marker nor a new segment
+//! has arrived since the verification began. An entry names its transaction, so a late marker cannot end another one.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use walrus_common::injected_bugs::{self, Bug};
+use walrus_common::platform::clock::now_ms;
+use walrus_common::types::{PartitionId, split_partition};
+
+use super::coordinator::Coordinator;
+use super::records::{Committed, Event, PendingOffset, StoredOffset, TopicPartition};
+use super::state::offset_bytes;
+use super::{Coordinators, GroupError, TOPIC};
+use crate::log::partition::Partition;
+use crate::log::transactions::{
+    BoxFuture, Decision, Marker, MarkerRequest, OffsetMarkers, Producer, TransactionKey, TransactionNumber,
+    Verification, VerifyError,
+};
+
+/// The pending offsets of an internal partition's groups. No map or list in it is empty.
+#[derive(Default)]
+pub(super) struct PendingOffsets(BTreeMap<String, BTreeMap<TopicPartition, Vec<PendingOffset>>>);
+
+fn list_bytes(group: &str, partition: &TopicPartition, list: &[PendingOffset]) -> usize {
+    list.iter().map(|entry| offset_bytes(group, partition, Some(&entry.offset))).sum()
+}
+
+impl PendingOffsets {
+    pub(super) fn has_group(&self, group: &str) -> bool {
+        self.0.contains_key(group)
+    }
+
+    pub(super) fn has(&self, group: &str, partition: &TopicPartition) -> bool {
+        !self.list(group, partition).is_empty()
+    }
+
+    fn list(&self, group: &str, partition: &TopicPartition) -> &[PendingOffset] {
+        self.0.get(group).and_then(|lists| lists.get(partition)).map_or(&[], Vec::as_slice)
+    }
+
+    /// Replaces a list, and updates the memory that is charged in `bytes`.
+    pub(super) fn set(&mut self, group: &str, partition: &TopicPartition, list: Vec<PendingOffset>, bytes: &mut usize) {
+        *bytes += list_bytes(group, partition, &list);
+        *bytes -= list_bytes(group, partition, self.list(group, partition));
+        if !list.is_empty() {
+            self.0.entry(group.to_owned()).or_default().insert(partition.clone(), list);
+        } else if let Some(lists) = self.0.get_mut(group) {
+            lists.remove(partition);
+            if lists.is_empty() {
+                self.0.remove(group);
+            }
+        }
+    }
+
+    /// Removes a group's lists, and updates the memory that is charged in `bytes`.
+    pub(super) fn remove_group(&mut self, group: &str, bytes: &mut usize) {
+        let lists = self.0.remove(group).unwrap_or_default();
+        *bytes -= lists.iter().map(|(partition, list)| list_bytes(group, partition, list)).sum::<usize>();
+    }
+
+    pub(super) fn event_count(&self) -> u64 {
+        self.0.values().map(|lists| lists.len() as u64).sum()
+    }
+
+    /// Returns the events that recreate a group's lists. They must follow its committed offsets, which clear them.
+    pub(super) fn events_of(&self, group: &str) -> Vec<Event> {
+        let lists = self.0.get(group).filter(|_| !injected_bugs::is_on(Bug::RewriteOmitsPending));
+        lists.into_iter().flatten().map(|(partition, list)| pending(group, partition, list.clone())).collect()
+    }
+
+    /// Returns the events that end a transaction. There are none if it has already ended.
+    fn events_for(&self, marker: Marker) -> Vec<Event> {
+        let mut events = Vec::new();
+        let ends = |entry: &PendingOffset| entry.producer_id == marker.producer.id && entry.number <= marker.number;
+        for (group, lists) in &self.0 {
+            for (partition, list) in lists {
+                let Some(position) = list.iter().position(ends) else { continue };
+                let mut rest = list.clone();
+                let entry = rest.remove(position);
+                // An entry of an earlier transaction remains only if the transaction coordinator lost its state.
+                if marker.decision == Decision::Commit && entry.number == marker.number {
+                    let offset = Some(entry.offset).filter(|offset| offset.committed.offset >= 0);
+                    events.push(Event::Offset { group: group.clone(), partition: partition.clone(), offset });
+                    rest.drain(..position);
+                }
+                events.push(pending(group, partition, rest));
+            }
+        }
+        events
+    }
+}
+
+fn pending(group: &str, partition: &TopicPartition, list: Vec<PendingOffset>) -> Event {
+    Event::Pending { group: group.to_owned(), partition: partition.clone(), list }
+}
+
+/// The writes whose verification has begun. There is at most one per connection.
+#[derive(Default)]
+pub(super) struct Verifying(Mutex<Vec<Arc<Write>>>);
+
+struct Write {
+    producer_id: i64,
+    /// The producer's latest transaction whose marker has arrived since the verification began.
+    ended: Mutex<Option<TransactionNumber>>,
+}
+
+impl Verifying {
+    fn begin(&self, producer_id: i64) -> Arc<Write> {
+        let (write, mut all) = (Arc::new(Write { producer_id, ended: Mutex::default() }), self.0.lock());
+        all.retain(|write| Arc::strong_count(write) > 1);
+        all.push(Arc::clone(&write));
+        write
+    }
+
+    fn end(&self, marker: Marker) {
+        for write in self.0.lock().iter().filter(|write| write.producer_id == marker.producer.id) {
+            let mut ended = write.ended.lock();
+            *ended = ended.max(Some(marker.number));
+        }
+    }
+}
+
+impl Coordinator {
+    /// Handles `TxnOffsetCommit`. The arguments are those of [`Coordinator::commit`], except that `member` may always
+    /// be `None`: older clients do not send it.
+    pub async fn commit_in_transaction(
+        &self,
+        name: &str,
+        member: Option<(&str, Option<&str>, i32)>,
+        (transactional_id, producer): (&str, Producer),
+        offsets: &[(PartitionId, Committed)],
+    ) -> Result<(), GroupError> {
+        let (segment, write) = (self.partition.last_at(), self.verifying.begin(producer.id));
+        let partitions = vec![self.partition.id];
+        let verification = Verification { transactional_id: transactional_id.to_owned(), producer, partitions };
+        let verified = self.log.verify_transaction(verification).await.pop();
+        let number = verified.unwrap_or(Err(VerifyError::Unavailable)).map_err(GroupError::Transaction)?;
+        let time_ms = now_ms();
+        let offsets =
+            self.name_partitions(offsets.iter().map(|(id, committed)| {
+                (*id, StoredOffset { partition_id: *id, committed: committed.clone(), time_ms })
+            }))?;
+        self.state
+            .change(|state, now| {
+                // Another leader may have received the marker.
+                if self.partition.last_at() != segment {
+                    return Err(GroupError::NotCoordinator);
+                }
+                if *write.ended.lock() >= Some(number) {
+                    return Err(GroupError::Transaction(VerifyError::NotInTransaction));
+                }
+                if let Some(member) = member {
+                    self.check_commit(state.group(name, now).ok(), member, &offsets, now)?;
+                }
+                let (mut events, mut growth) = (Vec::new(), 0);
+                for (partition, offset) in &offsets {
+                    let before = state.pending.list(name, partition);
+                    let others = before.iter().filter(|entry| entry.producer_id != producer.id).cloned();
+                    let entry = PendingOffset { producer_id: producer.id, number, offset: offset.clone() };
+                    let list: Vec<_> = others.chain([entry]).collect();
+                    growth += list_bytes(name, partition, &list).saturating_sub(list_bytes(name, partition, before));
+                    events.push(pending(name, partition, list));
+                }
+                if state.can_grow(name, growth) { Ok((events, ())) } else { Err(GroupError::TooManyOffsets) }
+            })
+            .await
+    }
+
+    /// Commits or drops the pending offsets of a transaction, and waits until that is stored.
+    async fn end_transaction(&self, marker: Marker) -> Result<(), GroupError> {
+        // Record the marker first. A write that is being verified could otherwise be appended after the change, and
+        // its offsets would stay pending with no marker to follow.
+        self.verifying.end(marker);
+        self.state.change(|state, _| Ok((state.pending.events_for(marker), ()))).await
+    }
+
+    /// Returns the transactions that have pending offsets in any group.
+    async fn pending_transactions(&self) -> Result<Vec<TransactionKey>, GroupError> {
+        let read = self.state.read(|state, _| {
+            let entries = state.pending.0.values().flat_map(BTreeMap::values).flatten();
+            Ok(entries.map(|entry| (entry.producer_id, entry.number)).collect::<BTreeSet<_>>())
+        });
+        let (found, last) = read.await?;
+        self.state.confirm(last).await?;
+        Ok(found.into_iter().collect())
+    }
+
+    /// Returns the partitions in which a group has pending offsets. Call it before [`Coordinator::offsets`], or a
+    /// marker between the two calls would make an old offset look stable.
+    pub async fn unstable_partitions(&self, name: &str) -> Result<HashSet<PartitionId>, GroupError> {
+        let read = self.state.read(|state, _| {
+            let entries = state.pending.0.get(name).into_iter().flat_map(BTreeMap::values).flatten();
+            Ok(entries.map(|entry| entry.offset.partition_id).collect())
+        });
+        let (found, last) = read.await?;
+        self.state.confirm(last).await?;
+        Ok(found)
+    }
+}
+
+impl OffsetMarkers for Coordinators {
+    fn owns(&self, partition: &Partition) -> bool {
+        split_partition(&partition.name).0 == TOPIC
+    }
+
+    fn write(&self, partition: Arc<Partition>, request: MarkerRequest) -> BoxFuture<'_, bool> {
+        Box::pin(async move { self.for_partition(&partition).end_transaction(request.marker).await.is_ok() })
+    }
+
+    fn pending(&self, partition: Arc<Partition>) -> BoxFuture<'_, Option<Vec<TransactionKey>>> {
+        Box::pin(async move { self.for_partition(&partition).pending_transactions().await.ok() })
+    }
+}

@@ -1,0 +1,250 @@
+//! The in-memory state of an internal partition's groups, built by applying the events in its log.
+//!
+//! *Invariant:* requests never grow the groups and committed offsets of an internal partition beyond its share of
+//! `--group-state-bytes`. The budget is per internal partition so that it still holds when a node takes over from
+//! another.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use walrus_common::records::kafka::Entry;
+use walrus_metadata::Metadata;
+
+use super::classic::Group;
+use super::consumer::{ConsumerGroup, Context};
+use super::pending::PendingOffsets;
+use super::records::{Event, LegacyEvent, StoredOffset, TopicPartition};
+use super::{GroupError, Positions};
+use crate::coordinators::state_log::StateMachine;
+
+/// Memory charged for a group, not counting its name, members and committed offsets.
+const GROUP_BYTES: usize = 1536;
+/// Memory charged for a committed offset, not counting its names and metadata.
+const OFFSET_BYTES: usize = 160;
+
+/// The groups of one internal partition.
+pub(super) struct State {
+    pub(super) context: Context,
+    pub(super) groups: HashMap<String, Group>,
+    /// Each group in it is also in `groups`.
+    pub(super) pending: PendingOffsets,
+    /// Memory charged for the groups and their committed and pending offsets.
+    pub(super) bytes: usize,
+    bytes_max: usize,
+}
+
+/// Each record repeats the group's name. Charging for it limits the size of an append to that of the budget.
+pub(super) fn offset_bytes(group: &str, partition: &TopicPartition, offset: Option<&StoredOffset>) -> usize {
+    offset.map_or(0, |offset| OFFSET_BYTES + group.len() + partition.topic.len() + offset.committed.metadata.len())
+}
+
+/// Returns the events that delete these offsets of a group.
+pub(super) fn tombstones<'a>(group: &str, partitions: impl IntoIterator<Item = &'a TopicPartition>) -> Vec<Event> {
+    let tombstone = |partition: &TopicPartition| Event::Offset {
+        group: group.to_owned(),
+        partition: partition.clone(),
+        offset: None,
+    };
+    partitions.into_iter().collect::<BTreeSet<_>>().into_iter().map(tombstone).collect()
+}
+
+impl State {
+    /// Creates a state without groups.
+    pub(super) fn new(context: Context, bytes_max: usize) -> Self {
+        State { context, groups: HashMap::new(), pending: PendingOffsets::default(), bytes: 0, bytes_max }
+    }
+
+    /// Returns whether the budget allows this group to exist and to commit these offsets. A request that needs no
+    /// additional memory is always allowed.
+    pub(super) fn has_capacity(&self, name: &str, offsets: &[(TopicPartition, Option<StoredOffset>)]) -> bool {
+        let group = self.groups.get(name);
+        let growth = |(partition, offset): &(TopicPartition, Option<StoredOffset>)| {
+            let replaced = offset_bytes(name, partition, group.and_then(|group| group.offsets.get(partition)));
+            offset_bytes(name, partition, offset.as_ref()).saturating_sub(replaced)
+        };
+        self.can_grow(name, offsets.iter().map(growth).sum())
+    }
+
+    /// Returns whether the budget allows this group to exist and to use `bytes` more.
+    pub(super) fn can_grow(&self, name: &str, bytes: usize) -> bool {
+        let bytes = bytes + if self.groups.contains_key(name) { 0 } else { GROUP_BYTES + name.len() };
+        bytes == 0 || self.bytes + bytes <= self.bytes_max
+    }
+
+    /// Returns the group with this name, and creates it if needed.
+    pub(super) fn group_or_new(&mut self, name: String) -> &mut Group {
+        self.groups.entry(name).or_insert_with_key(|name| {
+            self.bytes += GROUP_BYTES + name.len();
+            Group::default()
+        })
+    }
+
+    /// Returns the event that deletes the group if it is unused, or else the one that records its current members.
+    pub(super) fn membership_event(&mut self, name: &str, now: Instant) -> Option<Event> {
+        let has_pending = self.pending.has_group(name);
+        let group = self.group(name, now).ok()?;
+        if group.is_unused() && !has_pending {
+            return Some(Event::Deleted { group: name.to_owned() });
+        }
+        // During a rebalance the last assignment is obsolete, and the next one will be written.
+        group.stable_assignment().map(|assignment| Event::Assigned { group: name.to_owned(), assignment })
+    }
+
+    pub(super) fn positions(&mut self, only: Option<&str>, now: Instant) -> Vec<Positions> {
+        let asked = self.groups.iter_mut().filter(|(name, _)| only.is_none_or(|only| *name == only));
+        let positions = asked.map(|(name, group)| {
+            group.tick(now);
+            let offsets = group.offsets.values().map(|offset| (offset.partition_id, offset.committed.offset)).collect();
+            Positions { group: name.clone(), members: group.member_count(), offsets }
+        });
+        positions.collect()
+    }
+
+    /// Returns a group if it exists and uses the consumer protocol.
+    pub(super) fn consumer(&self, name: &str) -> Option<&ConsumerGroup> {
+        self.groups.get(name)?.consumer.as_deref()
+    }
+
+    /// Returns the group of a member that uses the consumer protocol, and the context that its methods need.
+    pub(super) fn consumer_mut(&mut self, name: &str) -> Result<(&mut ConsumerGroup, &Context), GroupError> {
+        let group = self.groups.get_mut(name).and_then(|group| group.consumer.as_deref_mut());
+        Ok((group.ok_or(GroupError::UnknownMember)?, &self.context))
+    }
+
+    /// Returns an existing group after applying its elapsed deadlines.
+    pub(super) fn group(&mut self, name: &str, now: Instant) -> Result<&mut Group, GroupError> {
+        let group = self.groups.get_mut(name).ok_or(GroupError::UnknownMember)?;
+        group.tick(now);
+        Ok(group)
+    }
+}
+
+impl StateMachine for State {
+    type Event = Event;
+    type Error = GroupError;
+
+    fn encode(event: &Event) -> Entry {
+        event.encode()
+    }
+
+    fn decode(entry: &Entry, time_ms: u64, metadata: &Metadata) -> Option<Vec<Event>> {
+        if entry.key.is_some() {
+            return Event::decode(entry).map(|event| vec![event]);
+        }
+        let legacy: LegacyEvent = serde_json::from_slice(entry.value.as_deref()?).ok()?;
+        Some(metadata.view(|metadata| legacy.convert(time_ms, metadata)))
+    }
+
+    fn apply(&mut self, event: Event, now: Instant) {
+        match event {
+            Event::Offset { group, partition, offset } => {
+                self.pending.set(&group, &partition, Vec::new(), &mut self.bytes);
+                if let Some(known) = self.groups.get_mut(&group) {
+                    self.bytes -= offset_bytes(&group, &partition, known.offsets.remove(&partition).as_ref());
+                    known.offsets.shrink_to(2 * known.offsets.len() + 1);
+                }
+                if let Some(offset) = offset {
+                    self.bytes += offset_bytes(&group, &partition, Some(&offset));
+                    self.group_or_new(group).offsets.insert(partition, offset);
+                }
+            }
+            Event::Pending { group, partition, list } => {
+                if !list.is_empty() {
+                    self.group_or_new(group.clone());
+                }
+                self.pending.set(&group, &partition, list, &mut self.bytes);
+            }
+            Event::Assigned { group, assignment } => {
+                let memory = Arc::clone(&self.context.memory);
+                self.group_or_new(group).assign(assignment, &memory, now);
+            }
+            Event::Member { group, id, member: Some(member) } => {
+                let context = self.context.clone();
+                self.group_or_new(group).make_consumer().set_member(id, *member, &context, now);
+            }
+            Event::Member { group, id, member: None } => {
+                if let Some(group) = self.groups.get_mut(&group).and_then(|group| group.consumer.as_mut()) {
+                    group.forget_member(&id);
+                }
+            }
+            Event::Epochs { group, epochs } => self.group_or_new(group).set_epochs(epochs, now),
+            Event::Deleted { group } => {
+                // A replay that has skipped corrupt events may have missed the end of a transaction.
+                self.pending.remove_group(&group, &mut self.bytes);
+                if let Some(removed) = self.groups.remove(&group) {
+                    let offsets = removed.offsets.iter().map(|(at, offset)| offset_bytes(&group, at, Some(offset)));
+                    self.bytes -= GROUP_BYTES + group.len() + offsets.sum::<usize>();
+                }
+                debug_assert!(!self.groups.is_empty() || self.bytes == 0, "{} bytes belong to no group", self.bytes);
+            }
+        }
+    }
+
+    fn keys(&self) -> Vec<String> {
+        self.groups.keys().cloned().collect()
+    }
+
+    fn event_count(&self) -> u64 {
+        let count = |group: &Group| 1 + group.offsets.len() + group.consumer.as_ref().map_or(0, |it| it.member_count());
+        self.groups.values().map(count).sum::<usize>() as u64 + self.pending.event_count()
+    }
+
+    fn events_of(&mut self, name: &str, now: Instant) -> Vec<Event> {
+        let Some(group) = self.groups.get(name) else { return Vec::new() };
+        let event = |(partition, offset): (&TopicPartition, &StoredOffset)| Event::Offset {
+            group: name.to_owned(),
+            partition: partition.clone(),
+            offset: Some(offset.clone()),
+        };
+        let mut events: Vec<Event> = group.offsets.iter().map(event).collect();
+        events.extend(self.pending.events_of(name));
+        if let Some(consumer) = &group.consumer {
+            events.extend(consumer.events(name));
+            return events;
+        }
+        let placeholder = Event::Assigned { group: name.to_owned(), assignment: group.placeholder() };
+        events.push(self.membership_event(name, now).unwrap_or(placeholder));
+        events
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use walrus_common::types::PartitionId;
+
+    use super::*;
+    use crate::coordinators::groups::{Committed, JoinRequest};
+    use crate::memory::MemoryBudget;
+
+    #[test]
+    fn a_compaction_during_a_rebalance_does_not_make_the_group_look_abandoned() {
+        let (budget, now) = (Arc::new(MemoryBudget::new(0, 1 << 20)), Instant::now());
+        let (session, first_connection) = Default::default();
+        let context = Context { memory: Arc::clone(&budget), session, first_connection };
+        let [mut here, mut next] = [(); 2].map(|()| State::new(context.clone(), 1 << 20));
+        let partition = TopicPartition { topic: "t".to_owned(), index: 0 };
+        let offset = StoredOffset::new(PartitionId(1), Committed { offset: 1, metadata: String::new() }, 100);
+        here.apply(Event::Offset { group: "g".to_owned(), partition, offset }, now);
+        let request = JoinRequest {
+            member_id: String::new(),
+            instance_id: None,
+            client_id: String::new(),
+            address: None,
+            session: Duration::from_secs(10),
+            rebalance: Duration::from_secs(10),
+            protocol_type: "consumer".to_owned(),
+            protocols: vec![("range".to_owned(), Vec::new())],
+            needs_id: false,
+        };
+        here.group("g", now).unwrap().join(&request, Duration::from_secs(1), &budget, || "a".to_owned(), now).unwrap();
+        for event in here.events_of("g", now) {
+            here.apply(event.clone(), now);
+            next.apply(event, now);
+        }
+        assert_eq!((here.groups["g"].is_joining(), here.groups["g"].member_count()), (true, 1));
+        assert_eq!((next.groups["g"].offsets.len(), next.groups["g"].expired_offsets(200).len()), (1, 0));
+    }
+}

@@ -1,0 +1,457 @@
+//! A state machine that is stored as events in an internal partition. The partition's leader holds the state in memory,
+//! and the next leader rebuilds it by replaying the log.
+//!
+//! *Invariant:* the durable part of the state equals a replay of the partition's log. A change appends an event and
+//! applies it in one step. A response that depends on that state is sent only after the events are committed, and only
+//! if this node is still the leader. That includes errors, because clients treat some as final.
+
+#[cfg(all(test, not(feature = "sim")))]
+mod tests;
+
+use std::ops::Range;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Mutex as AsyncMutex;
+use tokio::time::Instant;
+use walrus_common::platform::clock::now_ms;
+use walrus_common::records::kafka::{self, Entry, RecordBatch};
+use walrus_common::types::Offset;
+use walrus_metadata::Metadata;
+use walrus_metadata::state::Command;
+
+use crate::log::Log;
+use crate::log::append::NotReady;
+use crate::log::append::{Accepted, Blocked};
+use crate::log::partition::producer_state::Opened;
+use crate::log::partition::reader::Limits;
+use crate::log::partition::{Chain, Partition, Route};
+use crate::log::read::{offset_after_corruption, read_anywhere};
+
+/// Number of bytes per read when the log is replayed.
+const READ_BYTES: usize = 1 << 20;
+/// Delay before a blocked append is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// A compaction appends at most this many entries at once.
+const COMPACTION_KEYS_MAX: usize = 1000;
+/// A compaction adds no further entry to an append of this size.
+const COMPACTION_BYTES_MAX: u64 = 1 << 20;
+
+/// The state that a [`StateLog`] stores: a set of entries, each identified by a key.
+pub trait StateMachine: Send + 'static {
+    /// A durable change, stored as one record. Compaction repeats events, so each must carry a value, not a delta.
+    type Event: Send;
+    /// The error of an operation on the state.
+    type Error: From<NotLeader> + Send;
+
+    /// Returns the record that stores an event. It must have a key.
+    fn encode(event: &Self::Event) -> Entry;
+    /// Returns the events in a record that was appended at `time_ms`, or `None` if it cannot be decoded. A record
+    /// without a key comes from an earlier version.
+    fn decode(entry: &Entry, time_ms: u64, metadata: &Metadata) -> Option<Vec<Self::Event>>;
+    /// Applies an event that was appended or replayed.
+    fn apply(&mut self, event: Self::Event, now: Instant);
+    /// Returns the keys of all entries.
+    fn keys(&self) -> Vec<String>;
+    /// Returns the number of events that recreate all entries.
+    fn event_count(&self) -> u64;
+    /// Returns the events that recreate an entry, or none if it no longer exists. They are appended in one batch.
+    fn events_of(&mut self, key: &str, now: Instant) -> Vec<Self::Event>;
+    /// Tells the state that a replay has skipped these offsets, because their records are lost, corrupt or unknown.
+    fn skip(&mut self, _offsets: Range<Offset>) {}
+    /// Returns true if the state must not be used because of skipped offsets. The log is then not compacted, which
+    /// would erase the evidence.
+    fn is_damaged(&self) -> bool {
+        false
+    }
+}
+
+/// This node does not lead the partition, or cannot use it now. A change may or may not have been stored.
+#[derive(Debug, Clone, Copy)]
+pub struct NotLeader;
+
+/// The latest append at the time a state was read. Once it is committed, so is that state.
+pub struct LastAppend {
+    append: Option<Arc<Accepted>>,
+    /// See [`Replayed::first_segment`].
+    first_segment: u64,
+}
+
+impl LastAppend {
+    /// Omits the wait for the append, for a caller that knows that the part of the state that it has read is committed.
+    #[must_use]
+    pub fn already_committed(self) -> Self {
+        LastAppend { append: None, ..self }
+    }
+}
+
+/// The state as of offset `end`.
+struct Replayed<S> {
+    state: S,
+    /// Number of the open segment for which the state is valid.
+    segment: u64,
+    /// Number of the segment that was open during the replay. No other node has appended since.
+    first_segment: u64,
+    /// The offset after the last applied event.
+    end: Offset,
+    last: Option<Arc<Accepted>>,
+    /// Bytes that were replayed or appended since the last compaction began.
+    bytes: u64,
+    /// Size of the state's events when it was last measured, or 0.
+    live_bytes: u64,
+}
+
+impl<S> Replayed<S> {
+    /// Returns true if the state is valid for the open segment `open`. It carries over to the next segment only if that
+    /// starts exactly where the state ends.
+    fn is_valid_for(&self, open: Opened) -> bool {
+        let follows = open.number == self.segment + 1 && open.base_offset == self.end && !open.after_loss;
+        follows || open.number == self.segment
+    }
+
+    /// Like [`Replayed::is_valid_for`], and carries the state over.
+    fn follow(&mut self, open: Opened) -> bool {
+        let is_valid = self.is_valid_for(open);
+        if is_valid {
+            self.segment = open.number;
+        }
+        is_valid
+    }
+
+    fn last_append(&self) -> LastAppend {
+        LastAppend { append: self.last.clone(), first_segment: self.first_segment }
+    }
+
+    /// Invalidates the state, so that the log is replayed before the next request.
+    fn invalidate(&mut self) {
+        // No segment can match these values: numbers start at 1, and no log reaches this offset.
+        (self.segment, self.end) = (0, Offset(u64::MAX));
+    }
+}
+
+/// Replays, appends to and compacts the log of one internal partition.
+pub struct StateLog<S> {
+    log: Arc<Log>,
+    partition: Arc<Partition>,
+    /// The log is compacted once it has grown by this many bytes.
+    compact_after_bytes: u64,
+    /// Creates the state of an empty log.
+    empty: Box<dyn Fn() -> S + Send + Sync>,
+    /// `None` until the log has been replayed.
+    replayed: Mutex<Option<Replayed<S>>>,
+    /// Held while the log is replayed.
+    reading: AsyncMutex<()>,
+    /// Held while the log is compacted.
+    compacting: AsyncMutex<()>,
+}
+
+impl<S: StateMachine> StateLog<S> {
+    /// Creates the handle without reading the log. The first operation replays it into the state that `empty` returns.
+    pub fn new(
+        log: Arc<Log>,
+        partition: Arc<Partition>,
+        compact_after_bytes: u64,
+        empty: impl Fn() -> S + Send + Sync + 'static,
+    ) -> Self {
+        StateLog {
+            log,
+            partition,
+            compact_after_bytes,
+            empty: Box::new(empty),
+            replayed: Mutex::default(),
+            reading: AsyncMutex::default(),
+            compacting: AsyncMutex::default(),
+        }
+    }
+
+    /// Runs `step` on the state in memory, if there is one, without replaying the log. The state may be stale.
+    pub fn peek<R>(&self, step: impl FnOnce(&mut S) -> R) -> Option<R> {
+        self.replayed.lock().as_mut().map(|replayed| step(&mut replayed.state))
+    }
+
+    /// Runs `step` on the state, after replaying the log if the state is missing or outdated. The state may include
+    /// uncommitted events, but an error of `step` is confirmed. Drops the state if another node has taken over.
+    pub async fn with<R>(
+        self: &Arc<Self>,
+        step: impl FnOnce(&mut S, Instant) -> Result<R, S::Error>,
+    ) -> Result<R, S::Error> {
+        self.with_replayed(|replayed, now| step(&mut replayed.state, now)).await
+    }
+
+    /// Like [`StateLog::with`], for a result that must be passed to [`StateLog::confirm`] before it is used.
+    pub async fn read<R>(
+        self: &Arc<Self>,
+        step: impl FnOnce(&mut S, Instant) -> Result<R, S::Error>,
+    ) -> Result<(R, LastAppend), S::Error> {
+        self.with_replayed(|replayed, now| Ok((step(&mut replayed.state, now)?, replayed.last_append()))).await
+    }
+
+    /// Waits until the state that was read is committed, then checks that this node has been the leader since.
+    pub async fn confirm(&self, last: LastAppend) -> Result<(), NotLeader> {
+        self.wait_committed(&last).await?;
+        self.still_leads()?;
+        // Leadership may have left and returned.
+        let open = self.partition.chain().opened();
+        let is_same =
+            |replayed: &Replayed<S>| replayed.first_segment == last.first_segment && replayed.is_valid_for(open);
+        if self.replayed.lock().as_ref().is_some_and(is_same) { Ok(()) } else { Err(NotLeader) }
+    }
+
+    /// Appends and applies the events that `step` returns, and waits until they are committed.
+    ///
+    /// A blocked append runs `step` again, but only until the request timeout. After that the client retries, and the
+    /// original request could be stored after the retry.
+    pub async fn change<R>(
+        self: &Arc<Self>,
+        step: impl Fn(&mut S, Instant) -> Result<(Vec<S::Event>, R), S::Error>,
+    ) -> Result<R, S::Error> {
+        let deadline = Instant::now() + Duration::from_millis(self.log.context().config.request_timeout_ms);
+        let (result, last, has_appended) = loop {
+            let appended = self.with_replayed(|replayed, now| {
+                let (events, result) = step(&mut replayed.state, now)?;
+                let has_events = !events.is_empty();
+                Ok(self.append(replayed, events, now).map(|()| (result, replayed.last_append(), has_events)))
+            });
+            match appended.await? {
+                Ok(done) => break done,
+                Err(_) if Instant::now() >= deadline => return Err(NotLeader.into()),
+                Err(blocked) => self.unblock(&blocked).await?,
+            }
+        };
+        if has_appended {
+            self.wait_committed(&last).await?;
+        } else {
+            // No commit of its own shows that the result rests on current state.
+            self.confirm(last).await?;
+        }
+        Ok(result)
+    }
+
+    /// Fails unless this node leads the partition and holds a valid lease.
+    pub fn still_leads(&self) -> Result<(), NotLeader> {
+        if self.log.knows_tail(&self.partition) { Ok(()) } else { Err(NotLeader) }
+    }
+
+    /// Waits until another node leads the partition or it is deleted.
+    pub async fn moved(&self) {
+        self.partition.wait_for(|chain| has_moved(chain).then_some(())).await;
+    }
+
+    async fn with_replayed<R>(
+        self: &Arc<Self>,
+        step: impl FnOnce(&mut Replayed<S>, Instant) -> Result<R, S::Error>,
+    ) -> Result<R, S::Error> {
+        let (error, last) = loop {
+            if has_moved(&self.partition.chain()) {
+                *self.replayed.lock() = None;
+                return Err(NotLeader.into());
+            }
+            let open = self.partition.chain().opened();
+            if let Some(replayed) = self.replayed.lock().as_mut() {
+                let before = replayed.segment;
+                if replayed.follow(open) {
+                    if replayed.segment != before && self.is_compaction_due(replayed) {
+                        self.start_compaction(replayed, open.base_offset);
+                    }
+                    match step(replayed, Instant::now()) {
+                        Ok(result) => return Ok(result),
+                        Err(error) => break (error, replayed.last_append()),
+                    }
+                }
+            }
+            self.replay().await?;
+        };
+        self.confirm(last).await?;
+        Err(error)
+    }
+
+    fn append(&self, replayed: &mut Replayed<S>, events: Vec<S::Event>, now: Instant) -> Result<(), Blocked> {
+        if events.is_empty() {
+            return Ok(());
+        }
+        let encoded = kafka::from_entries(events.iter().map(S::encode), now_ms());
+        let batch = RecordBatch::parse(&encoded).expect("the batch was just encoded");
+        // In any other segment, the events could follow changes that the state lacks.
+        let accepted = self.log.append_in_segment(&self.partition, replayed.segment, batch)?;
+        let (first, end) = (accepted.first_offset(), accepted.first_offset() + accepted.count);
+        if first != replayed.end {
+            // Another writer got in between, so the log must be replayed.
+            replayed.invalidate();
+            return Err(Blocked::NotReady(NotReady::OtherSegment));
+        }
+        (replayed.end, replayed.last) = (end, Some(Arc::new(accepted)));
+        replayed.bytes += encoded.len() as u64;
+        events.into_iter().for_each(|event| replayed.state.apply(event, now));
+        Ok(())
+    }
+
+    async fn unblock(&self, blocked: &Blocked) -> Result<(), NotLeader> {
+        match blocked {
+            Blocked::BackPressure(lacking) => self.log.wait_for_capacity(*lacking).await,
+            Blocked::NotReady(_) => {
+                tokio::time::sleep(RETRY_DELAY).await;
+                self.wait_writable().await?;
+            }
+            Blocked::Elsewhere(_) | Blocked::Deleted | Blocked::Duplicate(_) | Blocked::Rejected(_) => {
+                return Err(NotLeader);
+            }
+        }
+        Ok(())
+    }
+
+    async fn wait_writable(&self) -> Result<(), NotLeader> {
+        let limit = Duration::from_millis(self.log.context().config.request_timeout_ms);
+        tokio::time::timeout(limit, self.partition.wait_writable()).await.map_err(|_| NotLeader)
+    }
+
+    /// Waits until the append `last`, and therefore every earlier one, is committed.
+    async fn wait_committed(&self, last: &LastAppend) -> Result<(), NotLeader> {
+        let Some(last) = &last.append else { return Ok(()) };
+        if last.outcome(&self.log, &self.partition).await.rejection.is_some() {
+            // The append may or may not be in the log.
+            *self.replayed.lock() = None;
+            return Err(NotLeader);
+        }
+        Ok(())
+    }
+
+    /// Rebuilds the state by replaying the whole log.
+    async fn replay(self: &Arc<Self>) -> Result<(), NotLeader> {
+        let _reading = self.reading.lock().await;
+        self.wait_writable().await?;
+        let (open, segment) = {
+            let chain = self.partition.chain();
+            (chain.opened(), chain.last().segment.clone().filter(|_| chain.route() == Route::Here))
+        };
+        let segment = segment.ok_or(NotLeader)?;
+        if self.replayed.lock().as_mut().is_some_and(|replayed| replayed.follow(open)) {
+            return Ok(());
+        }
+        let appended = segment.next_index();
+        segment.wait_committed(appended).await.map_err(|_| NotLeader)?;
+        let end = open.base_offset + appended;
+        let mut state = (self.empty)();
+        let (mut offset, now, mut bytes, mut has_legacy) = (self.partition.bounds().0, Instant::now(), 0, false);
+        let partition = &self.partition.name;
+        while offset < end {
+            let limits = Limits::batches(offset, u64::MAX, READ_BYTES);
+            let read = match read_anywhere(&self.log, &self.partition, limits).await {
+                Ok(read) => read,
+                Err(error) => {
+                    let next = offset_after_corruption(&self.log, &self.partition, &error, offset).await;
+                    let next = next.ok_or(NotLeader)?;
+                    let (from, to) = (offset.0, next.0);
+                    tracing::error!(%partition, from, to, "skipped corrupt events; their changes may be lost");
+                    state.skip(offset..next);
+                    offset = next;
+                    continue;
+                }
+            };
+            // A read skips a gap at its start, and ends at the next one.
+            let first = read.first_offset();
+            if first > offset {
+                tracing::error!(%partition, from = offset.0, to = first.0, "skipped a gap; changes may be lost");
+                state.skip(offset..first);
+            } else if read.count == 0 {
+                // The remaining events are committed, but this node cannot read them now.
+                return Err(NotLeader);
+            }
+            bytes += read.bytes() as u64;
+            for (head, batch) in read.buffers().flat_map(|chunk| kafka::batches(chunk)) {
+                // A malformed batch is reported like a record that cannot be decoded.
+                let entries = kafka::entries(&head, batch).unwrap_or_else(|| vec![Entry::default()]);
+                for (at, entry) in (head.base_offset as u64..).zip(entries) {
+                    has_legacy |= entry.key.is_none();
+                    let Some(events) = S::decode(&entry, head.times.about_ms() as u64, &self.log.context().metadata)
+                    else {
+                        tracing::warn!(%partition, offset = at, "failed to decode an event");
+                        state.skip(Offset(at)..Offset(at + 1));
+                        continue;
+                    };
+                    events.into_iter().for_each(|event| state.apply(event, now));
+                }
+            }
+            offset = read.next_offset;
+        }
+        let keys = if bytes > self.compact_after_bytes { state.keys() } else { Vec::new() };
+        let live_bytes = keys.iter().map(|key| encoded_bytes::<S>(&state.events_of(key, now))).sum();
+        let (segment, mut guard) = (open.number, self.replayed.lock());
+        let replayed =
+            guard.insert(Replayed { state, segment, first_segment: segment, end, last: None, bytes, live_bytes });
+        // Compaction normally follows a rollover, but with frequent leader changes no segment ever fills up. It also
+        // converts the records of earlier versions, which clients cannot read.
+        if has_legacy || self.is_compaction_due(replayed) {
+            self.start_compaction(replayed, open.base_offset);
+        }
+        Ok(())
+    }
+
+    /// Returns true if the log has grown by about a segment, and is twice as large as the state.
+    fn is_compaction_due(&self, replayed: &Replayed<S>) -> bool {
+        let records = replayed.end.since(self.partition.bounds().0);
+        replayed.bytes > self.compact_after_bytes.max(2 * replayed.live_bytes)
+            || records >= self.partition.config().segment_entries.max(2 * replayed.state.event_count())
+    }
+
+    fn start_compaction(self: &Arc<Self>, replayed: &mut Replayed<S>, upto: Offset) {
+        replayed.bytes = 0;
+        let compacting: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(Arc::clone(self).compact(upto));
+        tokio::spawn(compacting);
+    }
+
+    /// Compacts the log: appends each entry's current state, interleaved with new events, and then trims the log before
+    /// `upto`.
+    async fn compact(self: Arc<Self>, upto: Offset) {
+        // A large state fills a segment by itself, and that rollover must not start another compaction.
+        let Ok(_compacting) = self.compacting.try_lock() else { return };
+        // After a failure, a later rollover tries again.
+        if self.rewrite().await.is_ok() {
+            let trim = Command::Trim { partition_id: self.partition.id, upto, configured: None };
+            if let Err(error) = self.log.context().metadata.propose(trim).await {
+                tracing::warn!(partition = %self.partition.name, %error, "failed to trim the log after a compaction");
+            }
+        }
+    }
+
+    /// Appends the current state of all entries.
+    async fn rewrite(self: &Arc<Self>) -> Result<(), S::Error> {
+        let check = |state: &S| if state.is_damaged() { Err(NotLeader) } else { Ok(()) };
+        let keys = self.with(|state, _| Ok(check(state).map(|()| state.keys())?)).await?;
+        let (mut remaining, mut live_bytes) = (keys.as_slice(), 0);
+        while !remaining.is_empty() {
+            let appended = self.change(|state, now| {
+                check(state)?;
+                let (mut events, mut count, mut bytes) = (Vec::new(), 0, 0);
+                while count < remaining.len().min(COMPACTION_KEYS_MAX) && bytes < COMPACTION_BYTES_MAX {
+                    let of_key = state.events_of(&remaining[count], now);
+                    (count, bytes) = (count + 1, bytes + encoded_bytes::<S>(&of_key));
+                    events.extend(of_key);
+                }
+                Ok((events, (count, bytes)))
+            });
+            let (count, bytes) = appended.await?;
+            (remaining, live_bytes) = (&remaining[count..], live_bytes + bytes);
+        }
+        if let Some(replayed) = self.replayed.lock().as_mut() {
+            replayed.live_bytes = live_bytes;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the approximate size of the records that store `events`.
+fn encoded_bytes<S: StateMachine>(events: &[S::Event]) -> u64 {
+    /// The lengths, attributes and deltas of a record.
+    const OVERHEAD_BYTES: usize = 8;
+    let bytes = |entry: Entry| {
+        let headers = entry.headers.iter().flat_map(|(name, value)| [name, value]);
+        OVERHEAD_BYTES + entry.key.iter().chain(&entry.value).chain(headers).map(Vec::len).sum::<usize>()
+    };
+    events.iter().map(S::encode).map(bytes).sum::<usize>() as u64
+}
+
+fn has_moved(chain: &Chain) -> bool {
+    matches!(chain.route(), Route::Node(_) | Route::Deleted)
+}

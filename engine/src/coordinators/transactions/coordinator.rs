@@ -1,0 +1,242 @@
+//! The requests of the transaction coordinator. The leader of an internal partition coordinates the transactional ids
+//! that hash to it.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::Instant;
+use walrus_common::injected_bugs::{self, Bug};
+use walrus_common::platform::clock::now_ms;
+use walrus_common::types::PartitionId;
+use walrus_metadata::state::Phase as SegmentPhase;
+
+use super::record::{Participants, Phase, Record};
+use super::state::{Connections, Event, State};
+use super::{PARTITIONS, SEGMENT_BYTES, Shared, TransactionError};
+use crate::connection_number::ConnectionNumber;
+use crate::coordinators::state_log::StateLog;
+use crate::log::partition::{Partition, Route};
+use crate::log::transactions::{Decision, Marker, Producer, TransactionNumber, Verification, VerifyError};
+
+/// How long `EndTxn` waits for the markers. The outcome is final without them, but a client expects to be able to read
+/// what it has committed.
+const MARKERS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Coordinates the transactional ids of one internal partition.
+pub struct Coordinator {
+    pub(super) shared: Arc<Shared>,
+    pub(super) partition: Arc<Partition>,
+    pub(super) state: Arc<StateLog<State>>,
+    /// Wakes [`Coordinator::run`].
+    pub(super) has_work: Arc<Notify>,
+}
+
+impl Coordinator {
+    pub(super) fn new(shared: Arc<Shared>, partition: Arc<Partition>) -> Self {
+        let (has_work, log) = (Arc::<Notify>::default(), Arc::clone(&shared.log));
+        let bytes_max = log.context().config.transaction_state_bytes / PARTITIONS as usize;
+        let empty = {
+            let (shared, has_work) = (Arc::clone(&shared), Arc::clone(&has_work));
+            move || State::new(bytes_max, shared.log.context().connections.upcoming(), Arc::clone(&has_work))
+        };
+        let state = Arc::new(StateLog::new(log, Arc::clone(&partition), SEGMENT_BYTES / 2, empty));
+        Coordinator { shared, partition, state, has_work }
+    }
+
+    /// Returns the node that coordinates this partition's ids.
+    pub fn route(&self) -> Route {
+        self.partition.chain().route()
+    }
+
+    /// Handles `InitProducerId`: aborts the ongoing transaction, and fences all other instances. `claimed` is the
+    /// caller's identity so far. `spare_id` is a random producer id, in case a new one is needed.
+    pub async fn init(
+        &self,
+        id: &str,
+        claimed: Option<Producer>,
+        timeout_ms: i32,
+        spare_id: i64,
+    ) -> Result<Producer, TransactionError> {
+        assert!(!id.is_empty(), "the caller rejects an empty id");
+        let allowed = 1..=self.shared.log.context().config.transaction_max_timeout_ms;
+        let timeout_ms = u32::try_from(timeout_ms).ok().filter(|timeout_ms| allowed.contains(&u64::from(*timeout_ms)));
+        let timeout_ms = timeout_ms.ok_or(TransactionError::InvalidTimeout)?;
+        let deadline = self.deadline();
+        loop {
+            let record = self.change(id, deadline, |state| match state.by_id.get(id) {
+                Some(known) => known.record.init(claimed, timeout_ms, spare_id, now_ms()).map(Some),
+                None => Ok(Some(Record::new(spare_id, timeout_ms, now_ms()))),
+            });
+            let record = record.await?.expect("the step always returns a record");
+            if record.phase == Phase::Empty {
+                return Ok(record.producer);
+            }
+            tracing::info!(transactional_id = ?id, "aborted a transaction, because its id was initialized again");
+            self.shared.counters.aborted.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Handles `AddPartitionsToTxn` and `AddOffsetsToTxn`.
+    pub async fn add(
+        &self,
+        id: &str,
+        producer: Producer,
+        partitions: &[PartitionId],
+        connection: ConnectionNumber,
+    ) -> Result<(), TransactionError> {
+        let added: Participants = self.shared.log.context().metadata.view(|metadata| {
+            partitions.iter().map(|id| (*id, metadata.partition_by_id(*id).map_or(0, |info| info.losses))).collect()
+        });
+        let record = self.change(id, self.deadline(), |state| {
+            let known = state.get(id)?;
+            let record = known.record.add(producer, &added, now_ms())?;
+            known.connections =
+                Connections { adder: Some(connection), first_newer: self.shared.log.context().connections.upcoming() };
+            Ok(record)
+        });
+        if let Some(record) = record.await? {
+            self.state.peek(|state| state.get(id).map(|known| known.is_committed |= known.record == record).ok());
+        }
+        Ok(())
+    }
+
+    /// Handles `EndTxn`. A commit fails with [`TransactionError::Fenced`] if a participant has lost records.
+    pub async fn end(
+        &self,
+        id: &str,
+        producer: Producer,
+        decision: Decision,
+        connection: ConnectionNumber,
+    ) -> Result<(), TransactionError> {
+        let (deadline, mut applied) = (self.deadline(), self.shared.log.reconciled());
+        let step = |state: &mut State| {
+            let known = state.get(id)?;
+            let Some(decided) = known.record.end(producer, decision)? else { return Ok(None) };
+            if !known.connections.contains(connection) && !injected_bugs::is_on(Bug::DelayedEndAccepted) {
+                return Err(TransactionError::OldConnection);
+            }
+            let must_abort = decision == Decision::Commit && self.has_lost_records(&decided.participants)?;
+            Ok(Some(if must_abort { known.record.abort_by_force() } else { decided }))
+        };
+        let decided = loop {
+            match self.change(id, deadline, &step).await {
+                Err(TransactionError::Recovering) if self.wait(deadline, applied.changed()).await => {}
+                result => break result?,
+            }
+        };
+        if let Some(Marker { decision: made, .. }) = decided.as_ref().and_then(Record::marker) {
+            let counters = &self.shared.counters;
+            if made == Decision::Commit { &counters.committed } else { &counters.aborted }
+                .fetch_add(1, Ordering::Relaxed);
+            if made != decision {
+                tracing::warn!(transactional_id = ?id, "aborted a transaction, because a partition has lost records");
+                return Err(TransactionError::Fenced);
+            }
+        }
+        self.wait_for_markers(id, Instant::now() + MARKERS_TIMEOUT).await;
+        Ok(())
+    }
+
+    /// Tells a partition leader to which transaction the producer's writes belong, for each partition.
+    pub(super) async fn verify(
+        &self,
+        request: &Verification,
+    ) -> Result<Vec<Result<TransactionNumber, VerifyError>>, TransactionError> {
+        let found = self.state.read(|state, _| {
+            state.check_intact()?;
+            let known = state.get(&request.transactional_id)?;
+            let verified = request.partitions.iter().map(|id| known.record.verify(request.producer, *id));
+            Ok((verified.collect(), known.is_committed))
+        });
+        let ((verified, is_committed), last) = found.await?;
+        // Usually the write need not wait for the fsyncs of other transactions.
+        self.state.confirm(if is_committed { last.already_committed() } else { last }).await?;
+        Ok(verified)
+    }
+
+    /// Returns an id's record, if it has one.
+    pub async fn describe(&self, id: &str) -> Result<Option<Record>, TransactionError> {
+        self.read(|state| state.by_id.get(id).map(|known| known.record.clone())).await
+    }
+
+    /// Returns what `select` makes of each id and its record.
+    pub async fn list<T>(&self, select: impl Fn(&str, &Record) -> Option<T>) -> Result<Vec<T>, TransactionError> {
+        self.read(|state| state.by_id.iter().filter_map(|(id, known)| select(id, &known.record)).collect()).await
+    }
+
+    /// Resumes work after records of the log were lost. Returns false if none were.
+    pub(super) async fn accept_loss(&self) -> Result<bool, TransactionError> {
+        let accept =
+            |state: &mut State, _| Ok((state.accept_loss().into_iter().collect(), state.check_intact().is_err()));
+        self.state.change(accept).await
+    }
+
+    /// Reads committed and current state.
+    async fn read<R>(&self, step: impl FnOnce(&State) -> R) -> Result<R, TransactionError> {
+        let (found, last) = self.state.read(|state, _| state.check_intact().map(|()| step(state))).await?;
+        self.state.confirm(last).await?;
+        Ok(found)
+    }
+
+    /// Commits and returns the record that `step` returns. If the previous transaction is in the way, waits for its
+    /// markers and runs `step` again.
+    async fn change(
+        &self,
+        id: &str,
+        deadline: Instant,
+        step: impl Fn(&mut State) -> Result<Option<Record>, TransactionError>,
+    ) -> Result<Option<Record>, TransactionError> {
+        loop {
+            let changed = self.state.change(|state, _| {
+                state.check_intact()?;
+                let Some(record) = step(state)? else { return Ok((Vec::new(), None)) };
+                state.check_capacity(id, &record)?;
+                Ok((vec![Event::Set(id.to_owned(), Some(record.clone()))], Some(record)))
+            });
+            match changed.await {
+                Err(TransactionError::Concurrent) if self.wait_for_markers(id, deadline).await => {}
+                result => return result,
+            }
+        }
+    }
+
+    /// Returns true if a participant has lost records since it was added. Fails if a recovery may yet find that.
+    fn has_lost_records(&self, participants: &Participants) -> Result<bool, TransactionError> {
+        self.shared.log.context().metadata.view(|metadata| {
+            for (id, losses) in participants {
+                match metadata.partition_by_id(*id) {
+                    Some(info) if info.losses > *losses => return Ok(true),
+                    Some(info) if !matches!(info.last().phase, SegmentPhase::Sealing { .. }) => {}
+                    // The partition was deleted.
+                    None if metadata.has_assigned(*id) => {}
+                    _ => return Err(TransactionError::Recovering),
+                }
+            }
+            Ok(false)
+        })
+    }
+
+    /// Waits until the id's transaction no longer waits for this node's markers. Returns false if it still does.
+    async fn wait_for_markers(&self, id: &str, deadline: Instant) -> bool {
+        match self.state.peek(|state| state.completion(id)).flatten() {
+            Some(mut completion) => self.wait(deadline, completion.changed()).await,
+            None => true,
+        }
+    }
+
+    /// Waits for `event`. Returns false if the deadline passes or the node stops first.
+    async fn wait(&self, deadline: Instant, event: impl Future) -> bool {
+        tokio::select! {
+            biased;
+            () = tokio::time::sleep_until(deadline) => false,
+            _ = event => true,
+            () = self.shared.log.context().shutdown.stopping() => false,
+        }
+    }
+
+    fn deadline(&self) -> Instant {
+        Instant::now() + Duration::from_millis(self.shared.log.context().config.request_timeout_ms)
+    }
+}

@@ -1,0 +1,226 @@
+//! The transaction coordinator, which decides whether each of Kafka's transactions commits or aborts.
+//!
+//! ```text
+//! producer ──▶ coordinator (leader of the id's internal partition) ──▶ record: the decisions
+//!                 │ each change is one record in that partition's log
+//!                 ▼
+//!              state_log ──▶ committed ──▶ background ──▶ markers ──▶ the participants' leaders
+//!                 ▲                                                               │
+//!                 └───────── peers ◀── verification of a producer's first write ──┘
+//! ```
+//! [`crate::log::transactions`] is the participants' side. `docs/transactions.md` describes the guarantees.
+
+mod background;
+mod batcher;
+mod coordinator;
+#[cfg(test)]
+mod golden;
+mod loss;
+mod peers;
+mod record;
+mod state;
+#[cfg(all(test, not(feature = "sim")))]
+mod tests;
+
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use walrus_common::histogram::Histogram;
+use walrus_common::level::Level;
+use walrus_common::types::{TopicSettings, partition_name};
+
+use self::background::WriteMarkers;
+use self::batcher::Batcher;
+pub use self::coordinator::Coordinator;
+use self::peers::{Remote, Verified};
+pub use self::record::{Phase, Record};
+use crate::config::Config;
+use crate::coordinators::groups::{self, TRANSACTIONS_TOPIC};
+use crate::coordinators::state_log::NotLeader;
+use crate::log::Log;
+use crate::log::partition::{Partition, Route};
+use crate::log::transactions::{BoxFuture, Verification, Verifier, VerifyError, unstable};
+
+/// Number of internal partitions. Changing it would rehash the transactional ids.
+/// The simulation has fewer, because idle partitions only slow it down.
+const PARTITIONS: u32 = if cfg!(feature = "sim") { 2 } else { 16 };
+/// Segment size of the internal topic. The log is compacted after a segment that is at least half full.
+const SEGMENT_BYTES: u64 = 32 << 20;
+
+/// Returns the settings with which the internal topic is created. Like the groups' topic, it is fsynced and every node
+/// is a replica. If a power cut could erase a decision, the participants could get opposite markers.
+pub fn topic_settings(config: &Config) -> TopicSettings {
+    TopicSettings { partitions: Some(PARTITIONS), segment_bytes: Some(SEGMENT_BYTES), ..groups::topic_settings(config) }
+}
+
+/// The reason why a coordinator rejected a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TransactionError {
+    /// Another node coordinates the id, or soon will. The request may have taken effect.
+    NotCoordinator,
+    /// The internal topic does not exist yet, or the coordinator's log has lost records.
+    NoCoordinator,
+    /// The transactional id is unknown, or has another producer id.
+    UnknownProducer,
+    /// The producer's epoch is not the current one.
+    Fenced,
+    /// There is no transaction to end, or it has had the opposite outcome.
+    InvalidState,
+    /// The transaction timeout is not positive, or exceeds `--transaction-max-timeout-ms`.
+    InvalidTimeout,
+    /// The markers of the previous transaction are still being written.
+    Concurrent,
+    /// A participant is being recovered, so it is not yet known whether it has lost records.
+    Recovering,
+    /// There is no memory for another id or participant.
+    Full,
+    /// The `EndTxn` may be a delayed one. The caller must close the connection, so that a live client retries.
+    OldConnection,
+}
+
+impl From<NotLeader> for TransactionError {
+    fn from(_: NotLeader) -> Self {
+        TransactionError::NotCoordinator
+    }
+}
+
+impl From<TransactionError> for VerifyError {
+    fn from(error: TransactionError) -> Self {
+        match error {
+            TransactionError::UnknownProducer => VerifyError::UnknownProducer,
+            TransactionError::Fenced => VerifyError::Fenced,
+            _ => VerifyError::Unavailable,
+        }
+    }
+}
+
+/// The transactions that this node has decided since it started.
+#[derive(Debug, Default)]
+pub struct Counters {
+    pub committed: AtomicU64,
+    /// Does not include `timed_out`.
+    pub aborted: AtomicU64,
+    pub timed_out: AtomicU64,
+    /// Time from a decision until all its markers are committed.
+    pub completion: Histogram,
+}
+
+/// The current state of this node's coordinators.
+#[derive(Debug, Default)]
+pub struct Statistics {
+    pub ids: u64,
+    pub ongoing: u64,
+    /// Transactions that are decided, and wait for markers.
+    pub completing: u64,
+    /// Memory charged against `--transaction-state-bytes`.
+    pub bytes: u64,
+}
+
+/// What the coordinators of a node share.
+struct Shared {
+    log: Arc<Log>,
+    markers: Arc<Batcher<WriteMarkers>>,
+    counters: Counters,
+}
+
+/// This node's coordinators, one per internal partition. There are none until a client first uses a transaction.
+pub struct Coordinators {
+    shared: Arc<Shared>,
+    remote: Arc<Batcher<Remote>>,
+    by_partition: OnceLock<Vec<Arc<Coordinator>>>,
+}
+
+impl Coordinators {
+    pub fn new(log: Arc<Log>) -> Self {
+        let (markers, remote) =
+            (Batcher::new(WriteMarkers(Arc::clone(&log))), Batcher::new(Remote::new(Arc::clone(&log))));
+        let shared = Arc::new(Shared { log, markers, counters: Counters::default() });
+        Coordinators { shared, remote, by_partition: OnceLock::new() }
+    }
+
+    /// Returns the coordinators of all internal partitions, including those that other nodes lead.
+    pub fn all(&self) -> &[Arc<Coordinator>] {
+        let create = || {
+            let log = Some(&self.shared.log).filter(|log| log.context().metadata.level() >= Level::TRANSACTIONS)?;
+            let partitions =
+                (0..PARTITIONS).map(|number| log.partitions().get(&partition_name(TRANSACTIONS_TOPIC, number)));
+            let partitions: Vec<Arc<Partition>> = partitions.collect::<Option<_>>()?;
+            let new = |partition| Arc::new(Coordinator::new(Arc::clone(&self.shared), partition));
+            Some(self.by_partition.get_or_init(|| partitions.into_iter().map(new).collect()))
+        };
+        self.by_partition.get().or_else(create).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns a transactional id's coordinator. If another node leads the id's partition, its methods fail with
+    /// [`TransactionError::NotCoordinator`].
+    pub fn of(&self, id: &str) -> Result<Arc<Coordinator>, TransactionError> {
+        let number = crc_fast::crc32_iscsi(id.as_bytes()) % PARTITIONS;
+        self.all().get(number as usize).cloned().ok_or(TransactionError::NoCoordinator)
+    }
+
+    pub fn counters(&self) -> &Counters {
+        &self.shared.counters
+    }
+
+    /// Sums up the state in memory, which may be stale.
+    pub fn statistics(&self) -> Statistics {
+        let mut total = Statistics::default();
+        for coordinator in self.all() {
+            coordinator.state.peek(|state| state.count(&mut total));
+        }
+        total
+    }
+
+    /// Returns the number of coordinators on this node that have stopped because their logs have lost records.
+    pub fn damaged(&self) -> u64 {
+        let is_damaged = |it: &&Arc<Coordinator>| it.state.peek(|state| state.check_intact().is_err()) == Some(true);
+        self.all().iter().filter(is_damaged).count() as u64
+    }
+
+    /// Runs the coordinators' background work until the broker stops.
+    pub async fn run(self: Arc<Self>) {
+        let running = async {
+            let mut applied = self.shared.log.reconciled();
+            while self.all().is_empty() && applied.changed().await.is_ok() {}
+            let _coordinators: JoinSet<()> = self.all().iter().cloned().map(Coordinator::run).collect();
+            loop {
+                tokio::time::sleep(Duration::from_millis(self.shared.log.context().config.monitor_check_ms)).await;
+                // A stall must be timed from its start, also if no client reads the metrics.
+                unstable(&self.shared.log);
+            }
+        };
+        tokio::select! {
+            () = running => {}
+            () = self.shared.log.context().shutdown.stopping() => {}
+        }
+    }
+
+    async fn verify_here(&self, request: &Verification) -> Verified {
+        // Waiting for a leader would delay the other requests of the batch.
+        let verified = match self.of(&request.transactional_id) {
+            Ok(coordinator) if coordinator.route() == Route::Here => coordinator.verify(request).await,
+            _ => Err(TransactionError::NotCoordinator),
+        };
+        verified.unwrap_or_else(|error| vec![Err(error.into()); request.partitions.len()])
+    }
+
+    async fn verify_anywhere(&self, request: Verification) -> Verified {
+        let count = request.partitions.len();
+        if self.all().is_empty() && self.shared.log.catch_up().await.is_ok() && self.all().is_empty() {
+            return vec![Err(VerifyError::UnknownProducer); count];
+        }
+        let Ok(Route::Node(node_id)) = self.of(&request.transactional_id).map(|coordinator| coordinator.route()) else {
+            return self.verify_here(&request).await;
+        };
+        let verified = self.remote.submit(node_id, vec![request]).remove(0).await;
+        verified.unwrap_or_else(|_| vec![Err(VerifyError::Unavailable); count])
+    }
+}
+
+impl Verifier for Coordinators {
+    fn verify(&self, request: Verification) -> BoxFuture<'_, Verified> {
+        Box::pin(self.verify_anywhere(request))
+    }
+}

@@ -1,0 +1,139 @@
+//! What other nodes ask a transaction coordinator, over the peer port. Any change to these messages needs a new feature
+//! level. They use the framing of [`crate::log::rpc`].
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use serde::{Deserialize, Serialize};
+use walrus_common::level::Level;
+use walrus_common::types::{NodeId, PartitionId};
+use walrus_peer::frame::read_frame;
+use walrus_peer::rpc::RpcPool;
+use walrus_security::Stream;
+
+use super::Coordinators;
+use super::batcher::{CALLS_MAX, Call};
+use crate::log::Log;
+use crate::log::replication::messages::Purpose;
+use crate::log::rpc::call_once;
+use crate::log::rpc::messages::{decode_call, encode_call};
+use crate::log::transactions::{TransactionKey, TransactionNumber, Verification, VerifyError};
+
+/// Timeout for a response.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The result of a [`Verification`], for each of its partitions.
+pub(super) type Verified = Vec<Result<TransactionNumber, VerifyError>>;
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) enum Request {
+    Verify(Vec<Verification>),
+    /// Accepts the loss of records in this partition of the internal topic.
+    AcceptLoss {
+        partition: u32,
+    },
+    /// Lists the transactions that are ongoing or wait for markers in this partition of the internal topic.
+    Unfinished {
+        partition: u32,
+    },
+    /// Lists the transactions that have pending offsets in this partition of `__consumer_offsets`.
+    PendingOffsets {
+        partition_id: PartitionId,
+    },
+}
+
+impl Request {
+    /// Returns the feature level from which the request may be sent.
+    pub(super) fn level(&self) -> Level {
+        match self {
+            Request::Verify(_) | Request::AcceptLoss { .. } => Level::TRANSACTIONS,
+            Request::Unfinished { .. } | Request::PendingOffsets { .. } => Level::ORPHANED_OFFSETS,
+        }
+    }
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) enum Response {
+    Verified(Vec<Verified>),
+    /// Whether there was a loss to accept, or `None` if the node is not the coordinator.
+    LossAccepted(Option<bool>),
+    /// The transactions that were asked for, or `None` if the node cannot act as the coordinator.
+    Transactions(Option<Vec<TransactionKey>>),
+}
+
+impl Response {
+    /// Returns the list in a successful [`Response::Transactions`].
+    pub(super) fn into_transactions(self) -> Option<Vec<TransactionKey>> {
+        if let Response::Transactions(listed) = self { listed } else { None }
+    }
+}
+
+/// Sends requests to the coordinators on other nodes.
+pub(super) struct Remote {
+    log: Arc<Log>,
+    pool: RpcPool,
+}
+
+impl Remote {
+    pub(super) fn new(log: Arc<Log>) -> Self {
+        Remote { pool: RpcPool::new(log.context().peers.clone(), Purpose::Transactions as u8, CALLS_MAX), log }
+    }
+
+    /// Returns the node's response, or `None` if there is none in time.
+    pub(super) async fn ask(&self, node_id: NodeId, request: &Request) -> Option<Response> {
+        tokio::time::timeout(self.log.context().scaled(TIMEOUT), call_once(&self.pool, node_id, request))
+            .await
+            .ok()?
+            .ok()
+    }
+}
+
+impl Call for Remote {
+    type Request = Verification;
+    type Response = Verified;
+
+    const BATCH_MAX: usize = 64;
+
+    async fn call(&self, node_id: NodeId, requests: Vec<Verification>) -> Vec<Verified> {
+        match self.ask(node_id, &Request::Verify(requests)).await {
+            Some(Response::Verified(verified)) => verified,
+            _ => Vec::new(),
+        }
+    }
+}
+
+impl Coordinators {
+    /// Responds to another node until it closes the connection.
+    pub async fn serve(&self, mut stream: Stream) -> io::Result<()> {
+        stream.set_nodelay(true)?;
+        let mut input = BytesMut::new();
+        while let Some(frame) = read_frame(&mut stream, &mut input).await? {
+            let request = decode_call(frame).map_err(io::Error::other)?.0;
+            let response = self.answer(request).await;
+            stream.send(&encode_call(&response, &[])).await?;
+        }
+        Ok(())
+    }
+
+    /// Executes a request on this node.
+    pub(super) async fn answer(&self, request: Request) -> Response {
+        match request {
+            Request::Verify(requests) => {
+                let mut verified = Vec::with_capacity(requests.len());
+                for request in &requests {
+                    verified.push(self.verify_here(request).await);
+                }
+                Response::Verified(verified)
+            }
+            Request::AcceptLoss { partition } => Response::LossAccepted(self.accept_loss_here(partition).await),
+            Request::Unfinished { partition } => Response::Transactions(self.unfinished_here(partition).await),
+            Request::PendingOffsets { partition_id } => {
+                Response::Transactions(self.pending_offsets_here(partition_id).await)
+            }
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! Tests of a coordinator in a running node that loses records.
+
+use walrus_common::types::{Durability, PartitionId, SegmentUid};
+use walrus_metadata::state::{Command, Outcome, Phase as SegmentPhase};
+
+use super::state::Event;
+use super::*;
+use crate::broker::topics;
+use crate::connection_number::ConnectionNumber;
+use crate::coordinators::groups::Committed;
+use crate::log::transactions::{Decision, Producer};
+use crate::node::test_nodes::{RECORDS, Running, eventually};
+
+const ID: &str = "x";
+
+fn coordinator(node: &Running) -> Arc<Coordinator> {
+    node.runtime.block_on(topics::create_transaction_log(node.broker())).expect("is created");
+    node.broker().transactions.of(ID).expect("exists")
+}
+
+/// Begins a transaction in the topic `t`. Returns its producer, and a connection that may end it.
+fn begin(node: &Running) -> (Producer, PartitionId, ConnectionNumber) {
+    let settings = TopicSettings { durability: Some(Durability::PageCache), ..TopicSettings::default() };
+    node.client().register("t", settings).expect("is registered");
+    let (coordinator, partition) = (coordinator(node), node.log().partitions().get("t").expect("exists").id);
+    let connection = node.broker().context.connections.accept();
+    let producer = node.runtime.block_on(coordinator.init(ID, None, 600_000, 7)).expect("is initialized");
+    node.runtime.block_on(coordinator.add(ID, producer, &[partition], connection)).expect("is added");
+    (producer, partition, connection)
+}
+
+/// Waits until a partition's first segment is sealed, and then records that its last record is lost.
+fn lose_a_record(node: &Running, partition_id: PartitionId) {
+    let (log, uid) = (node.log(), SegmentUid { partition_id, number: 1 });
+    let (replicas, count) = eventually("the segment is sealed", || {
+        let info = log.context().metadata.view(|state| state.segment(uid).cloned())?;
+        let SegmentPhase::Sealed { count, .. } = info.phase else { return None };
+        Some((info.replicas.clone(), count))
+    });
+    node.runtime.block_on(async {
+        let outcome =
+            log.context().metadata.propose(Command::RecordLoss { uid, replicas, count, left: count - 1 }).await;
+        assert!(matches!(outcome, Ok(Outcome::Applied(_))), "{outcome:?}");
+        log.wait_reconciled().await;
+    });
+}
+
+#[test]
+fn a_commit_becomes_an_abort_if_a_participant_has_lost_records() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let node = Running::start(1, dir.path(), &[]);
+    let (producer, partition, connection) = begin(&node);
+    (0..RECORDS).for_each(|_| node.client().put("t", b"x").expect("is stored"));
+    lose_a_record(&node, partition);
+    let coordinator = coordinator(&node);
+    node.runtime.block_on(async {
+        for _retry in 0..2 {
+            let committed = coordinator.end(ID, producer, Decision::Commit, connection).await;
+            assert_eq!(committed, Err(TransactionError::Fenced));
+        }
+        assert_eq!(coordinator.init(ID, Some(producer), 1000, 8).await, Ok(Producer { id: 7, epoch: 1 }));
+    });
+}
+
+#[test]
+fn a_transaction_ends_although_its_topic_is_deleted() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let node = Running::start(1, dir.path(), &[]);
+    let (producer, _, connection) = begin(&node);
+    node.client().delete("t").expect("is deleted");
+    let coordinator = coordinator(&node);
+    assert_eq!(node.runtime.block_on(coordinator.end(ID, producer, Decision::Commit, connection)), Ok(()));
+    eventually("the transaction is completed", || {
+        node.runtime.block_on(coordinator.describe(ID)).is_ok_and(|record| record.is_some_and(|it| it.is_idle()))
+    });
+}
+
+#[test]
+fn a_coordinator_that_has_lost_records_waits_for_an_operator() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let restart = |node: Running| {
+        drop(node);
+        Running::start(1, dir.path(), &[])
+    };
+    let describe = |node: &Running| node.runtime.block_on(coordinator(node).describe(ID));
+    let node = Running::start(1, dir.path(), &[]);
+    begin(&node);
+    let node = restart(node);
+    lose_a_record(&node, coordinator(&node).partition.id);
+    let node = restart(node);
+    eventually("the loss is found", || describe(&node) == Err(TransactionError::NoCoordinator));
+    assert_eq!(node.broker().transactions.damaged(), 1);
+    let expected = format!("[\"{}\"]", coordinator(&node).partition.name);
+    assert_eq!(node.client().accept_transaction_loss().expect("is accepted"), expected);
+    assert_eq!(describe(&node), Ok(None), "the surviving record is outdated");
+    let node = restart(node);
+    eventually("the coordinator resumes", || describe(&node) == Ok(None));
+    assert_eq!(node.client().accept_transaction_loss().expect("is accepted"), "[]");
+}
+
+/// Commits an offset of the group `id` in a transaction of the transactional id `id`, which stays open.
+fn leave_offset_pending(nodes: &[Running], id: &str) {
+    let topic = eventually("the topic exists", || nodes[0].log().partitions().get("t")).id;
+    let group = eventually("the group has a partition", || nodes[0].broker().groups.partition_of(id).ok()).id;
+    let producer_id = crc_fast::crc32_iscsi(id.as_bytes()).into();
+    let producer = on_any(nodes, async |node| {
+        let coordinator = node.broker().transactions.of(id).ok()?;
+        let producer = coordinator.init(id, None, 600_000, producer_id).await.ok()?;
+        coordinator.add(id, producer, &[group], node.context().connections.accept()).await.ok()?;
+        Some(producer)
+    });
+    let offsets = [(topic, Committed { offset: 1, metadata: String::new() })];
+    on_any(nodes, async |node| {
+        node.broker().groups.of(id).ok()?.commit_in_transaction(id, None, (id, producer), &offsets).await.ok()
+    });
+}
+
+/// Repeats `attempt` on each node until it succeeds on one.
+#[allow(clippy::needless_pass_by_value, reason = "every caller passes a closure")]
+fn on_any<T>(nodes: &[Running], attempt: impl AsyncFn(&Running) -> Option<T>) -> T {
+    eventually("the coordinator responds", || nodes.iter().find_map(|node| node.runtime.block_on(attempt(node))))
+}
+
+#[test]
+fn accepting_a_loss_drops_only_the_offsets_that_no_marker_will_end() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().expect("temp dir"));
+    let nodes = Running::start_cluster(&[dirs[0].path(), dirs[1].path()]);
+    let first = &nodes[0];
+    first.client().register("t", TopicSettings::default()).expect("is registered");
+    let offsets = topics::register(first.broker(), groups::TOPIC, groups::topic_settings(&first.context().config));
+    first.runtime.block_on(offsets).expect("is created");
+    coordinator(first);
+    let ids = ["lost", "running"];
+    for id in ids {
+        leave_offset_pending(&nodes, id);
+    }
+    on_any(&nodes, async |node| {
+        let coordinator = node.broker().transactions.of("lost").ok()?;
+        coordinator.state.change(|_, _| Ok((vec![Event::Set("lost".to_owned(), None)], ()))).await.ok()
+    });
+    // The command goes to the node that does not coordinate the group.
+    on_any(&nodes, async |node| {
+        node.broker().groups.partition_of("lost").ok().filter(|partition| !partition.is_led_here())?;
+        node.broker().transactions.accept_loss().await.ok()
+    });
+    let pending = |id: &str| {
+        on_any(&nodes, async |node| node.broker().groups.of(id).ok()?.unstable_partitions(id).await.ok()).len()
+    };
+    assert_eq!(ids.map(pending), [0, 1]);
+}

@@ -1,0 +1,112 @@
+//! Cursors: the durable read positions of the text protocol's groups.
+//!
+//! The leader of a partition owns its cursors:
+//!
+//! ```text
+//! GET, SEEK ──────▶ get ──▶ read-ahead buffer, or log::read
+//!                    │ moved
+//!                    ▼
+//!                 checkpoint (at most five per second) ──▶ metadata ◀── expiry (of unused groups)
+//! ```
+
+pub mod checkpoint;
+pub mod expiry;
+pub mod get;
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use walrus_common::platform::clock::now_ms;
+use walrus_common::types::Offset;
+use walrus_metadata::state::{CursorInfo, PartitionInfo};
+
+use self::checkpoint::Committer;
+use crate::error::{BrokerError, ErrorKind};
+use crate::log::Log;
+use crate::log::partition::Partition;
+use crate::log::partition::cursors::{COMMIT_INTERVAL, Cursor, Cursors, SHARED_GROUP};
+use crate::memory::MemoryBudget;
+
+/// The state that all cursors on a node share.
+pub struct NodeCursors {
+    pub log: Arc<Log>,
+    pub committer: Committer,
+    /// Memory for records that cursors have read ahead.
+    pub read_ahead: Arc<MemoryBudget>,
+    /// The number of cursors in the cluster, and when they were counted.
+    cursor_count: Mutex<Option<(usize, Instant)>>,
+}
+
+impl NodeCursors {
+    /// Creates the shared state. No task runs yet.
+    pub fn new(log: Arc<Log>, read_ahead: Arc<MemoryBudget>) -> Self {
+        NodeCursors { log, committer: Committer::default(), read_ahead, cursor_count: Mutex::default() }
+    }
+
+    /// Returns the cursor of a group, and creates it if `--max-cursors` allows that. The shared cursor is exempt.
+    fn cursor(&self, cursors: &Cursors, partition: &Partition, group: &str) -> Result<Arc<Cursor>, BrokerError> {
+        if let Some(cursor) = cursors.find(group) {
+            return Ok(cursor);
+        }
+        let limit = self.log.context().config.max_cursors;
+        if group != SHARED_GROUP && self.count_cursors() >= limit {
+            let text = format!("the cluster is limited to {limit} cursors; use DELETE-GROUP, or raise --max-cursors");
+            return Err(BrokerError::new(ErrorKind::Overloaded, text));
+        }
+        cursors.get(&self.log.context().metadata, partition.id, group)
+    }
+
+    /// Returns the number of committed cursors. Counting visits every partition, so the result is cached for one commit
+    /// interval, and a burst of new groups can exceed the limit slightly.
+    fn count_cursors(&self) -> usize {
+        let mut cached = self.cursor_count.lock();
+        cached.take_if(|(_, counted_at)| counted_at.elapsed() >= COMMIT_INTERVAL);
+        let count =
+            || self.log.context().metadata.view(|state| state.partitions.values().map(|info| info.cursors.len()).sum());
+        cached.get_or_insert_with(|| (count(), Instant::now())).0
+    }
+}
+
+/// One row of the `GROUPS` response: a group's position in one partition.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GroupStatus {
+    pub group: String,
+    /// The partition's index, if the request names a topic with several partitions.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub partition: Option<usize>,
+    /// The committed offset.
+    pub offset: Offset,
+    pub lag: u64,
+    #[serde(flatten)]
+    pub kind: GroupKind,
+}
+
+/// The fields of a [`GroupStatus`] that depend on the kind of group.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum GroupKind {
+    Kafka { members: usize },
+    Cursor { idle_ms: Option<u64> },
+}
+
+/// Returns the status of each cursor of a partition.
+pub fn describe(log: &Log, partition: &Partition) -> Result<Vec<GroupStatus>, BrokerError> {
+    let (cursors, now_ms, (first, tail)) = (partition.cursors(), now_ms(), partition.acknowledged_bounds());
+    let describe = |info: &PartitionInfo, (group, at): (&String, &CursorInfo)| {
+        let used_ms = cursors.used_ms(group).max(at.used_ms);
+        GroupStatus {
+            group: group.clone(),
+            partition: None,
+            offset: at.offset,
+            lag: info.records_between(at.offset.max(first), tail),
+            kind: GroupKind::Cursor { idle_ms: (used_ms > 0).then(|| now_ms.saturating_sub(used_ms)) },
+        }
+    };
+    let groups = log.context().metadata.view(|state| {
+        let info = state.partition_by_id(partition.id)?;
+        Some(info.cursors.iter().map(|cursor| describe(info, cursor)).collect())
+    });
+    groups.ok_or_else(|| BrokerError::unknown_topic(&partition.name))
+}

@@ -1,0 +1,138 @@
+//! Tracks which data this node should hold but does not hold yet. Readiness and the ISR are derived from it.
+//!
+//! An operator stops the next node, or replaces its disk, as soon as this one reports ready.
+//!
+//! **Invariant:** a partition counts as caught up only on evidence, never after a timeout. At startup, every segment
+//! that lists this node as a replica or is under-replicated enters the backlog of [`CatchUp`]. It leaves in one of
+//! these ways:
+//!
+//! | segment | evidence |
+//! |---|---|
+//! | sealed | repair has verified or fetched the local replica |
+//! | open | its leader reports that the local replica has caught up since it reconnected |
+//! | under-replicated | it has all its replicas again, on any nodes |
+//! | any | it was deleted, or recorded as lost because no replica can supply it |
+//!
+//! The backlog is rebuilt from the metadata at every start, so a restart during a repair forgets nothing. A running
+//! node falls behind again if repair finds one of its replicas incomplete, or if it has missed a segment of a topic
+//! that needs a replica on every node.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use parking_lot::Mutex;
+use walrus_common::types::{NodeId, PartitionId, SegmentUid};
+use walrus_metadata::state::{PartitionInfo, Phase, Replica, SegmentAt, SegmentInfo, State};
+
+/// The numbers, by partition, of the segments that this node may have to hold and is not known to hold completely.
+/// `None` until the node has current metadata. Lock order: the metadata first.
+#[derive(Debug, Default)]
+pub struct CatchUp(Mutex<Option<BTreeMap<PartitionId, BTreeSet<u64>>>>);
+
+impl CatchUp {
+    /// Fills the backlog. Must be called once, after the node has caught up with the metadata and before any repair.
+    pub fn initialize(&self, state: &State, me: &Replica, incarnation_id: u64) {
+        let mut segments = BTreeMap::new();
+        for partition in state.partitions.values() {
+            let led_by_this_process =
+                |info: &SegmentInfo| (info.leader, info.leader_incarnation) == (me.node_id, incarnation_id);
+            let due = partition
+                .segments
+                .iter()
+                .filter(|info| !led_by_this_process(info) && concerns(state, partition, info, me));
+            segments.insert(partition.id, due.map(|info| info.number).collect());
+        }
+        let previous = self.0.lock().replace(segments);
+        assert!(previous.is_none(), "the backlog is initialized once");
+    }
+
+    /// Records that the local replica of a segment is incomplete.
+    pub fn insert(&self, uid: SegmentUid) {
+        if let Some(segments) = &mut *self.0.lock() {
+            segments.entry(uid.partition_id).or_default().insert(uid.position());
+        }
+    }
+
+    /// Records that nothing is left to fetch for a segment.
+    pub fn remove(&self, uid: SegmentUid) {
+        if let Some(numbers) = self.0.lock().as_mut().and_then(|segments| segments.get_mut(&uid.partition_id)) {
+            numbers.remove(&uid.position());
+        }
+    }
+
+    /// Returns whether a segment is in the backlog.
+    pub fn contains(&self, uid: SegmentUid) -> bool {
+        let backlog = self.0.lock();
+        let numbers = backlog.as_ref().and_then(|segments| segments.get(&uid.partition_id));
+        numbers.is_some_and(|numbers| numbers.contains(&uid.position()))
+    }
+
+    /// Returns the ids of the partitions in which this node lacks data.
+    pub fn lagging_partitions(&self, state: &State, me: &Replica) -> BTreeSet<PartitionId> {
+        // A single node has no source to catch up from.
+        if state.nodes.len() <= 1 {
+            return BTreeSet::new();
+        }
+        let backlog = self.0.lock();
+        let lags = |partition: &&PartitionInfo| {
+            let mut sets = partition.segments.replica_sets().map(|(example, _)| example);
+            let Some(segments) = &*backlog else { return sets.any(|info| concerns(state, partition, info, me)) };
+            let has_missed = |info: &SegmentInfo| {
+                if info.replicas.contains(me) {
+                    info.incomplete.contains(&me.node_id)
+                } else {
+                    is_required(state, partition, info, me)
+                }
+            };
+            let mut numbers = segments.get(&partition.id).into_iter().flatten();
+            numbers.any(|number| is_due(state, partition, *number, me)) || sets.any(has_missed)
+        };
+        state.partitions.values().filter(lags).map(|partition| partition.id).collect()
+    }
+
+    /// Drops, up to the first one that is still due in each partition, the segments that are gone or no longer concern
+    /// this node. Returns the open segments that remain, or `None` if the backlog is empty.
+    pub(super) fn prune(&self, state: &State, me: &Replica) -> Option<Vec<SegmentAt>> {
+        let mut backlog = self.0.lock();
+        let mut open = Vec::new();
+        let Some(segments) = &mut *backlog else { return Some(open) };
+        segments.retain(|id, numbers| {
+            let Some(partition) = state.partition_by_id(*id) else { return false };
+            while numbers.first().is_some_and(|number| !is_due(state, partition, *number, me)) {
+                numbers.pop_first();
+            }
+            let last = partition.last();
+            if numbers.contains(&last.number) && last.phase == Phase::Open && last.replicas.contains(me) {
+                open.push(SegmentAt { uid: SegmentUid { partition_id: *id, number: last.number }, epoch: last.epoch });
+            }
+            !numbers.is_empty()
+        });
+        (!segments.is_empty()).then_some(open)
+    }
+}
+
+/// Returns whether a segment in the backlog still exists and concerns this node.
+fn is_due(state: &State, partition: &PartitionInfo, number: u64, me: &Replica) -> bool {
+    partition.segments.by_number(number).is_some_and(|info| concerns(state, partition, info, me))
+}
+
+/// Returns whether this node is a replica of the segment, or could become one because the segment has too few.
+fn concerns(state: &State, partition: &PartitionInfo, info: &SegmentInfo, me: &Replica) -> bool {
+    info.replicas.contains(me)
+        || (!state.leaving.contains(&me.node_id) && has_too_few(state, partition, info, &state.leaving))
+}
+
+/// Returns whether the segment is missing a replica that no other node can provide. The replicas of a node that is
+/// being decommissioned count here, or a planned decommission would make all remaining nodes unready at once.
+fn is_required(state: &State, partition: &PartitionInfo, info: &SegmentInfo, me: &Replica) -> bool {
+    state.members() <= state.topic_of(partition).config.replicas as usize
+        && !state.leaving.contains(&me.node_id)
+        && has_too_few(state, partition, info, &state.declared_dead)
+}
+
+fn has_too_few(state: &State, partition: &PartitionInfo, info: &SegmentInfo, excluded: &BTreeSet<NodeId>) -> bool {
+    let counts = |replica: &&Replica| state.exists(replica) && !excluded.contains(&replica.node_id);
+    info.replicas.iter().filter(counts).count() < state.target_replicas(&state.topic_of(partition).config)
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

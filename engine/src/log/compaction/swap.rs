@@ -1,0 +1,160 @@
+//! Replaces the files of sealed segments, for compaction. The caller decides what the new files contain.
+//!
+//! ```text
+//! Claim::begin ─▶ confirmed_end ─▶ read ─▶ open_output ─▶ Output::append ─▶ swap ─▶ ... ─▶ finish
+//!                 Sync                                    WriteOutput       Sync           requests to the replicas
+//! ```
+//! *Invariant:* an output enters the chain only after a quorum has fsynced it, and its inputs are deleted only after
+//! that. A pass can therefore stop at any point. Its claim is then released, and the replicas delete its output.
+//!
+//! Changes of replica sets have priority: a [pin](crate::log::lifecycle::claim::Pin) stops a pass, and a swap does
+//! not undo such a change.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use walrus_common::injected_bugs::{self, Bug};
+use walrus_common::level::Level;
+use walrus_common::types::{Offset, PartitionId};
+use walrus_metadata::MetadataError;
+use walrus_metadata::state::segment_spec::segment_spec;
+use walrus_metadata::state::{Cleaned, CompactionStep, PartitionInfo, Phase, Replica, State, TopicConfig};
+
+use super::output::{Output, Replicas};
+use crate::error::BrokerError;
+use crate::log::Log;
+use crate::log::lifecycle::claim::{ClaimUse, incarnation, interrupted, not_ready, propose};
+use crate::log::partition::Partition;
+use crate::log::partition::reader::{Limits, Read};
+use crate::log::read::read_anywhere;
+
+/// This incarnation's right to replace the sealed segments of a partition. Drop it after any error.
+pub struct Claim {
+    /// The partition when it was claimed. Swaps do not update it.
+    pub info: PartitionInfo,
+    /// The topic's settings when the partition was claimed.
+    pub config: TopicConfig,
+    log: Arc<Log>,
+    partition: Arc<Partition>,
+    _claim: ClaimUse,
+    /// See [`walrus_metadata::state::CompactionState::steps`].
+    steps: u64,
+    quorum: usize,
+}
+
+impl Claim {
+    /// Claims a partition. Fails if it is claimed already.
+    pub async fn begin(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<Claim, BrokerError> {
+        if log.context.metadata.level() < Level::COMPACTION {
+            return Err(MetadataError::LevelTooLow { feature: "compaction", needed: Level::COMPACTION }.into());
+        }
+        let unclaimed = |state: &State| {
+            let compaction = &state.partition_by_id(partition.id)?.compaction;
+            compaction.claim.is_none().then_some(compaction.steps)
+        };
+        let (claim, is_alone) = ClaimUse::begin(partition);
+        let steps = log.context.metadata.view(unclaimed).filter(|_| is_alone);
+        let steps = steps.ok_or_else(|| not_ready("another pass or a repair has claimed the partition"))?;
+        let id = partition.id;
+        propose(log, id, steps, CompactionStep::Claim { holder: incarnation(log) }).await?;
+        let claimed = log.context.metadata.view(|state| {
+            let info = state.partition_by_id(id).filter(|info| info.compaction.steps == steps + 1)?;
+            let config = state.topic_of(info).config.clone();
+            Some((info.clone(), state.sync_quorum(&config), config))
+        });
+        let (info, quorum, config) = claimed.ok_or_else(interrupted)?;
+        log.wait_reconciled().await;
+        Ok(Claim {
+            info,
+            config,
+            log: Arc::clone(log),
+            partition: Arc::clone(partition),
+            _claim: claim,
+            steps: steps + 1,
+            quorum,
+        })
+    }
+
+    /// Returns the end of the leading sealed segments that a quorum has fsynced. Asks only about those that start below
+    /// `upto`.
+    pub async fn confirmed_end(&self, upto: Offset) -> Offset {
+        let mut end = self.info.segments[0].base_offset;
+        for segment in self.info.segments.iter().take_while(|segment| segment.base_offset < upto) {
+            let Phase::Sealed { count, .. } = segment.phase else { break };
+            // An earlier pass has confirmed its inputs and outputs.
+            if segment.rewrite == 0 && segment.base_offset >= self.info.compaction.cleaned_end {
+                let spec = segment_spec(self.info.id, &self.config, segment);
+                if let Err(error) = Replicas::new(&self.log, spec, &segment.replicas, self.quorum).sync(count).await {
+                    tracing::debug!(segment = %spec.uid, %error, "failed to confirm that a segment is durable");
+                    break;
+                }
+            }
+            end = segment.base_offset + count;
+        }
+        end
+    }
+
+    /// Reads about `max_bytes` of whole Kafka batches, starting with the one that holds `offsets.start`. The offsets
+    /// must lie in one sealed segment. Fails if that record is deleted, lost or unavailable.
+    pub async fn read(&self, offsets: Range<Offset>, max_bytes: usize) -> Result<Read, BrokerError> {
+        let limits = Limits::batches(offsets.start, offsets.end - offsets.start, max_bytes);
+        let read = read_anywhere(&self.log, &self.partition, limits).await?;
+        if read.count > 0 && read.first_offset() <= offsets.start { Ok(read) } else { Err(interrupted()) }
+    }
+
+    /// Starts an output whose first input is the sealed segment `number`. An earlier output that was not swapped in is
+    /// deleted.
+    pub async fn open_output(&mut self, number: u64) -> Result<Output, BrokerError> {
+        self.step(CompactionStep::OpenOutput { number }).await?;
+        let output = self.log.context.metadata.view(|state| {
+            let compaction = &state.partition_by_id(self.info.id)?.compaction;
+            compaction.output().filter(|_| compaction.steps == self.steps).cloned()
+        });
+        let output = output.ok_or_else(interrupted)?;
+        let spec = segment_spec(self.info.id, &self.config, &output);
+        Ok(Output::new(Replicas::new(&self.log, spec, &output.replicas, self.quorum), output.base_offset))
+    }
+
+    /// Makes the output durable, and puts it in the place of the segments whose offsets it spans. It must end where a
+    /// segment ends. Returns the size of its file in bytes, once this node reads from it.
+    pub async fn swap(&mut self, output: Output) -> Result<u64, BrokerError> {
+        let (end, bytes, synced) = output.complete().await?;
+        // The output has the replicas that its first input had when it was opened. Swapping it in after they have
+        // changed would drop a node that has just copied the input, or bring back one that is being decommissioned.
+        if self.log.context.metadata.view(|state| undoes_change(state, self.info.id))
+            && !injected_bugs::is_on(Bug::CompactionStarvesRepair)
+        {
+            self.step(CompactionStep::Release).await?;
+            return Err(interrupted());
+        }
+        self.step(CompactionStep::Swap { end, bytes, synced }).await?;
+        self.log.wait_reconciled().await;
+        Ok(bytes)
+    }
+
+    /// Records a complete pass, and ends the claim. See [`walrus_metadata::state::CompactionState`].
+    pub async fn finish(mut self, cleaned_end: Offset, cleaned: Vec<Cleaned>) -> Result<(), BrokerError> {
+        self.step(CompactionStep::Finish { cleaned_end, cleaned }).await
+    }
+
+    /// Returns true if the claim has been released, which happens when a change of a replica set takes priority.
+    pub fn is_released(&self) -> bool {
+        let is_current = |info: &PartitionInfo| info.compaction.steps == self.steps && info.compaction.claim.is_some();
+        !self.log.context.metadata.view(|state| state.partition_by_id(self.info.id).is_some_and(is_current))
+    }
+
+    async fn step(&mut self, step: CompactionStep) -> Result<(), BrokerError> {
+        propose(&self.log, self.info.id, self.steps, step).await?;
+        self.steps += 1;
+        Ok(())
+    }
+}
+
+/// Returns true if the partition's output has other replicas than its first input has now.
+fn undoes_change(state: &State, id: PartitionId) -> bool {
+    let Some(info) = state.partition_by_id(id) else { return false };
+    let Some(output) = info.compaction.output() else { return false };
+    let exists = |replica: &&Replica| state.exists(replica);
+    let first = info.segments.by_number(output.number);
+    first.is_some_and(|first| first.replicas.iter().filter(exists).ne(output.replicas.iter().filter(exists)))
+}
