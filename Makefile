@@ -104,7 +104,7 @@ build: ## Build walrus and walrus-cli in target/release (needs only Rust)
 	$(PLAIN) build --release
 
 dist: build ## Build a tarball and a Debian package in target/dist (needs Linux)
-	scripts/deploy/dist.sh $(TARGET)/release $(TARGET)/dist
+	deploy/dist.sh $(TARGET)/release $(TARGET)/dist
 
 test: ## Run the quick unit tests and single-node tests (needs only Rust)
 	$(ENGINE_TESTS)
@@ -139,8 +139,8 @@ mutants: ## Test the tests with random bugs in the lines changed SINCE=<revision
 	  --work $(TARGET)/mutants $(if $(MINUTES),--minutes $(MINUTES))
 
 test-tla:
-	cd scripts && python3 -m unittest -q test_tlc
-	python3 scripts/tlc.py small --skip-if-missing
+	cd tla/tools && python3 -m unittest -q test_tlc
+	python3 tla/tools/tlc.py small --skip-if-missing
 
 test-drivers: setup harness ## Test the benchmark drivers against real Kafka and RocksDB (TLS=1 adds the tests over TLS)
 	$(PLAIN) test --profile measure -p walrus-drivers --features kafka,rocksdb$(if $(TLS),$(comma)tls)
@@ -169,43 +169,43 @@ test-examples: ## Run the pytest, Go and JUnit examples against walrus --dev (ne
 
 # The last part deploys to a Kubernetes cluster, so it runs only if one is named: KUBE_CONTEXT=kind-kind IMAGE=walrus
 test-deploy: needs-root dist ## Install and run the Debian package and the compose cluster (needs root and Docker)
-	scripts/deploy/test.sh package $(TARGET)/dist/walrus_*.deb
-	scripts/deploy/test.sh compose
-	$(if $(KUBE_CONTEXT),scripts/deploy/test.sh kubernetes $(KUBE_CONTEXT) $(or $(IMAGE),walrus) $(TARGET)/release/walrus-cli,@echo "SKIPPED: Kubernetes needs KUBE_CONTEXT")
+	deploy/test.sh package $(TARGET)/dist/walrus_*.deb
+	deploy/test.sh compose
+	$(if $(KUBE_CONTEXT),deploy/test.sh kubernetes $(KUBE_CONTEXT) $(or $(IMAGE),walrus) $(TARGET)/release/walrus-cli,@echo "SKIPPED: Kubernetes needs KUBE_CONTEXT")
 
 KAFKA_CLIENTS := $(TARGET)/kafka-suites
 test-kafka-clients: build ## Run librdkafka during failovers, and the test suites of two clients (needs Go, Python, C++, OpenSSL)
 	python3 -m venv $(KAFKA_CLIENTS)/python
 	$(KAFKA_CLIENTS)/python/bin/pip install -q confluent-kafka==2.16.2
 	for scenario in producer plain-producer group; do \
-	  $(KAFKA_CLIENTS)/python/bin/python scripts/kafka_failover.py $$scenario --walrus $(TARGET)/release/walrus || exit 1; done
-	python3 scripts/kafka_suites.py --walrus $(TARGET)/release/walrus --work $(KAFKA_CLIENTS)
+	  $(KAFKA_CLIENTS)/python/bin/python interop/kafka_failover.py $$scenario --walrus $(TARGET)/release/walrus || exit 1; done
+	python3 interop/kafka_suites.py --walrus $(TARGET)/release/walrus --work $(KAFKA_CLIENTS)
 
 SECURE_CLIENTS := $(TARGET)/secure-clients
 test-secure-clients: ## Run four Kafka clients and Kafka's tools against a secure cluster (needs Python, Java, Maven, OpenSSL 3)
 	$(PLAIN) build --bin walrus --bin walrus-cli
 	python3 -m venv $(SECURE_CLIENTS)/python
-	$(SECURE_CLIENTS)/python/bin/pip install -q -r scripts/secure_clients/requirements.txt
+	$(SECURE_CLIENTS)/python/bin/pip install -q -r interop/secure_clients/requirements.txt
 	rm -rf $(SECURE_CLIENTS)/jars
-	mvn -q -B -f scripts/secure_clients/pom.xml dependency:copy-dependencies -DoutputDirectory=$(SECURE_CLIENTS)/jars
-	$(SECURE_CLIENTS)/python/bin/python scripts/secure_clients/run.py --walrus $(TARGET)/debug/walrus --jars $(SECURE_CLIENTS)/jars
+	mvn -q -B -f interop/secure_clients/pom.xml dependency:copy-dependencies -DoutputDirectory=$(SECURE_CLIENTS)/jars
+	$(SECURE_CLIENTS)/python/bin/python interop/secure_clients/run.py --walrus $(TARGET)/debug/walrus --jars $(SECURE_CLIENTS)/jars
 
 EXACTLY_ONCE := $(TARGET)/exactly-once
 test-exactly-once: ## Run Streams, Connect and Flink while nodes are killed, or ONLY=flink (needs Python, Java, Maven)
 	$(PLAIN) build --bin walrus
 	python3 -m venv $(EXACTLY_ONCE)/python
-	$(EXACTLY_ONCE)/python/bin/pip install -q -r scripts/exactly_once/requirements.txt
-	$(EXACTLY_ONCE)/python/bin/python scripts/exactly_once/run.py --walrus $(TARGET)/debug/walrus --work $(EXACTLY_ONCE) $(if $(ONLY),--only $(ONLY))
+	$(EXACTLY_ONCE)/python/bin/pip install -q -r interop/exactly_once/requirements.txt
+	$(EXACTLY_ONCE)/python/bin/python interop/exactly_once/run.py --walrus $(TARGET)/debug/walrus --work $(EXACTLY_ONCE) $(if $(ONLY),--only $(ONLY))
 
 MIGRATION := $(TARGET)/migration
 test-migration: ## Move a topic and its groups from a real Kafka with MirrorMaker (needs Python, Java, Maven)
 	$(PLAIN) build --bin walrus
 	python3 -m venv $(MIGRATION)/python
-	$(MIGRATION)/python/bin/pip install -q -r scripts/exactly_once/requirements.txt
+	$(MIGRATION)/python/bin/pip install -q -r interop/exactly_once/requirements.txt
 	rm -rf $(MIGRATION)/kafka $(MIGRATION)/mirror
 	mvn -q -B -f drivers/kafka/pom.xml dependency:copy-dependencies -DoutputDirectory=$(MIGRATION)/kafka
-	mvn -q -B -f scripts/exactly_once/pom.xml -P connect dependency:copy-dependencies -DoutputDirectory=$(MIGRATION)/mirror
-	$(MIGRATION)/python/bin/python scripts/migration.py --walrus $(TARGET)/debug/walrus --work $(MIGRATION) \
+	mvn -q -B -f interop/exactly_once/pom.xml -P connect dependency:copy-dependencies -DoutputDirectory=$(MIGRATION)/mirror
+	$(MIGRATION)/python/bin/python interop/migration.py --walrus $(TARGET)/debug/walrus --work $(MIGRATION) \
 	  --kafka-jars $(MIGRATION)/kafka --mirror-jars $(MIGRATION)/mirror
 
 cluster-bootstrap: build ## Start a local cluster of NODES=3 nodes in .cluster/ (ports from 9091; SECURE=1 for TLS and logins)
@@ -307,22 +307,22 @@ lint: $(ROCKSDB_LIB) ## Check formatting, vocabulary, licences and clippy (needs
 	$(PLAIN) clippy -p walrus-engine --features sim --lib --test sim -- -D warnings
 
 tlc: ## Model-check all TLA+ configurations
-	python3 scripts/tlc.py run
+	python3 tla/tools/tlc.py run
 
 tlc-small: ## Model-check the small configurations (about a minute)
-	python3 scripts/tlc.py small
+	python3 tla/tools/tlc.py small
 
 tlc-deep: ## Check larger bounds with random simulation
-	python3 scripts/tlc.py deep
+	python3 tla/tools/tlc.py deep
 
 tlc-mutants: ## Check that TLC detects each deliberately weakened specification
-	python3 scripts/tlc.py mutants
+	python3 tla/tools/tlc.py mutants
 
 # The simulation records every step, and TLC checks that the specification allows it.
 trace-check: ## Check SEEDS=20 simulation runs against the specification, starting at FIRST=0
 	rm -rf $(TARGET)/steps && mkdir -p $(TARGET)/steps
 	$(SIM_LONG) -- --seeds $(or $(SEEDS),20) --first $(or $(FIRST),0) --steps $(TARGET)/steps
-	python3 scripts/tlc.py traces --steps $(TARGET)/steps
+	python3 tla/tools/tlc.py traces --steps $(TARGET)/steps
 
 clean: ## Remove build outputs and unpublished benchmark results
 	$(PLAIN) clean

@@ -3,7 +3,7 @@
 (* Checks that traces of the code are behaviours of Replication.tla.                                    *)
 (*                                                                                                      *)
 (* The simulation logs every protocol step (engine/crates/common/src/sim/steps.rs), and                 *)
-(* scripts/tlc_tool/steps.py turns the steps of one segment into a trace. TLC replays it: each step     *)
+(* tla/tools/tlc_tool/steps.py turns the steps of one segment into a trace. TLC replays it: each step   *)
 (* must be enabled and have the logged outcome. A trace is accepted if TLC reaches its end.             *)
 (*                                                                                                      *)
 (* One TLC run checks many traces, each from its own initial state.                                     *)

@@ -3,7 +3,7 @@
 (* Checks that traces of whole partitions are behaviours of SegmentChain.tla.                           *)
 (*                                                                                                      *)
 (* This works like TraceReplication.tla, but a trace covers every segment of a partition.               *)
-(* scripts/tlc_tool/topics.py builds the traces.                                                        *)
+(* tla/tools/tlc_tool/topics.py builds the traces.                                                      *)
 (*                                                                                                      *)
 (* SegmentChain.tla has no individual replicas: a quorum store and a recovery are one step each. This   *)
 (* module tracks the replicas of the newest segment to check that those steps are justified.            *)

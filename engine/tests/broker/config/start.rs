@@ -33,13 +33,13 @@ fn check_config_touches_neither_the_disk_nor_the_ports() {
 
 #[test]
 fn the_broker_accepts_the_arguments_of_the_container_manifests() {
-    let image = include_str!("../../../../scripts/deploy/Dockerfile").split_once("\nCMD ").expect("a command").1;
-    let compose = include_str!("../../../../scripts/deploy/compose.yaml").split("command: >-").skip(1);
+    let image = include_str!("../../../../deploy/Dockerfile").split_once("\nCMD ").expect("a command").1;
+    let compose = include_str!("../../../../deploy/compose.yaml").split("command: >-").skip(1);
     let mut all: Vec<Vec<String>> = vec![serde_json::from_str(image).expect("a JSON array")];
     for service in compose {
         all.push(service.split_whitespace().take_while(|word| *word != "ports:").map(str::to_owned).collect());
     }
-    let pod = include_str!("../../../../scripts/deploy/kubernetes.yaml").split_whitespace();
+    let pod = include_str!("../../../../deploy/kubernetes.yaml").split_whitespace();
     let files = SecurityFiles::generate();
     let secret = files.node_dir(1, "127.0.0.1").display().to_string();
     let expand = |flag: &str| {

@@ -1,4 +1,4 @@
-//! The dashboard and the alert rules in `scripts/deploy/monitoring` work with a real Prometheus.
+//! The dashboard and the alert rules in `deploy/monitoring` work with a real Prometheus.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -21,9 +21,9 @@ use walrus_testkit::{eventually, poll_until_timeout, skipped};
 use crate::support::kafka_client::KafkaClient;
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-const CONFIG: &str = include_str!("../../../../scripts/deploy/monitoring/prometheus.yml");
-const RULES: &str = include_str!("../../../../scripts/deploy/monitoring/alerts.yml");
-const DASHBOARD: &str = include_str!("../../../../scripts/deploy/monitoring/dashboard.json");
+const CONFIG: &str = include_str!("../../../../deploy/monitoring/prometheus.yml");
+const RULES: &str = include_str!("../../../../deploy/monitoring/alerts.yml");
+const DASHBOARD: &str = include_str!("../../../../deploy/monitoring/dashboard.json");
 
 /// Returns the values of `key` in the rules.
 fn values_of(key: &str) -> impl Iterator<Item = &str> {

@@ -2,7 +2,7 @@
 # Usage, from the top of the repository: test.sh package DEB | compose | kubernetes CONTEXT IMAGE WALRUS_CLI
 # Deploys Walrus for real, writes records, restarts it and reads them back. See docs/install.md.
 set -euo pipefail
-here=scripts/deploy
+here=deploy
 records=$(seq 100)
 
 needs() { for tool; do command -v "$tool" > /dev/null || { echo "This test needs $tool." >&2; exit 1; }; done; }

@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
 """Runs TLC, the model checker, over the specifications in tla/, and summarises the results.
 
-    scripts/tlc.py run       every exhaustive and small configuration, then the reachability checks -> tla/RESULTS.md
-    scripts/tlc.py small     the small configurations only (a minute; what CI runs)
-    scripts/tlc.py deep      random walks through larger bounds, for a fixed time
-    scripts/tlc.py mutants   specifications with an injected bug: TLC must find a violation in each
-    scripts/tlc.py reach     only the reachability checks
-    scripts/tlc.py traces    checks the simulation's traces in --steps DIR against the specifications
+    tla/tools/tlc.py run       every exhaustive and small configuration, then the reachability checks -> tla/RESULTS.md
+    tla/tools/tlc.py small     the small configurations only (a minute; what CI runs)
+    tla/tools/tlc.py deep      random walks through larger bounds, for a fixed time
+    tla/tools/tlc.py mutants   specifications with an injected bug: TLC must find a violation in each
+    tla/tools/tlc.py reach     only the reachability checks
+    tla/tools/tlc.py traces    checks the simulation's traces in --steps DIR against the specifications
 
 Input files:
 

@@ -8,8 +8,7 @@ import tomllib
 
 from . import Problem
 
-ROOT = pathlib.Path(__file__).resolve().parent.parent.parent
-TLA = ROOT / "tla"
+TLA = pathlib.Path(__file__).resolve().parents[2]
 
 KINDS = ("small", "exhaustive", "deep")
 PROPERTY_SECTIONS = {"INVARIANT": "INVARIANT", "INVARIANTS": "INVARIANT", "PROPERTY": "PROPERTY", "PROPERTIES": "PROPERTY"}

@@ -21,6 +21,8 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "scripts"))
+
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from local_cluster import HOST, POLL_S, Cluster, Node, down, start_all, wait_healthy, wait_ready
 

@@ -1,9 +1,9 @@
 # The broker and its command-line client. Build from the top of the repository:
-#   docker build -f scripts/deploy/Dockerfile -t walrus .
+#   docker build -f deploy/Dockerfile -t walrus .
 FROM docker.io/library/rust:1.95-slim-bookworm AS build
 WORKDIR /walrus
 COPY . .
-RUN cargo build --locked --release -p walrus-engine && scripts/deploy/stage.sh target/release /staged
+RUN cargo build --locked --release -p walrus-engine && deploy/stage.sh target/release /staged
 
 FROM docker.io/library/debian:bookworm-slim
 COPY --from=build /staged /usr/local

@@ -1,4 +1,4 @@
-# A three-node cluster: docker compose -f scripts/deploy/compose.yaml up --build --wait
+# A three-node cluster: docker compose -f deploy/compose.yaml up --build --wait
 #
 # Clients on the host use localhost:9091 to 9093, and other containers use node1:9091 to node3:9091. The consoles are at
 # http://localhost:8091/ to 8093. The nodes run with --insecure, without TLS or logins, so the ports are published on
@@ -31,8 +31,8 @@ services:
     <<: *node
     # Only one service builds the image, because concurrent builds of one tag can conflict.
     build:
-      context: ../..
-      dockerfile: scripts/deploy/Dockerfile
+      context: ..
+      dockerfile: deploy/Dockerfile
     command: >-
       --insecure --node-id 1 --raft-advertise-host node1
       --listener inside=0.0.0.0:9091 --listener outside=0.0.0.0:19091,advertise=127.0.0.1:9091

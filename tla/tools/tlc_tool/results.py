@@ -10,7 +10,7 @@ from .output import number
 RESULTS = TLA / "RESULTS.md"
 HEAD = """# Model checking results
 
-Written by `scripts/tlc.py`; do not edit. `inputs` is a fingerprint of the specification and configuration that were
+Written by `tla/tools/tlc.py`; do not edit. `inputs` is a fingerprint of the specification and configuration that were
 checked; a row whose inputs have changed is dropped. `seconds` is TLC's CPU time divided by its number of workers (two
 for configurations, otherwise one), which approximates the duration on idle cores regardless of other load.
 """

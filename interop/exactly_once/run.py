@@ -20,7 +20,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from subprocess import Popen
 
-sys.path.append(str(Path(__file__).resolve().parent.parent))
+sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts"))
 
 from applications import APPLICATIONS, COMMIT_INTERVAL_MS, INPUT, OUTPUT, SEGMENT_MS, Application, Failure
 from confluent_kafka import (OFFSET_BEGINNING, Consumer, IsolationLevel, KafkaError, KafkaException, Producer,

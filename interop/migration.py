@@ -16,11 +16,13 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing
 from pathlib import Path
 
+ROOT = Path(__file__).resolve().parents[1]
+sys.path.append(str(ROOT / "scripts"))
+
 from confluent_kafka import Consumer, KafkaError, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 from local_cluster import Cluster, down, start_all, wait_healthy
 
-HERE = Path(__file__).resolve().parent
 JAVA = ["java", "-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
 TOPIC = "orders"
 PARTITIONS = 2
@@ -132,7 +134,7 @@ def migrate(options: argparse.Namespace, cleanup: ExitStack) -> None:
     done = read(kafka, "lagging", commit_after=50)
 
     settings = directory / "mirror-maker.properties"
-    published = (HERE / "deploy" / settings.name).read_text()
+    published = (ROOT / "deploy" / settings.name).read_text()
     settings.write_text(published.replace("kafka-1:9092", kafka).replace("walrus-1:9091", walrus))
     start_java(cleanup, options.mirror_jars, "org.apache.kafka.connect.mirror.MirrorMaker", settings)
     wait("Walrus has the topic", lambda: has_topic(walrus))

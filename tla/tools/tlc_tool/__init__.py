@@ -1,4 +1,4 @@
-"""The parts of scripts/tlc.py: finding TLC, preparing its inputs, parsing its output, and recording results."""
+"""The parts of tla/tools/tlc.py: finding TLC, preparing its inputs, parsing its output, and recording results."""
 
 
 class Problem(Exception):

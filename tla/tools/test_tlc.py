@@ -1,4 +1,4 @@
-"""Tests of scripts/tlc.py that need no Java: python3 -m unittest discover -s scripts"""
+"""Tests of tla/tools/tlc.py that need no Java: python3 -m unittest discover -s tla/tools"""
 
 import json
 import pathlib
@@ -191,7 +191,7 @@ class ResultsAreCurrent(unittest.TestCase):
     def assert_good(self, section, head, marks, good):
         rows = results.rows_before(section, head)
         stale = [name for name, mark in marks.items() if name not in rows or rows[name][-1] != mark]
-        self.assertEqual(stale, [], f"tla/RESULTS.md has no current result for these; run scripts/tlc.py {section}")
+        self.assertEqual(stale, [], f"tla/RESULTS.md has no current result for these; run tla/tools/tlc.py {section}")
         self.assertEqual([name for name in marks if not good(rows[name])], [], "these failed")
 
     def test_configurations(self):

@@ -4,7 +4,7 @@
 set -euo pipefail
 umask 022
 binaries=${1:?usage: dist.sh BINARIES OUT} out=${2:?usage: dist.sh BINARIES OUT}
-here=scripts/deploy
+here=deploy
 [ "$(uname)" = Linux ] || { echo "The packages can only be built on Linux. Elsewhere, run: make build" >&2; exit 1; }
 
 version=$("$binaries/walrus" --version | cut -d ' ' -f 2)
