@@ -1,4 +1,4 @@
-# Prometheus alert rules for Walrus. Each `runbook` is a path in the Walrus repository. See docs/metrics.md.
+# Prometheus alert rules for Walrus. Each `runbook` is a path in the Walrus repository. See docs/reference/metrics.md.
 groups:
   - name: walrus-availability
     rules:

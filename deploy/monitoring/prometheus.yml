@@ -1,4 +1,4 @@
-# A Prometheus configuration for one Walrus cluster. See docs/metrics.md.
+# A Prometheus configuration for one Walrus cluster. See docs/reference/metrics.md.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

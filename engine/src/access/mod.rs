@@ -1,4 +1,4 @@
-//! Decides what a client may do. `docs/acls.md` lists what each request needs.
+//! Decides what a client may do. `docs/reference/acls.md` lists what each request needs.
 //!
 //! Every connection has a [`Session`]. Requests are checked on the node that the client is connected to, so a request
 //! that another node has forwarded carries no principal.

@@ -1,4 +1,4 @@
-//! Renders a node's metrics in the Prometheus text format. `docs/metrics.md` is generated from the help texts.
+//! Renders a node's metrics for Prometheus. `docs/reference/metrics.md` is generated from the help texts.
 
 use std::fmt;
 use std::sync::Arc;

@@ -55,7 +55,7 @@ const DEV_DEFAULTS: [(&str, &str); 6] = [
 ];
 
 /// The configuration of one node. [`load`] reads it from all sources. The comments on the fields are the text of
-/// `--help` and of `docs/configuration.md`.
+/// `--help` and of `docs/reference/configuration.md`.
 #[derive(Debug, Clone, Parser)]
 #[allow(clippy::struct_excessive_bools, reason = "each one is an independent flag")]
 pub struct Config {

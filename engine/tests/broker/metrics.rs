@@ -214,7 +214,7 @@ fn the_metrics_reference_is_up_to_date() {
         Some(scrape(&broker)).filter(|scrape| scrape.contains("walrus_group_lag{"))
     });
 
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/metrics.md");
     let page = std::fs::read_to_string(path).expect("the page exists");
     let (prose, tables) = page.split_once(MARKER).expect("the page has the marker");
     if std::env::var_os("UPDATE_DOCS").is_some() {

@@ -1,4 +1,4 @@
-//! Generates the command reference in `docs/cli.md` from the clap definitions, and checks that it is current.
+//! Generates the command reference in `docs/reference/cli.md` from the clap definitions, and checks that it is current.
 
 use std::fmt::Write as _;
 
@@ -58,7 +58,7 @@ fn the_reference_matches_the_commands() {
     let mut reference = String::from("\n### Options of all commands\n");
     arguments(&mut reference, &cli, true);
     commands(&mut reference, &cli, "");
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/cli.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/reference/cli.md");
     let docs = std::fs::read_to_string(path).expect("the page exists");
     let (head, found) = docs.split_once(START).expect("the page has the marker");
     if std::env::var_os("UPDATE_DOCS").is_some() {

@@ -1,4 +1,4 @@
-//! The permissions that each Kafka request needs. `docs/acls.md` lists them.
+//! The permissions that each Kafka request needs. `docs/reference/acls.md` lists them.
 //!
 //! Two things keep a request from going unchecked. Every API has a [`Requirement`], or the broker does not compile. And
 //! requests declare the names of topics and groups as [`Guarded`], which yields the name only through a check.

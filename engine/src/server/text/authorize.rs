@@ -1,4 +1,4 @@
-//! The permissions that each text request needs. `docs/acls.md` lists them.
+//! The permissions that each text request needs. `docs/reference/acls.md` lists them.
 
 use walrus_client::protocol::Request;
 

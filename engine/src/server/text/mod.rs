@@ -1,4 +1,4 @@
-//! The Walrus text protocol, described in `docs/protocol.md`.
+//! The Walrus text protocol, described in `docs/reference/protocol.md`.
 //!
 //! ```text
 //! frames ──▶ connection ─┬─▶ put_batch (the `PUT`s of one read, grouped by topic) ──▶ appends ──▶ log

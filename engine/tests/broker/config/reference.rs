@@ -1,8 +1,8 @@
-//! `docs/configuration.md` and `--help` describe every setting.
+//! `docs/reference/configuration.md` and `--help` describe every setting.
 
 use walrus_engine::config;
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/configuration.md");
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/configuration.md");
 const MARKER: &str = "<!-- The rest is generated: UPDATE_DOCS=1 cargo test --test broker reference -->\n";
 
 fn tables() -> String {

@@ -1,4 +1,4 @@
-//! The stable codes of `ERR` replies. The table in `docs/protocol.md` is generated from this file.
+//! The stable codes of `ERR` replies. The table in `docs/reference/protocol.md` is generated from this file.
 
 use std::fmt;
 use std::fmt::Write as _;
@@ -166,7 +166,7 @@ impl FromStr for ErrorCode {
     }
 }
 
-/// Renders the error table of `docs/protocol.md` in Markdown.
+/// Renders the error table of `docs/reference/protocol.md` in Markdown.
 pub fn markdown_table() -> String {
     let mut table = String::from("| code | same request again | meaning |\n|---|---|---|\n");
     for code in ErrorCode::ALL {

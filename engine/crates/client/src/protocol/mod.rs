@@ -7,7 +7,7 @@
 //! ```
 //!
 //! This module does no I/O and does not allocate per record: requests and replies borrow from the socket's read buffer.
-//! `docs/protocol.md` specifies the protocol, and a test checks its table of error codes against the code.
+//! `docs/reference/protocol.md` specifies the protocol, and a test checks its table of error codes against the code.
 
 pub mod command;
 pub mod error_code;

@@ -247,14 +247,14 @@ fn a_fetch_reply_must_hold_as_many_records_as_it_says() {
 /// `UPDATE_DOCS=1 cargo test -p walrus-client error_table` regenerates the table.
 #[test]
 fn the_error_table_of_the_docs_is_the_enum() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/protocol.md");
-    let docs = std::fs::read_to_string(path).expect("docs/protocol.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/reference/protocol.md");
+    let docs = std::fs::read_to_string(path).expect("docs/reference/protocol.md");
     let table = error_code::markdown_table();
     let start = docs.find("| code |").expect("a table of errors");
     let end = docs[start..].find("\n\n").map_or(docs.len(), |bytes| start + bytes + 1);
     if std::env::var_os("UPDATE_DOCS").is_some() {
         let updated = [&docs[..start], &table, &docs[end..]].concat();
-        std::fs::write(path, updated).expect("docs/protocol.md is written");
+        std::fs::write(path, updated).expect("docs/reference/protocol.md is written");
     } else {
         assert_eq!(&docs[start..end], table, "run UPDATE_DOCS=1 cargo test -p walrus-client error_table");
     }

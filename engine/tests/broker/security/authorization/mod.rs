@@ -1,4 +1,4 @@
-//! What a client may do with and without ACLs. `docs/acls.md` is the specification.
+//! What a client may do with and without ACLs. `docs/reference/acls.md` is the specification.
 
 mod cases;
 mod producers;

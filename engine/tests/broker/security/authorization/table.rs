@@ -278,7 +278,7 @@ fn every_request_has_a_row() {
     let kinds: Vec<Kind> = rows::kafka().iter().chain(&rows::text()).map(|row| row.kind).collect();
     let apis = admin.kafka.call(&ApiVersionsRequest::default(), 0).api_keys;
     for kind in apis.iter().map(|api| Kind::Kafka(api.api_key)).chain(Verb::ALL.map(Kind::Text)) {
-        assert!(kinds.contains(&kind), "{kind:?} has no row; add it to rows.rs and to docs/acls.md");
+        assert!(kinds.contains(&kind), "{kind:?} has no row; add it to rows.rs and to docs/reference/acls.md");
     }
 }
 
