@@ -5,7 +5,7 @@ use walrus_common::level::Level;
 use walrus_metadata::state::{Command, Outcome, State};
 
 use super::Broker;
-use crate::coordinators::groups::TRANSACTIONS_TOPIC;
+use crate::coordinators::internal_topic::TRANSACTIONS;
 use crate::error::{BrokerError, ErrorKind};
 
 impl Broker {
@@ -51,10 +51,11 @@ impl Broker {
 
     /// Fails if `level` enables transactions while a client's topic has the name of their log.
     fn check_reserved_topic(&self, level: Level) -> Result<(), BrokerError> {
-        let exists = |state: &State| state.level < Level::TRANSACTIONS && state.topics.contains_key(TRANSACTIONS_TOPIC);
+        let name = TRANSACTIONS.name;
+        let exists = |state: &State| state.level < Level::TRANSACTIONS && state.topics.contains_key(name);
         if level >= Level::TRANSACTIONS && self.context.metadata.view(exists) {
             let text = format!(
-                "feature level {level} needs the name {TRANSACTIONS_TOPIC} for transactions; copy that topic's records \
+                "feature level {level} needs the name {name} for transactions; copy that topic's records \
                  if you need them, and delete it"
             );
             return Err(BrokerError::new(ErrorKind::BadRequest, text));
@@ -103,13 +104,13 @@ mod tests {
         let broker = new.broker();
         new.runtime.block_on(async {
             let refusal = broker.raise_level(None).await.expect_err("the name is taken");
-            assert!(refusal.to_string().contains(TRANSACTIONS_TOPIC), "{refusal}");
+            assert!(refusal.to_string().contains(TRANSACTIONS.name), "{refusal}");
             assert_eq!(broker.check_level(Levels::SUPPORTED.max).await, Err(refusal));
-            topics::delete(broker, TRANSACTIONS_TOPIC).await.expect("the topic is not internal yet");
+            topics::delete(broker, TRANSACTIONS.name).await.expect("the topic is not internal yet");
             broker.raise_level(None).await.expect("the name is free");
 
             topics::create_transaction_log(broker).await.expect("creates the real log");
-            topics::delete(broker, TRANSACTIONS_TOPIC).await.expect_err("the topic is internal now");
+            topics::delete(broker, TRANSACTIONS.name).await.expect_err("the topic is internal now");
             broker.raise_level(None).await.expect("the upgrade can be repeated");
         });
     }

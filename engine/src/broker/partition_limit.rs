@@ -8,7 +8,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use walrus_common::types::PARTITIONS_MAX;
 use walrus_metadata::MetadataError;
 
-use crate::coordinators::groups;
+use crate::coordinators::internal_topic::{GROUPS, TRANSACTIONS};
 use crate::error::BrokerError;
 use crate::log::Log;
 
@@ -19,9 +19,7 @@ pub(super) struct PartitionLimit {
 
 impl PartitionLimit {
     pub(super) fn new(log: &Log) -> Self {
-        log.context()
-            .metadata
-            .limit_partitions(log.context().config.max_partitions, &[groups::TOPIC, groups::TRANSACTIONS_TOPIC]);
+        log.context().metadata.limit_partitions(log.context().config.max_partitions, &[GROUPS.name, TRANSACTIONS.name]);
         PartitionLimit { in_flight: Semaphore::new(PARTITIONS_MAX as usize) }
     }
 

@@ -20,8 +20,7 @@ use super::Broker;
 use super::settings::{self, Change};
 use crate::access::{Operation, Session, audit, topic_of};
 use crate::config::Config;
-use crate::coordinators::groups;
-use crate::coordinators::transactions;
+use crate::coordinators::internal_topic::{GROUPS, TRANSACTIONS, is_internal};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::corruption::find_unreadable;
 use crate::log::lifecycle::producer_replay;
@@ -55,7 +54,7 @@ pub async fn register_for(
 pub async fn register(broker: &Broker, name: &str, settings: TopicSettings) -> Result<bool, BrokerError> {
     reject_reserved(name)?;
     // The internal topic always gets its own settings, because its partition count determines each group's coordinator.
-    let settings = if name == groups::TOPIC { groups::topic_settings(&broker.context.config) } else { settings };
+    let settings = if name == GROUPS.name { GROUPS.settings(&broker.context.config) } else { settings };
     if broker.log.partitions().get(name).is_some() {
         broker.log.catch_up().await?;
         if broker.log.partitions().get(name).is_some() {
@@ -78,7 +77,7 @@ pub async fn register(broker: &Broker, name: &str, settings: TopicSettings) -> R
             "a topic cannot be called `.` or `..`; choose another name",
         ));
     }
-    let config = if name == groups::TOPIC {
+    let config = if name == GROUPS.name {
         config_of(&broker.context.config, settings)
     } else {
         broker.setting_defaults().new_topic(settings)
@@ -101,7 +100,7 @@ pub async fn create(
     broker.log.catch_up().await?;
     let defaults = broker.setting_defaults();
     let requested = settings::alter(defaults.new_topic(settings), changes, &defaults)?;
-    let config = if name == groups::TOPIC { config_of(node, groups::topic_settings(node)) } else { requested };
+    let config = if name == GROUPS.name { config_of(node, GROUPS.settings(node)) } else { requested };
     let exists = || BrokerError::new(ErrorKind::TopicExists, format!("topic {name} already exists"));
     if broker.log.partitions().get(name).is_some() {
         return Err(exists());
@@ -120,18 +119,18 @@ pub async fn create(
 
 /// Creates the transaction coordinators' internal topic, unless it exists. Clients cannot create it themselves.
 pub async fn create_transaction_log(broker: &Broker) -> Result<(), BrokerError> {
-    let config = config_of(&broker.context.config, transactions::topic_settings(&broker.context.config));
-    propose_creation(broker, groups::TRANSACTIONS_TOPIC, config).await.map(drop)
+    let config = config_of(&broker.context.config, TRANSACTIONS.settings(&broker.context.config));
+    propose_creation(broker, TRANSACTIONS.name, config).await.map(drop)
 }
 
 fn reject_reserved(name: &str) -> Result<(), BrokerError> {
-    if name == groups::TRANSACTIONS_TOPIC { reject_internal(name) } else { Ok(()) }
+    if name == TRANSACTIONS.name { reject_internal(name) } else { Ok(()) }
 }
 
 /// Creates a topic, and returns false if one with this name exists.
 async fn propose_creation(broker: &Broker, name: &str, config: TopicConfig) -> Result<bool, BrokerError> {
     // Consumer groups and transactions must work in a cluster that is at its limit.
-    let is_exempt = groups::is_internal(name);
+    let is_exempt = is_internal(name);
     let _reserved =
         if is_exempt { None } else { Some(broker.partition_limit.reserve(&broker.log, config.partitions).await?) };
     let (placement, others) = (Placement::default(), Vec::new());
@@ -144,7 +143,7 @@ async fn propose_creation(broker: &Broker, name: &str, config: TopicConfig) -> R
 
 /// Checks that `--max-partitions` allows `count` new partitions of this topic, without creating them.
 pub async fn check_partition_limit(broker: &Broker, name: &str, count: u32) -> Result<(), BrokerError> {
-    if name == groups::TOPIC { Ok(()) } else { broker.partition_limit.check(&broker.log, count).await }
+    if name == GROUPS.name { Ok(()) } else { broker.partition_limit.check(&broker.log, count).await }
 }
 
 /// Builds a topic's config from `settings`, with this node's defaults for the missing values, but not the cluster's.
@@ -215,7 +214,7 @@ pub async fn add_partitions(broker: &Broker, name: &str, partitions: u32) -> Res
 
 /// Rejects a client's attempt to write to, change or delete an internal topic.
 pub fn reject_internal(name: &str) -> Result<(), BrokerError> {
-    if !groups::is_internal(name) {
+    if !is_internal(name) {
         return Ok(());
     }
     let text = format!("{name} is an internal topic; clients can only read it");
@@ -335,7 +334,7 @@ pub async fn delete_by_id(broker: &Arc<Broker>, name: &str, id: PartitionId) -> 
 /// Rejects the deletion of an internal topic. Below the level of transactions, a topic with the name of their log was
 /// created by a client of an earlier release, and must be deleted before the level can be raised.
 fn check_deletable(broker: &Broker, name: &str) -> Result<(), BrokerError> {
-    let is_clients = name == groups::TRANSACTIONS_TOPIC && broker.context.metadata.level() < Level::TRANSACTIONS;
+    let is_clients = name == TRANSACTIONS.name && broker.context.metadata.level() < Level::TRANSACTIONS;
     if is_clients { Ok(()) } else { reject_internal(name) }
 }
 

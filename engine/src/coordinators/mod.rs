@@ -2,5 +2,6 @@
 //! keeps its state in that partition's log.
 
 pub mod groups;
+pub mod internal_topic;
 pub mod state_log;
 pub mod transactions;

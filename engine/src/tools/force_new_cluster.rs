@@ -16,7 +16,7 @@ use walrus_store::inspect::StoppedStore;
 
 use super::report::{Problem, Span, name_of};
 use super::{Outcome, ToolError, cannot_read, open_store};
-use crate::coordinators::groups::TRANSACTIONS_TOPIC;
+use crate::coordinators::internal_topic::TRANSACTIONS;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Options<'a> {
@@ -105,7 +105,7 @@ pub(super) fn run(out: &mut impl Write, dir: &Path, options: Options<'_>) -> Res
         partitions: remains.iter().map(|remains| PartitionReport::new(&metadata.state, remains)).collect(),
         orphans: orphans.iter().map(|uid| store.orphan_path(*uid).display().to_string()).collect(),
         problems: store.verify_control_files().into_iter().map(|finding| Problem::new(finding, None)).collect(),
-        stops_transactions: metadata.state.topics.contains_key(TRANSACTIONS_TOPIC),
+        stops_transactions: metadata.state.topics.contains_key(TRANSACTIONS.name),
     };
     report.partitions.sort_by(|a, b| a.partition.cmp(&b.partition));
     if !options.json {

@@ -13,7 +13,7 @@ use super::snapshot::{NodeTotals, Snapshot, TopicTotals};
 use crate::access::Session;
 use crate::admin::shows_topic;
 use crate::broker::status;
-use crate::coordinators::groups;
+use crate::coordinators::internal_topic::is_internal;
 use crate::log::in_sync::ReplicaStates;
 use crate::log::partition::Partition;
 
@@ -110,7 +110,7 @@ impl Api {
 }
 
 fn is_listed(session: &Session, topic: &str) -> bool {
-    !groups::is_internal(topic) && shows_topic(session, topic)
+    !is_internal(topic) && shows_topic(session, topic)
 }
 
 fn total(snapshot: &Snapshot, count: impl Fn(&TopicTotals) -> usize) -> usize {

@@ -16,7 +16,7 @@ use crate::access::Session;
 use crate::admin::peers::{GroupSummary, Member, Request, Response};
 use crate::admin::routes::{Failure, List};
 use crate::admin::{shows_group, shows_topic};
-use crate::coordinators::groups;
+use crate::coordinators::internal_topic::GROUPS;
 
 /// Minimum time for which the groups are cached. Their number is independent of the number of partitions.
 const AGE_MIN: Duration = Duration::from_millis(1500);
@@ -138,7 +138,7 @@ impl Api {
             .broker
             .context
             .metadata
-            .view(|state| state.partitions_of(groups::TOPIC).map(|info| info.last().leader).collect());
+            .view(|state| state.partitions_of(GROUPS.name).map(|info| info.last().leader).collect());
         let asked: BTreeSet<NodeId> = leaders.iter().copied().filter(|node| snapshot.is_reachable(*node)).collect();
         let (mut found, mut coordinators) = (Vec::new(), 0);
         for (node, response) in self.nodes.ask(asked, Request::Groups).await {

@@ -13,7 +13,7 @@ use crate::admin::routes::{Failure, List};
 use crate::admin::shows_topic;
 use crate::broker::settings::{self, Source};
 use crate::broker::status;
-use crate::coordinators::groups;
+use crate::coordinators::internal_topic::is_internal;
 
 /// Number of segments that are shown per partition, counted from the newest.
 const SEGMENTS_MAX: usize = 24;
@@ -23,8 +23,7 @@ const GAPS_MAX: usize = 3;
 impl Api {
     pub(in crate::admin) async fn topics(&self, session: &Session, list: &List, internal: bool) -> Value {
         let snapshot = self.snapshot().await;
-        let is_shown =
-            |name: &str| (internal || !groups::is_internal(name)) && name.to_lowercase().contains(&list.search);
+        let is_shown = |name: &str| (internal || !is_internal(name)) && name.to_lowercase().contains(&list.search);
         let mut topics: Vec<_> =
             snapshot.topics.iter().filter(|(name, _)| is_shown(name) && shows_topic(session, name)).collect();
         if list.largest_first {

@@ -14,7 +14,8 @@ use super::messages::{Description, GroupType, JoinRequest, Joined};
 use super::pending::{PendingOffsets, Verifying};
 use super::records::{Event, TopicPartition};
 use super::state::{State, tombstones};
-use super::{GroupError, PARTITIONS, SEGMENT_BYTES, new_member_id};
+use super::{GroupError, new_member_id};
+use crate::coordinators::internal_topic::{CHECKPOINT_AFTER_BYTES, GROUPS};
 use crate::coordinators::state_log::StateLog;
 use crate::log::Log;
 use crate::log::partition::Partition;
@@ -35,14 +36,14 @@ pub struct Coordinator {
 
 impl Coordinator {
     pub(super) fn new(log: Arc<Log>, partition: Arc<Partition>, memory: Arc<MemoryBudget>) -> Self {
-        let (members, bytes_max) = (Arc::clone(&memory), log.context().config.group_state_bytes / PARTITIONS as usize);
+        let (members, bytes_max) = (Arc::clone(&memory), GROUPS.share_of(log.context().config.group_state_bytes));
         let node = Arc::clone(log.context());
         let session = Duration::from_millis(node.config.group_consumer_session_timeout_ms);
         let empty = move || {
             let first_connection = node.connections.upcoming();
             State::new(Context { memory: Arc::clone(&members), session, first_connection }, bytes_max)
         };
-        let state = Arc::new(StateLog::new(Arc::clone(&log), Arc::clone(&partition), SEGMENT_BYTES / 2, empty));
+        let state = Arc::new(StateLog::new(Arc::clone(&log), Arc::clone(&partition), CHECKPOINT_AFTER_BYTES, empty));
         Coordinator { log, partition, verifying: Verifying::default(), memory, state }
     }
 

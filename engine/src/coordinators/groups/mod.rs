@@ -29,33 +29,19 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::random::random_u64;
-use walrus_common::types::{Durability, PartitionId, Rotation, TopicSettings, partition_name, split_partition};
+use walrus_common::types::PartitionId;
 use walrus_common::wall_clock::WallClock;
-use walrus_metadata::state::{Command, ConfigChange, TopicConfig};
 
 pub use self::consumer::{AWAY_EPOCH, ConsumerDescription, Heartbeat, HeartbeatReply, Identity, JOIN_EPOCH};
 pub use self::coordinator::Coordinator;
 pub use self::messages::{Description, GroupType, JoinRequest, Joined, MemberDescription};
 pub use self::records::{Assignor, Committed, PartitionRef};
-use crate::config::Config;
+use super::internal_topic::GROUPS;
 use crate::coordinators::state_log::NotLeader;
 use crate::log::Log;
 use crate::log::partition::{Partition, Route};
 use crate::log::transactions::VerifyError;
 use crate::memory::MemoryBudget;
-
-/// The internal topic that stores group state. Some clients rely on this name.
-pub const TOPIC: &str = walrus_metadata::state::INTERNAL_TOPICS[0];
-/// The internal topic that stores the state of transactions.
-pub const TRANSACTIONS_TOPIC: &str = walrus_metadata::state::INTERNAL_TOPICS[1];
-/// Number of internal partitions, and thus the maximum number of coordinators. Changing it would rehash the groups.
-/// The simulation has fewer, because idle partitions only slow it down.
-const PARTITIONS: u32 = if cfg!(feature = "sim") { 2 } else { 16 };
-/// Replication factor of the internal topic, which is capped at the number of nodes. Every node is a Raft voter, so
-/// groups survive as many failures as the cluster only if every node is also a replica.
-const REPLICAS: u32 = i16::MAX as u32;
-/// Segment size of the internal topic. The log is compacted after a segment that is at least half full.
-const SEGMENT_BYTES: u64 = 32 << 20;
 
 /// Maximum size of the members of one group, whatever `--group-member-bytes` allows. The log stores them in one batch.
 const GROUP_MEMBERS_BYTES_MAX: usize = 64 << 20;
@@ -64,24 +50,6 @@ const MEMBER_BYTES: usize = 1024;
 
 /// The protocol type of a group of consumers, with either protocol.
 const CONSUMER_PROTOCOL_TYPE: &str = "consumer";
-
-/// Returns whether `name` is an internal topic or one of its partitions. Clients may read those, but not change them.
-pub fn is_internal(name: &str) -> bool {
-    matches!(split_partition(name).0, TOPIC | TRANSACTIONS_TOPIC)
-}
-
-/// Returns the settings with which the internal topic is created.
-pub fn topic_settings(config: &Config) -> TopicSettings {
-    TopicSettings {
-        partitions: Some(PARTITIONS),
-        replicas: Some(REPLICAS),
-        rotation: Some(Rotation::Balance),
-        // Temporary data needs no fsync, and the first synced write would create the journal of 64 MiB.
-        durability: Some(if config.dev { Durability::PageCache } else { Durability::Synced }),
-        segment_bytes: Some(SEGMENT_BYTES),
-        ..TopicSettings::default()
-    }
-}
 
 /// Returns a new member id, for a client that does not choose its own.
 pub fn new_member_id(client_id: &str) -> String {
@@ -177,8 +145,7 @@ impl Coordinators {
 
     /// Returns the internal partition that a group hashes to.
     pub fn partition_of(&self, group: &str) -> Result<Arc<Partition>, GroupError> {
-        let number = crc_fast::crc32_iscsi(group.as_bytes()) % PARTITIONS;
-        self.log.partitions().get(&partition_name(TOPIC, number)).ok_or(GroupError::NoCoordinator)
+        GROUPS.partition_of(&self.log, group).ok_or(GroupError::NoCoordinator)
     }
 
     /// Returns a group's coordinator. If another node leads the group's partition, its methods fail with
@@ -189,7 +156,7 @@ impl Coordinators {
 
     /// Returns the internal partitions. There are none until the first group is used.
     pub fn partitions(&self) -> Vec<Arc<Partition>> {
-        (0..PARTITIONS).filter_map(|number| self.log.partitions().get(&partition_name(TOPIC, number))).collect()
+        GROUPS.partitions(&self.log).flatten().collect()
     }
 
     /// Returns the coordinators of the internal partitions that this node leads.
@@ -236,27 +203,13 @@ impl Coordinators {
             // Nothing expires by a clock that has just jumped.
             let trusted_ms = clock.trusted(retention_ms).filter(|_| retention_ms > 0);
             let cutoff_ms = trusted_ms.map_or(0, |now_ms| now_ms.saturating_sub(retention_ms));
-            self.raise_replicas().await;
+            GROUPS.raise_replicas(self.log.context()).await;
             // Includes the partitions that other nodes lead: their coordinators release the state they still hold.
             for partition in self.partitions().iter().filter(|partition| partition.chain().route() != Route::Wait) {
                 let coordinator = self.for_partition(partition);
                 // After an error, either another node has taken over or the next pass retries.
                 let _ = coordinator.maintain(cutoff_ms).await;
             }
-        }
-    }
-
-    /// Gives an internal topic that an earlier version created the current replication factor.
-    async fn raise_replicas(&self) {
-        let outdated = self.log.context().metadata.view(|state| {
-            let topic = state.topics.get(TOPIC).filter(|topic| topic.config.replicas < REPLICAS)?;
-            let config = TopicConfig { replicas: REPLICAS, ..topic.config.clone() };
-            let (name, changes) = (TOPIC.to_owned(), vec![ConfigChange::Replace(Box::new(config))]);
-            Some(Command::ConfigureTopic { name, id: topic.id, configured: Some(topic.configured), changes })
-        });
-        if let Some(command) = outdated {
-            // After an error, the next pass retries.
-            let _ = self.log.context().metadata.propose(command).await;
         }
     }
 

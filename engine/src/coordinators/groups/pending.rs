@@ -19,7 +19,8 @@ use walrus_common::types::{PartitionId, split_partition};
 use super::coordinator::Coordinator;
 use super::records::{Committed, Event, PendingOffset, StoredOffset, TopicPartition};
 use super::state::offset_bytes;
-use super::{Coordinators, GroupError, TOPIC};
+use super::{Coordinators, GroupError};
+use crate::coordinators::internal_topic::GROUPS;
 use crate::log::partition::Partition;
 use crate::log::transactions::{
     BoxFuture, Decision, Marker, MarkerRequest, OffsetMarkers, Producer, TransactionKey, TransactionNumber,
@@ -209,7 +210,7 @@ impl Coordinator {
 
 impl OffsetMarkers for Coordinators {
     fn owns(&self, partition: &Partition) -> bool {
-        split_partition(&partition.name).0 == TOPIC
+        split_partition(&partition.name).0 == GROUPS.name
     }
 
     fn write(&self, partition: Arc<Partition>, request: MarkerRequest) -> BoxFuture<'_, bool> {

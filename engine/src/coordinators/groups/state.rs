@@ -1,8 +1,7 @@
 //! The in-memory state of an internal partition's groups, built by applying the events in its log.
 //!
 //! *Invariant:* requests never grow the groups and committed offsets of an internal partition beyond its share of
-//! `--group-state-bytes`. The budget is per internal partition so that it still holds when a node takes over from
-//! another.
+//! `--group-state-bytes`.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

@@ -14,8 +14,9 @@ use walrus_metadata::state::Phase as SegmentPhase;
 
 use super::record::{Participants, Phase, Record};
 use super::state::{Connections, Event, State};
-use super::{PARTITIONS, SEGMENT_BYTES, Shared, TransactionError};
+use super::{Shared, TransactionError};
 use crate::connection_number::ConnectionNumber;
+use crate::coordinators::internal_topic::{CHECKPOINT_AFTER_BYTES, TRANSACTIONS};
 use crate::coordinators::state_log::StateLog;
 use crate::log::partition::{Partition, Route};
 use crate::log::transactions::{Decision, Marker, Producer, TransactionNumber, Verification, VerifyError};
@@ -36,12 +37,12 @@ pub struct Coordinator {
 impl Coordinator {
     pub(super) fn new(shared: Arc<Shared>, partition: Arc<Partition>) -> Self {
         let (has_work, log) = (Arc::<Notify>::default(), Arc::clone(&shared.log));
-        let bytes_max = log.context().config.transaction_state_bytes / PARTITIONS as usize;
+        let bytes_max = TRANSACTIONS.share_of(log.context().config.transaction_state_bytes);
         let empty = {
             let (shared, has_work) = (Arc::clone(&shared), Arc::clone(&has_work));
             move || State::new(bytes_max, shared.log.context().connections.upcoming(), Arc::clone(&has_work))
         };
-        let state = Arc::new(StateLog::new(log, Arc::clone(&partition), SEGMENT_BYTES / 2, empty));
+        let state = Arc::new(StateLog::new(log, Arc::clone(&partition), CHECKPOINT_AFTER_BYTES, empty));
         Coordinator { shared, partition, state, has_work }
     }
 

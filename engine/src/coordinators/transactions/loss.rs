@@ -10,7 +10,7 @@ use walrus_common::types::{NodeId, PartitionId};
 
 use super::peers::{Request, Response};
 use super::{Coordinator, Coordinators, Record};
-use crate::coordinators::groups;
+use crate::coordinators::internal_topic::GROUPS;
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::Route;
 use crate::log::transactions::{
@@ -56,7 +56,7 @@ impl Coordinators {
     async fn drop_orphaned_offsets(&self) -> Option<()> {
         let log = &self.shared.log;
         let partitions: Vec<PartitionId> =
-            log.context().metadata.view(|state| state.partitions_of(groups::TOPIC).map(|info| info.id).collect());
+            log.context().metadata.view(|state| state.partitions_of(GROUPS.name).map(|info| info.id).collect());
         // The offsets are listed first. Each of their transactions has begun by then, so one that is not unfinished
         // afterwards is either lost or has all its markers, and another marker changes nothing. In the opposite order,
         // a transaction that began in between would lose its offsets.

@@ -29,31 +29,17 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use walrus_common::histogram::Histogram;
 use walrus_common::level::Level;
-use walrus_common::types::{TopicSettings, partition_name};
 
 use self::background::WriteMarkers;
 use self::batcher::Batcher;
 pub use self::coordinator::Coordinator;
 use self::peers::{Remote, Verified};
 pub use self::record::{Phase, Record};
-use crate::config::Config;
-use crate::coordinators::groups::{self, TRANSACTIONS_TOPIC};
+use super::internal_topic::TRANSACTIONS;
 use crate::coordinators::state_log::NotLeader;
 use crate::log::Log;
 use crate::log::partition::{Partition, Route};
 use crate::log::transactions::{BoxFuture, Verification, Verifier, VerifyError, unstable};
-
-/// Number of internal partitions. Changing it would rehash the transactional ids.
-/// The simulation has fewer, because idle partitions only slow it down.
-const PARTITIONS: u32 = if cfg!(feature = "sim") { 2 } else { 16 };
-/// Segment size of the internal topic. The log is compacted after a segment that is at least half full.
-const SEGMENT_BYTES: u64 = 32 << 20;
-
-/// Returns the settings with which the internal topic is created. Like the groups' topic, it is fsynced and every node
-/// is a replica. If a power cut could erase a decision, the participants could get opposite markers.
-pub fn topic_settings(config: &Config) -> TopicSettings {
-    TopicSettings { partitions: Some(PARTITIONS), segment_bytes: Some(SEGMENT_BYTES), ..groups::topic_settings(config) }
-}
 
 /// The reason why a coordinator rejected a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -144,9 +130,7 @@ impl Coordinators {
     pub fn all(&self) -> &[Arc<Coordinator>] {
         let create = || {
             let log = Some(&self.shared.log).filter(|log| log.context().metadata.level() >= Level::TRANSACTIONS)?;
-            let partitions =
-                (0..PARTITIONS).map(|number| log.partitions().get(&partition_name(TRANSACTIONS_TOPIC, number)));
-            let partitions: Vec<Arc<Partition>> = partitions.collect::<Option<_>>()?;
+            let partitions: Vec<Arc<Partition>> = TRANSACTIONS.partitions(log).collect::<Option<_>>()?;
             let new = |partition| Arc::new(Coordinator::new(Arc::clone(&self.shared), partition));
             Some(self.by_partition.get_or_init(|| partitions.into_iter().map(new).collect()))
         };
@@ -156,8 +140,7 @@ impl Coordinators {
     /// Returns a transactional id's coordinator. If another node leads the id's partition, its methods fail with
     /// [`TransactionError::NotCoordinator`].
     pub fn of(&self, id: &str) -> Result<Arc<Coordinator>, TransactionError> {
-        let number = crc_fast::crc32_iscsi(id.as_bytes()) % PARTITIONS;
-        self.all().get(number as usize).cloned().ok_or(TransactionError::NoCoordinator)
+        self.all().get(TRANSACTIONS.index_of(id) as usize).cloned().ok_or(TransactionError::NoCoordinator)
     }
 
     pub fn counters(&self) -> &Counters {

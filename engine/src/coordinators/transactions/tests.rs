@@ -1,6 +1,6 @@
 //! Tests of a coordinator in a running node that loses records.
 
-use walrus_common::types::{Durability, PartitionId, SegmentUid};
+use walrus_common::types::{Durability, PartitionId, SegmentUid, TopicSettings};
 use walrus_metadata::state::{Command, Outcome, Phase as SegmentPhase};
 
 use super::state::Event;
@@ -8,6 +8,7 @@ use super::*;
 use crate::broker::topics;
 use crate::connection_number::ConnectionNumber;
 use crate::coordinators::groups::Committed;
+use crate::coordinators::internal_topic::GROUPS;
 use crate::log::transactions::{Decision, Producer};
 use crate::node::test_nodes::{RECORDS, Running, eventually};
 
@@ -127,7 +128,7 @@ fn accepting_a_loss_drops_only_the_offsets_that_no_marker_will_end() {
     let nodes = Running::start_cluster(&[dirs[0].path(), dirs[1].path()]);
     let first = &nodes[0];
     first.client().register("t", TopicSettings::default()).expect("is registered");
-    let offsets = topics::register(first.broker(), groups::TOPIC, groups::topic_settings(&first.context().config));
+    let offsets = topics::register(first.broker(), GROUPS.name, GROUPS.settings(&first.context().config));
     first.runtime.block_on(offsets).expect("is created");
     coordinator(first);
     let ids = ["lost", "running"];

@@ -19,7 +19,7 @@ use super::topic_ids::{find_topic, topic_id};
 use super::wire::{Malformed, Uuid, broker_id};
 use crate::access::{Operation, Resource, Session};
 use crate::broker::{Broker, topics};
-use crate::coordinators::groups;
+use crate::coordinators::internal_topic::is_internal;
 use crate::error::ErrorKind;
 use crate::log::Log;
 use crate::log::in_sync::ReplicaStates;
@@ -258,7 +258,7 @@ fn describe(
     Some(MetadataResponseTopic {
         name: Some(name.to_owned()),
         topic_id: topic_id(&broker.log, first),
-        is_internal: groups::is_internal(name),
+        is_internal: is_internal(name),
         partitions: partitions.collect(),
         ..Default::default()
     })

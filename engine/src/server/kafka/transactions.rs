@@ -20,7 +20,7 @@ use super::messages::transactions::{
 };
 use crate::access::{Operation, Resource};
 use crate::broker::{Broker, topics};
-use crate::coordinators::groups;
+use crate::coordinators::internal_topic::is_internal;
 use crate::coordinators::transactions::{Coordinator, Phase, Record, TransactionError};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::Route;
@@ -148,7 +148,7 @@ impl Connection {
         let mut found = Vec::new();
         for topic in topics {
             let name = match topic.name.topic(&self.channel.session, Operation::Write) {
-                Ok(name) if groups::is_internal(name) => Err(Code::InvalidTopic),
+                Ok(name) if is_internal(name) => Err(Code::InvalidTopic),
                 name => name.map_err(|(code, _)| code),
             };
             found.extend(topic.partitions.iter().map(|index| {

@@ -11,7 +11,7 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
-use crate::coordinators::groups;
+use crate::coordinators::internal_topic::is_internal;
 use crate::log::partition::registry::PartitionRegistry;
 use crate::log::partition::{Partition, Route};
 
@@ -117,7 +117,7 @@ impl PutBatch {
         {
             return Some(chosen);
         }
-        let picked = partitions.pick(name, self.turn).filter(|_| !groups::is_internal(name))?;
+        let picked = partitions.pick(name, self.turn).filter(|_| !is_internal(name))?;
         // Remember the choice even if there is only one partition, because more may be added.
         if !name.contains('/') {
             if self.chosen.len() >= CACHED_TOPICS_MAX {

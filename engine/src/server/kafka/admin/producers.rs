@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::access::{Operation, Session, audit};
-use crate::coordinators::groups;
+use crate::coordinators::internal_topic::is_internal;
 use crate::error::BrokerError;
 use crate::log::Log;
 use crate::log::partition::Partition;
@@ -111,7 +111,7 @@ async fn abort(
     if marker.transaction_result {
         return Err(Code::InvalidRequest);
     }
-    if groups::is_internal(topic) {
+    if is_internal(topic) {
         return Err(Code::InvalidTopic);
     }
     let partition = find(log, topic, index).await.map_err(|rejection| Code::from(rejection.kind))?;

@@ -25,6 +25,7 @@ use crate::access::{Operation, Resource, audit};
 use crate::broker::{Broker, topics};
 use crate::coordinators::groups;
 use crate::coordinators::groups::{Description, GroupError, GroupType, JoinRequest};
+use crate::coordinators::internal_topic::GROUPS;
 use crate::error::ErrorKind;
 use crate::log::partition::Route;
 use crate::server::connection::Close;
@@ -337,8 +338,8 @@ fn client_host(address: Option<IpAddr>) -> String {
 
 /// Creates `__consumer_offsets` on first use.
 pub(super) async fn create_offsets_topic(broker: &Broker) -> Result<(), Code> {
-    if broker.log.partitions().get(groups::TOPIC).is_none() {
-        let made = topics::register(broker, groups::TOPIC, groups::topic_settings(&broker.context.config)).await;
+    if broker.log.partitions().get(GROUPS.name).is_none() {
+        let made = topics::register(broker, GROUPS.name, GROUPS.settings(&broker.context.config)).await;
         if made.is_err_and(|rejection| rejection.kind != ErrorKind::TopicExists) {
             return Err(Code::CoordinatorNotAvailable);
         }

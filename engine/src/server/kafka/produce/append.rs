@@ -9,7 +9,7 @@ use walrus_common::records::kafka::RecordBatch;
 use super::PartitionAppend;
 use super::transactional::Transaction;
 use crate::broker::RETRY_INTERVAL;
-use crate::coordinators::groups;
+use crate::coordinators::internal_topic::is_internal;
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
 use crate::log::append::{BatchOptions, Blocked, NotReady, Payload};
@@ -54,7 +54,7 @@ impl Connection {
         if version < VERSION_MIN {
             return rejected(Code::UnsupportedVersion);
         }
-        if groups::is_internal(name) {
+        if is_internal(name) {
             return rejected(Code::InvalidTopic);
         }
         let Some(name) = internal_name(name, index) else { return rejected(Code::UnknownTopicOrPartition) };

@@ -27,7 +27,7 @@ use super::messages::records::{PartitionProduceResponse, ProduceRequest, Produce
 use crate::access::Operation;
 use crate::access::quotas::QuotaKind;
 use crate::broker::Broker;
-use crate::coordinators::groups;
+use crate::coordinators::internal_topic::is_internal;
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
 use crate::log::append::Accepted;
@@ -129,7 +129,7 @@ impl Connection {
         if let Some(transaction) = &mut transaction {
             checked.extend(topic_data.iter().map(|topic| self.writable(topic.name)));
             let allowed = topic_data.iter().zip(&checked).filter_map(|(topic, name)| Some((topic, name.ok()?)));
-            let batches = allowed.filter(|(_, name)| !groups::is_internal(name)).flat_map(|(topic, name)| {
+            let batches = allowed.filter(|(_, name)| !is_internal(name)).flat_map(|(topic, name)| {
                 topic.partition_data.iter().map(move |sent| (name, sent.index, sent.records.unwrap_or_default()))
             });
             let (batches, log) = (batches.collect(), Arc::clone(&self.channel.broker.log));

@@ -1,0 +1,103 @@
+//! The topics in which the coordinators keep their state. A group or a transactional id hashes to one partition, whose
+//! leader is its coordinator. Clients may read these topics, but not change them.
+
+use std::sync::Arc;
+
+use walrus_common::types::{Durability, Rotation, TopicSettings, partition_name, split_partition};
+use walrus_metadata::state::{Command, ConfigChange, INTERNAL_TOPICS, TopicConfig};
+
+use crate::config::Config;
+use crate::context::Context;
+use crate::log::Log;
+use crate::log::partition::Partition;
+
+/// `__consumer_offsets`, which stores the groups. Some clients rely on this name.
+pub const GROUPS: InternalTopic = InternalTopic { name: INTERNAL_TOPICS[0], partitions: PARTITIONS };
+/// `__transaction_state`, which stores the transactional ids.
+pub const TRANSACTIONS: InternalTopic = InternalTopic { name: INTERNAL_TOPICS[1], partitions: PARTITIONS };
+
+/// The simulation has fewer partitions, because idle ones only slow it down.
+const PARTITIONS: u32 = if cfg!(feature = "sim") { 2 } else { 16 };
+/// The replication factor, which is capped at the number of nodes. Every node is a Raft voter, so the coordinators
+/// survive as many failures as the cluster only if every node is also a replica.
+const REPLICAS: u32 = i16::MAX as u32;
+const SEGMENT_BYTES: u64 = 32 << 20;
+/// A partition is checkpointed after a segment that is at least half full.
+pub(super) const CHECKPOINT_AFTER_BYTES: u64 = SEGMENT_BYTES / 2;
+
+/// Returns whether `name` is an internal topic or one of its partitions.
+pub fn is_internal(name: &str) -> bool {
+    INTERNAL_TOPICS.contains(&split_partition(name).0)
+}
+
+/// The topic of one kind of coordinator.
+#[derive(Debug, Clone, Copy)]
+pub struct InternalTopic {
+    pub name: &'static str,
+    /// The maximum number of coordinators. Changing it would move keys away from the partitions that have their state.
+    partitions: u32,
+}
+
+impl InternalTopic {
+    /// Returns the settings with which the topic is created. It is fsynced: if a power cut could erase the decision of
+    /// a transaction, its participants could get opposite markers.
+    pub fn settings(self, config: &Config) -> TopicSettings {
+        TopicSettings {
+            partitions: Some(self.partitions),
+            replicas: Some(REPLICAS),
+            rotation: Some(Rotation::Balance),
+            // Temporary data needs no fsync, and the first synced write would create the journal of 64 MiB.
+            durability: Some(if config.dev { Durability::PageCache } else { Durability::Synced }),
+            segment_bytes: Some(SEGMENT_BYTES),
+            ..TopicSettings::default()
+        }
+    }
+
+    /// Returns the index of the partition that a key hashes to.
+    pub(super) fn index_of(self, key: &str) -> u32 {
+        crc_fast::crc32_iscsi(key.as_bytes()) % self.partitions
+    }
+
+    /// Returns the partition that a key hashes to, or `None` until the topic has been created.
+    pub(super) fn partition_of(self, log: &Log, key: &str) -> Option<Arc<Partition>> {
+        log.partitions().get(&partition_name(self.name, self.index_of(key)))
+    }
+
+    /// Iterates over the partitions by index. One that this node has not opened yet is `None`.
+    pub(super) fn partitions(self, log: &Log) -> impl Iterator<Item = Option<Arc<Partition>>> {
+        (0..self.partitions).map(move |index| log.partitions().get(&partition_name(self.name, index)))
+    }
+
+    /// Returns one partition's share of a memory budget. With a share each, the budget still holds when one node takes
+    /// over the partitions of the others.
+    pub(super) fn share_of(self, bytes: usize) -> usize {
+        bytes / self.partitions as usize
+    }
+
+    /// Gives a topic that an earlier version created the current replication factor. Ignores errors, so repeat it.
+    pub(super) async fn raise_replicas(self, context: &Context) {
+        let outdated = context.metadata.view(|state| {
+            let topic = state.topics.get(self.name).filter(|topic| topic.config.replicas < REPLICAS)?;
+            let name = self.name.to_owned();
+            let config = TopicConfig { replicas: REPLICAS, ..topic.config.clone() };
+            let changes = vec![ConfigChange::Replace(Box::new(config))];
+            Some(Command::ConfigureTopic { name, id: topic.id, configured: Some(topic.configured), changes })
+        });
+        if let Some(command) = outdated {
+            let _ = context.metadata.propose(command).await;
+        }
+    }
+}
+
+#[cfg(all(test, not(feature = "sim")))]
+mod tests {
+    use super::*;
+
+    /// The CRC-32C of these keys is `0xe3069283` and `0xc1d04330`.
+    #[test]
+    fn a_key_stays_in_the_partition_where_earlier_releases_stored_it() {
+        for topic in [GROUPS, TRANSACTIONS] {
+            assert_eq!(["123456789", "a"].map(|key| topic.index_of(key)), [3, 0]);
+        }
+    }
+}
