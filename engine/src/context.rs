@@ -5,6 +5,7 @@ use std::time::Duration;
 use walrus_metadata::Metadata;
 use walrus_metadata::lease::Lease;
 use walrus_peer::Peers;
+use walrus_peer::service::Services;
 
 use crate::config::Config;
 use crate::connection_number::ConnectionCounter;
@@ -19,6 +20,8 @@ pub struct Context {
     pub lease: Lease,
     /// Connections to other nodes.
     pub peers: Peers,
+    /// Requests to other nodes.
+    pub services: Services,
     /// Numbers the connections of clients.
     pub connections: ConnectionCounter,
     pub shutdown: Shutdown,
@@ -30,6 +33,7 @@ impl Context {
             config,
             lease: metadata.lease(),
             peers: metadata.peers(),
+            services: Services::new(metadata.peers()),
             metadata,
             connections: ConnectionCounter::default(),
             shutdown: Shutdown::default(),

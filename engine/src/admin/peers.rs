@@ -1,7 +1,6 @@
 //! What the console asks other nodes, over the peer port. Any change to these messages needs a new feature level.
 //!
-//! A request and its response are one frame each, with a JSON body. Records and the state of replicas need no message
-//! here, because the broker already exchanges them.
+//! Records and the state of replicas need no message here, because the broker already exchanges them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,25 +9,18 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::{Buf, BufMut, BytesMut};
+use bytes::{Buf, Bytes};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use walrus_common::level::Level;
-use walrus_common::records::put_prefix;
 use walrus_common::types::{NodeId, PartitionId};
-use walrus_peer::frame::read_frame;
-use walrus_peer::rpc::{self, RpcPool};
+use walrus_peer::service::{self, Purpose, Service};
 use walrus_security::Stream;
 
 use crate::broker::status::history::Sample;
 use crate::broker::{Broker, status};
 use crate::coordinators::groups::{Description, MemberDescription};
-use crate::log::replication::messages::Purpose;
 
-/// The kind of every frame.
-const JSON: u8 = 1;
-/// Maximum number of idle connections per node.
-const IDLE_MAX: usize = 2;
 /// Timeout for a response whose cost does not depend on the size of the cluster.
 const TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for a response about groups.
@@ -111,15 +103,23 @@ pub(super) struct Member {
     pub assignment: Vec<(String, Vec<u32>)>,
 }
 
+impl Service for Request {
+    const PURPOSE: Purpose = Purpose::Console;
+    type Response = Response;
+
+    fn timeout(&self) -> Duration {
+        if matches!(self, Request::Node | Request::History) { TIMEOUT } else { GROUPS_TIMEOUT }
+    }
+}
+
 /// Sends requests to the nodes.
 pub(super) struct Nodes {
     broker: Arc<Broker>,
-    pool: Arc<RpcPool>,
 }
 
 impl Nodes {
     pub(super) fn new(broker: Arc<Broker>) -> Self {
-        Nodes { pool: Arc::new(RpcPool::new(broker.context.peers.clone(), Purpose::Console as u8, IDLE_MAX)), broker }
+        Nodes { broker }
     }
 
     /// Returns true if the cluster's feature level allows requests to other nodes.
@@ -133,49 +133,28 @@ impl Nodes {
         nodes: impl IntoIterator<Item = NodeId>,
         request: Request,
     ) -> BTreeMap<NodeId, Response> {
-        let log = &self.broker.log;
-        let is_cheap = matches!(request, Request::Node | Request::History);
-        let timeout = log.context().scaled(if is_cheap { TIMEOUT } else { GROUPS_TIMEOUT });
-        let (me, mut requests) = (log.context().config.node_id, JoinSet::new());
+        let me = self.broker.context.config.node_id;
+        let mut requests = JoinSet::new();
         for node in nodes.into_iter().filter(|node| *node == me || self.can_ask_others()) {
-            let (broker, pool, request) = (Arc::clone(&self.broker), Arc::clone(&self.pool), request.clone());
-            requests.spawn(tokio::time::timeout(timeout, async move {
-                let response =
-                    if node == me { answer(&broker, request).await } else { call(&pool, node, &request).await.ok()? };
+            let broker = Arc::clone(&self.broker);
+            let request = request.clone();
+            requests.spawn(async move {
+                let response = if node == me {
+                    let timeout = broker.context.scaled(request.timeout());
+                    tokio::time::timeout(timeout, answer(&broker, request)).await.ok()?
+                } else {
+                    broker.context.services.call(node, &request).await.ok()?
+                };
                 Some((node, response))
-            }));
+            });
         }
-        requests.join_all().await.into_iter().flatten().flatten().collect()
+        requests.join_all().await.into_iter().flatten().collect()
     }
-}
-
-async fn call(pool: &RpcPool, node: NodeId, request: &Request) -> io::Result<Response> {
-    let mut connection = match pool.take_current(node) {
-        Some(connection) => connection,
-        None => pool.connect(node).await?,
-    };
-    let (_, body) = rpc::exchange(&mut connection, &frame(request)?).await?;
-    pool.keep(connection);
-    Ok(serde_json::from_slice(&body)?)
-}
-
-fn frame(message: &impl Serialize) -> io::Result<Vec<u8>> {
-    let (json, mut frame) = (serde_json::to_vec(message)?, Vec::new());
-    put_prefix(&mut frame, 1 + json.len());
-    frame.put_u8(JSON);
-    frame.put_slice(&json);
-    Ok(frame)
 }
 
 /// Responds to the console of another node until it closes the connection.
-pub async fn serve(broker: &Broker, mut stream: Stream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    let mut input = BytesMut::new();
-    while let Some((_, body)) = read_frame(&mut stream, &mut input).await? {
-        let response = answer(broker, serde_json::from_slice(&body)?).await;
-        stream.send(&frame(&response)?).await?;
-    }
-    Ok(())
+pub async fn serve(broker: &Broker, stream: Stream) -> io::Result<()> {
+    service::serve(stream, |request, _| async move { Some((answer(broker, request).await, Bytes::new())) }).await
 }
 
 async fn answer(broker: &Broker, request: Request) -> Response {

@@ -37,7 +37,6 @@ use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::types::SegmentUid;
 use walrus_metadata::state::{Phase, Replica, State};
-use walrus_peer::rpc::RpcPool;
 use walrus_security::Stream;
 use walrus_store::Store;
 
@@ -52,7 +51,6 @@ use self::replication::follower;
 use self::replication::leader::LedSegments;
 use self::replication::liveness::Liveness;
 use self::replication::local_replicas::LocalReplicas;
-use self::replication::messages::Purpose;
 use self::transaction_hooks::Transactions;
 use crate::context::Context;
 use crate::error::BrokerError;
@@ -75,8 +73,6 @@ pub struct Log {
     replicas: Arc<LocalReplicas>,
     /// The replicated segments that this node leads.
     led: Arc<LedSegments>,
-    /// The connections for [`rpc::call`].
-    rpc_pool: RpcPool,
     /// Tracks the nodes that do not respond to requests.
     liveness: Liveness,
     /// Limits concurrent remote reads. Thousands of consumers may read at once, and their memory is charged only after
@@ -98,7 +94,7 @@ pub struct Log {
 impl Log {
     /// Creates the log. No task runs yet.
     pub fn new(context: Arc<Context>, store: Store) -> Self {
-        let Context { config, metadata, peers, .. } = &*context;
+        let Context { config, metadata, .. } = &*context;
         let applied_here = watch::Sender::new(0);
         metadata.track_reconciler(applied_here.subscribe());
         let partitions = Arc::<PartitionRegistry>::default();
@@ -108,8 +104,7 @@ impl Log {
             names: NameHasher::default(),
             replicas: Arc::new(LocalReplicas::new(store.clone(), Arc::clone(&partitions), me)),
             store,
-            rpc_pool: RpcPool::new(peers.clone(), Purpose::Call as u8, rpc::IDLE_MAX),
-            transactions: Transactions::new(peers.clone()),
+            transactions: Transactions::new(),
             partitions,
             led: Arc::default(),
             liveness: Liveness::default(),

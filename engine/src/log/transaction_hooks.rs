@@ -8,18 +8,13 @@ use serde::{Deserialize, Serialize};
 use walrus_common::records::kafka::{Decision, Producer};
 use walrus_common::types::PartitionId;
 use walrus_metadata::state::SegmentAt;
-use walrus_peer::Peers;
-use walrus_peer::rpc::RpcPool;
 
 use super::Log;
 use super::partition::Partition;
 use super::partition::index_cache::IndexCache;
 use super::partition::transactions::{ENTRY_BYTES, TransactionNumber};
-use super::replication::messages::Purpose;
 use crate::memory::MemoryBudget;
 
-/// Maximum number of idle connections per node.
-const IDLE_MAX: usize = 16;
 /// Number of index entries that the open segments of one leader may use beyond their shares.
 const SPARE_ENTRIES: usize = 1 << 18;
 
@@ -95,14 +90,13 @@ pub struct Transactions {
     pub(super) indexes: IndexCache,
     /// Keeps a partition with many producers from rolling over constantly where the shares are small.
     pub(super) spare_entries: Arc<MemoryBudget>,
-    pub(super) pool: RpcPool,
 }
 
 impl Transactions {
-    pub(super) fn new(peers: Peers) -> Self {
-        let (indexes, pool) = (IndexCache::default(), RpcPool::new(peers, Purpose::Markers as u8, IDLE_MAX));
+    pub(super) fn new() -> Self {
+        let indexes = IndexCache::default();
         let spare_entries = Arc::new(MemoryBudget::new(0, SPARE_ENTRIES * ENTRY_BYTES));
-        Transactions { verifier: OnceLock::new(), offset_markers: OnceLock::new(), indexes, spare_entries, pool }
+        Transactions { verifier: OnceLock::new(), offset_markers: OnceLock::new(), indexes, spare_entries }
     }
 
     pub(super) fn offset_markers(&self) -> Option<Arc<dyn OffsetMarkers>> {

@@ -23,6 +23,7 @@ pub mod handshake;
 mod problems;
 pub mod rpc;
 mod served;
+pub mod service;
 mod shares;
 
 use parking_lot::Mutex;

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use walrus_common::types::NodeId;
 
 use crate::frame::read_frame;
+use crate::service::Purpose;
 use crate::{DataConnection, Peers};
 
 /// Why a request has no response.
@@ -37,27 +38,24 @@ pub async fn exchange(connection: &mut DataConnection, request: &[u8]) -> Result
     response.ok_or_else(|| RpcError::Unknown(io::ErrorKind::UnexpectedEof.into()))
 }
 
-/// Opens connections for one protocol, and keeps the idle ones.
+/// Opens connections for one purpose, and keeps the idle ones.
 pub struct RpcPool {
     peers: Peers,
-    /// The first byte of each connection, which selects the protocol on the receiver.
-    protocol: u8,
-    /// Maximum number of idle connections per node.
-    kept_max: usize,
+    pub(crate) purpose: Purpose,
     by_node: Mutex<HashMap<NodeId, Vec<DataConnection>>>,
 }
 
 impl RpcPool {
-    /// Creates an empty pool that keeps up to `kept_max` connections per node.
-    pub fn new(peers: Peers, protocol: u8, kept_max: usize) -> Self {
-        RpcPool { peers, protocol, kept_max, by_node: Mutex::default() }
+    /// Creates an empty pool that keeps up to [`Purpose::idle_max`] connections per node.
+    pub fn new(peers: Peers, purpose: Purpose) -> Self {
+        RpcPool { peers, purpose, by_node: Mutex::default() }
     }
 
     /// Opens a new connection to a node.
     pub async fn connect(&self, node_id: NodeId) -> io::Result<DataConnection> {
         let mut connection = self.peers.connect_data(node_id).await.map_err(io::Error::other)?;
         connection.stream.set_nodelay(true)?;
-        connection.stream.send(&[self.protocol]).await?;
+        connection.stream.send(&[self.purpose as u8]).await?;
         Ok(connection)
     }
 
@@ -73,7 +71,7 @@ impl RpcPool {
     }
 
     /// Like [`RpcPool::take`], but drops a connection of an older generation, whose process may have been replaced.
-    pub fn take_current(&self, node_id: NodeId) -> Option<DataConnection> {
+    pub(crate) fn take_current(&self, node_id: NodeId) -> Option<DataConnection> {
         let generation = self.peers.generation(node_id);
         self.take(node_id).filter(|connection| connection.generation >= generation)
     }
@@ -82,7 +80,7 @@ impl RpcPool {
     pub fn keep(&self, connection: DataConnection) {
         let mut by_node = self.by_node.lock();
         let kept = by_node.entry(connection.node_id).or_default();
-        if kept.len() < self.kept_max {
+        if kept.len() < self.purpose.idle_max() {
             kept.push(connection);
         }
     }

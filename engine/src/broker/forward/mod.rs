@@ -19,6 +19,7 @@ use walrus_common::records::{PREFIX_BYTES, put_prefix};
 use walrus_common::types::NodeId;
 use walrus_metadata::Metadata;
 use walrus_peer::rpc::{self, RpcError, RpcPool};
+use walrus_peer::service::Purpose;
 use walrus_peer::{DataConnection, Peers};
 
 use self::generations::Generations;
@@ -26,10 +27,7 @@ use self::messages::{BrokerRequest, REQUEST, Remainder, STOPPING, WRITE, WriteOu
 use super::BrokerResponse;
 use crate::error::BrokerError;
 use crate::log::partition::{Partition, Route};
-use crate::log::replication::messages::Purpose;
 
-/// Maximum number of idle connections per node.
-const IDLE_MAX: usize = 64;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a response, in addition to any wait that the request itself specifies.
 pub const REPLY_TIMEOUT: Duration = Duration::from_secs(8);
@@ -54,11 +52,7 @@ pub struct Forwards {
 
 impl Forwards {
     pub fn new(peers: Peers, metadata: Metadata) -> Self {
-        Forwards {
-            pool: RpcPool::new(peers, Purpose::Forward as u8, IDLE_MAX),
-            metadata,
-            generations: Generations::default(),
-        }
+        Forwards { pool: RpcPool::new(peers, Purpose::Forward), metadata, generations: Generations::default() }
     }
 
     /// Sends groups of records, encoded by [`messages::put_group`], to a node. Returns one outcome per group.

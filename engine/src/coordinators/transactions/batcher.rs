@@ -7,11 +7,10 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use walrus_common::types::NodeId;
-
-use crate::log::rpc;
+use walrus_peer::service::Purpose;
 
 /// Maximum number of calls in flight per node. Each takes a connection, and no more than these are kept open.
-pub(super) const CALLS_MAX: usize = rpc::IDLE_MAX;
+const CALLS_MAX: usize = Purpose::Transactions.idle_max();
 
 /// A call that carries several requests.
 pub(super) trait Call: Send + Sync + 'static {
@@ -33,7 +32,7 @@ struct Queue<C: Call> {
 
 /// One queue of requests per node.
 pub(super) struct Batcher<C: Call> {
-    pub(super) call: C,
+    call: C,
     queues: Mutex<BTreeMap<NodeId, Queue<C>>>,
 }
 

@@ -104,7 +104,7 @@ impl Coordinators {
         if self.shared.log.context().metadata.level() < request.level() {
             return None;
         }
-        self.remote.call.ask(node_id, &request).await
+        self.shared.log.context().services.call(node_id, &request).await.ok()
     }
 
     /// Handles [`Request::AcceptLoss`].

@@ -33,7 +33,7 @@ use walrus_common::level::Level;
 use self::background::WriteMarkers;
 use self::batcher::Batcher;
 pub use self::coordinator::Coordinator;
-use self::peers::{Remote, Verified};
+use self::peers::{Verified, Verify};
 pub use self::record::{Phase, Record};
 use super::internal_topic::TRANSACTIONS;
 use crate::coordinators::state_log::NotLeader;
@@ -114,16 +114,16 @@ struct Shared {
 /// This node's coordinators, one per internal partition. There are none until a client first uses a transaction.
 pub struct Coordinators {
     shared: Arc<Shared>,
-    remote: Arc<Batcher<Remote>>,
+    verifications: Arc<Batcher<Verify>>,
     by_partition: OnceLock<Vec<Arc<Coordinator>>>,
 }
 
 impl Coordinators {
     pub fn new(log: Arc<Log>) -> Self {
-        let (markers, remote) =
-            (Batcher::new(WriteMarkers(Arc::clone(&log))), Batcher::new(Remote::new(Arc::clone(&log))));
+        let markers = Batcher::new(WriteMarkers(Arc::clone(&log)));
+        let verifications = Batcher::new(Verify(Arc::clone(log.context())));
         let shared = Arc::new(Shared { log, markers, counters: Counters::default() });
-        Coordinators { shared, remote, by_partition: OnceLock::new() }
+        Coordinators { shared, verifications, by_partition: OnceLock::new() }
     }
 
     /// Returns the coordinators of all internal partitions, including those that other nodes lead.
@@ -197,7 +197,7 @@ impl Coordinators {
         let Ok(Route::Node(node_id)) = self.of(&request.transactional_id).map(|coordinator| coordinator.route()) else {
             return self.verify_here(&request).await;
         };
-        let verified = self.remote.submit(node_id, vec![request]).remove(0).await;
+        let verified = self.verifications.submit(node_id, vec![request]).remove(0).await;
         verified.unwrap_or_else(|_| vec![Err(VerifyError::Unavailable); count])
     }
 }

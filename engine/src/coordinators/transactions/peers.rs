@@ -1,24 +1,20 @@
 //! What other nodes ask a transaction coordinator, over the peer port. Any change to these messages needs a new feature
-//! level. They use the framing of [`crate::log::rpc`].
+//! level.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use walrus_common::level::Level;
 use walrus_common::types::{NodeId, PartitionId};
-use walrus_peer::frame::read_frame;
-use walrus_peer::rpc::RpcPool;
+use walrus_peer::service::{self, Purpose, Service};
 use walrus_security::Stream;
 
 use super::Coordinators;
-use super::batcher::{CALLS_MAX, Call};
-use crate::log::Log;
-use crate::log::replication::messages::Purpose;
-use crate::log::rpc::call_once;
-use crate::log::rpc::messages::{decode_call, encode_call};
+use super::batcher::Call;
+use crate::context::Context;
 use crate::log::transactions::{TransactionKey, TransactionNumber, Verification, VerifyError};
 
 /// Timeout for a response.
@@ -72,35 +68,27 @@ impl Response {
     }
 }
 
-/// Sends requests to the coordinators on other nodes.
-pub(super) struct Remote {
-    log: Arc<Log>,
-    pool: RpcPool,
-}
+impl Service for Request {
+    const PURPOSE: Purpose = Purpose::Transactions;
+    type Response = Response;
 
-impl Remote {
-    pub(super) fn new(log: Arc<Log>) -> Self {
-        Remote { pool: RpcPool::new(log.context().peers.clone(), Purpose::Transactions as u8, CALLS_MAX), log }
-    }
-
-    /// Returns the node's response, or `None` if there is none in time.
-    pub(super) async fn ask(&self, node_id: NodeId, request: &Request) -> Option<Response> {
-        tokio::time::timeout(self.log.context().scaled(TIMEOUT), call_once(&self.pool, node_id, request))
-            .await
-            .ok()?
-            .ok()
+    fn timeout(&self) -> Duration {
+        TIMEOUT
     }
 }
 
-impl Call for Remote {
+/// Asks the coordinators on another node to verify writes.
+pub(super) struct Verify(pub(super) Arc<Context>);
+
+impl Call for Verify {
     type Request = Verification;
     type Response = Verified;
 
     const BATCH_MAX: usize = 64;
 
     async fn call(&self, node_id: NodeId, requests: Vec<Verification>) -> Vec<Verified> {
-        match self.ask(node_id, &Request::Verify(requests)).await {
-            Some(Response::Verified(verified)) => verified,
+        match self.0.services.call(node_id, &Request::Verify(requests)).await {
+            Ok(Response::Verified(verified)) => verified,
             _ => Vec::new(),
         }
     }
@@ -108,15 +96,8 @@ impl Call for Remote {
 
 impl Coordinators {
     /// Responds to another node until it closes the connection.
-    pub async fn serve(&self, mut stream: Stream) -> io::Result<()> {
-        stream.set_nodelay(true)?;
-        let mut input = BytesMut::new();
-        while let Some(frame) = read_frame(&mut stream, &mut input).await? {
-            let request = decode_call(frame).map_err(io::Error::other)?.0;
-            let response = self.answer(request).await;
-            stream.send(&encode_call(&response, &[])).await?;
-        }
-        Ok(())
+    pub async fn serve(&self, stream: Stream) -> io::Result<()> {
+        service::serve(stream, |request, _| async move { Some((self.answer(request).await, Bytes::new())) }).await
     }
 
     /// Executes a request on this node.

@@ -1,6 +1,6 @@
 //! The wire format of replication streams. Any change to it needs a new feature level.
 //!
-//! The first byte of a data connection gives its [`Purpose`]. A replication stream then carries frames:
+//! After the byte that gives its [purpose](walrus_peer::service::Purpose), a replication stream carries frames:
 //!
 //! ```text
 //! frame        │ u32 length of the rest │ u8 kind │ ...
@@ -30,33 +30,6 @@ use crate::config::CLIENT_FRAME_BYTES_MAX;
 pub const APPEND_HEAD_BYTES: usize = PREFIX_BYTES + 1 + 4 * 8;
 // The largest client request can become one batch, which must fit in a frame.
 const _: () = assert!(CLIENT_FRAME_BYTES_MAX <= FRAME_BYTES_MAX / 2);
-
-/// The purpose of a data connection, sent as its first byte.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[repr(u8)]
-pub enum Purpose {
-    /// A replication stream: batches from the leader, and acknowledgements from the follower.
-    Replicate = b'R',
-    /// Requests for recovery, repair and remote reads. See [`crate::log::rpc`].
-    Call = b'C',
-    /// Client requests that another node forwards.
-    Forward = b'F',
-    /// The console's requests for metrics and groups.
-    Console = b'O',
-    /// Transaction markers, and questions about the outcomes of transactions.
-    Markers = b'M',
-    /// Requests to transaction coordinators.
-    Transactions = b'T',
-}
-
-impl Purpose {
-    /// Parses the first byte of a connection.
-    pub fn from_byte(byte: u8) -> Option<Self> {
-        [Purpose::Replicate, Purpose::Call, Purpose::Forward, Purpose::Console, Purpose::Markers, Purpose::Transactions]
-            .into_iter()
-            .find(|purpose| *purpose as u8 == byte)
-    }
-}
 
 /// The leader's announcement of a segment. The follower's metadata may not show the segment yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

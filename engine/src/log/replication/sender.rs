@@ -9,11 +9,12 @@ use bytes::BytesMut;
 use tokio::time::Instant;
 use walrus_common::types::Epoch;
 use walrus_metadata::Metadata;
+use walrus_peer::service::Purpose;
 use walrus_peer::{DataConnection, Peers};
 use walrus_security::Stream;
 
 use super::leader::LedSegments;
-use super::messages::{Message, Purpose, next_message};
+use super::messages::{Message, next_message};
 use super::queue::{Item, ReplicaQueue};
 use crate::shutdown::Shutdown;
 

@@ -1,26 +1,17 @@
 //! The requests and responses of recovery, repair and remote reads. Both nodes must run the same version.
-//!
-//! ```text
-//! frame │ u32 length of the rest │ u8 kind │ u32 JSON length │ JSON request or response │ batches or records ...
-//! ```
 
 use std::collections::BTreeSet;
 
-use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 use walrus_common::level::is_default;
-use walrus_common::records::PREFIX_BYTES;
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
 use walrus_metadata::QuorumStatus;
 use walrus_metadata::balance::Handover;
-use walrus_peer::frame::BadMessage;
 use walrus_store::{Certainty, FencedReplica};
 
 use crate::log::partition::reader::Limits;
 use crate::log::replication::messages::Spec;
 use crate::log::replication::quorum::FenceResult;
-
-const CALL: u8 = 8;
 
 /// A request about another node's replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -225,45 +216,5 @@ impl From<FenceReply> for FenceResult {
             }
             FenceReply::Unknown => FenceResult::Unknown,
         }
-    }
-}
-
-/// Encodes a request or response, followed by its attached batches.
-pub fn encode_call(call: &impl Serialize, batches: &[u8]) -> Vec<u8> {
-    // Serializing plain data with string keys cannot fail.
-    let json = serde_json::to_vec(call).unwrap_or_default();
-    let mut out = Vec::with_capacity(PREFIX_BYTES + 5 + json.len() + batches.len());
-    out.put_u32_le((5 + json.len() + batches.len()) as u32);
-    out.put_u8(CALL);
-    out.put_u32_le(json.len() as u32);
-    out.put_slice(&json);
-    out.put_slice(batches);
-    out
-}
-
-/// Decodes a frame into a request or response and its attached batches.
-pub fn decode_call<T: for<'a> Deserialize<'a>>((kind, mut body): (u8, Bytes)) -> Result<(T, Bytes), BadMessage> {
-    let json_bytes = body.try_get_u32_le().map_err(|_| BadMessage)? as usize;
-    if kind != CALL || json_bytes > body.len() {
-        return Err(BadMessage);
-    }
-    let json = body.split_to(json_bytes);
-    serde_json::from_slice(&json).map(|call| (call, body)).map_err(|_| BadMessage)
-}
-
-#[cfg(test)]
-mod tests {
-    use bytes::BytesMut;
-    use walrus_peer::frame::next_frame;
-
-    use super::*;
-
-    #[test]
-    fn calls_carry_their_batches() {
-        let call = ReplicaResponse::Batches { base_index: 3, end_index: 9 };
-        let mut input = BytesMut::from(&encode_call(&call, b"batches")[..]);
-        let frame = next_frame(&mut input).expect("valid").expect("complete");
-        let (found, batches) = decode_call::<ReplicaResponse>(frame).expect("valid");
-        assert_eq!((found, &batches[..]), (call, &b"batches"[..]));
     }
 }

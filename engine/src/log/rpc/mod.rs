@@ -1,5 +1,5 @@
 //! Request-response calls between nodes, for fencing, write-back, repair, compaction and remote reads. The transport is
-//! [`walrus_peer::rpc`].
+//! [`walrus_peer::service`].
 
 mod compaction;
 pub mod messages;
@@ -9,24 +9,20 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use bytes::Bytes;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::exec;
 use walrus_common::types::{Durability, Epoch, NodeId, SegmentUid};
 use walrus_metadata::CaughtUp;
 use walrus_metadata::state::State;
-use walrus_peer::DataConnection;
-use walrus_peer::frame::read_frame;
-use walrus_peer::rpc::{self, RpcPool};
+use walrus_peer::service::{self, Purpose, Service};
 use walrus_security::Stream;
 #[cfg(feature = "sim")]
 use walrus_store::Certainty;
 use walrus_store::{BatchError, Segment, SegmentSpec, StoreError};
 
-use self::messages::{FenceReply, NOT_OPEN_YET, ReplicaRequest, ReplicaResponse, decode_call, encode_call};
+use self::messages::{FenceReply, NOT_OPEN_YET, ReplicaRequest, ReplicaResponse};
 use self::report::report;
 use super::partition::reader;
 use super::partition::reader::Limits;
@@ -39,8 +35,6 @@ use crate::log::Log;
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a remote read or a handover, which may involve a slow disk.
 const RECORDS_TIMEOUT: Duration = Duration::from_secs(8);
-/// Maximum number of idle connections per node.
-pub const IDLE_MAX: usize = 4;
 /// Timeout for catching up with the metadata. After it, a request is served from the local state.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 const _: () = assert!(CATCH_UP_TIMEOUT.as_millis() < CALL_TIMEOUT.as_millis());
@@ -48,6 +42,20 @@ const _: () = assert!(CATCH_UP_TIMEOUT.as_millis() < CALL_TIMEOUT.as_millis());
 const OPEN_TIMEOUT: Duration = Duration::from_millis(200);
 /// Maximum size of the batches in one response.
 const READ_BYTES_MAX: usize = 4 << 20;
+
+impl Service for ReplicaRequest {
+    const PURPOSE: Purpose = Purpose::Call;
+    type Response = ReplicaResponse;
+
+    fn timeout(&self) -> Duration {
+        match self {
+            Self::Records { .. } | Self::HandOver { .. } | Self::WriteOutput { .. } | Self::Sync { .. } => {
+                RECORDS_TIMEOUT
+            }
+            _ => CALL_TIMEOUT,
+        }
+    }
+}
 
 /// Sends a request to a node and waits for the response. A request to this node is handled directly.
 pub async fn call(
@@ -59,16 +67,9 @@ pub async fn call(
     if node_id == log.context.config.node_id {
         return Ok(answer(log, call, batches).await);
     }
-    let is_slow = matches!(
-        call,
-        ReplicaRequest::Records { .. }
-            | ReplicaRequest::HandOver { .. }
-            | ReplicaRequest::WriteOutput { .. }
-            | ReplicaRequest::Sync { .. }
-    );
-    let timeout = if is_slow { RECORDS_TIMEOUT } else { CALL_TIMEOUT };
-    let asked = tokio::time::timeout(log.context.scaled(timeout), ask(log, node_id, &call, batches)).await;
-    let answer = asked.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+    // A completed handshake shows that the node is reachable, even if its response is slow.
+    let connected = || log.liveness.record(node_id, true);
+    let answer = log.context.services.call_idempotent(node_id, &call, batches, connected).await;
     log.liveness.record(node_id, answer.is_ok());
     answer
 }
@@ -83,63 +84,16 @@ pub fn declared_dead(log: &Log) -> Vec<NodeId> {
     unreachable
 }
 
-async fn ask(
-    log: &Arc<Log>,
-    node_id: NodeId,
-    call: &ReplicaRequest,
-    batches: &[u8],
-) -> io::Result<(ReplicaResponse, Bytes)> {
-    let request = encode_call(call, batches);
-    if let Some(connection) = log.rpc_pool.take_current(node_id)
-        && let Ok(reply) = ask_on(&log.rpc_pool, connection, &request).await
-    {
-        return Ok(reply);
-    }
-    // The pooled connection may have been dead. All requests are idempotent, so retry on a new one.
-    let connection = log.rpc_pool.connect(node_id).await?;
-    // A completed handshake shows that the node is reachable, even if its response is slow.
-    log.liveness.record(node_id, true);
-    ask_on(&log.rpc_pool, connection, &request).await
-}
-
-/// Sends a request of another protocol that uses this framing, and waits for the response. Unlike [`call`], this has no
-/// timeout and never repeats the request.
-pub async fn call_once<R: DeserializeOwned>(
-    pool: &RpcPool,
-    node_id: NodeId,
-    request: &impl Serialize,
-) -> io::Result<R> {
-    let connection = match pool.take_current(node_id) {
-        Some(connection) => connection,
-        None => pool.connect(node_id).await?,
-    };
-    ask_on(pool, connection, &encode_call(request, &[])).await.map(|(response, _)| response)
-}
-
-async fn ask_on<R: DeserializeOwned>(
-    pool: &RpcPool,
-    mut connection: DataConnection,
-    request: &[u8],
-) -> io::Result<(R, Bytes)> {
-    let reply = decode_call(rpc::exchange(&mut connection, request).await?).map_err(io::Error::other)?;
-    pool.keep(connection);
-    Ok(reply)
-}
-
 /// Serves the requests of one connection.
-pub async fn serve(log: &Arc<Log>, mut stream: Stream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    let mut input = BytesMut::new();
-    while let Some(frame) = read_frame(&mut stream, &mut input).await? {
-        let (call, batches) = decode_call(frame).map_err(io::Error::other)?;
+pub async fn serve(log: &Arc<Log>, stream: Stream) -> io::Result<()> {
+    let respond = |call, batches| async move {
         if matches!(call, ReplicaRequest::Ping) && log.context.lease.is_isolated() {
             // This node rejects clients. Without a reply, the caller leaves it out of the brokers that it lists.
-            break;
+            return None;
         }
-        let (reply, batches) = answer(log, call, &batches).await;
-        stream.send(&encode_call(&reply, &batches)).await?;
-    }
-    Ok(())
+        Some(answer(log, call, &batches).await)
+    };
+    service::serve(stream, respond).await
 }
 
 async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (ReplicaResponse, Bytes) {

@@ -10,7 +10,7 @@ use walrus_common::records::kafka::{Decision, Producer};
 use walrus_common::types::{NodeId, PartitionId, SegmentUid};
 use walrus_metadata::state::{PartitionInfo, Phase, SegmentAt};
 
-use super::peers::{self, Request, Response};
+use super::peers::{Request, Response};
 use super::{MarkerRequest, TransactionBlocked, TransactionNumber, prepare};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
@@ -54,7 +54,7 @@ pub async fn write_markers(log: &Arc<Log>, node_id: NodeId, requests: Vec<Marker
     if node_id == log.context.config.node_id {
         return write_here(log, requests).await;
     }
-    match peers::call(log, node_id, &Request::Markers(requests)).await {
+    match log.context.services.call(node_id, &Request::Markers(requests)).await {
         Ok(Response::Markers(committed)) if committed.len() == count => committed,
         response => {
             let error = response.err().unwrap_or_else(|| io::ErrorKind::InvalidData.into());

@@ -119,7 +119,7 @@ pub async fn outcomes(
             let (swaps, Range { start: from, end: to }) = (partition.swaps(), range);
             let index = *log.context.metadata.applied().borrow();
             let request = Request::Outcomes { partition_id: partition.id, from, to, index, swaps };
-            match peers::call(log, leader, &request).await {
+            match log.context.services.call(leader, &request).await {
                 Ok(Response::Outcomes(outcomes)) => Ok(outcomes),
                 response => {
                     // The leader may have applied a swap first. The caller starts over once this node has applied it.

@@ -1,21 +1,19 @@
-//! The requests about transactions that a partition's leader serves for other nodes. They use the framing of
-//! [`crate::log::rpc`]. Only transactions cause them, so none is sent below `Level::TRANSACTIONS`.
+//! The requests about transactions that a partition's leader serves for other nodes. Only transactions cause them, so
+//! none is sent below `Level::TRANSACTIONS`.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use walrus_common::types::{NodeId, Offset, PartitionId};
-use walrus_peer::frame::read_frame;
+use walrus_common::types::{Offset, PartitionId};
+use walrus_peer::service::{self, Purpose, Service};
 use walrus_security::Stream;
 
 use super::markers::{self, MARKERS_MAX};
 use super::{MarkerRequest, Outcomes};
 use crate::log::Log;
-use crate::log::rpc::call_once;
-use crate::log::rpc::messages::{decode_call, encode_call};
 use crate::log::stable::outcomes_here;
 
 /// Timeout for a response.
@@ -51,23 +49,24 @@ pub(in crate::log) enum Response {
     Unavailable,
 }
 
-/// Sends a request to another node once, and waits for the response.
-pub(super) async fn call(log: &Log, node_id: NodeId, request: &Request) -> io::Result<Response> {
-    tokio::time::timeout(log.context.scaled(CALL_TIMEOUT), call_once(&log.transactions.pool, node_id, request)).await?
+impl Service for Request {
+    const PURPOSE: Purpose = Purpose::Markers;
+    type Response = Response;
+
+    fn timeout(&self) -> Duration {
+        CALL_TIMEOUT
+    }
 }
 
 /// Serves the requests of one connection.
-pub async fn serve(log: &Arc<Log>, mut stream: Stream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    let mut input = BytesMut::new();
-    while let Some(frame) = read_frame(&mut stream, &mut input).await? {
-        let (request, _) = decode_call(frame).map_err(io::Error::other)?;
+pub async fn serve(log: &Arc<Log>, stream: Stream) -> io::Result<()> {
+    let respond = |request, _| async move {
         #[cfg(feature = "sim")]
         walrus_common::sim::delay_sometimes(16, 2000).await;
         let response = tokio::time::timeout(log.context.scaled(CALL_TIMEOUT), answer(log, request)).await;
-        stream.send(&encode_call(&response.ok().flatten().unwrap_or(Response::Unavailable), &[])).await?;
-    }
-    Ok(())
+        Some((response.ok().flatten().unwrap_or(Response::Unavailable), Bytes::new()))
+    };
+    service::serve(stream, respond).await
 }
 
 async fn answer(log: &Arc<Log>, request: Request) -> Option<Response> {

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use tokio::io::AsyncReadExt;
 use tokio::task::JoinSet;
+use walrus_peer::service::Purpose;
 use walrus_peer::{DataConnection, PeerListener};
 use walrus_security::Stream;
 
 use crate::admin;
 use crate::broker::Broker;
-use crate::log::replication::messages::Purpose;
 use crate::log::{rpc, transactions};
 
 /// Timeout for the first byte, which identifies the connection's purpose.

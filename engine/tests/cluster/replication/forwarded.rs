@@ -8,8 +8,8 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use walrus_common::types::{Epoch, PartitionId, SegmentUid};
-use walrus_engine::log::replication::messages::Purpose;
 use walrus_metadata::state::SegmentAt;
+use walrus_peer::service::Purpose;
 use walrus_testkit::eventually;
 
 use super::peer::{Peer, WriteOutcome, last_at};

@@ -1,14 +1,14 @@
 //! Limits the bandwidth and the concurrency of repairs. Both depend on bytes, so small segments cause no extra pauses.
 
 use tokio::sync::{Semaphore, SemaphorePermit};
+use walrus_peer::service::Purpose;
 
 use crate::log::lifecycle::throttle::Throttle;
-use crate::log::rpc::IDLE_MAX;
 
 /// Maximum number of bytes requested in one fetch.
 pub(super) const FETCH_BYTES: usize = 1 << 20;
 /// Maximum number of segments that are read or fetched at a time: one for each connection that is kept open.
-const SLOTS: usize = IDLE_MAX;
+const SLOTS: usize = Purpose::Call.idle_max();
 
 /// The limits that all repairs of one node share.
 pub(super) struct Limits {
