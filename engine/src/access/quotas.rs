@@ -12,10 +12,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use walrus_common::token_bucket::TokenBucket;
 pub use walrus_security::quota::QuotaKind;
-use walrus_security::quota::TokenBucket;
 
 use super::Session;
+
+/// A user may save up unused bandwidth for this long.
+const BURST: Duration = Duration::from_secs(1);
 
 /// The token buckets of one node, which all connections of a user share.
 #[derive(Debug, Default)]
@@ -47,14 +50,14 @@ impl Buckets {
             table.by_user.remove(&key);
             return None;
         };
-        if let Some(bucket) = table.by_user.get(&key).filter(|bucket| bucket.rate() == rate) {
+        if let Some(bucket) = table.by_user.get(&key).filter(|bucket| bucket.bytes_per_second() == rate.get()) {
             return Some(Arc::clone(bucket));
         }
         if table.by_user.len() >= table.prune_at {
             table.by_user.retain(|_, bucket| Arc::strong_count(bucket) > 1 || !bucket.is_full(now));
             table.prune_at = 2 * table.by_user.len();
         }
-        let bucket = Arc::new(TokenBucket::new(rate, now));
+        let bucket = Arc::new(TokenBucket::new(rate.get(), BURST, now));
         table.by_user.insert(key, Arc::clone(&bucket));
         Some(bucket)
     }
@@ -111,7 +114,7 @@ impl Meter {
 
     /// Returns the user's limit in bytes per second.
     pub fn rate(&self, kind: QuotaKind) -> Option<NonZeroU64> {
-        self.limits[kind as usize].as_ref().map(|limit| limit.bucket.rate())
+        self.limits[kind as usize].as_ref().and_then(|limit| NonZeroU64::new(limit.bucket.bytes_per_second()))
     }
 
     /// Returns the end of the pause, or `None` if the connection may make a request of this kind now.

@@ -9,6 +9,7 @@ pub mod platform;
 pub mod records;
 #[cfg(feature = "sim")]
 pub mod sim;
+pub mod token_bucket;
 pub mod topic_settings;
 pub mod types;
 pub mod wall_clock;

@@ -1,14 +1,9 @@
-//! Byte rate quotas, and the token bucket that enforces them.
+//! Byte rate quotas.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
-
-const SECOND_NS: u64 = 1_000_000_000;
 
 /// What a quota limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -74,58 +69,9 @@ impl Quotas {
     }
 }
 
-/// A lock-free token bucket with one second of burst. It never rejects: it goes into debt and says how long to wait.
-/// To change the rate, replace the bucket, which also forgives the debt that accrued at the old rate.
-#[derive(Debug)]
-pub struct TokenBucket {
-    rate: NonZeroU64,
-    origin: Instant,
-    /// When the bucket is full again, in nanoseconds since `origin`.
-    full_at_ns: AtomicU64,
-}
-
-impl TokenBucket {
-    /// Creates a full bucket that refills at `rate` bytes per second.
-    pub fn new(rate: NonZeroU64, now: Instant) -> Self {
-        TokenBucket { rate, origin: now, full_at_ns: AtomicU64::new(0) }
-    }
-
-    pub fn rate(&self) -> NonZeroU64 {
-        self.rate
-    }
-
-    /// Returns true if the bucket behaves like a new one.
-    pub fn is_full(&self, now: Instant) -> bool {
-        self.origin + Duration::from_nanos(self.full_at_ns.load(Ordering::Relaxed)) <= now
-    }
-
-    /// Takes `bytes` from the bucket, and returns the time until it is out of debt. Charging 0 bytes only asks.
-    pub fn charge(&self, bytes: u64, now: Instant) -> Duration {
-        let now_ns = now.saturating_duration_since(self.origin).as_nanos() as u64;
-        let cost_ns = (u128::from(bytes) * u128::from(SECOND_NS)).div_ceil(self.rate.get().into());
-        let after = |before: u64| before.max(now_ns).saturating_add(cost_ns.try_into().unwrap_or(u64::MAX));
-        let (Ok(before) | Err(before)) =
-            self.full_at_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |before| Some(after(before)));
-        Duration::from_nanos(after(before).saturating_sub(now_ns + SECOND_NS))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_bucket_allows_one_second_of_burst_however_long_it_was_idle() {
-        let (start, ms) = (Instant::now(), Duration::from_millis);
-        let bucket = TokenBucket::new(NonZeroU64::new(1000).unwrap(), start);
-        for now in [start, start + ms(60_000)] {
-            assert_eq!(bucket.charge(1000, now), ms(0));
-            assert_eq!(bucket.charge(500, now), ms(500));
-            assert_eq!(bucket.charge(0, now + ms(200)), ms(300));
-            assert_eq!(bucket.charge(100, now + ms(600)), ms(0));
-        }
-        assert!(bucket.charge(u64::MAX, start) > ms(1 << 40));
-    }
 
     #[test]
     fn a_user_falls_back_to_the_default_for_each_kind() {

@@ -32,12 +32,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
+use walrus_common::token_bucket::TokenBucket;
 use walrus_common::types::{Offset, PartitionId};
 use walrus_common::wall_clock::WallClock;
 use walrus_metadata::state::{Compaction, PartitionInfo};
 
 use super::Log;
-use super::lifecycle::throttle::Throttle;
 use super::partition::Partition;
 
 /// Maximum number of check intervals between the attempts for a partition whose passes keep failing.
@@ -46,7 +46,7 @@ const RETRY_INTERVALS_MAX: u32 = 32;
 /// Compacts the partitions that this node leads.
 pub struct Cleaner {
     log: Arc<Log>,
-    throttle: Throttle,
+    throttle: TokenBucket,
     counts: Mutex<Counts>,
     /// The disk space that records could use at the last check.
     available_bytes: AtomicU64,
@@ -78,7 +78,7 @@ struct Retry {
 impl Cleaner {
     /// Creates the cleaner. It does nothing until [`Cleaner::run`].
     pub fn new(log: Arc<Log>) -> Self {
-        let throttle = Throttle::new(log.context.config.compaction_bytes_per_second);
+        let throttle = TokenBucket::background(log.context.config.compaction_bytes_per_second);
         Cleaner { log, throttle, counts: Mutex::default(), available_bytes: AtomicU64::new(u64::MAX) }
     }
 

@@ -230,7 +230,7 @@ impl Pass<'_> {
     async fn read(&self, offsets: Range<Offset>) -> Result<Read, BrokerError> {
         let read = self.claim.read(offsets, STEP_BYTES).await?;
         self.cleaner.counts.lock().read_bytes += read.bytes() as u64;
-        self.cleaner.throttle.charge(read.bytes()).await;
+        self.cleaner.throttle.pace(read.bytes()).await;
         Ok(read)
     }
 
@@ -239,7 +239,7 @@ impl Pass<'_> {
         output.append(&rewriter.out).await?;
         rewriter.out.clear();
         self.cleaner.counts.lock().written_bytes += bytes as u64;
-        self.cleaner.throttle.charge(bytes).await;
+        self.cleaner.throttle.pace(bytes).await;
         Ok(())
     }
 

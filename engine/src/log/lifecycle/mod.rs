@@ -25,5 +25,4 @@ pub mod removal;
 pub mod repair;
 pub mod retention;
 pub mod rollover;
-pub mod throttle;
 pub mod watchdog;

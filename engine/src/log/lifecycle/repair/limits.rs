@@ -1,9 +1,8 @@
 //! Limits the bandwidth and the concurrency of repairs. Both depend on bytes, so small segments cause no extra pauses.
 
 use tokio::sync::{Semaphore, SemaphorePermit};
+use walrus_common::token_bucket::TokenBucket;
 use walrus_peer::service::Purpose;
-
-use crate::log::lifecycle::throttle::Throttle;
 
 /// Maximum number of bytes requested in one fetch.
 pub(super) const FETCH_BYTES: usize = 1 << 20;
@@ -12,13 +11,13 @@ const SLOTS: usize = Purpose::Call.idle_max();
 
 /// The limits that all repairs of one node share.
 pub(super) struct Limits {
-    throttle: Throttle,
+    throttle: TokenBucket,
     slots: Semaphore,
 }
 
 impl Limits {
     pub(super) fn new(bytes_per_second: u64) -> Self {
-        Limits { throttle: Throttle::new(bytes_per_second), slots: Semaphore::new(SLOTS) }
+        Limits { throttle: TokenBucket::background(bytes_per_second), slots: Semaphore::new(SLOTS) }
     }
 
     /// Waits until a segment of this size may be transferred. A large segment takes all slots, so that its check for
@@ -31,6 +30,6 @@ impl Limits {
 
     /// Accounts for fetched bytes, and waits if they exceed the rate.
     pub(super) async fn throttle(&self, bytes: usize) {
-        self.throttle.charge(bytes).await;
+        self.throttle.pace(bytes).await;
     }
 }
