@@ -126,6 +126,17 @@ fn a_withheld_lease_expires_on_time_and_not_earlier() {
     assert!(granter.renew(NodeId(7), 70, at(2010)));
 }
 
+/// Otherwise two processes that join at the same time would both run under one node id.
+#[test]
+fn a_node_id_is_reserved_for_one_incarnation_until_its_first_lease_is_due() {
+    let mut granter = leading();
+    assert!(granter.admit(NodeId(7), 70, at(0)) && granter.admit(NodeId(8), 80, at(0)));
+    assert!(!granter.admit(NodeId(7), 71, at(1)));
+    assert!(granter.admit(NodeId(7), 70, at(1000)), "a repeated request renews the reservation");
+    assert!(!granter.admit(NodeId(7), 71, at(3999)) && granter.admit(NodeId(7), 71, at(4000)));
+    assert!(!granter.admit(NodeId(7), 70, at(4001)));
+}
+
 #[test]
 fn a_lease_is_valid_until_it_expires_or_is_revoked() {
     struct Fixed(Instant);

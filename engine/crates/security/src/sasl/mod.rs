@@ -4,7 +4,6 @@
 //! answer every failure with [`FAILURE_TEXT`], [`FAILURE_DELAY`] after the message arrived, and close the connection.
 
 #[cfg(test)]
-#[cfg(feature = "crypto")]
 mod tests;
 
 use std::path::Path;

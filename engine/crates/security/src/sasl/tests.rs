@@ -2,6 +2,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use walrus_common::level::Level;
 
 use super::*;
+use crate::PasswordCache;
 use crate::access::Change;
 
 /// Needs escaping in SCRAM, and must not be unescaped twice.
@@ -15,6 +16,11 @@ fn setup(scrams: &[Scram]) -> (Logins, Access) {
     let mut access = Access::default();
     access.apply(7, Level::NEWEST_PASSWORD, &Secret::random().unwrap(), &[change]);
     (Logins::new(&Password::new("root")).unwrap(), access)
+}
+
+fn set(scram: Scram, password: &str) -> Change {
+    let credential = Credential::from_password(scram, &Password::new(password)).unwrap();
+    Change::SetCredentials { user: USER.into(), credentials: vec![credential] }
 }
 
 async fn log_in(
@@ -108,10 +114,6 @@ fn a_login_can_move_between_threads() {
 
 #[tokio::test]
 async fn a_login_that_names_no_variant_takes_only_the_newest_password() {
-    let set = |scram, password| Change::SetCredentials {
-        user: USER.into(),
-        credentials: vec![Credential::from_password(scram, &Password::new(password)).unwrap()],
-    };
     let seed = Secret::random().unwrap();
     for [changed, other] in [[Scram::Sha256, Scram::Sha512], [Scram::Sha512, Scram::Sha256]] {
         let mut node = setup(&Scram::ALL);
@@ -129,4 +131,17 @@ async fn a_login_that_names_no_variant_takes_only_the_newest_password() {
     let (_, mut access) = setup(&Scram::ALL);
     access.apply(8, Level::ACCESS, &seed, &[set(Scram::Sha256, "new")]);
     assert_eq!(access.users[USER].superseded, None);
+}
+
+#[test]
+fn a_cached_password_is_forgotten_when_it_changes() {
+    let (_, mut access) = setup(&Scram::ALL);
+    let cache = PasswordCache::default();
+    let principal = Principal::new(USER, Some(7));
+    let find = |password, access: &Access| cache.find(USER, &Password::new(password), access);
+    cache.insert(&principal, &Password::new(PASSWORD), &access);
+    assert_eq!(find(PASSWORD, &access), Some(principal));
+    assert_eq!(find("wrong", &access), None);
+    access.apply(8, Level::NEWEST_PASSWORD, &Secret::random().unwrap(), &[set(Scram::Sha512, "new")]);
+    assert_eq!(find(PASSWORD, &access), None);
 }

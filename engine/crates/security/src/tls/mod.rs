@@ -9,7 +9,6 @@ pub(crate) mod files;
 mod split;
 mod stream;
 #[cfg(test)]
-#[cfg(feature = "generate")]
 mod tests;
 
 use std::path::PathBuf;
