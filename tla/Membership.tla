@@ -103,7 +103,7 @@ Commits(n) ==
     /\ UNCHANGED <<gen, log, term, leads, losses, leaving>>
 
 ----------------------------------------------------------------------------
-\* Membership changes (engine/crates/metadata/src/controller/membership.rs)
+\* Membership changes (engine/crates/metadata/src/controller/voters.rs)
 
 \* The target voters: every node that stays, under its current id once it has caught up, and under its old id until
 \* then.

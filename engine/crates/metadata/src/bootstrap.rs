@@ -37,7 +37,7 @@ use walrus_security::tls::Tls;
 use walrus_store::Health;
 
 use crate::controller::partition_limit::PartitionLimit;
-use crate::controller::{decommission, failure_detector, membership};
+use crate::controller::{decommission, failure_detector, membership, voters};
 use crate::identity::{Identity, MISMATCH, Origin};
 use crate::lease::self_check::SelfCheck;
 use crate::lease::{DEFAULT_LENGTH, Granter, Lease, self_check};
@@ -46,7 +46,7 @@ use crate::raft::network::RaftConnections;
 use crate::raft::read_index::ReadIndexBatcher;
 use crate::raft::state_machine::StateMachine;
 use crate::raft::types::{Raft, raft_id};
-use crate::raft::{RaftNode, fast_election, overload, read_index};
+use crate::raft::{RaftNode, election_watch, fast_election, overload, read_index, snapshots};
 use crate::state::NodeInfo;
 use crate::{MetadataError, controller, identity, offline, seeds};
 
@@ -380,7 +380,7 @@ fn raft_config(timeouts: Timeouts) -> openraft::Config {
         election_timeout_max: stickiness_ms,
         install_snapshot_timeout: SNAPSHOT_CHUNK_TIMEOUT_MS,
         snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES,
-        // Snapshots and purges are triggered by log size instead; see `membership::compact`.
+        // Snapshots and purges are triggered by log size instead; see `raft::snapshots`.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         ..openraft::Config::default()
@@ -405,10 +405,10 @@ fn spawn_tasks(
     tokio::spawn(Arc::clone(raft_node).hold_lease());
     tokio::spawn(self_check::watch_stalls(Arc::clone(raft_node)));
     tokio::spawn(membership::register(Arc::clone(raft_node)));
-    tokio::spawn(membership::reconcile(Arc::clone(raft_node)));
-    tokio::spawn(membership::watch_elections(Arc::clone(raft_node), raft_node.timeouts.election));
+    tokio::spawn(voters::reconcile(Arc::clone(raft_node)));
+    tokio::spawn(election_watch::run(Arc::clone(raft_node), raft_node.timeouts.election));
     tokio::spawn(fast_election::run(Arc::clone(raft_node)));
-    tokio::spawn(membership::compact(Arc::clone(raft_node)));
+    tokio::spawn(snapshots::run(Arc::clone(raft_node)));
     tokio::spawn(membership::introduce(Arc::clone(raft_node), join));
 }
 

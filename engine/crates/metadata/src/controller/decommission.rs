@@ -1,7 +1,7 @@
 //! The last step of decommissioning: removing a leaving node from the metadata.
 //!
 //! The log layer does the earlier steps. It rolls over the node's open segments, re-replicates its sealed segments and
-//! drops the node from their replica sets. [`super::membership`] then demotes the node from voter to learner.
+//! drops the node from their replica sets. [`super::voters`] then demotes the node from voter to learner.
 
 use std::sync::Arc;
 use std::time::Duration;

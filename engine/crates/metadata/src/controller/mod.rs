@@ -1,7 +1,7 @@
 //! The controller: the work that only the Raft leader does.
 //!
 //! This module batches proposals into Raft entries and grants leases. [`placement`] chooses leaders and replicas,
-//! [`failure_detector`] fences the segments of failed nodes, [`membership`] keeps the Raft voters equal to the
+//! [`failure_detector`] fences the segments of failed nodes, [`voters`] keeps the Raft voters equal to the
 //! registered nodes, and [`decommission`] removes leaving nodes.
 
 pub(crate) mod decommission;
@@ -9,6 +9,7 @@ pub(crate) mod failure_detector;
 pub(crate) mod membership;
 pub(crate) mod partition_limit;
 pub(crate) mod placement;
+pub(crate) mod voters;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -138,7 +139,7 @@ fn fill_in(
     led: &mut Option<LeaderCounts>,
 ) -> Result<usize, Rejection> {
     if raft_node.log.is_full() {
-        raft_node.log.wake_compaction();
+        raft_node.log.wake_snapshots();
         return Err(Rejection::Full);
     }
     let now = raft_node.clock.now();

@@ -1,6 +1,6 @@
 //! Flow control for the entries that a follower accepts.
 //!
-//! The leader rejects commands while its own log is full, but does not know how far a follower has compacted. A
+//! The leader rejects commands while its own log is full, but does not know how far a follower has purged. A
 //! follower with a slow disk could outgrow its log file. It therefore accepts only the entries that fit and reports a
 //! partial success, and the leader resumes from there.
 //!
@@ -25,8 +25,8 @@ pub(crate) async fn append(
     if count == request.entries.len() {
         return raft.append_entries(request).await;
     }
-    // Wake the compaction task, which frees space with a snapshot and a purge.
-    log.wake_compaction();
+    // Only a snapshot and a purge free space.
+    log.wake_snapshots();
     request.entries.truncate(count);
     let taken = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
     let response = raft.append_entries(request).await?;

@@ -3,6 +3,7 @@
 
 mod compression;
 mod election_timeout;
+pub(crate) mod election_watch;
 pub(crate) mod fast_election;
 mod flow_control;
 mod leader_transfer;
@@ -11,6 +12,7 @@ pub(crate) mod network;
 pub(crate) mod overload;
 pub(crate) mod read_index;
 mod runtime;
+pub(crate) mod snapshots;
 pub(crate) mod state_machine;
 pub(crate) mod types;
 

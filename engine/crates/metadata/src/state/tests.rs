@@ -1,5 +1,6 @@
 use proptest::prelude::*;
 use walrus_common::level::Levels;
+use walrus_common::types::{Epoch, Offset};
 
 use super::*;
 use crate::state::fixtures::topic_config;

@@ -1,22 +1,12 @@
 //! openraft's state machine: applies entries to [`State`], and builds and installs snapshots.
-//!
-//! ```text
-//! metadata/snapshot   ┌──────────┬─────────┬───────┬────────┬───────────────────────────────┐
-//!                     │ WALRSNAP │ version │ CRC32 │ length │ meta and state as packed JSON │
-//!                     │          │ u32     │ u32   │ u64    │ `length` bytes                │
-//!                     └──────────┴─────────┴───────┴────────┴───────────────────────────────┘
-//! ```
-//! Integers are little-endian. The CRC covers the length and the JSON. Any bytes after that are left over from an older
-//! snapshot (see [`walrus_common::platform::atomic_file`]). Snapshots are sent to other nodes as the same packed JSON
-//! (see [`crate::raft::compression`]).
 
 #[cfg(test)]
 mod golden;
 mod legacy;
+mod snapshot_file;
 pub(crate) mod stored;
+mod view;
 
-use std::cell::Cell;
-use std::fs;
 use std::io::{self, Cursor};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -24,163 +14,26 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use openraft::storage::RaftStateMachine;
-use openraft::{
-    LogId, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta, StorageError, StorageIOError, StoredMembership,
-};
+use openraft::{LogId, OptionalSend, RaftSnapshotBuilder, Snapshot, StorageError, StorageIOError, StoredMembership};
 use parking_lot::{Mutex, RwLock};
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use walrus_common::level::{Level, LevelTracker, Levels, UnsupportedLevel};
-use walrus_common::platform::{atomic_file, exec};
+use walrus_common::level::{LevelTracker, Levels, UnsupportedLevel};
+use walrus_common::platform::exec;
 use walrus_security::access::AccessSnapshot;
 
-use super::compression::{pack_large, unpack};
-use super::log::file::{VERSION, check_version, crc, u32_at, u64_at};
+use self::snapshot_file::{
+    Content, Meta, OnlyMeta, StoredSnapshot, decode, decode_content, read_snapshot, reserve_space, write_snapshot,
+};
+use self::view::Applied;
+pub(crate) use self::view::View;
+use super::compression::pack_large;
 use super::types::{Batch, Entry, EntryPayload, RaftId, TypeConfig, node_of};
 use crate::MetadataError;
 use crate::events::{Change, Events};
 use crate::state::{Outcome, State};
 
-const MAGIC: &[u8; 8] = b"WALRSNAP";
-const HEADER_BYTES: usize = 24;
-/// Minimum space preallocated for the next snapshot, so that the log can still be purged when the disk is full.
-const RESERVED_BYTES_MIN: u64 = if cfg!(feature = "sim") { 16 << 10 } else { 1 << 20 };
-
-/// The body of a placeholder file that only reserves space.
-const PLACEHOLDER: &[u8] = b"";
 /// Delay before retrying a snapshot write that failed for lack of space.
 const SPACE_RETRY: Duration = Duration::from_millis(500);
-
-type Meta = SnapshotMeta<RaftId, openraft::BasicNode>;
-
-thread_local! {
-    /// True while this thread is inside [`View::read`]. Checked only in debug builds.
-    static IS_READING: Cell<bool> = const { Cell::new(false) };
-}
-
-/// The result of all applied entries.
-#[derive(Default)]
-struct Applied {
-    state: State,
-    last: Option<LogId<RaftId>>,
-    membership: StoredMembership<RaftId, openraft::BasicNode>,
-}
-
-/// The applied state, shared with all readers on this node.
-pub(crate) struct View {
-    applied: RwLock<Applied>,
-    /// Index of the last entry applied.
-    index: watch::Sender<u64>,
-    /// Last index covered by a durable snapshot.
-    snapshot_index: watch::Sender<u64>,
-    /// The last attempt to write a snapshot failed.
-    snapshot_failed: AtomicBool,
-    /// Follows the level of the applied state.
-    pub(crate) level: Arc<LevelTracker>,
-    /// The applied index at which this process last saw the level rise, or 0.
-    raised_index: AtomicU64,
-    pub(crate) events: Events,
-    /// Follows [`State::access`].
-    access: watch::Sender<Arc<AccessSnapshot>>,
-}
-
-impl View {
-    /// Reads the state. Calls must not nest: the inner lock would wait for a writer that waits for the outer lock.
-    pub(crate) fn read<R>(&self, read: impl FnOnce(&State) -> R) -> R {
-        if cfg!(debug_assertions) {
-            assert!(!IS_READING.replace(true), "nested `View::read` can deadlock");
-        }
-        let result = read(&self.applied.read().state);
-        if cfg!(debug_assertions) {
-            IS_READING.set(false);
-        }
-        result
-    }
-
-    /// Subscribes to the index of the last applied entry.
-    pub(crate) fn index(&self) -> watch::Receiver<u64> {
-        self.index.subscribe()
-    }
-
-    /// Subscribes to the users, ACLs and quotas.
-    pub(crate) fn access(&self) -> watch::Receiver<Arc<AccessSnapshot>> {
-        self.access.subscribe()
-    }
-
-    /// Returns the last index covered by a durable snapshot. The log may be purged up to it.
-    pub(crate) fn snapshot_index(&self) -> u64 {
-        *self.snapshot_index.borrow()
-    }
-
-    /// Subscribes to [`View::snapshot_index`].
-    pub(crate) fn snapshots(&self) -> watch::Receiver<u64> {
-        self.snapshot_index.subscribe()
-    }
-
-    /// Returns true if the last attempt to write a snapshot failed. The log cannot be purged until one succeeds.
-    pub(crate) fn snapshot_failed(&self) -> bool {
-        self.snapshot_failed.load(Ordering::Acquire)
-    }
-
-    /// Returns true if no durable snapshot has the current feature level. An older release can read the level from any
-    /// snapshot, whereas it may fail to decode the log.
-    pub(crate) fn has_unsaved_level(&self) -> bool {
-        self.snapshot_index() < self.raised_index.load(Ordering::Acquire)
-    }
-
-    /// Waits until a durable snapshot covers more than `index`.
-    pub(crate) async fn wait_snapshot(&self, index: u64) {
-        // An error means that the state machine is gone, and the callers with it.
-        let _ = self.snapshots().wait_for(|held| *held > index).await;
-    }
-
-    fn change<R>(&self, change: impl FnOnce(&mut Applied) -> R) -> R {
-        let mut applied = self.applied.write();
-        let result = change(&mut applied);
-        let index = applied.last.map_or(0, |id| id.index);
-        if applied.state.level != self.level.applied() {
-            self.level.set_applied(applied.state.level);
-            self.raised_index.store(index, Ordering::Release);
-        }
-        if applied.state.access.version != self.access.borrow().version {
-            self.access.send_replace(Arc::new(AccessSnapshot::new(applied.state.access.clone())));
-        }
-        // Publish under the lock, so that the index never runs ahead of the readable state.
-        self.index.send_replace(index);
-        result
-    }
-}
-
-/// A snapshot's metadata and encoded body.
-type StoredSnapshot = (Meta, Vec<u8>);
-
-/// The body of a snapshot, as stored and sent.
-#[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Content {
-    meta: Meta,
-    /// 32 hex digits.
-    #[serde(default)]
-    cluster_id: Option<String>,
-    state: State,
-}
-
-/// The fields of [`Content`] that are needed before the state is decoded.
-#[derive(Deserialize)]
-struct OnlyMeta {
-    meta: Meta,
-    #[serde(default)]
-    cluster_id: Option<String>,
-    state: OnlyLevel,
-}
-
-/// The one field of [`State`] that every release can decode, whichever release wrote it.
-#[derive(Deserialize)]
-struct OnlyLevel {
-    #[serde(default)]
-    level: Level,
-}
 
 /// Applies entries to a [`View`] and builds its snapshots.
 #[derive(Clone)]
@@ -413,69 +266,6 @@ fn apply_batch(
         level.check_reached(state.level).map(|()| outcome)
     };
     batch.commands.iter().map(apply).collect()
-}
-
-fn decode<T: DeserializeOwned>(body: &[u8]) -> io::Result<T> {
-    Ok(serde_json::from_slice(&unpack(body)?)?)
-}
-
-fn decode_content(body: &[u8]) -> io::Result<Content> {
-    decode(body).or_else(|error| match legacy::convert(decode(body)?) {
-        Some(converted) => Ok(serde_json::from_value(converted)?),
-        None => Err(error),
-    })
-}
-
-/// Reserves disk space for snapshots. On the first start that is two files: the current snapshot and the next.
-fn reserve_space(path: &Path) -> io::Result<()> {
-    atomic_file::reserve_spare(path, RESERVED_BYTES_MIN)?;
-    let is_there = fs::metadata(path).is_ok_and(|file| file.len() > 0);
-    if is_there { Ok(()) } else { write_snapshot(path, PLACEHOLDER) }
-}
-
-fn write_snapshot(path: &Path, body: &[u8]) -> io::Result<()> {
-    let mut header = [0; HEADER_BYTES];
-    header[..8].copy_from_slice(MAGIC);
-    header[8..12].copy_from_slice(&VERSION.to_le_bytes());
-    header[16..24].copy_from_slice(&(body.len() as u64).to_le_bytes());
-    let mut covered = header[16..].to_vec();
-    covered.extend_from_slice(body);
-    header[12..16].copy_from_slice(&crc(&covered).to_le_bytes());
-    let content = [&header[..16], &covered].concat();
-    // Reserve twice the size, because the state may grow while the disk is full.
-    atomic_file::replace(path, &content, RESERVED_BYTES_MIN.max(2 * content.len() as u64))
-}
-
-/// Reads the snapshot, if there is one, and the id of its cluster.
-fn read_snapshot(path: &Path, level: &LevelTracker) -> Result<(Option<StoredSnapshot>, Option<String>), MetadataError> {
-    let mut bytes = match fs::read(path) {
-        Ok(bytes) => bytes,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((None, None)),
-        Err(error) => return Err(MetadataError::io("read", path, error)),
-    };
-    // The caller checks whether the log is complete without a snapshot.
-    if bytes.is_empty() {
-        return Ok((None, None));
-    }
-    if bytes.len() < HEADER_BYTES || bytes[..8] != *MAGIC {
-        return Err(MetadataError::corrupt(path, "it is not a metadata snapshot"));
-    }
-    let found = u32_at(&bytes, 8);
-    check_version(path, found)?;
-    let whole = u64_at(&bytes, 16) <= (bytes.len() - HEADER_BYTES) as u64;
-    if whole {
-        bytes.truncate(HEADER_BYTES + u64_at(&bytes, 16) as usize);
-    }
-    if !whole || crc(&bytes[16..]) != u32_at(&bytes, 12) {
-        return Err(MetadataError::corrupt(path, "checksum mismatch"));
-    }
-    let body = bytes.split_off(HEADER_BYTES);
-    if body == PLACEHOLDER {
-        return Ok((None, None));
-    }
-    let content: OnlyMeta = decode(&body).map_err(|error| MetadataError::corrupt(path, &error.to_string()))?;
-    level.check_reached(content.state.level)?;
-    Ok((Some((content.meta, body)), content.cluster_id))
 }
 
 #[cfg(test)]

@@ -1,13 +1,16 @@
 //! Runs openraft's storage test suite, and tests what it does not cover, such as restarts.
 
+use std::fs;
 use std::task::{Context, Poll, Waker};
 
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use openraft::testing::{StoreBuilder, Suite};
 use openraft::{CommittedLeaderId, RaftLogReader, Vote};
 use tempfile::TempDir;
+use walrus_common::level::Level;
 use walrus_common::types::PartitionId;
 
+use super::snapshot_file::HEADER_BYTES;
 use super::*;
 use crate::raft::log::RaftLog;
 use crate::state::Command;

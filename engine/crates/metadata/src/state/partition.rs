@@ -1,0 +1,262 @@
+//! Partitions and their segments, and the commands that seal a segment or change its replicas.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use walrus_common::level::is_default;
+use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid, partition_name};
+
+use super::cursors::{CursorInfo, move_cursors};
+use super::{
+    Closing, CompactionState, Incarnation, Loss, Outcome, Placement, SegmentAt, Segments, State, TransactionBounds,
+};
+
+/// The location of one replica. It includes the disk id, because a node that returns with a new disk no longer has the
+/// data.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Replica {
+    pub node_id: NodeId,
+    /// Disk id, in hexadecimal.
+    pub disk_id: String,
+}
+
+/// The lifecycle state of a segment.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub enum Phase {
+    /// The leader may append.
+    Open,
+    /// The segment is fenced, and `recoverer` is determining where it ends.
+    Sealing {
+        recoverer: NodeId,
+        /// The only incarnation of `recoverer` that may complete the recovery.
+        #[serde(rename = "recoverer_run")]
+        recoverer_incarnation: u64,
+    },
+    /// The segment is immutable.
+    Sealed {
+        /// Number of records. Only [`Command::RecordLoss`] can reduce it.
+        count: u64,
+        /// Size of the segment file in bytes when it was sealed.
+        bytes: u64,
+        /// Seal time in milliseconds since the Unix epoch, by the proposer's clock.
+        at_ms: u64,
+    },
+}
+
+/// One segment in a partition's chain.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SegmentInfo {
+    /// Position in the chain, starting at 1. Never reused within a partition.
+    pub number: u64,
+    /// See [`SegmentUid::rewrite`]. 0 unless compaction has written the file.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub rewrite: u32,
+    /// Offset of the first record.
+    pub base_offset: Offset,
+    /// Fences stale writers. Increases with each new segment and with every `BeginSeal`.
+    pub epoch: Epoch,
+    /// The only node that may append.
+    pub leader: NodeId,
+    /// The only incarnation of the leader that may append.
+    #[serde(rename = "leader_run")]
+    pub leader_incarnation: u64,
+    /// The replica set, including the leader.
+    pub replicas: Vec<Replica>,
+    /// Number of replicas that must store a record before it is acknowledged. Recovery relies on this number, even
+    /// though [`AckPolicy::All`] waits for the other replicas too.
+    pub write_quorum: u32,
+    /// The value of [`TopicConfig::flush`] when the segment was opened.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub flush: bool,
+    pub phase: Phase,
+    /// Milliseconds since the Unix epoch, by the proposer's clock.
+    pub opened_at_ms: u64,
+    /// Upper bound of the record timestamps. `None` until the segment is sealed, and if an earlier version sealed it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_time_ms: Option<i64>,
+    /// How far the record timestamps are at most ahead of the leader's clock. Earlier versions stored this instead of
+    /// `max_time_ms`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ahead_ms: Option<u64>,
+    /// Nodes whose replica was incomplete when the segment was sealed and that have not reported it complete since.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(rename = "short")]
+    pub incomplete: Vec<NodeId>,
+}
+
+impl SegmentInfo {
+    /// Returns the identity of the segment's file.
+    pub fn uid(&self, partition_id: PartitionId) -> SegmentUid {
+        SegmentUid::rewritten(partition_id, self.number, self.rewrite)
+    }
+
+    pub fn is_sealed(&self) -> bool {
+        matches!(self.phase, Phase::Sealed { .. })
+    }
+}
+
+/// A partition: its segment chain and its cursors.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PartitionInfo {
+    /// Number of the command that created the partition. Never reused.
+    pub id: PartitionId,
+    /// Name of its topic.
+    pub topic: String,
+    /// Its position in [`TopicInfo::partitions`].
+    pub index: u32,
+    /// The chain, oldest first. The last segment is never sealed.
+    pub segments: Segments,
+    /// Cursors by group name.
+    pub cursors: BTreeMap<String, CursorInfo>,
+    /// Initial generation of a new group's cursor. It exceeds the generation of every deleted group, so that a delayed
+    /// commit for a deleted group has no effect.
+    #[serde(default)]
+    pub first_generation: u64,
+    /// Records below this offset were deleted by `DeleteRecords`, although their segment may still exist.
+    #[serde(default)]
+    #[serde(rename = "kept_from")]
+    pub log_start_offset: Offset,
+    /// The gaps that retention has not passed yet, in offset order.
+    #[serde(default)]
+    pub lost: Vec<Loss>,
+    /// Number of certain or possible data loss events, including those that retention has passed.
+    pub losses: u64,
+    /// Number of the command that last changed the chain or the topic's settings.
+    #[serde(default)]
+    pub changed: u64,
+    /// `None` if the partition has never been part of a transaction.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub transactions: Option<TransactionBounds>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub compaction: CompactionState,
+}
+
+impl PartitionInfo {
+    /// Returns the name by which text clients, logs and the status output refer to the partition.
+    pub fn name(&self) -> String {
+        partition_name(&self.topic, self.index)
+    }
+
+    /// Returns the last segment, which is open or being sealed.
+    pub fn last(&self) -> &SegmentInfo {
+        // The chain is never empty: a partition starts with one segment, and sealing atomically opens the next.
+        &self.segments[self.segments.len() - 1]
+    }
+
+    /// Returns a copy that has other `segments`, such as an excerpt from [`Segments::changed_since`].
+    #[must_use]
+    pub fn with_segments(&self, segments: Segments) -> Self {
+        let (topic, cursors, lost) = (self.topic.clone(), self.cursors.clone(), self.lost.clone());
+        PartitionInfo { topic, segments, cursors, lost, compaction: self.compaction.clone(), ..*self }
+    }
+
+    /// Returns the cursor of a group, or the initial cursor if the group is new.
+    pub fn cursor(&self, group: &str) -> CursorInfo {
+        let new = CursorInfo { generation: self.first_generation, ..CursorInfo::default() };
+        self.cursors.get(group).copied().unwrap_or(new)
+    }
+}
+
+impl State {
+    /// Returns the partition if `at` names its last segment at the current epoch.
+    pub(super) fn last_at(&mut self, at: SegmentAt) -> Option<&mut PartitionInfo> {
+        let partition = self.partitions.get_mut(&at.uid.partition_id)?;
+        let last = partition.last();
+        (last.number == at.uid.number && last.epoch == at.epoch).then_some(partition)
+    }
+
+    pub(super) fn begin_seal(&mut self, at: SegmentAt, recoverer: Incarnation) -> bool {
+        let changed = self.commands;
+        let Some(partition) = self.last_at(at) else { return false };
+        partition.changed = changed;
+        let phase = Phase::Sealing { recoverer: recoverer.node_id, recoverer_incarnation: recoverer.incarnation_id };
+        let epoch = at.epoch.next();
+        partition.segments.edit(partition.segments.len() - 1, |last| (last.epoch, last.phase) = (epoch, phase));
+        true
+    }
+
+    pub(super) fn seal_and_open(&mut self, closing: &Closing, at_ms: u64) -> bool {
+        let changed = self.commands;
+        let Some(partition) = self.partition_by_id(closing.segment.uid.partition_id) else { return false };
+        let gap = closing.possible_loss.then(|| self.topic_of(partition).config.gap_end(closing));
+        let flush = self.topic_of(partition).config.flush;
+        let Some(partition) = self.last_at(closing.segment) else { return false };
+        partition.changed = changed;
+        let Some(mut last) = partition.segments.pop() else { return false };
+        // Only the leader knows the cursors; a recoverer does not.
+        let by_leader = last.phase == Phase::Open;
+        let tail = partition.end_segment(last.base_offset, closing.count, gap);
+        let next = open_segment(last.number + 1, tail, last.epoch.next(), &closing.next, flush, at_ms);
+        if closing.count > 0 {
+            last.phase = Phase::Sealed { count: closing.count, bytes: closing.bytes, at_ms };
+            (last.max_time_ms, last.ahead_ms) = (closing.max_time_ms, closing.ahead_ms);
+            last.incomplete.clone_from(&closing.incomplete);
+            if let Some(holders) = &closing.holders {
+                last.replicas = holders.clone();
+            }
+            partition.segments.push(last);
+        }
+        partition.segments.push(next);
+        if let Some(stable_before) = closing.stable_before {
+            partition.advance_stable(stable_before, tail);
+        }
+        if by_leader {
+            move_cursors(partition, &closing.cursors, tail);
+        }
+        true
+    }
+
+    /// Replaces the replica set. If `proposer` is in the new set, its replica is known to be complete.
+    pub(super) fn set_replicas(
+        &mut self,
+        proposer: NodeId,
+        uid: SegmentUid,
+        from: &[Replica],
+        to: &[Replica],
+    ) -> Outcome {
+        let changed = self.commands;
+        let Some(partition) = self.partitions.get_mut(&uid.partition_id) else { return Outcome::Stale };
+        let is_meant = |segment: &SegmentInfo| segment.is_sealed() && segment.replicas == from;
+        let meant = partition.segments.index_of_file(uid).filter(|index| is_meant(&partition.segments[*index]));
+        let Some(index) = meant else { return Outcome::Stale };
+        partition.segments.edit(index, |segment| {
+            segment.replicas = to.to_vec();
+            segment
+                .incomplete
+                .retain(|node_id| *node_id != proposer && to.iter().any(|replica| replica.node_id == *node_id));
+        });
+        // An unchanged replica set needs no action from the tasks that watch `changed`.
+        partition.changed = if from == to { partition.changed } else { changed };
+        Outcome::Applied(vec![true])
+    }
+}
+
+pub(super) fn open_segment(
+    number: u64,
+    base_offset: Offset,
+    epoch: Epoch,
+    placement: &Placement,
+    flush: bool,
+    at_ms: u64,
+) -> SegmentInfo {
+    SegmentInfo {
+        number,
+        rewrite: 0,
+        base_offset,
+        epoch,
+        leader: placement.leader,
+        leader_incarnation: placement.leader_incarnation,
+        replicas: placement.replicas.clone(),
+        write_quorum: placement.write_quorum,
+        flush,
+        phase: Phase::Open,
+        opened_at_ms: at_ms,
+        max_time_ms: None,
+        ahead_ms: None,
+        incomplete: Vec::new(),
+    }
+}
