@@ -15,14 +15,12 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use openraft::{BasicNode, SnapshotPolicy};
-use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use walrus_common::level::Levels;
@@ -36,19 +34,21 @@ use walrus_peer::{Acceptor, Claim, Local, NodeRecord, PeerListener, Peers};
 use walrus_security::tls::Tls;
 use walrus_store::Health;
 
-use crate::controller::partition_limit::PartitionLimit;
+use crate::controller::proposals::{self, Proposal, Proposals};
 use crate::controller::{decommission, failure_detector, membership, voters};
 use crate::identity::{Identity, MISMATCH, Origin};
-use crate::lease::self_check::SelfCheck;
-use crate::lease::{DEFAULT_LENGTH, Granter, Lease, self_check};
+use crate::lease::granter::{self, Granter};
+use crate::lease::holder::{self, Holder};
+use crate::lease::{DEFAULT_LENGTH, self_check};
+use crate::raft::election::Election;
 use crate::raft::log::{RaftLog, file};
 use crate::raft::network::RaftConnections;
-use crate::raft::read_index::ReadIndexBatcher;
+use crate::raft::read_index::{self, ReadIndex};
 use crate::raft::state_machine::StateMachine;
 use crate::raft::types::{Raft, raft_id};
-use crate::raft::{RaftNode, election_watch, fast_election, overload, read_index, snapshots};
+use crate::raft::{RaftNode, election_watch, fast_election, overload, snapshots};
 use crate::state::NodeInfo;
-use crate::{MetadataError, controller, identity, offline, seeds};
+use crate::{MetadataError, identity, offline, seeds};
 
 /// Raft heartbeat interval.
 const HEARTBEAT_MS: u64 = 50;
@@ -82,8 +82,13 @@ impl Default for Timeouts {
 
 impl Timeouts {
     /// Returns how long voters reject candidates after hearing from a leader.
-    pub(crate) fn leader_stickiness(self) -> Duration {
+    fn leader_stickiness(self) -> Duration {
         self.election / 2
+    }
+
+    /// Returns how long a candidate waits for that to pass, with a margin for clock drift and tick granularity.
+    pub(crate) fn stickiness_wait(self) -> Duration {
+        self.leader_stickiness() + Duration::from_millis(20)
     }
 
     /// Returns how late a timer may be before that counts as a pause of this process.
@@ -306,7 +311,7 @@ async fn find_cluster(
     })
 }
 
-type Queue = mpsc::Receiver<controller::Proposal>;
+type Queue = mpsc::Receiver<Proposal>;
 
 async fn start_raft(
     setup: &Setup,
@@ -316,13 +321,19 @@ async fn start_raft(
     info: NodeInfo,
 ) -> Result<(Arc<RaftNode>, Queue), MetadataError> {
     let raft_id = raft_id(identity.generation, setup.node_id);
-    let nodes = RaftConnections::new(peers.clone());
-    let (view, inherited) = (files.machine.view(), files.log.last_index());
+    let connections = RaftConnections::new(peers.clone());
+    let view = files.machine.view();
+    let read_index = ReadIndex::new(files.log.last_index());
     let stopped = |error: &dyn std::fmt::Display| MetadataError::Raft(error.to_string().into());
-    let raft =
-        Raft::new(raft_id, Arc::new(raft_config(setup.timeouts)), nodes.clone(), files.log.clone(), files.machine)
-            .await
-            .map_err(|error| stopped(&error))?;
+    let raft = Raft::new(
+        raft_id,
+        Arc::new(raft_config(setup.timeouts)),
+        connections.clone(),
+        files.log.clone(),
+        files.machine,
+    )
+    .await
+    .map_err(|error| stopped(&error))?;
     if identity.origin == Origin::Founding {
         if files.log.is_pristine() {
             let member = BasicNode::new(setup.peer_address.clone());
@@ -333,39 +344,23 @@ async fn start_raft(
         identity.clone().with_origin(Origin::Founder).write(&files.identity_path)?;
     }
     files.log.election_timer().pace(raft.clone(), setup.timeouts.election, Arc::clone(peers.backoff()));
-    let clock = Arc::clone(&setup.clock);
-    let (queue, queued) = mpsc::channel(controller::QUEUED_MAX);
+    let (proposals, queued) = Proposals::new();
     let raft_node = RaftNode {
-        raft,
-        raft_id,
         node_id: setup.node_id,
         cluster_id: identity.cluster_id(),
         info,
-        log: files.log,
-        inherited,
-        view,
-        peers,
-        nodes,
-        lease: Lease::new(Arc::clone(&clock), setup.timeouts.lease),
-        leased: Notify::new(),
-        reconciled: OnceLock::new(),
-        was_leased: AtomicBool::new(false),
-        partition_limit: PartitionLimit::default(),
-        clock,
-        granter: Mutex::new(Granter::default()),
-        granted: Notify::new(),
-        resigned: AtomicBool::new(false),
-        stopping: AtomicBool::new(false),
-        self_check: SelfCheck::new(Arc::clone(&setup.health)),
         timeouts: setup.timeouts,
-        is_starved: AtomicBool::new(false),
-        term_heard: AtomicU64::new(0),
-        last_candidate: Mutex::new(None),
-        read_index_batcher: ReadIndexBatcher::default(),
-        queue,
-        batches: AtomicU64::new(0),
-        catching_up: Mutex::default(),
-        catch_up_wanted: Notify::new(),
+        clock: Arc::clone(&setup.clock),
+        peers,
+        connections,
+        raft,
+        log: files.log,
+        view,
+        holder: Holder::new(Arc::clone(&setup.clock), setup.timeouts.lease, Arc::clone(&setup.health)),
+        granter: Granter::default(),
+        election: Election::default(),
+        read_index,
+        proposals,
     };
     Ok((Arc::new(raft_node), queued))
 }
@@ -393,20 +388,20 @@ fn spawn_tasks(
     incoming: mpsc::Receiver<walrus_peer::control::Incoming>,
     join: Vec<String>,
 ) {
-    tokio::spawn(controller::watch_leadership(Arc::clone(raft_node)));
-    tokio::spawn(read_index::run(Arc::clone(raft_node)));
-    tokio::spawn(controller::run_queue(Arc::clone(raft_node), queue));
-    tokio::spawn(controller::adjust_lease_limit(Arc::clone(raft_node)));
+    tokio::spawn(granter::watch_leadership(Arc::clone(raft_node)));
+    tokio::spawn(read_index::serve_rounds(Arc::clone(raft_node)));
+    tokio::spawn(proposals::run_queue(Arc::clone(raft_node), queue));
+    tokio::spawn(granter::adjust_lease_limit(Arc::clone(raft_node)));
     tokio::spawn(overload::watch_pauses(Arc::clone(raft_node)));
     tokio::spawn(failure_detector::run(Arc::clone(raft_node)));
     tokio::spawn(decommission::run(Arc::clone(raft_node)));
     tokio::spawn(Arc::clone(raft_node).serve(incoming));
-    tokio::spawn(Arc::clone(raft_node).serve_catch_up());
-    tokio::spawn(Arc::clone(raft_node).hold_lease());
+    tokio::spawn(read_index::serve_catch_ups(Arc::clone(raft_node)));
+    tokio::spawn(holder::run(Arc::clone(raft_node)));
     tokio::spawn(self_check::watch_stalls(Arc::clone(raft_node)));
     tokio::spawn(membership::register(Arc::clone(raft_node)));
     tokio::spawn(voters::reconcile(Arc::clone(raft_node)));
-    tokio::spawn(election_watch::run(Arc::clone(raft_node), raft_node.timeouts.election));
+    tokio::spawn(election_watch::run(Arc::clone(raft_node)));
     tokio::spawn(fast_election::run(Arc::clone(raft_node)));
     tokio::spawn(snapshots::run(Arc::clone(raft_node)));
     tokio::spawn(membership::introduce(Arc::clone(raft_node), join));

@@ -15,7 +15,6 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 
 use tokio::runtime::Handle;
@@ -52,6 +51,7 @@ pub use self::error::MetadataError;
 use self::events::Events;
 use self::identity::Identity;
 use self::lease::Lease;
+use self::lease::holder::Holder;
 pub use self::offline::StoppedMetadata;
 pub use self::quorum::{QuorumMember, QuorumStatus};
 use self::raft::RaftNode;
@@ -134,7 +134,7 @@ impl Metadata {
 
     /// Returns this node's lease.
     pub fn lease(&self) -> Lease {
-        self.raft_node.lease.clone()
+        self.raft_node.holder.lease().clone()
     }
 
     /// Returns the handle for connecting to other nodes.
@@ -150,13 +150,12 @@ impl Metadata {
     /// Registers the index up to which the reconciler has brought the local partitions up to date. After a lease has
     /// expired, the next one takes effect only when this index has caught up too.
     pub fn track_reconciler(&self, index: watch::Receiver<u64>) {
-        // Only the first call takes effect; a node has one reconciler.
-        let _ = self.raft_node.reconciled.set(index);
+        self.raft_node.holder.track_reconciler(index);
     }
 
     /// Registers the runtime that serves requests. While it runs no task, this node does not renew its lease.
     pub fn track_request_threads(&self, runtime: Handle) {
-        self.raft_node.self_check.track_request_threads(runtime);
+        self.raft_node.holder.self_check().track_request_threads(runtime);
     }
 
     /// Returns the node id of the Raft leader, if this node knows one.
@@ -180,40 +179,27 @@ impl Metadata {
     /// Waits until everything committed before the call is applied locally. Concurrent callers share one `ReadIndex`
     /// request. Fails with `NoLeader` on timeout.
     pub async fn catch_up(&self) -> Result<(), MetadataError> {
-        self.raft_node.catch_up().await
+        self.raft_node.read_index.catch_up().await
     }
 
     /// Waits until this incarnation is registered and holds a lease. The local state then includes everything that was
     /// committed when the lease was granted.
     pub async fn ready(&self) -> CaughtUp {
-        self.wait_leased(|raft_node| raft_node.lease.is_valid()).await;
+        self.raft_node.holder.wait_until(|holder| holder.lease().is_valid()).await;
         CaughtUp(())
     }
 
     /// Returns `None` until this incarnation has had a lease, because the local state may lack recent entries until
     /// then.
     pub fn caught_up(&self) -> Option<CaughtUp> {
-        let caught_up =
-            self.raft_node.was_leased.load(Ordering::Acquire) || injected_bugs::is_on(Bug::RemovedByStaleMetadata);
+        let caught_up = self.raft_node.holder.was_leased() || injected_bugs::is_on(Bug::RemovedByStaleMetadata);
         caught_up.then_some(CaughtUp(()))
     }
 
     /// Waits until this incarnation has had a lease, even if it has since expired. The local state then includes
     /// everything that was committed before this process started.
     pub async fn was_ready(&self) {
-        self.wait_leased(|raft_node| raft_node.was_leased.load(Ordering::Acquire)).await;
-    }
-
-    async fn wait_leased(&self, enough: impl Fn(&RaftNode) -> bool) {
-        loop {
-            let mut leased = std::pin::pin!(self.raft_node.leased.notified());
-            // Subscribe before checking, so that no renewal is missed.
-            leased.as_mut().enable();
-            if enough(&self.raft_node) {
-                return;
-            }
-            leased.await;
-        }
+        self.raft_node.holder.wait_until(Holder::was_leased).await;
     }
 
     /// Runs a task on the Raft thread.
@@ -249,7 +235,7 @@ impl Metadata {
             member = self.claiming_member(), if self.is_founder => (Some(member), None),
             member = self.raft_node.peers.superseded() => (None, Some(member)),
         };
-        self.raft_node.lease.revoke();
+        self.raft_node.holder.lease().revoke();
         let mark = |it: &mut Identity| (it.claimed_by, it.superseded_by) = (claimed_by.clone(), superseded_by.clone());
         if let Err(error) = identity::update(&path, mark) {
             tracing::warn!(%error, "failed to record the other cluster's claim; the next start will not detect it");
@@ -267,7 +253,7 @@ impl Metadata {
         loop {
             let claim = foreign.borrow_and_update().clone();
             if let Some(Claim { member, is_trusted: true }) = claim
-                && self.view(|state| state.nodes.len() <= 1)
+                && self.raft_node.is_alone()
             {
                 return member;
             }
@@ -302,14 +288,15 @@ impl Metadata {
     /// lease renewal does so.
     pub async fn announce_stop(&self) {
         let raft_node = Arc::clone(&self.raft_node);
-        raft_node.stopping.store(true, Ordering::Release);
+        raft_node.election.begin_stopping();
         let _ = self.runtime.spawn(async move { raft_node.request_lease(raft_node.timeouts.lease).await }).await;
     }
 
     /// Transfers Raft leadership if this node has it, which takes about 0.3 s. Call it before shutting down: this
     /// process never leads again. Returns true if another node has taken over.
     pub async fn transfer_leadership(&self) -> bool {
-        let (raft_node, has_led) = (Arc::clone(&self.raft_node), self.raft_node.leads());
+        let has_led = self.raft_node.leads();
+        let raft_node = Arc::clone(&self.raft_node);
         let resigned = self.runtime.spawn(async move { raft_node.transfer_leadership().await });
         // An error means that the Raft thread has stopped, so the node no longer leads either way.
         let _ = resigned.await;

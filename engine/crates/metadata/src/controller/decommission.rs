@@ -42,7 +42,7 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
 fn removals(raft_node: &RaftNode) -> Vec<Command> {
     raft_node.view.read(|state| {
         let free = state.nodes.iter().filter(|(node_id, info)| {
-            state.is_removable(**node_id) && !raft_node.votes(raft_id(info.generation, **node_id))
+            state.is_removable(**node_id) && !raft_node.may_vote(raft_id(info.generation, **node_id))
         });
         free.map(|(node_id, info)| Command::RemoveNode { node_id: *node_id, generation: info.generation }).collect()
     })

@@ -12,8 +12,8 @@ use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use walrus_common::types::{NodeId, SegmentUid};
 
-use super::placement::LiveNodes;
-use super::{placement, write};
+use super::placement::{self, LiveNodes};
+use super::proposals::write;
 use crate::raft::RaftNode;
 use crate::state::{Command, CompactionStep, Incarnation, PartitionInfo, Phase, SegmentAt, State};
 
@@ -42,11 +42,12 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
             continue;
         }
         ticks.tick().await;
-        let (pause, factor) = (last_check.elapsed().saturating_sub(CHECK_INTERVAL), raft_node.peers.backoff().factor());
+        let pause = last_check.elapsed().saturating_sub(CHECK_INTERVAL);
+        let factor = raft_node.peers.backoff().factor();
         if pause > raft_node.timeouts.tolerated_pause() * factor {
             // This process granted nothing during its pause, so expired leases prove nothing about the other nodes.
             let grace = pause.min(raft_node.timeouts.lease * factor);
-            raft_node.granter().postpone_expiry(raft_node.clock.now().plus(grace));
+            raft_node.granter.postpone_expiry(raft_node.clock.now().plus(grace));
         }
         seen = check(&raft_node, seen).await;
         last_check = Instant::now();
@@ -56,20 +57,17 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
 /// Runs one failure-detection pass. `seen` is the last applied index at which no unsealed segment belonged to an old
 /// incarnation. Returns its new value.
 async fn check(raft_node: &RaftNode, seen: u64) -> u64 {
-    let applied = *raft_node.view.index().borrow();
+    let applied = raft_node.view.applied_index();
     let now = raft_node.clock.now();
-    let (term, live, lost, full) = {
-        let granter = raft_node.granter();
-        let nodes: Vec<NodeId> = raft_node.view.read(|state| state.nodes.keys().copied().collect());
-        let lost: BTreeSet<NodeId> = nodes.into_iter().filter(|node_id| granter.is_expired(*node_id, now)).collect();
-        let Some(term) = granter.term() else { return seen };
-        let live = granter.live(now);
-        let full: BTreeSet<NodeId> = granter.full().into_iter().filter(|node_id| live.contains_key(node_id)).collect();
-        (term, live, lost, full)
-    };
+    let granter = &raft_node.granter;
+    let Some(term) = granter.term() else { return seen };
+    let is_expired = |node_id: &NodeId| granter.is_expired(*node_id, now);
+    let lost: BTreeSet<NodeId> = raft_node.view.read(|state| state.nodes.keys().copied().filter(is_expired).collect());
+    let live = granter.live(now);
+    let full: BTreeSet<NodeId> = granter.full().into_iter().filter(|node_id| live.contains_key(node_id)).collect();
     // A node with a full disk may serve its partitions' high watermarks while it has a lease, so let that expire first.
     let full_leaders = raft_node.view.read(|state| full_leaders(state, &live, &full));
-    raft_node.granter().withhold(full_leaders);
+    granter.withhold(full_leaders);
     if lost.is_empty() && applied == seen {
         return seen;
     }
@@ -83,26 +81,25 @@ async fn check(raft_node: &RaftNode, seen: u64) -> u64 {
         let _ = timeout(Duration::from_secs(1), write(raft_node, Some(term), releases)).await;
         return seen;
     }
-    let lost: Vec<NodeId> = lost.into_iter().collect();
-    tracing::info!(?lost, segments = segments.len(), "sealing the segments of failed or restarted nodes");
+    tracing::info!(lost = ?Vec::from_iter(&lost), segments = segments.len(), "sealing the segments of failed or restarted nodes");
     // There is no await between checking the leases and this call, so no grant can intervene.
-    raft_node.granter().begin_reassignment(&lost);
+    granter.set_reassigning(&lost, true);
     let command = Command::BeginSeal { segments, recoverers };
     let written = timeout(Duration::from_secs(1), write(raft_node, Some(term), vec![command])).await;
     if written.is_err() {
         // The quorum is lost and the entry's fate is unknown. Grant these nodes no lease until a quorum responds or
         // this leadership ends.
-        while raft_node.leads() && raft_node.granter().term() == Some(term) && !has_quorum(raft_node).await {
+        while raft_node.leads() && granter.term() == Some(term) && !has_quorum(raft_node).await {
             sleep(CHECK_INTERVAL).await;
         }
     }
-    raft_node.granter().end_reassignment(&lost);
+    granter.set_reassigning(&lost, false);
     seen
 }
 
 /// Returns true if a quorum responds, which implies that all earlier proposals are in the log.
 async fn has_quorum(raft_node: &RaftNode) -> bool {
-    raft_node.read_index_batcher.confirm().await.is_ok()
+    raft_node.read_index.confirm().await.is_ok()
 }
 
 /// Returns the nodes with a full disk that lead a partition which other nodes could take over.
@@ -124,7 +121,7 @@ fn full_leaders(state: &State, live: &LiveNodes, full: &BTreeSet<NodeId>) -> BTr
 
 /// Returns true if the incarnation has failed, or its node has restarted.
 fn is_gone(state: &State, lost: &BTreeSet<NodeId>, Incarnation { node_id, incarnation_id }: Incarnation) -> bool {
-    lost.contains(&node_id) || state.nodes.get(&node_id).is_none_or(|node| node.incarnation_id != incarnation_id)
+    lost.contains(&node_id) || !state.is_current(node_id, incarnation_id)
 }
 
 /// Returns the commands that release the compaction claims of failed or restarted nodes.

@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
+use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::types::{Member, NodeId};
 use walrus_peer::handshake::{Purpose, fingerprint};
 use walrus_peer::{Peers, REPLACED, control};
 
 use crate::MetadataError;
 use crate::raft::RaftNode;
-use crate::rpc::{Joined, Reply, Request};
+use crate::rpc::{Joined, Rejection, Reply, Request};
 use crate::state::{Command, NodeInfo, Outcome};
 
 /// Delay before retrying a join or a registration.
@@ -75,7 +76,7 @@ pub(crate) async fn ask_to_join(
 /// Exchanges addresses with the nodes at `addresses` until this node has a lease. Every address in the metadata may
 /// have changed since the last start.
 pub(crate) async fn introduce(raft_node: Arc<RaftNode>, addresses: Vec<String>) {
-    while !raft_node.lease.is_valid() {
+    while !raft_node.holder.lease().is_valid() {
         for address in &addresses {
             if let Ok((_, answer)) = raft_node.peers.connect_to(address, NodeId::NONE, Purpose::Control).await
                 && answer.node_id != raft_node.node_id
@@ -130,6 +131,42 @@ pub(crate) async fn register(raft_node: Arc<RaftNode>) {
                 }
                 sleep(RETRY).await;
             }
+        }
+    }
+}
+
+impl RaftNode {
+    /// Registers a node with an empty directory under its next generation.
+    pub(crate) async fn admit_node(&self, node_id: NodeId, info: NodeInfo) -> Result<Reply, Rejection> {
+        // Choose the generation before verifying that this incarnation is still waiting to join. A delayed request,
+        // arriving after this or another incarnation was admitted, then changes nothing.
+        self.read_index.catch_up().await.map_err(|_| Rejection::NotLeader)?;
+        if self.view.read(|state| state.nodes.is_empty()) {
+            // The founder registers first, because that sets the cluster's feature level.
+            return Err(Rejection::NotRegistered);
+        }
+        let generation = self.view.read(|state| {
+            let known = state.nodes.get(&node_id).filter(|_| injected_bugs::is_on(Bug::OldVoterReturns));
+            known.map_or_else(|| state.generation_to_join(node_id, &info), |known| known.generation)
+        });
+        if !self.peers.is_waiting_at(&info.peer_address, node_id, info.incarnation_id).await {
+            return Err(Rejection::OutOfReach(info.peer_address));
+        }
+        let command = Command::RegisterNode { node_id, info: NodeInfo { generation, ..info } };
+        match self.propose(command).await {
+            Ok(Outcome::Registered(generation)) => {
+                let former_cluster_ids = self.peers.former_clusters().iter().map(|id| format!("{id:032x}")).collect();
+                Ok(Reply::Join(Ok(Joined {
+                    cluster_id: format!("{:032x}", self.cluster_id),
+                    generation,
+                    former_cluster_ids,
+                })))
+            }
+            Ok(Outcome::UnsupportedLevel(level)) => Ok(Reply::UnsupportedLevel(level)),
+            Err(MetadataError::NodeIdInUse(node_id)) => Err(Rejection::NodeIdInUse(node_id)),
+            Err(MetadataError::OutOfReach(address)) => Err(Rejection::OutOfReach(address)),
+            Err(MetadataError::Unknown) => Err(Rejection::Unknown),
+            _ => Err(Rejection::NotLeader),
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::state::{Command, State};
 
 /// Used only on the Raft thread, apart from setting the limit.
 #[derive(Debug, Default)]
-pub(crate) struct PartitionLimit {
+pub(super) struct PartitionLimit {
     /// The limit, and the topics whose creation is exempt from it.
     limit: OnceLock<(usize, &'static [&'static str])>,
     /// The partitions of the proposals that are not applied yet.
@@ -52,6 +52,6 @@ impl Metadata {
     /// Makes this node reject partitions beyond `limit` while it is the Raft leader, except those of the new topics
     /// in `exempt`. Only the first call has an effect.
     pub fn limit_partitions(&self, limit: usize, exempt: &'static [&'static str]) {
-        self.raft_node.partition_limit.limit.get_or_init(|| (limit, exempt));
+        self.raft_node.proposals.partition_limit.limit.get_or_init(|| (limit, exempt));
     }
 }

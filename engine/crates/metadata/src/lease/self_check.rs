@@ -21,8 +21,6 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
-use walrus_common::injected_bugs;
-use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::clock::Instant;
 use walrus_store::Health;
 
@@ -36,20 +34,23 @@ const STUCK_LEASES: u32 = 2;
 /// The inputs of the self-check.
 pub(crate) struct SelfCheck {
     /// Health of the record store's disk.
-    pub(crate) store: Arc<Health>,
+    store: Arc<Health>,
     request_threads: OnceLock<Handle>,
     /// The disk is stalled, or the request threads are stuck.
     is_stalled: AtomicBool,
+    /// This process has been paused during the current backoff.
+    is_starved: AtomicBool,
     /// The oldest index named by a grant that this node may not have applied yet, and when the grant arrived.
     pending: Mutex<Option<(u64, Instant)>>,
 }
 
 impl SelfCheck {
-    pub(crate) fn new(store: Arc<Health>) -> Self {
+    pub(super) fn new(store: Arc<Health>) -> Self {
         SelfCheck {
             store,
             request_threads: OnceLock::new(),
             is_stalled: AtomicBool::new(false),
+            is_starved: AtomicBool::new(false),
             pending: Mutex::default(),
         }
     }
@@ -58,8 +59,21 @@ impl SelfCheck {
         assert!(self.request_threads.set(runtime).is_ok(), "a node serves its requests on one runtime");
     }
 
+    pub(crate) fn set_starved(&self, is_starved: bool) {
+        self.is_starved.store(is_starved, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_stalled(&self) -> bool {
+        self.is_stalled.load(Ordering::Acquire)
+    }
+
+    /// Returns true if the store cannot accept records.
+    pub(super) fn is_store_full(&self) -> bool {
+        self.store.write_error().is_some()
+    }
+
     /// Records that a grant takes effect once `index` is applied.
-    fn record_pending(&self, index: u64, applied: u64, now: Instant) {
+    pub(super) fn record_pending(&self, index: u64, applied: u64, now: Instant) {
         let mut pending = self.pending.lock();
         // A lower index comes from a new leader, whose log lacks the entries that the old one named.
         if pending.is_none_or(|(oldest, _)| oldest <= applied || index < oldest) {
@@ -68,50 +82,14 @@ impl SelfCheck {
     }
 
     /// Forgets the pending index after a leader change, because that entry may never commit.
-    pub(crate) fn clear_pending(&self) {
+    pub(super) fn clear_pending(&self) {
         *self.pending.lock() = None;
     }
 
     /// Returns true if an index named by a grant has stayed unapplied for a full `lease` length.
-    fn is_behind(&self, applied: u64, lease: Duration, now: Instant) -> bool {
+    pub(super) fn is_behind(&self, applied: u64, lease: Duration, now: Instant) -> bool {
         let pending = *self.pending.lock();
         pending.is_some_and(|(index, since)| index > applied && now.since(since) >= lease)
-    }
-}
-
-impl RaftNode {
-    /// Returns true if this node may request a lease.
-    pub(crate) fn is_healthy(&self) -> bool {
-        let lease = self.timeouts.lease * self.peers.backoff().factor();
-        let behind = self.self_check.is_behind(self.reached(), lease, self.clock.now());
-        let stopped = self.raft.metrics().borrow().running_state.is_err();
-        self.is_alone() || !(self.self_check.is_stalled.load(Ordering::Acquire) || behind || stopped)
-    }
-
-    /// Waits until the index that a grant names is applied locally. If the previous lease has expired, also waits for
-    /// the reconciler to reach it, because the local partitions may reflect outdated leadership.
-    pub(crate) async fn catch_up_with_grant(&self, index: u64) {
-        if injected_bugs::is_on(Bug::HighWatermarkByLeaseOnly) {
-            return;
-        }
-        self.self_check.record_pending(index, self.reached(), self.clock.now());
-        self.wait_applied(index).await;
-        let is_old = !self.lease.is_valid();
-        if let Some(reconciled) = self.reconciled.get().filter(|_| is_old) {
-            // An error means that the broker is gone.
-            let _ = reconciled.clone().wait_for(|reconciled| *reconciled >= index).await;
-        }
-    }
-
-    /// Returns the progress that [`RaftNode::catch_up_with_grant`] compares with a grant's index.
-    fn reached(&self) -> u64 {
-        let applied = *self.view.index().borrow();
-        let reconciled = self.reconciled.get().filter(|_| !self.lease.is_valid());
-        reconciled.map_or(applied, |reconciled| applied.min(*reconciled.borrow()))
-    }
-
-    fn is_alone(&self) -> bool {
-        self.view.read(|state| state.nodes.len() <= 1)
     }
 }
 
@@ -131,13 +109,14 @@ impl Probe {
 /// Checks the disk and the request threads. Steps down as the Raft leader while either is stalled, or the disk has no
 /// space for a snapshot.
 pub(crate) async fn watch_stalls(raft_node: Arc<RaftNode>) {
-    let self_check = &raft_node.self_check;
+    let self_check = raft_node.holder.self_check();
     let mut now = Instant::default();
     let mut probe = Probe::default();
-    let (mut disk_was_stalled, mut threads_were_stuck) = (false, false);
+    let mut disk_was_stalled = false;
+    let mut threads_were_stuck = false;
     loop {
         sleep(CHECK_INTERVAL).await;
-        let is_starved = raft_node.is_starved.load(Ordering::Relaxed);
+        let is_starved = self_check.is_starved.load(Ordering::Relaxed);
         now = now.plus(if is_starved { CHECK_INTERVAL / raft_node.peers.backoff().factor() } else { CHECK_INTERVAL });
         // Poll both without short-circuiting, because each measures from its previous poll.
         let store = &self_check.store;
@@ -176,10 +155,7 @@ pub(crate) async fn watch_stalls(raft_node: Arc<RaftNode>) {
 mod tests {
     use super::*;
     use crate::lease::DEFAULT_LENGTH;
-
-    fn at(ms: u64) -> Instant {
-        Instant(ms * 1_000_000)
-    }
+    use crate::lease::tests::at;
 
     #[test]
     fn a_node_is_behind_until_it_applies_the_granted_index() {

@@ -1,31 +1,49 @@
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use proptest::prelude::*;
+use walrus_common::platform::clock::Clock;
+use walrus_common::types::NodeId;
 
+use super::granter::Granter;
 use super::*;
+use crate::controller::placement::LiveNodes;
 
-fn at(ms: u64) -> Instant {
+pub(super) fn at(ms: u64) -> Instant {
     Instant(ms * 1_000_000)
+}
+
+/// Returns a clock that follows tokio's time, which a test can pause.
+pub(super) fn tokio_clock() -> Arc<dyn Clock> {
+    struct TokioClock(tokio::time::Instant);
+    impl Clock for TokioClock {
+        fn now(&self) -> Instant {
+            Instant::default().plus(self.0.elapsed() + Duration::from_hours(1))
+        }
+    }
+    Arc::new(TokioClock(tokio::time::Instant::now()))
 }
 
 /// Returns a granter that has been the confirmed leader of term 1 since time 0.
 fn leading() -> Granter {
-    let mut granter = Granter::default();
-    granter.enter(1, at(0));
+    let granter = Granter::default();
+    granter.set_term(Some(1), at(0));
     granter.confirm(1, DEFAULT_LENGTH);
     granter
 }
 
 impl Granter {
     /// Grants a lease of the default length, or returns false.
-    fn renew(&mut self, node_id: NodeId, incarnation_id: u64, now: Instant) -> bool {
+    fn renew(&self, node_id: NodeId, incarnation_id: u64, now: Instant) -> bool {
         self.grant(node_id, incarnation_id, DEFAULT_LENGTH, now).is_some()
     }
 }
 
 #[test]
 fn a_stopping_node_gets_new_segments_only_if_the_others_are_no_majority() {
-    let mut granter = leading();
+    let granter = leading();
     assert!((1..=3).all(|id| granter.renew(NodeId(id), id, at(500))));
-    let mut available = |id, stopping, now_ms| {
+    let available = |id, stopping, now_ms| {
         granter.record_stopping(NodeId(id), stopping);
         granter.available(at(now_ms), 3).keys().map(|node_id| node_id.0).collect::<Vec<_>>()
     };
@@ -37,7 +55,7 @@ fn a_stopping_node_gets_new_segments_only_if_the_others_are_no_majority() {
 
 #[test]
 fn a_longer_lease_is_granted_only_under_a_committed_limit_which_falls_only_after_it_has_expired() {
-    let (mut granter, short, long) = (leading(), DEFAULT_LENGTH, 4 * DEFAULT_LENGTH);
+    let (granter, short, long) = (leading(), DEFAULT_LENGTH, 4 * DEFAULT_LENGTH);
     assert_eq!(granter.next_limit(short, at(0)), None);
     assert_eq!(granter.grant(NodeId(7), 70, long, at(0)), Some(short));
     assert_eq!(granter.next_limit(short, at(0)), Some((1, long)));
@@ -54,8 +72,8 @@ fn a_longer_lease_is_granted_only_under_a_committed_limit_which_falls_only_after
 
 #[test]
 fn a_new_leader_outwaits_the_committed_limit_before_it_lowers_it() {
-    let (mut granter, short, long) = (Granter::default(), DEFAULT_LENGTH, 4 * DEFAULT_LENGTH);
-    granter.enter(2, at(0));
+    let (granter, short, long) = (Granter::default(), DEFAULT_LENGTH, 4 * DEFAULT_LENGTH);
+    granter.set_term(Some(2), at(0));
     granter.confirm(2, long);
     granter.limit_committed(1, 2 * long);
     assert_eq!(granter.grant(NodeId(8), 80, short, at(4000)), Some(short));
@@ -73,7 +91,7 @@ fn a_new_leader_waits_as_if_everyone_held_a_lease() {
 
 #[test]
 fn a_grant_postpones_expiry() {
-    let mut granter = leading();
+    let granter = leading();
     assert!(granter.renew(NodeId(7), 70, at(500)));
     assert_eq!(granter.live(at(600)), LiveNodes::from([(NodeId(7), 70)]));
     assert!(!granter.is_expired(NodeId(7), at(1509)) && granter.is_expired(NodeId(8), at(1509)));
@@ -82,23 +100,25 @@ fn a_grant_postpones_expiry() {
 
 #[test]
 fn an_unconfirmed_leader_neither_grants_nor_expires_leases() {
-    let mut granter = Granter::default();
+    let granter = Granter::default();
     assert!(!granter.renew(NodeId(7), 70, at(0)) && !granter.is_expired(NodeId(7), at(9999)));
-    granter.enter(2, at(0));
+    granter.set_term(Some(2), at(0));
     granter.confirm(1, DEFAULT_LENGTH);
     assert!(!granter.renew(NodeId(7), 70, at(0)) && !granter.is_expired(NodeId(7), at(9999)));
     granter.confirm(2, DEFAULT_LENGTH);
     assert!(granter.renew(NodeId(7), 70, at(0)));
-    granter.leave();
+    granter.set_term(None, at(0));
     assert!(!granter.renew(NodeId(7), 70, at(0)) && !granter.is_expired(NodeId(7), at(9999)));
 }
 
 #[test]
-fn entering_again_forgets_every_grant_and_waits_again() {
-    let mut granter = leading();
+fn a_new_term_forgets_every_grant_and_waits_again() {
+    let granter = leading();
     granter.renew(NodeId(7), 70, at(0));
-    granter.enter(1, at(2000));
-    granter.confirm(1, DEFAULT_LENGTH);
+    granter.set_term(Some(1), at(500));
+    assert_eq!(granter.live(at(500)).len(), 1, "the leadership has not changed");
+    granter.set_term(Some(2), at(2000));
+    granter.confirm(2, DEFAULT_LENGTH);
     assert!(
         granter.live(at(2000)).is_empty()
             && !granter.is_expired(NodeId(7), at(3009))
@@ -108,16 +128,16 @@ fn entering_again_forgets_every_grant_and_waits_again() {
 
 #[test]
 fn a_node_whose_segments_are_being_reassigned_gets_no_lease() {
-    let mut granter = leading();
-    granter.begin_reassignment(&[NodeId(7)]);
+    let granter = leading();
+    granter.set_reassigning(&[NodeId(7)].into(), true);
     assert!(!granter.renew(NodeId(7), 70, at(1500)) && granter.renew(NodeId(8), 80, at(1500)));
-    granter.end_reassignment(&[NodeId(7)]);
+    granter.set_reassigning(&[NodeId(7)].into(), false);
     assert!(granter.renew(NodeId(7), 70, at(1500)));
 }
 
 #[test]
 fn a_withheld_lease_expires_on_time_and_not_earlier() {
-    let mut granter = leading();
+    let granter = leading();
     assert!(granter.renew(NodeId(7), 70, at(1000)));
     granter.withhold(BTreeSet::from([NodeId(7)]));
     assert!(!granter.renew(NodeId(7), 70, at(1500)) && granter.renew(NodeId(8), 80, at(1500)));
@@ -129,7 +149,7 @@ fn a_withheld_lease_expires_on_time_and_not_earlier() {
 /// Otherwise two processes that join at the same time would both run under one node id.
 #[test]
 fn a_node_id_is_reserved_for_one_incarnation_until_its_first_lease_is_due() {
-    let mut granter = leading();
+    let granter = leading();
     assert!(granter.admit(NodeId(7), 70, at(0)) && granter.admit(NodeId(8), 80, at(0)));
     assert!(!granter.admit(NodeId(7), 71, at(1)));
     assert!(granter.admit(NodeId(7), 70, at(1000)), "a repeated request renews the reservation");
@@ -235,7 +255,7 @@ impl World {
     fn elect(&mut self) {
         self.term += 1;
         self.granter = Granter::default();
-        self.granter.enter(self.term, self.now(2));
+        self.granter.set_term(Some(self.term), self.now(2));
         self.granter.confirm(self.term, self.limit);
         self.is_proposed = false;
     }

@@ -11,14 +11,14 @@ use walrus_common::platform::random::random_u64;
 use super::RaftNode;
 
 /// Starts an election after a random delay whenever there has been no leader for too long.
-pub(crate) async fn run(raft_node: Arc<RaftNode>, leaderless_timeout: Duration) {
+pub(crate) async fn run(raft_node: Arc<RaftNode>) {
     let mut metrics = raft_node.raft.server_metrics();
     let leaderless = |raft_node: &RaftNode| {
         let metrics = raft_node.raft.server_metrics();
         let metrics = metrics.borrow();
         metrics.current_leader.is_none()
             && matches!(metrics.state, ServerState::Follower | ServerState::Candidate)
-            && metrics.membership_config.voter_ids().any(|id| id == raft_node.raft_id)
+            && metrics.membership_config.voter_ids().any(|id| id == raft_node.raft_id())
     };
     loop {
         if !leaderless(&raft_node) {
@@ -28,7 +28,7 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>, leaderless_timeout: Duration) 
             continue;
         }
         let found = metrics.wait_for(|metrics| metrics.current_leader.is_some());
-        let found = timeout(leaderless_timeout + raft_node.log.election_timer().time(), found)
+        let found = timeout(raft_node.timeouts.election + raft_node.log.election_timer().time(), found)
             .await
             .map(|found| found.map(drop));
         if matches!(found, Ok(Err(_))) {
@@ -40,8 +40,7 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>, leaderless_timeout: Duration) 
             sleep(Duration::from_millis(pause)).await;
             // During a backoff, the election timer is random anyway.
             if leaderless(&raft_node) && raft_node.peers.backoff().factor() == 1 {
-                // Fails only if Raft has stopped.
-                let _ = raft_node.raft.trigger().elect().await;
+                raft_node.start_election().await;
             }
         }
     }

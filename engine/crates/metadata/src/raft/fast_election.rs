@@ -18,10 +18,8 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::RaftNode;
-use super::types::{RaftId, node_of};
+use super::types::node_of;
 
-/// Added to the stickiness period to allow for clock drift and tick granularity.
-const MARGIN: Duration = Duration::from_millis(20);
 /// Staggers the voters, so that they do not all become candidates at once.
 const STAGGER: Duration = Duration::from_millis(50);
 
@@ -29,10 +27,10 @@ const STAGGER: Duration = Duration::from_millis(50);
 pub(crate) async fn run(raft_node: Arc<RaftNode>) {
     let mut metrics = raft_node.raft.server_metrics();
     loop {
-        let leader = metrics.borrow_and_update().current_leader.filter(|leader| *leader != raft_node.raft_id);
+        let leader = metrics.borrow_and_update().current_leader.filter(|leader| *leader != raft_node.raft_id());
         let lost = async {
             match leader {
-                Some(leader) => raft_node.nodes.control(node_of(leader)).lost().await,
+                Some(leader) => raft_node.connections.control(node_of(leader)).lost().await,
                 None => std::future::pending().await,
             }
         };
@@ -40,24 +38,14 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
             changed = metrics.changed() => if changed.is_err() { return } else { continue },
             () = lost => {}
         }
-        let Some((leader, turn)) = leader.and_then(|leader| Some((leader, turn(&raft_node, leader)?))) else {
-            continue;
-        };
-        sleep(raft_node.timeouts.leader_stickiness() + MARGIN + STAGGER * turn).await;
+        let Some(leader) = leader else { continue };
+        let mut candidates = raft_node.voters().into_iter().filter(|id| *id != leader);
+        let Some(turn) = candidates.position(|id| id == raft_node.raft_id()) else { continue };
+        sleep(raft_node.timeouts.stickiness_wait() + STAGGER * turn as u32).await;
         let is_still_leader = raft_node.raft.server_metrics().borrow().current_leader == Some(leader);
         if is_still_leader && raft_node.peers.is_gone(node_of(leader)).await {
             tracing::info!(leader = %node_of(leader), "the Raft leader's process is gone; starting an election");
-            // Fails only if Raft has stopped.
-            let _ = raft_node.raft.trigger().elect().await;
+            raft_node.start_election().await;
         }
     }
-}
-
-/// Returns this node's rank among the voters other than `leader`, or `None` if it is not a voter.
-fn turn(raft_node: &RaftNode, leader: RaftId) -> Option<u32> {
-    let metrics = raft_node.raft.server_metrics();
-    let metrics = metrics.borrow();
-    let mut voters: Vec<RaftId> = metrics.membership_config.voter_ids().filter(|id| *id != leader).collect();
-    voters.sort_unstable();
-    voters.iter().position(|id| *id == raft_node.raft_id).map(|place| place as u32)
 }

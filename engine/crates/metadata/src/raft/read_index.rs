@@ -1,5 +1,5 @@
-//! Batches Raft `ReadIndex` rounds, in which a quorum confirms that this node is still the leader. One round serves all
-//! callers that arrived before it began.
+//! Linearizable reads. In a `ReadIndex` round, a quorum confirms that the leader still leads, and so that its commit
+//! index is current. Any node can then catch up with that index.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,86 +7,150 @@ use std::time::Duration;
 use openraft::LogIdOptionExt;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::RaftNode;
-use crate::rpc::Rejection;
+use super::{RETRY, RaftNode};
+use crate::MetadataError;
+use crate::rpc::{Rejection, Reply, Request};
 use crate::state::State;
 
 /// Timeout for a quorum to respond.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(500);
 /// A round is abandoned after this many timeouts.
 const ROUNDS_AWAITED: u32 = 8;
+/// Overall timeout of [`ReadIndex::catch_up`].
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
-type Waiting = oneshot::Sender<Result<u64, Rejection>>;
-
-/// The callers waiting for the next round.
-#[derive(Default)]
-pub(crate) struct ReadIndexBatcher {
-    waiting: Mutex<Vec<Waiting>>,
-    wanted: Notify,
+/// The callers that wait for a read index.
+pub(crate) struct ReadIndex {
+    /// Last index of the log when this process started.
+    inherited: u64,
+    rounds: Waiters<Result<u64, Rejection>>,
+    catch_ups: Waiters<Result<(), MetadataError>>,
 }
 
-impl ReadIndexBatcher {
+impl ReadIndex {
+    pub(crate) fn new(inherited: u64) -> Self {
+        ReadIndex { inherited, rounds: Waiters::new(), catch_ups: Waiters::new() }
+    }
+
     /// Returns the read index, after a round that starts after this call has confirmed that this node is the leader and
     /// has applied an entry of its own term.
     pub(crate) async fn confirm(&self) -> Result<u64, Rejection> {
-        let (sender, confirmed) = oneshot::channel();
-        self.waiting.lock().push(sender);
-        self.wanted.notify_one();
-        confirmed.await.unwrap_or(Err(Rejection::NotLeader))
+        self.rounds.wait().await.unwrap_or(Err(Rejection::NotLeader))
     }
 
-    fn take(&self) -> Vec<Waiting> {
-        std::mem::take(&mut self.waiting.lock())
+    /// Waits until everything committed before the call is applied locally.
+    pub(crate) async fn catch_up(&self) -> Result<(), MetadataError> {
+        self.catch_ups.wait().await.unwrap_or(Err(MetadataError::Stopped))
     }
 }
 
-/// Runs rounds on demand, one at a time.
-pub(crate) async fn run(raft_node: Arc<RaftNode>) {
-    loop {
-        raft_node.read_index_batcher.wanted.notified().await;
-        let waiting = raft_node.read_index_batcher.take();
-        if waiting.is_empty() {
-            continue;
-        }
-        // Read the term first, so that the round confirms this leadership or a later one.
-        let term = raft_node.granter().term();
-        // A leader that restarts within its term remains leader, but openraft does not initially know how much of its
-        // log was committed. The read index must therefore cover all inherited entries.
-        let held = raft_node.log.last_index().min(raft_node.inherited);
-        let result = if raft_node.leads() {
-            let round = tokio::spawn(round(Arc::clone(&raft_node)));
-            match timeout(raft_node.peers.backoff().scale(ROUND_TIMEOUT), round).await {
-                Ok(Ok(Some(index))) => Ok(index.max(held)),
-                _ => Err(Rejection::NotLeader),
+/// Callers that share the result of the next run of some work. They never join a run that has begun, because its result
+/// may be older than their call.
+struct Waiters<T> {
+    waiting: Mutex<Vec<oneshot::Sender<T>>>,
+    wanted: Notify,
+}
+
+impl<T: Clone> Waiters<T> {
+    fn new() -> Self {
+        Waiters { waiting: Mutex::default(), wanted: Notify::new() }
+    }
+
+    /// Returns the result of the next run, or `None` if the Raft thread stops during it.
+    async fn wait(&self) -> Option<T> {
+        let (sender, result) = oneshot::channel();
+        self.waiting.lock().push(sender);
+        self.wanted.notify_one();
+        result.await.ok()
+    }
+
+    /// Runs `work` whenever callers wait, one run at a time.
+    async fn serve<F: Future<Output = T>>(&self, work: impl Fn() -> F) {
+        loop {
+            self.wanted.notified().await;
+            let waiting = std::mem::take(&mut *self.waiting.lock());
+            if waiting.is_empty() {
+                continue;
             }
-        } else {
-            // A round acts as a heartbeat, which would delay a leadership transfer.
-            Err(Rejection::NotLeader)
-        };
-        // The lease limit is known only once the inherited entries are applied.
-        if let (Some(term), Ok(index)) = (term, &result)
-            && *raft_node.view.index().borrow() >= *index
-        {
-            let limit = raft_node.view.read(State::lease_limit);
-            let (mut granter, factor) = (raft_node.granter(), raft_node.peers.backoff().factor());
-            if granter.confirm(term, limit) && factor > 1 {
-                // A slow election may have outlasted every lease, so give the nodes time to ask for a new one.
-                granter.postpone_expiry(raft_node.clock.now().plus(raft_node.timeouts.lease * factor));
+            let result = work().await;
+            for sender in waiting {
+                // The caller may have stopped waiting.
+                let _ = sender.send(result.clone());
             }
-        }
-        for sender in waiting {
-            // The caller may have stopped waiting.
-            let _ = sender.send(result.clone());
         }
     }
+}
+
+/// Serves the callers of [`ReadIndex::confirm`].
+pub(crate) async fn serve_rounds(raft_node: Arc<RaftNode>) {
+    raft_node.read_index.rounds.serve(|| confirm_leadership(&raft_node)).await;
+}
+
+/// Serves the callers of [`ReadIndex::catch_up`].
+pub(crate) async fn serve_catch_ups(raft_node: Arc<RaftNode>) {
+    let catch_up = || async {
+        let caught_up = async { raft_node.wait_applied(ask_leader(&raft_node).await).await };
+        timeout(raft_node.peers.backoff().scale(CATCH_UP_TIMEOUT), caught_up).await.map_err(|_| MetadataError::NoLeader)
+    };
+    raft_node.read_index.catch_ups.serve(catch_up).await;
+}
+
+/// Gets the read index from the Raft leader, retrying until it succeeds.
+async fn ask_leader(raft_node: &RaftNode) -> u64 {
+    loop {
+        let index = match raft_node.leader() {
+            Some(leader) if leader == raft_node.node_id => raft_node.read_index.confirm().await.ok(),
+            Some(leader) => tokio::select! {
+                reply = raft_node.call(leader, Request::ReadIndex) => match reply {
+                    Ok(Reply::ReadIndex(result)) => result.ok(),
+                    _ => None,
+                },
+                // The request is read-only, so it is safe to repeat with the new leader.
+                () = raft_node.replaced(leader) => None,
+            },
+            None => None,
+        };
+        match index {
+            Some(index) => return index,
+            None => sleep(RETRY).await,
+        }
+    }
+}
+
+/// Returns the read index if a round succeeds in time. The first success of a leadership lets it grant leases.
+async fn confirm_leadership(raft_node: &Arc<RaftNode>) -> Result<u64, Rejection> {
+    if !raft_node.leads() {
+        // A round acts as a heartbeat, which would delay a leadership transfer.
+        return Err(Rejection::NotLeader);
+    }
+    // Read the term first, so that the round confirms this leadership or a later one.
+    let term = raft_node.granter.term();
+    // A leader that restarts within its term remains leader, but openraft does not initially know how much of its log
+    // was committed. The read index must therefore cover all inherited entries.
+    let held = raft_node.log.last_index().min(raft_node.read_index.inherited);
+    let round = tokio::spawn(round(Arc::clone(raft_node)));
+    let Ok(Ok(Some(index))) = timeout(raft_node.peers.backoff().scale(ROUND_TIMEOUT), round).await else {
+        return Err(Rejection::NotLeader);
+    };
+    let index = index.max(held);
+    // The lease limit is known only once the inherited entries are applied.
+    if let Some(term) = term.filter(|_| raft_node.view.applied_index() >= index) {
+        let factor = raft_node.peers.backoff().factor();
+        if raft_node.granter.confirm(term, raft_node.view.read(State::lease_limit)) && factor > 1 {
+            // A slow election may have outlasted every lease, so give the nodes time to ask for a new one.
+            raft_node.granter.postpone_expiry(raft_node.clock.now().plus(raft_node.timeouts.lease * factor));
+        }
+    }
+    Ok(index)
 }
 
 /// Runs one round and returns the read index. It continues after its timeout, because a late success shows that the
 /// quorum is slow rather than lost. No lease is granted meanwhile, so nothing else would start a backoff.
 async fn round(raft_node: Arc<RaftNode>) -> Option<u64> {
-    let (began, backoff) = (Instant::now(), raft_node.peers.backoff());
+    let began = Instant::now();
+    let backoff = raft_node.peers.backoff();
     let confirmed = timeout(ROUNDS_AWAITED * backoff.scale(ROUND_TIMEOUT), raft_node.raft.ensure_linearizable()).await;
     let index = confirmed.ok()?.ok()?.index().unwrap_or(0);
     backoff.record_delay(began.elapsed(), raft_node.timeouts.lease / 2);

@@ -22,7 +22,7 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
             let _ = raft_node.raft.trigger().purge_log(upto).await;
         }
         if (raft_node.log.wants_snapshot() || raft_node.view.snapshot_failed() || raft_node.view.has_unsaved_level())
-            && *raft_node.view.index().borrow() > index
+            && raft_node.view.applied_index() > index
         {
             let _ = raft_node.raft.trigger().snapshot().await;
             // The purge follows once the snapshot is durable.

@@ -77,7 +77,7 @@ impl TopicDefaults {
 
 impl State {
     pub(super) fn request_defaults(&mut self, by: Incarnation, values: &SettingValues) -> Outcome {
-        if self.nodes.get(&by.node_id).is_none_or(|node| node.incarnation_id != by.incarnation_id) {
+        if !self.is_current(by.node_id, by.incarnation_id) {
             return Outcome::Stale;
         }
         self.topic_defaults.requested.insert(by.node_id, values.clone());

@@ -33,24 +33,11 @@ impl State {
         };
         self.partitions.values().map(|partition| partition.segments.count_by_replicas(is_exposed)).sum()
     }
-
-    /// Returns a rack whose loss would leave Raft without a majority.
-    pub fn critical_rack(&self) -> Option<&str> {
-        let racks = || self.nodes.values().filter_map(|node| node.rack.as_deref());
-        racks().find(|rack| 2 * racks().filter(|other| other == rack).count() >= self.nodes.len())
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use crate::state::fixtures::{cluster_in_racks, create_topic, replica};
-
-    #[test]
-    fn a_rack_is_critical_if_the_others_are_no_majority() {
-        assert_eq!(cluster_in_racks(&["a", "a", "b", "b", "c", "c"]).critical_rack(), None);
-        assert_eq!(cluster_in_racks(&["a", "b", "b", "c"]).critical_rack(), Some("b"));
-        assert_eq!(cluster_in_racks(&["", "", "a"]).critical_rack(), None);
-    }
 
     #[test]
     fn a_segment_is_exposed_if_one_rack_holds_a_write_quorum() {

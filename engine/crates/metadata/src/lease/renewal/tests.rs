@@ -5,18 +5,10 @@ use tokio::time::{advance, sleep};
 
 use super::*;
 use crate::lease::DEFAULT_LENGTH;
-
-/// Follows tokio's time.
-struct TestClock(Instant);
-
-impl Clock for TestClock {
-    fn now(&self) -> clock::Instant {
-        clock::Instant::default().plus(self.0.elapsed() + Duration::from_hours(1))
-    }
-}
+use crate::lease::tests::tokio_clock;
 
 fn start() -> (Renewal, Lease) {
-    let clock: Arc<dyn Clock> = Arc::new(TestClock(Instant::now()));
+    let clock = tokio_clock();
     let lease = Lease::new(Arc::clone(&clock), DEFAULT_LENGTH);
     (Renewal::new(clock, lease.clone(), DEFAULT_LENGTH, Arc::default()), lease)
 }

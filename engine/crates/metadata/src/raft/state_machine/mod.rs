@@ -9,17 +9,14 @@ mod view;
 
 use std::io::{self, Cursor};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use openraft::storage::RaftStateMachine;
 use openraft::{LogId, OptionalSend, RaftSnapshotBuilder, Snapshot, StorageError, StorageIOError, StoredMembership};
-use parking_lot::{Mutex, RwLock};
-use tokio::sync::watch;
+use parking_lot::Mutex;
 use walrus_common::level::{LevelTracker, Levels, UnsupportedLevel};
 use walrus_common::platform::exec;
-use walrus_security::access::AccessSnapshot;
 
 use self::snapshot_file::{
     Content, Meta, OnlyMeta, StoredSnapshot, decode, decode_content, read_snapshot, reserve_space, write_snapshot,
@@ -55,24 +52,7 @@ impl StateMachine {
         if let Err(error) = reserve_space(path) {
             tracing::warn!(%error, "failed to reserve space for metadata snapshots");
         }
-        let mut applied = Applied::default();
-        if let Some((meta, body)) = &current {
-            let content = decode_content(body).map_err(|error| MetadataError::corrupt(path, &error.to_string()))?;
-            (applied.state, applied.last) = (content.state, meta.last_log_id);
-            applied.membership = meta.last_membership.clone();
-        }
-        let index = applied.last.map_or(0, |id| id.index);
-        level.set_applied(applied.state.level);
-        let view = View {
-            access: watch::Sender::new(Arc::new(AccessSnapshot::new(applied.state.access.clone()))),
-            applied: RwLock::new(applied),
-            index: watch::Sender::new(index),
-            snapshot_index: watch::Sender::new(index),
-            snapshot_failed: AtomicBool::new(false),
-            level,
-            raised_index: AtomicU64::new(0),
-            events: Events::default(),
-        };
+        let view = View::new(Applied::restore(path, current.as_ref())?, level);
         Ok(StateMachine {
             path: path.to_owned(),
             cluster_id: Arc::new(cluster_id.map_or_else(OnceLock::new, OnceLock::from)),
@@ -102,14 +82,10 @@ impl StateMachine {
             *current = Some((meta.clone(), body.to_vec()));
         }
         let written = write_snapshot(&self.path, body);
-        self.view.snapshot_failed.store(written.is_err(), Ordering::Release);
-        written?;
-        self.view.snapshot_index.send_replace(meta.last_log_id.map_or(0, |id| id.index));
-        Ok(())
+        self.view.record_snapshot(meta, written.is_ok());
+        written
     }
-}
 
-impl StateMachine {
     /// Like [`StateMachine::persist`], but retries while the disk is full, because any error would stop Raft on this node.
     /// The node's lease expires meanwhile.
     async fn persist_with_retry(&self, meta: &Meta, body: Vec<u8>) -> io::Result<()> {
@@ -130,15 +106,14 @@ impl StateMachine {
 impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
     async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError<RaftId>> {
         let (meta, state) = {
-            let applied = self.view.applied.read();
+            let applied = self.view.applied();
             // The state then includes only part of an entry. See `apply_batch`.
             let checked = self.view.level.check_reached(applied.state.level);
             checked.map_err(|error| StorageIOError::write_snapshot(None, &error))?;
-            let index = applied.last.map_or(0, |id| id.index);
             let meta = Meta {
                 last_log_id: applied.last,
                 last_membership: applied.membership.clone(),
-                snapshot_id: format!("{index}-{}", applied.state.commands),
+                snapshot_id: format!("{}-{}", applied.index(), applied.state.commands),
             };
             (meta, applied.state.clone())
         };
@@ -162,7 +137,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn applied_state(
         &mut self,
     ) -> Result<(Option<LogId<RaftId>>, StoredMembership<RaftId, openraft::BasicNode>), StorageError<RaftId>> {
-        let applied = self.view.applied.read();
+        let applied = self.view.applied();
         Ok((applied.last, applied.membership.clone()))
     }
 
@@ -199,11 +174,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         });
         let (content, body) = read.await.map_err(failed)?;
         self.persist_with_retry(meta, body).await.map_err(failed)?;
-        self.view.change(|applied| {
-            applied.state = content.state;
-            applied.last = meta.last_log_id;
-            applied.membership = meta.last_membership.clone();
-        });
+        self.view.change(|applied| *applied = Applied::at(meta, content.state));
         Ok(())
     }
 

@@ -1,17 +1,17 @@
 //! Reads and creates the snapshot of a stopped node, without a running state machine.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 
-use openraft::{BasicNode, LogId, Membership, StoredMembership};
+use openraft::{LogId, StoredMembership};
 use walrus_common::level::{LevelTracker, Levels, UnsupportedLevel};
 
-use super::{Applied, Content, Meta, apply_entry, decode_content, read_snapshot, write_snapshot};
+use super::{Applied, Content, Meta, apply_entry, read_snapshot, write_snapshot};
 use crate::MetadataError;
+use crate::controller::voters;
 use crate::events::Events;
 use crate::raft::compression::pack;
-use crate::raft::types::{Entry, RaftId, raft_id};
+use crate::raft::types::{Entry, RaftId};
 use crate::state::State;
 
 /// The state in a snapshot file, and in the entries that were applied to it since it was read.
@@ -27,12 +27,7 @@ impl StoredState {
     pub(crate) fn read(path: &Path) -> Result<Self, MetadataError> {
         let level = LevelTracker::new(Levels::SUPPORTED);
         let (snapshot, cluster_id) = read_snapshot(path, &level)?;
-        let mut applied = Applied::default();
-        if let Some((meta, body)) = snapshot {
-            let content = decode_content(&body).map_err(|error| MetadataError::corrupt(path, &error.to_string()))?;
-            (applied.state, applied.last) = (content.state, meta.last_log_id);
-        }
-        Ok(StoredState { applied, level, cluster_id })
+        Ok(StoredState { applied: Applied::restore(path, snapshot.as_ref())?, level, cluster_id })
     }
 
     /// Applies those of the consecutive `entries` that the state does not include yet.
@@ -46,7 +41,7 @@ impl StoredState {
 
     /// Returns the index of the last applied entry, or 0.
     pub(crate) fn last_index(&self) -> u64 {
-        self.applied.last.map_or(0, |id| id.index)
+        self.applied.index()
     }
 
     /// Returns the term of the last applied entry, or 0.
@@ -59,20 +54,16 @@ impl StoredState {
     }
 }
 
-/// Durably writes the snapshot with which a cluster starts at entry `first`. The nodes of `state` are its voters.
+/// Durably writes the snapshot with which a cluster starts at entry `first`.
 pub(crate) fn write_first_snapshot(
     path: &Path,
     first: LogId<RaftId>,
     cluster_id: &str,
     state: State,
 ) -> io::Result<()> {
-    let nodes =
-        state.nodes.iter().map(|(id, node)| (raft_id(node.generation, *id), BasicNode::new(&node.peer_address)));
-    let nodes: BTreeMap<RaftId, BasicNode> = nodes.collect();
-    let voters: BTreeSet<RaftId> = nodes.keys().copied().collect();
     let meta = Meta {
         last_log_id: Some(first),
-        last_membership: StoredMembership::new(Some(first), Membership::new(vec![voters], nodes)),
+        last_membership: StoredMembership::new(Some(first), voters::first_membership(&state)),
         snapshot_id: format!("{}-{}", first.index, state.commands),
     };
     let content = Content { meta, cluster_id: Some(cluster_id.to_owned()), state };

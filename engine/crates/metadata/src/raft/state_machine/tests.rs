@@ -7,6 +7,7 @@ use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use openraft::testing::{StoreBuilder, Suite};
 use openraft::{CommittedLeaderId, RaftLogReader, Vote};
 use tempfile::TempDir;
+use tokio::sync::watch;
 use walrus_common::level::Level;
 use walrus_common::types::PartitionId;
 

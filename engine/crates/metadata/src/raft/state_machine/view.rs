@@ -1,15 +1,18 @@
 //! The applied state, and the values that readers can subscribe to.
 
 use std::cell::Cell;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use openraft::{LogId, StoredMembership};
-use parking_lot::RwLock;
+use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 use walrus_common::level::LevelTracker;
 use walrus_security::access::AccessSnapshot;
 
+use super::snapshot_file::{Meta, StoredSnapshot, decode_content};
+use crate::MetadataError;
 use crate::events::Events;
 use crate::raft::types::RaftId;
 use crate::state::State;
@@ -27,25 +30,63 @@ pub(super) struct Applied {
     pub(super) membership: StoredMembership<RaftId, openraft::BasicNode>,
 }
 
+impl Applied {
+    /// Returns the state that a snapshot with this `meta` holds.
+    pub(super) fn at(meta: &Meta, state: State) -> Self {
+        Applied { state, last: meta.last_log_id, membership: meta.last_membership.clone() }
+    }
+
+    /// Decodes the snapshot that was read from `path`, or starts empty if there was none.
+    pub(super) fn restore(path: &Path, snapshot: Option<&StoredSnapshot>) -> Result<Self, MetadataError> {
+        let Some((meta, body)) = snapshot else { return Ok(Applied::default()) };
+        let content = decode_content(body).map_err(|error| MetadataError::corrupt(path, &error.to_string()))?;
+        Ok(Applied::at(meta, content.state))
+    }
+
+    /// Returns the index of the last applied entry, or 0.
+    pub(super) fn index(&self) -> u64 {
+        self.last.map_or(0, |id| id.index)
+    }
+}
+
 /// The applied state, shared with all readers on this node.
 pub(crate) struct View {
-    pub(super) applied: RwLock<Applied>,
+    applied: RwLock<Applied>,
     /// Index of the last entry applied.
-    pub(super) index: watch::Sender<u64>,
+    index: watch::Sender<u64>,
     /// Last index covered by a durable snapshot.
-    pub(super) snapshot_index: watch::Sender<u64>,
+    snapshot_index: watch::Sender<u64>,
     /// The last attempt to write a snapshot failed.
-    pub(super) snapshot_failed: AtomicBool,
+    snapshot_failed: AtomicBool,
     /// Follows the level of the applied state.
     pub(crate) level: Arc<LevelTracker>,
     /// The applied index at which this process last saw the level rise, or 0.
-    pub(super) raised_index: AtomicU64,
+    raised_index: AtomicU64,
     pub(crate) events: Events,
     /// Follows [`State::access`].
-    pub(super) access: watch::Sender<Arc<AccessSnapshot>>,
+    access: watch::Sender<Arc<AccessSnapshot>>,
 }
 
 impl View {
+    /// Creates a view of the state in the durable snapshot.
+    pub(super) fn new(applied: Applied, level: Arc<LevelTracker>) -> Self {
+        level.set_applied(applied.state.level);
+        View {
+            access: watch::Sender::new(Arc::new(AccessSnapshot::new(applied.state.access.clone()))),
+            index: watch::Sender::new(applied.index()),
+            snapshot_index: watch::Sender::new(applied.index()),
+            applied: RwLock::new(applied),
+            snapshot_failed: AtomicBool::new(false),
+            level,
+            raised_index: AtomicU64::new(0),
+            events: Events::default(),
+        }
+    }
+
+    pub(super) fn applied(&self) -> RwLockReadGuard<'_, Applied> {
+        self.applied.read()
+    }
+
     /// Reads the state. Calls must not nest: the inner lock would wait for a writer that waits for the outer lock.
     pub(crate) fn read<R>(&self, read: impl FnOnce(&State) -> R) -> R {
         if cfg!(debug_assertions) {
@@ -56,6 +97,11 @@ impl View {
             IS_READING.set(false);
         }
         result
+    }
+
+    /// Returns the index of the last applied entry.
+    pub(crate) fn applied_index(&self) -> u64 {
+        *self.index.borrow()
     }
 
     /// Subscribes to the index of the last applied entry.
@@ -95,10 +141,18 @@ impl View {
         let _ = self.snapshots().wait_for(|held| *held > index).await;
     }
 
+    /// Records an attempt to write a snapshot.
+    pub(super) fn record_snapshot(&self, meta: &Meta, is_durable: bool) {
+        self.snapshot_failed.store(!is_durable, Ordering::Release);
+        if is_durable {
+            self.snapshot_index.send_replace(meta.last_log_id.map_or(0, |id| id.index));
+        }
+    }
+
     pub(super) fn change<R>(&self, change: impl FnOnce(&mut Applied) -> R) -> R {
         let mut applied = self.applied.write();
         let result = change(&mut applied);
-        let index = applied.last.map_or(0, |id| id.index);
+        let index = applied.index();
         if applied.state.level != self.level.applied() {
             self.level.set_applied(applied.state.level);
             self.raised_index.store(index, Ordering::Release);

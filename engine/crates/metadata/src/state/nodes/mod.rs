@@ -7,7 +7,6 @@ use walrus_common::level::{Levels, is_default};
 use walrus_common::types::NodeId;
 
 use super::{Outcome, State};
-use crate::raft::types::{RaftId, raft_id};
 
 /// The name of the listener of a node that has no named ones.
 pub const DEFAULT_LISTENER: &str = "default";
@@ -53,6 +52,11 @@ impl State {
         self.generations.get(&node_id).copied()
     }
 
+    /// Returns true if this is the node's registered incarnation.
+    pub(crate) fn is_current(&self, node_id: NodeId, incarnation_id: u64) -> bool {
+        self.nodes.get(&node_id).is_some_and(|node| node.incarnation_id == incarnation_id)
+    }
+
     /// Returns the generation that the node gets if it joins with an empty data directory.
     pub fn next_generation(&self, node_id: NodeId) -> u64 {
         self.generation(node_id).map_or(0, |newest| newest + 1)
@@ -83,17 +87,6 @@ impl State {
     /// Returns true if the node is leaving and no longer holds any replica.
     pub fn is_removable(&self, node_id: NodeId) -> bool {
         self.leaving.contains(&node_id) && !self.holds_segments(node_id)
-    }
-
-    /// Returns true if the nodes that will remain can form a Raft quorum without the removable ones. A node counts if
-    /// it is in `live` and passes `can_vote`: after rejoining with an empty directory, a node has a lease before it can
-    /// vote.
-    pub fn remaining_have_quorum(&self, live: &BTreeMap<NodeId, u64>, can_vote: impl Fn(RaftId) -> bool) -> bool {
-        let stays: Vec<_> = self.nodes.iter().filter(|(node_id, _)| !self.is_removable(**node_id)).collect();
-        let is_present = |(node_id, info): &&(&NodeId, &NodeInfo)| {
-            live.get(node_id) == Some(&info.incarnation_id) && can_vote(raft_id(info.generation, **node_id))
-        };
-        2 * stays.iter().filter(is_present).count() > stays.len()
     }
 
     pub(crate) fn register_node(&mut self, node_id: NodeId, info: &NodeInfo) -> Outcome {

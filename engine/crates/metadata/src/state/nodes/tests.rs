@@ -4,23 +4,6 @@ use super::*;
 use crate::state::tests::{create, register, run};
 use crate::state::{Command, Outcome};
 
-/// Otherwise a voter that is needed for a quorum would be removed.
-#[test]
-fn the_remaining_nodes_have_a_quorum_only_if_a_majority_is_live() {
-    let leave = Command::LeaveNode { node_id: NodeId(1), generation: 0, lost: false };
-    let (state, _) = run(&[register(1, 0, "a"), register(2, 0, "b"), register(3, 0, "c"), leave]);
-    let suffice = |live: &[(u64, u64)]| {
-        state
-            .remaining_have_quorum(&live.iter().map(|&(id, incarnation)| (NodeId(id), incarnation)).collect(), |_| true)
-    };
-    assert!(suffice(&[(2, 1), (3, 1)]));
-    let is_caught_up = |id| id != 3;
-    let live = BTreeMap::from([(NodeId(2), 1), (NodeId(3), 1)]);
-    assert!(!state.remaining_have_quorum(&live, is_caught_up), "a rejoined node has a lease before it can vote");
-    assert!(!suffice(&[(1, 1), (2, 1)]), "the leaving node does not count");
-    assert!(!suffice(&[(2, 1), (3, 9)]), "the lease of another incarnation does not count");
-}
-
 /// The node has started with the generation in the first reply, and would receive no entries under another.
 #[test]
 fn a_repeated_join_request_gets_the_same_generation() {

@@ -1,0 +1,81 @@
+//! Serves the requests that other nodes send on their control connections.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use walrus_peer::control::Incoming;
+use walrus_peer::handshake::{Hello, Purpose};
+
+use super::{RaftNode, flow_control};
+use crate::rpc::{Rejection, Reply, Request};
+
+/// Timeout for handling a peer's request. The peer has retried by then, and with a full disk Raft may not respond for
+/// hours.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl RaftNode {
+    /// Serves requests from other nodes, each in its own task.
+    pub(crate) async fn serve(self: Arc<Self>, mut incoming: mpsc::Receiver<Incoming>) {
+        while let Some(Incoming { from, body, reply }) = incoming.recv().await {
+            let this = Arc::clone(&self);
+            tokio::spawn(async move {
+                let response = match Request::decode(&body) {
+                    Ok(request) => {
+                        timeout(this.peers.backoff().scale(REQUEST_TIMEOUT), this.handle_request(&from, request))
+                            .await
+                            .unwrap_or_else(|_| Reply::Bad("the request timed out".into()))
+                    }
+                    Err(error) => Reply::Bad(error),
+                };
+                // The connection may have closed.
+                let _ = reply.send(response.encode());
+            });
+        }
+    }
+
+    async fn handle_request(&self, from: &Hello, request: Request) -> Reply {
+        if from.purpose == Purpose::Join && !matches!(request, Request::Join { .. }) {
+            return Reply::Bad("this connection accepts only join requests".into());
+        }
+        match request {
+            Request::Append { target, .. }
+            | Request::Vote { target, .. }
+            | Request::Snapshot { target, .. }
+            | Request::Elect { target }
+                if target != self.raft_id() =>
+            {
+                Reply::Bad("the request is for another Raft id".into())
+            }
+            Request::Append { request, .. } => {
+                self.election.record_term(request.vote.leader_id.term, self.peers.backoff());
+                self.log.election_timer().heard();
+                Reply::Append(flow_control::append(&self.raft, &self.log, request).await)
+            }
+            Request::Vote { request, .. } => {
+                let response = self.raft.vote(request).await;
+                if let Some(granted) = response.as_ref().ok().filter(|response| response.vote_granted) {
+                    self.election.record_vote(granted.vote.leader_id, self.peers.backoff());
+                }
+                Reply::Vote(response)
+            }
+            Request::Snapshot { piece, .. } => Reply::Snapshot(self.raft.install_snapshot(piece).await),
+            Request::Propose(command) => {
+                Reply::Propose(if self.leads() { self.lead(command).await } else { Err(Rejection::NotLeader) })
+            }
+            Request::ReadIndex => Reply::ReadIndex(self.read_index.confirm().await),
+            Request::Lease { node_id, incarnation_id, full, length_ms, stopping } => {
+                self.granter.record_stopping(node_id, stopping);
+                Reply::Lease(self.grant(node_id, incarnation_id, full, length_ms).await)
+            }
+            Request::Elect { .. } => {
+                self.start_election().await;
+                Reply::Elect
+            }
+            Request::Join { node_id, info } => {
+                self.admit_node(node_id, info).await.unwrap_or_else(|rejection| Reply::Join(Err(rejection)))
+            }
+        }
+    }
+}
