@@ -1,5 +1,6 @@
 //! A partition as this node sees it: its chain of segments, its leader, its cursors and its producer state.
 
+mod chain;
 pub mod cursors;
 pub mod index_cache;
 pub mod name_hash;
@@ -17,184 +18,17 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::{Mutex as AsyncMutex, Notify};
-use tokio::time::Instant;
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::platform::exec;
-use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
-use walrus_metadata::state::{AppendRules, PartitionInfo, SegmentAt, TopicConfig, TransactionBounds};
+use walrus_common::types::{Epoch, Offset, PartitionId, SegmentUid};
+use walrus_metadata::state::{PartitionInfo, SegmentAt, TopicConfig};
 use walrus_store::{Segment, Summary};
 
+pub use self::chain::{AppendState, Chain, Route, SegmentEntry};
 use self::cursors::Cursors;
 use self::producer_state::{Opened, Producers};
 use self::traffic::Traffic;
 use self::transactions::TransactionState;
-use crate::error::BrokerError;
-
-/// One segment of the chain.
-#[derive(Clone)]
-pub struct SegmentEntry {
-    /// Sequence number within the partition.
-    pub number: u64,
-    /// See [`SegmentUid::rewrite`].
-    pub rewrite: u32,
-    /// The latest epoch in the local metadata.
-    pub epoch: Epoch,
-    /// Offset of its first record.
-    pub base_offset: Offset,
-    /// The final number of records, or `None` if the segment is not sealed.
-    pub sealed_count: Option<u64>,
-    /// The local replica, if there is one.
-    pub segment: Option<Segment>,
-}
-
-impl SegmentEntry {
-    /// Returns the identity of the segment's file.
-    pub fn uid(&self, partition_id: PartitionId) -> SegmentUid {
-        SegmentUid::rewritten(partition_id, self.number, self.rewrite)
-    }
-
-    /// Returns the offset after the last committed record that this node knows to be readable.
-    pub fn end_offset(&self) -> Offset {
-        let open_end = || self.segment.as_ref().map_or(0, Segment::readable_end);
-        self.base_offset + self.sealed_count.unwrap_or_else(open_end)
-    }
-}
-
-/// Determines how this node handles appends to a partition.
-#[derive(Debug, Clone)]
-pub enum AppendState {
-    /// This node is the leader, and the last segment accepts appends.
-    Open,
-    /// A rollover or recovery is in progress. Appends wait.
-    RollingOver,
-    /// The node with this id is the leader. Appends are forwarded.
-    Elsewhere(NodeId),
-    /// Appends are rejected with this error until its cause, such as a full disk, is resolved.
-    Rejecting(BrokerError),
-    /// The partition was deleted.
-    Deleted,
-}
-
-/// The node that currently serves a partition.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Route {
-    /// This node.
-    Here,
-    /// No node at the moment. Wait for the chain to change.
-    Wait,
-    /// Another node.
-    Node(NodeId),
-    /// The partition was deleted.
-    Deleted,
-}
-
-/// A partition's segments and append state. The reconciler keeps them consistent with the metadata.
-pub struct Chain {
-    /// Never empty, and all but the last are sealed. A gap between two segments means that records were lost.
-    pub segments: VecDeque<SegmentEntry>,
-    /// The log start offset.
-    pub first_offset: Offset,
-    pub writing: AppendState,
-    /// This node may move the partition's cursors. Cleared when a rollover collects their final positions.
-    pub cursors_here: bool,
-    /// `writing` rejects appends until the disk recovers. See [`crate::log::lifecycle::disk_full`].
-    pub waits_for_disk: bool,
-    /// A copy from the topic's settings, so that an append gets the rules and the segment under one lock.
-    pub rules: AppendRules,
-    /// Size of the last segment's replica set. Valid while this node leads.
-    pub replicas: u32,
-    /// When this node began a rollover, until the next segment has a leader.
-    pub rollover_since: Option<Instant>,
-    /// See [`PartitionInfo::transactions`].
-    pub transactions: Option<TransactionBounds>,
-    /// See [`PartitionInfo::losses`].
-    pub losses: u64,
-    /// See [`Partition::swaps`].
-    pub swaps: u64,
-    /// The file that compaction is writing, if this node is one of its replicas.
-    pub output: Option<SegmentUid>,
-}
-
-impl Chain {
-    /// Returns the last segment, which is the only unsealed one.
-    pub fn last(&self) -> &SegmentEntry {
-        // A chain starts with one segment, and the last one is never removed.
-        &self.segments[self.segments.len() - 1]
-    }
-
-    /// Returns the segment that has this file, unless compaction has replaced it.
-    pub fn entry(&self, uid: SegmentUid) -> Option<&SegmentEntry> {
-        self.segments.get(self.index_of(uid)?)
-    }
-
-    /// Like [`Chain::entry`], for changing it.
-    pub fn entry_mut(&mut self, uid: SegmentUid) -> Option<&mut SegmentEntry> {
-        let index = self.index_of(uid)?;
-        self.segments.get_mut(index)
-    }
-
-    fn index_of(&self, uid: SegmentUid) -> Option<usize> {
-        self.segments.binary_search_by_key(&(uid.position(), uid.rewrite()), |entry| (entry.number, entry.rewrite)).ok()
-    }
-
-    /// Returns the position of a consumer that has read every record below the high watermark `tail`.
-    ///
-    /// After a data loss this can be less than `tail`: the open segment starts after a gap
-    /// ([`walrus_metadata::state::gaps`]), which consumers cross only once it has a record.
-    pub fn end_of_records(&self, tail: Offset) -> Offset {
-        if tail > self.last().base_offset {
-            return tail;
-        }
-        let before = self.segments.len().checked_sub(2).map(|index| self.segments[index].end_offset());
-        before.unwrap_or(self.first_offset).max(self.first_offset).min(tail)
-    }
-
-    /// Describes the start of the last segment, for validating state that was derived from the previous one.
-    pub fn opened(&self) -> Opened {
-        self.opened_at(self.segments.len() - 1)
-    }
-
-    fn opened_at(&self, index: usize) -> Opened {
-        let entry = &self.segments[index];
-        let before = index.checked_sub(1).map(|before| self.segments[before].end_offset());
-        let after_loss = before.is_some_and(|end| end < entry.base_offset);
-        Opened { number: entry.number, base_offset: entry.base_offset, after_loss }
-    }
-
-    /// Returns the segment and offset of the first record at or after `offset`, skipping gaps. Offsets at or past the
-    /// high watermark map to the last segment. Returns `None` before the log start offset.
-    pub fn locate(&self, offset: Offset) -> Option<(&SegmentEntry, Offset)> {
-        if offset < self.first_offset {
-            return None;
-        }
-        let next = self.segments.partition_point(|entry| entry.base_offset <= offset);
-        let over = next.checked_sub(1).map(|index| &self.segments[index]).filter(|entry| {
-            let ended = entry.sealed_count.is_some() && entry.end_offset() <= offset;
-            !ended || next == self.segments.len()
-        });
-        let entry = over.unwrap_or_else(|| &self.segments[next]);
-        Some((entry, offset.max(entry.base_offset)))
-    }
-
-    /// Returns true if this node leads the partition, even if its disk currently blocks appends.
-    pub fn is_led(&self) -> bool {
-        match self.writing {
-            AppendState::Open => true,
-            AppendState::Rejecting(_) => self.waits_for_disk,
-            _ => false,
-        }
-    }
-
-    /// Returns the node that currently serves the partition.
-    pub fn route(&self) -> Route {
-        match self.writing {
-            AppendState::Open | AppendState::Rejecting(_) => Route::Here,
-            AppendState::RollingOver => Route::Wait,
-            AppendState::Elsewhere(node_id) => Route::Node(node_id),
-            AppendState::Deleted => Route::Deleted,
-        }
-    }
-}
 
 /// A partition on this node. An idle one costs its chain plus a few hundred bytes, and has no task or timer.
 pub struct Partition {
