@@ -23,8 +23,8 @@ pub enum ErrorKind {
     TopicExists,
     /// The offset is below the log start offset or above the high watermark.
     OffsetOutOfRange {
-        /// The log start offset.
-        first: Offset,
+        #[serde(rename = "first")]
+        log_start_offset: Offset,
         /// Offset of the next record to be written.
         next: Offset,
     },
@@ -137,10 +137,10 @@ impl BrokerError {
         BrokerError::new(ErrorKind::Timeout, text)
     }
 
-    /// Returns the error for an offset outside the log. The message must begin with `first`: clients parse it.
-    pub fn out_of_range(first: Offset, next: Offset) -> Self {
-        let text = format!("{first} is the first offset kept, {next} the next to be written");
-        BrokerError::new(ErrorKind::OffsetOutOfRange { first, next }, text)
+    /// Returns the error for an offset outside the log. Clients parse the number at the start of the message.
+    pub fn out_of_range(log_start_offset: Offset, next: Offset) -> Self {
+        let text = format!("{log_start_offset} is the first offset kept, {next} the next to be written");
+        BrokerError::new(ErrorKind::OffsetOutOfRange { log_start_offset, next }, text)
     }
 }
 

@@ -7,7 +7,6 @@ use tokio::time::Instant;
 use walrus_common::records::RecordFormat;
 use walrus_common::types::Offset;
 use walrus_metadata::state::SegmentAt;
-use walrus_store::Segment;
 
 use super::forward::messages::BrokerRequest;
 use super::{Broker, BrokerResponse, ForwardOutcome, Origin, RETRY_INTERVAL, RequestContext};
@@ -39,12 +38,12 @@ impl Broker {
         context: RequestContext,
         waited: &mut Duration,
     ) -> Result<BrokerResponse, BrokerError> {
-        let BrokerRequest::Fetch { offset, max_records, max_bytes, wait_ms, form, .. } = *request else {
+        let BrokerRequest::Fetch { offset, max_records, max_bytes, wait_ms, format, .. } = *request else {
             return Ok(BrokerResponse::Done);
         };
         let reply_bytes_max = context.reply_bytes_max;
         let max_bytes = if context.origin == Origin::Node { max_bytes.min(reply_bytes_max) } else { max_bytes };
-        let mut limits = Limits { offset, max_records, max_bytes, reply_bytes_max, form };
+        let mut limits = Limits { offset, max_records, max_bytes, reply_bytes_max, format };
         let wait = Duration::from_millis(wait_ms.unwrap_or(0).min(self.context.config.max_fetch_wait_ms));
         let deadline = Instant::now() + wait;
         let leader_deadline = deadline + Duration::from_millis(self.context.config.request_timeout_ms);
@@ -65,7 +64,7 @@ impl Broker {
                 Ok(read) => read.count == 0 && max_records > 0,
                 Err(error) => matches!(error, ReadError::PastTail(_)),
             };
-            if at_tail && !self.log.knows_tail(partition) {
+            if at_tail && !self.log.knows_high_watermark(partition) {
                 // Another node may have committed newer records.
                 if timed_out() {
                     return Err(BrokerError::no_leader());
@@ -79,7 +78,7 @@ impl Broker {
                         return Ok(fetched(read, context));
                     }
                     let since = Instant::now();
-                    let woken = self.wait_for_data(partition, read.next_offset, form, deadline).await;
+                    let woken = self.wait_for_data(partition, read.next_offset, format, deadline).await;
                     *waited += since.elapsed();
                     woken?;
                 }
@@ -91,14 +90,20 @@ impl Broker {
                     return Ok(BrokerResponse::NotLeader);
                 }
                 Err(ReadError::Elsewhere { rejection, .. }) => {
-                    let route = partition.chain().route();
+                    let route = partition.route();
                     if route == Route::Deleted {
                         return Err(BrokerError::unknown_topic(&partition.name));
                     }
                     let wait = deadline.saturating_duration_since(Instant::now());
                     let (offset, wait_ms) = (limits.offset, wait_ms.map(|_| wait.as_millis() as u64));
-                    let request =
-                        BrokerRequest::Fetch { topic: &partition.name, offset, max_records, max_bytes, wait_ms, form };
+                    let request = BrokerRequest::Fetch {
+                        topic: &partition.name,
+                        offset,
+                        max_records,
+                        max_bytes,
+                        wait_ms,
+                        format,
+                    };
                     if let Route::Node(node_id) = route {
                         let since = Instant::now();
                         let outcome = self.forward_to_leader(&request, partition, node_id, reply_bytes_max, wait).await;
@@ -113,7 +118,7 @@ impl Broker {
                         let is_corrupt = rejection.kind == ErrorKind::Corrupt;
                         return Err(if is_corrupt { rejection } else { BrokerError::no_leader() });
                     }
-                    let changed = partition.wait_for(|chain| (chain.route() != route).then_some(()));
+                    let changed = partition.wait_for_route(|now| now != route);
                     let _ = tokio::time::timeout(RETRY_INTERVAL, changed).await;
                 }
             }
@@ -142,18 +147,6 @@ impl Broker {
         }
     }
 
-    /// Returns the log start offset and the high watermark, or `None` if this node is not the leader. Only the leader
-    /// knows the high watermark: followers learn of an acknowledged record later.
-    pub fn offsets(&self, partition: &Partition) -> Option<(Offset, Offset)> {
-        let offsets = {
-            let chain = partition.chain();
-            let last = chain.last();
-            let committed = last.segment.as_ref().map_or(0, Segment::committed);
-            (chain.route() == Route::Here).then_some((chain.first_offset, last.base_offset + committed))
-        };
-        offsets.filter(|_| self.log.knows_tail(partition))
-    }
-
     /// Waits until this node may know the high watermark: the partition has changed since it was `observed`, or the
     /// lease has been renewed.
     async fn wait_for_tail(&self, partition: &Partition, observed: (Route, SegmentAt)) {
@@ -178,12 +171,15 @@ impl Broker {
         &self,
         partition: &Arc<Partition>,
         offset: Offset,
-        form: RecordFormat,
+        format: RecordFormat,
         deadline: Instant,
     ) -> Result<(), BrokerError> {
         let readable = async {
             // At the high watermark, the next record may be outside any transaction.
-            if form == RecordFormat::Plain && partition.is_transactional() && offset < partition.tail() {
+            if format == RecordFormat::Plain
+                && partition.is_transactional()
+                && offset < partition.offsets().readable_end
+            {
                 Box::pin(wait_stable_past(&self.log, partition, offset)).await;
             } else {
                 reader::wait_past(partition, offset).await;
@@ -194,7 +190,7 @@ impl Broker {
             () = tokio::time::sleep_until(deadline) => {}
             () = self.context.lease.isolated() => {}
         }
-        match partition.chain().route() {
+        match partition.route() {
             Route::Deleted => Err(BrokerError::unknown_topic(&partition.name)),
             _ => Ok(()),
         }

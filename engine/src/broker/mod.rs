@@ -380,7 +380,7 @@ impl Broker {
         local_view: impl FnOnce(&Partition) -> Result<T, BrokerError>,
     ) -> Result<T, BrokerError> {
         let partition = self.log.partition(request.topic()).await?;
-        let route = partition.chain().route();
+        let route = partition.route();
         if let (Route::Node(node_id), Origin::Client) = (route, origin)
             && let Ok(ForwardOutcome::Answered(BrokerResponse::Json(json))) =
                 self.forward_to_leader(&request, &partition, node_id, 0, Duration::ZERO).await

@@ -229,7 +229,7 @@ impl PartitionWrite<'_> {
                 continue;
             };
             // The leader checks this too, but it would reject the records behind an oversized one along with it.
-            let rules = partition.chain().rules;
+            let rules = partition.append_rules();
             match rules::admit_records(&rules, self.rest, self.take) {
                 Ok(admitted) => self.admitted = admitted.len(),
                 Err(rejection) => {
@@ -313,7 +313,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_leader_change_during_a_request_triggers_an_immediate_retry() {
         let partition = partition_named("t");
-        partition.change(|chain| chain.writing = AppendState::Elsewhere(NodeId(2)));
+        partition.set_append_state(AppendState::Elsewhere(NodeId(2)));
         let records: &[&[u8]] = &[b"record"];
         let mut writes = AppendRouter::new(Duration::from_secs(5));
         writes.add(Ok(Arc::clone(&partition)), records);
@@ -323,7 +323,7 @@ mod tests {
         writes.wait_for_change().await;
         assert_eq!(began.elapsed(), RETRY_INTERVAL, "nothing has changed");
 
-        partition.change(|chain| chain.writing = AppendState::Elsewhere(NodeId(3)));
+        partition.set_append_state(AppendState::Elsewhere(NodeId(3)));
         let began = Instant::now();
         writes.wait_for_change().await;
         assert_eq!(began.elapsed(), Duration::ZERO, "node 3 can be tried at once");

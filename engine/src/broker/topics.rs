@@ -24,6 +24,7 @@ use crate::coordinators::internal_topic::{GROUPS, TRANSACTIONS, is_internal};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::corruption::find_unreadable;
 use crate::log::lifecycle::producer_replay;
+use crate::log::partition::Offsets;
 use crate::log::rpc::call;
 use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
 
@@ -278,24 +279,26 @@ pub(super) async fn wait_until_in_effect(broker: &Arc<Broker>, topic: Option<&st
 pub async fn delete_records(broker: &Broker, name: &str, upto: Option<Offset>) -> Result<Offset, BrokerError> {
     reject_internal(name)?;
     let partition = broker.log.partition(name).await?;
-    let (first, high_watermark) = broker.offsets(&partition).ok_or_else(BrokerError::no_leader)?;
-    let upto = upto.unwrap_or_else(|| partition.chain().end_of_records(high_watermark));
+    let offsets = broker.log.leader_offsets(&partition).ok_or_else(BrokerError::no_leader)?;
+    let Offsets { log_start_offset, high_watermark, .. } = offsets;
+    let upto = upto.unwrap_or_else(|| offsets.end_of_records(high_watermark));
     let config = partition.config();
     if config.ignores_retention && config.compaction(broker.context.metadata.level()).is_some() {
         // Kafka always refuses. But an unreadable record stops consumers and compaction until it is deleted.
-        let Some(offset) = find_unreadable(&broker.log, &partition, first..upto.min(high_watermark)).await else {
+        let Some(offset) = find_unreadable(&broker.log, &partition, log_start_offset..upto.min(high_watermark)).await
+        else {
             let text = "a compacted topic keeps the last record of each key; add `delete` to its cleanup.policy first";
             return Err(BrokerError::new(ErrorKind::PolicyViolation, text));
         };
         tracing::warn!(partition = name, %offset, "allowing a trim of a compacted topic; no replica can read a record");
     }
     if upto > high_watermark {
-        return Err(BrokerError::out_of_range(first, high_watermark));
+        return Err(BrokerError::out_of_range(log_start_offset, high_watermark));
     }
     producer_replay::load_before_deletion(&broker.log, &partition).await?;
     tracing::info!(partition = name, before_offset = upto.0, "deleting records at a client's request");
     propose_and_apply(broker, Command::DeleteRecords { partition_id: partition.id, upto }).await?;
-    Ok(first.max(upto))
+    Ok(log_start_offset.max(upto))
 }
 
 /// Proposes a metadata change and waits until this node's partitions reflect it.

@@ -55,7 +55,7 @@ async fn complete_commit(node: &NodeCursors, partition: &Partition, pending: Vec
             position.unsent_since = position.uncommitted_since;
             // The command may have been applied despite the error. The metadata then has a newer generation.
             position.reload(in_metadata(&node.log.context().metadata, partition.id, &cursor.group));
-            if partition.chain().cursors_here {
+            if partition.owns_cursors() {
                 again |= position.unsent_since.is_some();
             } else {
                 position.ahead = ReadAhead::default();
@@ -119,7 +119,7 @@ pub async fn commit_moved(node: &Arc<NodeCursors>) {
     let mut moved = Vec::with_capacity(partitions.len());
     for partition in partitions.into_values() {
         let segment = partition.last_at();
-        if partition.chain().cursors_here {
+        if partition.owns_cursors() {
             let pending = take_pending(&partition).await;
             moved.push(((partition, segment), pending));
         } else {

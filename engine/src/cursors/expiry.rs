@@ -41,7 +41,7 @@ async fn check_periodically(log: &Arc<Log>) {
         let mut still_unused = HashSet::new();
         for partition in log.partitions().all() {
             // Only the leader of the open segment moves cursors.
-            if !partition.chain().cursors_here {
+            if !partition.owns_cursors() {
                 continue;
             }
             partition.cursors().forget_unused(&log.context().metadata, partition.id);

@@ -18,10 +18,10 @@ use walrus_metadata::state::{Command, CursorInfo, CursorMove, Outcome};
 
 use super::NodeCursors;
 use crate::error::{BrokerError, ErrorKind};
-use crate::log::partition::Partition;
 use crate::log::partition::cursors::{COMMIT_INTERVAL, Cursor, Cursors, Position, in_metadata};
 use crate::log::partition::read_ahead::ReadAhead;
 use crate::log::partition::reader::{Limits, Read, ReadError};
+use crate::log::partition::{Offsets, Partition};
 use crate::log::read::read_anywhere;
 use crate::log::read_committed::read_committed;
 use crate::log::time_search::first_since;
@@ -71,7 +71,7 @@ pub fn try_next(node: &NodeCursors, partition: &Arc<Partition>, group: &str, byt
 /// Call this with the position locked. A rollover first clears `cursors_here` and then locks each position to collect
 /// it, so it cannot miss a move.
 fn owns(node: &NodeCursors, partition: &Partition, cursors: &Arc<Cursors>) -> bool {
-    partition.chain().cursors_here && Arc::ptr_eq(&partition.cursors(), cursors) && node.log.context().lease.is_valid()
+    partition.owns_cursors() && Arc::ptr_eq(&partition.cursors(), cursors) && node.log.context().lease.is_valid()
 }
 
 /// Returns how long a request waits for a commit before it fails with `NotReady`. This is the request timeout, because
@@ -191,16 +191,16 @@ async fn read_ahead(
 ) -> Result<Option<Read>, CursorError> {
     loop {
         // Skip records that retention has deleted.
-        let offset = offset.max(partition.bounds().0);
-        let (max_records, max_bytes, form) = (u64::MAX, READ_AHEAD_BYTES, RecordFormat::Plain);
-        let limits = Limits { offset, max_records, max_bytes, reply_bytes_max, form };
+        let offset = offset.max(partition.offsets().log_start_offset);
+        let (max_records, max_bytes, format) = (u64::MAX, READ_AHEAD_BYTES, RecordFormat::Plain);
+        let limits = Limits { offset, max_records, max_bytes, reply_bytes_max, format };
         let read = match read_anywhere(&node.log, partition, limits).await {
             Err(ReadError::Transactional) => Box::pin(read_committed(&node.log, partition, limits))
                 .await
                 .map(|read| Some(read).filter(|read| read.next_offset > offset)),
             read => read.map(|read| {
                 // A cursor crosses a gap only once a record follows it.
-                let start = || partition.chain().locate(offset).map_or(offset, |(_, start)| start);
+                let start = || partition.skip_gap(offset).unwrap_or(offset);
                 Some(read).filter(|read| read.count > 0 || read.next_offset > start())
             }),
         };
@@ -214,7 +214,7 @@ async fn read_ahead(
                 // Retention deleted the offset during the read.
                 rejection
                     if matches!(rejection.kind, ErrorKind::OffsetOutOfRange { .. })
-                        && partition.bounds().0 > offset => {}
+                        && partition.offsets().log_start_offset > offset => {}
                 // The offset is valid, but a segment that is being sealed can briefly appear to end before it.
                 rejection if matches!(rejection.kind, ErrorKind::OffsetOutOfRange { .. }) => return Ok(None),
                 rejection => return Err(rejection.into()),
@@ -236,15 +236,15 @@ pub async fn seek(node: &NodeCursors, partition: &Arc<Partition>, group: &str, t
     if !owns(node, partition, &cursors) {
         return Err(CursorError::NotHere);
     }
-    let (first, tail) = partition.acknowledged_bounds();
+    let Offsets { log_start_offset, high_watermark, .. } = partition.offsets();
     let offset = match to {
-        SeekTo::First => first,
-        SeekTo::Last => tail,
+        SeekTo::First => log_start_offset,
+        SeekTo::Last => high_watermark,
         SeekTo::Offset(offset) => Offset(offset),
-        SeekTo::Time(_) => since.map_or(tail, |(_, offset)| offset.max(first)),
+        SeekTo::Time(_) => since.map_or(high_watermark, |(_, offset)| offset.max(log_start_offset)),
     };
-    if !(first..=tail).contains(&offset) {
-        return Err(BrokerError::out_of_range(first, tail).into());
+    if !(log_start_offset..=high_watermark).contains(&offset) {
+        return Err(BrokerError::out_of_range(log_start_offset, high_watermark).into());
     }
     let generation = position.at.generation;
     let command = Command::Seek { segment: partition.last_at(), group: group.to_owned(), generation, offset };

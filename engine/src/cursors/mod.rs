@@ -93,14 +93,16 @@ pub enum GroupKind {
 
 /// Returns the status of each cursor of a partition.
 pub fn describe(log: &Log, partition: &Partition) -> Result<Vec<GroupStatus>, BrokerError> {
-    let (cursors, now_ms, (first, tail)) = (partition.cursors(), now_ms(), partition.acknowledged_bounds());
+    let cursors = partition.cursors();
+    let now_ms = now_ms();
+    let offsets = partition.offsets();
     let describe = |info: &PartitionInfo, (group, at): (&String, &CursorInfo)| {
         let used_ms = cursors.used_ms(group).max(at.used_ms);
         GroupStatus {
             group: group.clone(),
             partition: None,
             offset: at.offset,
-            lag: info.records_between(at.offset.max(first), tail),
+            lag: info.records_between(at.offset.max(offsets.log_start_offset), offsets.high_watermark),
             kind: GroupKind::Cursor { idle_ms: (used_ms > 0).then(|| now_ms.saturating_sub(used_ms)) },
         }
     };

@@ -42,11 +42,11 @@ use walrus_store::Store;
 
 use self::balance::Balance;
 use self::catch_up::CatchUp;
-use self::partition::Partition;
 use self::partition::name_hash::{NameHash, NameHasher};
 use self::partition::producer_budget::{self, ProducerBudget};
 use self::partition::reader::ReadBudget;
 use self::partition::registry::PartitionRegistry;
+use self::partition::{Offsets, Partition, Route};
 use self::replication::follower;
 use self::replication::leader::LedSegments;
 use self::replication::liveness::Liveness;
@@ -215,7 +215,7 @@ impl Log {
     ///
     /// Call this *after* reading the high watermark. A lease is renewed only after the metadata that came with it is
     /// applied, so even after a pause, a valid lease means that the metadata shows who owns the segment.
-    pub fn knows_tail(&self, partition: &Partition) -> bool {
+    pub fn knows_high_watermark(&self, partition: &Partition) -> bool {
         let (at, incarnation_id) = (partition.last_at(), self.context.metadata.incarnation_id());
         let is_ours = |state: &State| {
             state.partition_by_id(at.uid.partition_id).is_some_and(|info| {
@@ -227,6 +227,15 @@ impl Log {
         };
         self.context.lease.is_valid()
             && (injected_bugs::is_on(Bug::HighWatermarkByLeaseOnly) || self.context.metadata.view(is_ours))
+    }
+
+    /// Returns the partition's offsets, or `None` if this node is not the leader. Only the leader knows the high
+    /// watermark: followers learn of an acknowledged record later.
+    pub fn leader_offsets(&self, partition: &Partition) -> Option<Offsets> {
+        let chain = partition.chain();
+        let offsets = (chain.route() == Route::Here).then(|| chain.offsets());
+        drop(chain);
+        offsets.filter(|_| self.knows_high_watermark(partition))
     }
 
     /// Returns true if the partition has no leader because its last segment is being recovered. Unlike a rollover, that

@@ -145,7 +145,7 @@ async fn read_sealed(
                 }
                 // Compaction has removed the records in between.
                 Ok(Ok((ReplicaResponse::Records { next_offset, .. }, _)))
-                    if limits.form == RecordFormat::Plain && next_offset > limits.offset =>
+                    if limits.format == RecordFormat::Plain && next_offset > limits.offset =>
                 {
                     return Ok(Some(Read { next_offset, ..Read::default() }));
                 }

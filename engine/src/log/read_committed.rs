@@ -26,7 +26,7 @@ use crate::memory::decompression::DecoderPermit;
 /// If that has not advanced either, the read has reached the last stable offset, which only the leader reports.
 pub async fn read_committed(log: &Arc<Log>, partition: &Arc<Partition>, limits: Limits) -> Result<Read, ReadError> {
     // The reply limit applies to the values, and a batch may exceed it.
-    let batches = Limits { form: RecordFormat::Kafka, max_records: u64::MAX, reply_bytes_max: usize::MAX, ..limits };
+    let batches = Limits { format: RecordFormat::Kafka, max_records: u64::MAX, reply_bytes_max: usize::MAX, ..limits };
     let mut permit = DecoderPermit::default();
     loop {
         let swaps = partition.swaps();

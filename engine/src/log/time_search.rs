@@ -53,12 +53,12 @@ async fn search_here(
     partition: &Arc<Partition>,
     times: RangeInclusive<i64>,
 ) -> Result<Option<Found>, BrokerError> {
-    let mut search = Search::begin(log, partition, times, partition.acknowledged_bounds().1);
+    let mut search = Search::begin(log, partition, times, partition.offsets().high_watermark);
     while let Some(limits) = search.next_read().await {
         match read_anywhere(log, partition, limits).await {
             Ok(read) => search.scan(read).await,
             // The next read skips the records that were deleted meanwhile.
-            Err(_) if limits.offset < partition.bounds().0 => {}
+            Err(_) if limits.offset < partition.offsets().log_start_offset => {}
             // The search reached the open segment during a leader change.
             Err(ReadError::Elsewhere { sealed: false, rejection, .. }) if rejection.kind != ErrorKind::Corrupt => {
                 return Err(BrokerError::no_leader());
@@ -124,7 +124,7 @@ impl<'a> Search<'a> {
             if !self.beats(self.best, (max_ms, start)) {
                 return None;
             }
-            let log_start = self.partition.bounds().0;
+            let log_start = self.partition.offsets().log_start_offset;
             if segment.is_none() && start >= log_start {
                 return Some(Limits::batches(start, end - start, READ_BYTES));
             }
@@ -235,7 +235,7 @@ mod tests {
     fn search(node: &Running, times: RangeInclusive<i64>) -> (Option<Found>, usize) {
         let (log, partition) = (node.log(), node.log().partitions.get("t").expect("is there"));
         node.runtime.block_on(async {
-            let (mut search, mut reads) = (Search::begin(log, &partition, times, partition.tail()), 0);
+            let (mut search, mut reads) = (Search::begin(log, &partition, times, partition.offsets().readable_end), 0);
             while let Some(limits) = search.next_read().await {
                 search.scan(read_anywhere(log, &partition, limits).await.expect("is readable")).await;
                 reads += 1;

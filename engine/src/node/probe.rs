@@ -32,10 +32,11 @@ impl Probe {
     pub fn writable(&self) -> Vec<(PartitionId, u64)> {
         let Some(broker) = self.0.upgrade() else { return Vec::new() };
         let partitions = broker.log.partitions().all();
-        let open = partitions.iter().filter(|partition| broker.log.knows_tail(partition)).filter_map(|partition| {
-            let chain = partition.chain();
-            matches!(chain.writing, AppendState::Open).then(|| (partition.id, chain.last().number))
-        });
+        let open =
+            partitions.iter().filter(|partition| broker.log.knows_high_watermark(partition)).filter_map(|partition| {
+                matches!(partition.append_state(), AppendState::Open)
+                    .then(|| (partition.id, partition.segment_uid().number))
+            });
         open.collect()
     }
 
@@ -114,7 +115,10 @@ impl Probe {
                 Phase::Open | Phase::Sealing { .. } => None,
             };
             let is_dirty = info.segments.iter().filter_map(sealed).any(|(end, _)| end > info.compaction.cleaned_end)
-                || log.partitions().by_id(info.id).is_none_or(|partition| partition.tail() > info.last().base_offset);
+                || log
+                    .partitions()
+                    .by_id(info.id)
+                    .is_none_or(|partition| partition.offsets().readable_end > info.last().base_offset);
             let later_bytes: u64 = info.segments.iter().skip(1).filter_map(sealed).map(|(_, bytes)| bytes).sum();
             if info.compaction.claim.is_some() {
                 Some("it is claimed for compaction")

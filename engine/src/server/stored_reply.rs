@@ -40,7 +40,7 @@ pub(super) struct Source {
     /// Number of records that it returned.
     pub(super) count: u64,
     pub(super) max_bytes: usize,
-    pub(super) form: RecordFormat,
+    pub(super) format: RecordFormat,
 }
 
 /// Consecutive bytes of a reply.
@@ -128,7 +128,7 @@ impl Part {
 
     /// Reads the records again. Returns `None` if the log no longer has the same bytes.
     async fn reload(&mut self, broker: &Arc<Broker>) -> Option<()> {
-        let Source { ref partition, mut offset, mut count, max_bytes, form } = *self.source.as_ref()?;
+        let Source { ref partition, mut offset, mut count, max_bytes, format } = *self.source.as_ref()?;
         let reply_bytes_max = self.bytes.max(2 * broker.context.config.batch_bytes_max());
         let context =
             RequestContext { origin: Origin::Client, reply_bytes_max, leader_deadline: None, zero_copy: false };
@@ -136,7 +136,7 @@ impl Part {
         // The same read may end earlier now: where it ends depends on the segment's index and on the replica.
         while all.len() < self.bytes && count > 0 {
             let request =
-                BrokerRequest::Fetch { topic: partition, offset, max_records: count, max_bytes, wait_ms: None, form };
+                BrokerRequest::Fetch { topic: partition, offset, max_records: count, max_bytes, wait_ms: None, format };
             let Ok(BrokerResponse::Records(read)) = broker.handle(request, context).await else { return None };
             if read.count == 0 {
                 return None;
@@ -145,7 +145,7 @@ impl Part {
             // Records that were appended since may follow.
             let mut add = |bytes: &[u8]| all.extend_from_slice(&bytes[..bytes.len().min(self.bytes - all.len())]);
             for chunk in read.buffers() {
-                match form {
+                match format {
                     RecordFormat::Plain => add(chunk),
                     // `Fetch` has omitted the empty batches.
                     RecordFormat::Kafka => {

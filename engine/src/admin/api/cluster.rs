@@ -80,7 +80,7 @@ impl Api {
         // Without a report from the leader or a local replica, this node knows only where the open segment starts.
         // Showing that offset would make the partition appear to stall and then jump.
         let is_known = |partition: &Arc<Partition>| {
-            states.high_watermark(partition.id).is_some() || partition.chain().last().segment.is_some()
+            states.high_watermark(partition.id).is_some() || partition.last_segment().replica.is_some()
         };
         let partition = self.broker.log.partitions().get(name).filter(is_known);
         let next_offset = partition.map(|partition| status::high_watermark(states, &partition));

@@ -100,7 +100,7 @@ impl Snapshot {
     /// Returns the high watermark that the leader reported. During a rollover or a failover there is no report, and
     /// the local replica's is the best estimate.
     pub(super) fn high_watermark(&self, info: &PartitionInfo) -> Offset {
-        let local = || Some(self.local.by_id(info.id)?.acknowledged_bounds().1);
+        let local = || Some(self.local.by_id(info.id)?.offsets().high_watermark);
         self.states.high_watermark(info.id).or_else(local).unwrap_or_default().max(info.last().base_offset)
     }
 

@@ -56,7 +56,8 @@ pub enum BrokerRequest<'a> {
         /// interrupt it.
         wait_ms: Option<u64>,
         /// The format in which the records are returned.
-        form: RecordFormat,
+        #[serde(rename = "form")]
+        format: RecordFormat,
     },
     /// Returns the partition's settings, segments and cursors as JSON.
     State { topic: &'a str },
@@ -105,8 +106,8 @@ impl<'a> BrokerRequest<'a> {
             BrokerRequest::Next { group, .. } => BrokerRequest::Next { topic, group },
             BrokerRequest::Seek { group, to, .. } => BrokerRequest::Seek { topic, group, to },
             BrokerRequest::DeleteGroup { group, .. } => BrokerRequest::DeleteGroup { topic, group },
-            BrokerRequest::Fetch { offset, max_records, max_bytes, wait_ms, form, .. } => {
-                BrokerRequest::Fetch { topic, offset, max_records, max_bytes, wait_ms, form }
+            BrokerRequest::Fetch { offset, max_records, max_bytes, wait_ms, format, .. } => {
+                BrokerRequest::Fetch { topic, offset, max_records, max_bytes, wait_ms, format }
             }
             BrokerRequest::State { .. } => BrokerRequest::State { topic },
             BrokerRequest::Groups { .. } => BrokerRequest::Groups { topic },

@@ -145,6 +145,6 @@ impl Forwards {
 /// Completes `DEPOSED_TIMEOUT` after `node_id` has been replaced as the partition's leader.
 pub async fn deposed(partition: &Partition, node_id: NodeId) {
     let led_elsewhere = |route: Route| !matches!(route, Route::Wait) && route != Route::Node(node_id);
-    partition.wait_for(|chain| led_elsewhere(chain.route()).then_some(())).await;
+    partition.wait_for_route(led_elsewhere).await;
     tokio::time::sleep(DEPOSED_TIMEOUT).await;
 }

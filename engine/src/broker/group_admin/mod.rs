@@ -68,9 +68,14 @@ impl Broker {
     }
 
     /// Returns the number of records between `position` and the high watermark.
-    fn lag(&self, partition: &Partition, position: Offset, (first, high_watermark): (Offset, Offset)) -> u64 {
+    fn lag(
+        &self,
+        partition: &Partition,
+        position: Offset,
+        (log_start_offset, high_watermark): (Offset, Offset),
+    ) -> u64 {
         let lag = |state: &State| {
-            Some(state.partition_by_id(partition.id)?.records_between(position.max(first), high_watermark))
+            Some(state.partition_by_id(partition.id)?.records_between(position.max(log_start_offset), high_watermark))
         };
         self.context.metadata.view(lag).unwrap_or_default()
     }
@@ -108,17 +113,17 @@ impl Broker {
         if !known.iter().flat_map(|positions| positions.offsets.keys()).any(|id| reads(*id)) {
             return Ok(false);
         }
-        let (first, high_watermark) = self.bounds_from_leader(name).await?;
+        let (log_start_offset, high_watermark) = self.bounds_from_leader(name).await?;
         let offset = match to {
-            SeekTo::First => first,
+            SeekTo::First => log_start_offset,
             SeekTo::Last => high_watermark,
             SeekTo::Offset(offset) => Offset(offset),
             SeekTo::Time(ms) => {
                 self.first_since(&partition, ms, high_watermark, context).await?.unwrap_or(high_watermark)
             }
         };
-        if !(first..=high_watermark).contains(&offset) {
-            return Err(BrokerError::out_of_range(first, high_watermark));
+        if !(log_start_offset..=high_watermark).contains(&offset) {
+            return Err(BrokerError::out_of_range(log_start_offset, high_watermark));
         }
         let set = BrokerRequest::SetPosition { topic: &internal.name, group, partition_id: partition.id, offset };
         self.handle(set, context).await.map(|_| true)
@@ -136,9 +141,9 @@ impl Broker {
         let context = RequestContext { reply_bytes_max: self.context.config.max_frame_bytes, ..context };
         let time_ms = i64::try_from(time_ms).unwrap_or(i64::MAX);
         let mut search = Search::begin(&self.log, partition, time_ms..=time_ms, high_watermark);
-        while let Some(Limits { offset, max_records, max_bytes, form, .. }) = search.next_read().await {
+        while let Some(Limits { offset, max_records, max_bytes, format, .. }) = search.next_read().await {
             let fetch =
-                BrokerRequest::Fetch { topic: &partition.name, offset, max_records, max_bytes, wait_ms: None, form };
+                BrokerRequest::Fetch { topic: &partition.name, offset, max_records, max_bytes, wait_ms: None, format };
             let BrokerResponse::Records(read) = self.handle(fetch, context).await? else {
                 return Err(BrokerError::no_leader());
             };
@@ -205,7 +210,9 @@ impl Broker {
         let mut by_topic = std::collections::BTreeMap::<String, u64>::new();
         for (id, offset) in &positions.offsets {
             if let Some(partition) = self.log.partitions().by_id(*id) {
-                let lag = self.lag(&partition, Offset(*offset as u64), partition.acknowledged_bounds());
+                let offsets = partition.offsets();
+                let lag =
+                    self.lag(&partition, Offset(*offset as u64), (offsets.log_start_offset, offsets.high_watermark));
                 *by_topic.entry(split_partition(&partition.name).0.to_owned()).or_default() += lag;
             }
         }

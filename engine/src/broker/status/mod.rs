@@ -18,7 +18,7 @@ use super::Broker;
 use crate::access::{Operation, Resource, Session, topic_of};
 use crate::error::BrokerError;
 use crate::log::in_sync::ReplicaStates;
-use crate::log::partition::{AppendState, Chain, Partition, Route};
+use crate::log::partition::{AppendState, Partition, Route};
 
 /// Returns this node's view of a partition.
 pub fn partition(broker: &Broker, partition: &Partition) -> Result<PartitionStatus, BrokerError> {
@@ -35,7 +35,7 @@ pub fn partition(broker: &Broker, partition: &Partition) -> Result<PartitionStat
         status.partition_leaders = Some(broker.context.metadata.view(leaders));
     }
     // Check this last, because leadership may have moved while the state was read.
-    status.from_leader = broker.log.knows_tail(partition);
+    status.from_leader = broker.log.knows_high_watermark(partition);
     Ok(status)
 }
 
@@ -43,15 +43,14 @@ pub fn partition(broker: &Broker, partition: &Partition) -> Result<PartitionStat
 fn describe(state: &State, partition: &Partition, info: &PartitionInfo) -> PartitionStatus {
     let last = info.last();
     let mut sealed_segments = BTreeMap::new();
-    let mut bytes = partition.chain().last().segment.as_ref().map_or(0, walrus_store::Segment::size_bytes);
+    let mut bytes = partition.last_segment().replica.as_ref().map_or(0, walrus_store::Segment::size_bytes);
     for segment in &info.segments {
         if let Phase::Sealed { count, bytes: sealed_bytes, .. } = segment.phase {
             sealed_segments.insert(segment.number, count);
             bytes += sealed_bytes;
         }
     }
-    let next_offset = partition.acknowledged_bounds().1;
-    let chain = partition.chain();
+    let offsets = partition.offsets();
     PartitionStatus {
         current_segment: last.number,
         leader_node: last.leader,
@@ -61,12 +60,12 @@ fn describe(state: &State, partition: &Partition, info: &PartitionInfo) -> Parti
         name: partition.name.to_string(),
         partition_id: info.id,
         epoch: last.epoch,
-        phase: phase(&last.phase, &chain.writing),
+        phase: phase(&last.phase, &partition.append_state()),
         replicas: last.replicas.iter().map(|replica| replica.node_id).collect(),
         under_replicated: under_replicated_segments(state, info),
         write_quorum: last.write_quorum,
-        first_offset: chain.first_offset,
-        next_offset,
+        first_offset: offsets.log_start_offset,
+        next_offset: offsets.high_watermark,
         bytes,
         possible_loss: info.lost.clone(),
         losses: info.losses,
@@ -89,8 +88,8 @@ fn phase(phase: &Phase, writing: &AppendState) -> PartitionPhase {
 }
 
 /// Returns the node id of the partition's leader, or `null` if there is none.
-fn leader(broker: &Broker, chain: &Chain) -> Value {
-    match chain.route() {
+fn leader(broker: &Broker, partition: &Partition) -> Value {
+    match partition.route() {
         Route::Here => json!(broker.context.config.node_id),
         Route::Node(node_id) => json!(node_id),
         Route::Wait | Route::Deleted => Value::Null,
@@ -99,7 +98,7 @@ fn leader(broker: &Broker, chain: &Chain) -> Value {
 
 /// Returns a partition's high watermark: the leader's, or what this node knows if the leader did not report.
 pub fn high_watermark(states: &ReplicaStates, partition: &Partition) -> Offset {
-    partition.acknowledged_bounds().1.max(states.high_watermark(partition.id).unwrap_or_default())
+    partition.offsets().high_watermark.max(states.high_watermark(partition.id).unwrap_or_default())
 }
 
 /// Returns the offset before which each key has at most one record, or `None` if the topic is not compacted.
@@ -133,16 +132,15 @@ pub async fn topics(broker: &Broker, session: &Session) -> Vec<u8> {
             });
             let (in_sync, is_under_replicated, gaps, cursors, compacted_offset) =
                 replication.unwrap_or_else(|| (Vec::new(), false, Vec::new(), json!({}), None));
-            let chain = partition.chain();
             json!({
                 "topic": &*partition.name,
-                "first_offset": chain.first_offset,
+                "first_offset": partition.offsets().log_start_offset,
                 "next_offset": next_offset,
-                "transactional": chain.transactions.is_some(),
+                "transactional": partition.is_transactional(),
                 "last_stable_offset": states.last_stable_offset(partition.id),
                 "compacted_offset": compacted_offset,
-                "leader_node": if is_stale { Value::Null } else { leader(broker, &chain) },
-                "segments": chain.segments.len(),
+                "leader_node": if is_stale { Value::Null } else { leader(broker, partition) },
+                "segments": partition.segment_count(),
                 "in_sync": in_sync,
                 "fully_replicated": !is_under_replicated,
                 "stale": is_stale,

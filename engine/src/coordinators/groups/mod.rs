@@ -205,7 +205,7 @@ impl Coordinators {
             let cutoff_ms = trusted_ms.map_or(0, |now_ms| now_ms.saturating_sub(retention_ms));
             GROUPS.raise_replicas(self.log.context()).await;
             // Includes the partitions that other nodes lead: their coordinators release the state they still hold.
-            for partition in self.partitions().iter().filter(|partition| partition.chain().route() != Route::Wait) {
+            for partition in self.partitions().iter().filter(|partition| partition.route() != Route::Wait) {
                 let coordinator = self.for_partition(partition);
                 // After an error, either another node has taken over or the next pass retries.
                 let _ = coordinator.maintain(cutoff_ms).await;

@@ -27,7 +27,7 @@ use crate::log::append::NotReady;
 use crate::log::append::{Accepted, Blocked};
 use crate::log::partition::producer_state::Opened;
 use crate::log::partition::reader::Limits;
-use crate::log::partition::{Chain, Partition, Route};
+use crate::log::partition::{LastSegment, Partition, Route};
 use crate::log::read::{offset_after_corruption, read_anywhere};
 
 /// Number of bytes per read when the log is replayed.
@@ -193,7 +193,7 @@ impl<S: StateMachine> StateLog<S> {
         self.wait_committed(&last).await?;
         self.still_leads()?;
         // Leadership may have left and returned.
-        let open = self.partition.chain().opened();
+        let open = self.partition.last_segment().opened;
         let is_same =
             |replayed: &Replayed<S>| replayed.first_segment == last.first_segment && replayed.is_valid_for(open);
         if self.replayed.lock().as_ref().is_some_and(is_same) { Ok(()) } else { Err(NotLeader) }
@@ -231,12 +231,12 @@ impl<S: StateMachine> StateLog<S> {
 
     /// Fails unless this node leads the partition and holds a valid lease.
     pub fn still_leads(&self) -> Result<(), NotLeader> {
-        if self.log.knows_tail(&self.partition) { Ok(()) } else { Err(NotLeader) }
+        if self.log.knows_high_watermark(&self.partition) { Ok(()) } else { Err(NotLeader) }
     }
 
     /// Waits until another node leads the partition or it is deleted.
     pub async fn moved(&self) {
-        self.partition.wait_for(|chain| has_moved(chain).then_some(())).await;
+        self.partition.wait_for_route(has_moved).await;
     }
 
     async fn with_replayed<R>(
@@ -244,11 +244,11 @@ impl<S: StateMachine> StateLog<S> {
         step: impl FnOnce(&mut Replayed<S>, Instant) -> Result<R, S::Error>,
     ) -> Result<R, S::Error> {
         let (error, last) = loop {
-            if has_moved(&self.partition.chain()) {
+            if has_moved(self.partition.route()) {
                 *self.replayed.lock() = None;
                 return Err(NotLeader.into());
             }
-            let open = self.partition.chain().opened();
+            let open = self.partition.last_segment().opened;
             if let Some(replayed) = self.replayed.lock().as_mut() {
                 let before = replayed.segment;
                 if replayed.follow(open) {
@@ -321,11 +321,10 @@ impl<S: StateMachine> StateLog<S> {
     async fn replay(self: &Arc<Self>) -> Result<(), NotLeader> {
         let _reading = self.reading.lock().await;
         self.wait_writable().await?;
-        let (open, segment) = {
-            let chain = self.partition.chain();
-            (chain.opened(), chain.last().segment.clone().filter(|_| chain.route() == Route::Here))
+        let LastSegment { route: Route::Here, opened: open, replica: Some(segment) } = self.partition.last_segment()
+        else {
+            return Err(NotLeader);
         };
-        let segment = segment.ok_or(NotLeader)?;
         if self.replayed.lock().as_mut().is_some_and(|replayed| replayed.follow(open)) {
             return Ok(());
         }
@@ -333,7 +332,8 @@ impl<S: StateMachine> StateLog<S> {
         segment.wait_committed(appended).await.map_err(|_| NotLeader)?;
         let end = open.base_offset + appended;
         let mut state = (self.empty)();
-        let (mut offset, now, mut bytes, mut has_legacy) = (self.partition.bounds().0, Instant::now(), 0, false);
+        let (mut offset, now, mut bytes, mut has_legacy) =
+            (self.partition.offsets().log_start_offset, Instant::now(), 0, false);
         let partition = &self.partition.name;
         while offset < end {
             let limits = Limits::batches(offset, u64::MAX, READ_BYTES);
@@ -390,7 +390,7 @@ impl<S: StateMachine> StateLog<S> {
 
     /// Returns true if the log has grown by about a segment, and is twice as large as the state.
     fn is_compaction_due(&self, replayed: &Replayed<S>) -> bool {
-        let records = replayed.end.since(self.partition.bounds().0);
+        let records = replayed.end.since(self.partition.offsets().log_start_offset);
         replayed.bytes > self.compact_after_bytes.max(2 * replayed.live_bytes)
             || records >= self.partition.config().segment_entries.max(2 * replayed.state.event_count())
     }
@@ -452,6 +452,6 @@ fn encoded_bytes<S: StateMachine>(events: &[S::Event]) -> u64 {
     events.iter().map(S::encode).map(bytes).sum::<usize>() as u64
 }
 
-fn has_moved(chain: &Chain) -> bool {
-    matches!(chain.route(), Route::Node(_) | Route::Deleted)
+fn has_moved(route: Route) -> bool {
+    matches!(route, Route::Node(_) | Route::Deleted)
 }

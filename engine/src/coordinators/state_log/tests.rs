@@ -148,9 +148,9 @@ fn a_rewrite_appends_many_keys_at_once_in_batches_of_bounded_size() {
     let map = fixture.replay(u64::MAX);
     for (value, batches) in [("v".to_owned(), 3), ("v".repeat(1500), 4)] {
         fixture.set(&map, 0..2500, &value);
-        let start = fixture.partition.tail();
+        let start = fixture.partition.offsets().readable_end;
         fixture.node.runtime.block_on(map.rewrite()).expect("is stored");
-        assert_eq!((fixture.partition.tail() - start, fixture.batches_from(start)), (2500, batches));
+        assert_eq!((fixture.partition.offsets().readable_end - start, fixture.batches_from(start)), (2500, batches));
     }
 }
 
@@ -172,7 +172,7 @@ fn a_replay_reports_gaps_and_unknown_records_and_a_damaged_state_is_not_rewritte
     let fixture = Fixture::start(10);
     let (map, log) = (fixture.replay(u64::MAX), fixture.node.log());
     fixture.set(&map, 0..10, "v");
-    eventually("the segment is sealed", || fixture.partition.chain().last().number > 1);
+    eventually("the segment is sealed", || fixture.partition.segment_uid().number > 1);
     fixture.set(&map, 10..11, UNKNOWN);
     fixture.set(&map, 11..12, "v");
     let uid = SegmentUid { partition_id: fixture.partition.id, number: 1 };

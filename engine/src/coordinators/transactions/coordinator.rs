@@ -48,7 +48,7 @@ impl Coordinator {
 
     /// Returns the node that coordinates this partition's ids.
     pub fn route(&self) -> Route {
-        self.partition.chain().route()
+        self.partition.route()
     }
 
     /// Handles `InitProducerId`: aborts the ongoing transaction, and fences all other instances. `claimed` is the

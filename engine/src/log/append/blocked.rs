@@ -96,12 +96,12 @@ impl Log {
             NotReady::UnknownTransactions => return last_stable_offset(self, partition).await.map(drop),
             NotReady::RollingOver | NotReady::OtherSegment => timeout(limit, partition.wait_writable()).await,
             NotReady::NoLease => {
-                let led = partition.chain().route();
+                let led = partition.route();
                 let decided = async {
                     // Sleep first even if the lease is valid again: the partition may not reflect the metadata yet.
                     loop {
                         tokio::time::sleep(LEASE_INTERVAL).await;
-                        if lease.is_valid() || lease.is_isolated() || partition.chain().route() != led {
+                        if lease.is_valid() || lease.is_isolated() || partition.route() != led {
                             return;
                         }
                     }

@@ -248,7 +248,7 @@ fn append_idempotent<E: From<Blocked>>(
         Ok(status) => status,
         // Another leader may have stored the missing batches. Sequence errors are fatal, so only a current leader may
         // return one.
-        Err(_) if !log.knows_tail(partition) => return Err(Blocked::NotReady(NotReady::NoLease).into()),
+        Err(_) if !log.knows_high_watermark(partition) => return Err(Blocked::NotReady(NotReady::NoLease).into()),
         Err(rejection) => return Err(Blocked::Rejected(rejection).into()),
     };
     match status {

@@ -211,7 +211,7 @@ impl Pass<'_> {
 
     /// Returns the first offset of a segment that `DeleteRecords` has not removed, or its end.
     fn undeleted(&self, input: &Input) -> Offset {
-        self.partition.bounds().0.clamp(input.offsets.start, input.offsets.end)
+        self.partition.offsets().log_start_offset.clamp(input.offsets.start, input.offsets.end)
     }
 
     /// Returns the aborted transactions in a part of one segment.

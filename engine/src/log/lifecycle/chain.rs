@@ -28,7 +28,7 @@ pub(super) fn follow(
     let mut removed: Vec<SegmentEntry> = Vec::new();
     let mut unwanted: Vec<SegmentUid> = Vec::new();
     partition.change(|chain| {
-        chain.first_offset = info.first_offset();
+        chain.log_start_offset = info.first_offset();
         (chain.transactions, chain.losses, chain.swaps) = (info.transactions, info.losses, info.compaction.swaps);
         let trimmed = chain.segments.partition_point(|entry| entry.number < info.segments[0].number);
         removed.extend(chain.segments.drain(..trimmed));

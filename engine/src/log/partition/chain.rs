@@ -68,12 +68,44 @@ pub enum Route {
     Deleted,
 }
 
+/// A snapshot of a partition's offsets, as far as this node knows them. Only the leader's ends are current: see
+/// [`crate::log::Log::leader_offsets`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Offsets {
+    pub log_start_offset: Offset,
+    /// The end of the committed records.
+    pub high_watermark: Offset,
+    /// The end of the committed records that this node has stored. It can trail the high watermark even on the leader,
+    /// because the followers alone may form a quorum.
+    pub readable_end: Offset,
+    /// The end of the sealed records.
+    sealed_end: Offset,
+    open_base_offset: Offset,
+}
+
+impl Offsets {
+    /// Returns the position of a consumer that has read every record below `end`, which is one of the two ends above.
+    ///
+    /// After a data loss this can be less than `end`: the open segment starts after a gap
+    /// ([`walrus_metadata::state::gaps`]), which consumers cross only once it has a record.
+    pub fn end_of_records(&self, end: Offset) -> Offset {
+        if end > self.open_base_offset { end } else { self.sealed_end.min(end) }
+    }
+}
+
+/// A snapshot of the last segment of a chain.
+pub struct LastSegment {
+    pub route: Route,
+    pub opened: Opened,
+    /// The local replica, if there is one.
+    pub replica: Option<Segment>,
+}
+
 /// A partition's segments and append state. The reconciler keeps them consistent with the metadata.
 pub struct Chain {
     /// Never empty, and all but the last are sealed. A gap between two segments means that records were lost.
     pub segments: VecDeque<SegmentEntry>,
-    /// The log start offset.
-    pub first_offset: Offset,
+    pub log_start_offset: Offset,
     pub writing: AppendState,
     /// This node may move the partition's cursors. Cleared when a rollover collects their final positions.
     pub cursors_here: bool,
@@ -117,16 +149,19 @@ impl Chain {
         self.segments.binary_search_by_key(&(uid.position(), uid.rewrite()), |entry| (entry.number, entry.rewrite)).ok()
     }
 
-    /// Returns the position of a consumer that has read every record below the high watermark `tail`.
-    ///
-    /// After a data loss this can be less than `tail`: the open segment starts after a gap
-    /// ([`walrus_metadata::state::gaps`]), which consumers cross only once it has a record.
-    pub fn end_of_records(&self, tail: Offset) -> Offset {
-        if tail > self.last().base_offset {
-            return tail;
+    pub fn offsets(&self) -> Offsets {
+        let last = self.last();
+        // Both only grow, so in this order the readable end cannot be past the high watermark.
+        let readable_end = last.end_offset();
+        let committed = last.segment.as_ref().map_or(0, Segment::committed);
+        let sealed_end = self.segments.iter().nth_back(1).map(SegmentEntry::end_offset).unwrap_or_default();
+        Offsets {
+            log_start_offset: self.log_start_offset,
+            high_watermark: readable_end.max(last.base_offset + committed),
+            readable_end,
+            sealed_end: sealed_end.max(self.log_start_offset),
+            open_base_offset: last.base_offset,
         }
-        let before = self.segments.len().checked_sub(2).map(|index| self.segments[index].end_offset());
-        before.unwrap_or(self.first_offset).max(self.first_offset).min(tail)
     }
 
     /// Describes the start of the last segment, for validating state that was derived from the previous one.
@@ -144,7 +179,7 @@ impl Chain {
     /// Returns the segment and offset of the first record at or after `offset`, skipping gaps. Offsets at or past the
     /// high watermark map to the last segment. Returns `None` before the log start offset.
     pub fn locate(&self, offset: Offset) -> Option<(&SegmentEntry, Offset)> {
-        if offset < self.first_offset {
+        if offset < self.log_start_offset {
             return None;
         }
         let next = self.segments.partition_point(|entry| entry.base_offset <= offset);

@@ -21,10 +21,11 @@ use tokio::sync::{Mutex as AsyncMutex, Notify};
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::platform::exec;
 use walrus_common::types::{Epoch, Offset, PartitionId, SegmentUid};
-use walrus_metadata::state::{PartitionInfo, SegmentAt, TopicConfig};
+use walrus_metadata::state::{AppendRules, PartitionInfo, SegmentAt, TopicConfig};
 use walrus_store::{Segment, Summary};
 
-pub use self::chain::{AppendState, Chain, Route, SegmentEntry};
+pub use self::chain::{AppendState, LastSegment, Offsets, Route};
+pub(super) use self::chain::{Chain, SegmentEntry};
 use self::cursors::Cursors;
 use self::producer_state::{Opened, Producers};
 use self::traffic::Traffic;
@@ -82,7 +83,7 @@ impl Partition {
             consumed: Traffic::default(),
             chain: RwLock::new(Chain {
                 segments: VecDeque::from([entry]),
-                first_offset: info.first_offset(),
+                log_start_offset: info.first_offset(),
                 writing: AppendState::RollingOver,
                 cursors_here: false,
                 waits_for_disk: false,
@@ -117,19 +118,19 @@ impl Partition {
 
     /// Locks the chain for reading. Hold the guard briefly, and never take two at once, even within one expression: a
     /// writer that queues between them causes a deadlock.
-    pub fn chain(&self) -> RwLockReadGuard<'_, Chain> {
+    pub(super) fn chain(&self) -> RwLockReadGuard<'_, Chain> {
         self.chain.read()
     }
 
     /// Changes the chain and wakes all tasks that wait for a change.
-    pub fn change<R>(&self, change: impl FnOnce(&mut Chain) -> R) -> R {
+    pub(super) fn change<R>(&self, change: impl FnOnce(&mut Chain) -> R) -> R {
         let result = change(&mut self.chain_mut());
         self.changed.notify_waiters();
         result
     }
 
     /// Waits until `check` returns `Some` for the chain.
-    pub async fn wait_for<R>(&self, check: impl Fn(&Chain) -> Option<R>) -> R {
+    pub(super) async fn wait_for<R>(&self, check: impl Fn(&Chain) -> Option<R>) -> R {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             // Register before checking, so that no change is missed.
@@ -141,14 +142,43 @@ impl Partition {
         }
     }
 
+    /// Returns the node that currently serves the partition.
+    pub fn route(&self) -> Route {
+        self.chain().route()
+    }
+
+    /// Waits until `is_wanted` returns true for the route, and returns that route.
+    pub async fn wait_for_route(&self, is_wanted: impl Fn(Route) -> bool) -> Route {
+        self.wait_for(|chain| Some(chain.route()).filter(|route| is_wanted(*route))).await
+    }
+
+    pub fn append_state(&self) -> AppendState {
+        self.chain().writing.clone()
+    }
+
+    #[cfg(test)]
+    pub fn set_append_state(&self, state: AppendState) {
+        self.change(|chain| chain.writing = state);
+    }
+
+    /// Returns the topic's limits on the batches that are appended.
+    pub fn append_rules(&self) -> AppendRules {
+        self.chain().rules
+    }
+
     /// Waits until no rollover or recovery is in progress. An append may still be rejected or forwarded afterwards.
     pub async fn wait_writable(&self) {
-        self.wait_for(|chain| (!matches!(chain.writing, AppendState::RollingOver)).then_some(())).await;
+        self.wait_for_route(|route| route != Route::Wait).await;
     }
 
     /// Returns true if this node leads the partition, even if its disk currently blocks appends.
     pub fn is_led_here(&self) -> bool {
         self.chain().is_led()
+    }
+
+    /// Returns true if this node may move the cursors.
+    pub fn owns_cursors(&self) -> bool {
+        self.chain().cursors_here
     }
 
     /// Returns the cursors. They are valid only while this node leads.
@@ -212,23 +242,28 @@ impl Partition {
         (chain.route(), at)
     }
 
-    /// Returns the log start offset and the end of the committed records that are readable on this node.
-    pub fn bounds(&self) -> (Offset, Offset) {
-        let chain = self.chain();
-        (chain.first_offset, chain.last().end_offset())
+    pub fn offsets(&self) -> Offsets {
+        self.chain().offsets()
     }
 
-    /// Like [`Partition::bounds`], but includes committed records that the local replica has not stored yet.
-    pub fn acknowledged_bounds(&self) -> (Offset, Offset) {
-        let chain = self.chain();
-        let last = chain.last();
-        let committed = last.segment.as_ref().map_or(0, Segment::committed);
-        (chain.first_offset, last.end_offset().max(last.base_offset + committed))
+    /// Returns the offset at which a read from `offset` starts, which is a later one if `offset` is in a gap. Returns
+    /// `None` before the log start offset.
+    pub fn skip_gap(&self, offset: Offset) -> Option<Offset> {
+        self.chain().locate(offset).map(|(_, start)| start)
     }
 
-    /// Returns the end of the committed records that are readable on this node.
-    pub fn tail(&self) -> Offset {
-        self.chain().last().end_offset()
+    pub fn last_segment(&self) -> LastSegment {
+        let chain = self.chain();
+        LastSegment { route: chain.route(), opened: chain.opened(), replica: chain.last().segment.clone() }
+    }
+
+    pub fn segment_count(&self) -> usize {
+        self.chain().segments.len()
+    }
+
+    /// Returns the local replicas of all segments.
+    pub fn local_replicas(&self) -> Vec<Segment> {
+        self.chain().segments.iter().filter_map(|entry| entry.segment.clone()).collect()
     }
 
     /// Returns the last segment if this node leads it.
@@ -293,8 +328,8 @@ pub(crate) mod tests {
     fn after_a_loss_the_end_of_records_is_reachable_by_consumers() {
         let partition = partition_named("t");
         let end = || {
-            let chain = partition.chain();
-            chain.end_of_records(chain.last().end_offset())
+            let offsets = partition.offsets();
+            offsets.end_of_records(offsets.readable_end)
         };
         assert_eq!(end(), Offset(0));
         let next = |number, base_offset, sealed_count| SegmentEntry {

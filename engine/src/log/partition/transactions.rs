@@ -90,7 +90,7 @@ impl TransactionState {
     pub fn inherited(&self, chain: &Chain) -> Option<Arc<OpenTransactions>> {
         let (id, mut inherited) = (chain.id(), self.inherited.lock());
         if inherited.as_ref().is_none_or(|(known, _)| *known != id) {
-            let is_stable = chain.transactions?.stable_before.max(chain.first_offset) >= chain.last().base_offset;
+            let is_stable = chain.transactions?.stable_before.max(chain.log_start_offset) >= chain.last().base_offset;
             *inherited = is_stable.then(|| (id, Arc::default()));
         }
         inherited.as_ref().map(|(_, open)| Arc::clone(open))
@@ -233,7 +233,7 @@ pub fn try_last_stable_offset(partition: &Partition) -> Option<Offset> {
         let here = index.open_at(committed).map(|(_, first)| last.base_offset + first);
         earlier.map(|(_, (_, first))| *first).chain(here).fold(last.base_offset + committed, Offset::min)
     });
-    Some(stable.max(bounds.stable_before).max(chain.first_offset))
+    Some(stable.max(bounds.stable_before).max(chain.log_start_offset))
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use walrus_store::{Certainty, FencedReplica};
 /// ```text
 ///   stored    a: 90   b: 70   c: 40        quorum 2  →  70
 /// ```
-pub fn committed_tail(stored: impl IntoIterator<Item = u64>, quorum: usize) -> u64 {
+pub fn committed_end(stored: impl IntoIterator<Item = u64>, quorum: usize) -> u64 {
     let mut stored: Vec<u64> = stored.into_iter().collect();
     if quorum == 0 || stored.len() < quorum {
         return 0;
@@ -135,7 +135,7 @@ mod tests {
             ),
         ) {
             let quorum = replicas.len() / 2 + 1;
-            let committed = committed_tail(replicas.iter().map(|(stored, ..)| *stored), quorum);
+            let committed = committed_end(replicas.iter().map(|(stored, ..)| *stored), quorum);
             let answers: Vec<Option<FenceResult>> = replicas.iter().map(|&(stored, kept, headroom, is_intact)| {
                 if is_intact { exact(stored) } else { limited(stored.min(kept), headroom.map(|more| stored + more)) }
             }).collect();
@@ -147,13 +147,13 @@ mod tests {
         fn the_committed_tail_is_the_highest_index_that_a_quorum_has(
             stored in proptest::collection::vec(0u64..50, 1..7), quorum in 1usize..5,
         ) {
-            let tail = committed_tail(stored.iter().copied(), quorum);
+            let end = committed_end(stored.iter().copied(), quorum);
             let with = |index: u64| stored.iter().filter(|stored| **stored >= index).count();
             if stored.len() >= quorum {
-                prop_assert!(with(tail) >= quorum);
-                prop_assert!(with(tail + 1) < quorum);
+                prop_assert!(with(end) >= quorum);
+                prop_assert!(with(end + 1) < quorum);
             } else {
-                prop_assert_eq!(tail, 0);
+                prop_assert_eq!(end, 0);
             }
         }
 
@@ -166,7 +166,7 @@ mod tests {
             kept in proptest::collection::vec(0u64..20, 6),
         ) {
             let quorum = stored.len() / 2 + 1;
-            let committed = committed_tail(stored.iter().copied(), quorum);
+            let committed = committed_end(stored.iter().copied(), quorum);
             let lost = doubtful.iter().take(stored.len()).filter(|lost| **lost).count();
             let answers: Vec<Option<FenceResult>> = stored.iter().enumerate().map(|(at, length)| {
                 if !answering[at] { None } else if doubtful[at] { at_least((*length).min(kept[at])) } else { exact(*length) }

@@ -17,7 +17,7 @@ pub fn report(log: &Log) -> NodeReport {
         let lagging = log.led.get(uid).map(|(segment, leading)| leading.lagging(&segment)).unwrap_or_default();
         let average = |open: Segment| segment_spec::record_bytes(open.size_bytes()).checked_div(open.local_end());
         let record_bytes = partition.led_segment().and_then(average).unwrap_or(0);
-        let high_watermark = partition.acknowledged_bounds().1;
+        let high_watermark = partition.offsets().high_watermark;
         let stable = partition.is_transactional().then(|| try_last_stable_offset(partition)).flatten();
         let last_stable_offset = stable.map(|stable| stable.min(high_watermark));
         LedPartition { uid, high_watermark, last_stable_offset, record_bytes, lagging }

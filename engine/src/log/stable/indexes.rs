@@ -68,7 +68,7 @@ async fn add_records(
             Ok(read) if read.count > 0 && read.first_offset() <= offset => read,
             Ok(_) => return Err(BrokerError::new(ErrorKind::NotReady, "records were just lost; try again")),
             Err(error) => {
-                let log_start = Some(partition.bounds().0).filter(|log_start| offset < *log_start);
+                let log_start = Some(partition.offsets().log_start_offset).filter(|log_start| offset < *log_start);
                 let after_corruption = offset_after_corruption(log, partition, &error, offset).await;
                 let next = log_start.or(after_corruption).ok_or(error)?;
                 index.add_gap(offset - base_offset);

@@ -43,16 +43,16 @@ pub async fn wait_stable_past(log: &Arc<Log>, partition: &Arc<Partition>, offset
         // Read these first, so that no later change is missed.
         let (tail, log_start, id) = {
             let chain = partition.chain();
-            (chain.last().end_offset(), chain.first_offset, chain.id())
+            (chain.last().end_offset(), chain.log_start_offset, chain.id())
         };
         let Ok(stable) = last_stable_offset(log, partition).await else {
             return tokio::time::sleep(RETRY_DELAY).await;
         };
-        if stable.min(tail) > offset || !matches!(partition.chain().route(), Route::Here | Route::Wait) {
+        if stable.min(tail) > offset || !matches!(partition.route(), Route::Here | Route::Wait) {
             return;
         }
         // A deletion or a loss can move the last stable offset without a new record.
-        let has_changed = |chain: &Chain| (chain.first_offset != log_start || chain.id() != id).then_some(());
+        let has_changed = |chain: &Chain| (chain.log_start_offset != log_start || chain.id() != id).then_some(());
         tokio::select! {
             () = wait_past(partition, tail) => {}
             () = partition.wait_for(has_changed) => {}
@@ -108,7 +108,7 @@ async fn load_inherited(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<()
     let (id, swaps, mut offset) = {
         let chain = partition.chain();
         let Some(bounds) = chain.transactions.filter(|_| state.inherited(&chain).is_none()) else { return Ok(()) };
-        (chain.id(), chain.swaps, bounds.stable_before.max(chain.first_offset))
+        (chain.id(), chain.swaps, bounds.stable_before.max(chain.log_start_offset))
     };
     let mut walk = Walk::new(ONLY_OPEN);
     loop {

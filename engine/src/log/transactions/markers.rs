@@ -92,7 +92,7 @@ async fn write_one(log: &Arc<Log>, request: MarkerRequest) -> bool {
 /// Aborts a producer's open transaction in a partition that this node leads, without asking the coordinator. This is
 /// for a transaction that its coordinator has lost. Fails unless a transaction with exactly this epoch is open.
 pub async fn abort_orphan(log: &Arc<Log>, partition: &Arc<Partition>, producer: Producer) -> Result<(), BrokerError> {
-    if !partition.is_transactional() && log.knows_tail(partition) {
+    if !partition.is_transactional() && log.knows_high_watermark(partition) {
         let text = format!("producer {} has no open transaction in the partition", producer.id);
         return Err(BrokerError::new(ErrorKind::InvalidTransactionState, text));
     }

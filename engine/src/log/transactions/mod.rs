@@ -113,7 +113,7 @@ pub async fn outcomes(
     range: Range<Offset>,
 ) -> Result<Outcomes, BrokerError> {
     let here = outcomes_here(log, partition, range.clone()).await?;
-    let route = partition.chain().route();
+    let route = partition.route();
     match route {
         Route::Node(leader) if here.stable_end == range.start && !range.is_empty() => {
             let (swaps, Range { start: from, end: to }) = (partition.swaps(), range);
@@ -147,7 +147,7 @@ pub struct Unstable {
 pub fn unstable(log: &Log) -> Unstable {
     let mut total = Unstable::default();
     for partition in log.partitions.all().iter().filter(|it| it.is_transactional() && it.is_led_here()) {
-        let high_watermark = partition.tail();
+        let high_watermark = partition.offsets().readable_end;
         if let Some(stable) = try_last_stable_offset(partition).filter(|stable| *stable < high_watermark) {
             total.records += high_watermark.since(stable);
             total.stalled_for = total.stalled_for.max(partition.transactions().stalled_for(stable));
@@ -171,7 +171,7 @@ pub async fn describe_producers(
     log: &Arc<Log>,
     partition: &Arc<Partition>,
 ) -> Result<Vec<ProducerDescription>, BrokerError> {
-    if !log.knows_tail(partition) {
+    if !log.knows_high_watermark(partition) {
         return Err(BrokerError::no_leader());
     }
     producer_replay::load(log, partition).await?;
@@ -185,7 +185,11 @@ pub async fn describe_producers(
         let (producer, last_write) = (Producer { id, epoch }, described.get(&id).and_then(|known| known.last_write));
         described.insert(id, ProducerDescription { producer, last_write, open_since: Some(first) });
     }
-    if log.knows_tail(partition) { Ok(described.into_values().collect()) } else { Err(BrokerError::no_leader()) }
+    if log.knows_high_watermark(partition) {
+        Ok(described.into_values().collect())
+    } else {
+        Err(BrokerError::no_leader())
+    }
 }
 
 #[cfg(all(test, not(feature = "sim")))]

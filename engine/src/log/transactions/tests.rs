@@ -40,7 +40,7 @@ impl Cluster {
                     producer_replay::load(log, &partition).await.ok()
                 };
                 partition.is_led_here().then(|| node.runtime.block_on(ready))??;
-                (partition.is_led_here() && partition.is_transactional() && log.knows_tail(&partition))
+                (partition.is_led_here() && partition.is_transactional() && log.knows_high_watermark(&partition))
                     .then_some((node, partition))
             })
         })
@@ -98,7 +98,7 @@ impl Cluster {
     fn ends(&self) -> (u64, u64) {
         let (node, partition) = self.leader();
         let stable = node.runtime.block_on(last_stable_offset(node.log(), &partition)).expect("indexes are available");
-        (stable.0, partition.acknowledged_bounds().1.0)
+        (stable.0, partition.offsets().high_watermark.0)
     }
 
     /// Checks that every node finds exactly these aborted batches among `batches`, which are consecutive.

@@ -89,7 +89,7 @@ async fn find(
     let code = |rejection: BrokerError| Code::from(rejection.kind);
     let partition = lookup.partition(&broker.log, name).await.map_err(code)?;
     match time_ms {
-        EARLIEST | EARLIEST_LOCAL => return Ok((-1, partition.bounds().0.0 as i64)),
+        EARLIEST | EARLIEST_LOCAL => return Ok((-1, partition.offsets().log_start_offset.0 as i64)),
         LATEST => return end(broker, &partition, isolation, deadline).await.map(|end| (-1, end)),
         LATEST_TIERED | EARLIEST_PENDING_UPLOAD => return Ok((-1, -1)),
         MAX_TIMESTAMP | 0.. => {}
@@ -116,18 +116,18 @@ async fn end(
     deadline: LeaderWait,
 ) -> Result<i64, Code> {
     loop {
-        if let Some((_, high_watermark)) = broker.offsets(partition) {
-            let end = partition.chain().end_of_records(high_watermark);
+        if let Some(offsets) = broker.log.leader_offsets(partition) {
+            let end = offsets.end_of_records(offsets.high_watermark);
             if isolation == Isolation::ReadUncommitted || !partition.is_transactional() {
                 return Ok(end.0 as i64);
             }
             let stable =
                 last_stable_offset(&broker.log, partition).await.map_err(|rejection| Code::from(rejection.kind))?;
-            if broker.log.knows_tail(partition) {
+            if broker.log.knows_high_watermark(partition) {
                 return Ok(end.min(stable).0 as i64);
             }
         }
-        let route = partition.chain().route();
+        let route = partition.route();
         match route {
             Route::Here | Route::Wait if !deadline.is_over(&broker.log, partition) => {}
             Route::Deleted => return Err(Code::UnknownTopicOrPartition),

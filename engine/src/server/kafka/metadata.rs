@@ -242,7 +242,7 @@ fn describe(
         Some((state.topics.get(name)?.id, state.partitions_of(name).map(describe).collect::<Vec<_>>()))
     })?;
     let partitions = found.into_iter().map(|(id, last_leader, described)| {
-        let route = broker.log.partitions().by_id(id).map(|partition| partition.chain().route());
+        let route = broker.log.partitions().by_id(id).map(|partition| partition.route());
         let leader = match route {
             Some(Route::Here) => broker.context.config.node_id,
             Some(Route::Node(node_id)) => node_id,

@@ -113,7 +113,7 @@ impl PutBatch {
     /// returns the error for those.
     pub fn pick(&mut self, partitions: &PartitionRegistry, name: &str) -> Option<Arc<Partition>> {
         if let Some(chosen) = self.chosen.get(name).and_then(Weak::upgrade)
-            && chosen.chain().route() != Route::Deleted
+            && chosen.route() != Route::Deleted
         {
             return Some(chosen);
         }
@@ -214,7 +214,7 @@ impl PutBatch {
         self.cached
             .iter()
             .filter_map(|cached| cached.partition.as_ref())
-            .any(|partition| partition.chain().route() == Route::Deleted)
+            .any(|partition| partition.route() == Route::Deleted)
     }
 
     /// Returns the number of records in each group.
@@ -332,7 +332,7 @@ mod tests {
             let slices = writes.slices(b"x");
             writes.finish(slices);
             partitions.remove(&partition);
-            partition.change(|chain| chain.writing = AppendState::Deleted);
+            partition.set_append_state(AppendState::Deleted);
             assert!(writes.cached.len() <= SWEEP_MIN, "{} topics are cached", writes.cached.len());
         }
     }

@@ -125,7 +125,7 @@ async fn dispatch(
                 max_records,
                 max_bytes,
                 wait_ms,
-                form: RecordFormat::Plain,
+                format: RecordFormat::Plain,
             }
         }
         Request::State { topic } => {
@@ -258,7 +258,7 @@ impl Connection {
                 let mut prefix = Vec::new();
                 put_prefix(&mut prefix, payload.len());
                 let partition = partition_name(split_partition(topic).0, partition).into();
-                let source = Source { partition, offset, count: 1, max_bytes: 1, form: RecordFormat::Plain };
+                let source = Source { partition, offset, count: 1, max_bytes: 1, format: RecordFormat::Plain };
                 return Some(Part::records(vec![Bytes::from(prefix).into(), payload.into()], PREFIX_BYTES, source));
             }
             Ok(BrokerResponse::Record { payload, .. }) => reply::put_payload(out, &payload),
@@ -273,8 +273,13 @@ impl Connection {
                 };
                 reply::put_fetched_head(out, read.next_offset.0, read.count, read.bytes());
                 let (offset, max_bytes) = (read.first_offset(), fetch_bytes(&self.channel.broker, max_bytes));
-                let source =
-                    Source { partition: topic.into(), offset, count: read.count, max_bytes, form: RecordFormat::Plain };
+                let source = Source {
+                    partition: topic.into(),
+                    offset,
+                    count: read.count,
+                    max_bytes,
+                    format: RecordFormat::Plain,
+                };
                 return (read.count > 0).then(|| Part::records(read.chunks, 0, source));
             }
             // The broker returns `NotLeader` only to other nodes, and `TooLarge` has already been retried.

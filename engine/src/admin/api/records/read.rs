@@ -84,8 +84,8 @@ pub(super) async fn read(
     let (mut messages, mut permit, mut context) = (Vec::new(), DecoderPermit::default(), context(broker));
     while !range.is_empty() && (messages.len() as u64) < count {
         let max_records = (count - messages.len() as u64).min(range.end - range.start);
-        let (topic, offset, form) = (&*partition.name, range.start, RecordFormat::Kafka);
-        let fetch = BrokerRequest::Fetch { topic, offset, max_records, max_bytes: READ_BYTES, wait_ms: None, form };
+        let (topic, offset, format) = (&*partition.name, range.start, RecordFormat::Kafka);
+        let fetch = BrokerRequest::Fetch { topic, offset, max_records, max_bytes: READ_BYTES, wait_ms: None, format };
         let read = match broker.handle(fetch, context).await? {
             BrokerResponse::Records(read) => read,
             // A batch may exceed the largest request by its header.

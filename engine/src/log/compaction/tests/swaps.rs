@@ -39,7 +39,7 @@ impl Cluster {
         client.register("t", settings).expect("is registered");
         (0..END).for_each(|_| client.put("t", b"old").expect("is stored"));
         let is_sealed = |node: &Running| {
-            node.log().partitions.get("t").is_some_and(|it| it.tail().0 == END)
+            node.log().partitions.get("t").is_some_and(|it| it.offsets().readable_end.0 == END)
                 && info(node).last().base_offset.0 == END
         };
         eventually("the segments are sealed", || nodes.iter().all(is_sealed));
@@ -191,8 +191,8 @@ fn every_node_reads_each_offset_once_during_swaps() {
     // A node with an older chain would pair these records with its own transaction indexes.
     let (node, info) = (&cluster.nodes[0], info(&cluster.nodes[0]));
     let is_served = |swaps| {
-        let (offset, form) = (Offset(0), RecordFormat::Kafka);
-        let limits = Limits { offset, max_records: 1, max_bytes: 1, reply_bytes_max: 1 << 20, form };
+        let (offset, format) = (Offset(0), RecordFormat::Kafka);
+        let limits = Limits { offset, max_records: 1, max_bytes: 1, reply_bytes_max: 1 << 20, format };
         let (request, nothing) =
             (ReplicaRequest::Records { partition_id: info.id, limits, index: 0, swaps }, Bytes::new());
         let response = node.runtime.block_on(call(node.log(), info.segments[0].replicas[0].node_id, request, &nothing));

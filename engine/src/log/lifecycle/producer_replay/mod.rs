@@ -41,7 +41,7 @@ pub async fn load(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<(), Brok
     }
     match read_sealed(log, partition, open.base_offset).await {
         // Leadership changed during the replay. The caller retries and finds the current leader.
-        Err(_) if partition.chain().route() != Route::Here || partition.chain().opened().number != open.number => {
+        Err(_) if partition.route() != Route::Here || partition.chain().opened().number != open.number => {
             return Ok(());
         }
         read => read?,
@@ -57,7 +57,7 @@ pub async fn load(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<(), Brok
 
 /// Loads the producer state before records are deleted, if the last batch is idempotent and could still be retried.
 pub async fn load_before_deletion(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<(), BrokerError> {
-    if ends_with_idempotent_batch(log, partition, partition.bounds().1).await {
+    if ends_with_idempotent_batch(log, partition, partition.offsets().readable_end).await {
         load(log, partition).await
     } else {
         Ok(())
@@ -127,7 +127,7 @@ async fn read_ahead(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<(), Br
 
 /// Returns true if the last batch before `end` comes from an idempotent producer, or is the marker of one.
 async fn ends_with_idempotent_batch(log: &Log, partition: &Arc<Partition>, end: Offset) -> bool {
-    if end <= partition.bounds().0 {
+    if end <= partition.offsets().log_start_offset {
         return false;
     }
     let limits = Limits::batches(end - 1, 1, 1);
@@ -140,14 +140,14 @@ async fn ends_with_idempotent_batch(log: &Log, partition: &Arc<Partition>, end: 
 async fn read_sealed(log: &Arc<Log>, partition: &Arc<Partition>, end: Offset) -> Result<(), BrokerError> {
     let recent = first_recent(log, partition).unwrap_or(end);
     // If the start of the log is recent, the deleted records before it may be recent too.
-    let fresh_start = if recent <= partition.bounds().0 { Offset::default() } else { recent };
+    let fresh_start = if recent <= partition.offsets().log_start_offset { Offset::default() } else { recent };
     let mut offset = partition.resume_producers(recent).unwrap_or(fresh_start);
-    let written_at = write_times(log, partition, offset.max(partition.bounds().0), end);
+    let written_at = write_times(log, partition, offset.max(partition.offsets().log_start_offset), end);
     // The last segment whose summary was consulted.
     let mut consulted = None;
     loop {
         // Records can be deleted at any time, also those in the middle of a segment.
-        let log_start = partition.bounds().0.min(end);
+        let log_start = partition.offsets().log_start_offset.min(end);
         if offset < log_start {
             partition.producers().record_deletion();
             offset = log_start;
@@ -222,7 +222,7 @@ async fn from_records(
             Ok(Stretch { follows_loss: read.first_offset() > offset, batches, end: read.next_offset })
         }
         // The caller skips the deleted records.
-        Err(_) if offset < partition.bounds().0 => without_batches(false, offset),
+        Err(_) if offset < partition.offsets().log_start_offset => without_batches(false, offset),
         // No replica has these records, so continue after them.
         Err(error) => {
             without_batches(true, offset_after_corruption(log, partition, &error, offset).await.ok_or(error)?)

@@ -48,8 +48,9 @@ fn delete_records(nodes: &[Running], upto: u64) -> usize {
     let delete =
         |node: &Running| node.runtime.block_on(topics::delete_records(node.broker(), "t", Some(Offset(upto)))).is_ok();
     let leader = eventually("the leader deletes", || nodes.iter().position(delete));
-    let has_applied =
-        |node: &Running| node.log().partitions.get("t").is_some_and(|partition| partition.bounds().0.0 >= upto);
+    let has_applied = |node: &Running| {
+        node.log().partitions.get("t").is_some_and(|partition| partition.offsets().log_start_offset.0 >= upto)
+    };
     eventually("all nodes have applied it", || nodes.iter().all(has_applied).then_some(()));
     leader
 }
@@ -100,7 +101,7 @@ fn followers_preload_the_producer_state() {
         eventually("a node leads", || nodes.iter().find_map(|node| produce(node, number)));
     }
     let partition = |node: &Running| eventually("it knows the topic", || node.log().partitions.get("t"));
-    let follows = |node: &&Running| matches!(partition(node).chain().route(), Route::Node(_));
+    let follows = |node: &&Running| matches!(partition(node).route(), Route::Node(_));
     eventually("two followers have replayed the sealed segments", || {
         let knows = |node: &Running| {
             let partition = partition(node);

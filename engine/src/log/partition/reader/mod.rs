@@ -14,7 +14,7 @@ use walrus_common::records::{RecordFormat, kafka};
 use walrus_common::types::Offset;
 use walrus_store::{ReadBatch, RecordBytes, Segment, StoreError};
 
-use super::{Chain, Partition, Route, SegmentEntry};
+use super::{Chain, Offsets, Partition, Route, SegmentEntry};
 use crate::error::{BrokerError, ErrorKind};
 use crate::memory::decompression::{DecoderPermit, Decoders};
 
@@ -196,7 +196,7 @@ async fn wait_for_local_replica(partition: &Partition, offset: Offset) -> Result
     }
     let text = "the record is committed but not yet on this node's disk; try again";
     let rejection = BrokerError::new(ErrorKind::NotReady, text);
-    if partition.chain().route() == Route::Here {
+    if partition.route() == Route::Here {
         return Err(ReadError::Rejected(rejection));
     }
     Err(ReadError::Elsewhere { number: segment.spec().uid.number, sealed: false, rejection })
@@ -225,13 +225,14 @@ pub struct Limits {
     /// Hard limit in bytes for records fetched from another node, and for one record decompressed beyond `max_bytes`.
     pub reply_bytes_max: usize,
     /// The format in which the records are returned.
-    pub form: RecordFormat,
+    #[serde(rename = "form")]
+    pub format: RecordFormat,
 }
 
 impl Limits {
     /// Returns the limits with which the broker reads Kafka batches for its own use, and so without a hard limit.
     pub fn batches(offset: Offset, max_records: u64, max_bytes: usize) -> Self {
-        Limits { offset, max_records, max_bytes, reply_bytes_max: usize::MAX, form: RecordFormat::Kafka }
+        Limits { offset, max_records, max_bytes, reply_bytes_max: usize::MAX, format: RecordFormat::Kafka }
     }
 }
 
@@ -271,11 +272,11 @@ fn read_chain(partition: &Partition, limits: Limits, access: Access, decoder: &m
             // The blocking read that follows gets further, or determines the cause.
             Err(error) if access == Access::Cached => return Err(error),
             Err(ReadError::Rejected(rejection)) if read.count == 0 => {
-                let (first, tail) = partition.bounds();
+                let Offsets { log_start_offset, readable_end, .. } = partition.offsets();
                 // Retention may have deleted the segment during the read.
-                let gone = first > next_offset;
+                let gone = log_start_offset > next_offset;
                 return Err(if gone {
-                    ReadError::Rejected(BrokerError::out_of_range(first, tail))
+                    ReadError::Rejected(BrokerError::out_of_range(log_start_offset, readable_end))
                 } else {
                     redirect(&entry, rejection)
                 });
@@ -321,7 +322,7 @@ fn read_segment(
     let batches = match access {
         Access::Cached => Ok(copied(segment.try_read(from, records_left, bytes_left).unwrap_or_default())),
         // `Fetch` must see the headers in a compacted segment, to omit the empty batches.
-        Access::ZeroCopy if entry.rewrite == 0 => segment.read_zero_copy(from, records_left, bytes_left, limits.form),
+        Access::ZeroCopy if entry.rewrite == 0 => segment.read_zero_copy(from, records_left, bytes_left, limits.format),
         Access::Blocking | Access::ZeroCopy => segment.read(from, records_left, bytes_left).map(copied),
     };
     let batches = match batches {
@@ -359,7 +360,7 @@ impl Read {
         decoder: &mut Decoder,
     ) -> Result<bool, ReadError> {
         let start = base_offset + batch.base_index;
-        let records = match (batch.form, limits.form) {
+        let records = match (batch.form, limits.format) {
             (RecordFormat::Plain, RecordFormat::Kafka) => {
                 Bytes::from(kafka::from_payloads(to_convert(&batch), batch.count, start, batch.time_ms)).into()
             }
@@ -420,7 +421,7 @@ fn to_convert(batch: &ReadBatch<RecordBytes>) -> &[u8] {
 fn locate(chain: &Chain, offset: Offset) -> Result<(SegmentEntry, Offset), ReadError> {
     let tail = chain.last().end_offset();
     let leads = chain.route() == Route::Here;
-    let rejection = BrokerError::out_of_range(chain.first_offset, tail);
+    let rejection = BrokerError::out_of_range(chain.log_start_offset, tail);
     // The log start offset only grows, so any node may reject an offset below it.
     let Some((entry, offset)) = chain.locate(offset) else { return Err(ReadError::Rejected(rejection)) };
     let sealed = entry.sealed_count.is_some();

@@ -39,8 +39,8 @@ async fn read(partition: &Arc<Partition>, limits: Limits) -> Result<Read, ReadEr
 }
 
 fn ten_from(offset: u64) -> Limits {
-    let form = RecordFormat::Plain;
-    Limits { offset: Offset(offset), max_records: 10, max_bytes: 1000, reply_bytes_max: 1000, form }
+    let format = RecordFormat::Plain;
+    Limits { offset: Offset(offset), max_records: 10, max_bytes: 1000, reply_bytes_max: 1000, format }
 }
 
 #[tokio::test]

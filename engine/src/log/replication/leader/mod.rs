@@ -3,7 +3,7 @@
 //! ```text
 //!              submitted                         progressed / stored
 //! store ──(a batch, before its write)──▶ LedSegment ◀──(follower acknowledgements)── senders
-//!                                          │ committed_tail(needed), while the lease is valid
+//!                                          │ committed_end(needed), while the lease is valid
 //!                                          ▼
 //!                                   Segment::commit ──▶ producer acknowledgements, consumers
 //! ```
@@ -25,7 +25,7 @@ use walrus_store::{Batch, Observer, Segment};
 
 use super::messages::{Message, Open};
 use super::queue::ReplicaQueue;
-use super::quorum::committed_tail;
+use super::quorum::committed_end;
 
 /// A follower that is at most this many bytes behind is expected to catch up shortly, and is not reported as lagging.
 const SOON_BYTES: u64 = 32 << 20;
@@ -378,21 +378,21 @@ impl LedSegment {
     /// the acknowledgement.
     fn count(&self, progress: &mut Progress, segment: &Segment) {
         let followers = progress.followers.iter().map(|follower| follower.stored);
-        let tail = committed_tail(followers.chain([progress.stored_here]), self.needed);
-        if tail > segment.committed() {
+        let high_watermark = committed_end(followers.chain([progress.stored_here]), self.needed);
+        if high_watermark > segment.committed() {
             progress.held = !self.lease.is_valid();
             if progress.held {
                 return;
             }
             // In a closed segment, `submitted` decreases if a failed write is replaced by a shorter batch.
             debug_assert!(
-                tail <= progress.submitted || !segment.is_open(),
+                high_watermark <= progress.submitted || !segment.is_open(),
                 "invariant 2: a quorum of segment {} acknowledged unsubmitted records",
                 self.at.uid
             );
-            segment.commit(tail);
+            segment.commit(high_watermark);
             #[cfg(feature = "sim")]
-            segment.trace_step(Step::Ack { to: tail });
+            segment.trace_step(Step::Ack { to: high_watermark });
             for (index, queue) in self.queues.iter().enumerate() {
                 let follower = &mut progress.followers[index];
                 if follower.state != FollowerState::Unavailable && !std::mem::replace(&mut follower.commit_due, true) {

@@ -75,8 +75,7 @@ impl Connection {
             let (name, number) = split_partition(&partition.name);
             let partition_index = number as i32;
             if requested.as_ref().is_none_or(|requested| requested.contains(&(name, partition_index))) {
-                let replicas =
-                    partition.chain().segments.iter().filter_map(|entry| entry.segment.clone()).collect::<Vec<_>>();
+                let replicas = partition.local_replicas();
                 if replicas.is_empty() {
                     continue;
                 }

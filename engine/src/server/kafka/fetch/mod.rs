@@ -83,7 +83,7 @@ struct PartitionData {
     high_watermark: i64,
     /// −1 if this node does not know it yet.
     last_stable_offset: i64,
-    first: i64,
+    log_start_offset: i64,
     /// The aborted transactions in `records`, for a `read_committed` consumer.
     aborted: Vec<AbortedTransaction>,
     records: Vec<RecordBytes>,
@@ -99,7 +99,7 @@ impl PartitionData {
             code,
             high_watermark: -1,
             last_stable_offset: -1,
-            first: -1,
+            log_start_offset: -1,
             aborted: Vec::new(),
             records: Vec::new(),
             source: None,
@@ -109,26 +109,25 @@ impl PartitionData {
 
     /// Builds the entry for a successful read from `offset`.
     fn read(partition: Arc<Partition>, offset: Offset, max_bytes: usize, read: Read) -> Self {
-        let (first, end, is_transactional) = {
-            let chain = partition.chain();
-            (chain.first_offset, chain.end_of_records(chain.last().end_offset()), chain.transactions.is_some())
-        };
+        let offsets = partition.offsets();
+        let end = offsets.end_of_records(offsets.readable_end);
         // The client may have read records that were lost since. Never report a high watermark below its position.
         let high_watermark = end.max(if read.count > 0 { read.next_offset } else { offset });
-        let stable = if is_transactional { try_last_stable_offset(&partition) } else { Some(high_watermark) };
+        let stable =
+            if partition.is_transactional() { try_last_stable_offset(&partition) } else { Some(high_watermark) };
         let source = (read.count > 0).then(|| Source {
             partition: Arc::clone(&partition.name),
             offset,
             count: read.count,
             max_bytes,
-            form: RecordFormat::Kafka,
+            format: RecordFormat::Kafka,
         });
         let next = Some((partition, read.next_offset));
         PartitionData {
             code: Code::None,
             high_watermark: high_watermark.0 as i64,
             last_stable_offset: stable.map_or(-1, |stable| stable.min(high_watermark).0 as i64),
-            first: first.0 as i64,
+            log_start_offset: offsets.log_start_offset.0 as i64,
             aborted: Vec::new(),
             records: read.chunks,
             source,
@@ -307,7 +306,7 @@ fn encode(
                 high_watermark: found.high_watermark,
                 last_stable_offset: found.last_stable_offset,
                 aborted_transactions: std::mem::take(&mut found.aborted),
-                log_start_offset: found.first,
+                log_start_offset: found.log_start_offset,
                 records: Records { bytes: found.bytes() },
                 ..Default::default()
             });

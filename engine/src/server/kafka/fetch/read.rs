@@ -46,7 +46,7 @@ pub(super) async fn read(
         Ok(partition) => partition,
         Err(rejection) => return PartitionData::error(code_of(rejection.kind)),
     };
-    if offset >= partition.tail()
+    if offset >= partition.offsets().readable_end
         && (!broker.context.lease.is_valid() || !is_led_here(broker, &partition, leader_wait).await)
     {
         // Another node may have newer records. Fail quickly, because the other partitions may have records to return.
@@ -103,16 +103,14 @@ impl Reading<'_> {
         let Reading { broker, partition, offset, max_bytes, zero_copy } = *self;
         // Skip the read: it might go to another node, only to be discarded.
         let Some(max_bytes) = max_bytes else { return Ok(Read { next_offset: offset, ..Read::default() }) };
-        let (topic, form) = (&*partition.name, RecordFormat::Kafka);
-        let request = BrokerRequest::Fetch { topic, offset, max_records, max_bytes, wait_ms: None, form };
+        let (topic, format) = (&*partition.name, RecordFormat::Kafka);
+        let request = BrokerRequest::Fetch { topic, offset, max_records, max_bytes, wait_ms: None, format };
         // The first batch is returned whatever its size. It may have been written under higher limits than today's.
         let reply_bytes_max = usize::MAX;
         let context = RequestContext { origin: Origin::Client, reply_bytes_max, leader_deadline: None, zero_copy };
         match broker.handle(request, context).await.map_err(|rejection| code_of(rejection.kind))? {
             // Consumers must wait for new records at the leader.
-            BrokerResponse::Records(read) if read.count > 0 || !matches!(partition.chain().route(), Route::Node(_)) => {
-                Ok(read)
-            }
+            BrokerResponse::Records(read) if read.count > 0 || !matches!(partition.route(), Route::Node(_)) => Ok(read),
             _ => Err(Code::NotLeaderOrFollower),
         }
     }
@@ -121,7 +119,7 @@ impl Reading<'_> {
         if !self.partition.is_transactional() {
             let read = self.records(u64::MAX).await?;
             // Another node has served records of a segment that this one does not know. It may hold transactions.
-            if read.count > 0 && read.next_offset > self.partition.acknowledged_bounds().1 {
+            if read.count > 0 && read.next_offset > self.partition.offsets().high_watermark {
                 return Err(Code::NotLeaderOrFollower);
             }
             let found = self.entry(read);
@@ -151,9 +149,9 @@ impl Reading<'_> {
             return Err(Code::NotLeaderOrFollower);
         }
         // The offsets of a gap must not count as records.
-        let start = partition.chain().locate(self.offset).map(|(_, start)| start);
+        let start = partition.skip_gap(self.offset);
         let read = match start {
-            Some(start) if (stable..=partition.tail()).contains(&start) => {
+            Some(start) if (stable..=partition.offsets().readable_end).contains(&start) => {
                 Read { next_offset: start, ..Read::default() }
             }
             // The read reports an offset that is out of range.
@@ -189,10 +187,10 @@ pub(super) fn code_of(kind: ErrorKind) -> Code {
 /// Returns true if this node leads the partition, waiting briefly if it has no leader. The fetch is not forwarded to
 /// another leader, because the client would then learn neither the new leader nor its own lag.
 async fn is_led_here(broker: &Broker, partition: &Partition, leader_wait: LeaderWait) -> bool {
-    if partition.chain().route() == Route::Wait && leader_wait.is_over(&broker.log, partition) {
+    if partition.route() == Route::Wait && leader_wait.is_over(&broker.log, partition) {
         return false;
     }
-    let route = partition.wait_for(|chain| Some(chain.route()).filter(|route| *route != Route::Wait));
+    let route = partition.wait_for_route(|route| route != Route::Wait);
     timeout_at(leader_wait.deadline, route).await.is_ok_and(|route| route == Route::Here)
 }
 

@@ -14,7 +14,7 @@ use walrus_store::Segment;
 
 use crate::broker::Broker;
 use crate::log::partition::reader::wait_past;
-use crate::log::partition::{Partition, Route};
+use crate::log::partition::{LastSegment, Offsets, Partition, Route};
 use crate::log::transactions::wait_stable_past;
 use crate::server::kafka::Isolation;
 
@@ -37,31 +37,30 @@ pub(super) struct Unread {
 impl Unread {
     /// Starts counting. Returns `None` if `offset` is not in the open segment.
     pub(super) fn new(partition: Arc<Partition>, offset: Offset, max_bytes: usize) -> Option<Self> {
-        let (segment, index) = {
-            let chain = partition.chain();
-            let last = chain.last();
-            let is_in_last = (last.base_offset.max(chain.first_offset)..=last.end_offset()).contains(&offset);
-            (last.segment.clone().filter(|_| is_in_last)?, offset - last.base_offset)
-        };
+        let Offsets { log_start_offset, readable_end, .. } = partition.offsets();
+        let LastSegment { opened, replica, .. } = partition.last_segment();
+        let is_in_last = (opened.base_offset.max(log_start_offset)..=readable_end).contains(&offset);
+        let segment = replica.filter(|_| is_in_last)?;
         // In this order, a concurrent write is counted twice rather than missed.
-        let (initial_written_bytes, initial_bytes) = (segment.written_bytes(), segment.bytes_from(index));
+        let initial_written_bytes = segment.written_bytes();
+        let initial_bytes = segment.bytes_from(offset - opened.base_offset);
         Some(Unread { partition, offset, max_bytes, segment, initial_bytes, initial_written_bytes })
     }
 
     /// Returns the high watermark and the unread bytes. Returns `None` if waiting longer is pointless: the partition's
     /// space is full, or its segment or leader has changed.
     fn measure(&self) -> Option<(Offset, usize)> {
-        let chain = self.partition.chain();
-        let (last, is_led) = (chain.last(), matches!(chain.route(), Route::Here | Route::Wait));
-        if !is_led || last.segment.is_none() || last.number != self.segment.spec().uid.number {
+        let end = self.partition.offsets().readable_end;
+        let LastSegment { route, opened, replica } = self.partition.last_segment();
+        let is_led = matches!(route, Route::Here | Route::Wait);
+        if !is_led || replica.is_none() || opened.number != self.segment.spec().uid.number {
             return None;
         }
-        let tail = last.end_offset();
-        if tail == self.offset {
-            return Some((tail, 0));
+        if end == self.offset {
+            return Some((end, 0));
         }
         let bytes = (self.initial_bytes + self.segment.written_bytes() - self.initial_written_bytes) as usize;
-        (bytes < self.max_bytes).then_some((tail, bytes))
+        (bytes < self.max_bytes).then_some((end, bytes))
     }
 }
 
@@ -70,18 +69,18 @@ impl Unread {
 pub(super) async fn wait_for_bytes(broker: &Broker, partitions: Vec<Unread>, min_bytes: usize, deadline: Instant) {
     // Returns the offsets to wait at, or `None` if the wait is over.
     let check = || {
-        let (mut tails, mut total_bytes) = (Vec::with_capacity(partitions.len()), 0);
+        let (mut ends, mut total_bytes) = (Vec::with_capacity(partitions.len()), 0);
         for unread in &partitions {
-            let (tail, bytes) = unread.measure()?;
-            tails.push((Arc::clone(&unread.partition), tail));
+            let (end, bytes) = unread.measure()?;
+            ends.push((Arc::clone(&unread.partition), end));
             total_bytes += bytes;
         }
         let may_wait =
             Instant::now() < deadline && !broker.context.shutdown.is_stopping() && broker.context.lease.is_valid();
-        (may_wait && total_bytes < min_bytes && !tails.is_empty()).then_some(tails)
+        (may_wait && total_bytes < min_bytes && !ends.is_empty()).then_some(ends)
     };
-    while let Some(tails) = check() {
-        wait_for_data(broker, &tails, Isolation::ReadUncommitted, deadline).await;
+    while let Some(ends) = check() {
+        wait_for_data(broker, &ends, Isolation::ReadUncommitted, deadline).await;
         if check().is_none() {
             return;
         }

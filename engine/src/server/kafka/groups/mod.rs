@@ -222,7 +222,7 @@ impl Connection {
         let mut all = Vec::new();
         // Groups whose coordinator is changing would be missing. Return an error, so that the client retries instead of
         // trusting a partial list.
-        let is_changing = broker.groups.partitions().iter().any(|partition| partition.chain().route() == Route::Wait);
+        let is_changing = broker.groups.partitions().iter().any(|partition| partition.route() == Route::Wait);
         let mut error_code = if is_changing { Code::CoordinatorNotAvailable } else { Code::None };
         for coordinator in broker.groups.here() {
             match self.channel.send_while(Box::pin(coordinator.list())).await? {
@@ -355,7 +355,7 @@ async fn coordinator_of(
     key: &str,
 ) -> Result<(i32, String, i32), Code> {
     let route = if key_type == GROUP_KEY {
-        broker.groups.partition_of(key).map_err(|error| Code::from(&error))?.chain().route()
+        broker.groups.partition_of(key).map_err(|error| Code::from(&error))?.route()
     } else {
         broker.transactions.of(key)?.route()
     };

@@ -34,7 +34,7 @@ type Waited = Result<Option<Code>, Close>;
 fn check_large_batch(log: &Log, partition: &str, bytes: usize) -> Result<(), Code> {
     // The topic may be new. Clients retry after this error, but not after `MESSAGE_TOO_LARGE`.
     let partition = log.partitions().get(partition).ok_or(Code::UnknownTopicOrPartition)?;
-    let limit = partition.chain().rules.max_batch_bytes.unwrap_or(0) as usize;
+    let limit = partition.append_rules().max_batch_bytes.unwrap_or(0) as usize;
     // The node that accepted the setting may have more memory than this one.
     if bytes <= limit.min(log.context().config.batch_bytes_max()) { Ok(()) } else { Err(Code::MessageTooLarge) }
 }
@@ -176,7 +176,7 @@ impl Connection {
         let log = Arc::clone(&self.channel.broker.log);
         Ok(match transaction.result(&partition, producer) {
             // A later leader may have stored the batch, and only it could recognize the duplicate.
-            Some(Err(_)) if !log.knows_tail(&partition) => Some(Code::NotLeaderOrFollower),
+            Some(Err(_)) if !log.knows_high_watermark(&partition) => Some(Code::NotLeaderOrFollower),
             Some(Err(code)) => Some(code),
             _ if self.is_past_leader_deadline() => Some(Code::NotLeaderOrFollower),
             _ => {

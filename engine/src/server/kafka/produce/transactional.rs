@@ -51,7 +51,7 @@ impl<'a> Transaction<'a> {
             if let Some(header) = Header::read(batch).filter(Header::is_transactional)
                 && *first_producer.get_or_insert(header.producer()) == header.producer()
                 && let Some(partition) = internal_name(topic, index).and_then(|name| log.partitions().get(&name))
-                && matches!(partition.chain().writing, AppendState::Open)
+                && matches!(partition.append_state(), AppendState::Open)
             {
                 partitions.push(partition);
             }
