@@ -66,7 +66,7 @@ pub use self::replica::raw_batches::{BatchError, EncodedBatches};
 pub use self::replica::{Certainty, FencedReplica};
 pub use self::segment::Segment;
 pub use self::segment::lend::{FileRange, OpenLoan, RecordBytes};
-use self::segment::state::{FooterState, State};
+use self::segment::state::State;
 pub use self::segment::summary::{EndedTransaction, ProducerBatch, Summary, TransactionIndex};
 
 /// The most records by which a segment may overrun `segment_entries`, unless a single append crosses that limit.
@@ -358,40 +358,31 @@ impl Store {
 
     /// Creates an empty segment for appends. Its file is created by the first write or by [`Segment::make_file_ahead`].
     pub fn create(&self, spec: SegmentSpec) -> Segment {
-        Segment::new(&self.running.shared, spec, 0, self.fresh_state(spec), None)
+        Segment::new(&self.running.shared, spec, self.fresh_state(spec), None)
     }
 
     /// Like [`Store::create`], for a replicated segment. Its records are committed by [`Segment::commit`] instead of by
     /// the local write.
     pub fn create_observed(&self, spec: SegmentSpec, observer: Arc<dyn Observer>) -> Segment {
-        Segment::new(&self.running.shared, spec, 0, self.fresh_state(spec), Some(observer))
+        Segment::new(&self.running.shared, spec, self.fresh_state(spec), Some(observer))
     }
 
     /// Returns the state of a new segment. It inherits any fence epoch, because a recovery may have fenced it already.
     fn fresh_state(&self, spec: SegmentSpec) -> State {
-        let entry = self.running.shared.fences.get(spec.uid);
-        let fence_epoch = entry.map_or(Epoch::NONE, |entry| entry.fence_epoch);
-        let clean = entry.is_some_and(|entry| entry.clean_length.is_some());
-        State { loaded: true, fence_epoch, clean, ..State::default() }
+        let mut state = State::default();
+        state.restore(self.running.shared.fences.get(spec.uid));
+        state
     }
 
     /// Recovers a segment that an earlier incarnation left open: truncates a torn tail and fsyncs the rest. The
     /// returned handle is read-only, and appends fail with [`StoreError::Closed`].
     pub fn recover(&self, spec: SegmentSpec) -> Result<(Segment, Recovered), StoreError> {
-        recovery::recover(&self.running.shared, spec)
+        recovery::recover(&self.running.shared, spec, None)
     }
 
     /// Returns a handle to a segment that the metadata shows as sealed at `count`. Does no I/O.
     pub fn sealed(&self, spec: SegmentSpec, count: u64) -> Segment {
-        let segment = Segment::new(
-            &self.running.shared,
-            spec,
-            count,
-            State { sealed_count: Some(count), footer: FooterState::Skipped, ..State::default() },
-            None,
-        );
-        segment.close();
-        segment
+        Segment::new(&self.running.shared, spec, State::unloaded(count), None)
     }
 
     /// Returns the segments that have a file, sorted by uid. Used to find leftovers of deleted partitions.

@@ -4,7 +4,8 @@ use std::io::IoSlice;
 use std::sync::Arc;
 
 use walrus_common::records::RecordFormat;
-use walrus_common::types::Durability;
+use walrus_common::records::kafka::RecordBatch;
+use walrus_common::types::{Durability, Offset};
 
 use super::arena::Chunk;
 use super::pool::{CHUNK_BYTES, Pool};
@@ -187,5 +188,43 @@ impl Drop for Batch {
     fn drop(&mut self) {
         self.pool.give_back(&mut self.chunks);
         self.pool.remove_batch();
+    }
+}
+
+/// The records of one append.
+#[derive(Clone, Copy)]
+pub(crate) enum Incoming<'a> {
+    /// Separate payloads.
+    Records(&'a [&'a [u8]]),
+    /// `count` payloads that already have their length prefixes.
+    List { bytes: &'a [u8], count: u64 },
+    /// A Kafka record batch. `base_offset` is the offset of the segment's first record.
+    RecordBatch { batch: RecordBatch<'a>, base_offset: Offset },
+}
+
+impl Incoming<'_> {
+    pub(crate) fn count(&self) -> u64 {
+        match self {
+            Incoming::Records(records) => records.len() as u64,
+            Incoming::List { count, .. } => *count,
+            Incoming::RecordBatch { batch, .. } => batch.count(),
+        }
+    }
+
+    /// Returns the format in which the records are stored.
+    pub(crate) fn form(&self) -> RecordFormat {
+        match self {
+            Incoming::Records(_) | Incoming::List { .. } => RecordFormat::Plain,
+            Incoming::RecordBatch { .. } => RecordFormat::Kafka,
+        }
+    }
+
+    /// Returns their encoded size in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        match self {
+            Incoming::Records(records) => Batch::size_of(records),
+            Incoming::List { bytes, .. } => bytes.len(),
+            Incoming::RecordBatch { batch, .. } => batch.total_bytes(),
+        }
     }
 }

@@ -63,6 +63,11 @@ impl Health {
         self.stall_detector(durability).begin()
     }
 
+    /// Records that a long operation has completed a step, so that the writes behind it do not count as stalled.
+    pub(crate) fn record_progress(&self, durability: Durability) {
+        self.stall_detector(durability).record_progress();
+    }
+
     pub(crate) fn stall_detector(&self, durability: Durability) -> &Arc<StallDetector> {
         match durability {
             Durability::PageCache => &self.cached,

@@ -70,16 +70,16 @@ impl Background {
 
     /// Schedules the writeback of `bytes` that were just written to the segment.
     pub(crate) fn record_write(&self, segment: &Arc<Inner>, state: &mut State, bytes: u64) {
-        if !std::mem::replace(&mut state.active, true) {
+        if state.set_active(true) {
             self.active.lock().push(Arc::clone(segment));
         }
-        let was_dirty = std::mem::replace(&mut state.dirty, true);
-        // The size of the journal bounds the dirty data of synced segments.
-        if segment.spec.durability == Durability::PageCache {
-            if !was_dirty {
+        if segment.spec.durability == Durability::Synced {
+            // The size of the journal bounds the dirty data of synced segments, so it is no part of the backlog.
+            state.mark_dirty(0);
+        } else {
+            if state.mark_dirty(bytes) {
                 self.dirty.lock().push(Arc::clone(segment));
             }
-            state.backlog_bytes += bytes;
             if segment.shared.throttle.add(bytes) {
                 self.send(Task::Wake);
             }
@@ -97,7 +97,7 @@ impl Background {
     /// Returns the active segments and begins a new flush interval.
     pub(crate) fn take_active(&self) -> Vec<Arc<Inner>> {
         let active = std::mem::take(&mut *self.active.lock());
-        active.iter().for_each(|segment| segment.state.lock().active = false);
+        active.iter().for_each(|segment| _ = segment.state().set_active(false));
         active
     }
 }
@@ -152,11 +152,9 @@ pub(crate) fn sync_dir(shared: &Shared) {
 
 /// See [`crate::Store::sync`].
 pub(crate) fn sync_now(shared: &Shared, segments: &[Segment]) -> Result<(), StoreError> {
+    // Synced records are durable already, in their file or in the journal.
     let needs_fsync = |segment: &&Segment| {
-        let state = segment.inner().state.lock();
-        // Synced records are durable already, in their file or in the journal.
-        segment.spec().durability == Durability::PageCache
-            && (state.fsync_failed || state.fsynced_position < state.durable_position)
+        segment.spec().durability == Durability::PageCache && !segment.inner().state().is_fsynced()
     };
     let dirty: Vec<&Segment> = segments.iter().filter(needs_fsync).collect();
     each(&dirty, |segment| fsync_or_fail(segment.inner()));
@@ -164,7 +162,7 @@ pub(crate) fn sync_now(shared: &Shared, segments: &[Segment]) -> Result<(), Stor
         shared.fsync_failed.store(true, Ordering::Relaxed);
         StoreError::io("fsyncing the segment directory", error)
     })?;
-    let failed = dirty.iter().find(|segment| segment.inner().state.lock().fsync_failed);
+    let failed = dirty.iter().find(|segment| segment.inner().state().fsync_failed());
     failed.and_then(|segment| segment.failure()).map_or(Ok(()), Err)
 }
 
@@ -214,13 +212,13 @@ pub(crate) fn flush(segment: &Inner) -> io::Result<()> {
 /// replica suspect.
 pub(crate) fn with_sticky_failure(segment: &Inner, flush: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     let _one_at_a_time = segment.flushing.lock();
-    if segment.state.lock().fsync_failed {
+    if segment.state().fsync_failed() {
         return Err(io::Error::other("an earlier fsync failed"));
     }
     flush().inspect_err(|error| {
         // A segment that was deleted in the meantime needs no fsync.
         if error.kind() != io::ErrorKind::NotFound {
-            segment.state.lock().fsync_failed = true;
+            segment.state().record_failed_fsync();
             segment.shared.fsync_failed.store(true, Ordering::Relaxed);
             segment.mark_suspect();
         }
@@ -242,16 +240,15 @@ fn flush_and_mark(segment: &Inner) -> io::Result<()> {
 
 /// Returns the flushed mark for everything that has been written so far.
 fn end_mark(segment: &Inner) -> FlushedMark {
-    let state = segment.state.lock();
-    FlushedMark { position: state.durable_position, index: segment.local_end() }
+    let state = segment.state();
+    FlushedMark { position: state.data_end(), index: segment.local_end() }
 }
 
 /// Advances the flushed mark after a successful fsync up to `mark`.
 pub(crate) fn record_fsync(segment: &Inner, file: &File, mark: FlushedMark) {
-    // Every completed fsync counts as progress for the stall detector.
-    drop(segment.shared.throttle.begin_writeback());
-    // Report progress to the stall detector: a device that is busy with thousands of fsyncs is not stalled.
-    drop(segment.begin_operation());
+    // A device that is busy with thousands of fsyncs is not stalled.
+    segment.shared.throttle.record_progress();
+    segment.shared.health.record_progress(segment.spec.durability);
     // The data is durable even if this fails, and a stale mark only understates that.
     if let Err(error) = write_mark(segment, file, mark) {
         tracing::warn!(segment = %segment.spec.uid, %error, "failed to advance the flushed mark");
@@ -264,7 +261,7 @@ pub(crate) fn mark(segment: &Inner) -> io::Result<()> {
 }
 
 fn write_mark(segment: &Inner, file: &File, mark: FlushedMark) -> io::Result<()> {
-    segment.state.lock().fsynced_position = mark.position;
+    segment.state().record_fsync(mark.position);
     // The mark needs no fsync of its own, because a stale mark only understates what is durable.
     segment.shared.disk.write(file, MARK_POSITION, &mut [IoSlice::new(&mark.encode())], false)
 }

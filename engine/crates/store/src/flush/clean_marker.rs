@@ -78,7 +78,7 @@ impl CleanMarkers {
         let mut idle = std::mem::replace(&mut *self.candidates.lock(), active);
         idle.retain(|segment| !is_active.contains(&Arc::as_ptr(segment)));
         // Writeback may be more than an interval behind, so check these again next time.
-        let mut dirty: Vec<Arc<Inner>> = idle.extract_if(.., |segment| segment.state.lock().dirty).collect();
+        let mut dirty: Vec<Arc<Inner>> = idle.extract_if(.., |segment| segment.state().is_dirty()).collect();
         self.candidates.lock().append(&mut dirty);
         self.submit_idle(shared, idle);
         if shared.fences.review_limits(Instant::now()) {
@@ -124,7 +124,7 @@ impl CleanMarkers {
 }
 
 /// Removes the marker of a segment that has a batch to write, and renews its index limit if that is due. The caller has
-/// set `in_flight`.
+/// the write slot.
 ///
 /// Normally this returns `None`, and the marker thread requeues the segment. In the simulation and during shutdown
 /// there is no such thread, so the marker is removed here and the prepared write is returned.
@@ -165,10 +165,7 @@ fn run(shared: &Shared) {
         if waking.is_empty() {
             renew_limits(shared);
         } else if unmark_clean(shared, &waking) {
-            for segment in waking {
-                segment.state.lock().queued = true;
-                shared.queue.push(segment);
-            }
+            waking.into_iter().for_each(|segment| shared.queue.push(segment));
         }
         mark_fresh_clean(shared, &fresh);
         mark_clean(shared, &idle);
@@ -194,7 +191,7 @@ fn mark_clean(shared: &Shared, idle: &[Arc<Inner>]) {
 /// Registers newly opened segments as complete, empty and clean, unless an append has already started.
 fn mark_fresh_clean(shared: &Shared, fresh: &[Arc<Inner>]) {
     let _order_guard = shared.clean_markers.lock_order();
-    let empty = fresh.iter().filter(|segment| segment.state.lock().next_index == 0);
+    let empty = fresh.iter().filter(|segment| segment.state().next_index() == 0);
     let flagged: Vec<(SegmentUid, EntryKind)> = empty
         .filter(|segment| flag_clean_if_idle(segment) == Some(0))
         .map(|segment| (segment.spec.uid, EntryKind::Clean))
@@ -205,27 +202,16 @@ fn mark_fresh_clean(shared: &Shared, fresh: &[Arc<Inner>]) {
 /// Sets the `clean` flag of an empty, idle segment. Returns true if the segment is empty and has the flag. The caller
 /// must persist the marker under the same [`CleanMarkers::lock_order`] guard.
 pub(crate) fn flag_clean_if_empty(segment: &Inner) -> bool {
-    if segment.spec.durability != Durability::PageCache || segment.state.lock().next_index > 0 {
-        return false;
-    }
-    flag_clean_if_idle(segment);
-    let state = segment.state.lock();
-    state.clean && state.next_index == 0
+    let mut state = segment.state();
+    let is_empty = segment.spec.durability == Durability::PageCache && state.next_index() == 0;
+    is_empty && (state.flag_clean_if_idle() || state.is_clean())
 }
 
 /// Sets the `clean` flag and returns the length, if the segment is idle and fully fsynced. From then on the next write
 /// removes the marker first.
 fn flag_clean_if_idle(segment: &Inner) -> Option<u64> {
-    let mut state = segment.state.lock();
-    let length = segment.local_end();
-    let flushed = length == 0 || state.fsynced_position == state.durable_position;
-    let busy = state.in_flight || state.dirty || !flushed || !state.pending.is_empty();
-    let over = state.failure.is_some() || state.fsync_failed || state.sealed_count.is_some();
-    if busy || over || state.clean {
-        return None;
-    }
-    state.clean = true;
-    Some(length)
+    let mut state = segment.state();
+    state.flag_clean_if_idle().then(|| state.next_index())
 }
 
 /// Logs a failure to write markers. The `clean` flags stay set, because the markers may have reached the device.
@@ -235,8 +221,8 @@ fn warn_on_failure(result: Result<(), StoreError>) {
     }
 }
 
-/// Removes the markers of `waking` and renews the due index limits, then clears the segments' `clean` and `in_flight`
-/// flags. On error, fails the segments and returns false.
+/// Removes the markers of `waking` and renews the due index limits, then clears the segments' `clean` flags and frees
+/// their write slots. On error, fails the segments and returns false.
 fn unmark_clean(shared: &Shared, waking: &[Arc<Inner>]) -> bool {
     let _order_guard = shared.clean_markers.lock_order();
     let segments: Vec<SegmentUid> = waking.iter().map(|segment| segment.spec.uid).collect();
@@ -244,10 +230,8 @@ fn unmark_clean(shared: &Shared, waking: &[Arc<Inner>]) -> bool {
     for segment in waking {
         match &result {
             Ok(()) => {
-                let mut state = segment.state.lock();
-                (state.clean, state.in_flight) = (false, false);
-                drop(state);
-                segment.waiters.wake_all();
+                segment.state().unflag_clean();
+                segment.release_write_slot();
             }
             Err(StoreError::DiskFull) => {
                 segment.fail_unwritten(&io::Error::from_raw_os_error(libc::ENOSPC), "updating the fence entry");

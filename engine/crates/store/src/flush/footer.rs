@@ -9,33 +9,29 @@ use super::background::{each, flush, with_sticky_failure};
 use crate::Shared;
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader, Crc, DATA_START, Footer};
 use crate::segment::Inner;
-use crate::segment::index::Bookmarks;
-use crate::segment::state::FooterState;
 use crate::segment::summary::Summarizer;
 
 /// Writes the footers of `segments`, and removes the fence entries of those that succeeded.
 pub(crate) fn write_all(shared: &Shared, segments: &[Arc<Inner>]) {
     let ended = Mutex::new(Vec::with_capacity(segments.len()));
     each(segments, |segment| {
-        let count = segment.state.lock().sealed_count.unwrap_or(0);
+        let count = segment.state().sealed_count().unwrap_or(0);
         // An empty segment is removed from its partition, and its file is deleted.
-        if count == 0 {
-            return segment.end_footer(FooterState::Skipped);
-        }
-        match write(segment, count) {
-            Ok(()) => ended.lock().push(segment.spec.uid),
-            // A segment that was deleted in the meantime needs no footer.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => segment.end_footer(FooterState::Failed),
+        match (count > 0).then(|| write(segment, count)) {
+            Some(Ok(())) => return ended.lock().push(segment.spec.uid),
             // No data is lost: without a footer, the next open rebuilds the index by scanning.
-            Err(error) => {
+            Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => {
                 tracing::warn!(segment = %segment.spec.uid, %error, "failed to write the segment footer");
-                if segment.state.lock().fsync_failed {
+                if segment.state().fsync_failed() {
                     // Failing the handle makes its owner reopen the replica.
                     segment.fail(&error, "fsync");
                 }
-                segment.end_footer(FooterState::Failed);
             }
+            // A segment that is empty or was deleted in the meantime needs no footer.
+            _ => {}
         }
+        segment.state().give_up_footer(count == 0);
+        segment.waiters.wake_all();
     });
     // The footer now rejects stale leaders, so the fence entries can go. One fsync covers all of them.
     if let Err(error) = shared.fences.forget(&ended.lock()) {
@@ -46,20 +42,17 @@ pub(crate) fn write_all(shared: &Shared, segments: &[Arc<Inner>]) {
 /// Fsyncs the data, truncates the file at the sealed count, then writes and fsyncs the summary, index and footer.
 fn write(segment: &Arc<Inner>, count: u64) -> io::Result<()> {
     segment.drain();
-    let (mut index, flushed) = {
-        let state = segment.state.lock();
-        if state.corrupt_ranges.iter().any(|range| range.start < count) {
-            // A footer would make the replica look complete.
-            return Err(io::Error::other("corrupt records must be repaired first"));
-        }
-        (state.index.clone(), !state.fsync_failed && state.fsynced_position == state.durable_position)
-    };
+    if segment.state().needs_repair(count) {
+        // A footer would make the replica look complete.
+        return Err(io::Error::other("corrupt records must be repaired first"));
+    }
     // Recovery has already fsynced a recovered segment.
-    if !flushed {
+    if !segment.state().is_fsynced() {
         flush(segment)?;
     }
     let shared = &segment.shared;
     let data_end = data_end(segment, count)?;
+    let mut index = segment.state().index().clone();
     index.cut(data_end);
     let entries = index.entries();
     let summary = segment.summarizer.lock().summary(count).pruned().encode();
@@ -79,14 +72,7 @@ fn write(segment: &Arc<Inner>, count: u64) -> io::Result<()> {
     file.set_len(data_end + bytes.len() as u64)?;
     with_sticky_failure(segment, || shared.health.background_fsyncs.time(|| shared.disk.flush(&file)))?;
     *segment.summarizer.lock() = Summarizer::new(&shared.summary_budget);
-    let mut state = segment.state.lock();
-    state.durable_position = data_end;
-    state.index.cut(data_end);
-    state.bookmarks = Bookmarks::default();
-    // The handle lives for as long as the segment is retained.
-    state.pending.shrink_to_fit();
-    state.footer = FooterState::Written;
-    drop(state);
+    segment.state().record_footer(data_end);
     segment.waiters.wake_all();
     Ok(())
 }
@@ -94,11 +80,11 @@ fn write(segment: &Arc<Inner>, count: u64) -> io::Result<()> {
 /// Returns the file position at which the batches below `count` end.
 fn data_end(segment: &Inner, count: u64) -> io::Result<u64> {
     let (mut position, end) = {
-        let state = segment.state.lock();
+        let state = segment.state();
         if segment.local_end() == count {
-            return Ok(state.durable_position);
+            return Ok(state.data_end());
         }
-        (state.index.position_before(count - 1).unwrap_or(DATA_START), state.durable_position)
+        (state.index().position_before(count - 1).unwrap_or(DATA_START), state.data_end())
     };
     let file = segment.shared.files.get(segment.spec.uid)?;
     let mut header = [0; BATCH_HEADER_BYTES];
@@ -106,7 +92,7 @@ fn data_end(segment: &Inner, count: u64) -> io::Result<u64> {
         segment.shared.disk.read(&file, position, &mut header)?;
         let header = BatchHeader::decode(&header).map_err(io::Error::other)?;
         position += header.total_bytes();
-        if header.base_index + u64::from(header.count) >= count {
+        if header.end_index() >= count {
             break;
         }
     }

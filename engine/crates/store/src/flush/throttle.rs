@@ -116,9 +116,8 @@ impl WritebackThrottle {
 
     /// Removes the segment's bytes below `position`, because they are on the device or will never get there.
     pub(crate) fn release(&self, segment: &Inner, position: u64) {
-        let mut state = segment.state.lock();
-        let released = state.backlog_bytes.saturating_sub(state.durable_position.saturating_sub(position));
-        state.backlog_bytes -= released;
+        let mut state = segment.state();
+        let released = state.release_backlog(position);
         let before = self.bytes.fetch_sub(released, Ordering::Relaxed);
         drop(state);
         self.released.fetch_add(released, Ordering::Relaxed);
@@ -151,19 +150,19 @@ impl WritebackThrottle {
         if !self.is_full() {
             return false;
         }
-        let (renewal, now) = (self.renewals.load(Ordering::Relaxed), Instant::now());
+        let renewal = self.renewals.load(Ordering::Relaxed);
+        let now = Instant::now();
         let expires = self.backlog_bytes().saturating_sub(self.limit_max) <= self.limit_max / 16;
         let bytes = if role == Role::Follower { FOLLOWER_FACTOR * ALLOWANCE_BYTES } else { ALLOWANCE_BYTES };
-        let mut state = segment.state.lock();
+        let mut state = segment.state();
         let position = state.file_end();
-        let current = state.allowance.filter(|allowance| allowance.renewal == renewal);
-        let mut allowance = current.unwrap_or(Allowance { renewal, granted: now, position });
-        let periods = (now.duration_since(allowance.granted).as_nanos() / RENEWAL.as_nanos()) as u64;
-        if expires && periods > 0 {
-            allowance =
-                Allowance { renewal, granted: now, position: position.min(allowance.position + periods * bytes) };
-        }
-        state.allowance = Some(allowance);
+        let allowance = state.renew_allowance(|previous| {
+            let fresh = Allowance { renewal, granted: now, position };
+            let current = previous.filter(|allowance| allowance.renewal == renewal).unwrap_or(fresh);
+            let periods = (now.duration_since(current.granted).as_nanos() / RENEWAL.as_nanos()) as u64;
+            let earned = Allowance { position: position.min(current.position + periods * bytes), ..fresh };
+            if expires && periods > 0 { earned } else { current }
+        });
         position.saturating_sub(allowance.position) >= bytes
     }
 
@@ -178,6 +177,11 @@ impl WritebackThrottle {
     /// Counts a writeback operation as in flight until the guard is dropped.
     pub(crate) fn begin_writeback(&self) -> IoGuard {
         self.writeback.begin()
+    }
+
+    /// Records that an fsync has completed, so that writeback does not count as stalled.
+    pub(crate) fn record_progress(&self) {
+        self.writeback.record_progress();
     }
 
     /// Returns true if writers wait for writeback that does not progress. They have no write in flight, so the other

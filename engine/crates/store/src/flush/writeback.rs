@@ -128,8 +128,9 @@ impl Schedule {
     }
 
     fn move_largest_to_front(&mut self) {
-        let largest = self.due.iter().chain(&self.waiting).map(|segment| backlog_bytes(segment)).max().unwrap_or(0);
-        let is_large = |segment: &Arc<Inner>| backlog_bytes(segment) >= largest / 2;
+        let largest =
+            self.due.iter().chain(&self.waiting).map(|segment| segment.state().backlog_bytes()).max().unwrap_or(0);
+        let is_large = |segment: &Arc<Inner>| segment.state().backlog_bytes() >= largest / 2;
         let (large, small): (Vec<_>, Vec<_>) = self.due.drain(..).partition(is_large);
         self.due.extend(large.into_iter().chain(self.waiting.extract_if(.., |segment| is_large(segment))).chain(small));
     }
@@ -157,7 +158,7 @@ impl Schedule {
         background::sync_dir(shared);
         let mut dirty = shared.background.take_dirty();
         dirty.extend(self.waiting.drain(..).chain(self.due.drain(..)).chain(shared.background.active()));
-        dirty.retain(|segment| std::mem::take(&mut segment.state.lock().dirty));
+        dirty.retain(|segment| segment.state().take_dirty());
         each(&dirty, fsync_or_fail);
         footer::write_all(shared, &std::mem::take(&mut self.sealed));
     }
@@ -197,8 +198,8 @@ impl Schedule {
     /// Writes the footers whose fsync would be small, and makes the other sealed segments due.
     fn write_footers(&mut self, shared: &Shared) {
         let is_ready = |segment: &mut Arc<Inner>| {
-            let state = segment.state.lock();
-            state.backlog_bytes < STEP_BYTES_MIN || state.sealed_count == Some(0)
+            let state = segment.state();
+            state.backlog_bytes() < STEP_BYTES_MIN || state.sealed_count() == Some(0)
         };
         let ready: Vec<Arc<Inner>> = self.sealed.extract_if(.., is_ready).collect();
         if !ready.is_empty() {
@@ -208,7 +209,7 @@ impl Schedule {
         }
         if !self.sealed.is_empty() {
             self.waiting.append(&mut shared.background.take_dirty());
-            self.due.extend(self.waiting.extract_if(.., |segment| segment.state.lock().sealed_count.is_some()));
+            self.due.extend(self.waiting.extract_if(.., |segment| segment.state().sealed_count().is_some()));
         }
     }
 }
@@ -217,10 +218,6 @@ impl Schedule {
 fn round_pause(interval: Duration, files: usize) -> Duration {
     let files = files.min(FSYNCS_PER_INTERVAL as usize) as u32;
     (interval / FSYNCS_PER_INTERVAL * files).max(interval / ROUNDS_PER_INTERVAL)
-}
-
-fn backlog_bytes(segment: &Inner) -> u64 {
-    segment.state.lock().backlog_bytes
 }
 
 /// The part of a segment's file that one turn makes durable.
@@ -233,18 +230,13 @@ struct Portion {
 }
 
 impl Portion {
-    /// Takes about `bytes` of the segment's oldest backlog. The portion ends at a batch, as the flushed mark must.
+    /// Takes about `bytes` of the segment's oldest backlog.
     fn take(segment: Arc<Inner>, bytes: u64) -> Self {
-        let mut state = segment.state.lock();
-        let start = state.durable_position - state.backlog_bytes;
-        let entries = state.index.entries();
-        let boundary = entries.get(entries.partition_point(|(_, position)| *position < start + bytes));
-        let partial = boundary.map(|&(index, position)| FlushedMark { position, index });
-        let end = partial.unwrap_or(FlushedMark { position: state.durable_position, index: segment.local_end() });
-        // Otherwise the next write lists the segment again.
-        state.dirty = partial.is_some();
+        let mut state = segment.state();
+        let (start, end) = state.take_portion(bytes, segment.local_end());
+        let is_partial = state.is_dirty();
         drop(state);
-        Portion { segment, start, end, is_partial: partial.is_some() }
+        Portion { segment, start, end, is_partial }
     }
 
     fn bytes(&self) -> u64 {
@@ -262,9 +254,9 @@ impl Portion {
     fn fsync(&self) {
         let segment = &self.segment;
         attempt(segment, |file| {
-            let state = segment.state.lock();
-            let (fsynced, later_bytes) =
-                (state.fsynced_position, state.durable_position.saturating_sub(self.end.position));
+            let state = segment.state();
+            let fsynced = state.fsynced_position();
+            let later_bytes = state.data_end().saturating_sub(self.end.position);
             drop(state);
             // The journal or the footer may have fsynced more in the meantime.
             if self.end.position > fsynced {
@@ -317,12 +309,12 @@ pub(crate) fn write_back_journaled(segment: &Inner, file: &File, end: u64) -> io
     if segment.spec.durability != Durability::Synced {
         return Ok(());
     }
-    let mut position = segment.state.lock().fsynced_position;
+    let mut position = segment.state().fsynced_position();
     while position + STEP_BYTES_MAX < end {
         segment.shared.disk.start_writeback(file, position, STEP_BYTES_MAX)?;
         segment.shared.disk.wait_for_writeback(file, position, STEP_BYTES_MAX)?;
         // The journal's writer may be waiting for this segment, with its batches counted as in flight.
-        segment.shared.health.stall_detector(Durability::Synced).record_progress();
+        segment.shared.health.record_progress(Durability::Synced);
         position += STEP_BYTES_MAX;
     }
     Ok(())
@@ -336,7 +328,7 @@ fn attempt(segment: &Arc<Inner>, operation: impl FnOnce(&File) -> io::Result<()>
     let result = background::with_sticky_failure(segment, || operation(&*shared.files.get(segment.spec.uid)?));
     if let Err(error) = &result {
         shared.throttle.release(segment, u64::MAX);
-        if error.kind() != io::ErrorKind::NotFound && segment.state.lock().failure.is_none() {
+        if error.kind() != io::ErrorKind::NotFound && segment.state().failure().is_none() {
             segment.fail(error, "fsync");
         }
     }

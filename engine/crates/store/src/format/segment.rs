@@ -113,6 +113,17 @@ pub struct BatchHeader {
 }
 
 impl BatchHeader {
+    /// Returns the header of a batch that has no records yet.
+    pub(crate) fn blank(uid: SegmentUid, epoch: Epoch, timestamp_ms: u64) -> Self {
+        let form = RecordFormat::default();
+        BatchHeader { form, crc: 0, length: 0, uid, epoch, base_index: 0, count: 0, filler: 0, timestamp_ms }
+    }
+
+    /// Returns the index after the last record.
+    pub fn end_index(&self) -> u64 {
+        self.base_index + u64::from(self.count)
+    }
+
     /// Encodes the header and its checksum. `records` must already cover the records and the padding.
     pub fn seal(&self, mut records: Crc) -> [u8; BATCH_HEADER_BYTES] {
         let mut out = [0; BATCH_HEADER_BYTES];

@@ -8,7 +8,6 @@
 
 use std::fs::File;
 use std::io;
-use std::ops::Range;
 
 use walrus_common::platform::disk::Disk;
 use walrus_common::types::{Durability, Epoch, SegmentUid};
@@ -16,8 +15,7 @@ use walrus_common::types::{Durability, Epoch, SegmentUid};
 use crate::format::{
     BATCH_HEADER_BYTES, BATCH_MAGIC_BYTES, BatchHeader, DATA_START, FileHeader, FlushedMark, FormatError, MARK_POSITION,
 };
-use crate::segment::index::SparseIndex;
-use crate::segment::state::State;
+use crate::segment::state::Contents;
 use crate::{SegmentSpec, Shared};
 
 /// Size of one read during a scan.
@@ -28,24 +26,9 @@ pub(super) const WINDOW_BYTES: u64 = 1024 * 1024;
 pub(super) struct Scan {
     pub(super) count: u64,
     pub(super) epoch: Epoch,
-    pub(super) end: u64,
     pub(super) torn_bytes: u64,
-    index: SparseIndex,
-    pub(super) corrupt_ranges: Vec<Range<u64>>,
+    pub(super) contents: Contents,
     pub(super) header_corrupt: bool,
-}
-
-impl Scan {
-    pub(super) fn into_state(self) -> State {
-        State {
-            index: self.index,
-            durable_position: self.end,
-            reserved_end: self.end,
-            corrupt_ranges: self.corrupt_ranges,
-            loaded: true,
-            ..State::default()
-        }
-    }
 }
 
 /// Reads and verifies the batches of a file, up to record `limit`. Passes each valid batch to `visit`.
@@ -65,7 +48,9 @@ pub(super) fn scan(
     // flushed mark that would prove it is lost.
     let is_torn =
         spec.durability == Durability::PageCache && (shared.machine_crashed || shared.fences.may_be_torn(uid));
-    let header_corrupt = match header {
+    let mut scan = Scan::default();
+    scan.contents.data_end = DATA_START;
+    scan.header_corrupt = match header {
         Some(Ok(header)) if header.uid == uid => false,
         Some(Err(FormatError::Version(found))) => {
             return Err(io::Error::other(format!("unsupported format version {found}")));
@@ -75,54 +60,53 @@ pub(super) fn scan(
         }
         // No record is acknowledged before the header is written, so a file with no header and no batches is empty.
         _ if is_unmarked && !window.has_batches(uid, is_torn)? => {
-            return Ok(Scan { end: DATA_START, ..Scan::default() });
+            return Ok(scan);
         }
         _ => true,
     };
-    let is_corrupt = header_corrupt || shared.fences.get(uid).is_some_and(|entry| entry.suspect);
+    let is_corrupt = scan.header_corrupt || shared.fences.get(uid).is_some_and(|entry| entry.suspect);
     let marked_end = if is_corrupt && !is_torn { window.length } else { mark.position };
-    let mut scan = Scan { end: DATA_START, header_corrupt, ..Scan::default() };
     let mut verified = 0;
     while scan.count < limit {
-        if let Some(batch) = window.batch(scan.end, uid)?.filter(|batch| batch.base_index == scan.count) {
-            visit(window.at(scan.end, batch.total_bytes())?.unwrap_or_default());
+        if let Some(batch) = window.batch(scan.contents.data_end, uid)?.filter(|batch| batch.base_index == scan.count) {
+            visit(window.at(scan.contents.data_end, batch.total_bytes())?.unwrap_or_default());
             scan.take(&batch);
             verified += u64::from(batch.count);
-        } else if scan.end >= marked_end || !scan.skip_corruption(&mut window, uid, mark)? {
+        } else if scan.contents.data_end >= marked_end || !scan.skip_corruption(&mut window, uid, mark)? {
             break;
         }
     }
-    let corrupt: u64 = scan.corrupt_ranges.iter().map(|range| range.end - range.start).sum();
+    let corrupt: u64 = scan.contents.corrupt_ranges.iter().map(|range| range.end - range.start).sum();
     assert_eq!(verified + corrupt, scan.count, "invariant 5: each record of segment {uid} is verified or reported");
-    let keeps_fsynced_data = scan.count >= limit || scan.end >= mark.position.min(window.length);
+    let keeps_fsynced_data = scan.count >= limit || scan.contents.data_end >= mark.position.min(window.length);
     assert!(keeps_fsynced_data, "invariant 5: the scan of segment {uid} stopped below the flushed mark");
-    scan.torn_bytes = window.nonzero_after(scan.end)?;
+    scan.torn_bytes = window.nonzero_after(scan.contents.data_end)?;
     Ok(scan)
 }
 
 impl Scan {
     fn take(&mut self, batch: &BatchHeader) {
-        self.index.record(batch.base_index, self.end);
-        self.count = batch.base_index + u64::from(batch.count);
+        self.contents.index.record(batch.base_index, self.contents.data_end);
+        self.count = batch.end_index();
         self.epoch = batch.epoch;
-        self.end += batch.total_bytes();
+        self.contents.data_end += batch.total_bytes();
     }
 
     /// Skips to the next valid batch after a corrupt one. If there is none, records the range up to the flushed mark as
     /// corrupt and returns false.
     fn skip_corruption(&mut self, window: &mut Window<'_>, uid: SegmentUid, mark: FlushedMark) -> io::Result<bool> {
-        if let Some((found, batch)) = window.next_batch(self.end + 1, uid, self.count + 1)? {
-            self.corrupt_ranges.push(self.count..batch.base_index);
-            self.end = found;
+        if let Some((found, batch)) = window.next_batch(self.contents.data_end + 1, uid, self.count + 1)? {
+            self.contents.corrupt_ranges.push(self.count..batch.base_index);
+            self.contents.data_end = found;
             self.count = batch.base_index;
-            self.index.record_always(batch.base_index, found);
+            self.contents.index.record_always(batch.base_index, found);
             return Ok(true);
         }
         if mark.index > self.count {
-            self.corrupt_ranges.push(self.count..mark.index);
+            self.contents.corrupt_ranges.push(self.count..mark.index);
             self.count = mark.index;
         }
-        self.end = self.end.max(mark.position);
+        self.contents.data_end = self.contents.data_end.max(mark.position);
         Ok(false)
     }
 }

@@ -7,39 +7,29 @@ use super::scan::scan;
 use crate::StoreError;
 use crate::flush::background::with_sticky_failure;
 use crate::segment::Inner;
-use crate::segment::state::State;
+use crate::segment::state::Contents;
 use crate::segment::summary::Summarizer;
 
 /// Loads the index of a sealed segment on first use, from the footer or by scanning the file.
 pub(crate) fn load_if_sealed(segment: &Inner) -> Result<(), StoreError> {
-    let count = {
-        let state = segment.state.lock();
-        match (state.loaded, state.sealed_count) {
-            (false, Some(count)) if count > 0 => count,
-            _ => return Ok(()),
-        }
-    };
+    let Some(count) = segment.state().count_to_load() else { return Ok(()) };
     let shared = &segment.shared;
     let path = shared.files.path(segment.spec.uid);
     let failed = |error| StoreError::io(format!("opening {}", path.display()), error);
     let file = shared.files.get(segment.spec.uid).map_err(failed)?;
     let loaded = match read_footer(&file, &*shared.disk, segment.spec.uid).map_err(failed)? {
         Some((footer, index)) if footer.count == count => {
-            State { index, durable_position: footer.data_end, ..State::default() }
+            Contents { index, data_end: footer.data_end, corrupt_ranges: Vec::new() }
         }
         _ => {
             tracing::info!(segment = %segment.spec.uid, "no valid footer; scanning");
             let mut summarizer = Summarizer::new(&shared.summary_budget);
             let scan = scan(&file, shared, &segment.spec, count, |batch| summarizer.add([batch])).map_err(failed)?;
             *segment.summarizer.lock() = summarizer;
-            scan.into_state()
+            scan.contents
         }
     };
-    let mut state = segment.state.lock();
-    state.index = loaded.index;
-    state.durable_position = loaded.durable_position;
-    state.corrupt_ranges = loaded.corrupt_ranges;
-    state.loaded = true;
+    segment.state().load(loaded);
     Ok(())
 }
 
@@ -81,5 +71,5 @@ pub(crate) fn held(segment: &Inner, count: u64) -> Result<Held, StoreError> {
         return Ok(Held { count: footer.count.min(count), has_corruption: false, ended: true });
     }
     let found = scan(&file, shared, &segment.spec, count, |_| {}).map_err(failed)?;
-    Ok(Held { count: found.count.min(count), has_corruption: !found.corrupt_ranges.is_empty(), ended: false })
+    Ok(Held { count: found.count.min(count), has_corruption: !found.contents.corrupt_ranges.is_empty(), ended: false })
 }

@@ -10,18 +10,10 @@ use walrus_common::types::{Durability, Epoch};
 use super::read_footer;
 use super::scan::{WINDOW_BYTES, scan};
 use crate::flush::background;
-use crate::format::{FileHeader, Footer};
-use crate::segment::index::SparseIndex;
-use crate::segment::state::{FooterState, State};
+use crate::format::FileHeader;
+use crate::segment::state::{Contents, State};
 use crate::segment::summary::Summarizer;
 use crate::{Observer, Recovered, Segment, SegmentSpec, Shared, StoreError};
-
-/// See [`crate::Store::recover`].
-pub(crate) fn recover(shared: &Arc<Shared>, spec: SegmentSpec) -> Result<(Segment, Recovered), StoreError> {
-    let found = find(shared, spec, None)?;
-    found.0.close();
-    Ok(found)
-}
 
 /// See [`crate::Store::open_replica`].
 pub(crate) fn reopen(
@@ -29,23 +21,19 @@ pub(crate) fn reopen(
     spec: SegmentSpec,
     observer: Arc<dyn Observer>,
 ) -> Result<(Segment, Recovered), StoreError> {
-    let (segment, recovered) = find(shared, spec, Some(observer))?;
-    // Reject local appends, because other replicas may hold records of an earlier incarnation that this one lacks.
-    segment.close();
+    let (segment, recovered) = recover(shared, spec, Some(observer))?;
     let entry = shared.fences.get(spec.uid);
     #[cfg(feature = "sim")]
     segment.trace_step(walrus_common::sim::steps::Step::Found {
         length: recovered.count,
         epoch: entry.map_or(Epoch::NONE, |entry| entry.fence_epoch),
     });
-    let mut state = segment.inner().state.lock();
-    state.fence_epoch = entry.map_or(Epoch::NONE, |entry| entry.fence_epoch);
-    state.clean = entry.is_some_and(|entry| entry.clean_length.is_some());
-    drop(state);
+    segment.inner().state().restore(entry);
     Ok((segment, recovered))
 }
 
-fn find(
+/// See [`crate::Store::recover`].
+pub(crate) fn recover(
     shared: &Arc<Shared>,
     spec: SegmentSpec,
     observer: Option<Arc<dyn Observer>>,
@@ -56,57 +44,61 @@ fn find(
             && spec.durability == Durability::PageCache
             && clean_length.is_none_or(|clean_length| count < clean_length)
     };
-    let what = || format!("recovering {}", shared.files.path(spec.uid).display());
+    let failed = |error| StoreError::io(format!("recovering {}", shared.files.path(spec.uid).display()), error);
+    let open = |state, epoch, possible_loss| {
+        let segment = Segment::new(shared, spec, state, observer);
+        let corrupt_ranges = segment.inner().state().corrupt_ranges().to_vec();
+        let count = segment.local_end();
+        (segment, Recovered { count, epoch, possible_loss, corrupt_ranges })
+    };
+    let empty = || State::recovered(0, Contents::default());
     let file = match shared.files.get(spec.uid) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Ok(missing(shared, spec, possible_loss(0), observer));
+            return Ok(open(empty(), Epoch::NONE, possible_loss(0)));
         }
-        Err(error) => return Err(StoreError::io(what(), error)),
+        Err(error) => return Err(failed(error)),
     };
     let was_suspect = shared.is_suspect(spec.uid);
     if was_suspect {
-        rewrite(&file, &*shared.disk).map_err(|error| StoreError::io(what(), error))?;
+        rewrite(&file, &*shared.disk).map_err(failed)?;
         shared.suspect_files.lock().remove(&spec.uid);
     }
-    if let Some(closed) = read_footer(&file, &*shared.disk, spec.uid).map_err(|error| StoreError::io(what(), error))? {
+    if let Some((footer, index)) = read_footer(&file, &*shared.disk, spec.uid).map_err(failed)? {
         if was_suspect {
             // The rewrite made the entire file durable.
             shared.fences.forget(&[spec.uid])?;
         }
-        return Ok(open_finished(shared, spec, closed, observer));
+        // Open it as sealed, even if this node's metadata has not caught up with the seal. The fence entry is gone by
+        // now, so the sealed count is what rejects a stale leader.
+        let contents = Contents { index, data_end: footer.data_end, corrupt_ranges: Vec::new() };
+        return Ok(open(State::finished(footer.count, contents), footer.epoch, false));
     }
     let mut summarizer = Summarizer::new(&shared.summary_budget);
-    let scan = scan(&file, shared, &spec, u64::MAX, |batch| summarizer.add([batch]))
-        .map_err(|error| StoreError::io(what(), error))?;
+    let scan = scan(&file, shared, &spec, u64::MAX, |batch| summarizer.add([batch])).map_err(failed)?;
     if scan.torn_bytes > 0 {
         tracing::info!(segment = %spec.uid, torn_bytes = scan.torn_bytes, "truncating a torn tail");
     }
     if scan.count == 0 {
         // Even the header may be torn, so let the first append recreate the file.
-        return Ok(missing(shared, spec, possible_loss(0), observer));
+        return Ok(open(empty(), Epoch::NONE, possible_loss(0)));
     }
     if scan.header_corrupt {
         repair_header(shared, &spec, &file)?;
     }
-    let recovered = Recovered {
-        count: scan.count,
-        epoch: scan.epoch,
-        possible_loss: possible_loss(scan.count) || scan.header_corrupt,
-        corrupt_ranges: scan.corrupt_ranges.clone(),
-    };
-    shared.files.truncate(spec.uid, scan.end).map_err(|error| StoreError::io(what(), error))?;
+    shared.files.truncate(spec.uid, scan.contents.data_end).map_err(failed)?;
     // A truncation must be fsynced, or the torn bytes could reappear after records that are appended later.
     let on_device = shared.flushed.lock().has(spec.uid) && scan.torn_bytes == 0 && !scan.header_corrupt;
-    let segment = Segment::new(shared, spec, scan.count, scan.into_state(), observer);
+    let may_be_short = possible_loss(scan.count) || scan.header_corrupt;
+    let (segment, recovered) = open(State::recovered(scan.count, scan.contents), scan.epoch, may_be_short);
     *segment.inner().summarizer.lock() = summarizer;
     // Make the recovered records durable before reporting them, so that another crash cannot take them back.
     if on_device {
-        background::mark(segment.inner()).map_err(|error| StoreError::io(what(), error))?;
+        background::mark(segment.inner()).map_err(failed)?;
     } else if let Err(error) = background::flush(segment.inner()) {
         // Without this flag, a retry would read the pages from the cache and its fsync would appear to succeed.
         shared.fences.record([spec.uid], |entry| entry.suspect = true)?;
-        return Err(StoreError::io(what(), error));
+        return Err(failed(error));
     }
     Ok((segment, recovered))
 }
@@ -132,38 +124,4 @@ fn rewrite(file: &File, disk: &dyn Disk) -> io::Result<()> {
         position += bytes.len() as u64;
     }
     disk.flush(file)
-}
-
-/// Opens a file that has a footer as sealed, even if this node's metadata has not caught up with the seal. The fence
-/// entry is gone by now, so the sealed count is what rejects a stale leader.
-fn open_finished(
-    shared: &Arc<Shared>,
-    spec: SegmentSpec,
-    (footer, index): (Footer, SparseIndex),
-    observer: Option<Arc<dyn Observer>>,
-) -> (Segment, Recovered) {
-    let state = State {
-        index,
-        durable_position: footer.data_end,
-        reserved_end: footer.data_end,
-        loaded: true,
-        closed: true,
-        sealed_count: Some(footer.count),
-        footer: FooterState::Written,
-        ..State::default()
-    };
-    let segment = Segment::new(shared, spec, footer.count, state, observer);
-    let recovered =
-        Recovered { count: footer.count, epoch: footer.epoch, possible_loss: false, corrupt_ranges: Vec::new() };
-    (segment, recovered)
-}
-
-fn missing(
-    shared: &Arc<Shared>,
-    spec: SegmentSpec,
-    possible_loss: bool,
-    observer: Option<Arc<dyn Observer>>,
-) -> (Segment, Recovered) {
-    let segment = Segment::new(shared, spec, 0, State { loaded: true, ..State::default() }, observer);
-    (segment, Recovered { count: 0, epoch: Epoch::NONE, possible_loss, corrupt_ranges: Vec::new() })
 }

@@ -88,7 +88,7 @@ impl Store {
         let (mut missing, mut watched, mut ahead) = (Vec::new(), Vec::new(), Vec::new());
         let order_guard = shared.clean_markers.lock_order();
         for (segment, fresh) in segments {
-            if segment.inner().state.lock().registered {
+            if segment.inner().state().is_registered() {
                 continue;
             }
             let uid = segment.spec().uid;
@@ -111,7 +111,7 @@ impl Store {
         // Only registered replicas can get a clean marker.
         watched.iter().for_each(|segment| shared.clean_markers.watch(segment.inner()));
         // Set this last, because a thread that sees it starts to acknowledge records.
-        segments.iter().for_each(|(segment, _)| segment.inner().state.lock().registered = true);
+        segments.iter().for_each(|(segment, _)| segment.inner().state().register());
         Ok(ahead)
     }
 
@@ -164,7 +164,7 @@ impl Store {
     /// for all segments.
     pub fn fence(&self, segments: &[(Segment, Epoch)]) -> Result<Vec<Result<FencedReplica, BatchError>>, StoreError> {
         for (segment, epoch) in segments {
-            segment.inner().raise_fence_epoch(*epoch);
+            segment.inner().state().fence(*epoch);
         }
         for (segment, _) in segments {
             segment.inner().drain();
@@ -203,8 +203,8 @@ impl Store {
     /// epoch, and is skipped if it has failed or has a newer fence epoch. Blocks for one fsync.
     pub fn clear_suspect(&self, replicas: &[(Segment, Epoch)]) -> Result<(), StoreError> {
         let is_intact = |(segment, epoch): &&(Segment, Epoch)| {
-            let state = segment.inner().state.lock();
-            state.fence_epoch <= *epoch && !state.fsync_failed && state.failure.is_none()
+            let state = segment.inner().state();
+            state.fence_epoch() <= *epoch && !state.fsync_failed() && state.failure().is_none()
         };
         let intact: Vec<&Segment> = replicas.iter().filter(is_intact).map(|(segment, _)| segment).collect();
         let shared = &self.running.shared;
@@ -230,22 +230,16 @@ impl Store {
 impl Segment {
     /// Returns the fence epoch, or 0 if the segment was never fenced.
     pub fn fence_epoch(&self) -> Epoch {
-        self.inner().state.lock().fence_epoch
+        self.inner().state().fence_epoch()
     }
 }
 
 impl Inner {
-    /// Starts to reject appends from epochs older than `epoch`.
-    fn raise_fence_epoch(&self, epoch: Epoch) {
-        let mut state = self.state.lock();
-        state.fence_epoch = state.fence_epoch.max(epoch);
-    }
-
     /// Returns true if `records` are within the replica's index limit. Otherwise they must not be written before
     /// [`clean_marker::wake`] has renewed it.
     pub(crate) fn admits(&self, state: &State, records: Range<u64>) -> bool {
         // Spare the embedded log and the outputs of compaction the lookup. They have no fence entries.
-        let may_have_limit = state.registered || self.observer.is_some();
+        let may_have_limit = state.is_registered() || self.observer.is_some();
         if !may_have_limit || self.spec.durability == Durability::Synced {
             return true;
         }
@@ -263,33 +257,31 @@ impl Inner {
         self.waiters.until_blocking(|| {
             // Repeat this on every check, because the previous writer may have left batches pending.
             segment.start_writing();
-            let state = self.state.lock();
-            (state.pending.is_empty() && !state.in_flight).then_some(())
+            self.state().is_drained().then_some(())
         });
     }
 
     /// Builds the response to a fence request at `epoch`.
     fn fence_response(&self, epoch: Epoch) -> Result<FencedReplica, BatchError> {
         let suspect = self.shared.fences.suspect(self.spec.uid, self.spec.durability);
-        let state = self.state.lock();
-        if state.fence_epoch > epoch {
-            return Err(BatchError::Fenced { fence_epoch: state.fence_epoch });
+        let state = self.state();
+        if state.fence_epoch() > epoch {
+            return Err(BatchError::Fenced { fence_epoch: state.fence_epoch() });
         }
         #[cfg(feature = "sim")]
         fence_check::fenced(disk::address(&self.shared.disk), self.spec.uid, epoch);
         let length = self.local_end();
         // Corruption in the middle does not affect the length, but corruption at the end may hide further records.
-        let end_is_intact = state.corrupt_ranges.last().is_none_or(|range| range.end < length);
+        let end_is_intact = state.corrupt_ranges().last().is_none_or(|range| range.end < length);
         // A replica that is shorter than its clean marker has lost fsynced records.
         let entry = self.shared.fences.get(self.spec.uid);
         let clean_length = entry.and_then(|entry| entry.clean_length);
         let matches_clean_marker = clean_length.is_none_or(|clean_length| clean_length <= length);
-        let is_intact = !state.fsync_failed && state.failure.as_ref().is_none_or(StoreError::is_shortage);
-        let complete = !suspect && is_intact && end_is_intact && matches_clean_marker;
+        let complete = !suspect && state.is_intact() && end_is_intact && matches_clean_marker;
         let certainty = if complete { Certainty::Exact } else { Certainty::AtLeast };
         // Synced writes ignore the limit. A limit below the length is outdated, because a later entry is corrupt.
         let is_valid = |limit: &u64| !complete && self.spec.durability == Durability::PageCache && *limit >= length;
         let index_limit = entry.and_then(|entry| entry.index_limit).filter(is_valid);
-        Ok(FencedReplica { length, bytes: state.durable_position, certainty, index_limit })
+        Ok(FencedReplica { length, bytes: state.data_end(), certainty, index_limit })
     }
 }

@@ -5,19 +5,17 @@ use std::io::{self, IoSlice};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use walrus_common::injected_bugs;
-use walrus_common::injected_bugs::Bug;
 #[cfg(feature = "sim")]
 use walrus_common::platform::disk;
 #[cfg(feature = "sim")]
 use walrus_common::sim::fence_check;
 use walrus_common::types::{Durability, Epoch};
 
-use crate::buffer::batch::Batch;
 use crate::flush::background::with_sticky_failure;
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader, DATA_START};
 use crate::segment::Inner;
-use crate::segment::state::{FooterState, State};
+use crate::segment::read::{failed, length_of};
+use crate::segment::state::FooterState;
 use crate::write::group_commit;
 use crate::{Segment, StoreError, recovery};
 
@@ -70,31 +68,25 @@ impl Segment {
     pub fn append_batches(&self, epoch: Epoch, bytes: &[u8]) -> Result<(), BatchError> {
         let inner = self.inner();
         let batches = check(inner, epoch, bytes)?;
-        let mut state = inner.state.lock();
-        if state.fence_epoch > epoch && !injected_bugs::is_on(Bug::StaleEpochAccepted) {
-            return Err(BatchError::Fenced { fence_epoch: state.fence_epoch });
-        }
-        if let Some(failure) = &state.failure {
-            // An in-flight write or a failed fsync may have left unknown bytes in the file.
-            let has_trace = state.fsync_failed || state.in_flight;
-            if has_trace || !failure.is_shortage() || inner.shared.health.write_error().is_some() {
-                return Err(failure.clone().into());
-            }
-            // The shortage is over and left the file intact, so replication may resume. Local appends may not.
-            (state.failure, state.closed) = (None, true);
-        }
-        let next = state.next_index;
-        let mut wanted = batches.iter().filter(|(header, _)| header.base_index + u64::from(header.count) > next);
+        let mut state = inner.state();
+        state.admit_replicated(epoch, &inner.shared.health)?;
+        let next = state.next_index();
+        let mut wanted = batches.iter().filter(|(header, _)| header.end_index() > next);
         let Some((first, range)) = wanted.next() else { return Ok(()) };
         if first.base_index != next {
             return Err(BatchError::Gap { next });
         }
         let Some((last, last_range)) = batches.last() else { return Ok(()) };
-        let end_index = last.base_index + u64::from(last.count);
-        if let Some(count) = state.sealed_count.filter(|count| end_index > *count) {
+        let end_index = last.end_index();
+        if let Some(count) = state.sealed_count().filter(|count| end_index > *count) {
             return Err(BatchError::Sealed { count });
         }
-        let taken = state.take_raw(&bytes[range.start..last_range.end], next, end_index, inner);
+        let taken = state.copy_in_raw(
+            &bytes[range.start..last_range.end],
+            end_index,
+            inner.spec.durability,
+            &inner.shared.pool,
+        );
         drop(state);
         #[cfg(feature = "sim")]
         fence_check::accepted(disk::address(&inner.shared.disk), inner.spec.uid, epoch);
@@ -113,13 +105,7 @@ impl Segment {
             while group_commit::write_here(inner) {}
             return;
         }
-        let wake_writer = {
-            let mut state = inner.state.lock();
-            let wake_writer = state.wants_writer();
-            state.queued |= wake_writer;
-            wake_writer
-        };
-        if wake_writer {
+        if inner.state().mark_queued() {
             inner.shared.queue.push(Arc::clone(inner));
         } else {
             inner.shared.queue.write_pending();
@@ -132,8 +118,9 @@ impl Segment {
         let inner = self.inner();
         let Some(count) = self.sealed_count() else { return Ok(false) };
         let is_intact = {
-            let state = inner.state.lock();
-            !state.fsync_failed && (state.footer == FooterState::Written || !inner.shared.is_suspect(inner.spec.uid))
+            let state = inner.state();
+            !state.fsync_failed()
+                && (state.footer() == FooterState::Written || !inner.shared.is_suspect(inner.spec.uid))
         };
         Ok(is_intact && self.local_end() >= count && recovery::is_complete(inner, count)?)
     }
@@ -141,13 +128,13 @@ impl Segment {
     /// Returns true while the final fsync and footer are in progress. Until they succeed, a replica that looks complete
     /// may not be.
     pub fn is_being_finished(&self) -> bool {
-        self.inner().state.lock().footer == FooterState::Requested
+        self.inner().state().footer() == FooterState::Requested
     }
 
     /// Returns the index ranges that were found corrupt when the file was opened. The first call blocks on I/O.
     pub fn corrupt_ranges(&self) -> Result<Vec<std::ops::Range<u64>>, StoreError> {
         recovery::load_if_sealed(self.inner())?;
-        Ok(self.inner().state.lock().corrupt_ranges.clone())
+        Ok(self.inner().state().corrupt_ranges().to_vec())
     }
 
     /// Overwrites corrupt batches with the same batches from another replica. Replicas are byte-identical, so no other
@@ -157,22 +144,20 @@ impl Segment {
         recovery::load_if_sealed(inner)?;
         let batches = check(inner, Epoch::MAX, bytes)?;
         let (Some((first, _)), Some((last, _))) = (batches.first(), batches.last()) else { return Ok(()) };
-        let range = first.base_index..last.base_index + u64::from(last.count);
+        let range = first.base_index..last.end_index();
         let failed = |error| StoreError::io(format!("repairing segment {}", inner.spec.uid), error);
         let file = inner.shared.files.get(inner.spec.uid).map_err(failed)?;
         let position = position_of(inner, &file, range.start).map_err(failed)?;
-        if position + bytes.len() as u64 > inner.state.lock().durable_position {
+        if position + bytes.len() as u64 > inner.state().data_end() {
             return Err(BatchError::Bad("the batches extend past the end of the file".into()));
         }
         // This write's fsync may receive the kernel's only report of an earlier lost page.
         let write = || inner.shared.disk.write(&file, position, &mut [IoSlice::new(bytes)], true);
         with_sticky_failure(inner, write).map_err(failed)?;
-        let mut state = inner.state.lock();
-        state.corrupt_ranges = state.corrupt_ranges.iter().flat_map(|damaged| without(damaged, &range)).collect();
-        // Corruption past the sealed count does not matter, because it is truncated.
-        let count = state.sealed_count.unwrap_or(u64::MAX);
-        let lacks_only_its_footer =
-            state.footer == FooterState::Failed && state.corrupt_ranges.iter().all(|range| range.start >= count);
+        let mut state = inner.state();
+        state.record_repair(&range);
+        let count = state.sealed_count().unwrap_or(u64::MAX);
+        let lacks_only_its_footer = state.footer() == FooterState::Failed && !state.needs_repair(count);
         drop(state);
         if lacks_only_its_footer {
             inner.finish_if_complete();
@@ -185,43 +170,29 @@ impl Segment {
     pub fn read_batches(&self, from_index: u64, max_bytes: usize) -> Result<EncodedBatches, StoreError> {
         let inner = self.inner();
         recovery::load_if_sealed(inner)?;
-        let (start, end, limit) = {
-            let state = inner.state.lock();
-            let limit = state.sealed_count.unwrap_or(u64::MAX).min(inner.local_end());
-            if from_index >= limit {
-                return Ok(EncodedBatches { base_index: from_index, end_index: from_index, bytes: Bytes::new() });
-            }
-            let start = state.index.position_before(from_index).unwrap_or(DATA_START);
-            let end = state.index.end_of_read(start, max_bytes as u64).unwrap_or(state.durable_position);
-            (start, end.min(state.durable_position), limit)
-        };
-        let what = || format!("reading segment {}", inner.spec.uid);
-        let file = inner.shared.files.get(inner.spec.uid).map_err(|error| StoreError::io(what(), error))?;
-        let mut bytes = BytesMut::zeroed(end.saturating_sub(start) as usize);
-        inner.shared.disk.read(&file, start, &mut bytes).map_err(|error| StoreError::io(what(), error))?;
+        let state = inner.state();
+        let limit = state.sealed_count().unwrap_or(u64::MAX).min(inner.local_end());
+        if from_index >= limit {
+            return Ok(EncodedBatches { base_index: from_index, end_index: from_index, bytes: Bytes::new() });
+        }
+        let range = state.read_range(state.index().position_before(from_index).unwrap_or(DATA_START), max_bytes);
+        drop(state);
+        let file = inner.shared.files.get(inner.spec.uid).map_err(|error| failed(inner, error))?;
+        let mut bytes = BytesMut::zeroed(length_of(&range));
+        inner.shared.disk.read(&file, range.start, &mut bytes).map_err(|error| failed(inner, error))?;
         cut_raw(inner, bytes.freeze(), from_index, limit, max_bytes)
     }
-}
-
-/// Returns the parts of the first range that are outside `repaired`.
-fn without(
-    damaged: &std::ops::Range<u64>,
-    repaired: &std::ops::Range<u64>,
-) -> impl Iterator<Item = std::ops::Range<u64>> {
-    let (before, after) =
-        (damaged.start..damaged.end.min(repaired.start), damaged.start.max(repaired.end)..damaged.end);
-    [before, after].into_iter().filter(|rest| !rest.is_empty())
 }
 
 /// Returns the file position of the batch that starts with record `index`, even if that batch is corrupt.
 fn position_of(inner: &Inner, file: &File, index: u64) -> io::Result<u64> {
     let (mut position, end) = {
-        let state = inner.state.lock();
-        if let Some(position) = state.index.position_of(index) {
+        let state = inner.state();
+        if let Some(position) = state.index().position_of(index) {
             // Prefer the index, because the batch's own header may be corrupt.
             return Ok(position);
         }
-        (state.index.position_before(index).unwrap_or(DATA_START), state.durable_position)
+        (state.index().position_before(index).unwrap_or(DATA_START), state.data_end())
     };
     let mut next = None;
     let mut header = [0; BATCH_HEADER_BYTES];
@@ -231,7 +202,7 @@ fn position_of(inner: &Inner, file: &File, index: u64) -> io::Result<u64> {
         if header.uid != inner.spec.uid || header.base_index >= index {
             break;
         }
-        next = Some(header.base_index + u64::from(header.count));
+        next = Some(header.end_index());
         position += header.total_bytes();
     }
     // Without this check, a repair of a replica that is still catching up could overwrite earlier records.
@@ -247,7 +218,7 @@ fn check(inner: &Inner, epoch: Epoch, bytes: &[u8]) -> Result<Vec<(BatchHeader, 
     while at < bytes.len() {
         let header = BatchHeader::decode(&bytes[at..]).map_err(|error| bad(&error.to_string()))?;
         header.verify(&bytes[at..]).map_err(|error| bad(&error.to_string()))?;
-        let expected = batches.last().map_or(header.base_index, |(last, _)| last.base_index + u64::from(last.count));
+        let expected = batches.last().map_or(header.base_index, |(last, _)| last.end_index());
         if header.uid != inner.spec.uid || header.epoch > epoch || header.count == 0 {
             return Err(bad("a batch is empty, of another segment, or newer than its sender's epoch"));
         }
@@ -287,7 +258,7 @@ fn cut_raw(
             Err(_) if taken > 0 => break,
             Err(error) => return Err(corrupt(&error.to_string())),
         };
-        let end_index = header.base_index + u64::from(header.count);
+        let end_index = header.end_index();
         let total = header.total_bytes() as usize;
         if taken == 0 && end_index <= from_index {
             let _ = rest.split_to(total);
@@ -309,28 +280,4 @@ fn cut_raw(
     }
     out.bytes = rest.slice(..taken);
     Ok(out)
-}
-
-impl State {
-    fn take_raw(&mut self, bytes: &[u8], base_index: u64, end_index: u64, inner: &Inner) -> Result<(), StoreError> {
-        // There is no size check: the leader accepted these batches, and its pool may be larger.
-        let pool = &inner.shared.pool;
-        let fits = self
-            .pending
-            .back()
-            .is_some_and(|batch| batch.is_raw() && batch.has_capacity(bytes.len(), inner.spec.durability));
-        let mut fresh = (!fits).then(|| Batch::raw(base_index, pool));
-        let batch = match &mut fresh {
-            Some(batch) => batch,
-            None => self.pending.back_mut().ok_or(StoreError::Closed)?,
-        };
-        if !batch.reserve(bytes.len()) {
-            return Err(StoreError::PoolEmpty);
-        }
-        batch.push_encoded(bytes, end_index - base_index);
-        self.pending_bytes += bytes.len() as u64;
-        self.next_index = end_index;
-        self.pending.extend(fresh);
-        Ok(())
-    }
 }

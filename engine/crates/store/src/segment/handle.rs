@@ -1,21 +1,20 @@
 //! The [`Segment`] handle, which appends records, waits for them and reads them.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Instant;
 
-use parking_lot::Mutex;
 use walrus_common::records::RecordFormat;
 use walrus_common::records::kafka::RecordBatch;
 #[cfg(feature = "sim")]
 use walrus_common::sim::steps::Step;
 use walrus_common::types::{Durability, Offset};
 
-use super::state::{FooterState, Incoming, Overrun, State};
-use super::summary::Summarizer;
+use super::state::{FooterState, State};
 use super::{Inner, lend, read};
-use crate::waiters::{Waiters, block_on, block_on_until};
+use crate::buffer::batch::Incoming;
+use crate::waiters::{block_on, block_on_until};
 use crate::write::{group_commit, preallocate, unbuffered};
 use crate::{Appended, Observer, ReadBatch, RecordBytes, Role, SegmentSpec, Shared, SplitPolicy, StoreError};
 
@@ -29,26 +28,10 @@ impl Segment {
     pub(crate) fn new(
         shared: &Arc<Shared>,
         spec: SegmentSpec,
-        count: u64,
         state: State,
         observer: Option<Arc<dyn Observer>>,
     ) -> Self {
-        let state = State { next_index: count, ..state };
-        let committed = if observer.is_none() { count } else { 0 };
-        Segment {
-            inner: Arc::new(Inner {
-                spec,
-                shared: Arc::clone(shared),
-                state: Mutex::new(state),
-                local_end: AtomicU64::new(count),
-                committed: AtomicU64::new(committed),
-                summarizer: Mutex::new(Summarizer::new(&shared.summary_budget)),
-                observer,
-                waiters: Waiters::default(),
-                listed: AtomicBool::new(false),
-                flushing: Mutex::default(),
-            }),
-        }
+        Segment { inner: Arc::new(Inner::new(shared, spec, state, observer)) }
     }
 
     pub(crate) fn of(inner: &Arc<Inner>) -> Self {
@@ -73,7 +56,7 @@ impl Segment {
     /// Lets the segment exceed its limits by half if it is large, so that the caller can choose when to roll over. See
     /// [`Appended::overruns`]. Call it before the first append.
     pub fn allow_overrun(&self) {
-        self.inner.state.lock().overrun = Overrun::Allowed;
+        self.inner.state().allow_overrun();
     }
 
     /// Copies records into the pending batch and assigns them the next indices. Does not wait for the device. On
@@ -83,8 +66,9 @@ impl Segment {
     /// thread that waits for it, so a caller that does not wait must call [`Segment::write_pending`].
     pub fn try_append(&self, records: &[&[u8]], take: SplitPolicy) -> Result<Appended, StoreError> {
         let inner = &self.inner;
-        let state = inner.lock_open_for(if take == SplitPolicy::AllOrNone { records.len() as u64 } else { 0 })?;
-        let available = state.hard_limits(&inner.spec).0.saturating_sub(state.next_index);
+        let mut state = inner.state();
+        state.admit_local(&inner.spec, if take == SplitPolicy::AllOrNone { records.len() as u64 } else { 0 })?;
+        let available = state.hard_limits(&inner.spec).0.saturating_sub(state.next_index());
         let records = match take {
             SplitPolicy::AllOrNone => records,
             SplitPolicy::UpToLimit => &records[..records.len().min(usize::try_from(available).unwrap_or(usize::MAX))],
@@ -108,7 +92,8 @@ impl Segment {
 
     fn try_append_encoded(&self, incoming: Incoming<'_>) -> Result<Appended, StoreError> {
         let inner = &self.inner;
-        let state = inner.lock_open_for(incoming.count())?;
+        let mut state = inner.state();
+        state.admit_local(&inner.spec, incoming.count())?;
         if let Some(file) = inner.file_for_unbuffered_write(&state, incoming) {
             inner.shared.pool.check_size(incoming.bytes())?;
             return Ok(unbuffered::write(inner, state, &file, incoming));
@@ -135,18 +120,18 @@ impl Segment {
 
     /// Returns the first index that is not yet stored on this node with the segment's durability.
     pub fn local_end(&self) -> u64 {
-        self.inner.local_end.load(Ordering::Acquire)
+        self.inner.local_end()
     }
 
     /// Returns the index that the next record will get. It is never below [`Segment::local_end`].
     pub fn next_index(&self) -> u64 {
-        self.inner.state.lock().next_index
+        self.inner.state().next_index()
     }
 
     /// Returns the file size in bytes up to the local end. This is 0 if there is no file yet, and for a handle from
     /// [`crate::Store::sealed`] until its first read.
     pub fn size_bytes(&self) -> u64 {
-        self.inner.state.lock().durable_position
+        self.inner.state().data_end()
     }
 
     /// Creates the file of an empty page-cache segment before its first write, because ext4 can take a long time to
@@ -183,9 +168,7 @@ impl Segment {
     /// Fails the commit waits for all records appended so far with [`StoreError::Undecided`], unless they are
     /// committed.
     pub fn fail_waiters(&self) {
-        let mut state = self.inner.state.lock();
-        state.undecided_below = state.next_index;
-        drop(state);
+        self.inner.state().mark_undecided();
         self.inner.waiters.wake_all();
     }
 
@@ -205,18 +188,10 @@ impl Segment {
             if self.committed() >= index {
                 return Some(Ok(()));
             }
-            let state = inner.state.lock();
-            match state.sealed_count {
-                Some(count) if count >= index => return Some(Ok(())),
-                // Takes precedence over `Cut`: an abandoned segment may have been sealed with these records.
-                _ if state.undecided_below >= index => {
-                    return Some(Err(StoreError::Undecided { uid: inner.spec.uid }));
-                }
-                Some(_) => return Some(Err(StoreError::Cut { uid: inner.spec.uid })),
-                None => {}
-            }
+            let state = inner.state();
             // Other replicas may have stored what this one could not. Only the seal decides the outcome.
-            if inner.observer.is_some() { None } else { state.failure.clone().map(Err) }
+            let failure = || state.failure().filter(|_| inner.observer.is_none()).cloned().map(Err);
+            state.outcome(inner.spec.uid, index).or_else(failure)
         })
     }
 
@@ -243,7 +218,7 @@ impl Segment {
             if self.local_end() >= index {
                 return Some(Ok(()));
             }
-            inner.state.lock().failure.clone().map(Err)
+            inner.state().failure().cloned().map(Err)
         })
     }
 
@@ -260,41 +235,25 @@ impl Segment {
 
     /// Returns true if the segment accepts appends.
     pub fn is_open(&self) -> bool {
-        self.inner.lock_open().is_ok()
+        self.inner.state().ensure_open(&self.inner.spec).is_ok()
     }
 
     /// Returns the error that failed the segment, if any.
     pub fn failure(&self) -> Option<StoreError> {
-        self.inner.state.lock().failure.clone()
+        self.inner.state().failure().cloned()
     }
 
     /// Rejects further appends. Pending batches are still written.
     pub fn close(&self) {
-        self.inner.state.lock().closed = true;
-    }
-
-    /// Seals a closed or failed segment at `count`, like [`Segment::end_at`]. Call it when no write is in flight. Fails
-    /// with [`StoreError::Closed`] if the segment is still open or `count` is past the local end.
-    pub fn seal(&self, count: u64) -> Result<(), StoreError> {
-        {
-            let state = self.inner.state.lock();
-            if !state.closed && state.failure.is_none() || count > self.local_end() {
-                return Err(StoreError::Closed);
-            }
-        }
-        self.end_at(count);
-        Ok(())
+        self.inner.state().close();
     }
 
     /// Applies a seal at `count` from the metadata. Later records are rejected or truncated, and commit waiters get
     /// their outcome. The index and footer are written in the background once the replica is complete. Idempotent.
     pub fn end_at(&self, count: u64) {
-        let mut state = self.inner.state.lock();
-        state.closed = true;
-        if state.sealed_count.replace(count).is_some() {
+        if !self.inner.state().seal(count) {
             return;
         }
-        drop(state);
         #[cfg(feature = "sim")]
         self.trace_step(Step::End { count });
         self.inner.waiters.wake_all();
@@ -318,7 +277,7 @@ impl Segment {
         self.inner.finish_if_complete();
         self.inner
             .waiters
-            .until(|| match self.inner.state.lock().footer {
+            .until(|| match self.inner.state().footer() {
                 FooterState::NotRequested | FooterState::Requested => None,
                 FooterState::Written => Some(true),
                 FooterState::Failed | FooterState::Skipped => Some(false),
@@ -328,7 +287,7 @@ impl Segment {
 
     /// Returns the final number of records if the segment is sealed.
     pub fn sealed_count(&self) -> Option<u64> {
-        self.inner.state.lock().sealed_count
+        self.inner.state().sealed_count()
     }
 
     /// Returns the end of the records that may be acknowledged: the sealed count if known, or else the high watermark.
@@ -364,13 +323,13 @@ impl Segment {
     /// Returns an upper bound of the stored bytes from record `index` to the local end. It is tight if a recent read
     /// ended at that record. Does no I/O.
     pub fn bytes_from(&self, index: u64) -> u64 {
-        let state = self.inner.state.lock();
-        if index >= self.local_end() { 0 } else { state.durable_position.saturating_sub(state.position_before(index)) }
+        let state = self.inner.state();
+        if index >= self.local_end() { 0 } else { state.data_end().saturating_sub(state.position_before(index)) }
     }
 
     /// Returns the bytes that were appended and written through this handle, without batch headers.
     pub fn written_bytes(&self) -> u64 {
-        self.inner.state.lock().written_bytes
+        self.inner.state().written_bytes()
     }
 
     /// Waits until the record at `index` is readable, or the segment has failed or is sealed.
@@ -378,9 +337,8 @@ impl Segment {
         self.inner
             .waiters
             .until(|| {
-                let state = self.inner.state.lock();
-                let over = self.readable_end() > index || state.failure.is_some() || state.sealed_count.is_some();
-                over.then_some(())
+                let state = self.inner.state();
+                (self.readable_end() > index || state.has_ended()).then_some(())
             })
             .await;
     }

@@ -1,10 +1,11 @@
 //! The data that all handles of a segment share, and its transitions on append, write completion and failure.
 
 use std::fs::File;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 #[cfg(feature = "sim")]
 use walrus_common::platform::disk;
 #[cfg(feature = "sim")]
@@ -14,11 +15,11 @@ use walrus_common::sim::steps::Step;
 use walrus_common::types::Durability;
 
 use super::Segment;
-use crate::buffer::batch::Batch;
+use crate::buffer::batch::{Batch, Incoming};
 use crate::disk::stall_detector::IoGuard;
 use crate::flush::background::Task;
 use crate::format::BATCH_HEADER_BYTES;
-use crate::segment::state::{FooterState, Incoming, State};
+use crate::segment::state::{State, StateGuard};
 use crate::segment::summary::Summarizer;
 use crate::waiters::Waiters;
 use crate::write::group_commit::Caller;
@@ -41,8 +42,9 @@ enum Failed {
 pub(crate) struct Inner {
     pub(crate) spec: SegmentSpec,
     pub(crate) shared: Arc<Shared>,
-    pub(crate) state: Mutex<State>,
-    pub(super) local_end: AtomicU64,
+    state: Mutex<State>,
+    /// Modified under the state lock.
+    local_end: AtomicU64,
     pub(super) committed: AtomicU64,
     /// Sees each batch before it is written or replicated. Emptied once the footer is written.
     pub(crate) summarizer: Mutex<Summarizer>,
@@ -56,33 +58,35 @@ pub(crate) struct Inner {
 }
 
 impl Inner {
-    /// Locks the state, or fails if the segment does not accept local appends.
-    pub(super) fn lock_open(&self) -> Result<MutexGuard<'_, State>, StoreError> {
-        let state = self.state.lock();
-        if let Some(failure) = &state.failure {
-            return Err(failure.clone());
+    pub(super) fn new(
+        shared: &Arc<Shared>,
+        spec: SegmentSpec,
+        state: State,
+        observer: Option<Arc<dyn Observer>>,
+    ) -> Self {
+        Inner {
+            spec,
+            shared: Arc::clone(shared),
+            local_end: AtomicU64::new(state.next_index()),
+            committed: AtomicU64::new(if observer.is_none() { state.next_index() } else { 0 }),
+            state: Mutex::new(state),
+            summarizer: Mutex::new(Summarizer::new(&shared.summary_budget)),
+            observer,
+            waiters: Waiters::default(),
+            listed: AtomicBool::new(false),
+            flushing: Mutex::default(),
         }
-        if state.closed || state.fence_epoch > self.spec.epoch {
-            return Err(StoreError::Closed);
-        }
-        Ok(state)
     }
 
-    /// Like [`Inner::lock_open`], for an append of `count` records that cannot be split. During an overrun, closes the
-    /// segment instead if they would pass the hard limit.
-    pub(super) fn lock_open_for(&self, count: u64) -> Result<MutexGuard<'_, State>, StoreError> {
-        let mut state = self.lock_open()?;
-        if state.next_index >= self.spec.segment_entries && state.next_index + count > state.hard_limits(&self.spec).0 {
-            state.closed = true;
-            return Err(StoreError::Closed);
-        }
-        Ok(state)
+    /// Locks the state.
+    pub(crate) fn state(&self) -> StateGuard<'_> {
+        StateGuard { state: self.state.lock(), segment: self }
     }
 
     /// Copies `incoming` into the pending batch, then writes the batch or queues the segment.
     pub(super) fn copy_in(
         self: &Arc<Self>,
-        mut state: MutexGuard<'_, State>,
+        mut state: StateGuard<'_>,
         incoming: Incoming<'_>,
     ) -> Result<Appended, StoreError> {
         if let Err(error) = state.copy_in(incoming, self.spec.durability, &self.shared.pool) {
@@ -93,8 +97,7 @@ impl Inner {
         }
         let appended = state.finish_append(&self.spec, incoming.count());
         let here = state.is_grown(self.spec.durability) && !self.shared.slow_writes.now();
-        let wake_writer = !here && state.wants_writer();
-        state.queued |= wake_writer;
+        let wake_writer = !here && state.mark_queued();
         drop(state);
         if here {
             group_commit::write_here(self);
@@ -111,16 +114,15 @@ impl Inner {
         let is_allowed = unbuffered::is_large_enough(bytes, &self.shared.pool)
             && self.spec.durability == Durability::PageCache
             && self.observer.is_none()
-            && !state.in_flight
-            && !state.clean
-            && state.pending.is_empty()
+            && !state.is_clean()
+            && state.is_drained()
             && !self.shared.slow_writes.now()
-            && self.admits(state, state.next_index..state.next_index + incoming.count());
+            && self.admits(state, state.next_index()..state.next_index() + incoming.count());
         let end = state.file_end() + (BATCH_HEADER_BYTES + bytes) as u64;
         is_allowed.then(|| preallocate::ready_file(self, state, end)).flatten()
     }
 
-    /// Enqueues a segment whose `queued` flag is set.
+    /// Enqueues a segment for which [`State::mark_queued`] has returned true.
     ///
     /// A page-cache batch is normally left to the thread that waits for it, which saves a context switch. A writer
     /// thread is woken if the batch needs an fsync, the kernel is throttling writes, or other appends are waiting for
@@ -168,10 +170,8 @@ impl Inner {
 
     /// Requests the footer if the segment is sealed, this replica is complete, and no request is outstanding.
     pub(crate) fn finish_if_complete(self: &Arc<Self>) {
-        let mut state = self.state.lock();
-        let is_complete = state.sealed_count.is_some_and(|count| self.local_end() >= count);
-        if is_complete && matches!(state.footer, FooterState::NotRequested | FooterState::Failed) {
-            state.footer = FooterState::Requested;
+        let mut state = self.state();
+        if state.request_footer(self.local_end()) {
             drop(state);
             self.shared.background.send(Task::Seal(Arc::clone(self)));
         }
@@ -184,28 +184,29 @@ impl Inner {
         }
     }
 
-    /// Clears `in_flight`. Returns true if the caller must enqueue the segment because batches are pending.
+    /// Frees the write slot after other work than a write. Returns true if the caller must enqueue the segment.
     pub(crate) fn release_write_slot(&self) -> bool {
-        let mut state = self.state.lock();
-        state.in_flight = false;
-        let more = state.wants_writer();
-        state.queued |= more;
+        let more = self.state().release_write_slot();
+        // If the segment has failed meanwhile, no write follows that would wake a thread in `drain`.
+        self.waiters.wake_all();
         more
     }
 
-    /// Records why no footer was written and wakes the waiters.
-    pub(crate) fn end_footer(&self, outcome: FooterState) {
-        self.state.lock().footer = outcome;
-        self.waiters.wake_all();
-    }
-
-    /// Advances the local end to `end_index` after a successful write and wakes the waiters. Returns true if the caller
-    /// must enqueue the segment again.
-    pub(crate) fn advance(self: &Arc<Self>, batch_bytes: u64, base_index: u64, end_index: u64) -> bool {
-        let mut state = self.state.lock();
-        assert!(state.in_flight, "invariant 1: segment {} completed a write that was not in flight", self.spec.uid);
-        state.in_flight = false;
-        if state.failure.is_some() {
+    /// Ends the write of the batch with `records`. On success, advances the local end and wakes the waiters. Returns true
+    /// if the caller must enqueue the segment again.
+    pub(crate) fn end_write(
+        self: &Arc<Self>,
+        batch_bytes: u64,
+        records: Range<u64>,
+        result: std::io::Result<()>,
+    ) -> bool {
+        if let Err(error) = result {
+            self.fail_write(&error, "writing");
+            return false;
+        }
+        let mut state = self.state();
+        let more = state.release_write_slot();
+        if state.failure().is_some() {
             // An fsync failed during the write. Discard the batch, because the segment may already be sealed at the old
             // local end.
             drop(state);
@@ -213,38 +214,29 @@ impl Inner {
             return false;
         }
         let uid = self.spec.uid;
-        let first_unwritten = state.pending.front().map_or(state.next_index, |batch| batch.base_index);
-        assert_eq!(end_index, first_unwritten, "invariant 1: segment {uid} must advance to its first unwritten record");
-        assert_eq!(base_index, self.local_end(), "invariant 2: a batch of segment {uid} must start at the local end");
-        debug_assert!(!state.clean, "segment {uid} was written while it had a clean marker");
+        assert_eq!(
+            records.start,
+            self.local_end(),
+            "invariant 2: a batch of segment {uid} must start at the local end"
+        );
+        let index_limit = || self.shared.fences.get(uid).and_then(|entry| entry.index_limit).unwrap_or(u64::MAX);
         debug_assert!(
-            self.spec.durability == Durability::Synced
-                || self
-                    .shared
-                    .fences
-                    .get(uid)
-                    .and_then(|entry| entry.index_limit)
-                    .is_none_or(|limit| end_index <= limit),
+            self.spec.durability == Durability::Synced || records.end <= index_limit(),
             "invariant 9: segment {uid} was written past its index limit"
         );
-        let position = state.durable_position;
-        state.index.record(base_index, position);
-        state.durable_position = position + batch_bytes;
-        state.written_bytes += batch_bytes - BATCH_HEADER_BYTES as u64;
-        state.pending_bytes -= batch_bytes;
+        let position = state.data_end();
+        state.record_write(batch_bytes, &records);
         self.shared.background.record_write(self, &mut state, batch_bytes);
-        if spare::is_due(&self.spec, (position, base_index), (state.durable_position, end_index)) {
+        if spare::is_due(&self.spec, (position, records.start), (state.data_end(), records.end)) {
             // Add an eighth, because the successor's records may be larger and its last append exceeds the limit.
-            let bytes = 2 * state.durable_position + state.durable_position / 4;
+            let bytes = 2 * state.data_end() + state.data_end() / 4;
             self.shared.background.send(Task::MakeSpare { segment: Arc::clone(self), bytes });
         }
-        let more = state.wants_writer();
-        state.queued |= more;
-        self.local_end.store(end_index, Ordering::Release);
+        self.local_end.store(records.end, Ordering::Release);
         #[cfg(feature = "sim")]
-        self.trace_step(Step::Store { from: base_index, to: end_index });
+        self.trace_step(Step::Store { from: records.start, to: records.end });
         if self.observer.is_none() {
-            self.committed.store(end_index, Ordering::Release);
+            self.committed.store(records.end, Ordering::Release);
         }
         drop(state);
         self.waiters.wake_all();
@@ -271,12 +263,6 @@ impl Inner {
         self.end_with(error, what, Failed::Flush);
     }
 
-    /// Returns true if the file has records that no background fsync has covered.
-    fn has_unflushed(&self) -> bool {
-        let state = self.state.lock();
-        state.fsynced_position < state.durable_position
-    }
-
     /// Marks the replica suspect, in memory and in its fence entry, so that the next open does not trust the file.
     pub(crate) fn mark_suspect(&self) {
         let (fences, uid) = (&self.shared.fences, self.spec.uid);
@@ -289,10 +275,11 @@ impl Inner {
     }
 
     fn end_with(self: &Arc<Self>, error: &std::io::Error, what: &str, failed: Failed) {
-        let (write_ended, shortage) = (failed != Failed::Flush, StoreError::shortage(error));
+        let write_ended = failed != Failed::Flush;
+        let shortage = StoreError::shortage(error);
         // A synced write can report the loss of earlier pages, which may be durable only in the journal.
         let is_of_earlier_pages =
-            failed == Failed::Write && self.spec.durability == Durability::Synced && self.has_unflushed();
+            failed == Failed::Write && self.spec.durability == Durability::Synced && !self.state().is_fsynced();
         // Otherwise a shortage leaves the replica intact: the rejected batch was never acknowledged.
         let is_intact = write_ended && shortage.is_some() && !is_of_earlier_pages;
         let failure = shortage.unwrap_or_else(|| {
@@ -305,17 +292,13 @@ impl Inner {
         self.shared.flushed.lock().exclude(self.spec.uid);
         #[cfg(feature = "sim")]
         self.trace_step(Step::Failed);
-        let mut state = self.state.lock();
-        state.failure.get_or_insert(failure);
-        state.next_index = self.local_end();
-        state.pending_bytes = 0;
-        state.in_flight &= !write_ended;
+        let mut state = self.state();
+        let dropped = state.fail(failure, self.local_end(), write_ended);
         if write_ended && self.spec.durability == Durability::Synced && !is_intact {
             // The write's fsync may have consumed the kernel's only report of a lost page.
-            state.fsync_failed = true;
+            state.record_failed_fsync();
             self.shared.fsync_failed.store(true, Ordering::Relaxed);
         }
-        let dropped = std::mem::take(&mut state.pending);
         drop(state);
         drop(dropped);
         if !is_intact {

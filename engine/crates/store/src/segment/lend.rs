@@ -180,7 +180,7 @@ pub(crate) fn read(
             position += header.total_bytes();
         } else {
             // Copy up to the next known batch boundary. This also diagnoses a batch that failed its verification.
-            let end = segment.state.lock().index.next_position(position).map_or(range.end, |end| end.min(range.end));
+            let end = segment.state().index().next_position(position).map_or(range.end, |end| end.min(range.end));
             let bytes = shared.disk.read_new(&file, position, length_of(&(position..end)));
             let bytes = bytes.map_err(|error| failed(segment, error));
             outcome = bytes.and_then(|bytes| cut.add_buffer(segment, position, bytes.into()));

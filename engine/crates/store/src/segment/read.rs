@@ -88,7 +88,7 @@ pub(crate) fn try_read(segment: &Inner, from: u64, max_records: u64, max_bytes: 
 /// Starts to load the range after `range` while that one is verified and sent, because consumers read sequentially.
 pub(super) fn prefetch(segment: &Inner, file: &File, range: &Range<u64>) {
     let (shared, length) = (&segment.shared, length_of(range) as u64);
-    let both = range.start..segment.state.lock().durable_position.min(range.end + length);
+    let both = range.start..segment.state().data_end().min(range.end + length);
     if !shared.disk.is_cached(file, both.start, length_of(&both)) {
         // The device may return other bytes than those that were verified before they were evicted.
         shared.files.loans.distrust(segment.spec.uid);
@@ -96,11 +96,11 @@ pub(super) fn prefetch(segment: &Inner, file: &File, range: &Range<u64>) {
     }
 }
 
-pub(super) fn failed(segment: &Inner, error: io::Error) -> StoreError {
+pub(crate) fn failed(segment: &Inner, error: io::Error) -> StoreError {
     StoreError::io(format!("reading segment {}", segment.spec.uid), error)
 }
 
-pub(super) fn length_of(range: &Range<u64>) -> usize {
+pub(crate) fn length_of(range: &Range<u64>) -> usize {
     range.end.saturating_sub(range.start) as usize
 }
 
@@ -122,14 +122,14 @@ fn compact(batches: &mut [ReadBatch], read_bytes: usize) {
 fn check_batch(segment: &Inner, bytes: &Bytes, cut: &Cut) -> Result<(BatchHeader, bool), StoreError> {
     let next = cut.next_index();
     let corrupt_from_here = |reason: &dyn std::fmt::Display| {
-        let end = segment.state.lock().index.next_index(next).unwrap_or(cut.limit);
+        let end = segment.state().index().next_index(next).unwrap_or(cut.limit);
         corrupt(segment, next, end, &reason.to_string())
     };
     let header = BatchHeader::decode(bytes).map_err(|error| corrupt_from_here(&error))?;
     if header.uid != segment.spec.uid || header.total_bytes() > bytes.len() as u64 || header.base_index > next {
         return Err(corrupt_from_here(&"the batch header does not match its location"));
     }
-    let end = header.base_index + u64::from(header.count);
+    let end = header.end_index();
     if end <= next {
         return Ok((header, false));
     }
@@ -165,13 +165,11 @@ impl Cut {
         max_records: u64,
         max_bytes: usize,
     ) -> Result<(Self, Range<u64>), StoreError> {
-        let state = segment.state.lock();
-        let limit = state.sealed_count.map_or_else(|| segment.readable_end(), |count| count.min(segment.local_end()));
-        if let Some(range) = state.corrupt_ranges.iter().find(|range| range.contains(&from)) {
+        let state = segment.state();
+        let limit = state.sealed_count().map_or_else(|| segment.readable_end(), |count| count.min(segment.local_end()));
+        if let Some(range) = state.corrupt_ranges().iter().find(|range| range.contains(&from)) {
             return Err(corrupt(segment, from, range.end, "detected when the segment was opened"));
         }
-        let start = state.position_before(from);
-        let end = state.index.end_of_read(start, max_bytes as u64).unwrap_or(state.durable_position);
         let cut = Cut {
             from,
             next: from,
@@ -182,7 +180,7 @@ impl Cut {
             out: Vec::new(),
             bookmark: None,
         };
-        Ok((cut, start..end.min(state.durable_position)))
+        Ok((cut, state.read_range(state.position_before(from), max_bytes)))
     }
 
     /// Verifies and adds the batches in `rest`, which was read at `position`. Returns false if the read ends within it.
@@ -211,7 +209,7 @@ impl Cut {
 
     /// Moves the bookmark to the verified batch at `position`, or past it if all of its records were read.
     fn mark(&mut self, header: &BatchHeader, position: u64) {
-        let end = (header.base_index + u64::from(header.count), position + header.total_bytes());
+        let end = (header.end_index(), position + header.total_bytes());
         self.bookmark = Some(if self.next_index() == end.0 { end } else { (header.base_index, position) });
         self.verified.get_or_insert(position..end.1).end = end.1;
     }
@@ -243,7 +241,7 @@ impl Cut {
         let uid = segment.spec.uid;
         assert!(self.next_index() <= segment.local_end(), "invariant 3: read past the end of segment {uid}");
         if let Some((index, position)) = self.bookmark {
-            segment.state.lock().bookmarks.record(index, position);
+            segment.state().bookmark(index, position);
         }
         Ok(self.out)
     }

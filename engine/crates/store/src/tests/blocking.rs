@@ -116,7 +116,7 @@ fn preallocated_space_is_released_unless_a_write_is_in_flight() {
     let segments: Vec<Segment> = (1..=100).map(|id| store.create(spec(id, Durability::PageCache))).collect();
     segments.iter().for_each(|segment| append_durably(segment, 0..5));
     let is_released = |segment: &Segment| {
-        let reserved_end = segment.inner().state.lock().reserved_end;
+        let reserved_end = segment.inner().state().reserved_end();
         reserved_end == segment.size_bytes() && allocated_bytes(&segment_file(&store, segment.spec().uid)) < 100_000
     };
     let (busy, idle) = segments.split_first().unwrap();

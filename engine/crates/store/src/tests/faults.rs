@@ -47,7 +47,7 @@ fn after_a_failed_write_nothing_is_acknowledged() {
     assert!(matches!(segment.try_append(&[b"no"], SplitPolicy::UpToLimit), Err(StoreError::Poisoned { .. })));
     assert_eq!((segment.local_end(), segment.next_index()), (5, 5));
     expect(&segment, 0..5);
-    segment.seal(5).unwrap();
+    segment.end_at(5);
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn a_write_that_completes_after_a_failed_fsync_is_not_acknowledged() {
     let result = write.run();
     group_commit::complete(write, result);
     assert_eq!((segment.local_end(), segment.committed(), segment.next_index()), (5, 5, 5));
-    assert!(!segment.inner().state.lock().in_flight);
+    assert!(segment.inner().state().is_drained());
     assert!(block_on(|cx| segment.poll_committed(10, cx)).is_err());
 }
 
@@ -260,7 +260,7 @@ fn a_failed_fsync_prevents_the_footer_and_a_clean_shutdown() {
     append_durably(&segment, 0..5);
     segment.close();
     disk.set(Fault::Flush { errno: libc::EIO });
-    segment.seal(5).unwrap();
+    segment.end_at(5);
     assert!(!is_finished(&segment));
     // The kernel reports a failure only once, so a successful second fsync proves nothing.
     disk.set(Fault::None);

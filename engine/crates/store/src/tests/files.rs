@@ -54,7 +54,7 @@ pub fn large_batches_are_aligned_and_readers_never_see_the_padding(config: Store
         let header = BatchHeader::decode(&file[position as usize..]).unwrap();
         position += header.total_bytes();
         ends.push(position);
-        filled.extend((header.filler > 0).then(|| header.base_index + u64::from(header.count)));
+        filled.extend((header.filler > 0).then(|| header.end_index()));
     }
     // A writer thread may take any batch before it is padded, so only some are aligned.
     assert!(config.hand_over_always || ends.iter().any(|end| end % (256 * 1024) == 0), "{ends:?}");

@@ -127,7 +127,7 @@ pub fn lists_fill_a_segment_and_end_it(config: StoreConfig) {
     let (bytes, count) = list(0..200);
     assert!(matches!(segment.try_append_list(&bytes, count), Err(StoreError::Closed)));
     segment.wait_local_end_blocking(800).unwrap();
-    segment.seal(800).unwrap();
+    segment.end_at(800);
     expect(&segment, 0..800);
     // The size limit also applies to unbuffered writes.
     let segment = store.create(spec(2, Durability::PageCache));

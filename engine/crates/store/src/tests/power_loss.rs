@@ -86,7 +86,7 @@ pub(super) fn only_replicas_without_a_clean_marker_are_suspect_after_power_loss(
     store.record_replicas(&segments.clone().map(|segment| (segment, true)), None).unwrap();
     let is_clean = |segment: &Segment| {
         let entry = store.running.shared.fences.get(segment.spec().uid).unwrap();
-        entry.clean_length == Some(segment.local_end()) && segment.inner().state.lock().clean
+        entry.clean_length == Some(segment.local_end()) && segment.inner().state().is_clean()
     };
     assert!(segments.iter().all(is_clean), "the segments are still empty");
     for segment in &segments {

@@ -147,8 +147,8 @@ pub fn a_sealed_segment_reads_with_and_without_its_footer(config: StoreConfig) {
     append_durably(&segment, 0..400);
     append_durably(&segment, 400..500);
     segment.close();
-    segment.seal(500).unwrap();
-    segment.seal(500).unwrap();
+    segment.end_at(500);
+    segment.end_at(500);
     store.shutdown();
     drop(store);
     for footer in [true, false] {

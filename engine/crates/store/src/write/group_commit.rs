@@ -18,14 +18,13 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::disk;
-use walrus_common::records::RecordFormat;
 use walrus_common::types::Durability;
 
 use super::preallocate;
 use crate::buffer::batch::Batch;
 use crate::disk::stall_detector::IoGuard;
 use crate::flush::clean_marker;
-use crate::format::{BatchHeader, DATA_START};
+use crate::format::BatchHeader;
 use crate::segment::Inner;
 
 /// Synced batches up to this size go through the shared journal.
@@ -80,7 +79,7 @@ impl Ready {
 /// Returns true if a listed segment still has pending batches. Otherwise clears its `listed` flag.
 fn has_work(segment: &Arc<Inner>) -> bool {
     segment.listed.store(false, Ordering::Relaxed);
-    let has_work = !segment.state.lock().pending.is_empty();
+    let has_work = segment.state().has_pending();
     segment.listed.store(has_work, Ordering::Relaxed);
     has_work
 }
@@ -91,7 +90,7 @@ impl Queue {
         Queue { ready: Mutex::new(ready), arrived: Condvar::new(), event_fd }
     }
 
-    /// Adds a segment and wakes a writer thread. The caller has set the segment's `queued` flag.
+    /// Adds a segment and wakes a writer thread. The caller has marked the segment as queued.
     pub(crate) fn push(&self, segment: Arc<Inner>) {
         let mut ready = self.ready.lock();
         ready.add(segment);
@@ -250,51 +249,33 @@ pub(crate) fn prepare(segment: Arc<Inner>) -> Option<Write> {
 }
 
 fn prepare_as(segment: Arc<Inner>, caller: Caller) -> Option<Write> {
-    let (mut batch, position, reserved_end, file) = {
-        let mut state = segment.state.lock();
-        state.queued = false;
-        // The current writer requeues the segment if more is pending when it finishes.
-        if state.in_flight {
-            return None;
-        }
-        let batch = state.pending.front()?;
-        if !segment.admits(&state, batch.base_index..batch.end_index()) || state.clean {
-            state.in_flight = true;
-            drop(state);
-            return clean_marker::wake(segment);
-        }
-        let position = state.durable_position.max(DATA_START);
-        let file = preallocate::ready_file(&segment, &state, position + batch.total_bytes() as u64);
-        if file.is_none() && caller == Caller::Request {
-            state.queued = true;
-            drop(state);
-            return if segment.shared.queue.push_unless_stopping(&segment) { None } else { prepare(segment) };
-        }
-        let batch = state.pending.pop_front()?;
-        assert!(state.failure.is_none(), "invariant 4: failed segment {} has a pending batch", segment.spec.uid);
-        state.in_flight = true;
-        (batch, position, state.reserved_end, file)
-    };
+    let mut state = segment.state();
+    let next = state.dequeue()?;
+    let records = next.base_index..next.end_index();
+    let bytes = next.total_bytes() as u64;
+    if !segment.admits(&state, records) || state.is_clean() {
+        state.take_write_slot();
+        drop(state);
+        return clean_marker::wake(segment);
+    }
+    let position = state.write_position();
+    let file = preallocate::ready_file(&segment, &state, position + bytes);
+    if file.is_none() && caller == Caller::Request {
+        state.mark_queued();
+        drop(state);
+        return if segment.shared.queue.push_unless_stopping(&segment) { None } else { prepare(segment) };
+    }
+    let mut batch = state.begin_write()?;
+    drop(state);
     let io_guard = segment.begin_operation();
     if segment.spec.durability == Durability::Synced {
         io_guard.declare_write(batch.total_bytes());
     }
     if !batch.is_raw() {
-        batch.close(BatchHeader {
-            form: RecordFormat::default(),
-            crc: 0,
-            length: 0,
-            uid: segment.spec.uid,
-            epoch: segment.spec.epoch,
-            base_index: batch.base_index,
-            count: 0,
-            filler: 0,
-            timestamp_ms: now_ms(),
-        });
+        batch.close(BatchHeader::blank(segment.spec.uid, segment.spec.epoch, now_ms()));
     }
     segment.summarizer.lock().add(batch.pieces());
-    let end = position + batch.total_bytes() as u64;
-    match file.map_or_else(|| preallocate::prepare_file(&segment, end, reserved_end), Ok) {
+    match file.map_or_else(|| preallocate::prepare_file(&segment, position + bytes), Ok) {
         Ok(file) => {
             let batch = Arc::new(batch);
             segment.submitted(&batch);
@@ -419,14 +400,11 @@ pub(crate) fn complete(write: Write, result: io::Result<()>) {
     let Write { segment, batch, file, io_guard, .. } = write;
     // Once the write has ended, the file may be deleted, and closing it last would free its blocks on this thread.
     drop((file, io_guard));
-    let (bytes, records) = (batch.total_bytes() as u64, batch.base_index..batch.end_index());
+    let bytes = batch.total_bytes() as u64;
+    let records = batch.base_index..batch.end_index();
     let raw = batch.is_raw();
     drop(batch);
-    if let Err(error) = result {
-        segment.fail_write(&error, "writing");
-        return;
-    }
-    let more = segment.advance(bytes, records.start, records.end);
+    let more = segment.end_write(bytes, records, result);
     if more && raw {
         // No local thread waits for replicated batches, so a writer thread must be woken.
         segment.shared.queue.push(segment.clone());

@@ -99,7 +99,7 @@ impl Journal {
     pub(crate) fn release(&self, half: usize) {
         let Some(segments) = self.to_flush[half].lock().take() else { return };
         background::each(&segments, background::fsync_or_fail);
-        if segments.iter().any(|segment| segment.state.lock().fsync_failed) {
+        if segments.iter().any(|segment| segment.state().fsync_failed()) {
             self.held.store(true, Ordering::Release);
         } else {
             self.half_free[half].store(true, Ordering::Release);
@@ -262,7 +262,7 @@ impl Writer {
         }
         let journal = &self.shared.journal;
         for segment in &self.touched {
-            segment.state.lock().journaled = false;
+            segment.state().set_journaled(false);
         }
         journal.fill(half, std::mem::take(&mut self.touched));
         self.shared.background.send(Task::ReleaseJournal { half });
@@ -276,7 +276,7 @@ impl Writer {
     }
 
     fn touch(&mut self, segment: &Arc<Inner>) {
-        if !std::mem::replace(&mut segment.state.lock().journaled, true) {
+        if segment.state().set_journaled(true) {
             self.touched.push(Arc::clone(segment));
         }
     }
@@ -444,10 +444,8 @@ mod tests {
         let store = Store::open(StoreConfig::new(dir.path().join("data"))).unwrap();
         let (segment, sealed) = (store.create(spec(1)), store.create(spec(2)));
         let inner = Arc::clone(sealed.inner());
-        {
-            let mut state = inner.state.lock();
-            (state.sealed_count, state.in_flight) = (Some(1), true);
-        }
+        inner.state().seal(1);
+        inner.state().take_write_slot();
         let shared = Arc::clone(&store.running.shared);
         shared.background.send(Task::Seal(Arc::clone(&inner)));
         let (done, filled) = std::sync::mpsc::channel();
@@ -461,8 +459,7 @@ mod tests {
             done.send(()).unwrap();
         });
         let waited = filled.recv_timeout(std::time::Duration::from_mins(1));
-        inner.state.lock().in_flight = false;
-        inner.waiters.wake_all();
+        inner.release_write_slot();
         waited.expect("the halves are fsynced and reused");
     }
 

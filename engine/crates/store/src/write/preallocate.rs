@@ -4,7 +4,7 @@
 use std::fs::File;
 use std::io::{self, IoSlice};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use walrus_common::types::Durability;
 
@@ -28,24 +28,24 @@ pub(super) const FAST_SHARE: u64 = 16;
 
 /// Returns the segment's file if it is open and has space up to `end`, so that a write is only a memory copy.
 pub(crate) fn ready_file(segment: &Inner, state: &State, end: u64) -> Option<Arc<File>> {
-    (end <= state.reserved_end).then(|| segment.shared.files.get_if_open(segment.spec.uid)).flatten()
+    (end <= state.reserved_end()).then(|| segment.shared.files.get_if_open(segment.spec.uid)).flatten()
 }
 
 /// Returns the segment's file with space reserved up to `end`. Creates the file on the first write. Blocks.
-pub(crate) fn prepare_file(segment: &Arc<Inner>, end: u64, reserved_end: u64) -> io::Result<Arc<File>> {
+pub(crate) fn prepare_file(segment: &Arc<Inner>, end: u64) -> io::Result<Arc<File>> {
     let shared = &segment.shared;
     let uid = segment.spec.uid;
-    let file = if reserved_end == 0 {
+    let file = if segment.state().reserved_end() == 0 {
         create_file(segment).inspect_err(|_| shared.spares.remove_all(shared))?
     } else {
         shared.files.get(uid)?
     };
     // A new file may have been a spare one.
-    let reserved_end = segment.state.lock().reserved_end;
+    let reserved_end = segment.state().reserved_end();
     if end <= reserved_end {
         return Ok(file);
     }
-    let filled_in = segment.state.lock().reserved_at.replace(Instant::now()).map(|before| before.elapsed());
+    let filled_in = segment.state().begin_reservation();
     let available_bytes = shared.space.available_to(segment);
     let next = next_reservation(reserved_end, segment.spec.segment_bytes, filled_in, available_bytes);
     let reserve = |target: u64, available_bytes: u64| -> io::Result<()> {
@@ -54,7 +54,7 @@ pub(crate) fn prepare_file(segment: &Arc<Inner>, end: u64, reserved_end: u64) ->
         }
         shared.disk.reserve(&file, reserved_end, target - reserved_end)?;
         shared.space.record_reservation(&file, target, target - reserved_end);
-        segment.state.lock().reserved_end = target;
+        segment.state().record_reservation(target);
         Ok(())
     };
     if reserve(next.max(end), available_bytes).is_err() {
@@ -81,13 +81,11 @@ fn next_reservation(reserved_end: u64, limit: u64, filled_in: Option<Duration>, 
 /// Creates the segment's file early, to take that latency out of the first write. A concurrent write waits for it. A
 /// failure is ignored: the first write tries again, and a full disk may have space by then.
 pub(crate) fn make_file_ahead(segment: &Arc<Inner>) {
-    {
-        let mut state = segment.state.lock();
-        if state.in_flight || state.closed || state.failure.is_some() || state.reserved_end > 0 {
-            return;
-        }
-        state.in_flight = true;
+    let mut state = segment.state();
+    if state.is_closed() || state.failure().is_some() || state.reserved_end() > 0 || !state.take_write_slot() {
+        return;
     }
+    drop(state);
     let _io_guard = segment.begin_operation();
     if let Err(error) = create_file(segment) {
         tracing::debug!(segment = %segment.spec.uid, %error, "failed to create the segment file early");
@@ -95,7 +93,6 @@ pub(crate) fn make_file_ahead(segment: &Arc<Inner>) {
     if segment.release_write_slot() {
         segment.hand_over();
     }
-    segment.waiters.wake_all();
 }
 
 fn create_file(segment: &Arc<Inner>) -> io::Result<Arc<File>> {
@@ -111,11 +108,7 @@ fn create_file(segment: &Arc<Inner>) -> io::Result<Arc<File>> {
     if synced {
         shared.files.sync_dir()?;
     }
-    let mut state = segment.state.lock();
-    state.durable_position = DATA_START;
-    state.reserved_end = spare_bytes.unwrap_or(DATA_START);
-    state.created_at = Some(tokio::time::Instant::now());
-    drop(state);
+    segment.state().record_creation(spare_bytes.unwrap_or(DATA_START));
     shared.space.track(segment);
     Ok(file)
 }

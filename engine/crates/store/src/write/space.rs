@@ -134,9 +134,9 @@ impl Space {
         let mut bytes = 0;
         self.outputs.lock().retain(|_, output| {
             let Some(output) = output.upgrade() else { return false };
-            let state = output.state.lock();
-            let is_unfinished = matches!(state.footer, FooterState::NotRequested | FooterState::Requested);
-            bytes += if is_unfinished { state.durable_position } else { 0 };
+            let state = output.state();
+            let is_unfinished = matches!(state.footer(), FooterState::NotRequested | FooterState::Requested);
+            bytes += if is_unfinished { state.data_end() } else { 0 };
             is_unfinished
         });
         bytes
@@ -151,7 +151,7 @@ impl Space {
         }
         let mut preallocated = self.preallocated.lock();
         if preallocated.segments.len() >= preallocated.sweep_at {
-            let is_open = |segment: Arc<Inner>| segment.state.lock().sealed_count.is_none();
+            let is_open = |segment: Arc<Inner>| segment.state().sealed_count().is_none();
             preallocated.segments.retain(|_, segment| segment.upgrade().is_some_and(is_open));
             preallocated.sweep_at = (2 * preallocated.segments.len()).max(SWEEP_MIN);
         }
@@ -173,26 +173,25 @@ impl Space {
 /// Releases the space past the end of a segment's file. Returns false if a write is in flight.
 fn try_release(segment: &Arc<Inner>) -> bool {
     {
-        let mut state = segment.state.lock();
+        let mut state = segment.state();
         // The footer releases the space of these. It is written without the write slot, and could be cut off.
-        if state.sealed_count.is_some() || state.failure.is_some() {
+        if state.has_ended() {
             return true;
         }
         // Take the write slot. A batch that was written between reading and setting the length would be cut off.
-        if std::mem::replace(&mut state.in_flight, true) {
+        if !state.take_write_slot() {
             return false;
         }
     }
     // A write may be waiting for thousands of these calls, so each one counts as progress.
     let _io_guard = segment.begin_operation();
     match truncate_at_end(segment) {
-        Ok(length) => segment.state.lock().reserved_end = length,
+        Ok(length) => segment.state().record_reservation(length),
         Err(error) => tracing::debug!(segment = %segment.spec.uid, %error, "failed to release preallocated space"),
     }
     if segment.release_write_slot() {
         segment.shared.queue.push(Arc::clone(segment));
     }
-    segment.waiters.wake_all();
     true
 }
 

@@ -61,7 +61,7 @@ impl Spares {
     /// Allocates a file of `bytes` for the successor of `segment`, if that segment fills fast and space is plentiful.
     fn make(&self, segment: &Inner, bytes: u64) {
         let (shared, uid) = (&segment.shared, segment.spec.uid.next());
-        let is_busy = segment.state.lock().created_at.is_some_and(|at| at.elapsed() < HALF_FULL_WITHIN);
+        let is_busy = segment.state().file_age().is_some_and(|age| age < HALF_FULL_WITHIN);
         if !is_busy || bytes > shared.space.available(shared) / FAST_SHARE {
             return;
         }

@@ -6,17 +6,17 @@
 //! in-flight batch.
 
 use std::fs::File;
-use std::io::{self, IoSlice};
+use std::io::IoSlice;
 use std::sync::Arc;
 
-use parking_lot::MutexGuard;
 use walrus_common::platform::clock::now_ms;
 
 use crate::Appended;
+use crate::buffer::batch::Incoming;
 use crate::buffer::pool::Pool;
-use crate::format::{BATCH_HEADER_BYTES, BatchHeader, Crc, DATA_START};
+use crate::format::{BATCH_HEADER_BYTES, BatchHeader, Crc};
 use crate::segment::Inner;
-use crate::segment::state::{Incoming, State};
+use crate::segment::state::StateGuard;
 
 /// Size at which a separate write is cheaper than copying the records into a later, larger write.
 const BYTES_MIN: usize = 32 * 1024;
@@ -30,17 +30,12 @@ pub(crate) fn is_large_enough(bytes: usize, pool: &Pool) -> bool {
 
 /// Assigns the next indices to encoded records and writes them on the calling thread. The caller learns the outcome
 /// from the segment's local end or failure.
-pub(crate) fn write(
-    segment: &Arc<Inner>,
-    mut state: MutexGuard<'_, State>,
-    file: &File,
-    incoming: Incoming<'_>,
-) -> Appended {
-    let (bytes, count) = ((BATCH_HEADER_BYTES + incoming.bytes()) as u64, incoming.count());
-    let (first_index, position) = (state.next_index, state.durable_position.max(DATA_START));
-    state.in_flight = true;
-    state.pending_bytes += bytes;
-    state.next_index += count;
+pub(crate) fn write(segment: &Arc<Inner>, mut state: StateGuard<'_>, file: &File, incoming: Incoming<'_>) -> Appended {
+    let bytes = (BATCH_HEADER_BYTES + incoming.bytes()) as u64;
+    let count = incoming.count();
+    let first_index = state.next_index();
+    let position = state.write_position();
+    state.begin_unbuffered_write(bytes, count);
     let appended = state.finish_append(&segment.spec, count);
     drop(state);
 
@@ -59,36 +54,18 @@ pub(crate) fn write(
     let pieces = &mut [IoSlice::new(&header), IoSlice::new(pieces[0]), IoSlice::new(pieces[1])];
     let result = segment.shared.slow_writes.watch(|| segment.shared.disk.write(file, position, pieces, false));
     drop(io_guard);
-    complete_write(segment, bytes, first_index..first_index + count, result);
+    if segment.end_write(bytes, first_index..first_index + count, result) {
+        segment.hand_over();
+    }
     appended
 }
 
 fn header(segment: &Inner, base_index: u64, incoming: &Incoming<'_>, pieces: [&[u8]; 2]) -> [u8; BATCH_HEADER_BYTES] {
     let mut crc = Crc::new();
     pieces.iter().for_each(|piece| crc.update(piece));
-    let header = BatchHeader {
-        form: incoming.form(),
-        crc: 0,
-        length: incoming.bytes() as u32,
-        uid: segment.spec.uid,
-        epoch: segment.spec.epoch,
-        base_index,
-        count: incoming.count() as u32,
-        filler: 0,
-        timestamp_ms: now_ms(),
-    };
-    header.seal(crc)
-}
-
-fn complete_write(segment: &Arc<Inner>, bytes: u64, records: std::ops::Range<u64>, result: io::Result<()>) {
-    match result {
-        Ok(()) => {
-            if segment.advance(bytes, records.start, records.end) {
-                segment.hand_over();
-            }
-        }
-        Err(error) => segment.fail_write(&error, "writing"),
-    }
+    let blank = BatchHeader::blank(segment.spec.uid, segment.spec.epoch, now_ms());
+    let length = incoming.bytes() as u32;
+    BatchHeader { form: incoming.form(), length, base_index, count: incoming.count() as u32, ..blank }.seal(crc)
 }
 
 #[cfg(test)]

@@ -131,7 +131,7 @@ fn appending_scanning_and_reading_the_footer_give_the_same_summary() {
     assert_eq!(contents(store.sealed(SPEC, 200).summary().unwrap()), appended, "there is no footer yet");
     let (segment, _) = store.recover(SPEC).unwrap();
     assert_eq!(contents(segment.summary().unwrap()), appended);
-    segment.seal(200).unwrap();
+    segment.end_at(200);
     let mut finished = Box::pin(segment.finished());
     assert!(block_on(|cx| finished.as_mut().poll(cx)));
     assert_eq!(segment.max_time_ms(200), i64::MAX, "the memory is released");
@@ -219,7 +219,7 @@ proptest! {
         prop_assert_eq!(&index_of(&store.sealed(SPEC, count as u64)), &appended[count], "there is no footer yet");
         let (segment, _) = store.recover(SPEC).unwrap();
         prop_assert_eq!(&index_of(&segment), &appended[batches.len()]);
-        segment.seal(count as u64).unwrap();
+        segment.end_at(count as u64);
         let mut finished = Box::pin(segment.finished());
         prop_assert!(block_on(|cx| finished.as_mut().poll(cx)));
         prop_assert_eq!(outcomes(&index_of(&segment)), outcomes(&appended[count]));

@@ -1,0 +1,131 @@
+//! Tracks how much of a segment's file is on the device, and which of the flush schedules list the segment.
+
+use std::mem::{replace, take};
+
+use walrus_common::types::{Durability, SegmentUid};
+
+use super::{FooterState, State};
+use crate::format::FlushedMark;
+
+#[derive(Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "`check_durability` has the few rules that connect them")]
+pub(super) struct DurabilityState {
+    /// The segment is scheduled for an fsync.
+    dirty: bool,
+    /// The segment was written to in the current flush interval.
+    active: bool,
+    /// The current half of the journal holds batches of this segment.
+    journaled: bool,
+    /// The segment may have a [clean marker](crate::flush::clean_marker), so new batches stay pending. The flag is set
+    /// before the marker is written and reset after it is removed. Otherwise a power failure could lose records of a
+    /// replica that claims to be complete.
+    clean: bool,
+    /// An fsync has failed, so it is unknown which parts of the file are on the device. Never reset.
+    fsync_failed: bool,
+    /// File position up to which the data has been fsynced.
+    fsynced_position: u64,
+    /// The bytes just below the end of the data that have not been written back to the device.
+    backlog_bytes: u64,
+}
+
+impl DurabilityState {
+    pub(super) fn restore(&mut self, has_clean_marker: bool) {
+        self.clean = has_clean_marker;
+    }
+}
+
+impl State {
+    pub(crate) fn is_dirty(&self) -> bool {
+        self.durability.dirty
+    }
+
+    pub(crate) fn is_clean(&self) -> bool {
+        self.durability.clean
+    }
+
+    pub(crate) fn fsync_failed(&self) -> bool {
+        self.durability.fsync_failed
+    }
+
+    pub(crate) fn fsynced_position(&self) -> u64 {
+        self.durability.fsynced_position
+    }
+
+    pub(crate) fn backlog_bytes(&self) -> u64 {
+        self.durability.backlog_bytes
+    }
+
+    /// Returns true if an fsync has covered all data, and none has failed.
+    pub(crate) fn is_fsynced(&self) -> bool {
+        !self.fsync_failed() && self.fsynced_position() >= self.data_end()
+    }
+
+    /// Records a write that adds `backlog_bytes` to the backlog. Returns true if the segment was not dirty before.
+    pub(crate) fn mark_dirty(&mut self, backlog_bytes: u64) -> bool {
+        self.durability.backlog_bytes += backlog_bytes;
+        !replace(&mut self.durability.dirty, true)
+    }
+
+    /// Returns true if the segment is dirty. The caller must then fsync it.
+    pub(crate) fn take_dirty(&mut self) -> bool {
+        take(&mut self.durability.dirty)
+    }
+
+    /// Records whether the current flush interval has seen a write. Returns true if that is a change.
+    pub(crate) fn set_active(&mut self, active: bool) -> bool {
+        replace(&mut self.durability.active, active) != active
+    }
+
+    /// Records whether the current half of the journal has a batch of the segment. Returns true if that is a change.
+    pub(crate) fn set_journaled(&mut self, journaled: bool) -> bool {
+        replace(&mut self.durability.journaled, journaled) != journaled
+    }
+
+    /// Returns the start and the end of about `bytes` of the oldest backlog, which the caller must fsync. The end is
+    /// that of a batch, as the flushed mark must be. The segment stays dirty only if more follows.
+    pub(crate) fn take_portion(&mut self, bytes: u64, local_end: u64) -> (u64, FlushedMark) {
+        let start = self.data_end() - self.backlog_bytes();
+        let entries = self.index().entries();
+        let boundary = entries.get(entries.partition_point(|(_, position)| *position < start + bytes)).copied();
+        self.durability.dirty = boundary.is_some();
+        let (index, position) = boundary.unwrap_or((local_end, self.data_end()));
+        (start, FlushedMark { position, index })
+    }
+
+    /// Removes the bytes below `position` from the backlog, and returns how many they were.
+    pub(crate) fn release_backlog(&mut self, position: u64) -> u64 {
+        let released = self.backlog_bytes().saturating_sub(self.data_end().saturating_sub(position));
+        self.durability.backlog_bytes -= released;
+        released
+    }
+
+    pub(crate) fn record_fsync(&mut self, position: u64) {
+        self.durability.fsynced_position = position;
+    }
+
+    pub(crate) fn record_failed_fsync(&mut self) {
+        self.durability.fsync_failed = true;
+    }
+
+    /// Sets the `clean` flag if the segment is idle and fully fsynced. Returns true if this call has set it.
+    pub(crate) fn flag_clean_if_idle(&mut self) -> bool {
+        let is_durable = self.is_fsynced() || self.next_index() == 0 && !self.fsync_failed();
+        let is_idle = self.is_drained() && !self.is_dirty() && !self.has_ended();
+        is_durable && is_idle && !replace(&mut self.durability.clean, true)
+    }
+
+    /// Records that the segment has no clean marker on disk.
+    pub(crate) fn unflag_clean(&mut self) {
+        self.durability.clean = false;
+    }
+
+    pub(super) fn check_durability(&self, uid: SegmentUid, durability: Durability) {
+        let DurabilityState { dirty, clean, fsynced_position, backlog_bytes, .. } = self.durability;
+        assert!(!(clean && dirty), "segment {uid} was written while it had a clean marker");
+        // The footer may have truncated data that was fsynced.
+        let is_written = fsynced_position <= self.data_end() || self.footer == FooterState::Written;
+        assert!(is_written, "invariant 6: segment {uid} counts unwritten bytes as fsynced");
+        let backlog_max = if durability == Durability::PageCache { self.data_end() } else { 0 };
+        assert!(backlog_bytes <= backlog_max, "invariant 7: segment {uid} has a backlog that cannot be written back");
+    }
+}
