@@ -237,17 +237,18 @@ impl Segment {
 impl Inner {
     /// Returns true if `records` are within the replica's index limit. Otherwise they must not be written before
     /// [`clean_marker::wake`] has renewed it.
-    pub(crate) fn admits(&self, state: &State, records: Range<u64>) -> bool {
+    pub(crate) fn admits(&self, state: &mut State, records: Range<u64>) -> bool {
         // Spare the embedded log and the outputs of compaction the lookup. They have no fence entries.
         let may_have_limit = state.is_registered() || self.observer.is_some();
-        if !may_have_limit || self.spec.durability == Durability::Synced {
+        if !may_have_limit || self.spec.durability == Durability::Synced || state.is_admitted(records.end) {
             return true;
         }
-        let admission = self.shared.fences.admit(&self.spec, records);
-        if admission == Admission::RenewSoon {
-            self.shared.clean_markers.request_renewal();
+        match self.shared.fences.admit(&self.spec, records) {
+            Admission::AdmittedUpTo(end) => state.record_admission(end),
+            Admission::RenewSoon => self.shared.clean_markers.request_renewal(),
+            Admission::Refused => return false,
         }
-        admission != Admission::Refused
+        true
     }
 
     /// Blocks until every accepted batch has been written or dropped.

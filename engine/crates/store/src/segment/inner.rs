@@ -109,15 +109,16 @@ impl Inner {
 
     /// Returns the file if `incoming` may use an unbuffered write. The append must be large, the segment must be
     /// unreplicated, and neither this batch nor an earlier one may have to wait.
-    pub(super) fn file_for_unbuffered_write(&self, state: &State, incoming: Incoming<'_>) -> Option<Arc<File>> {
+    pub(super) fn file_for_unbuffered_write(&self, state: &mut State, incoming: Incoming<'_>) -> Option<Arc<File>> {
         let bytes = incoming.bytes();
+        let records = state.next_index()..state.next_index() + incoming.count();
         let is_allowed = unbuffered::is_large_enough(bytes, &self.shared.pool)
             && self.spec.durability == Durability::PageCache
             && self.observer.is_none()
             && !state.is_clean()
             && state.is_drained()
             && !self.shared.slow_writes.now()
-            && self.admits(state, state.next_index()..state.next_index() + incoming.count());
+            && self.admits(state, records);
         let end = state.file_end() + (BATCH_HEADER_BYTES + bytes) as u64;
         is_allowed.then(|| preallocate::ready_file(self, state, end)).flatten()
     }

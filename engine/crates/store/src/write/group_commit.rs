@@ -253,7 +253,7 @@ fn prepare_as(segment: Arc<Inner>, caller: Caller) -> Option<Write> {
     let next = state.dequeue()?;
     let records = next.base_index..next.end_index();
     let bytes = next.total_bytes() as u64;
-    if !segment.admits(&state, records) || state.is_clean() {
+    if !segment.admits(&mut state, records) || state.is_clean() {
         state.take_write_slot();
         drop(state);
         return clean_marker::wake(segment);

@@ -33,8 +33,8 @@ const HEADROOM_TIME: Duration = Duration::from_secs(2);
 /// Whether a batch is within its replica's index limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Admission {
-    /// It may be written.
-    Admitted,
+    /// It may be written. So may later batches that end at or below this index, without asking again.
+    AdmittedUpTo(u64),
     /// It may be written, and the caller should have [`Fences::renew_limits`] run in the background.
     RenewSoon,
     /// It must wait for [`Fences::renew_limits`].
@@ -56,7 +56,7 @@ pub(super) struct Windows {
 struct Window {
     /// Batches that end at or below this index may be written. Never above the durable limit.
     granted: u64,
-    /// The highest end of any batch that has asked for admission.
+    /// The highest end of any batch that has asked for admission. Up to half of [`HEADROOM_MIN`] may have followed.
     wanted: u64,
     headroom: u64,
     /// A larger headroom would be of no use, because the segment ends first.
@@ -133,7 +133,7 @@ impl Fences {
             window
         } else {
             let Some(granted) = self.get(spec.uid).and_then(|entry| entry.index_limit) else {
-                return Admission::Admitted;
+                return Admission::AdmittedUpTo(u64::MAX);
             };
             let headroom = granted.saturating_sub(records.start).max(HEADROOM_MIN);
             if headroom > HEADROOM_MIN {
@@ -159,7 +159,10 @@ impl Fences {
         } else if begins_renewal {
             Admission::RenewSoon
         } else {
-            Admission::Admitted
+            // A renewal may lower the limit, but never below `wanted + HEADROOM_MIN`, and `wanted` only rises. These
+            // records therefore stay within the limit, and none of them would have begun a renewal.
+            let renewal_at = window.granted.saturating_sub(window.headroom / 2);
+            Admission::AdmittedUpTo(renewal_at.min(window.wanted + HEADROOM_MIN / 2))
         }
     }
 
@@ -212,7 +215,7 @@ mod tests {
 
     use super::super::EntryKind;
     use super::super::tests::{open, uid};
-    use super::Admission::{Admitted, Refused, RenewSoon};
+    use super::Admission::{AdmittedUpTo, Refused, RenewSoon};
     use super::*;
 
     const MIN: u64 = HEADROOM_MIN;
@@ -249,7 +252,7 @@ mod tests {
         fences.register_ahead(&[uid(2)]).unwrap();
         fences.enable_limits();
         fences.register(&[(uid(1), EntryKind::Clean)]).unwrap();
-        assert_eq!(fences.admit(&spec(1), 0..9 * MIN), Admitted);
+        assert_eq!(fences.admit(&spec(1), 0..9 * MIN), AdmittedUpTo(u64::MAX));
         assert_eq!([1, 2].map(|number| limit(&fences, number)), [None, None]);
     }
 
@@ -258,12 +261,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let fences = registered(dir.path());
         let admit = |records| fences.admit(&spec(1), records);
-        assert_eq!(admit(0..MIN / 2), Admitted);
+        assert_eq!(admit(0..MIN / 2), AdmittedUpTo(MIN / 2));
         assert_eq!(admit(MIN / 2..MIN / 2 + 1), RenewSoon);
-        assert_eq!(admit(MIN / 2 + 1..MIN), Admitted);
+        assert_eq!(admit(MIN / 2 + 1..MIN), AdmittedUpTo(MIN / 2));
         assert_eq!(admit(MIN..MIN + 1), Refused);
         renew_after(&fences, Duration::from_secs(60));
-        assert_eq!(admit(MIN..MIN + 1), Admitted);
+        assert_eq!(admit(MIN..MIN + 1), AdmittedUpTo(MIN + 1 + MIN / 2));
         assert_eq!(admit(MIN + 1..2 * MIN + 1), RenewSoon);
         assert_eq!(limit(&open(dir.path(), 1), 1), Some(2 * MIN + 1));
     }
@@ -291,7 +294,7 @@ mod tests {
         assert_eq!(fences.admit(&spec(1), end..end + MIN + 1), Refused);
         fences.forget(&[uid(1)]).unwrap();
         assert!(!fences.review_limits(later));
-        assert_eq!(fences.admit(&spec(2), 0..1), Admitted);
+        assert_eq!(fences.admit(&spec(2), 0..1), AdmittedUpTo(1 + MIN / 2), "its limit is high, but may be lowered");
         assert!(fences.review_limits(later), "an inherited headroom shrinks too");
     }
 
@@ -302,7 +305,7 @@ mod tests {
         fences.admit(&spec(1), 0..5 * MIN);
         renew_after(&fences, Duration::from_secs(60));
         let fences = open(dir.path(), 1);
-        assert_eq!(fences.admit(&spec(1), 0..1), Admitted);
+        assert_eq!(fences.admit(&spec(1), 0..1), AdmittedUpTo(1 + MIN / 2));
         renew_after(&fences, Duration::from_secs(60));
         assert_eq!(limit(&fences, 1), Some(6 * MIN));
     }
@@ -317,6 +320,6 @@ mod tests {
         assert_eq!(fences.admit(&spec(1), 0..2 * MIN), Refused);
         fences.inner.lock().file = file;
         fences.renew_limits(Instant::now()).unwrap();
-        assert_eq!(fences.admit(&spec(1), 0..2 * MIN), Admitted);
+        assert_eq!(fences.admit(&spec(1), 0..2 * MIN), AdmittedUpTo(2 * MIN + MIN / 2));
     }
 }

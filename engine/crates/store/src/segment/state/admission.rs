@@ -32,6 +32,8 @@ pub(super) struct AdmissionState {
     sealed_count: Option<u64>,
     /// The replica has a durable fence entry.
     registered: bool,
+    /// Records below this index are within the index limit. It saves most batches the lock of the node's limits.
+    admitted_end: u64,
     /// Waits for the commit of a record below this index fail with [`StoreError::Undecided`].
     undecided_below: u64,
     /// What writers may append while the backlog is at its limit.
@@ -87,6 +89,19 @@ impl State {
 
     pub(crate) fn register(&mut self) {
         self.admission.registered = true;
+    }
+
+    /// Returns true if the records below `end` are known to be within the index limit.
+    pub(crate) fn is_admitted(&self, end: u64) -> bool {
+        end <= self.admission.admitted_end
+    }
+
+    /// Remembers that the records below `end` are within the index limit. An unregistered replica must keep asking,
+    /// because its registration may give it a lower limit.
+    pub(crate) fn record_admission(&mut self, end: u64) {
+        if self.is_registered() {
+            self.admission.admitted_end = end;
+        }
     }
 
     pub(crate) fn allow_overrun(&mut self) {
