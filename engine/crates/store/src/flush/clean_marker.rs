@@ -13,7 +13,7 @@
 //! One lock is held from the idle check until the marker is durable, so adding and removing a marker cannot be
 //! reordered.
 //!
-//! The same thread renews the [index limits](crate::replica::fences::index_limits), which a write may also have to wait for.
+//! The same thread renews the [index limits](crate::replica::fences::index_limits), which a write may also wait for.
 
 use std::collections::HashSet;
 use std::io;

@@ -193,8 +193,8 @@ impl Inner {
         more
     }
 
-    /// Ends the write of the batch with `records`. On success, advances the local end and wakes the waiters. Returns true
-    /// if the caller must enqueue the segment again.
+    /// Ends the write of the batch with `records`. On success, advances the local end and wakes the waiters. Returns
+    /// true if the caller must enqueue the segment again.
     pub(crate) fn end_write(
         self: &Arc<Self>,
         batch_bytes: u64,

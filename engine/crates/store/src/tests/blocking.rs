@@ -4,7 +4,7 @@ use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::task::{Context, Waker};
 
-use super::faults::{store_on, without_threads};
+use super::faults::without_threads;
 use super::writeback::fill;
 use super::*;
 use crate::write::spare::HALF_BYTES_MIN;
@@ -20,8 +20,7 @@ fn is_written_here(segment: &Segment, bytes: usize) -> bool {
 /// This test hangs if the appending thread touches the stalled disk.
 #[test]
 fn creating_allocating_and_reopening_a_file_are_left_to_the_stores_threads() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, disk) = store_on(dir.path());
+    let (_dir, store, disk) = new_store();
     let [new, full, evicted] = [1, 2, 3].map(|partition| store.create(spec(partition, Durability::PageCache)));
     [&full, &evicted].into_iter().for_each(|segment| append_durably(segment, 0..1));
     assert!(is_written_here(&evicted, 64 << 10), "the file is open and has space");
@@ -38,8 +37,7 @@ fn creating_allocating_and_reopening_a_file_are_left_to_the_stores_threads() {
 /// This test hangs if reading an entry waits for the write of another.
 #[test]
 fn fence_entries_can_be_read_while_the_file_is_being_written() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, disk) = store_on(dir.path());
+    let (_dir, store, disk) = new_store();
     let uid = spec(1, Durability::PageCache).uid;
     std::thread::scope(|scope| {
         let (_stall, written) = (disk.hang(), disk.written());
@@ -77,8 +75,7 @@ fn successor_with_a_spare(store: &Store, partition: u64) -> SegmentSpec {
 
 #[test]
 fn the_successor_of_a_busy_segment_needs_no_allocation_and_survives_a_crash() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, disk) = store_on(dir.path());
+    let (dir, store, disk) = new_store();
     let [used, unused] = [1, 2].map(|partition| successor_with_a_spare(&store, partition));
     let unused_path = store.running.shared.files.spare_path(unused.uid);
     let is_allocated = allocated_bytes(&File::open(&unused_path).unwrap()) >= unused.segment_bytes;
@@ -98,8 +95,7 @@ fn the_successor_of_a_busy_segment_needs_no_allocation_and_survives_a_crash() {
 
 #[test]
 fn spare_files_are_deleted_when_the_disk_is_full() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, disk) = store_on(dir.path());
+    let (_dir, store, disk) = new_store();
     let path = store.running.shared.files.spare_path(successor_with_a_spare(&store, 1).uid);
     assert!(path.exists());
     disk.set(Fault::Full);
@@ -110,8 +106,7 @@ fn spare_files_are_deleted_when_the_disk_is_full() {
 
 #[test]
 fn preallocated_space_is_released_unless_a_write_is_in_flight() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, _disk) = store_on(dir.path());
+    let (_dir, store, _) = new_store();
     let shared = without_threads(&store);
     let segments: Vec<Segment> = (1..=100).map(|id| store.create(spec(id, Durability::PageCache))).collect();
     segments.iter().for_each(|segment| append_durably(segment, 0..5));
@@ -134,8 +129,7 @@ fn preallocated_space_is_released_unless_a_write_is_in_flight() {
 
 #[test]
 fn an_unfinished_output_counts_as_part_of_the_reserve() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, _disk) = store_on(dir.path());
+    let (_dir, store, _) = new_store();
     let uid = SegmentUid::rewritten(PartitionId(1), 1, 1);
     let output = store.create(SegmentSpec { uid, ..spec(1, Durability::PageCache) });
     let ordinary = store.create(spec(2, Durability::PageCache));

@@ -10,12 +10,6 @@ use crate::recovery::salvage;
 use crate::segment::Inner;
 use crate::write::group_commit;
 
-pub(super) fn store_on(dir: &Path) -> (Store, Arc<FaultDisk>) {
-    let disk = Arc::new(FaultDisk::default());
-    let store = Store::open_on(StoreConfig::new(dir), Arc::<FaultDisk>::clone(&disk)).unwrap();
-    (store, disk)
-}
-
 /// Stops the store's threads, so that the test can perform their steps in a chosen order.
 pub(super) fn without_threads(store: &Store) -> &Shared {
     // On a busy machine a write may look throttled. The next one would then be left to threads that no longer exist.
@@ -29,15 +23,9 @@ fn inner(segment: &Segment) -> Arc<Inner> {
     Arc::clone(segment.inner())
 }
 
-fn is_finished(segment: &Segment) -> bool {
-    let mut finished = Box::pin(segment.finished());
-    block_on(|cx| finished.as_mut().poll(cx))
-}
-
 #[test]
 fn after_a_failed_write_nothing_is_acknowledged() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, disk) = store_on(dir.path());
+    let (_dir, store, disk) = new_store();
     let segment = store.create(spec(1, Durability::PageCache));
     append_durably(&segment, 0..5);
     disk.set(Fault::Write { errno: libc::EIO, after_bytes: 100 });
@@ -52,8 +40,7 @@ fn after_a_failed_write_nothing_is_acknowledged() {
 
 #[test]
 fn a_failed_fsync_ends_a_synced_segment() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, disk) = store_on(dir.path());
+    let (_dir, store, disk) = new_store();
     let (small, large) = (store.create(spec(1, Durability::Synced)), store.create(spec(2, Durability::Synced)));
     append_durably(&small, 0..5);
     append_durably(&large, 0..500);
@@ -70,8 +57,8 @@ fn a_failed_fsync_ends_a_synced_segment() {
 /// Otherwise a recovery that needs this replica would wait forever.
 #[test]
 fn a_replica_stopped_by_a_full_disk_resumes_once_there_is_space() {
-    let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let ((here, _), (there, disk)) = (store_on(dirs[0].path()), store_on(dirs[1].path()));
+    let (_leader_dir, here, _) = new_store();
+    let (_dir, there, disk) = new_store();
     for (partition, durability) in [(1, Durability::PageCache), (2, Durability::Synced)] {
         let leader = here.create_observed(spec(partition, durability), Arc::new(NoopObserver));
         append_durably(&leader, 0..5);
@@ -95,8 +82,7 @@ fn a_replica_stopped_by_a_full_disk_resumes_once_there_is_space() {
 
 #[test]
 fn a_full_disk_is_reported_and_reads_continue() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, disk) = store_on(dir.path());
+    let (_dir, store, disk) = new_store();
     let segment = store.create(spec(1, Durability::PageCache));
     append_durably(&segment, 0..5);
     disk.set(Fault::Full);
@@ -110,8 +96,7 @@ fn a_full_disk_is_reported_and_reads_continue() {
 
 #[test]
 fn a_write_that_completes_after_a_failed_fsync_is_not_acknowledged() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, _disk) = store_on(dir.path());
+    let (_dir, store, _) = new_store();
     without_threads(&store);
     let segment = store.create(spec(1, Durability::PageCache));
     append_durably(&segment, 0..5);
@@ -129,8 +114,7 @@ fn a_write_that_completes_after_a_failed_fsync_is_not_acknowledged() {
 
 #[test]
 fn the_journal_is_not_overwritten_after_a_failed_segment_fsync() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, disk) = store_on(dir.path());
+    let (dir, store, disk) = new_store();
     let segment = store.create(spec(1, Durability::Synced));
     append_durably(&segment, 0..5);
     disk.set(Fault::Flush { errno: libc::EIO });
@@ -156,8 +140,7 @@ fn the_journal_is_not_overwritten_after_a_failed_segment_fsync() {
 
 #[test]
 fn a_start_that_cannot_open_a_segment_leaves_the_journal_as_it_is() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, _disk) = store_on(dir.path());
+    let (dir, store, _) = new_store();
     let segment = store.create(spec(1, Durability::Synced));
     append_durably(&segment, 0..5);
     let path = store.running.shared.files.path(segment.spec().uid);
@@ -181,8 +164,7 @@ fn a_start_that_cannot_open_a_segment_leaves_the_journal_as_it_is() {
 /// writes.
 #[test]
 fn running_out_of_space_during_an_fsync_preserves_the_journal() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, disk) = store_on(dir.path());
+    let (_dir, store, disk) = new_store();
     let segment = store.create(spec(1, Durability::Synced));
     (0..5).for_each(|index| append_durably(&segment, index..index + 1));
     disk.set(Fault::Flush { errno: libc::ENOSPC });
@@ -198,8 +180,8 @@ fn running_out_of_space_during_an_fsync_preserves_the_journal() {
 /// After a failed fsync the kernel marks the pages clean, so only a rewrite gets them to the device.
 #[test]
 fn a_replica_whose_fsync_failed_is_rewritten_when_it_is_reopened() {
-    let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let ((here, _), (there, disk)) = (store_on(dirs[0].path()), store_on(dirs[1].path()));
+    let (_leader_dir, here, _) = new_store();
+    let (_dir, there, disk) = new_store();
     let leader = here.create_observed(spec(1, Durability::PageCache), Arc::new(NoopObserver));
     append_durably(&leader, 0..5);
     let open = || there.open_replica(spec(1, Durability::PageCache), Arc::new(NoopObserver)).unwrap().0;
@@ -254,8 +236,7 @@ fn a_corrupt_replica_gets_its_footer_once_it_is_repaired() {
 
 #[test]
 fn a_failed_fsync_prevents_the_footer_and_a_clean_shutdown() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, disk) = store_on(dir.path());
+    let (dir, store, disk) = new_store();
     let segment = store.create(spec(1, Durability::PageCache));
     append_durably(&segment, 0..5);
     segment.close();
@@ -275,8 +256,7 @@ fn a_failed_fsync_prevents_the_footer_and_a_clean_shutdown() {
 
 #[test]
 fn an_abandoned_segment_is_never_finished() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, _disk) = store_on(dir.path());
+    let (_dir, store, _) = new_store();
     let segment = store.create(spec(1, Durability::PageCache));
     append_durably(&segment, 0..5);
     segment.abandon();
@@ -346,8 +326,7 @@ fn a_file_with_a_page_zeroed_by_replay_is_suspect() {
 #[test]
 fn a_remount_after_a_crash_is_treated_like_power_loss() {
     for remounted in [false, true] {
-        let dir = tempfile::tempdir().unwrap();
-        let (store, disk) = store_on(dir.path());
+        let (dir, store, disk) = new_store();
         append_durably(&store.create(spec(1, Durability::PageCache)), 0..5);
         crash(store);
         if remounted {
@@ -380,8 +359,7 @@ fn a_crash_on_an_unidentified_mount_may_have_lost_records_and_may_have_left_them
 #[test]
 fn a_bad_sector_in_the_journal_loses_only_the_records_on_it() {
     for bad_page in [0, 10] {
-        let dir = tempfile::tempdir().unwrap();
-        let (store, _) = store_on(dir.path());
+        let (dir, store, _) = new_store();
         let segment = store.create(spec(1, Durability::Synced));
         store.record_replicas(&[(segment.clone(), true)], None).unwrap();
         (0..20).for_each(|index| append_durably(&segment, index..index + 1));
@@ -406,8 +384,7 @@ fn a_bad_sector_in_the_journal_loses_only_the_records_on_it() {
 /// The device may work again at the next startup, and only its journal holds the acknowledged records.
 #[test]
 fn a_device_that_is_unreadable_at_startup_loses_no_records() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, disk) = store_on(dir.path());
+    let (dir, store, disk) = new_store();
     let segment = store.create(spec(1, Durability::Synced));
     append_durably(&segment, 0..5);
     let path = store.running.shared.files.path(segment.spec().uid);

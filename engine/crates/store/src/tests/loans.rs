@@ -43,8 +43,7 @@ impl Fixture {
 
     fn seal(&self, count: u64) {
         self.segment.end_at(count);
-        let mut finished = Box::pin(self.segment.finished());
-        assert!(block_on(|cx| finished.as_mut().poll(cx)));
+        assert!(is_finished(&self.segment));
     }
 
     /// Reads everything, and returns true if that skipped the verification.

@@ -85,15 +85,28 @@ fn expect(segment: &Segment, indices: std::ops::Range<u64>) {
     }
 }
 
+fn store_on(dir: &Path) -> (Store, Arc<FaultDisk>) {
+    let disk = Arc::new(FaultDisk::default());
+    (Store::open_on(StoreConfig::new(dir), Arc::<FaultDisk>::clone(&disk)).unwrap(), disk)
+}
+
+fn new_store() -> (tempfile::TempDir, Store, Arc<FaultDisk>) {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, disk) = store_on(dir.path());
+    (dir, store, disk)
+}
+
+pub(crate) fn is_finished(segment: &Segment) -> bool {
+    let mut finished = Box::pin(segment.finished());
+    block_on(|cx| finished.as_mut().poll(cx))
+}
+
 /// Simulates a killed process: releases the directory lock without a clean shutdown.
 fn crash(store: Store) {
-    let threads = store.running.threads.lock().take();
+    // Detach the threads. Their completed writes stay in the page cache.
+    drop(store.running.threads.lock().take());
     store.running.shared.queue.stop();
     store.running.shared.journal.stop();
-    if let Some(threads) = threads {
-        // Detach the threads. Their completed writes stay in the page cache.
-        drop(threads);
-    }
     drop(store);
 }
 

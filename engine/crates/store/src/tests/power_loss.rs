@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use super::faults::store_on;
 use super::*;
 use crate::replica::Certainty;
 use crate::replica::fences::index_limits::HEADROOM_MIN;
@@ -42,8 +41,7 @@ fn startup_after_a_crash_fsyncs_each_active_partition_at_most_once() {
 #[test]
 fn after_a_reboot_recovery_fsyncs_a_file_only_if_it_truncated_a_torn_tail() {
     for torn_bytes in [0, 5] {
-        let dir = tempfile::tempdir().unwrap();
-        let (store, _) = store_on(dir.path());
+        let (dir, store, _) = new_store();
         let segment = store.create(spec(1, Durability::PageCache));
         [0..10, 10..20].into_iter().for_each(|batch| append_durably(&segment, batch));
         segment_file(&store, segment.spec().uid).set_len(segment.size_bytes() - torn_bytes).unwrap();
@@ -220,8 +218,7 @@ pub(super) fn the_index_limit_covers_every_record_that_was_stored(config: StoreC
 /// The failure drops the batch, so no write follows that would wake the fence.
 #[test]
 fn a_fence_is_woken_if_the_segment_failed_while_its_write_waited_for_the_index_limit() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, _) = store_on(dir.path());
+    let (_dir, store, _) = new_store();
     let segment = limited(&store, spec(1, Durability::PageCache));
     let renewal = store.running.shared.clean_markers.lock_order();
     segment.try_append_list(&vec![0; 8 * HEADROOM_MIN as usize], 2 * HEADROOM_MIN).unwrap();

@@ -3,15 +3,9 @@
 use super::*;
 use crate::format::BATCH_HEADER_BYTES;
 
-fn open(dir: &Path) -> (Store, Arc<FaultDisk>) {
-    let disk = Arc::new(FaultDisk::default());
-    (Store::open_on(StoreConfig::new(dir), disk.clone()).unwrap(), disk)
-}
-
 #[test]
 fn consumers_near_the_tail_read_only_their_new_batches() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, disk) = open(dir.path());
+    let (_dir, store, disk) = new_store();
     let segment = store.create(spec(1, Durability::PageCache));
     for end in 1..=300 {
         append_durably(&segment, end - 1..end);
@@ -29,8 +23,7 @@ fn consumers_near_the_tail_read_only_their_new_batches() {
 
 #[test]
 fn a_read_that_ends_within_a_batch_continues_there() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, _) = open(dir.path());
+    let (_dir, store, _) = new_store();
     let segment = store.create(spec(1, Durability::PageCache));
     (0..5).for_each(|batch| append_durably(&segment, batch * 10..batch * 10 + 10));
     for from in (0..48).step_by(3) {
@@ -41,8 +34,7 @@ fn a_read_that_ends_within_a_batch_continues_there() {
 
 #[test]
 fn try_read_declines_large_uncached_unloaded_and_corrupt_reads() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, disk) = open(dir.path());
+    let (_dir, store, disk) = new_store();
     let spec = spec(1, Durability::PageCache);
     let segment = store.create(spec);
     (0..20).for_each(|batch| append_durably(&segment, batch * 50..batch * 50 + 50));

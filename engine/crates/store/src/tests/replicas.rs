@@ -120,9 +120,7 @@ pub(super) fn a_sealed_replica_stays_closed_across_restarts(config: StoreConfig)
     let replica = open_replica(&there, spec(1, Durability::PageCache));
     copy_over(&leader, &replica, 3);
     replica.end_at(30);
-    let mut finished = Box::pin(replica.finished());
-    block_on(|cx| finished.as_mut().poll(cx));
-    drop(finished);
+    assert!(is_finished(&replica));
     append_durably(&leader, 30..40);
     let late = leader.read_batches(30, 1).unwrap();
     crash(there);
@@ -288,8 +286,7 @@ pub(super) fn corruption_is_repaired_batch_by_batch(config: StoreConfig) {
     copy_over(&leader, &replica, 3);
     let intact = file_bytes(&there, &replica);
     replica.end_at(100);
-    let mut finished = Box::pin(replica.finished());
-    assert!(block_on(|cx| finished.as_mut().poll(cx)));
+    assert!(is_finished(&replica));
     let [start, end] = [20, 70].map(|index| {
         let before: usize = leader.read_batches(0, usize::MAX).unwrap().bytes.len();
         before - leader.read_batches(index, usize::MAX).unwrap().bytes.len()

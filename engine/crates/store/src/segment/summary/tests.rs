@@ -12,7 +12,7 @@ use walrus_common::types::{Durability, Epoch, Offset, PartitionId, SegmentUid};
 
 use super::*;
 use crate::format::{BatchHeader, Crc, FOOTER_BYTES, Footer};
-use crate::waiters::block_on;
+use crate::tests::is_finished;
 use crate::{SegmentSpec, Store, StoreConfig};
 
 const SPEC: SegmentSpec = SegmentSpec {
@@ -112,7 +112,7 @@ fn appending_scanning_and_reading_the_footer_give_the_same_summary() {
     let store = open();
     let segment = store.create(SPEC);
     for index in 0..200 {
-        // Large batches are written without a copy.
+        // Large batches are written unbuffered.
         let batch = record_batch(index as i64 % 3, index, if index % 10 == 0 { 50_000 } else { 5_000 });
         segment.try_append_batch(RecordBatch::parse(&batch).unwrap(), Offset(0)).unwrap();
         if index % 10 == 9 {
@@ -132,8 +132,7 @@ fn appending_scanning_and_reading_the_footer_give_the_same_summary() {
     let (segment, _) = store.recover(SPEC).unwrap();
     assert_eq!(contents(segment.summary().unwrap()), appended);
     segment.end_at(200);
-    let mut finished = Box::pin(segment.finished());
-    assert!(block_on(|cx| finished.as_mut().poll(cx)));
+    assert!(is_finished(&segment));
     assert_eq!(segment.max_time_ms(200), i64::MAX, "the memory is released");
     assert_eq!(contents(segment.summary().unwrap()), appended);
 
@@ -146,7 +145,7 @@ fn appending_scanning_and_reading_the_footer_give_the_same_summary() {
 
 /// Returns a transactional batch of producer `id`.
 fn transactional_batch((id, kind): (i64, u8), index: u64) -> Vec<u8> {
-    // The largest batches are written without a copy.
+    // The largest batches are written unbuffered.
     let mut batch = record_batch(id, index, if kind == 2 { 40_000 } else { 10 });
     batch[22] |= 16;
     let crc = Crc::of(&batch[21..]);
@@ -220,8 +219,7 @@ proptest! {
         let (segment, _) = store.recover(SPEC).unwrap();
         prop_assert_eq!(&index_of(&segment), &appended[batches.len()]);
         segment.end_at(count as u64);
-        let mut finished = Box::pin(segment.finished());
-        prop_assert!(block_on(|cx| finished.as_mut().poll(cx)));
+        prop_assert!(is_finished(&segment));
         prop_assert_eq!(outcomes(&index_of(&segment)), outcomes(&appended[count]));
     }
 }
