@@ -1,94 +1,62 @@
-//! The permissions that each Kafka request needs. `docs/reference/acls.md` lists them.
+//! Checks the permissions of Kafka requests. `docs/reference/acls.md` lists what each one needs.
 //!
-//! Two things keep a request from going unchecked. Every API has a [`Requirement`], or the broker does not compile. And
-//! requests declare the names of topics and groups as [`Guarded`], which yields the name only through a check.
+//! Two things keep a request from going unchecked. A handler cannot be listed in [`super::apis`] without its
+//! [`Requirement`]. And requests declare the names of topics and groups as [`Guarded`], which yields the name only
+//! through a check.
 
-use super::connection::{Connection, Request};
 use super::errors::{ApiError, Code, api_error};
-use super::versions::Api;
-use super::wire::{Decode, Encode, Malformed, Reader};
+use super::handler::RequestContext;
+use super::wire::{Decode, Malformed, Reader};
 use crate::access::{Operation, Resource, Session};
 use crate::coordinators::groups::GroupError;
-use crate::server::connection::Close;
 
-/// What a client needs for an API.
-pub(super) enum Requirement {
+/// What a client needs before the handler of its `Request` runs.
+pub(super) trait Requirement<Request, Response> {
+    /// Returns the function that responds in place of the handler, or `None` if the client meets the requirement.
+    fn denial(self, context: &RequestContext<'_>) -> Option<impl FnOnce(Request) -> Response>;
+}
+
+/// A request that can fail as a whole.
+pub(super) trait Reject<Response> {
+    /// Builds a response with the error in the fields that the API has for that.
+    fn reject(self, error: ApiError) -> Response;
+}
+
+/// The requirement of an API whose handler always runs.
+pub(super) enum NoClusterPermission {
     /// Every client that has logged in may use it.
     Login,
     /// The handler checks each resource that the request names, and omits from lists what the client may not describe.
     PerResource,
-    /// An operation on the cluster. If it is denied, the function responds in place of the handler.
-    OnCluster(Operation, Reject),
 }
 
-/// Responds to a request with an error, in the fields that its API has for that.
-pub(super) type Reject = fn(&mut Connection, Request<'_>, ApiError) -> Result<(), Close>;
-
-pub(super) fn requirement(api: Api) -> Requirement {
-    use Operation::{Alter, AlterConfigs, Describe, DescribeConfigs};
-    use Requirement::{Login, OnCluster, PerResource};
-    // Do not add a wildcard arm: a new API must not compile until it names its check.
-    match api {
-        Api::Versions | Api::SaslHandshake | Api::SaslAuthenticate | Api::DescribeCluster => Login,
-        Api::Produce
-        | Api::InitProducerId
-        | Api::AddPartitionsToTxn
-        | Api::AddOffsetsToTxn
-        | Api::EndTxn
-        | Api::DescribeTransactions
-        | Api::ListTransactions
-        | Api::Fetch
-        | Api::ListOffsets
-        | Api::Metadata
-        | Api::CreateTopics
-        | Api::DeleteTopics
-        | Api::CreatePartitions
-        | Api::DeleteRecords
-        | Api::DescribeProducers
-        | Api::DescribeConfigs
-        | Api::AlterConfigs
-        | Api::IncrementalAlterConfigs
-        | Api::FindCoordinator
-        | Api::JoinGroup
-        | Api::SyncGroup
-        | Api::Heartbeat
-        | Api::ConsumerGroupHeartbeat
-        | Api::ConsumerGroupDescribe
-        | Api::LeaveGroup
-        | Api::OffsetCommit
-        | Api::TxnOffsetCommit
-        | Api::OffsetFetch
-        | Api::OffsetDelete
-        | Api::ListGroups
-        | Api::DescribeGroups
-        | Api::DeleteGroups => PerResource,
-        Api::DescribeAcls => OnCluster(Describe, Connection::reject_describe_acls),
-        Api::CreateAcls => OnCluster(Alter, Connection::reject_create_acls),
-        Api::DeleteAcls => OnCluster(Alter, Connection::reject_delete_acls),
-        Api::DescribeClientQuotas => OnCluster(DescribeConfigs, Connection::reject_describe_quotas),
-        Api::AlterClientQuotas => OnCluster(AlterConfigs, Connection::reject_alter_quotas),
-        Api::DescribeUserScramCredentials => OnCluster(Describe, Connection::reject_describe_users),
-        Api::AlterUserScramCredentials => OnCluster(Alter, Connection::reject_alter_users),
-        Api::DescribeLogDirs => OnCluster(Describe, Connection::reject_describe_log_dirs),
-        Api::DescribeQuorum => OnCluster(Describe, Connection::reject_describe_quorum),
-        Api::ListPartitionReassignments => OnCluster(Describe, Connection::reject_list_reassignments),
-        Api::AlterPartitionReassignments => OnCluster(Alter, Connection::reject_alter_reassignments),
-        Api::ElectLeaders => OnCluster(Alter, Connection::reject_elect_leaders),
-        Api::WriteTxnMarkers => OnCluster(Alter, Connection::reject_write_txn_markers),
-        Api::UpdateFeatures => OnCluster(Alter, Connection::reject_update_features),
+impl<Request, Response> Requirement<Request, Response> for NoClusterPermission {
+    fn denial(self, _: &RequestContext<'_>) -> Option<impl FnOnce(Request) -> Response> {
+        None::<fn(Request) -> Response>
     }
 }
 
-impl Connection {
-    /// Responds to a request whose response does not repeat any of its fields.
-    pub(super) fn reject_with<'a, T: Decode<'a>>(
-        &mut self,
-        request: Request<'a>,
-        response: &dyn Encode,
-    ) -> Result<(), Close> {
-        request.decode::<T>()?;
-        self.respond(request.header, response);
-        Ok(())
+/// The requirement of an API that needs an operation on the cluster.
+pub(super) enum ClusterPermission {
+    OnCluster(Operation),
+    /// Also needs secure mode. In open mode, users, ACLs and quotas would not be enforced.
+    OnSecureCluster(Operation),
+}
+
+impl<Request: Reject<Response>, Response> Requirement<Request, Response> for ClusterPermission {
+    fn denial(self, context: &RequestContext<'_>) -> Option<impl FnOnce(Request) -> Response> {
+        let error = match self {
+            Self::OnSecureCluster(_) if context.broker.security.is_none() => {
+                // This is the error of a Kafka broker without an authorizer, which tools that mirror ACLs do not retry.
+                let text =
+                    "this cluster has no users, ACLs or quotas; start its nodes with --security-dir to enable them";
+                (Code::SecurityDisabled, text.to_owned())
+            }
+            Self::OnCluster(operation) | Self::OnSecureCluster(operation) => {
+                require(&context.session, operation, Resource::Cluster).err()?
+            }
+        };
+        Some(|request: Request| request.reject(error))
     }
 }
 

@@ -3,22 +3,22 @@
 //! `Produce` requests are pipelined: they do not wait for one another. Any other request runs after all earlier ones
 //! have completed, as in Apache Kafka.
 
-use std::sync::Arc;
+use std::net::IpAddr;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use walrus_common::records::PREFIX_BYTES;
 
-use super::authorize::{Requirement, require, requirement};
+use super::apis::{self, Api};
 use super::errors::Code;
+use super::handler::RequestContext;
 use super::leader_wait::ProducedPartitions;
 use super::produce::PendingProduces;
 use super::produce::forward::Redirect;
 use super::produce::order::{LeaderDeadline, PendingRetries};
 use super::produce::validation::Validator;
-use super::versions::Api;
 use super::wire::{Decode, Encode, Encoding, Malformed, Reader, Writer};
-use super::{frame_bytes, frame_bytes_max, request_size};
-use crate::access::Resource;
+use super::{frame_bytes, frame_bytes_max, request_size, sasl};
 use crate::access::quotas::QuotaKind;
 use crate::config::Config;
 use crate::connection_number::ConnectionNumber;
@@ -36,6 +36,8 @@ const ADDED_OFFSETS_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct Header {
     pub(super) api: Api,
     pub(super) version: i16,
+    /// The version whose fields are read and written. It is 0 for an unsupported version of `ApiVersions`.
+    wire_version: i16,
     encoding: Encoding,
     correlation_id: i32,
 }
@@ -51,7 +53,7 @@ impl Header {
     ) -> Vec<(usize, usize)> {
         let start = out.len();
         out.extend_from_slice(&[0; PREFIX_BYTES]);
-        let mut writer = Writer::new(out, self.version, self.encoding);
+        let mut writer = Writer::new(out, self.wire_version, self.encoding);
         self.correlation_id.encode(&mut writer);
         // A client reads the header of `ApiVersions` before it knows the version of the response.
         if self.api != Api::Versions {
@@ -91,19 +93,20 @@ impl<'a> Request<'a> {
     pub(super) fn parse(bytes: &'a [u8]) -> Result<Self, Close> {
         let mut body = Reader::new(bytes);
         let (key, version, correlation_id): (i16, i16, i32) = (body.read()?, body.read()?, body.read()?);
-        // Every version of `ApiVersions` gets a response.
-        let negotiation = (key == Api::Versions as i16).then_some((Api::Versions, Encoding::Plain));
-        let (api, encoding) = Api::find(key, version).or(negotiation).ok_or_else(|| {
-            Close::Rejected(BrokerError::new(
-                ErrorKind::BadRequest,
-                format!("unsupported request: API key {key}, version {version}"),
-            ))
-        })?;
+        let (api, wire_version, encoding) = match Api::find(key, version) {
+            Some((api, encoding)) => (api, version, encoding),
+            // Every version of `ApiVersions` gets a response.
+            None if key == Api::Versions as i16 => (Api::Versions, 0, Encoding::Plain),
+            None => {
+                let text = format!("unsupported request: API key {key}, version {version}");
+                return Err(Close::Rejected(BrokerError::new(ErrorKind::BadRequest, text)));
+            }
+        };
         // The client id always has the plain encoding.
         let client_id = body.read()?;
-        (body.version, body.encoding) = (version, encoding);
+        (body.version, body.encoding) = (wire_version, encoding);
         body.end()?;
-        Ok(Request { header: Header { api, version, encoding, correlation_id }, client_id, body })
+        Ok(Request { header: Header { api, version, wire_version, encoding, correlation_id }, client_id, body })
     }
 
     /// Allows as many array elements as a request of this size may have.
@@ -132,7 +135,8 @@ impl From<Malformed> for Close {
 /// A Kafka connection, owned by its task.
 pub(in crate::server) struct Connection {
     pub(super) channel: Channel<PendingProduces>,
-    pub(super) number: ConnectionNumber,
+    number: ConnectionNumber,
+    client_address: Option<IpAddr>,
     pub(super) leader_deadline: LeaderDeadline,
     pub(super) pending_retries: PendingRetries,
     pub(super) produced_to: ProducedPartitions,
@@ -156,6 +160,7 @@ impl Connection {
         // Consumers prefetch, and read the response only when the application polls again.
         channel.allows_slow_reader = true;
         Connection {
+            client_address: channel.client_address(),
             channel,
             number,
             leader_deadline: LeaderDeadline::default(),
@@ -198,7 +203,7 @@ impl Connection {
     }
 
     /// Queues a response without records.
-    pub(super) fn respond(&mut self, header: Header, response: &dyn Encode) {
+    fn respond(&mut self, header: Header, response: &dyn Encode) {
         let gaps = header.put_response(&self.channel.broker.counters, &mut self.channel.output.small, response);
         assert!(gaps.is_empty(), "records are sent with `send_parts`");
     }
@@ -321,71 +326,33 @@ impl Connection {
         }
     }
 
+    /// Serves any request but `Produce`.
     async fn dispatch(&mut self, request: Request<'_>) -> Result<(), Close> {
         self.watch_for_stalled_producer(request.header);
         if request.header.api != Api::Versions {
             self.pass_gate().await?;
         }
         self.channel.session.refresh();
-        if let Requirement::OnCluster(operation, reject) = requirement(request.header.api)
-            && let Err(denial) = require(&self.channel.session, operation, Resource::Cluster)
-        {
-            return reject(self, request, denial);
-        }
         match request.header.api {
-            Api::Versions => self.api_versions(request),
+            Api::Fetch => return self.fetch(request).await,
             Api::SaslHandshake | Api::SaslAuthenticate => {
-                self.late_sasl(request.header);
-                Ok(())
+                self.respond(request.header, &*sasl::after_login(request.header.api));
+                return Ok(());
             }
-            Api::Metadata => self.metadata(request).await,
-            Api::ListOffsets => self.list_offsets(request).await,
-            Api::CreateTopics => self.create_topics(request).await,
-            Api::DeleteTopics => self.delete_topics(request).await,
-            Api::InitProducerId => self.init_producer_id(request).await,
-            Api::AddPartitionsToTxn => self.add_partitions_to_txn(request).await,
-            Api::AddOffsetsToTxn => self.add_offsets_to_txn(request).await,
-            Api::EndTxn => self.end_txn(request).await,
-            Api::DescribeTransactions => self.describe_transactions(request).await,
-            Api::ListTransactions => self.list_transactions(request).await,
-            Api::FindCoordinator => self.find_coordinator(request).await,
-            Api::JoinGroup => self.join_group(request).await,
-            Api::SyncGroup => self.sync_group(request).await,
-            Api::Heartbeat => self.heartbeat(request).await,
-            Api::ConsumerGroupHeartbeat => self.consumer_group_heartbeat(request).await,
-            Api::ConsumerGroupDescribe => self.consumer_group_describe(request).await,
-            Api::LeaveGroup => self.leave_group(request).await,
-            Api::OffsetCommit => self.offset_commit(request).await,
-            Api::TxnOffsetCommit => self.txn_offset_commit(request).await,
-            Api::OffsetFetch => self.offset_fetch(request).await,
-            Api::OffsetDelete => self.offset_delete(request).await,
-            Api::ListGroups => self.list_groups(request).await,
-            Api::DescribeGroups => self.describe_groups(request).await,
-            Api::DeleteGroups => self.delete_groups(request).await,
-            Api::DeleteRecords => self.delete_records(request).await,
-            Api::DescribeProducers => self.describe_producers(request).await,
-            Api::WriteTxnMarkers => self.write_txn_markers(request).await,
-            Api::DescribeAcls => self.describe_acls(request).await,
-            Api::CreateAcls => self.create_acls(request).await,
-            Api::DeleteAcls => self.delete_acls(request).await,
-            Api::DescribeClientQuotas => self.describe_quotas(request).await,
-            Api::AlterClientQuotas => self.alter_quotas(request).await,
-            Api::DescribeUserScramCredentials => self.describe_users(request).await,
-            Api::AlterUserScramCredentials => self.alter_users(request).await,
-            Api::DescribeConfigs => self.describe_configs(request).await,
-            Api::AlterConfigs => self.alter_configs(request).await,
-            Api::IncrementalAlterConfigs => self.incremental_alter_configs(request).await,
-            Api::CreatePartitions => self.create_partitions(request).await,
-            Api::DescribeLogDirs => self.describe_log_dirs(request),
-            Api::DescribeCluster => self.describe_cluster(request).await,
-            Api::DescribeQuorum => self.describe_quorum(request).await,
-            Api::UpdateFeatures => self.update_features(request).await,
-            Api::ElectLeaders => self.elect_leaders(request).await,
-            Api::AlterPartitionReassignments => self.alter_reassignments(request).await,
-            Api::ListPartitionReassignments => self.list_reassignments(request),
-            Api::Fetch => self.fetch(request).await,
-            // `handle_frames` has already handled it.
-            Api::Produce => Ok(()),
+            _ => {}
         }
+        let context = RequestContext {
+            broker: Arc::clone(&self.channel.broker),
+            session: self.channel.session.clone(),
+            port: Arc::clone(&self.channel.port),
+            connection: self.number,
+            client_address: self.client_address,
+            client_id: request.client_id,
+            version: request.header.version,
+            access: OnceLock::new(),
+        };
+        let response = self.channel.send_while(apis::start(&context, request)?).await??;
+        self.respond(request.header, &*response);
+        Ok(())
     }
 }

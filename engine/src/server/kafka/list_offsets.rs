@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::connection::{Connection, Request};
 use super::errors::Code;
+use super::handler::RequestContext;
 use super::leader_wait::LeaderWait;
 use super::lookup::Lookup;
 use super::messages::records::{
@@ -17,7 +17,6 @@ use crate::error::BrokerError;
 use crate::log::partition::{Partition, Route};
 use crate::log::time_search::{first_since, max_timestamp};
 use crate::log::transactions::last_stable_offset;
-use crate::server::connection::Close;
 
 /// The timestamp that requests the high watermark, or the last stable offset for `read_committed`.
 const LATEST: i64 = -1;
@@ -30,15 +29,14 @@ const EARLIEST_LOCAL: i64 = -4;
 const LATEST_TIERED: i64 = -5;
 const EARLIEST_PENDING_UPLOAD: i64 = -6;
 
-impl Connection {
-    pub(super) async fn list_offsets(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let ListOffsetsRequest { topics, isolation_level, .. } = request.decode()?;
-        let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
-        let topics =
-            self.channel.send_while(Box::pin(find_all(&broker, &session, &topics, isolation_level.into()))).await?;
-        self.respond(request.header, &ListOffsetsResponse { topics, ..Default::default() });
-        Ok(())
-    }
+pub async fn list_offsets<'a>(
+    context: &RequestContext<'_>,
+    request: ListOffsetsRequest<'a>,
+) -> ListOffsetsResponse<'a> {
+    let ListOffsetsRequest { topics, isolation_level, .. } = request;
+    let RequestContext { broker, session, .. } = context;
+    let topics = find_all(broker, session, &topics, isolation_level.into()).await;
+    ListOffsetsResponse { topics, ..Default::default() }
 }
 
 type OffsetLookup = Result<(i64, i64), Code>;

@@ -8,8 +8,8 @@ use walrus_metadata::state::{PartitionInfo, State};
 
 use super::admin::topics::check_name;
 use super::authorize::Guarded;
-use super::connection::{Connection, Request};
 use super::errors::Code;
+use super::handler::RequestContext;
 use super::lookup::Lookup;
 use super::messages::topics::{
     MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataResponseBroker, MetadataResponsePartition,
@@ -19,9 +19,9 @@ use super::topic_ids::{find_topic, topic_id};
 use super::wire::{Malformed, Uuid, broker_id};
 use crate::access::{Operation, Resource, Session};
 use crate::broker::{Broker, topics};
+use crate::context::Context;
 use crate::coordinators::internal_topic::is_internal;
 use crate::error::ErrorKind;
-use crate::log::Log;
 use crate::log::in_sync::ReplicaStates;
 use crate::log::partition::Route;
 use crate::server::connection::Close;
@@ -45,41 +45,32 @@ impl<'a> Wanted<'a> {
     }
 }
 
-impl Connection {
-    pub(super) async fn metadata(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let sent: MetadataRequest<'_> = request.decode()?;
-        let version = request.header.version;
-        // In version 0, an empty list requests all topics.
-        let topics = sent.topics.filter(|topics| version > 0 || !topics.is_empty());
-        let wanted =
-            topics.map(|topics| topics.iter().map(|topic| Wanted::new(topic, version)).collect()).transpose()?;
-        let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
-        let listener = Arc::clone(&self.channel.port.name);
-        let unreachable =
-            self.channel.send_while(Box::pin(broker.unreachable.for_listener(&broker.log, &listener))).await?;
-        let describing =
-            Box::pin(describe_all(&broker, &session, wanted, sent.allow_auto_topic_creation, &unreachable));
-        let mut topics = self.channel.send_while(describing).await?;
-        if sent.include_topic_authorized_operations {
-            for topic in topics.iter_mut().filter(|topic| topic.error_code != Code::TopicAuthorizationFailed) {
-                if let Some(name) = &topic.name {
-                    topic.topic_authorized_operations = session.authorized_operations(Resource::Topic(name));
-                }
+pub async fn metadata(context: &RequestContext<'_>, request: MetadataRequest<'_>) -> Result<MetadataResponse, Close> {
+    let version = context.version;
+    // In version 0, an empty list requests all topics.
+    let topics = request.topics.filter(|topics| version > 0 || !topics.is_empty());
+    let wanted = topics.map(|topics| topics.iter().map(|topic| Wanted::new(topic, version)).collect()).transpose()?;
+    let RequestContext { broker, session, .. } = context;
+    let listener = &context.port.name;
+    let unreachable = broker.unreachable.for_listener(&broker.log, listener).await;
+    let mut topics = describe_all(broker, session, wanted, request.allow_auto_topic_creation, &unreachable).await;
+    if request.include_topic_authorized_operations {
+        for topic in topics.iter_mut().filter(|topic| topic.error_code != Code::TopicAuthorizationFailed) {
+            if let Some(name) = &topic.name {
+                topic.topic_authorized_operations = session.authorized_operations(Resource::Topic(name));
             }
         }
-        let nodes = broker.context.metadata.view(|state| nodes(state, &listener)).into_iter();
-        let response = MetadataResponse {
-            // Omit unreachable nodes, so that clients do not try to connect to them.
-            brokers: nodes.filter(|(id, _)| !unreachable.contains(id)).map(|(_, node)| node).collect(),
-            cluster_id: broker.context.metadata.member().cluster_id,
-            controller_id: controller_id(&broker.log, &unreachable),
-            topics,
-            cluster_authorized_operations: cluster_operations(&session, sent.include_cluster_authorized_operations),
-            ..Default::default()
-        };
-        self.respond(request.header, &response);
-        Ok(())
     }
+    let nodes = broker.context.metadata.view(|state| nodes(state, listener)).into_iter();
+    Ok(MetadataResponse {
+        // Omit unreachable nodes, so that clients do not try to connect to them.
+        brokers: nodes.filter(|(id, _)| !unreachable.contains(id)).map(|(_, node)| node).collect(),
+        cluster_id: broker.context.metadata.member().cluster_id,
+        controller_id: controller_id(&broker.context, &unreachable),
+        topics,
+        cluster_authorized_operations: cluster_operations(session, request.include_cluster_authorized_operations),
+        ..Default::default()
+    })
 }
 
 /// Splits `host:port`, and removes the brackets of an IPv6 address.
@@ -98,9 +89,9 @@ pub(super) fn nodes(state: &State, listener: &str) -> Vec<(NodeId, MetadataRespo
 }
 
 /// Returns the node to which clients send admin requests. That is the Raft leader, but any node can serve them.
-pub(super) fn controller_id(log: &Log, unreachable: &BTreeSet<NodeId>) -> i32 {
-    let usable = |leader| if unreachable.contains(&leader) { log.context().config.node_id } else { leader };
-    log.context().metadata.leader().map(usable).map_or(-1, broker_id)
+pub(super) fn controller_id(node: &Context, unreachable: &BTreeSet<NodeId>) -> i32 {
+    let usable = |leader| if unreachable.contains(&leader) { node.config.node_id } else { leader };
+    node.metadata.leader().map(usable).map_or(-1, broker_id)
 }
 
 /// Returns the `cluster_authorized_operations` field. As in Kafka, it is empty without Describe on the cluster.

@@ -5,17 +5,20 @@
 //!    ▲                   └─▶ all other APIs, once earlier `Produce` requests have completed ──▶ broker, groups
 //!    └──── responses, in request order ◀── produce::PendingProduces ◀── high watermarks
 //! ```
-//! `versions` lists the APIs, and `messages` declares their fields with the macro of `wire`. A handler decodes its
-//! request and fills in a response, and looks at the version only where the semantics differ. Only `Produce` and
-//! `Fetch` have quotas, so `throttle_time_ms` is 0 in all other responses.
+//! `apis` lists the APIs with their handlers, and `messages` declares their fields with the macro of `wire`. A
+//! handler turns a decoded request into a response, and looks at the version only where the semantics differ. Only
+//! `Produce` and `Fetch` have quotas, so `throttle_time_ms` is 0 in all other responses.
 
 mod access;
 mod admin;
+mod api_versions;
+mod apis;
 mod authorize;
 mod connection;
 mod errors;
 mod fetch;
 mod groups;
+mod handler;
 mod leader_wait;
 mod list_offsets;
 mod lookup;
@@ -26,7 +29,6 @@ mod request_size;
 mod sasl;
 mod topic_ids;
 mod transactions;
-mod versions;
 mod wire;
 
 use walrus_common::types::partition_name;

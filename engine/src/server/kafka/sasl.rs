@@ -3,12 +3,13 @@
 use tokio::time::Instant;
 use walrus_security::sasl::{Logins, Mechanism, Step};
 
-use super::connection::{Connection, Header, Request};
+use super::api_versions;
+use super::apis::Api;
+use super::connection::{Header, Request};
 use super::errors::Code;
 use super::messages::sasl::{
     SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse,
 };
-use super::versions::{self, Api};
 use super::wire::Encode;
 use crate::error::ErrorKind;
 use crate::server::detect_protocol::Protocol;
@@ -56,7 +57,9 @@ async fn negotiate(client: &mut PendingClient<'_>) -> Option<Mechanism> {
         let Ok(request) = Request::parse(&bytes) else { return client.demand_login(Protocol::Kafka).await };
         match request.header.api {
             Api::Versions => {
-                let (header, response) = versions::describe(&client.port.broker.log, request).ok()?;
+                let header = request.header;
+                let response =
+                    api_versions::describe(&client.port.broker.context, header.version, &request.decode().ok()?);
                 let frame = encode(client, header, &response);
                 client.send(&frame).await?;
             }
@@ -122,10 +125,7 @@ fn illegal_state(api: Api, text: &'static str) -> Box<dyn Encode> {
     }
 }
 
-impl Connection {
-    /// Answers a SASL request outside the login phase. The connection keeps its principal.
-    pub(super) fn late_sasl(&mut self, header: Header) {
-        let text = "this connection has already logged in, or its listener does not use SASL";
-        self.respond(header, &*illegal_state(header.api, text));
-    }
+/// Returns the response to a SASL request outside the login phase. The connection keeps its principal.
+pub(super) fn after_login(api: Api) -> Box<dyn Encode> {
+    illegal_state(api, "this connection has already logged in, or its listener does not use SASL")
 }

@@ -8,9 +8,9 @@ use walrus_common::platform::clock::now_ms;
 use walrus_common::types::{PartitionId, split_partition};
 
 use super::authorize::Guarded;
-use super::connection::{Connection, Request};
 use super::errors::Code;
 use super::groups::create_offsets_topic;
+use super::handler::RequestContext;
 use super::internal_name;
 use super::messages::transactions::{
     AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnPartitionResult, AddPartitionsToTxnRequest,
@@ -94,207 +94,194 @@ pub(super) async fn create_transactions_topic(
     topics::create_transaction_log(broker).await.map_err(unavailable)
 }
 
-impl Connection {
-    /// Returns a transactional id's coordinator and the id, if the operation is allowed on it.
-    pub(super) fn transaction_coordinator<'a>(
-        &self,
-        id: Guarded<'a>,
-        operation: Operation,
-    ) -> Result<(Arc<Coordinator>, &'a str), Code> {
-        let id = id.transactional_id(&self.channel.session, operation).map_err(|(code, _)| code)?;
-        if id.is_empty() {
-            return Err(Code::InvalidRequest);
-        }
-        Ok((self.channel.broker.transactions.of(id)?, id))
+/// Returns a transactional id's coordinator and the id, if the operation is allowed on it.
+pub(super) fn transaction_coordinator<'a>(
+    context: &RequestContext<'_>,
+    id: Guarded<'a>,
+    operation: Operation,
+) -> Result<(Arc<Coordinator>, &'a str), Code> {
+    let id = id.transactional_id(&context.session, operation).map_err(|(code, _)| code)?;
+    if id.is_empty() {
+        return Err(Code::InvalidRequest);
     }
+    Ok((context.broker.transactions.of(id)?, id))
+}
 
-    pub(super) async fn add_partitions_to_txn(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let sent: AddPartitionsToTxnRequest<'_> = request.decode()?;
-        let producer = Producer { id: sent.v3_and_below_producer_id, epoch: sent.v3_and_below_producer_epoch };
-        let (id, topics) = (sent.v3_and_below_transactional_id, &sent.v3_and_below_topics);
-        let mut found = Vec::new();
-        let added = match id.transactional_id(&self.channel.session, Operation::Write) {
-            Ok(_) => {
-                found = self.participants(topics);
-                if found.contains(&Err(Code::UnknownTopicOrPartition)) {
-                    // The topic may just have been created through another node. Clients retry the error.
-                    let log = Arc::clone(&self.channel.broker.log);
-                    let _ = self.channel.send_while(Box::pin(log.catch_up())).await?;
-                    found = self.participants(topics);
-                }
-                match found.iter().copied().collect::<Result<Vec<_>, _>>() {
-                    Ok(partitions) => self.add_to_transaction(id, producer, &partitions).await?,
-                    Err(_) => Err(Code::OperationNotAttempted),
-                }
+pub async fn add_partitions_to_txn<'a>(
+    context: &RequestContext<'_>,
+    request: AddPartitionsToTxnRequest<'a>,
+) -> AddPartitionsToTxnResponse<'a> {
+    let producer = Producer { id: request.v3_and_below_producer_id, epoch: request.v3_and_below_producer_epoch };
+    let id = request.v3_and_below_transactional_id;
+    let topics = &request.v3_and_below_topics;
+    let mut found = Vec::new();
+    let added = match id.transactional_id(&context.session, Operation::Write) {
+        Ok(_) => {
+            found = participants(context, topics);
+            if found.contains(&Err(Code::UnknownTopicOrPartition)) {
+                // The topic may just have been created through another node. Clients retry the error.
+                let _ = context.broker.log.catch_up().await;
+                found = participants(context, topics);
             }
-            Err((code, _)) => Err(code),
-        };
-        let (common, mut found) = (code(&added, request.header.version >= FENCED_VERSION), found.into_iter());
-        let results = topics.iter().map(|topic| {
-            let results = topic.partitions.iter().map(|index| AddPartitionsToTxnPartitionResult {
-                partition_index: *index,
-                partition_error_code: found.next().and_then(Result::err).unwrap_or(common),
-            });
-            AddPartitionsToTxnTopicResult { name: topic.name.echo(), results_by_partition: results.collect() }
+            match found.iter().copied().collect::<Result<Vec<_>, _>>() {
+                Ok(partitions) => add_to_transaction(context, id, producer, &partitions).await,
+                Err(_) => Err(Code::OperationNotAttempted),
+            }
+        }
+        Err((code, _)) => Err(code),
+    };
+    let common = code(&added, context.version >= FENCED_VERSION);
+    let mut found = found.into_iter();
+    let results = topics.iter().map(|topic| {
+        let results = topic.partitions.iter().map(|index| AddPartitionsToTxnPartitionResult {
+            partition_index: *index,
+            partition_error_code: found.next().and_then(Result::err).unwrap_or(common),
         });
-        let response =
-            AddPartitionsToTxnResponse { results_by_topic_v3_and_below: results.collect(), ..Default::default() };
-        self.respond(request.header, &response);
-        Ok(())
-    }
+        AddPartitionsToTxnTopicResult { name: topic.name.echo(), results_by_partition: results.collect() }
+    });
+    AddPartitionsToTxnResponse { results_by_topic_v3_and_below: results.collect(), ..Default::default() }
+}
 
-    /// Looks up all partitions of a request, in their order.
-    fn participants(&self, topics: &[AddPartitionsToTxnTopic<'_>]) -> Vec<Result<PartitionId, Code>> {
-        let mut found = Vec::new();
-        for topic in topics {
-            let name = match topic.name.topic(&self.channel.session, Operation::Write) {
-                Ok(name) if is_internal(name) => Err(Code::InvalidTopic),
-                name => name.map_err(|(code, _)| code),
-            };
-            found.extend(topic.partitions.iter().map(|index| {
-                let partition =
-                    internal_name(name?, *index).and_then(|it| self.channel.broker.log.partitions().get(&it));
-                partition.map(|partition| partition.id).ok_or(Code::UnknownTopicOrPartition)
-            }));
-        }
-        found
-    }
-
-    pub(super) async fn add_offsets_to_txn(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let sent: AddOffsetsToTxnRequest<'_> = request.decode()?;
-        let (id, producer) = (sent.transactional_id, Producer { id: sent.producer_id, epoch: sent.producer_epoch });
-        let (broker, session) = (Arc::clone(&self.channel.broker), &self.channel.session);
-        let allowed = id.transactional_id(session, Operation::Write).map_err(|(code, _)| code);
-        let group =
-            allowed.and_then(|_| sent.group_id.group(session, Operation::Read).map_err(|error| (&error).into()));
-        let partition = async {
-            let group = group?;
-            create_offsets_topic(&broker).await?;
-            broker.groups.partition_of(group).map_err(|error| Code::from(&error))
+/// Looks up all partitions of a request, in their order.
+fn participants(
+    context: &RequestContext<'_>,
+    topics: &[AddPartitionsToTxnTopic<'_>],
+) -> Vec<Result<PartitionId, Code>> {
+    let mut found = Vec::new();
+    for topic in topics {
+        let name = match topic.name.topic(&context.session, Operation::Write) {
+            Ok(name) if is_internal(name) => Err(Code::InvalidTopic),
+            name => name.map_err(|(code, _)| code),
         };
-        let added = match self.channel.send_while(Box::pin(partition)).await? {
-            Ok(partition) => self.add_to_transaction(id, producer, &[partition.id]).await?,
-            Err(code) => Err(code),
-        };
-        let error_code = code(&added, request.header.version >= FENCED_VERSION);
-        self.respond(request.header, &AddOffsetsToTxnResponse { error_code, ..Default::default() });
-        Ok(())
+        found.extend(topic.partitions.iter().map(|index| {
+            let partition = internal_name(name?, *index).and_then(|it| context.broker.log.partitions().get(&it));
+            partition.map(|partition| partition.id).ok_or(Code::UnknownTopicOrPartition)
+        }));
     }
+    found
+}
 
-    async fn add_to_transaction(
-        &mut self,
-        id: Guarded<'_>,
-        producer: Producer,
-        partitions: &[PartitionId],
-    ) -> Result<Result<(), Code>, Close> {
-        let (coordinator, connection) = (self.transaction_coordinator(id, Operation::Write), self.number);
-        let added = async {
-            let (coordinator, id) = coordinator?;
-            Ok(coordinator.add(id, producer, partitions, connection).await?)
-        };
-        self.channel.send_while(Box::pin(added)).await
-    }
+pub async fn add_offsets_to_txn(
+    context: &RequestContext<'_>,
+    request: AddOffsetsToTxnRequest<'_>,
+) -> AddOffsetsToTxnResponse {
+    let RequestContext { broker, session, .. } = context;
+    let producer = Producer { id: request.producer_id, epoch: request.producer_epoch };
+    let adding = async {
+        request.transactional_id.transactional_id(session, Operation::Write).map_err(|(code, _)| code)?;
+        let group = request.group_id.group(session, Operation::Read).map_err(|error| Code::from(&error))?;
+        create_offsets_topic(broker).await?;
+        let partition = broker.groups.partition_of(group).map_err(|error| Code::from(&error))?;
+        add_to_transaction(context, request.transactional_id, producer, &[partition.id]).await
+    };
+    AddOffsetsToTxnResponse { error_code: code(&adding.await, context.version >= FENCED_VERSION), ..Default::default() }
+}
 
-    pub(super) async fn end_txn(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let sent: EndTxnRequest<'_> = request.decode()?;
-        let producer = Producer { id: sent.producer_id, epoch: sent.producer_epoch };
-        let decision = if sent.committed { Decision::Commit } else { Decision::Abort };
-        let ended = match self.transaction_coordinator(sent.transactional_id, Operation::Write) {
-            Ok((coordinator, id)) => {
-                let ending = Box::pin(coordinator.end(id, producer, decision, self.number));
-                let ended = self.channel.send_while(ending).await?;
-                if ended == Err(TransactionError::OldConnection) {
-                    // After an error, a client would retry on the same connection.
-                    let text = "EndTxn arrived on a connection that is older than the transaction; it may be delayed";
-                    return Err(Close::Rejected(BrokerError::new(ErrorKind::BadRequest, text)));
-                }
-                ended.map_err(Code::from)
+async fn add_to_transaction(
+    context: &RequestContext<'_>,
+    id: Guarded<'_>,
+    producer: Producer,
+    partitions: &[PartitionId],
+) -> Result<(), Code> {
+    let (coordinator, id) = transaction_coordinator(context, id, Operation::Write)?;
+    Ok(coordinator.add(id, producer, partitions, context.connection).await?)
+}
+
+pub async fn end_txn(context: &RequestContext<'_>, request: EndTxnRequest<'_>) -> Result<EndTxnResponse, Close> {
+    let producer = Producer { id: request.producer_id, epoch: request.producer_epoch };
+    let decision = if request.committed { Decision::Commit } else { Decision::Abort };
+    let ended = match transaction_coordinator(context, request.transactional_id, Operation::Write) {
+        Ok((coordinator, id)) => {
+            let ended = coordinator.end(id, producer, decision, context.connection).await;
+            if ended == Err(TransactionError::OldConnection) {
+                // After an error, a client would retry on the same connection.
+                let text = "EndTxn arrived on a connection that is older than the transaction; it may be delayed";
+                return Err(Close::Rejected(BrokerError::new(ErrorKind::BadRequest, text)));
             }
-            Err(code) => Err(code),
+            ended.map_err(Code::from)
+        }
+        Err(code) => Err(code),
+    };
+    let error_code = code(&ended, context.version >= FENCED_VERSION);
+    Ok(EndTxnResponse { error_code, ..Default::default() })
+}
+
+pub async fn describe_transactions<'a>(
+    context: &RequestContext<'_>,
+    request: DescribeTransactionsRequest<'a>,
+) -> DescribeTransactionsResponse<'a> {
+    let DescribeTransactionsRequest { mut transactional_ids } = request;
+    // Repeating an id must not multiply the size of the response.
+    let mut seen = HashSet::new();
+    transactional_ids.retain(|id| seen.insert(*id));
+    let mut transaction_states = Vec::new();
+    for id in transactional_ids {
+        let record = async {
+            let (coordinator, id) = transaction_coordinator(context, id, Operation::Describe)?;
+            coordinator.describe(id).await?.ok_or(Code::TransactionalIdNotFound)
         };
-        let error_code = code(&ended, request.header.version >= FENCED_VERSION);
-        self.respond(request.header, &EndTxnResponse { error_code, ..Default::default() });
-        Ok(())
+        let described = match record.await {
+            Ok(record) => describe_transaction(context, &record),
+            Err(error_code) => DescribedTransaction { error_code, ..Default::default() },
+        };
+        transaction_states.push(DescribedTransaction { transactional_id: id.echo(), ..described });
     }
+    DescribeTransactionsResponse { transaction_states, ..Default::default() }
+}
 
-    pub(super) async fn describe_transactions(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let DescribeTransactionsRequest { mut transactional_ids } = request.decode()?;
-        // Repeating an id must not multiply the size of the response.
-        let mut seen = HashSet::new();
-        transactional_ids.retain(|id| seen.insert(*id));
-        let mut transaction_states = Vec::new();
-        for id in transactional_ids {
-            let coordinator = self.transaction_coordinator(id, Operation::Describe);
-            let record = async {
-                let (coordinator, id) = coordinator?;
-                coordinator.describe(id).await?.ok_or(Code::TransactionalIdNotFound)
-            };
-            let described = match self.channel.send_while(Box::pin(record)).await? {
-                Ok(record) => self.describe_transaction(&record),
-                Err(error_code) => DescribedTransaction { error_code, ..Default::default() },
-            };
-            transaction_states.push(DescribedTransaction { transactional_id: id.echo(), ..described });
-        }
-        self.respond(request.header, &DescribeTransactionsResponse { transaction_states, ..Default::default() });
-        Ok(())
-    }
-
-    /// Omits deleted topics, and those that the client may not describe.
-    fn describe_transaction(&self, record: &Record) -> DescribedTransaction<'static> {
-        let mut topics = BTreeMap::<String, Vec<i32>>::new();
-        for partition in record.participants.keys().filter_map(|id| self.channel.broker.log.partitions().by_id(*id)) {
-            let (topic, index) = split_partition(&partition.name);
-            if self.channel.session.allows(Operation::Describe, Resource::Topic(topic)) {
-                topics.entry(topic.to_owned()).or_default().push(index as i32);
-            }
-        }
-        DescribedTransaction {
-            transaction_state: state_name(record.phase),
-            transaction_timeout_ms: record.timeout_ms as i32,
-            transaction_start_time_ms: if record.phase == Phase::Empty { -1 } else { record.started_ms as i64 },
-            producer_id: record.producer.id,
-            producer_epoch: record.producer.epoch,
-            topics: topics
-                .into_iter()
-                .map(|(topic, partitions)| DescribedTransactionTopic { topic, partitions })
-                .collect(),
-            ..Default::default()
+/// Omits deleted topics, and those that the client may not describe.
+fn describe_transaction(context: &RequestContext<'_>, record: &Record) -> DescribedTransaction<'static> {
+    let mut topics = BTreeMap::<String, Vec<i32>>::new();
+    for partition in record.participants.keys().filter_map(|id| context.broker.log.partitions().by_id(*id)) {
+        let (topic, index) = split_partition(&partition.name);
+        if context.session.allows(Operation::Describe, Resource::Topic(topic)) {
+            topics.entry(topic.to_owned()).or_default().push(index as i32);
         }
     }
-
-    /// Lists the ids that this node coordinates. Clients ask every node.
-    pub(super) async fn list_transactions(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let ListTransactionsRequest { state_filters, producer_id_filters, duration_filter } = request.decode()?;
-        let states: HashSet<&str> = state_filters.iter().copied().collect();
-        let producer_ids: HashSet<i64> = producer_id_filters.into_iter().collect();
-        let (broker, session, now_ms) = (Arc::clone(&self.channel.broker), self.channel.session.clone(), now_ms());
-        let select = |id: &str, record: &Record| {
-            let (transaction_state, producer_id) = (state_name(record.phase), record.producer.id);
-            let running_ms = if record.is_idle() { -1 } else { now_ms.saturating_sub(record.started_ms) as i64 };
-            let is_listed = (states.is_empty() || states.contains(transaction_state))
-                && (producer_ids.is_empty() || producer_ids.contains(&producer_id))
-                && (duration_filter < 0 || running_ms > duration_filter)
-                && session.allows(Operation::Describe, Resource::TransactionalId(id));
-            is_listed.then(|| ListedTransaction { transactional_id: id.to_owned(), producer_id, transaction_state })
-        };
-        let listing = async {
-            let mut listed = Vec::new();
-            // A partition without a leader fails the request: Flink aborts only the transactions in the list.
-            for coordinator in broker.transactions.all().iter().filter(|it| !matches!(it.route(), Route::Node(_))) {
-                listed.extend(coordinator.list(&select).await?);
-            }
-            Ok(listed)
-        };
-        let (error_code, transaction_states) = match self.channel.send_while(Box::pin(listing)).await? {
-            Ok(listed) => (Code::None, listed),
-            // This is the only code that admin clients retry here.
-            Err(TransactionError::NotCoordinator) => (Code::CoordinatorLoadInProgress, Vec::new()),
-            Err(error) => (error.into(), Vec::new()),
-        };
-        let unknown_state_filters = state_filters.into_iter().filter(|state| !STATES.contains(state)).collect();
-        let response =
-            ListTransactionsResponse { error_code, unknown_state_filters, transaction_states, ..Default::default() };
-        self.respond(request.header, &response);
-        Ok(())
+    DescribedTransaction {
+        transaction_state: state_name(record.phase),
+        transaction_timeout_ms: record.timeout_ms as i32,
+        transaction_start_time_ms: if record.phase == Phase::Empty { -1 } else { record.started_ms as i64 },
+        producer_id: record.producer.id,
+        producer_epoch: record.producer.epoch,
+        topics: topics.into_iter().map(|(topic, partitions)| DescribedTransactionTopic { topic, partitions }).collect(),
+        ..Default::default()
     }
+}
+
+/// Lists the ids that this node coordinates. Clients ask every node.
+pub async fn list_transactions<'a>(
+    context: &RequestContext<'_>,
+    request: ListTransactionsRequest<'a>,
+) -> ListTransactionsResponse<'a> {
+    let ListTransactionsRequest { state_filters, producer_id_filters, duration_filter } = request;
+    let states: HashSet<&str> = state_filters.iter().copied().collect();
+    let producer_ids: HashSet<i64> = producer_id_filters.into_iter().collect();
+    let RequestContext { broker, session, .. } = context;
+    let now_ms = now_ms();
+    let select = |id: &str, record: &Record| {
+        let (transaction_state, producer_id) = (state_name(record.phase), record.producer.id);
+        let running_ms = if record.is_idle() { -1 } else { now_ms.saturating_sub(record.started_ms) as i64 };
+        let is_listed = (states.is_empty() || states.contains(transaction_state))
+            && (producer_ids.is_empty() || producer_ids.contains(&producer_id))
+            && (duration_filter < 0 || running_ms > duration_filter)
+            && session.allows(Operation::Describe, Resource::TransactionalId(id));
+        is_listed.then(|| ListedTransaction { transactional_id: id.to_owned(), producer_id, transaction_state })
+    };
+    let listing = async {
+        let mut listed = Vec::new();
+        // A partition without a leader fails the request: Flink aborts only the transactions in the list.
+        for coordinator in broker.transactions.all().iter().filter(|it| !matches!(it.route(), Route::Node(_))) {
+            listed.extend(coordinator.list(&select).await?);
+        }
+        Ok(listed)
+    };
+    let (error_code, transaction_states) = match listing.await {
+        Ok(listed) => (Code::None, listed),
+        // This is the only code that admin clients retry here.
+        Err(TransactionError::NotCoordinator) => (Code::CoordinatorLoadInProgress, Vec::new()),
+        Err(error) => (error.into(), Vec::new()),
+    };
+    let unknown_state_filters = state_filters.into_iter().filter(|state| !STATES.contains(state)).collect();
+    ListTransactionsResponse { error_code, unknown_state_filters, transaction_states, ..Default::default() }
 }

@@ -4,10 +4,11 @@ use walrus_security::SecurityError;
 use walrus_security::access::{Access, Change};
 use walrus_security::acl::{Acl, AclFilter, Operation, PatternType, Permission, ResourceType};
 
-use super::invalid;
+use super::{apply, current_access, invalid};
 use crate::server::connection::Close;
-use crate::server::kafka::connection::{Connection, Header, Request};
+use crate::server::kafka::authorize::Reject;
 use crate::server::kafka::errors::{ApiError, Code, code_and_message};
+use crate::server::kafka::handler::RequestContext;
 use crate::server::kafka::messages::access::{
     AclCreation, AclCreationResult, AclDescription, CreateAclsRequest, CreateAclsResponse, DeleteAclsFilterResult,
     DeleteAclsMatchingAcl, DeleteAclsRequest, DeleteAclsResponse, DescribeAclsRequest, DescribeAclsResource,
@@ -17,102 +18,87 @@ use crate::server::kafka::messages::access::{
 /// Maximum number of ACLs in a `DeleteAcls` response, which lists an ACL once for every filter that matches it.
 const MATCHES_MAX: usize = 2 * Access::ACLS_MAX;
 
-impl Connection {
-    pub(in crate::server::kafka) async fn describe_acls(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let filter = request.decode()?;
-        let access = self.current_access().await?;
-        let acls = match access.as_ref().map_err(Clone::clone).and_then(|access| select(access, &filter)) {
-            Ok(acls) => acls,
-            Err(error) => return self.reject_describe_acls(request, error),
-        };
-        let by_resource = acls.chunk_by(|one, next| {
-            (one.resource_type, &one.resource_name, one.pattern_type)
-                == (next.resource_type, &next.resource_name, next.pattern_type)
-        });
-        let resources = by_resource.map(describe_resource).collect();
-        self.respond(request.header, &DescribeAclsResponse { resources, ..Default::default() });
-        Ok(())
-    }
+pub async fn describe_acls<'a>(
+    context: &'a RequestContext<'_>,
+    request: DescribeAclsRequest<'a>,
+) -> DescribeAclsResponse<'a> {
+    let acls = match current_access(context).await.and_then(|access| select(access, &request)) {
+        Ok(acls) => acls,
+        Err(error) => return request.reject(error),
+    };
+    let by_resource = acls.chunk_by(|one, next| {
+        (one.resource_type, &one.resource_name, one.pattern_type)
+            == (next.resource_type, &next.resource_name, next.pattern_type)
+    });
+    DescribeAclsResponse { resources: by_resource.map(describe_resource).collect(), ..Default::default() }
+}
 
-    pub(in crate::server::kafka) fn reject_describe_acls(
-        &mut self,
-        request: Request<'_>,
-        (error_code, text): ApiError,
-    ) -> Result<(), Close> {
-        let response = DescribeAclsResponse { error_code, error_message: &text, ..Default::default() };
-        self.reject_with::<DescribeAclsRequest<'_>>(request, &response)
+impl<'a> Reject<DescribeAclsResponse<'a>> for DescribeAclsRequest<'a> {
+    fn reject(self, (error_code, text): ApiError) -> DescribeAclsResponse<'a> {
+        DescribeAclsResponse { error_code, error_message: text, ..Default::default() }
     }
+}
 
-    pub(in crate::server::kafka) async fn create_acls(&mut self, request: Request<'_>) -> Result<(), Close> {
-        if let Err(error) = self.require_secure_mode() {
-            return self.reject_create_acls(request, error);
+pub async fn create_acls(
+    context: &RequestContext<'_>,
+    request: CreateAclsRequest<'_>,
+) -> Result<CreateAclsResponse, Close> {
+    let entries = request.creations.iter().map(|creation| match parse(creation) {
+        Ok(acl) => Ok(vec![Change::CreateAcl(acl)]),
+        Err(error) => Err(invalid(&error)),
+    });
+    let entries = entries.collect();
+    apply(context, entries).await.map(creation_response)
+}
+
+impl Reject<CreateAclsResponse> for CreateAclsRequest<'_> {
+    fn reject(self, error: ApiError) -> CreateAclsResponse {
+        creation_response(vec![Err(error); self.creations.len()])
+    }
+}
+
+fn creation_response(results: Vec<Result<(), ApiError>>) -> CreateAclsResponse {
+    let results = results.into_iter().map(code_and_message);
+    let results = results.map(|(error_code, error_message)| AclCreationResult { error_code, error_message });
+    CreateAclsResponse { results: results.collect(), ..Default::default() }
+}
+
+pub async fn delete_acls<'a>(
+    context: &'a RequestContext<'_>,
+    request: DeleteAclsRequest<'a>,
+) -> Result<DeleteAclsResponse<'a>, Close> {
+    let access = match current_access(context).await {
+        Ok(access) => access,
+        Err(error) => return Ok(request.reject(error)),
+    };
+    let mut selections = Vec::new();
+    let mut matches_left = MATCHES_MAX;
+    for filter in &request.filters {
+        selections.push(select(access, filter).and_then(|acls| {
+            let text = || format!("the filters match more than {MATCHES_MAX} ACLs; send fewer in one request");
+            matches_left = matches_left.checked_sub(acls.len()).ok_or_else(|| (Code::PolicyViolation, text()))?;
+            Ok(acls)
+        }));
+        // Each filter visits all ACLs.
+        tokio::task::yield_now().await;
+    }
+    let entries = selections.iter().flatten().flatten().map(|acl| Ok(vec![Change::DeleteAcl(Acl::clone(acl))]));
+    let entries = entries.collect();
+    let mut results = apply(context, entries).await?.into_iter();
+    let filter_results = selections.into_iter().map(|selection| match selection {
+        Ok(acls) => {
+            let matching_acls = acls.into_iter().zip(&mut results).map(describe_deletion).collect();
+            DeleteAclsFilterResult { matching_acls, ..Default::default() }
         }
-        let CreateAclsRequest { creations } = request.decode()?;
-        let entries = creations.iter().map(|creation| match parse(creation) {
-            Ok(acl) => Ok(vec![Change::CreateAcl(acl)]),
-            Err(error) => Err(invalid(&error)),
-        });
-        let results = self.apply(entries.collect()).await?;
-        self.respond_to_creations(request.header, results);
-        Ok(())
-    }
+        Err(error) => failed_filter(error),
+    });
+    Ok(DeleteAclsResponse { filter_results: filter_results.collect(), ..Default::default() })
+}
 
-    pub(in crate::server::kafka) fn reject_create_acls(
-        &mut self,
-        request: Request<'_>,
-        error: ApiError,
-    ) -> Result<(), Close> {
-        let CreateAclsRequest { creations } = request.decode()?;
-        self.respond_to_creations(request.header, vec![Err(error); creations.len()]);
-        Ok(())
-    }
-
-    fn respond_to_creations(&mut self, header: Header, results: Vec<Result<(), ApiError>>) {
-        let results = results.into_iter().map(code_and_message);
-        let results = results.map(|(error_code, error_message)| AclCreationResult { error_code, error_message });
-        self.respond(header, &CreateAclsResponse { results: results.collect(), ..Default::default() });
-    }
-
-    pub(in crate::server::kafka) async fn delete_acls(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let DeleteAclsRequest { filters } = request.decode()?;
-        let access = match self.current_access().await? {
-            Ok(access) => access,
-            Err(error) => return self.reject_delete_acls(request, error),
-        };
-        let (mut selections, mut matches_left) = (Vec::new(), MATCHES_MAX);
-        for filter in &filters {
-            selections.push(select(&access, filter).and_then(|acls| {
-                let text = || format!("the filters match more than {MATCHES_MAX} ACLs; send fewer in one request");
-                matches_left = matches_left.checked_sub(acls.len()).ok_or_else(|| (Code::PolicyViolation, text()))?;
-                Ok(acls)
-            }));
-            // Each filter visits all ACLs.
-            tokio::task::yield_now().await;
-        }
-        let entries = selections.iter().flatten().flatten().map(|acl| Ok(vec![Change::DeleteAcl(Acl::clone(acl))]));
-        let entries = entries.collect();
-        let mut results = self.apply(entries).await?.into_iter();
-        let filter_results = selections.into_iter().map(|selection| match selection {
-            Ok(acls) => {
-                let matching_acls = acls.into_iter().zip(&mut results).map(describe_deletion).collect();
-                DeleteAclsFilterResult { matching_acls, ..Default::default() }
-            }
-            Err(error) => failed_filter(error),
-        });
-        let filter_results = filter_results.collect();
-        self.respond(request.header, &DeleteAclsResponse { filter_results, ..Default::default() });
-        Ok(())
-    }
-
-    pub(in crate::server::kafka) fn reject_delete_acls(
-        &mut self,
-        request: Request<'_>,
-        error: ApiError,
-    ) -> Result<(), Close> {
-        let DeleteAclsRequest { filters } = request.decode()?;
-        let filter_results = std::iter::repeat_n(error, filters.len()).map(failed_filter).collect();
-        self.respond(request.header, &DeleteAclsResponse { filter_results, ..Default::default() });
-        Ok(())
+impl<'a> Reject<DeleteAclsResponse<'a>> for DeleteAclsRequest<'a> {
+    fn reject(self, error: ApiError) -> DeleteAclsResponse<'a> {
+        let filter_results = std::iter::repeat_n(error, self.filters.len()).map(failed_filter).collect();
+        DeleteAclsResponse { filter_results, ..Default::default() }
     }
 }
 

@@ -1,19 +1,19 @@
-//! The APIs that manage ACLs, quotas and users. [`super::authorize`] has checked the permission before a handler runs.
+//! The APIs that manage ACLs, quotas and users. [`super::authorize`] checks the permission before a handler runs.
 //!
 //! Any node serves them. A description includes every change that was acknowledged before the request, and the node has
 //! applied a change before it responds. In open mode nothing would be enforced, so every request is rejected.
 
-mod acls;
-mod quotas;
-mod users;
+pub(super) mod acls;
+pub(super) mod quotas;
+pub(super) mod users;
 
 use std::sync::Arc;
 
 use walrus_security::access::{AccessSnapshot, Change, ChangeError};
 use walrus_security::acl::Acl;
 
-use super::connection::Connection;
 use super::errors::{ApiError, Code, api_error};
+use super::handler::RequestContext;
 use crate::access::{Session, audit};
 use crate::broker::Broker;
 use crate::error::BrokerError;
@@ -22,43 +22,31 @@ use crate::server::connection::Close;
 /// The changes that one entry of a request asks for, or why the entry is rejected.
 type Entry = Result<Vec<Change>, ApiError>;
 
-impl Connection {
-    /// Fails with the error of a Kafka broker without an authorizer, which tools that mirror ACLs do not retry.
-    fn require_secure_mode(&self) -> Result<(), ApiError> {
-        let text = "this cluster has no users, ACLs or quotas; start its nodes with --security-dir to enable them";
-        if self.channel.broker.security.is_some() { Ok(()) } else { Err((Code::SecurityDisabled, text.to_owned())) }
-    }
-
-    /// Returns the users, ACLs and quotas, with all changes that were committed before the call.
-    async fn current_access(&mut self) -> Result<Result<Arc<AccessSnapshot>, ApiError>, Close> {
-        if let Err(error) = self.require_secure_mode() {
-            return Ok(Err(error));
-        }
-        let metadata = self.channel.broker.context.metadata.clone();
-        let caught_up = self.channel.send_while(Box::pin(metadata.catch_up())).await?;
-        Ok(caught_up.map(|()| Arc::clone(&metadata.access().borrow())).map_err(|error| api_error(&error.into())))
-    }
-
-    /// Applies and audits the changes of the valid entries. Returns one result for each entry.
-    async fn apply(&mut self, entries: Vec<Entry>) -> Result<Vec<Result<(), ApiError>>, Close> {
-        let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
-        // A task of its own, so that a change is audited even if the connection ends, as when a user deletes itself.
-        let task = tokio::spawn(async move { apply(&broker, &session, entries).await });
-        self.channel.send_while(task).await?.map_err(|_| Close::Io)
-    }
+/// Returns the users, ACLs and quotas, with all changes that were committed before the call.
+async fn current_access<'a>(context: &'a RequestContext<'_>) -> Result<&'a AccessSnapshot, ApiError> {
+    let metadata = &context.broker.context.metadata;
+    metadata.catch_up().await.map_err(|error| api_error(&error.into()))?;
+    Ok(context.access.get_or_init(|| Arc::clone(&metadata.access().borrow())))
 }
 
-async fn apply(broker: &Broker, session: &Session, entries: Vec<Entry>) -> Vec<Result<(), ApiError>> {
+/// Applies and audits the changes of the valid entries. Returns one result for each entry.
+async fn apply(context: &RequestContext<'_>, entries: Vec<Entry>) -> Result<Vec<Result<(), ApiError>>, Close> {
+    // A task of its own, so that a change is audited even if the connection ends, as when a user deletes itself.
+    let task = tokio::spawn(change_access(Arc::clone(&context.broker), context.session.clone(), entries));
+    task.await.map_err(|_| Close::Io)
+}
+
+async fn change_access(broker: Arc<Broker>, session: Session, entries: Vec<Entry>) -> Vec<Result<(), ApiError>> {
     let changes: Vec<Change> = entries.iter().flatten().flatten().cloned().collect();
     let mut outcomes =
         broker.context.metadata.change_access(&changes).await.map(Vec::into_iter).map_err(BrokerError::from);
     let mut conclude = |change: &Change| {
         let (action, subject) = audit_text(change);
         if outcomes.is_err() {
-            audit::outcome(session, action, &subject, &outcomes);
+            audit::outcome(&session, action, &subject, &outcomes);
         }
         match outcomes.as_mut().map_err(|rejection| api_error(rejection))?.next().expect("one for each change") {
-            Ok(()) => audit::changed(session, action, subject),
+            Ok(()) => audit::changed(&session, action, subject),
             // Another request has deleted it meanwhile.
             Err(ChangeError::NotFound(_)) if matches!(change, Change::DeleteAcl(_)) => {}
             Err(error @ ChangeError::NotFound(_)) => return Err((Code::ResourceNotFound, error.to_string())),

@@ -6,10 +6,11 @@ use std::num::NonZeroU64;
 use walrus_security::access::Change;
 use walrus_security::quota::{Quota, QuotaKind, Quotas};
 
-use super::{Entry, invalid};
+use super::{Entry, apply, current_access, invalid};
 use crate::server::connection::Close;
-use crate::server::kafka::connection::{Connection, Header, Request};
+use crate::server::kafka::authorize::Reject;
 use crate::server::kafka::errors::{ApiError, Code, code_and_message};
+use crate::server::kafka::handler::RequestContext;
 use crate::server::kafka::messages::access::{
     AlterClientQuotasRequest, AlterClientQuotasResponse, AlteredEntity, DescribeClientQuotasRequest,
     DescribeClientQuotasResponse, DescribedQuota, QuotaAlteration, QuotaAlterationResult, QuotaEntity, QuotaValue,
@@ -22,66 +23,51 @@ const MATCH_NAME: i8 = 0;
 const MATCH_DEFAULT: i8 = 1;
 const MATCH_ANY: i8 = 2;
 
-impl Connection {
-    pub(in crate::server::kafka) async fn describe_quotas(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let filter = request.decode()?;
-        let access = self.current_access().await?;
-        match access.as_ref().map_err(Clone::clone).and_then(|access| select(&access.quotas, &filter)) {
-            Ok(entries) => {
-                self.respond(request.header, &DescribeClientQuotasResponse { entries, ..Default::default() });
-            }
-            Err(error) => self.reject_describe_quotas(request, error)?,
-        }
-        Ok(())
+pub async fn describe_quotas<'a>(
+    context: &'a RequestContext<'_>,
+    request: DescribeClientQuotasRequest<'a>,
+) -> DescribeClientQuotasResponse<'a> {
+    match current_access(context).await.and_then(|access| select(&access.quotas, &request)) {
+        Ok(entries) => DescribeClientQuotasResponse { entries, ..Default::default() },
+        Err(error) => request.reject(error),
     }
+}
 
-    pub(in crate::server::kafka) fn reject_describe_quotas(
-        &mut self,
-        request: Request<'_>,
-        (error_code, text): ApiError,
-    ) -> Result<(), Close> {
-        let response = DescribeClientQuotasResponse { error_code, error_message: Some(text), ..Default::default() };
-        self.reject_with::<DescribeClientQuotasRequest<'_>>(request, &response)
+impl<'a> Reject<DescribeClientQuotasResponse<'a>> for DescribeClientQuotasRequest<'a> {
+    fn reject(self, (error_code, text): ApiError) -> DescribeClientQuotasResponse<'a> {
+        DescribeClientQuotasResponse { error_code, error_message: Some(text), ..Default::default() }
     }
+}
 
-    pub(in crate::server::kafka) async fn alter_quotas(&mut self, request: Request<'_>) -> Result<(), Close> {
-        if let Err(error) = self.require_secure_mode() {
-            return self.reject_alter_quotas(request, error);
-        }
-        let AlterClientQuotasRequest { entries: sent, validate_only } = request.decode()?;
-        let mut seen = BTreeSet::new();
-        let entries = sent.iter().map(|alteration| parse(alteration, &mut seen));
-        let entries = entries.map(|entry| if validate_only { entry.map(|_| Vec::new()) } else { entry }).collect();
-        let results = self.apply(entries).await?;
-        self.respond_to_alterations(request.header, &sent, results);
-        Ok(())
-    }
+pub async fn alter_quotas<'a>(
+    context: &RequestContext<'_>,
+    request: AlterClientQuotasRequest<'a>,
+) -> Result<AlterClientQuotasResponse<'a>, Close> {
+    let AlterClientQuotasRequest { entries: sent, validate_only } = request;
+    let mut seen = BTreeSet::new();
+    let entries = sent.iter().map(|alteration| parse(alteration, &mut seen));
+    let entries = entries.map(|entry| if validate_only { entry.map(|_| Vec::new()) } else { entry }).collect();
+    let results = apply(context, entries).await?;
+    Ok(alteration_response(&sent, results))
+}
 
-    pub(in crate::server::kafka) fn reject_alter_quotas(
-        &mut self,
-        request: Request<'_>,
-        error: ApiError,
-    ) -> Result<(), Close> {
-        let AlterClientQuotasRequest { entries, .. } = request.decode()?;
-        self.respond_to_alterations(request.header, &entries, vec![Err(error); entries.len()]);
-        Ok(())
+impl<'a> Reject<AlterClientQuotasResponse<'a>> for AlterClientQuotasRequest<'a> {
+    fn reject(self, error: ApiError) -> AlterClientQuotasResponse<'a> {
+        alteration_response(&self.entries, vec![Err(error); self.entries.len()])
     }
+}
 
-    fn respond_to_alterations(
-        &mut self,
-        header: Header,
-        sent: &[QuotaAlteration<'_>],
-        results: Vec<Result<(), ApiError>>,
-    ) {
-        let entries = sent.iter().zip(results).map(|(alteration, result)| {
-            let (error_code, error_message) = code_and_message(result);
-            let parts = alteration.entity.iter();
-            let entity =
-                parts.map(|&AlteredEntity { entity_type, entity_name }| QuotaEntity { entity_type, entity_name });
-            QuotaAlterationResult { error_code, error_message, entity: entity.collect() }
-        });
-        self.respond(header, &AlterClientQuotasResponse { entries: entries.collect(), ..Default::default() });
-    }
+fn alteration_response<'a>(
+    sent: &[QuotaAlteration<'a>],
+    results: Vec<Result<(), ApiError>>,
+) -> AlterClientQuotasResponse<'a> {
+    let entries = sent.iter().zip(results).map(|(alteration, result)| {
+        let (error_code, error_message) = code_and_message(result);
+        let parts = alteration.entity.iter();
+        let entity = parts.map(|&AlteredEntity { entity_type, entity_name }| QuotaEntity { entity_type, entity_name });
+        QuotaAlterationResult { error_code, error_message, entity: entity.collect() }
+    });
+    AlterClientQuotasResponse { entries: entries.collect(), ..Default::default() }
 }
 
 /// Returns the quotas that match a filter. A filter that names a client id or an IP address matches none.

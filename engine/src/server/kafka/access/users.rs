@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use walrus_security::access::{Access, Change};
 use walrus_security::{Credential, Scram, SecurityError, check_user_name};
 
-use super::Entry;
+use super::{Entry, apply, current_access};
 use crate::server::connection::Close;
-use crate::server::kafka::connection::{Connection, Header, Request};
+use crate::server::kafka::authorize::Reject;
 use crate::server::kafka::errors::{ApiError, Code, code_and_message};
+use crate::server::kafka::handler::RequestContext;
 use crate::server::kafka::messages::access::{
     AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse, AlteredUser, CredentialInfo,
     DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResponse, DescribedUser, ScramCredentialUpsertion,
@@ -22,65 +23,57 @@ struct Alteration<'a> {
     upsertions: Vec<ScramCredentialUpsertion<'a>>,
 }
 
-impl Connection {
-    pub(in crate::server::kafka) async fn describe_users(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let DescribeUserScramCredentialsRequest { users } = request.decode()?;
-        let access = match self.current_access().await? {
-            Ok(access) => access,
-            Err(error) => return self.reject_describe_users(request, error),
-        };
-        let mut is_repeated = BTreeMap::new();
-        for user in users.unwrap_or_default() {
-            is_repeated.entry(user.name).and_modify(|is_repeated| *is_repeated = true).or_insert(false);
-        }
-        if is_repeated.is_empty() {
-            is_repeated.extend(access.users.keys().map(|name| (name.as_str(), false)));
-        }
-        let results = is_repeated.into_iter().map(|(name, is_repeated)| describe(&access, name, is_repeated)).collect();
-        self.respond(request.header, &DescribeUserScramCredentialsResponse { results, ..Default::default() });
-        Ok(())
+pub async fn describe_users<'a>(
+    context: &'a RequestContext<'_>,
+    request: DescribeUserScramCredentialsRequest<'a>,
+) -> DescribeUserScramCredentialsResponse<'a> {
+    let access = match current_access(context).await {
+        Ok(access) => access,
+        Err(error) => return request.reject(error),
+    };
+    let mut is_repeated = BTreeMap::new();
+    for user in request.users.unwrap_or_default() {
+        is_repeated.entry(user.name).and_modify(|is_repeated| *is_repeated = true).or_insert(false);
     }
+    if is_repeated.is_empty() {
+        is_repeated.extend(access.users.keys().map(|name| (name.as_str(), false)));
+    }
+    let results = is_repeated.into_iter().map(|(name, is_repeated)| describe(access, name, is_repeated)).collect();
+    DescribeUserScramCredentialsResponse { results, ..Default::default() }
+}
 
-    pub(in crate::server::kafka) fn reject_describe_users(
-        &mut self,
-        request: Request<'_>,
-        (error_code, text): ApiError,
-    ) -> Result<(), Close> {
-        let error_message = Some(text);
-        let response = DescribeUserScramCredentialsResponse { error_code, error_message, ..Default::default() };
-        self.reject_with::<DescribeUserScramCredentialsRequest<'_>>(request, &response)
+impl<'a> Reject<DescribeUserScramCredentialsResponse<'a>> for DescribeUserScramCredentialsRequest<'a> {
+    fn reject(self, (error_code, text): ApiError) -> DescribeUserScramCredentialsResponse<'a> {
+        DescribeUserScramCredentialsResponse { error_code, error_message: Some(text), ..Default::default() }
     }
+}
 
-    /// Changes each user atomically.
-    pub(in crate::server::kafka) async fn alter_users(&mut self, request: Request<'_>) -> Result<(), Close> {
-        if let Err(error) = self.require_secure_mode() {
-            return self.reject_alter_users(request, error);
-        }
-        let users = by_user(request.decode()?);
-        let is_confidential = self.channel.port.is_confidential;
-        let entries = users.iter().map(|(user, alteration)| parse(user, alteration, is_confidential)).collect();
-        let results = self.apply(entries).await?;
-        self.respond_to_users(request.header, users.into_keys().zip(results));
-        Ok(())
-    }
+/// Changes each user atomically.
+pub async fn alter_users<'a>(
+    context: &RequestContext<'_>,
+    request: AlterUserScramCredentialsRequest<'a>,
+) -> Result<AlterUserScramCredentialsResponse<'a>, Close> {
+    let users = by_user(request);
+    let is_confidential = context.port.is_confidential;
+    let entries = users.iter().map(|(user, alteration)| parse(user, alteration, is_confidential)).collect();
+    let results = apply(context, entries).await?;
+    Ok(alteration_response(users.into_keys().zip(results)))
+}
 
-    pub(in crate::server::kafka) fn reject_alter_users(
-        &mut self,
-        request: Request<'_>,
-        error: ApiError,
-    ) -> Result<(), Close> {
-        let users = by_user(request.decode()?);
-        self.respond_to_users(request.header, users.into_keys().zip(std::iter::repeat(Err(error))));
-        Ok(())
+impl<'a> Reject<AlterUserScramCredentialsResponse<'a>> for AlterUserScramCredentialsRequest<'a> {
+    fn reject(self, error: ApiError) -> AlterUserScramCredentialsResponse<'a> {
+        alteration_response(by_user(self).into_keys().zip(std::iter::repeat(Err(error))))
     }
+}
 
-    fn respond_to_users<'a>(&mut self, header: Header, results: impl Iterator<Item = (&'a str, Result<(), ApiError>)>) {
-        let results = results.map(|(user, result)| {
-            let (error_code, error_message) = code_and_message(result);
-            AlteredUser { user, error_code, error_message }
-        });
-        self.respond(header, &AlterUserScramCredentialsResponse { results: results.collect(), ..Default::default() });
-    }
+fn alteration_response<'a>(
+    results: impl Iterator<Item = (&'a str, Result<(), ApiError>)>,
+) -> AlterUserScramCredentialsResponse<'a> {
+    let results = results.map(|(user, result)| {
+        let (error_code, error_message) = code_and_message(result);
+        AlteredUser { user, error_code, error_message }
+    });
+    AlterUserScramCredentialsResponse { results: results.collect(), ..Default::default() }
 }
 
 fn describe<'a>(access: &Access, user: &'a str, is_repeated: bool) -> DescribedUser<'a> {

@@ -1,6 +1,5 @@
 //! The admin APIs for the cluster as a whole: `DescribeCluster` and `DescribeQuorum`.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,13 +7,12 @@ use tokio::time::timeout;
 use walrus_metadata::state::State;
 use walrus_metadata::{QuorumMember, QuorumStatus};
 
-use crate::broker::RETRY_INTERVAL;
-use crate::log::Log;
+use crate::broker::{Broker, RETRY_INTERVAL};
 use crate::log::rpc::call;
 use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
-use crate::server::connection::Close;
-use crate::server::kafka::connection::{Connection, Request};
+use crate::server::kafka::authorize::Reject;
 use crate::server::kafka::errors::{ApiError, Code};
+use crate::server::kafka::handler::RequestContext;
 use crate::server::kafka::messages::cluster::{
     DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse, DescribeQuorumRequest,
     DescribeQuorumResponse, QuorumListener, QuorumNode, QuorumPartition, QuorumTopic, ReplicaState,
@@ -28,83 +26,71 @@ const BROKERS: i8 = 1;
 /// Kafka's name for its metadata log, which clients send in `DescribeQuorum`.
 const METADATA_TOPIC: &str = "__cluster_metadata";
 
-impl Connection {
-    /// An unreachable node counts as fenced.
-    pub(in crate::server::kafka) async fn describe_cluster(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let DescribeClusterRequest {
-            include_cluster_authorized_operations: with_operations,
-            endpoint_type,
-            include_fenced_brokers,
-        } = request.decode()?;
-        if endpoint_type != BROKERS {
-            let response = DescribeClusterResponse {
-                error_code: Code::MismatchedEndpointType,
-                error_message: Some("Walrus has no separate controllers; connect with --bootstrap-server"),
-                ..Default::default()
-            };
-            self.respond(request.header, &response);
-            return Ok(());
-        }
-        let broker = Arc::clone(&self.channel.broker);
-        let listener = Arc::clone(&self.channel.port.name);
-        let unreachable =
-            self.channel.send_while(Box::pin(broker.unreachable.for_listener(&broker.log, &listener))).await?;
-        let brokers = broker.context.metadata.view(|state| nodes(state, &listener)).into_iter().map(|(id, node)| {
-            let MetadataResponseBroker { node_id, host, port, rack } = node;
-            DescribeClusterBroker { broker_id: node_id, host, port, rack, is_fenced: unreachable.contains(&id) }
-        });
-        let response = DescribeClusterResponse {
-            cluster_id: broker.context.metadata.member().cluster_id,
-            controller_id: controller_id(&broker.log, &unreachable),
-            brokers: brokers.filter(|node| include_fenced_brokers || !node.is_fenced).collect(),
-            cluster_authorized_operations: cluster_operations(&self.channel.session, with_operations),
+/// An unreachable node counts as fenced.
+pub async fn describe_cluster(
+    context: &RequestContext<'_>,
+    request: DescribeClusterRequest,
+) -> DescribeClusterResponse<'static> {
+    let DescribeClusterRequest {
+        include_cluster_authorized_operations: with_operations,
+        endpoint_type,
+        include_fenced_brokers,
+    } = request;
+    if endpoint_type != BROKERS {
+        return DescribeClusterResponse {
+            error_code: Code::MismatchedEndpointType,
+            error_message: Some("Walrus has no separate controllers; connect with --bootstrap-server"),
             ..Default::default()
         };
-        self.respond(request.header, &response);
-        Ok(())
     }
-
-    /// Describes the Raft group. Offsets are indices of Raft entries, and the leader epoch is the term.
-    pub(in crate::server::kafka) async fn describe_quorum(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let DescribeQuorumRequest { topics } = request.decode()?;
-        let log = Arc::clone(&self.channel.broker.log);
-        let limit = Duration::from_millis(log.context().config.request_timeout_ms);
-        let is_metadata_log = matches!(&topics[..], [topic] if topic.topic_name == METADATA_TOPIC
-            && matches!(&topic.partitions[..], [partition] if partition.partition_index == 0));
-        let found = if is_metadata_log {
-            let found = self.channel.send_while(Box::pin(timeout(limit, ask_raft_leader(&log)))).await?;
-            found.map_err(|_| {
-                (Code::RequestTimedOut, "no Raft leader responded; check that a majority of the nodes runs")
-            })
-        } else {
-            Err((Code::UnknownTopicOrPartition, "the only quorum is partition 0 of __cluster_metadata"))
-        };
-        let response = match found {
-            Ok(status) => log.context().metadata.view(|state| describe(state, &status)),
-            Err((error_code, text)) => {
-                DescribeQuorumResponse { error_code, error_message: Some(text), ..Default::default() }
-            }
-        };
-        self.respond(request.header, &response);
-        Ok(())
+    let broker = &context.broker;
+    let listener = &context.port.name;
+    let unreachable = broker.unreachable.for_listener(&broker.log, listener).await;
+    let brokers = broker.context.metadata.view(|state| nodes(state, listener)).into_iter().map(|(id, node)| {
+        let MetadataResponseBroker { node_id, host, port, rack } = node;
+        DescribeClusterBroker { broker_id: node_id, host, port, rack, is_fenced: unreachable.contains(&id) }
+    });
+    DescribeClusterResponse {
+        cluster_id: broker.context.metadata.member().cluster_id,
+        controller_id: controller_id(&broker.context, &unreachable),
+        brokers: brokers.filter(|node| include_fenced_brokers || !node.is_fenced).collect(),
+        cluster_authorized_operations: cluster_operations(&context.session, with_operations),
+        ..Default::default()
     }
+}
 
-    pub(in crate::server::kafka) fn reject_describe_quorum(
-        &mut self,
-        request: Request<'_>,
-        (error_code, text): ApiError,
-    ) -> Result<(), Close> {
-        let response = DescribeQuorumResponse { error_code, error_message: Some(&text), ..Default::default() };
-        self.reject_with::<DescribeQuorumRequest<'_>>(request, &response)
+/// Describes the Raft group. Offsets are indices of Raft entries, and the leader epoch is the term.
+pub async fn describe_quorum<'a>(
+    context: &RequestContext<'_>,
+    request: DescribeQuorumRequest<'a>,
+) -> DescribeQuorumResponse<'a> {
+    let broker = &context.broker;
+    let is_metadata_log = matches!(&request.topics[..], [topic] if topic.topic_name == METADATA_TOPIC
+        && matches!(&topic.partitions[..], [partition] if partition.partition_index == 0));
+    if !is_metadata_log {
+        let text = "the only quorum is partition 0 of __cluster_metadata";
+        return request.reject((Code::UnknownTopicOrPartition, text.to_owned()));
+    }
+    let limit = Duration::from_millis(broker.context.config.request_timeout_ms);
+    let Ok(status) = timeout(limit, ask_raft_leader(broker)).await else {
+        let text = "no Raft leader responded; check that a majority of the nodes runs";
+        return request.reject((Code::RequestTimedOut, text.to_owned()));
+    };
+    broker.context.metadata.view(|state| describe(state, &status))
+}
+
+impl<'a> Reject<DescribeQuorumResponse<'a>> for DescribeQuorumRequest<'a> {
+    fn reject(self, (error_code, text): ApiError) -> DescribeQuorumResponse<'a> {
+        DescribeQuorumResponse { error_code, error_message: Some(text), ..Default::default() }
     }
 }
 
 /// Retries until a Raft leader responds.
-async fn ask_raft_leader(log: &Arc<Log>) -> QuorumStatus {
+async fn ask_raft_leader(broker: &Broker) -> QuorumStatus {
     loop {
-        if let Some(leader) = log.context().metadata.leader()
+        if let Some(leader) = broker.context.metadata.leader()
             && let Ok((ReplicaResponse::Quorum(Some(status)), _)) =
-                call(log, leader, ReplicaRequest::Quorum, &Bytes::new()).await
+                call(&broker.log, leader, ReplicaRequest::Quorum, &Bytes::new()).await
         {
             return status;
         }

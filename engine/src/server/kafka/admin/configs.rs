@@ -11,8 +11,8 @@ use crate::broker::settings::{self, Change, Entry, Kind, Operation, Source, Valu
 use crate::broker::{Broker, topics};
 use crate::server::connection::Close;
 use crate::server::kafka::authorize::Guarded;
-use crate::server::kafka::connection::{Connection, Header, Request};
 use crate::server::kafka::errors::{ApiError, Code, api_error, code_and_message};
+use crate::server::kafka::handler::RequestContext;
 use crate::server::kafka::lookup::Lookup;
 use crate::server::kafka::messages::configs::{
     AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, DescribeConfigsRequest,
@@ -43,87 +43,89 @@ struct Altered<'a> {
     replaces: bool,
 }
 
-impl Connection {
-    pub(in crate::server::kafka) async fn describe_configs(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let DescribeConfigsRequest { mut resources, include_synonyms, include_documentation } = request.decode()?;
-        // Repeating a resource must not multiply the size of the response.
-        let mut seen = HashSet::new();
-        resources.retain(|resource| seen.insert((resource.resource_type, resource.resource_name)));
-        let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
-        let mut lookup = Lookup::default();
-        let mut found = Vec::with_capacity(resources.len());
-        for resource in &resources {
-            let finding = Box::pin(find_described(&broker, &session, &mut lookup, resource));
-            found.push(self.channel.send_while(finding).await?);
-        }
-        let defaults = &broker.setting_defaults();
-        let results = resources.iter().zip(found).map(|(resource, described)| {
-            Lazy(Box::new(move || {
-                let (error_code, error_message) = code_and_message(described.clone().map(drop));
-                let mut entries = match &described {
-                    Ok(Described::Topic(config)) => settings::describe_topic(config, defaults),
-                    Ok(Described::Node) => settings::describe_broker(defaults),
-                    Err(_) => Vec::new(),
-                };
-                // No keys stand for all of them.
-                if let Some(keys) = resource.configuration_keys.as_ref().filter(|keys| !keys.is_empty()) {
-                    entries.retain(|entry| keys.contains(&entry.value.name));
-                }
-                DescribeConfigsResult {
-                    error_code,
-                    error_message,
-                    resource_type: resource.resource_type,
-                    resource_name: resource.resource_name.echo(),
-                    configs: entries
-                        .into_iter()
-                        .map(|it| describe(it, include_synonyms, include_documentation))
-                        .collect(),
-                }
-            }))
-        });
-        let results = results.collect();
-        self.respond(request.header, &DescribeConfigsResponse { results, ..Default::default() });
-        Ok(())
+pub async fn describe_configs<'a>(
+    context: &'a RequestContext<'_>,
+    request: DescribeConfigsRequest<'a>,
+) -> DescribeConfigsResponse<'a> {
+    let DescribeConfigsRequest { mut resources, include_synonyms, include_documentation } = request;
+    // Repeating a resource must not multiply the size of the response.
+    let mut seen = HashSet::new();
+    resources.retain(|resource| seen.insert((resource.resource_type, resource.resource_name)));
+    let RequestContext { broker, session, .. } = context;
+    let mut lookup = Lookup::default();
+    let mut found = Vec::with_capacity(resources.len());
+    for resource in &resources {
+        found.push(find_described(broker, session, &mut lookup, resource).await);
     }
-
-    pub(in crate::server::kafka) async fn alter_configs(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let AlterConfigsRequest { resources, validate_only } = request.decode()?;
-        let all = resources.into_iter().map(|it| {
-            let changes = it.configs.iter().map(|it| Change::set(it.name, it.value)).collect();
-            Altered { resource_type: it.resource_type, resource_name: it.resource_name, changes, replaces: true }
-        });
-        self.alter(request.header, all.collect(), validate_only).await
-    }
-
-    pub(in crate::server::kafka) async fn incremental_alter_configs(
-        &mut self,
-        request: Request<'_>,
-    ) -> Result<(), Close> {
-        let IncrementalAlterConfigsRequest { resources, validate_only } = request.decode()?;
-        let mut all = Vec::with_capacity(resources.len());
-        for resource in resources {
-            let mut changes = Vec::with_capacity(resource.configs.len());
-            for it in resource.configs {
-                changes.push(Change { name: it.name, operation: operation(it.config_operation)?, value: it.value });
+    let defaults = Arc::new(broker.setting_defaults());
+    let results = resources.into_iter().zip(found).map(|(resource, described)| {
+        let defaults = Arc::clone(&defaults);
+        Lazy(Box::new(move || {
+            let (error_code, error_message) = code_and_message(described.clone().map(drop));
+            let mut entries = match &described {
+                Ok(Described::Topic(config)) => settings::describe_topic(config, &defaults),
+                Ok(Described::Node) => settings::describe_broker(&defaults),
+                Err(_) => Vec::new(),
+            };
+            // No keys stand for all of them.
+            if let Some(keys) = resource.configuration_keys.as_ref().filter(|keys| !keys.is_empty()) {
+                entries.retain(|entry| keys.contains(&entry.value.name));
             }
-            let (resource_type, resource_name) = (resource.resource_type, resource.resource_name);
-            all.push(Altered { resource_type, resource_name, changes, replaces: false });
-        }
-        self.alter(request.header, all, validate_only).await
-    }
+            DescribeConfigsResult {
+                error_code,
+                error_message,
+                resource_type: resource.resource_type,
+                resource_name: resource.resource_name.echo(),
+                configs: entries.into_iter().map(|it| describe(it, include_synonyms, include_documentation)).collect(),
+            }
+        }))
+    });
+    DescribeConfigsResponse { results: results.collect(), ..Default::default() }
+}
 
-    async fn alter(&mut self, header: Header, all: Vec<Altered<'_>>, validate_only: bool) -> Result<(), Close> {
-        let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
-        let mut responses = Vec::with_capacity(all.len());
-        for altered in all {
-            let (resource_type, resource_name) = (altered.resource_type, altered.resource_name.echo());
-            let done = self.channel.send_while(Box::pin(alter_one(&broker, &session, altered, validate_only))).await?;
-            let (error_code, error_message) = code_and_message(done);
-            responses.push(AlterConfigsResourceResponse { error_code, error_message, resource_type, resource_name });
+pub async fn alter_configs<'a>(
+    context: &RequestContext<'_>,
+    request: AlterConfigsRequest<'a>,
+) -> AlterConfigsResponse<'a> {
+    let AlterConfigsRequest { resources, validate_only } = request;
+    let all = resources.into_iter().map(|it| {
+        let changes = it.configs.iter().map(|it| Change::set(it.name, it.value)).collect();
+        Altered { resource_type: it.resource_type, resource_name: it.resource_name, changes, replaces: true }
+    });
+    alter(context, all.collect(), validate_only).await
+}
+
+pub async fn incremental_alter_configs<'a>(
+    context: &RequestContext<'_>,
+    request: IncrementalAlterConfigsRequest<'a>,
+) -> Result<AlterConfigsResponse<'a>, Close> {
+    let IncrementalAlterConfigsRequest { resources, validate_only } = request;
+    let mut all = Vec::with_capacity(resources.len());
+    for resource in resources {
+        let mut changes = Vec::with_capacity(resource.configs.len());
+        for it in resource.configs {
+            changes.push(Change { name: it.name, operation: operation(it.config_operation)?, value: it.value });
         }
-        self.respond(header, &AlterConfigsResponse { responses, ..Default::default() });
-        Ok(())
+        let (resource_type, resource_name) = (resource.resource_type, resource.resource_name);
+        all.push(Altered { resource_type, resource_name, changes, replaces: false });
     }
+    Ok(alter(context, all, validate_only).await)
+}
+
+async fn alter<'a>(
+    context: &RequestContext<'_>,
+    all: Vec<Altered<'a>>,
+    validate_only: bool,
+) -> AlterConfigsResponse<'a> {
+    let RequestContext { broker, session, .. } = context;
+    let mut responses = Vec::with_capacity(all.len());
+    for altered in all {
+        let (resource_type, resource_name) = (altered.resource_type, altered.resource_name.echo());
+        let done = alter_one(broker, session, altered, validate_only).await;
+        let (error_code, error_message) = code_and_message(done);
+        responses.push(AlterConfigsResourceResponse { error_code, error_message, resource_type, resource_name });
+    }
+    AlterConfigsResponse { responses, ..Default::default() }
 }
 
 /// Returns what a resource stands for, if the client may read its settings.

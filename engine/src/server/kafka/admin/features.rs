@@ -1,17 +1,15 @@
 //! Kafka's feature flags, of which Walrus has one: `metadata.version` is the cluster's feature level. Both fix the
 //! formats that nodes exchange and store, and both are raised after a rolling upgrade.
 
-use std::sync::Arc;
-
 use walrus_common::level::Level;
 
 use crate::access::{Session, audit};
 use crate::broker::Broker;
+use crate::context::Context;
 use crate::error::ErrorKind;
-use crate::log::Log;
-use crate::server::connection::Close;
-use crate::server::kafka::connection::{Connection, Request};
+use crate::server::kafka::authorize::Reject;
 use crate::server::kafka::errors::{ApiError, Code, api_error, code_and_message};
+use crate::server::kafka::handler::RequestContext;
 use crate::server::kafka::messages::cluster::{
     ApiVersionsResponse, FeatureUpdateKey, FinalizedFeatureKey, SupportedFeatureKey, UpdatableFeatureResult,
     UpdateFeaturesRequest, UpdateFeaturesResponse,
@@ -22,8 +20,9 @@ const FEATURE: &str = "metadata.version";
 const UPGRADE: i8 = 1;
 
 /// Returns the feature fields of an `ApiVersions` response.
-pub(in crate::server::kafka) fn describe(log: &Log) -> ApiVersionsResponse<'static> {
-    let (supported, level) = (log.context().config.levels, log.context().metadata.level().0 as i16);
+pub(in crate::server::kafka) fn describe(node: &Context) -> ApiVersionsResponse<'static> {
+    let supported = node.config.levels;
+    let level = node.metadata.level().0 as i16;
     let (min_version, max_version) = (supported.min.0 as i16, supported.max.0 as i16);
     ApiVersionsResponse {
         supported_features: vec![SupportedFeatureKey { name: FEATURE, min_version, max_version }],
@@ -38,34 +37,27 @@ pub(in crate::server::kafka) fn describe(log: &Log) -> ApiVersionsResponse<'stat
     }
 }
 
-impl Connection {
-    /// Applies all updates or none.
-    pub(in crate::server::kafka) async fn update_features(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let UpdateFeaturesRequest { feature_updates, validate_only, .. } = request.decode()?;
-        let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
-        let done =
-            self.channel.send_while(Box::pin(update(&broker, &session, &feature_updates, validate_only))).await?;
-        let (error_code, error_message) = code_and_message(done);
-        let results = feature_updates.iter().map(|update| UpdatableFeatureResult {
-            feature: update.feature,
-            error_code,
-            error_message: error_message.clone(),
-        });
-        let results = results.collect();
-        self.respond(
-            request.header,
-            &UpdateFeaturesResponse { error_code, error_message, results, ..Default::default() },
-        );
-        Ok(())
-    }
+/// Applies all updates or none.
+pub async fn update_features<'a>(
+    context: &RequestContext<'_>,
+    request: UpdateFeaturesRequest<'a>,
+) -> UpdateFeaturesResponse<'a> {
+    let UpdateFeaturesRequest { feature_updates, validate_only, .. } = request;
+    let RequestContext { broker, session, .. } = context;
+    let done = update(broker, session, &feature_updates, validate_only).await;
+    let (error_code, error_message) = code_and_message(done);
+    let results = feature_updates.iter().map(|update| UpdatableFeatureResult {
+        feature: update.feature,
+        error_code,
+        error_message: error_message.clone(),
+    });
+    let results = results.collect();
+    UpdateFeaturesResponse { error_code, error_message, results, ..Default::default() }
+}
 
-    pub(in crate::server::kafka) fn reject_update_features(
-        &mut self,
-        request: Request<'_>,
-        (error_code, text): ApiError,
-    ) -> Result<(), Close> {
-        let response = UpdateFeaturesResponse { error_code, error_message: Some(text), ..Default::default() };
-        self.reject_with::<UpdateFeaturesRequest<'_>>(request, &response)
+impl<'a> Reject<UpdateFeaturesResponse<'a>> for UpdateFeaturesRequest<'a> {
+    fn reject(self, (error_code, text): ApiError) -> UpdateFeaturesResponse<'a> {
+        UpdateFeaturesResponse { error_code, error_message: Some(text), ..Default::default() }
     }
 }
 

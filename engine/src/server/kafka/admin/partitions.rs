@@ -1,16 +1,15 @@
 //! The admin APIs for partitions: `DeleteRecords`, `CreatePartitions` and `DescribeLogDirs`.
 
 use std::collections::{BTreeMap, HashSet};
-use std::sync::Arc;
 
 use walrus_common::types::{Offset, split_partition};
 use walrus_store::Segment;
 
 use crate::access::{Operation, Session, audit};
 use crate::broker::{Broker, topics};
-use crate::server::connection::Close;
-use crate::server::kafka::connection::{Connection, Request};
+use crate::server::kafka::authorize::Reject;
 use crate::server::kafka::errors::{ApiError, Code, api_error, code_and_message};
+use crate::server::kafka::handler::RequestContext;
 use crate::server::kafka::internal_name;
 use crate::server::kafka::messages::partitions::{
     CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopic, CreatePartitionsTopicResult,
@@ -22,90 +21,88 @@ use crate::server::kafka::messages::partitions::{
 /// The offset that requests the deletion of all records.
 const ALL: i64 = -1;
 
-impl Connection {
-    pub(in crate::server::kafka) async fn delete_records(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let DeleteRecordsRequest { topics: requested, .. } = request.decode()?;
-        let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
-        let mut topics = Vec::new();
-        for topic in requested {
-            let name = topic.name.topic(&session, Operation::Delete).map_err(|(code, _)| code);
-            let mut partitions = Vec::new();
-            for wanted in topic.partitions {
-                let done = match name {
-                    Ok(name) => {
-                        let deleting = delete_before(&broker, &session, name, wanted.partition_index, wanted.offset);
-                        self.channel.send_while(Box::pin(deleting)).await?
-                    }
-                    Err(code) => Err(code),
-                };
-                partitions.push(DeleteRecordsPartitionResult {
-                    partition_index: wanted.partition_index,
-                    low_watermark: done.map_or(-1, |first| first.0 as i64),
-                    error_code: done.err().unwrap_or_default(),
-                });
+pub async fn delete_records<'a>(
+    context: &RequestContext<'_>,
+    request: DeleteRecordsRequest<'a>,
+) -> DeleteRecordsResponse<'a> {
+    let DeleteRecordsRequest { topics: requested, .. } = request;
+    let RequestContext { broker, session, .. } = context;
+    let mut topics = Vec::new();
+    for topic in requested {
+        let name = topic.name.topic(session, Operation::Delete).map_err(|(code, _)| code);
+        let mut partitions = Vec::new();
+        for wanted in topic.partitions {
+            let done = match name {
+                Ok(name) => delete_before(broker, session, name, wanted.partition_index, wanted.offset).await,
+                Err(code) => Err(code),
+            };
+            partitions.push(DeleteRecordsPartitionResult {
+                partition_index: wanted.partition_index,
+                low_watermark: done.map_or(-1, |first| first.0 as i64),
+                error_code: done.err().unwrap_or_default(),
+            });
+        }
+        topics.push(DeleteRecordsTopicResult { name: topic.name.echo(), partitions });
+    }
+    DeleteRecordsResponse { topics, ..Default::default() }
+}
+
+/// Replica lists must have the length of the replication factor. The cluster chooses the nodes.
+pub async fn create_partitions<'a>(
+    context: &RequestContext<'_>,
+    request: CreatePartitionsRequest<'a>,
+) -> CreatePartitionsResponse<'a> {
+    let CreatePartitionsRequest { topics, validate_only, .. } = request;
+    let RequestContext { broker, session, .. } = context;
+    let mut results = Vec::with_capacity(topics.len());
+    for topic in topics {
+        let (error_code, error_message) =
+            code_and_message(add_partitions(broker, session, &topic, validate_only).await);
+        results.push(CreatePartitionsTopicResult { name: topic.name.echo(), error_code, error_message });
+    }
+    CreatePartitionsResponse { results, ..Default::default() }
+}
+
+/// Lists the replicas on this node with their sizes.
+pub async fn describe_log_dirs(
+    context: &RequestContext<'_>,
+    request: DescribeLogDirsRequest<'_>,
+) -> DescribeLogDirsResponse {
+    let DescribeLogDirsRequest { topics: requested } = request;
+    let Broker { log, context: node, .. } = &*context.broker;
+    let requested: Option<HashSet<(&str, i32)>> = requested
+        .map(|topics| topics.iter().flat_map(|it| it.partitions.iter().map(|index| (it.topic, *index))).collect());
+    let mut sizes: BTreeMap<String, Vec<DescribeLogDirsPartition>> = BTreeMap::new();
+    for partition in log.partitions().all() {
+        let (name, number) = split_partition(&partition.name);
+        let partition_index = number as i32;
+        if requested.as_ref().is_none_or(|requested| requested.contains(&(name, partition_index))) {
+            let replicas = partition.local_replicas();
+            if replicas.is_empty() {
+                continue;
             }
-            topics.push(DeleteRecordsTopicResult { name: topic.name.echo(), partitions });
+            let partition_size = replicas.iter().map(Segment::size_bytes).sum::<u64>() as i64;
+            let described = DescribeLogDirsPartition { partition_index, partition_size, ..Default::default() };
+            sizes.entry(name.to_owned()).or_default().push(described);
         }
-        self.respond(request.header, &DeleteRecordsResponse { topics, ..Default::default() });
-        Ok(())
     }
-
-    /// Replica lists must have the length of the replication factor. The cluster chooses the nodes.
-    pub(in crate::server::kafka) async fn create_partitions(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let CreatePartitionsRequest { topics, validate_only, .. } = request.decode()?;
-        let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
-        let mut results = Vec::with_capacity(topics.len());
-        for topic in topics {
-            let adding = Box::pin(add_partitions(&broker, &session, &topic, validate_only));
-            let (error_code, error_message) = code_and_message(self.channel.send_while(adding).await?);
-            results.push(CreatePartitionsTopicResult { name: topic.name.echo(), error_code, error_message });
-        }
-        self.respond(request.header, &CreatePartitionsResponse { results, ..Default::default() });
-        Ok(())
+    let mut directory = DescribeLogDirsResult {
+        log_dir: node.config.data_dir.display().to_string(),
+        topics: sizes.into_iter().map(|(name, partitions)| DescribeLogDirsTopic { name, partitions }).collect(),
+        // A node that is being decommissioned gets no new segments.
+        is_cordoned: node.metadata.view(|state| state.leaving.contains(&node.config.node_id)),
+        ..Default::default()
+    };
+    if let Some(total_bytes) = log.store().total_bytes() {
+        (directory.total_bytes, directory.usable_bytes) = (total_bytes as i64, log.store().free_bytes() as i64);
     }
+    DescribeLogDirsResponse { results: vec![directory], ..Default::default() }
+}
 
-    /// Lists the replicas on this node with their sizes.
-    pub(in crate::server::kafka) fn describe_log_dirs(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let DescribeLogDirsRequest { topics: requested } = request.decode()?;
-        let log = &self.channel.broker.log;
-        let requested: Option<HashSet<(&str, i32)>> = requested
-            .map(|topics| topics.iter().flat_map(|it| it.partitions.iter().map(|index| (it.topic, *index))).collect());
-        let mut sizes: BTreeMap<String, Vec<DescribeLogDirsPartition>> = BTreeMap::new();
-        for partition in log.partitions().all() {
-            let (name, number) = split_partition(&partition.name);
-            let partition_index = number as i32;
-            if requested.as_ref().is_none_or(|requested| requested.contains(&(name, partition_index))) {
-                let replicas = partition.local_replicas();
-                if replicas.is_empty() {
-                    continue;
-                }
-                let partition_size = replicas.iter().map(Segment::size_bytes).sum::<u64>() as i64;
-                let described = DescribeLogDirsPartition { partition_index, partition_size, ..Default::default() };
-                sizes.entry(name.to_owned()).or_default().push(described);
-            }
-        }
-        let mut directory = DescribeLogDirsResult {
-            log_dir: log.context().config.data_dir.display().to_string(),
-            topics: sizes.into_iter().map(|(name, partitions)| DescribeLogDirsTopic { name, partitions }).collect(),
-            // A node that is being decommissioned gets no new segments.
-            is_cordoned: log.context().metadata.view(|state| state.leaving.contains(&log.context().config.node_id)),
-            ..Default::default()
-        };
-        if let Some(total_bytes) = log.store().total_bytes() {
-            (directory.total_bytes, directory.usable_bytes) = (total_bytes as i64, log.store().free_bytes() as i64);
-        }
-        self.respond(request.header, &DescribeLogDirsResponse { results: vec![directory], ..Default::default() });
-        Ok(())
-    }
-
+impl Reject<DescribeLogDirsResponse> for DescribeLogDirsRequest<'_> {
     /// Before version 3 the response has no error code, so the client sees an empty list.
-    pub(in crate::server::kafka) fn reject_describe_log_dirs(
-        &mut self,
-        request: Request<'_>,
-        (error_code, _): ApiError,
-    ) -> Result<(), Close> {
-        let response = DescribeLogDirsResponse { error_code, ..Default::default() };
-        self.reject_with::<DescribeLogDirsRequest<'_>>(request, &response)
+    fn reject(self, (error_code, _): ApiError) -> DescribeLogDirsResponse {
+        DescribeLogDirsResponse { error_code, ..Default::default() }
     }
 }
 

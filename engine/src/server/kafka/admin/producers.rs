@@ -8,9 +8,9 @@ use crate::error::BrokerError;
 use crate::log::Log;
 use crate::log::partition::Partition;
 use crate::log::transactions::{self, Producer, ProducerDescription};
-use crate::server::connection::Close;
-use crate::server::kafka::connection::{Connection, Request};
+use crate::server::kafka::authorize::Reject;
 use crate::server::kafka::errors::{ApiError, Code, code_and_message};
+use crate::server::kafka::handler::RequestContext;
 use crate::server::kafka::internal_name;
 use crate::server::kafka::messages::transactions::{
     ActiveProducer, DescribeProducersPartitionResponse, DescribeProducersRequest, DescribeProducersResponse,
@@ -21,65 +21,62 @@ use crate::server::kafka::messages::transactions::{
 /// A response lists no further partitions once it has this many producers. A request may repeat a partition.
 const PRODUCERS_MAX: usize = 200_000;
 
-impl Connection {
-    /// Lists the producers of the partitions that this node leads.
-    pub(in crate::server::kafka) async fn describe_producers(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let DescribeProducersRequest { topics: requested } = request.decode()?;
-        let log = Arc::clone(&self.channel.broker.log);
-        let (mut topics, mut listed) = (Vec::new(), 0);
-        for topic in requested {
-            let name = topic.name.topic(&self.channel.session, Operation::Read);
-            let mut partitions = Vec::new();
-            for partition_index in topic.partition_indexes {
-                let mut described = match &name {
-                    Ok(_) if listed >= PRODUCERS_MAX => {
-                        Err((Code::InvalidRequest, "the response is too large; ask for fewer partitions".into()))
-                    }
-                    Ok(name) => self.channel.send_while(Box::pin(describe(&log, name, partition_index))).await?,
-                    Err(denial) => Err(denial.clone()),
-                };
-                let active_producers = described.as_mut().map(std::mem::take).unwrap_or_default();
-                listed += active_producers.len();
-                let (error_code, error_message) = code_and_message(described.map(drop));
-                partitions.push(DescribeProducersPartitionResponse {
-                    partition_index,
-                    error_code,
-                    error_message,
-                    active_producers,
-                });
-            }
-            topics.push(DescribeProducersTopicResponse { name: topic.name.echo(), partitions });
-        }
-        self.respond(request.header, &DescribeProducersResponse { topics, ..Default::default() });
-        Ok(())
-    }
-
-    /// Aborts open transactions without their coordinator. Commits are rejected: only a coordinator may decide one, and
-    /// coordinators do not use this API.
-    pub(in crate::server::kafka) async fn write_txn_markers(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let WriteTxnMarkersRequest { markers } = request.decode()?;
-        let (log, session) = (Arc::clone(&self.channel.broker.log), self.channel.session.clone());
-        let mut codes = Vec::new();
-        for marker in &markers {
-            for topic in &marker.topics {
-                for index in &topic.partition_indexes {
-                    let aborting = Box::pin(abort(&log, &session, marker, topic.name, *index));
-                    codes.push(self.channel.send_while(aborting).await?.err().unwrap_or_default());
+/// Lists the producers of the partitions that this node leads.
+pub async fn describe_producers<'a>(
+    context: &RequestContext<'_>,
+    request: DescribeProducersRequest<'a>,
+) -> DescribeProducersResponse<'a> {
+    let DescribeProducersRequest { topics: requested } = request;
+    let log = &context.broker.log;
+    let (mut topics, mut listed) = (Vec::new(), 0);
+    for topic in requested {
+        let name = topic.name.topic(&context.session, Operation::Read);
+        let mut partitions = Vec::new();
+        for partition_index in topic.partition_indexes {
+            let mut described = match &name {
+                Ok(_) if listed >= PRODUCERS_MAX => {
+                    Err((Code::InvalidRequest, "the response is too large; ask for fewer partitions".into()))
                 }
+                Ok(name) => describe(log, name, partition_index).await,
+                Err(denial) => Err(denial.clone()),
+            };
+            let active_producers = described.as_mut().map(std::mem::take).unwrap_or_default();
+            listed += active_producers.len();
+            let (error_code, error_message) = code_and_message(described.map(drop));
+            partitions.push(DescribeProducersPartitionResponse {
+                partition_index,
+                error_code,
+                error_message,
+                active_producers,
+            });
+        }
+        topics.push(DescribeProducersTopicResponse { name: topic.name.echo(), partitions });
+    }
+    DescribeProducersResponse { topics, ..Default::default() }
+}
+
+/// Aborts open transactions without their coordinator. Commits are rejected: only a coordinator may decide one, and
+/// coordinators do not use this API.
+pub async fn write_txn_markers<'a>(
+    context: &RequestContext<'_>,
+    request: WriteTxnMarkersRequest<'a>,
+) -> WriteTxnMarkersResponse<'a> {
+    let WriteTxnMarkersRequest { markers } = request;
+    let RequestContext { broker, session, .. } = context;
+    let mut codes = Vec::new();
+    for marker in &markers {
+        for topic in &marker.topics {
+            for index in &topic.partition_indexes {
+                codes.push(abort(&broker.log, session, marker, topic.name, *index).await.err().unwrap_or_default());
             }
         }
-        self.respond(request.header, &marker_response(&markers, codes.into_iter()));
-        Ok(())
     }
+    marker_response(&markers, codes.into_iter())
+}
 
-    pub(in crate::server::kafka) fn reject_write_txn_markers(
-        &mut self,
-        request: Request<'_>,
-        (code, _): ApiError,
-    ) -> Result<(), Close> {
-        let WriteTxnMarkersRequest { markers } = request.decode()?;
-        self.respond(request.header, &marker_response(&markers, std::iter::repeat(code)));
-        Ok(())
+impl<'a> Reject<WriteTxnMarkersResponse<'a>> for WriteTxnMarkersRequest<'a> {
+    fn reject(self, (code, _): ApiError) -> WriteTxnMarkersResponse<'a> {
+        marker_response(&self.markers, std::iter::repeat(code))
     }
 }
 

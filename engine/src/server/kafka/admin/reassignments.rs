@@ -3,8 +3,6 @@
 //! The cluster elects leaders and places replicas by itself. A partition has no preferred leader other than its current
 //! one, and a reassignment is complete when its request returns: see [`crate::broker::reassign`].
 
-use std::sync::Arc;
-
 use walrus_common::types::NodeId;
 use walrus_metadata::state::{PartitionInfo, Phase, State};
 
@@ -12,9 +10,9 @@ use crate::access::{Session, audit};
 use crate::broker::Broker;
 use crate::broker::reassign::{Assignment, reassign};
 use crate::error::ErrorKind;
-use crate::server::connection::Close;
-use crate::server::kafka::connection::{Connection, Request};
+use crate::server::kafka::authorize::Reject;
 use crate::server::kafka::errors::{ApiError, Code, admin_code, api_error, code_and_message};
+use crate::server::kafka::handler::RequestContext;
 use crate::server::kafka::messages::partitions::{
     AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, ElectLeadersRequest, ElectLeadersResponse,
     ElectionResult, ElectionTopic, ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse,
@@ -25,142 +23,124 @@ use crate::server::kafka::messages::partitions::{
 /// The election type that returns leadership to the first replica. The other type is an unclean election.
 const PREFERRED: i8 = 0;
 
-impl Connection {
-    /// Changes nothing, and reports for each partition whether it has a leader.
-    pub(in crate::server::kafka) async fn elect_leaders(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let ElectLeadersRequest { election_type, topic_partitions, .. } = request.decode()?;
-        let broker = Arc::clone(&self.channel.broker);
-        if let Err(rejection) = self.channel.send_while(Box::pin(broker.log.catch_up())).await? {
-            let error_code = admin_code(rejection.kind);
-            self.respond(request.header, &ElectLeadersResponse { error_code, ..Default::default() });
-            return Ok(());
-        }
-        let unreachable = self.channel.send_while(Box::pin(broker.unreachable.check(&broker.log))).await?;
-        let is_led =
-            |info: &PartitionInfo| info.last().phase == Phase::Open && !unreachable.contains(&info.last().leader);
-        let result = |partition_id, info: Option<&PartitionInfo>| {
-            let (error_code, text) = match info.map(is_led) {
-                None => (Code::UnknownTopicOrPartition, None),
-                Some(true) => (Code::ElectionNotNeeded, None),
-                Some(false) if election_type == PREFERRED => {
-                    (Code::PreferredLeaderNotAvailable, Some("a leader is elected as soon as enough replicas run"))
-                }
-                Some(false) => (
-                    Code::EligibleLeadersNotAvailable,
-                    Some("start the replicas, or remove lost nodes with `walrus-cli leave --lost`"),
-                ),
-            };
-            ElectionResult { partition_id, error_code, error_message: text }
-        };
-        let replica_election_results = broker.context.metadata.view(|state| {
-            if let Some(topics) = topic_partitions {
-                let all = topics.into_iter().map(|ElectionTopic { topic, partitions }| {
-                    let results = partitions.into_iter().map(|index| result(index, find(state, topic, index)));
-                    ReplicaElectionResult { topic: topic.to_owned(), partition_result: results.collect() }
-                });
-                all.collect()
-            } else {
-                // As in Kafka, a request for all partitions omits those that need no election.
-                let all = state.topics.keys().map(|topic| {
-                    let leaderless = state.partitions_of(topic).filter(|info| !is_led(info));
-                    let results = leaderless.map(|info| result(info.index as i32, Some(info)));
-                    ReplicaElectionResult { topic: topic.clone(), partition_result: results.collect() }
-                });
-                all.filter(|topic| !topic.partition_result.is_empty()).collect()
+/// Changes nothing, and reports for each partition whether it has a leader.
+pub async fn elect_leaders<'a>(
+    context: &RequestContext<'_>,
+    request: ElectLeadersRequest<'a>,
+) -> ElectLeadersResponse<'a> {
+    let ElectLeadersRequest { election_type, topic_partitions, .. } = request;
+    let broker = &context.broker;
+    if let Err(rejection) = broker.log.catch_up().await {
+        let error_code = admin_code(rejection.kind);
+        return ElectLeadersResponse { error_code, ..Default::default() };
+    }
+    let unreachable = broker.unreachable.check(&broker.log).await;
+    let is_led = |info: &PartitionInfo| info.last().phase == Phase::Open && !unreachable.contains(&info.last().leader);
+    let result = |partition_id, info: Option<&PartitionInfo>| {
+        let (error_code, text) = match info.map(is_led) {
+            None => (Code::UnknownTopicOrPartition, None),
+            Some(true) => (Code::ElectionNotNeeded, None),
+            Some(false) if election_type == PREFERRED => {
+                (Code::PreferredLeaderNotAvailable, Some("a leader is elected as soon as enough replicas run"))
             }
-        });
-        self.respond(request.header, &ElectLeadersResponse { replica_election_results, ..Default::default() });
-        Ok(())
-    }
-
-    /// The assignments of a topic succeed or fail together.
-    pub(in crate::server::kafka) async fn alter_reassignments(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let AlterPartitionReassignmentsRequest { allow_replication_factor_change, topics, .. } = request.decode()?;
-        let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
-        let mut responses = Vec::with_capacity(topics.len());
-        for topic in &topics {
-            let done = self
-                .channel
-                .send_while(Box::pin(alter(&broker, &session, topic, allow_replication_factor_change)))
-                .await?;
-            let (error_code, error_message) = code_and_message(done);
-            let partitions = topic.partitions.iter().map(|&ReassignablePartition { partition_index, ref replicas }| {
-                // Null cancels a reassignment.
-                let (error_code, error_message) = if replicas.is_some() {
-                    (error_code, error_message.clone())
-                } else {
-                    (Code::NoReassignmentInProgress, None)
-                };
-                ReassignablePartitionResponse { partition_index, error_code, error_message }
+            Some(false) => (
+                Code::EligibleLeadersNotAvailable,
+                Some("start the replicas, or remove lost nodes with `walrus-cli leave --lost`"),
+            ),
+        };
+        ElectionResult { partition_id, error_code, error_message: text }
+    };
+    let replica_election_results = broker.context.metadata.view(|state| {
+        if let Some(topics) = topic_partitions {
+            let all = topics.into_iter().map(|ElectionTopic { topic, partitions }| {
+                let results = partitions.into_iter().map(|index| result(index, find(state, topic, index)));
+                ReplicaElectionResult { topic: topic.to_owned(), partition_result: results.collect() }
             });
-            responses.push(ReassignableTopicResponse { name: topic.name, partitions: partitions.collect() });
+            all.collect()
+        } else {
+            // As in Kafka, a request for all partitions omits those that need no election.
+            let all = state.topics.keys().map(|topic| {
+                let leaderless = state.partitions_of(topic).filter(|info| !is_led(info));
+                let results = leaderless.map(|info| result(info.index as i32, Some(info)));
+                ReplicaElectionResult { topic: topic.clone(), partition_result: results.collect() }
+            });
+            all.filter(|topic| !topic.partition_result.is_empty()).collect()
         }
-        let response =
-            AlterPartitionReassignmentsResponse { allow_replication_factor_change, responses, ..Default::default() };
-        self.respond(request.header, &response);
-        Ok(())
-    }
+    });
+    ElectLeadersResponse { replica_election_results, ..Default::default() }
+}
 
-    /// No reassignment is ever in progress.
-    pub(in crate::server::kafka) fn list_reassignments(&mut self, request: Request<'_>) -> Result<(), Close> {
-        request.decode::<ListPartitionReassignmentsRequest<'_>>()?;
-        self.respond(request.header, &ListPartitionReassignmentsResponse::default());
-        Ok(())
+/// The assignments of a topic succeed or fail together.
+pub async fn alter_reassignments<'a>(
+    context: &RequestContext<'_>,
+    request: AlterPartitionReassignmentsRequest<'a>,
+) -> AlterPartitionReassignmentsResponse<'a> {
+    let AlterPartitionReassignmentsRequest { allow_replication_factor_change, topics, .. } = request;
+    let RequestContext { broker, session, .. } = context;
+    let mut responses = Vec::with_capacity(topics.len());
+    for topic in &topics {
+        let done = alter(broker, session, topic, allow_replication_factor_change).await;
+        let (error_code, error_message) = code_and_message(done);
+        let partitions = topic.partitions.iter().map(|&ReassignablePartition { partition_index, ref replicas }| {
+            // Null cancels a reassignment.
+            let (error_code, error_message) = if replicas.is_some() {
+                (error_code, error_message.clone())
+            } else {
+                (Code::NoReassignmentInProgress, None)
+            };
+            ReassignablePartitionResponse { partition_index, error_code, error_message }
+        });
+        responses.push(ReassignableTopicResponse { name: topic.name, partitions: partitions.collect() });
     }
+    AlterPartitionReassignmentsResponse { allow_replication_factor_change, responses, ..Default::default() }
+}
 
+/// No reassignment is ever in progress.
+pub async fn list_reassignments<'a>(
+    _: &RequestContext<'_>,
+    _: ListPartitionReassignmentsRequest<'a>,
+) -> ListPartitionReassignmentsResponse<'a> {
+    ListPartitionReassignmentsResponse::default()
+}
+
+impl<'a> Reject<ElectLeadersResponse<'a>> for ElectLeadersRequest<'a> {
     /// Version 0 has no error code of its own, so each partition gets the error too.
-    pub(in crate::server::kafka) fn reject_elect_leaders(
-        &mut self,
-        request: Request<'_>,
-        (error_code, _): ApiError,
-    ) -> Result<(), Close> {
-        let ElectLeadersRequest { topic_partitions, .. } = request.decode()?;
+    fn reject(self, (error_code, _): ApiError) -> ElectLeadersResponse<'a> {
         let result = |partition_id| ElectionResult { partition_id, error_code, error_message: None };
-        let topics =
-            topic_partitions.into_iter().flatten().map(|ElectionTopic { topic, partitions }| ReplicaElectionResult {
+        let topics = self.topic_partitions.into_iter().flatten().map(|ElectionTopic { topic, partitions }| {
+            ReplicaElectionResult {
                 topic: topic.to_owned(),
                 partition_result: partitions.into_iter().map(result).collect(),
-            });
-        let response =
-            ElectLeadersResponse { error_code, replica_election_results: topics.collect(), ..Default::default() };
-        self.respond(request.header, &response);
-        Ok(())
+            }
+        });
+        ElectLeadersResponse { error_code, replica_election_results: topics.collect(), ..Default::default() }
     }
+}
 
+impl<'a> Reject<AlterPartitionReassignmentsResponse<'a>> for AlterPartitionReassignmentsRequest<'a> {
     /// Each partition gets the error too, because Kafka's admin client waits for a result for each.
-    pub(in crate::server::kafka) fn reject_alter_reassignments(
-        &mut self,
-        request: Request<'_>,
-        (error_code, text): ApiError,
-    ) -> Result<(), Close> {
-        let AlterPartitionReassignmentsRequest { topics, .. } = request.decode()?;
+    fn reject(self, (error_code, text): ApiError) -> AlterPartitionReassignmentsResponse<'a> {
         let result = |partition: &ReassignablePartition| ReassignablePartitionResponse {
             partition_index: partition.partition_index,
             error_code,
             error_message: None,
         };
-        let responses = topics.iter().map(|topic| ReassignableTopicResponse {
+        let responses = self.topics.iter().map(|topic| ReassignableTopicResponse {
             name: topic.name,
             partitions: topic.partitions.iter().map(result).collect(),
         });
-        let response = AlterPartitionReassignmentsResponse {
+        AlterPartitionReassignmentsResponse {
             error_code,
-            error_message: Some(&text),
+            error_message: Some(text),
             responses: responses.collect(),
             ..Default::default()
-        };
-        self.respond(request.header, &response);
-        Ok(())
+        }
     }
+}
 
-    pub(in crate::server::kafka) fn reject_list_reassignments(
-        &mut self,
-        request: Request<'_>,
-        (error_code, text): ApiError,
-    ) -> Result<(), Close> {
-        let response =
-            ListPartitionReassignmentsResponse { error_code, error_message: Some(&text), ..Default::default() };
-        self.reject_with::<ListPartitionReassignmentsRequest<'_>>(request, &response)
+impl<'a> Reject<ListPartitionReassignmentsResponse<'a>> for ListPartitionReassignmentsRequest<'a> {
+    fn reject(self, (error_code, text): ApiError) -> ListPartitionReassignmentsResponse<'a> {
+        ListPartitionReassignmentsResponse { error_code, error_message: Some(text), ..Default::default() }
     }
 }
 

@@ -12,10 +12,9 @@ use crate::access::{Operation, Resource, Session, audit};
 use crate::broker::settings::Change;
 use crate::broker::{Broker, topics};
 use crate::error::{BrokerError, ErrorKind};
-use crate::server::connection::Close;
 use crate::server::kafka::authorize::{Guarded, require};
-use crate::server::kafka::connection::{Connection, Request};
 use crate::server::kafka::errors::{ApiError, Code, api_error, code_and_message};
+use crate::server::kafka::handler::RequestContext;
 use crate::server::kafka::lookup::Lookup;
 use crate::server::kafka::messages::topics::{
     CreatableTopic, CreatableTopicResult, CreateTopicsRequest, CreateTopicsResponse, DeletableTopicResult,
@@ -80,61 +79,57 @@ impl CreatableTopic<'_> {
     }
 }
 
-impl Connection {
-    pub(in crate::server::kafka) async fn create_topics(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let CreateTopicsRequest { topics: all, validate_only, .. } = request.decode()?;
-        let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
-        let mut topics = Vec::with_capacity(all.len());
-        for wanted in &all {
-            let name = wanted.name.echo();
-            let created = self.channel.send_while(Box::pin(create(&broker, &session, wanted, validate_only))).await?;
-            topics.push(match created {
-                Ok((topic_id, _)) if !session.allows(Operation::DescribeConfigs, Resource::Topic(name)) => {
-                    let topic_config_error_code = Code::TopicAuthorizationFailed;
-                    CreatableTopicResult { name, topic_id, topic_config_error_code, ..Default::default() }
-                }
-                Ok((topic_id, config)) => CreatableTopicResult {
-                    name,
-                    topic_id,
-                    num_partitions: config.partitions as i32,
-                    // As in `Metadata`, the replication factor is capped at the number of nodes.
-                    replication_factor: broker.context.metadata.view(|state| state.target_replicas(&config)) as i16,
-                    configs: created_configs(&broker, &config),
-                    ..Default::default()
-                },
-                Err((error_code, text)) => {
-                    CreatableTopicResult { name, error_code, error_message: Some(text), ..Default::default() }
-                }
-            });
-        }
-        self.respond(request.header, &CreateTopicsResponse { topics, ..Default::default() });
-        Ok(())
+pub async fn create_topics<'a>(
+    context: &RequestContext<'_>,
+    request: CreateTopicsRequest<'a>,
+) -> CreateTopicsResponse<'a> {
+    let CreateTopicsRequest { topics: all, validate_only, .. } = request;
+    let RequestContext { broker, session, .. } = context;
+    let mut topics = Vec::with_capacity(all.len());
+    for wanted in &all {
+        let name = wanted.name.echo();
+        let created = create(broker, session, wanted, validate_only).await;
+        topics.push(match created {
+            Ok((topic_id, _)) if !session.allows(Operation::DescribeConfigs, Resource::Topic(name)) => {
+                let topic_config_error_code = Code::TopicAuthorizationFailed;
+                CreatableTopicResult { name, topic_id, topic_config_error_code, ..Default::default() }
+            }
+            Ok((topic_id, config)) => CreatableTopicResult {
+                name,
+                topic_id,
+                num_partitions: config.partitions as i32,
+                // As in `Metadata`, the replication factor is capped at the number of nodes.
+                replication_factor: broker.context.metadata.view(|state| state.target_replicas(&config)) as i16,
+                configs: created_configs(broker, &config),
+                ..Default::default()
+            },
+            Err((error_code, text)) => {
+                CreatableTopicResult { name, error_code, error_message: Some(text), ..Default::default() }
+            }
+        });
     }
+    CreateTopicsResponse { topics, ..Default::default() }
+}
 
-    pub(in crate::server::kafka) async fn delete_topics(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let DeleteTopicsRequest { mut topics, topic_names, .. } = request.decode()?;
-        topics.extend(topic_names.into_iter().map(|name| DeleteTopicState { name: Some(name), topic_id: 0 }));
-        let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
-        let mut responses = Vec::with_capacity(topics.len());
-        for DeleteTopicState { name, topic_id } in topics {
-            let deleted = match (name, topic_id) {
-                (Some(name), 0) => self
-                    .channel
-                    .send_while(Box::pin(delete(&broker, &session, name)))
-                    .await?
-                    .map(|()| name.echo().into()),
-                (None, 1..) => {
-                    self.channel.send_while(Box::pin(delete_by_id(&broker, &session, topic_id))).await?.map(Cow::Owned)
-                }
-                _ => Err((Code::InvalidRequest, "give either the name or the id of a topic".into())),
-            };
-            let name = deleted.as_ref().ok().cloned().or(name.map(|name| name.echo().into()));
-            let (error_code, error_message) = code_and_message(deleted.map(drop));
-            responses.push(DeletableTopicResult { name, topic_id, error_code, error_message });
-        }
-        self.respond(request.header, &DeleteTopicsResponse { responses, ..Default::default() });
-        Ok(())
+pub async fn delete_topics<'a>(
+    context: &RequestContext<'_>,
+    request: DeleteTopicsRequest<'a>,
+) -> DeleteTopicsResponse<'a> {
+    let DeleteTopicsRequest { mut topics, topic_names, .. } = request;
+    topics.extend(topic_names.into_iter().map(|name| DeleteTopicState { name: Some(name), topic_id: 0 }));
+    let RequestContext { broker, session, .. } = context;
+    let mut responses = Vec::with_capacity(topics.len());
+    for DeleteTopicState { name, topic_id } in topics {
+        let deleted = match (name, topic_id) {
+            (Some(name), 0) => delete(broker, session, name).await.map(|()| name.echo().into()),
+            (None, 1..) => delete_by_id(broker, session, topic_id).await.map(Cow::Owned),
+            _ => Err((Code::InvalidRequest, "give either the name or the id of a topic".into())),
+        };
+        let name = deleted.as_ref().ok().cloned().or(name.map(|name| name.echo().into()));
+        let (error_code, error_message) = code_and_message(deleted.map(drop));
+        responses.push(DeletableTopicResult { name, topic_id, error_code, error_message });
     }
+    DeleteTopicsResponse { responses, ..Default::default() }
 }
 
 /// Creates a topic, or only validates the request. Returns the topic's id, if any, and the config that it has or would

@@ -5,16 +5,15 @@ use std::collections::{BTreeSet, HashSet};
 use walrus_common::level::Level;
 use walrus_common::types::PartitionId;
 
-use super::client_host;
+use super::{client_host, coordinator};
 use crate::access::{Operation, Resource};
 use crate::coordinators::groups::{
-    AWAY_EPOCH, Assignor, ConsumerDescription, GroupError, Heartbeat, HeartbeatReply, Identity, JOIN_EPOCH,
-    PartitionRef, new_member_id,
+    AWAY_EPOCH, Assignor, ConsumerDescription, GroupError, Heartbeat, Identity, JOIN_EPOCH, PartitionRef, new_member_id,
 };
 use crate::error::{BrokerError, ErrorKind};
 use crate::server::connection::Close;
-use crate::server::kafka::connection::{Connection, Request};
 use crate::server::kafka::errors::{ApiError, Code};
+use crate::server::kafka::handler::RequestContext;
 use crate::server::kafka::messages::groups::{
     AssignedPartitions, Assignment, ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse,
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, DescribedAssignment, DescribedConsumer,
@@ -25,183 +24,149 @@ use crate::server::kafka::topic_ids::{first_partition_id, topic_id};
 /// The `member_type` of a member that uses this protocol.
 const CONSUMER_MEMBER: i8 = 1;
 
-impl Connection {
-    pub(in crate::server::kafka) async fn consumer_group_heartbeat(
-        &mut self,
-        request: Request<'_>,
-    ) -> Result<(), Close> {
-        let sent: ConsumerGroupHeartbeatRequest<'_> = request.decode()?;
-        let result = match self.check_heartbeat(&sent, request) {
-            Ok((group, heartbeat)) => self.send_heartbeat(group, &heartbeat).await?.map(|it| (heartbeat.member_id, it)),
-            Err(error) => Err(error),
-        };
-        let response = match &result {
-            Ok((member_id, reply)) => {
-                let assigned = |(first, partitions)| AssignedPartitions {
-                    topic_id: topic_id(&self.channel.broker.log, first),
-                    partitions,
-                };
-                let assignment = reply.assignment.as_ref().map(|all| by_topic(all).into_iter().map(assigned).collect());
-                ConsumerGroupHeartbeatResponse {
-                    member_id: Some(member_id),
-                    member_epoch: reply.epoch,
-                    heartbeat_interval_ms: reply.interval.as_millis() as i32,
-                    assignment: assignment.map(|topic_partitions| Assignment { topic_partitions }),
-                    ..Default::default()
-                }
-            }
-            Err((error_code, text)) => ConsumerGroupHeartbeatResponse {
-                error_code: *error_code,
-                error_message: Some(text.as_str()).filter(|text| !text.is_empty()),
-                ..Default::default()
-            },
-        };
-        self.respond(request.header, &response);
-        Ok(())
-    }
-
-    /// Checks a heartbeat's permissions and fields. Returns the group's name and the coordinator's request.
-    fn check_heartbeat<'a>(
-        &self,
-        sent: &ConsumerGroupHeartbeatRequest<'a>,
-        request: Request<'_>,
-    ) -> Result<(&'a str, Heartbeat), ApiError> {
-        let session = &self.channel.session;
-        let group = sent.group_id.group(session, Operation::Read).map_err(|error| explain(&error))?;
-        let topics = sent.subscribed_topic_names.as_ref().map(|names| {
-            let checked = names.iter().map(|name| name.topic(session, Operation::Describe).map(str::to_owned));
-            // A name that no topic can have must not keep the member from its other topics.
-            checked.filter(|name| !matches!(name, Err((Code::UnknownTopicOrPartition, _)))).collect()
-        });
-        let topics: Option<BTreeSet<String>> = Option::<Result<_, ApiError>>::transpose(topics)?;
-        if self.channel.broker.context.metadata.level() < Level::CONSUMER_GROUPS {
-            let text = "group.protocol=consumer needs a higher feature level; run `walrus-cli cluster upgrade`, or use \
-                group.protocol=classic";
-            return Err((Code::UnsupportedVersion, text.to_owned()));
-        }
-        validate(group, sent, request.header.version).map_err(|text| (Code::InvalidRequest, text.to_owned()))?;
-        let assignor = sent.server_assignor.map(|name| {
-            let text = || format!("there is no assignor `{name}`; set group.remote.assignor to uniform or range");
-            Assignor::ALL.into_iter().find(|it| it.name() == name).ok_or_else(|| (Code::UnsupportedAssignor, text()))
-        });
-        let client_id = request.client_id.unwrap_or("consumer");
-        let login = session.principal().cloned().zip(session.host());
-        let heartbeat = Heartbeat {
-            member_id: match sent.member_id {
-                "" => new_member_id(client_id),
-                id => id.to_owned(),
-            },
-            epoch: sent.member_epoch,
-            instance_id: sent.instance_id.map(str::to_owned),
-            rack_id: sent.rack_id.map(str::to_owned),
-            client_id: client_id.to_owned(),
-            address: self.channel.client_address(),
-            identity: login.map_or(Identity::Open, |(principal, host)| Identity::Login(principal, host)),
-            connection: self.number,
-            rebalance_ms: u64::try_from(sent.rebalance_timeout_ms).ok(),
-            topics,
-            pattern: sent.subscribed_topic_regex.map(str::to_owned),
-            assignor: assignor.transpose()?,
-            owned: sent
-                .topic_partitions
-                .as_deref()
-                .map(owned)
-                .or((sent.member_epoch == JOIN_EPOCH).then(BTreeSet::new)),
-        };
-        Ok((group, heartbeat))
-    }
-
-    async fn send_heartbeat(
-        &mut self,
-        group: &str,
-        heartbeat: &Heartbeat,
-    ) -> Result<Result<HeartbeatReply, ApiError>, Close> {
-        let reply = match self.channel.broker.groups.of(group) {
-            Ok(coordinator) => {
-                self.channel.send_while(Box::pin(coordinator.consumer_heartbeat(group, heartbeat))).await?
-            }
-            Err(error) => Err(error),
-        };
-        if reply == Err(GroupError::OldConnection) {
+pub async fn consumer_group_heartbeat(
+    context: &RequestContext<'_>,
+    request: ConsumerGroupHeartbeatRequest<'_>,
+) -> Result<ConsumerGroupHeartbeatResponse, Close> {
+    let failed = |(error_code, text): ApiError| {
+        let error_message = Some(text).filter(|text| !text.is_empty());
+        Ok(ConsumerGroupHeartbeatResponse { error_code, error_message, ..Default::default() })
+    };
+    let (group, heartbeat) = match check_heartbeat(context, &request) {
+        Ok(checked) => checked,
+        Err(error) => return failed(error),
+    };
+    let replying = async { context.broker.groups.of(group)?.consumer_heartbeat(group, &heartbeat).await };
+    let reply = match replying.await {
+        Ok(reply) => reply,
+        Err(GroupError::OldConnection) => {
             // After an error, a client would retry on the same connection.
             let text = "ConsumerGroupHeartbeat arrived on an old connection; it may be delayed";
             return Err(Close::Rejected(BrokerError::new(ErrorKind::BadRequest, text)));
         }
-        Ok(reply.map_err(|error| explain(&error)))
-    }
+        Err(error) => return failed(explain(&error)),
+    };
+    let assigned =
+        |(first, partitions)| AssignedPartitions { topic_id: topic_id(&context.broker.log, first), partitions };
+    let assignment = reply.assignment.as_ref().map(|all| by_topic(all).into_iter().map(assigned).collect());
+    Ok(ConsumerGroupHeartbeatResponse {
+        member_id: Some(heartbeat.member_id),
+        member_epoch: reply.epoch,
+        heartbeat_interval_ms: reply.interval.as_millis() as i32,
+        assignment: assignment.map(|topic_partitions| Assignment { topic_partitions }),
+        ..Default::default()
+    })
+}
 
-    pub(in crate::server::kafka) async fn consumer_group_describe(
-        &mut self,
-        request: Request<'_>,
-    ) -> Result<(), Close> {
-        let ConsumerGroupDescribeRequest { mut group_ids, include_authorized_operations } = request.decode()?;
-        // Repeating a large group must not multiply the size of the response.
-        let mut seen = HashSet::new();
-        group_ids.retain(|name| seen.insert(*name));
-        let mut groups = Vec::with_capacity(group_ids.len());
-        for name in group_ids {
-            let found = match self.coordinator(name, Operation::Describe) {
-                Ok((coordinator, group)) => {
-                    self.channel.send_while(Box::pin(coordinator.describe_consumer(group))).await?
-                }
-                Err(error) => Err(error),
-            };
-            let mut group = match found {
-                Ok(found) => self.describe_consumers(found),
-                Err(error) => DescribedConsumerGroup {
-                    error_code: (&error).into(),
-                    error_message: (error == GroupError::UnknownGroup)
-                        .then_some("the group does not exist, or uses the classic protocol"),
-                    ..Default::default()
-                },
-            };
-            group.group_id = name.echo();
-            if include_authorized_operations && group.error_code == Code::None {
-                group.authorized_operations =
-                    self.channel.session.authorized_operations(Resource::Group(group.group_id));
-            }
-            groups.push(group);
-        }
-        self.respond(request.header, &ConsumerGroupDescribeResponse { groups, ..Default::default() });
-        Ok(())
+/// Checks a heartbeat's permissions and fields. Returns the group's name and the coordinator's request.
+fn check_heartbeat<'a>(
+    context: &RequestContext<'_>,
+    sent: &ConsumerGroupHeartbeatRequest<'a>,
+) -> Result<(&'a str, Heartbeat), ApiError> {
+    let session = &context.session;
+    let group = sent.group_id.group(session, Operation::Read).map_err(|error| explain(&error))?;
+    let topics = sent.subscribed_topic_names.as_ref().map(|names| {
+        let checked = names.iter().map(|name| name.topic(session, Operation::Describe).map(str::to_owned));
+        // A name that no topic can have must not keep the member from its other topics.
+        checked.filter(|name| !matches!(name, Err((Code::UnknownTopicOrPartition, _)))).collect()
+    });
+    let topics: Option<BTreeSet<String>> = Option::<Result<_, ApiError>>::transpose(topics)?;
+    if context.broker.context.metadata.level() < Level::CONSUMER_GROUPS {
+        let text = "group.protocol=consumer needs a higher feature level; run `walrus-cli cluster upgrade`, or use \
+            group.protocol=classic";
+        return Err((Code::UnsupportedVersion, text.to_owned()));
     }
+    validate(group, sent, context.version).map_err(|text| (Code::InvalidRequest, text.to_owned()))?;
+    let assignor = sent.server_assignor.map(|name| {
+        let text = || format!("there is no assignor `{name}`; set group.remote.assignor to uniform or range");
+        Assignor::ALL.into_iter().find(|it| it.name() == name).ok_or_else(|| (Code::UnsupportedAssignor, text()))
+    });
+    let client_id = context.client_id.unwrap_or("consumer");
+    let login = session.principal().cloned().zip(session.host());
+    let heartbeat = Heartbeat {
+        member_id: match sent.member_id {
+            "" => new_member_id(client_id),
+            id => id.to_owned(),
+        },
+        epoch: sent.member_epoch,
+        instance_id: sent.instance_id.map(str::to_owned),
+        rack_id: sent.rack_id.map(str::to_owned),
+        client_id: client_id.to_owned(),
+        address: context.client_address,
+        identity: login.map_or(Identity::Open, |(principal, host)| Identity::Login(principal, host)),
+        connection: context.connection,
+        rebalance_ms: u64::try_from(sent.rebalance_timeout_ms).ok(),
+        topics,
+        pattern: sent.subscribed_topic_regex.map(str::to_owned),
+        assignor: assignor.transpose()?,
+        owned: sent.topic_partitions.as_deref().map(owned).or((sent.member_epoch == JOIN_EPOCH).then(BTreeSet::new)),
+    };
+    Ok((group, heartbeat))
+}
 
-    /// Converts a description. Omits deleted topics from assignments, and all topics that the client may not describe.
-    fn describe_consumers(&self, group: ConsumerDescription) -> DescribedConsumerGroup<'static> {
-        let log = &self.channel.broker.log;
-        let is_shown = |topic: &String| self.channel.session.allows(Operation::Describe, Resource::Topic(topic));
-        let assignment = |topics: Vec<(PartitionId, Vec<i32>)>| {
-            let named = topics.into_iter().filter_map(|(first, partitions)| {
-                let name = log.context().metadata.view(|state| Some(state.partition_by_id(first)?.topic.clone()));
-                Some(DescribedPartitions {
-                    topic_id: topic_id(log, first),
-                    topic_name: name.filter(is_shown)?,
-                    partitions,
-                })
-            });
-            DescribedAssignment { topic_partitions: named.collect() }
+pub async fn consumer_group_describe<'a>(
+    context: &RequestContext<'_>,
+    request: ConsumerGroupDescribeRequest<'a>,
+) -> ConsumerGroupDescribeResponse<'a> {
+    let ConsumerGroupDescribeRequest { mut group_ids, include_authorized_operations } = request;
+    // Repeating a large group must not multiply the size of the response.
+    let mut seen = HashSet::new();
+    group_ids.retain(|name| seen.insert(*name));
+    let mut groups = Vec::with_capacity(group_ids.len());
+    for name in group_ids {
+        let found = match coordinator(context, name, Operation::Describe) {
+            Ok((coordinator, group)) => coordinator.describe_consumer(group).await,
+            Err(error) => Err(error),
         };
-        let members = group.members.into_iter().map(|(member_id, member)| DescribedConsumer {
-            member_id,
-            instance_id: member.instance_id,
-            rack_id: member.rack_id,
-            member_epoch: member.epoch,
-            client_id: member.client_id,
-            client_host: client_host(member.address),
-            subscribed_topic_names: member.subscription.names.iter().filter(|it| is_shown(it)).cloned().collect(),
-            subscribed_topic_regex: Some(member.subscription.pattern.clone()).filter(|pattern| !pattern.is_empty()),
-            assignment: assignment(by_topic(member.assigned.keys())),
-            target_assignment: assignment(by_topic(&member.target)),
-            member_type: CONSUMER_MEMBER,
-        });
-        DescribedConsumerGroup {
-            group_state: group.state,
-            group_epoch: group.epochs.epoch,
-            assignment_epoch: group.epochs.target_epoch,
-            assignor_name: group.epochs.assignor.name(),
-            members: members.collect(),
-            ..Default::default()
+        let mut group = match found {
+            Ok(found) => describe_consumers(context, found),
+            Err(error) => DescribedConsumerGroup {
+                error_code: (&error).into(),
+                error_message: (error == GroupError::UnknownGroup)
+                    .then_some("the group does not exist, or uses the classic protocol"),
+                ..Default::default()
+            },
+        };
+        group.group_id = name.echo();
+        if include_authorized_operations && group.error_code == Code::None {
+            group.authorized_operations = context.session.authorized_operations(Resource::Group(group.group_id));
         }
+        groups.push(group);
+    }
+    ConsumerGroupDescribeResponse { groups, ..Default::default() }
+}
+
+/// Converts a description. Omits deleted topics from assignments, and all topics that the client may not describe.
+fn describe_consumers(context: &RequestContext<'_>, group: ConsumerDescription) -> DescribedConsumerGroup<'static> {
+    let log = &context.broker.log;
+    let is_shown = |topic: &String| context.session.allows(Operation::Describe, Resource::Topic(topic));
+    let assignment = |topics: Vec<(PartitionId, Vec<i32>)>| {
+        let named = topics.into_iter().filter_map(|(first, partitions)| {
+            let name = context.broker.context.metadata.view(|state| Some(state.partition_by_id(first)?.topic.clone()));
+            Some(DescribedPartitions { topic_id: topic_id(log, first), topic_name: name.filter(is_shown)?, partitions })
+        });
+        DescribedAssignment { topic_partitions: named.collect() }
+    };
+    let members = group.members.into_iter().map(|(member_id, member)| DescribedConsumer {
+        member_id,
+        instance_id: member.instance_id,
+        rack_id: member.rack_id,
+        member_epoch: member.epoch,
+        client_id: member.client_id,
+        client_host: client_host(member.address),
+        subscribed_topic_names: member.subscription.names.iter().filter(|it| is_shown(it)).cloned().collect(),
+        subscribed_topic_regex: Some(member.subscription.pattern.clone()).filter(|pattern| !pattern.is_empty()),
+        assignment: assignment(by_topic(member.assigned.keys())),
+        target_assignment: assignment(by_topic(&member.target)),
+        member_type: CONSUMER_MEMBER,
+    });
+    DescribedConsumerGroup {
+        group_state: group.state,
+        group_epoch: group.epochs.epoch,
+        assignment_epoch: group.epochs.target_epoch,
+        assignor_name: group.epochs.assignor.name(),
+        members: members.collect(),
+        ..Default::default()
     }
 }
 

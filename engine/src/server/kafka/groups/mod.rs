@@ -1,7 +1,7 @@
 //! The consumer group APIs: `FindCoordinator`, group membership, and listing, describing and deleting groups.
 
-mod consumer;
-mod offsets;
+pub(super) mod consumer;
+pub(super) mod offsets;
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::authorize::Guarded;
-use super::connection::{Connection, Request};
 use super::errors::Code;
+use super::handler::RequestContext;
 use super::messages::groups::{
     Coordinator, DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest,
     DescribeGroupsResponse, DescribedGroup, DescribedGroupMember, FindCoordinatorRequest, FindCoordinatorResponse,
@@ -28,7 +28,6 @@ use crate::coordinators::groups::{Description, GroupError, GroupType, JoinReques
 use crate::coordinators::internal_topic::GROUPS;
 use crate::error::ErrorKind;
 use crate::log::partition::Route;
-use crate::server::connection::Close;
 
 /// An empty assignment in the consumer protocol. Some clients cannot parse a zero-length one.
 const NO_PARTITIONS: &[u8] = b"\0\0\0\0\0\0\xff\xff\xff\xff";
@@ -40,264 +39,248 @@ fn code<T>(result: &Result<T, GroupError>) -> Code {
     result.as_ref().err().map_or(Code::None, Code::from)
 }
 
-impl Connection {
-    /// Returns a group's coordinator and name, if the operation is allowed on it and this node coordinates it.
-    fn coordinator<'a>(
-        &self,
-        group: Guarded<'a>,
-        operation: Operation,
-    ) -> Result<(Arc<groups::Coordinator>, &'a str), GroupError> {
-        let group = group.group(&self.channel.session, operation)?;
-        Ok((self.channel.broker.groups.of(group)?, group))
-    }
+/// Returns a group's coordinator and name, if the operation is allowed on it and this node coordinates it.
+fn coordinator<'a>(
+    context: &RequestContext<'_>,
+    group: Guarded<'a>,
+    operation: Operation,
+) -> Result<(Arc<groups::Coordinator>, &'a str), GroupError> {
+    let group = group.group(&context.session, operation)?;
+    Ok((context.broker.groups.of(group)?, group))
+}
 
-    /// Checks a member's permission again after it has waited for the other members, which can take minutes.
-    fn check_member_again(&mut self, group: Guarded<'_>) -> Result<(), GroupError> {
-        self.channel.session.refresh();
-        group.group(&self.channel.session, Operation::Read).map(drop)
-    }
+/// Checks a member's permission again after it has waited for the other members, which can take minutes.
+fn check_member_again(context: &RequestContext<'_>, group: Guarded<'_>) -> Result<(), GroupError> {
+    let mut session = context.session.clone();
+    session.refresh();
+    group.group(&session, Operation::Read).map(drop)
+}
 
-    pub(super) async fn find_coordinator(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let FindCoordinatorRequest { key, key_type, coordinator_keys } = request.decode()?;
-        let is_batched = request.header.version >= 4;
-        let broker = Arc::clone(&self.channel.broker);
-        let listener = Arc::clone(&self.channel.port.name);
-        let mut coordinators = Vec::new();
-        // The outcome of creating the internal topic, which only a client with access to some key may trigger.
-        let mut usable: Option<Result<(), (Code, Option<&str>)>> = None;
-        for key in if is_batched { coordinator_keys } else { vec![key] } {
-            let session = &self.channel.session;
-            let allowed = match key_type {
-                GROUP_KEY => key.group(session, Operation::Describe).map_err(|error| (Code::from(&error), None)),
-                TRANSACTION_KEY => key.transactional_id(session, Operation::Describe).map_err(|(code, _)| (code, None)),
-                _ => Err((Code::InvalidRequest, Some("Walrus has coordinators only for groups and transactions"))),
-            };
-            let found = async {
-                let key = allowed?;
-                match usable {
-                    Some(usable) => usable?,
-                    None if key_type == GROUP_KEY => {
-                        (*usable.insert(create_offsets_topic(&broker).await.map_err(|code| (code, None))))?;
-                    }
-                    None => (*usable.insert(create_transactions_topic(&broker, request.header.version).await))?,
+pub async fn find_coordinator<'a>(
+    context: &RequestContext<'_>,
+    request: FindCoordinatorRequest<'a>,
+) -> FindCoordinatorResponse<'a> {
+    let FindCoordinatorRequest { key, key_type, coordinator_keys } = request;
+    let is_batched = context.version >= 4;
+    let RequestContext { broker, session, port: listener, .. } = context;
+    let mut coordinators = Vec::new();
+    // The outcome of creating the internal topic, which only a client with access to some key may trigger.
+    let mut usable: Option<Result<(), (Code, Option<&str>)>> = None;
+    for key in if is_batched { coordinator_keys } else { vec![key] } {
+        let allowed = match key_type {
+            GROUP_KEY => key.group(session, Operation::Describe).map_err(|error| (Code::from(&error), None)),
+            TRANSACTION_KEY => key.transactional_id(session, Operation::Describe).map_err(|(code, _)| (code, None)),
+            _ => Err((Code::InvalidRequest, Some("Walrus has coordinators only for groups and transactions"))),
+        };
+        let found = async {
+            let key = allowed?;
+            match usable {
+                Some(usable) => usable?,
+                None if key_type == GROUP_KEY => {
+                    (*usable.insert(create_offsets_topic(broker).await.map_err(|code| (code, None))))?;
                 }
-                coordinator_of(&broker, &listener, key_type, key).await.map_err(|code| (code, None))
-            };
-            let (key, found) = (key.echo(), self.channel.send_while(Box::pin(found)).await?);
-            let (error_code, error_message) = found.as_ref().err().copied().unwrap_or_default();
-            let (node_id, host, port) = found.unwrap_or((-1, String::new(), -1));
-            coordinators.push(Coordinator { key, node_id, host, port, error_code, error_message });
+                None => (*usable.insert(create_transactions_topic(broker, context.version).await))?,
+            }
+            coordinator_of(broker, &listener.name, key_type, key).await.map_err(|code| (code, None))
+        };
+        let found = found.await;
+        let (error_code, error_message) = found.as_ref().err().copied().unwrap_or_default();
+        let (node_id, host, port) = found.unwrap_or((-1, String::new(), -1));
+        coordinators.push(Coordinator { key: key.echo(), node_id, host, port, error_code, error_message });
+    }
+    match coordinators.pop_if(|_| !is_batched) {
+        Some(Coordinator { node_id, host, port, error_code, error_message, .. }) => {
+            FindCoordinatorResponse { error_code, error_message, node_id, host, port, ..Default::default() }
         }
-        let response = match coordinators.pop_if(|_| !is_batched) {
-            Some(Coordinator { node_id, host, port, error_code, error_message, .. }) => {
-                FindCoordinatorResponse { error_code, error_message, node_id, host, port, ..Default::default() }
-            }
-            None => FindCoordinatorResponse { coordinators, ..Default::default() },
-        };
-        self.respond(request.header, &response);
-        Ok(())
-    }
-
-    pub(super) async fn join_group(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let sent: JoinGroupRequest<'_> = request.decode()?;
-        let (session_ms, rebalance_ms) = (sent.session_timeout_ms.max(0), sent.rebalance_timeout_ms);
-        let joining = JoinRequest {
-            member_id: sent.member_id.to_owned(),
-            instance_id: sent.group_instance_id.map(str::to_owned),
-            client_id: request.client_id.unwrap_or("consumer").to_owned(),
-            address: self.channel.client_address(),
-            session: Duration::from_millis(session_ms as u64),
-            rebalance: Duration::from_millis(if rebalance_ms > 0 { rebalance_ms } else { session_ms } as u64),
-            protocol_type: sent.protocol_type.to_owned(),
-            protocols: sent.protocols.iter().map(|it| (it.name.to_owned(), it.metadata.to_vec())).collect(),
-            needs_id: request.header.version >= 4,
-        };
-        let joined = match self.coordinator(sent.group_id, Operation::Read) {
-            Ok((coordinator, group)) => {
-                tracing::debug!(?group, member = ?sent.member_id, reason = ?sent.reason, "a member is joining");
-                let joined = self.channel.send_while(Box::pin(coordinator.join(group, &joining))).await?;
-                self.check_member_again(sent.group_id).and(joined)
-            }
-            Err(error) => Err(error),
-        };
-        let response = match &joined {
-            Ok(joined) => {
-                let members = joined.members.iter().map(|(member_id, instance_id, metadata)| JoinGroupResponseMember {
-                    member_id,
-                    group_instance_id: instance_id.as_deref(),
-                    metadata,
-                });
-                JoinGroupResponse {
-                    generation_id: joined.generation,
-                    protocol_type: Some(sent.protocol_type),
-                    protocol_name: &joined.protocol,
-                    leader: &joined.leader,
-                    skip_assignment: joined.keeps_assignment,
-                    member_id: &joined.member_id,
-                    members: members.collect(),
-                    ..Default::default()
-                }
-            }
-            Err(error) => {
-                let member_id = if let GroupError::MemberIdRequired(id) = error { id.as_str() } else { sent.member_id };
-                JoinGroupResponse { error_code: error.into(), member_id, ..Default::default() }
-            }
-        };
-        self.respond(request.header, &response);
-        Ok(())
-    }
-
-    pub(super) async fn sync_group(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let sent: SyncGroupRequest<'_> = request.decode()?;
-        let member = (sent.member_id, sent.group_instance_id, sent.generation_id);
-        let protocol = (sent.protocol_type, sent.protocol_name);
-        let assignments: HashMap<String, Vec<u8>> =
-            sent.assignments.iter().map(|it| (it.member_id.to_owned(), it.assignment.to_vec())).collect();
-        let synced = match self.coordinator(sent.group_id, Operation::Read) {
-            Ok((coordinator, group)) => {
-                let syncing = coordinator.sync_group(group, member, protocol, &assignments);
-                let synced = self.channel.send_while(Box::pin(syncing)).await?;
-                self.check_member_again(sent.group_id).and(synced)
-            }
-            Err(error) => Err(error),
-        };
-        // After a success, the coordinator has checked that this is the group's protocol.
-        let (protocol_type, protocol_name) = if synced.is_ok() { protocol } else { (None, None) };
-        let response = SyncGroupResponse {
-            error_code: code(&synced),
-            protocol_type,
-            protocol_name,
-            assignment: synced.as_deref().ok().filter(|partitions| !partitions.is_empty()).unwrap_or(NO_PARTITIONS),
-            ..Default::default()
-        };
-        self.respond(request.header, &response);
-        Ok(())
-    }
-
-    pub(super) async fn heartbeat(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let HeartbeatRequest { group_id, generation_id, member_id, group_instance_id } = request.decode()?;
-        let member = (member_id, group_instance_id, generation_id);
-        let alive = match self.coordinator(group_id, Operation::Read) {
-            Ok((coordinator, group)) => self.channel.send_while(Box::pin(coordinator.heartbeat(group, member))).await?,
-            Err(error) => Err(error),
-        };
-        self.respond(request.header, &HeartbeatResponse { error_code: code(&alive), ..Default::default() });
-        Ok(())
-    }
-
-    pub(super) async fn leave_group(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let LeaveGroupRequest { group_id, member_id, members } = request.decode()?;
-        // Before version 3 a request has one member, whose error is the error of the whole response.
-        let is_batched = request.header.version >= 3;
-        for member in &members {
-            let group = group_id.echo();
-            tracing::debug!(?group, member = ?member.member_id, reason = ?member.reason, "a member is leaving");
-        }
-        let members: Vec<(&str, Option<&str>)> = if is_batched {
-            members.iter().map(|member| (member.member_id, member.group_instance_id)).collect()
-        } else {
-            vec![(member_id, None)]
-        };
-        let left = match self.coordinator(group_id, Operation::Read) {
-            Ok((coordinator, group)) => self.channel.send_while(Box::pin(coordinator.leave(group, &members))).await?,
-            Err(error) => Err(error),
-        };
-        let left = left.and_then(|left| if is_batched || left[0] { Ok(left) } else { Err(GroupError::UnknownMember) });
-        let error_code = code(&left);
-        // As in Kafka, an error of the whole request comes without members.
-        let left = left.unwrap_or_default();
-        let members = members.into_iter().zip(left).map(|((member_id, group_instance_id), left)| MemberResponse {
-            member_id,
-            group_instance_id,
-            error_code: if left { Code::None } else { Code::UnknownMemberId },
-        });
-        let response = LeaveGroupResponse { error_code, members: members.collect(), ..Default::default() };
-        self.respond(request.header, &response);
-        Ok(())
-    }
-
-    pub(super) async fn list_groups(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let ListGroupsRequest { states_filter, types_filter } = request.decode()?;
-        let broker = Arc::clone(&self.channel.broker);
-        let mut all = Vec::new();
-        // Groups whose coordinator is changing would be missing. Return an error, so that the client retries instead of
-        // trusting a partial list.
-        let is_changing = broker.groups.partitions().iter().any(|partition| partition.route() == Route::Wait);
-        let mut error_code = if is_changing { Code::CoordinatorNotAvailable } else { Code::None };
-        for coordinator in broker.groups.here() {
-            match self.channel.send_while(Box::pin(coordinator.list())).await? {
-                Ok(listed) => all.extend(listed),
-                Err(_) => error_code = Code::CoordinatorNotAvailable,
-            }
-        }
-        let may_describe = |resource: Resource<'_>| self.channel.session.allows(Operation::Describe, resource);
-        if !may_describe(Resource::Cluster) {
-            all.retain(|(group, _)| may_describe(Resource::Group(group)));
-        }
-        let passes = |filter: &[&str], value: &str| {
-            filter.is_empty() || filter.iter().any(|wanted| wanted.eq_ignore_ascii_case(value))
-        };
-        all.retain(|(_, described)| {
-            passes(&states_filter, described.state) && passes(&types_filter, described.group_type.name())
-        });
-        let groups = all.iter().map(|(group_id, described)| ListedGroup {
-            group_id,
-            protocol_type: &described.protocol_type,
-            group_state: described.state,
-            group_type: described.group_type.name(),
-        });
-        self.respond(
-            request.header,
-            &ListGroupsResponse { error_code, groups: groups.collect(), ..Default::default() },
-        );
-        Ok(())
-    }
-
-    pub(super) async fn describe_groups(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let DescribeGroupsRequest { groups: mut names, include_authorized_operations } = request.decode()?;
-        // Repeating a large group must not multiply the size of the response.
-        let mut seen = HashSet::new();
-        names.retain(|name| seen.insert(*name));
-        let mut all = Vec::with_capacity(names.len());
-        for name in &names {
-            all.push(match self.coordinator(*name, Operation::Describe) {
-                Ok((coordinator, group)) => self.channel.send_while(Box::pin(coordinator.describe(group))).await?,
-                Err(error) => Err(error),
-            });
-        }
-        let groups = names.iter().zip(&all).map(|(name, found)| {
-            let mut group = describe(name.echo(), found, request.header.version);
-            if include_authorized_operations && group.error_code == Code::None {
-                group.authorized_operations =
-                    self.channel.session.authorized_operations(Resource::Group(group.group_id));
-            }
-            group
-        });
-        self.respond(request.header, &DescribeGroupsResponse { groups: groups.collect(), ..Default::default() });
-        Ok(())
-    }
-
-    pub(super) async fn delete_groups(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let DeleteGroupsRequest { groups_names } = request.decode()?;
-        let mut results = Vec::with_capacity(groups_names.len());
-        for name in groups_names {
-            let deleted = match self.coordinator(name, Operation::Delete) {
-                Ok((coordinator, group)) => self.channel.send_while(Box::pin(coordinator.delete(group))).await?,
-                Err(error) => Err(error),
-            };
-            let name = name.echo();
-            if deleted.is_ok() {
-                audit::changed(&self.channel.session, "deleted a group", name);
-                tracing::info!(group = ?name, "deleted a consumer group at a client's request");
-            }
-            results.push(DeletableGroupResult { group_id: name, error_code: code(&deleted), error_message: None });
-        }
-        self.respond(request.header, &DeleteGroupsResponse { results, ..Default::default() });
-        Ok(())
+        None => FindCoordinatorResponse { coordinators, ..Default::default() },
     }
 }
 
-fn describe<'a>(group_id: &'a str, found: &'a Result<Description, GroupError>, version: i16) -> DescribedGroup<'a> {
+pub async fn join_group<'a>(context: &RequestContext<'_>, request: JoinGroupRequest<'a>) -> JoinGroupResponse<'a> {
+    let session_ms = request.session_timeout_ms.max(0);
+    let rebalance_ms = request.rebalance_timeout_ms;
+    let joining = JoinRequest {
+        member_id: request.member_id.to_owned(),
+        instance_id: request.group_instance_id.map(str::to_owned),
+        client_id: context.client_id.unwrap_or("consumer").to_owned(),
+        address: context.client_address,
+        session: Duration::from_millis(session_ms as u64),
+        rebalance: Duration::from_millis(if rebalance_ms > 0 { rebalance_ms } else { session_ms } as u64),
+        protocol_type: request.protocol_type.to_owned(),
+        protocols: request.protocols.iter().map(|it| (it.name.to_owned(), it.metadata.to_vec())).collect(),
+        needs_id: context.version >= 4,
+    };
+    let joined = match coordinator(context, request.group_id, Operation::Read) {
+        Ok((coordinator, group)) => {
+            tracing::debug!(?group, member = ?request.member_id, reason = ?request.reason, "a member is joining");
+            let joined = coordinator.join(group, &joining).await;
+            check_member_again(context, request.group_id).and(joined)
+        }
+        Err(error) => Err(error),
+    };
+    match joined {
+        Ok(joined) => {
+            let members = joined.members.into_iter().map(|(member_id, group_instance_id, metadata)| {
+                JoinGroupResponseMember { member_id, group_instance_id, metadata }
+            });
+            JoinGroupResponse {
+                generation_id: joined.generation,
+                protocol_type: Some(request.protocol_type),
+                protocol_name: joined.protocol,
+                leader: joined.leader,
+                skip_assignment: joined.keeps_assignment,
+                member_id: joined.member_id,
+                members: members.collect(),
+                ..Default::default()
+            }
+        }
+        Err(error) => {
+            let member_id = if let GroupError::MemberIdRequired(id) = &error { id } else { request.member_id };
+            JoinGroupResponse { error_code: Code::from(&error), member_id: member_id.to_owned(), ..Default::default() }
+        }
+    }
+}
+
+pub async fn sync_group<'a>(context: &RequestContext<'_>, request: SyncGroupRequest<'a>) -> SyncGroupResponse<'a> {
+    let member = (request.member_id, request.group_instance_id, request.generation_id);
+    let protocol = (request.protocol_type, request.protocol_name);
+    let assignments: HashMap<String, Vec<u8>> =
+        request.assignments.iter().map(|it| (it.member_id.to_owned(), it.assignment.to_vec())).collect();
+    let synced = match coordinator(context, request.group_id, Operation::Read) {
+        Ok((coordinator, group)) => {
+            let synced = coordinator.sync_group(group, member, protocol, &assignments).await;
+            check_member_again(context, request.group_id).and(synced)
+        }
+        Err(error) => Err(error),
+    };
+    // After a success, the coordinator has checked that this is the group's protocol.
+    let (protocol_type, protocol_name) = if synced.is_ok() { protocol } else { (None, None) };
+    SyncGroupResponse {
+        error_code: code(&synced),
+        protocol_type,
+        protocol_name,
+        assignment: synced.ok().filter(|partitions| !partitions.is_empty()).unwrap_or_else(|| NO_PARTITIONS.to_vec()),
+        ..Default::default()
+    }
+}
+
+pub async fn heartbeat(context: &RequestContext<'_>, request: HeartbeatRequest<'_>) -> HeartbeatResponse {
+    let HeartbeatRequest { group_id, generation_id, member_id, group_instance_id } = request;
+    let member = (member_id, group_instance_id, generation_id);
+    let alive = match coordinator(context, group_id, Operation::Read) {
+        Ok((coordinator, group)) => coordinator.heartbeat(group, member).await,
+        Err(error) => Err(error),
+    };
+    HeartbeatResponse { error_code: code(&alive), ..Default::default() }
+}
+
+pub async fn leave_group<'a>(context: &RequestContext<'_>, request: LeaveGroupRequest<'a>) -> LeaveGroupResponse<'a> {
+    let LeaveGroupRequest { group_id, member_id, members } = request;
+    // Before version 3 a request has one member, whose error is the error of the whole response.
+    let is_batched = context.version >= 3;
+    for member in &members {
+        let group = group_id.echo();
+        tracing::debug!(?group, member = ?member.member_id, reason = ?member.reason, "a member is leaving");
+    }
+    let members: Vec<(&str, Option<&str>)> = if is_batched {
+        members.iter().map(|member| (member.member_id, member.group_instance_id)).collect()
+    } else {
+        vec![(member_id, None)]
+    };
+    let left = match coordinator(context, group_id, Operation::Read) {
+        Ok((coordinator, group)) => coordinator.leave(group, &members).await,
+        Err(error) => Err(error),
+    };
+    let left = left.and_then(|left| if is_batched || left[0] { Ok(left) } else { Err(GroupError::UnknownMember) });
+    let error_code = code(&left);
+    // As in Kafka, an error of the whole request comes without members.
+    let left = left.unwrap_or_default();
+    let members = members.into_iter().zip(left).map(|((member_id, group_instance_id), left)| MemberResponse {
+        member_id,
+        group_instance_id,
+        error_code: if left { Code::None } else { Code::UnknownMemberId },
+    });
+    LeaveGroupResponse { error_code, members: members.collect(), ..Default::default() }
+}
+
+pub async fn list_groups<'a>(context: &RequestContext<'_>, request: ListGroupsRequest<'a>) -> ListGroupsResponse<'a> {
+    let ListGroupsRequest { states_filter, types_filter } = request;
+    let broker = &context.broker;
+    let mut all = Vec::new();
+    // Groups whose coordinator is changing would be missing. Return an error, so that the client retries instead of
+    // trusting a partial list.
+    let is_changing = broker.groups.partitions().iter().any(|partition| partition.route() == Route::Wait);
+    let mut error_code = if is_changing { Code::CoordinatorNotAvailable } else { Code::None };
+    for coordinator in broker.groups.here() {
+        match coordinator.list().await {
+            Ok(listed) => all.extend(listed),
+            Err(_) => error_code = Code::CoordinatorNotAvailable,
+        }
+    }
+    let may_describe = |resource: Resource<'_>| context.session.allows(Operation::Describe, resource);
+    if !may_describe(Resource::Cluster) {
+        all.retain(|(group, _)| may_describe(Resource::Group(group)));
+    }
+    let passes = |filter: &[&str], value: &str| {
+        filter.is_empty() || filter.iter().any(|wanted| wanted.eq_ignore_ascii_case(value))
+    };
+    all.retain(|(_, described)| {
+        passes(&states_filter, described.state) && passes(&types_filter, described.group_type.name())
+    });
+    let groups = all.into_iter().map(|(group_id, described)| ListedGroup {
+        group_id,
+        protocol_type: described.protocol_type,
+        group_state: described.state,
+        group_type: described.group_type.name(),
+    });
+    ListGroupsResponse { error_code, groups: groups.collect(), ..Default::default() }
+}
+
+pub async fn describe_groups<'a>(
+    context: &RequestContext<'_>,
+    request: DescribeGroupsRequest<'a>,
+) -> DescribeGroupsResponse<'a> {
+    let DescribeGroupsRequest { groups: mut names, include_authorized_operations } = request;
+    // Repeating a large group must not multiply the size of the response.
+    let mut seen = HashSet::new();
+    names.retain(|name| seen.insert(*name));
+    let mut groups = Vec::with_capacity(names.len());
+    for name in names {
+        let found = match coordinator(context, name, Operation::Describe) {
+            Ok((coordinator, group)) => coordinator.describe(group).await,
+            Err(error) => Err(error),
+        };
+        let mut group = describe(name.echo(), found, context.version);
+        if include_authorized_operations && group.error_code == Code::None {
+            group.authorized_operations = context.session.authorized_operations(Resource::Group(group.group_id));
+        }
+        groups.push(group);
+    }
+    DescribeGroupsResponse { groups, ..Default::default() }
+}
+
+pub async fn delete_groups<'a>(
+    context: &RequestContext<'_>,
+    request: DeleteGroupsRequest<'a>,
+) -> DeleteGroupsResponse<'a> {
+    let DeleteGroupsRequest { groups_names } = request;
+    let mut results = Vec::with_capacity(groups_names.len());
+    for name in groups_names {
+        let deleted = match coordinator(context, name, Operation::Delete) {
+            Ok((coordinator, group)) => coordinator.delete(group).await,
+            Err(error) => Err(error),
+        };
+        let name = name.echo();
+        if deleted.is_ok() {
+            audit::changed(&context.session, "deleted a group", name);
+            tracing::info!(group = ?name, "deleted a consumer group at a client's request");
+        }
+        results.push(DeletableGroupResult { group_id: name, error_code: code(&deleted), error_message: None });
+    }
+    DeleteGroupsResponse { results, ..Default::default() }
+}
+
+fn describe(group_id: &str, found: Result<Description, GroupError>, version: i16) -> DescribedGroup<'_> {
     let dead = DescribedGroup { group_id, group_state: "Dead", ..Default::default() };
     let group = match found {
         Ok(group) => group,
@@ -307,15 +290,15 @@ fn describe<'a>(group_id: &'a str, found: &'a Result<Description, GroupError>, v
             let error_message = Some("the group does not exist");
             return DescribedGroup { error_code: Code::GroupIdNotFound, error_message, ..dead };
         }
-        Err(error) => return DescribedGroup { error_code: error.into(), ..dead },
+        Err(error) => return DescribedGroup { error_code: Code::from(&error), ..dead },
     };
-    let members = group.members.iter().map(|member| DescribedGroupMember {
-        member_id: &member.id,
-        group_instance_id: member.instance_id.as_deref(),
-        client_id: &member.client_id,
+    let members = group.members.into_iter().map(|member| DescribedGroupMember {
+        member_id: member.id,
+        group_instance_id: member.instance_id,
+        client_id: member.client_id,
         client_host: client_host(member.address),
-        member_metadata: &member.metadata,
-        member_assignment: &member.partitions,
+        member_metadata: member.metadata,
+        member_assignment: member.partitions,
     });
     DescribedGroup {
         // The response has no other field for this. Clients ignore a message that comes without an error code.
@@ -324,8 +307,8 @@ fn describe<'a>(group_id: &'a str, found: &'a Result<Description, GroupError>, v
             GroupType::Consumer => "consumers with group.protocol=consumer are waiting until all members have stopped",
         }),
         group_state: group.state,
-        protocol_type: &group.protocol_type,
-        protocol_data: &group.protocol,
+        protocol_type: group.protocol_type,
+        protocol_data: group.protocol,
         members: members.collect(),
         ..dead
     }

@@ -5,14 +5,13 @@ use std::collections::{BTreeMap, HashSet};
 
 use walrus_common::types::{PartitionId, split_partition};
 
-use super::code;
+use super::{code, coordinator};
 use crate::access::{Operation, Resource, audit};
 use crate::coordinators::groups::{Committed, GroupError};
 use crate::log::transactions::Producer;
-use crate::server::connection::Close;
 use crate::server::kafka::authorize::Guarded;
-use crate::server::kafka::connection::{Connection, Request};
 use crate::server::kafka::errors::Code;
+use crate::server::kafka::handler::RequestContext;
 use crate::server::kafka::internal_name;
 use crate::server::kafka::messages::offsets::{
     OffsetCommitRequest, OffsetCommitResponse, OffsetCommitResponsePartition, OffsetCommitResponseTopic,
@@ -27,247 +26,240 @@ use crate::server::kafka::messages::transactions::{
 /// Maximum size of the metadata string of a committed offset, as in Kafka.
 const METADATA_BYTES_MAX: usize = 4096;
 
-impl Connection {
-    pub(in crate::server::kafka) async fn offset_commit(&mut self, request: Request<'_>) -> Result<(), Close> {
-        // `retention_time_ms` is ignored: the broker's flags decide how long offsets are kept.
-        let sent: OffsetCommitRequest<'_> = request.decode()?;
-        let (mut offsets, mut topics) = (Vec::new(), Vec::new());
-        let coordinator = self.coordinator(sent.group_id, Operation::Read);
-        for topic in &sent.topics {
-            let name = match &coordinator {
-                Err(error @ GroupError::Forbidden) => Err(error.into()),
-                _ => self.check_topic(topic.name, Operation::Read),
-            };
-            let partitions = topic.partitions.iter().map(|partition| {
-                let (offset, metadata) = (partition.committed_offset, partition.committed_metadata);
-                let checked = self.check_offset(name, partition.partition_index, offset, metadata);
-                let error_code = checked.map(|offset| offsets.push(offset)).err().unwrap_or_default();
-                OffsetCommitResponsePartition { partition_index: partition.partition_index, error_code }
-            });
-            topics.push(OffsetCommitResponseTopic { name: topic.name.echo(), partitions: partitions.collect() });
-        }
-        let (member_id, generation) = (sent.member_id, sent.generation_id_or_member_epoch);
-        // A consumer that assigns partitions manually commits without being a member.
-        let member =
-            (generation >= 0 || !member_id.is_empty()).then_some((member_id, sent.group_instance_id, generation));
-        let done = match coordinator {
-            Ok((coordinator, group)) => {
-                self.channel.send_while(Box::pin(coordinator.commit(group, member, &offsets))).await?
-            }
-            Err(error) => Err(error),
+pub async fn offset_commit<'a>(
+    context: &RequestContext<'_>,
+    request: OffsetCommitRequest<'a>,
+) -> OffsetCommitResponse<'a> {
+    // `retention_time_ms` is ignored: the broker's flags decide how long offsets are kept.
+    let (mut offsets, mut topics) = (Vec::new(), Vec::new());
+    let coordinator = coordinator(context, request.group_id, Operation::Read);
+    for topic in &request.topics {
+        let name = match &coordinator {
+            Err(error @ GroupError::Forbidden) => Err(error.into()),
+            _ => check_topic(context, topic.name, Operation::Read),
         };
-        let done = if request.header.version < 9 { done.map_err(without_member_epochs) } else { done };
+        let partitions = topic.partitions.iter().map(|partition| {
+            let (offset, metadata) = (partition.committed_offset, partition.committed_metadata);
+            let checked = check_offset(context, name, partition.partition_index, offset, metadata);
+            let error_code = checked.map(|offset| offsets.push(offset)).err().unwrap_or_default();
+            OffsetCommitResponsePartition { partition_index: partition.partition_index, error_code }
+        });
+        topics.push(OffsetCommitResponseTopic { name: topic.name.echo(), partitions: partitions.collect() });
+    }
+    let (member_id, generation) = (request.member_id, request.generation_id_or_member_epoch);
+    // A consumer that assigns partitions manually commits without being a member.
+    let member =
+        (generation >= 0 || !member_id.is_empty()).then_some((member_id, request.group_instance_id, generation));
+    let done = match coordinator {
+        Ok((coordinator, group)) => coordinator.commit(group, member, &offsets).await,
+        Err(error) => Err(error),
+    };
+    let done = if context.version < 9 { done.map_err(without_member_epochs) } else { done };
+    let partitions = topics.iter_mut().flat_map(|topic| &mut topic.partitions);
+    partitions.filter(|valid| valid.error_code == Code::None).for_each(|valid| valid.error_code = code(&done));
+    OffsetCommitResponse { topics, ..Default::default() }
+}
+
+pub async fn txn_offset_commit<'a>(
+    context: &RequestContext<'_>,
+    request: TxnOffsetCommitRequest<'a>,
+) -> TxnOffsetCommitResponse<'a> {
+    let (mut offsets, mut topics) = (Vec::new(), Vec::new());
+    let transactional_id = request.transactional_id.transactional_id(&context.session, Operation::Write);
+    let allowed = transactional_id.map_err(|(code, _)| code).and_then(|transactional_id| {
+        let found = coordinator(context, request.group_id, Operation::Read).map_err(|error| Code::from(&error))?;
+        Ok((transactional_id, found))
+    });
+    for topic in &request.topics {
+        let name =
+            allowed.as_ref().map_err(|code| *code).and_then(|_| check_topic(context, topic.name, Operation::Read));
+        let partitions = topic.partitions.iter().map(|partition| {
+            let (offset, metadata) = (partition.committed_offset, partition.committed_metadata);
+            let checked = check_offset(context, name, partition.partition_index, offset, metadata);
+            let error_code = checked.map(|offset| offsets.push(offset)).err().unwrap_or_default();
+            TxnOffsetCommitResponsePartition { partition_index: partition.partition_index, error_code }
+        });
+        topics.push(TxnOffsetCommitResponseTopic { name: topic.name.echo(), partitions: partitions.collect() });
+    }
+    if let Ok((transactional_id, (coordinator, group))) = allowed
+        && !offsets.is_empty()
+    {
+        let (member_id, generation) = (request.member_id, request.generation_id_or_member_epoch);
+        let member =
+            (generation >= 0 || !member_id.is_empty()).then_some((member_id, request.group_instance_id, generation));
+        let producer = Producer { id: request.producer_id, epoch: request.producer_epoch };
+        let done = coordinator
+            .commit_in_transaction(group, member, (transactional_id, producer), &offsets)
+            .await
+            .map_err(without_member_epochs);
         let partitions = topics.iter_mut().flat_map(|topic| &mut topic.partitions);
         partitions.filter(|valid| valid.error_code == Code::None).for_each(|valid| valid.error_code = code(&done));
-        self.respond(request.header, &OffsetCommitResponse { topics, ..Default::default() });
-        Ok(())
     }
+    TxnOffsetCommitResponse { topics, ..Default::default() }
+}
 
-    pub(in crate::server::kafka) async fn txn_offset_commit(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let sent: TxnOffsetCommitRequest<'_> = request.decode()?;
-        let (mut offsets, mut topics) = (Vec::new(), Vec::new());
-        let transactional_id = sent.transactional_id.transactional_id(&self.channel.session, Operation::Write);
-        let allowed = transactional_id.map_err(|(code, _)| code).and_then(|transactional_id| {
-            let found = self.coordinator(sent.group_id, Operation::Read).map_err(|error| Code::from(&error))?;
-            Ok((transactional_id, found))
-        });
-        for topic in &sent.topics {
-            let name =
-                allowed.as_ref().map_err(|code| *code).and_then(|_| self.check_topic(topic.name, Operation::Read));
-            let partitions = topic.partitions.iter().map(|partition| {
-                let (offset, metadata) = (partition.committed_offset, partition.committed_metadata);
-                let checked = self.check_offset(name, partition.partition_index, offset, metadata);
-                let error_code = checked.map(|offset| offsets.push(offset)).err().unwrap_or_default();
-                TxnOffsetCommitResponsePartition { partition_index: partition.partition_index, error_code }
-            });
-            topics.push(TxnOffsetCommitResponseTopic { name: topic.name.echo(), partitions: partitions.collect() });
-        }
-        if let Ok((transactional_id, (coordinator, group))) = allowed
-            && !offsets.is_empty()
-        {
-            let (member_id, generation) = (sent.member_id, sent.generation_id_or_member_epoch);
-            let member =
-                (generation >= 0 || !member_id.is_empty()).then_some((member_id, sent.group_instance_id, generation));
-            let producer = Producer { id: sent.producer_id, epoch: sent.producer_epoch };
-            let committing = coordinator.commit_in_transaction(group, member, (transactional_id, producer), &offsets);
-            let done = self.channel.send_while(Box::pin(committing)).await?.map_err(without_member_epochs);
-            let partitions = topics.iter_mut().flat_map(|topic| &mut topic.partitions);
-            partitions.filter(|valid| valid.error_code == Code::None).for_each(|valid| valid.error_code = code(&done));
-        }
-        self.respond(request.header, &TxnOffsetCommitResponse { topics, ..Default::default() });
-        Ok(())
+/// Validates one partition of a commit.
+fn check_offset(
+    context: &RequestContext<'_>,
+    topic: Result<&str, Code>,
+    index: i32,
+    offset: i64,
+    metadata: Option<&str>,
+) -> Result<(PartitionId, Committed), Code> {
+    let id = partition_id(context, topic?, index).ok_or(Code::UnknownTopicOrPartition)?;
+    let metadata = metadata.unwrap_or_default();
+    if metadata.len() > METADATA_BYTES_MAX {
+        return Err(Code::OffsetMetadataTooLarge);
     }
+    Ok((id, Committed { offset, metadata: metadata.into() }))
+}
 
-    /// Validates one partition of a commit.
-    fn check_offset(
-        &self,
-        topic: Result<&str, Code>,
-        index: i32,
-        offset: i64,
-        metadata: Option<&str>,
-    ) -> Result<(PartitionId, Committed), Code> {
-        let id = self.partition_id(topic?, index).ok_or(Code::UnknownTopicOrPartition)?;
-        let metadata = metadata.unwrap_or_default();
-        if metadata.len() > METADATA_BYTES_MAX {
-            return Err(Code::OffsetMetadataTooLarge);
-        }
-        Ok((id, Committed { offset, metadata: metadata.into() }))
+pub async fn offset_fetch<'a>(
+    context: &RequestContext<'_>,
+    request: OffsetFetchRequest<'a>,
+) -> OffsetFetchResponse<'a> {
+    let OffsetFetchRequest { group_id, topics, groups, require_stable } = request;
+    let mut response = OffsetFetchResponse::default();
+    if context.version < 8 {
+        let group = offsets_of(context, group_id, None, topics, require_stable).await;
+        (response.topics, response.error_code) = (group.topics, group.error_code);
     }
-
-    pub(in crate::server::kafka) async fn offset_fetch(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let OffsetFetchRequest { group_id, topics, groups, require_stable } = request.decode()?;
-        let mut response = OffsetFetchResponse::default();
-        if request.header.version < 8 {
-            let group = self.offsets_of(group_id, None, topics, require_stable).await?;
-            (response.topics, response.error_code) = (group.topics, group.error_code);
+    // Repeating a large group must not multiply the size of the response.
+    let mut seen = HashSet::new();
+    for group in groups {
+        if seen.insert(group.group_id) {
+            // Tools send neither a member id nor an epoch.
+            let member = group.member_id.filter(|_| group.member_epoch >= 0).map(|id| (id, group.member_epoch));
+            response.groups.push(offsets_of(context, group.group_id, member, group.topics, require_stable).await);
         }
-        // Repeating a large group must not multiply the size of the response.
-        let mut seen = HashSet::new();
-        for group in groups {
-            if seen.insert(group.group_id) {
-                // Tools send neither a member id nor an epoch.
-                let member = group.member_id.filter(|_| group.member_epoch >= 0).map(|id| (id, group.member_epoch));
-                response.groups.push(self.offsets_of(group.group_id, member, group.topics, require_stable).await?);
-            }
-        }
-        self.respond(request.header, &response);
-        Ok(())
     }
+    response
+}
 
-    /// Returns a group's offsets in the requested partitions, or all its offsets. With `require_stable`, a partition
-    /// that has a pending offset gets an error, and the client retries until the transaction has ended.
-    async fn offsets_of<'a>(
-        &mut self,
-        group_id: Guarded<'a>,
-        member: Option<(&str, i32)>,
-        requested: Option<Vec<OffsetFetchRequestTopic<'a>>>,
-        require_stable: bool,
-    ) -> Result<OffsetFetchResponseGroup<'a>, Close> {
-        let found = match self.coordinator(group_id, Operation::Describe) {
-            Ok((coordinator, group)) => {
-                let reading = async {
-                    if let Some((member_id, epoch)) = member {
-                        coordinator.check_member_epoch(group, member_id, epoch).await?;
-                    }
-                    let unstable =
-                        if require_stable { coordinator.unstable_partitions(group).await? } else { HashSet::new() };
-                    Ok((coordinator.offsets(group).await?, unstable))
-                };
-                self.channel.send_while(Box::pin(reading)).await?
-            }
-            Err(GroupError::Forbidden) => Err(GroupError::Forbidden),
-            // Java consumers rediscover the coordinator after this error, but give up on `COORDINATOR_NOT_AVAILABLE`.
-            Err(_) => Err(GroupError::NotCoordinator),
-        };
-        let error_code = code(&found);
-        let (mut found, unstable) = found.unwrap_or_default();
-        found.retain(|id, _| !unstable.contains(id));
-        let check = |topic: OffsetFetchRequestTopic<'a>| {
-            let allowed = match error_code {
-                Code::None => self.check_topic(topic.name, Operation::Describe).map(drop),
-                code => Err(code),
-            };
-            (topic.name.echo().into(), topic.partition_indexes, allowed)
-        };
-        let requested: Vec<(Cow<'a, str>, Vec<i32>, _)> = match requested {
-            Some(topics) => topics.into_iter().map(check).collect(),
-            None => self
-                .partitions_in(found.keys().chain(&unstable))
-                .into_iter()
-                .map(|(name, indexes)| (name.into(), indexes, Ok(())))
-                .collect(),
-        };
-        // Repeating a partition with large metadata must not multiply the size of the response.
-        let mut seen = HashSet::new();
-        let topics = requested.into_iter().map(|(name, mut indexes, allowed)| {
-            let partition_id = |index| allowed.ok().and_then(|()| self.partition_id(&name, index));
-            indexes.retain(|index| partition_id(*index).is_none_or(|id| seen.insert(id)));
-            let partitions = indexes.into_iter().map(|partition_index| {
-                let id = partition_id(partition_index);
-                let committed = id.and_then(|id| found.get(&id));
-                let is_unstable = id.is_some_and(|id| unstable.contains(&id));
-                OffsetFetchResponsePartition {
-                    partition_index,
-                    committed_offset: committed.map_or(-1, |committed| committed.offset),
-                    metadata: committed.map(|committed| committed.metadata.clone()).unwrap_or_default(),
-                    error_code: if is_unstable {
-                        Code::UnstableOffsetCommit
-                    } else {
-                        allowed.err().unwrap_or_default()
-                    },
-                    ..Default::default()
+/// Returns a group's offsets in the requested partitions, or all its offsets. With `require_stable`, a partition
+/// that has a pending offset gets an error, and the client retries until the transaction has ended.
+async fn offsets_of<'a>(
+    context: &RequestContext<'_>,
+    group_id: Guarded<'a>,
+    member: Option<(&str, i32)>,
+    requested: Option<Vec<OffsetFetchRequestTopic<'a>>>,
+    require_stable: bool,
+) -> OffsetFetchResponseGroup<'a> {
+    let found = match coordinator(context, group_id, Operation::Describe) {
+        Ok((coordinator, group)) => {
+            let reading = async {
+                if let Some((member_id, epoch)) = member {
+                    coordinator.check_member_epoch(group, member_id, epoch).await?;
                 }
-            });
-            OffsetFetchResponseTopic { partitions: partitions.collect(), name }
-        });
-        Ok(OffsetFetchResponseGroup { group_id: group_id.echo(), topics: topics.collect(), error_code })
-    }
-
-    pub(in crate::server::kafka) async fn offset_delete(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let OffsetDeleteRequest { group_id, topics: requested } = request.decode()?;
-        let (coordinator, group) = match self.coordinator(group_id, Operation::Delete) {
-            Ok(found) => found,
-            Err(error) => {
-                self.respond(
-                    request.header,
-                    &OffsetDeleteResponse { error_code: (&error).into(), ..Default::default() },
-                );
-                return Ok(());
-            }
-        };
-        let checked: Vec<_> = requested.iter().map(|topic| self.check_topic(topic.name, Operation::Read)).collect();
-        let mut ids = Vec::new();
-        for (topic, name) in requested.iter().zip(&checked) {
-            if let Ok(name) = name {
-                ids.extend(topic.partitions.iter().filter_map(|it| self.partition_id(name, it.partition_index)));
-            }
-        }
-        let deleted = self.channel.send_while(Box::pin(coordinator.delete_offsets(group, &ids))).await?;
-        let (mut topics, mut is_changed) = (Vec::new(), false);
-        for (topic, name) in requested.iter().zip(checked) {
-            let error_code = match (name, &deleted) {
-                (Ok(name), Ok(subscribed)) if subscribed.contains(name) => Code::GroupSubscribedToTopic,
-                (Ok(_), _) => Code::None,
-                (Err(code), _) => code,
+                let unstable =
+                    if require_stable { coordinator.unstable_partitions(group).await? } else { HashSet::new() };
+                Ok((coordinator.offsets(group).await?, unstable))
             };
-            is_changed |= error_code == Code::None;
-            let partitions = topic
-                .partitions
-                .iter()
-                .map(|it| OffsetDeleteResponsePartition { partition_index: it.partition_index, error_code });
-            topics.push(OffsetDeleteResponseTopic { name: topic.name.echo(), partitions: partitions.collect() });
+            reading.await
         }
-        if deleted.is_ok() && is_changed && !ids.is_empty() {
-            audit::changed(&self.channel.session, "deleted a group's offsets", group);
-        }
-        self.respond(
-            request.header,
-            &OffsetDeleteResponse { error_code: code(&deleted), topics, ..Default::default() },
-        );
-        Ok(())
-    }
-
-    fn check_topic<'a>(&self, topic: Guarded<'a>, operation: Operation) -> Result<&'a str, Code> {
-        topic.topic(&self.channel.session, operation).map_err(|(code, _)| code)
-    }
-
-    /// Returns the internal id of a partition, or `None` if it does not exist.
-    fn partition_id(&self, topic: &str, index: i32) -> Option<PartitionId> {
-        self.channel.broker.log.partitions().get(&internal_name(topic, index)?).map(|found| found.id)
-    }
-
-    /// Groups partitions by topic. Omits the topics that the client may not describe.
-    fn partitions_in<'a>(&self, ids: impl Iterator<Item = &'a PartitionId>) -> Vec<(String, Vec<i32>)> {
-        let mut by_topic: BTreeMap<String, Vec<i32>> = BTreeMap::new();
-        for id in ids {
-            if let Some(found) = self.channel.broker.log.partitions().by_id(*id) {
-                let (topic, number) = split_partition(&found.name);
-                by_topic.entry(topic.to_owned()).or_default().push(number as i32);
+        Err(GroupError::Forbidden) => Err(GroupError::Forbidden),
+        // Java consumers rediscover the coordinator after this error, but give up on `COORDINATOR_NOT_AVAILABLE`.
+        Err(_) => Err(GroupError::NotCoordinator),
+    };
+    let error_code = code(&found);
+    let (mut found, unstable) = found.unwrap_or_default();
+    found.retain(|id, _| !unstable.contains(id));
+    let check = |topic: OffsetFetchRequestTopic<'a>| {
+        let allowed = match error_code {
+            Code::None => check_topic(context, topic.name, Operation::Describe).map(drop),
+            code => Err(code),
+        };
+        (topic.name.echo().into(), topic.partition_indexes, allowed)
+    };
+    let requested: Vec<(Cow<'a, str>, Vec<i32>, _)> = match requested {
+        Some(topics) => topics.into_iter().map(check).collect(),
+        None => partitions_in(context, found.keys().chain(&unstable))
+            .into_iter()
+            .map(|(name, indexes)| (name.into(), indexes, Ok(())))
+            .collect(),
+    };
+    // Repeating a partition with large metadata must not multiply the size of the response.
+    let mut seen = HashSet::new();
+    let topics = requested.into_iter().map(|(name, mut indexes, allowed)| {
+        let partition_id = |index| allowed.ok().and_then(|()| partition_id(context, &name, index));
+        indexes.retain(|index| partition_id(*index).is_none_or(|id| seen.insert(id)));
+        let partitions = indexes.into_iter().map(|partition_index| {
+            let id = partition_id(partition_index);
+            let committed = id.and_then(|id| found.get(&id));
+            let is_unstable = id.is_some_and(|id| unstable.contains(&id));
+            OffsetFetchResponsePartition {
+                partition_index,
+                committed_offset: committed.map_or(-1, |committed| committed.offset),
+                metadata: committed.map(|committed| committed.metadata.clone()).unwrap_or_default(),
+                error_code: if is_unstable { Code::UnstableOffsetCommit } else { allowed.err().unwrap_or_default() },
+                ..Default::default()
             }
+        });
+        OffsetFetchResponseTopic { partitions: partitions.collect(), name }
+    });
+    OffsetFetchResponseGroup { group_id: group_id.echo(), topics: topics.collect(), error_code }
+}
+
+pub async fn offset_delete<'a>(
+    context: &RequestContext<'_>,
+    request: OffsetDeleteRequest<'a>,
+) -> OffsetDeleteResponse<'a> {
+    let OffsetDeleteRequest { group_id, topics: requested } = request;
+    let (coordinator, group) = match coordinator(context, group_id, Operation::Delete) {
+        Ok(found) => found,
+        Err(error) => return OffsetDeleteResponse { error_code: (&error).into(), ..Default::default() },
+    };
+    let checked: Vec<_> = requested.iter().map(|topic| check_topic(context, topic.name, Operation::Read)).collect();
+    let mut ids = Vec::new();
+    for (topic, name) in requested.iter().zip(&checked) {
+        if let Ok(name) = name {
+            ids.extend(topic.partitions.iter().filter_map(|it| partition_id(context, name, it.partition_index)));
         }
-        by_topic.retain(|topic, _| self.channel.session.allows(Operation::Describe, Resource::Topic(topic)));
-        by_topic.into_iter().collect()
     }
+    let deleted = coordinator.delete_offsets(group, &ids).await;
+    let (mut topics, mut is_changed) = (Vec::new(), false);
+    for (topic, name) in requested.iter().zip(checked) {
+        let error_code = match (name, &deleted) {
+            (Ok(name), Ok(subscribed)) if subscribed.contains(name) => Code::GroupSubscribedToTopic,
+            (Ok(_), _) => Code::None,
+            (Err(code), _) => code,
+        };
+        is_changed |= error_code == Code::None;
+        let partitions = topic
+            .partitions
+            .iter()
+            .map(|it| OffsetDeleteResponsePartition { partition_index: it.partition_index, error_code });
+        topics.push(OffsetDeleteResponseTopic { name: topic.name.echo(), partitions: partitions.collect() });
+    }
+    if deleted.is_ok() && is_changed && !ids.is_empty() {
+        audit::changed(&context.session, "deleted a group's offsets", group);
+    }
+    OffsetDeleteResponse { error_code: code(&deleted), topics, ..Default::default() }
+}
+
+fn check_topic<'a>(context: &RequestContext<'_>, topic: Guarded<'a>, operation: Operation) -> Result<&'a str, Code> {
+    topic.topic(&context.session, operation).map_err(|(code, _)| code)
+}
+
+/// Returns the internal id of a partition, or `None` if it does not exist.
+fn partition_id(context: &RequestContext<'_>, topic: &str, index: i32) -> Option<PartitionId> {
+    context.broker.log.partitions().get(&internal_name(topic, index)?).map(|found| found.id)
+}
+
+/// Groups partitions by topic. Omits the topics that the client may not describe.
+fn partitions_in<'a>(
+    context: &RequestContext<'_>,
+    ids: impl Iterator<Item = &'a PartitionId>,
+) -> Vec<(String, Vec<i32>)> {
+    let mut by_topic: BTreeMap<String, Vec<i32>> = BTreeMap::new();
+    for id in ids {
+        if let Some(found) = context.broker.log.partitions().by_id(*id) {
+            let (topic, number) = split_partition(&found.name);
+            by_topic.entry(topic.to_owned()).or_default().push(number as i32);
+        }
+    }
+    by_topic.retain(|topic, _| context.session.allows(Operation::Describe, Resource::Topic(topic)));
+    by_topic.into_iter().collect()
 }
 
 /// Converts an error for a request whose version does not know `STALE_MEMBER_EPOCH`.

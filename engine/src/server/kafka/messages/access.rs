@@ -16,7 +16,7 @@ message! {
     response DescribeAclsResponse<'a> {
         throttle_time_ms: i32,
         error_code: Code,
-        error_message: &'a str,
+        error_message: String,
         resources: Vec<DescribeAclsResource<'a>>,
     }
     response DescribeAclsResource<'a> {

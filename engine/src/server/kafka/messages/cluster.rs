@@ -73,7 +73,7 @@ message! {
     }
     response DescribeQuorumResponse<'a> {
         error_code: Code,
-        error_message: Option<&'a str> [2..],
+        error_message: Option<String> [2..],
         topics: Vec<QuorumTopic<'a>>,
         nodes: Vec<QuorumNode<'a>> [2..],
     }

@@ -49,16 +49,16 @@ message! {
         error_code: Code,
         generation_id: i32 = -1,
         protocol_type: Option<&'a str> [7..],
-        protocol_name: &'a str,
-        leader: &'a str,
+        protocol_name: String,
+        leader: String,
         skip_assignment: bool [9..],
-        member_id: &'a str,
-        members: Vec<JoinGroupResponseMember<'a>>,
+        member_id: String,
+        members: Vec<JoinGroupResponseMember>,
     }
-    response JoinGroupResponseMember<'a> {
-        member_id: &'a str,
-        group_instance_id: Option<&'a str> [5..],
-        metadata: &'a [u8],
+    response JoinGroupResponseMember {
+        member_id: String,
+        group_instance_id: Option<String> [5..],
+        metadata: Vec<u8>,
     }
 }
 
@@ -81,7 +81,7 @@ message! {
         error_code: Code,
         protocol_type: Option<&'a str> [5..],
         protocol_name: Option<&'a str> [5..],
-        assignment: &'a [u8],
+        assignment: Vec<u8>,
     }
 }
 
@@ -138,11 +138,11 @@ message! {
         topic_id: Uuid,
         partitions: Vec<i32>,
     }
-    response ConsumerGroupHeartbeatResponse<'a> {
+    response ConsumerGroupHeartbeatResponse {
         throttle_time_ms: i32,
         error_code: Code,
-        error_message: Option<&'a str>,
-        member_id: Option<&'a str>,
+        error_message: Option<String>,
+        member_id: Option<String>,
         member_epoch: i32,
         heartbeat_interval_ms: i32,
         assignment: Option<Assignment>,
@@ -222,18 +222,18 @@ message! {
         error_message: Option<&'a str> [6..],
         group_id: &'a str,
         group_state: &'a str,
-        protocol_type: &'a str,
-        protocol_data: &'a str,
-        members: Vec<DescribedGroupMember<'a>>,
+        protocol_type: String,
+        protocol_data: String,
+        members: Vec<DescribedGroupMember>,
         authorized_operations: i32 [3..] = i32::MIN,
     }
-    response DescribedGroupMember<'a> {
-        member_id: &'a str,
-        group_instance_id: Option<&'a str> [4..],
-        client_id: &'a str,
+    response DescribedGroupMember {
+        member_id: String,
+        group_instance_id: Option<String> [4..],
+        client_id: String,
         client_host: String,
-        member_metadata: &'a [u8],
-        member_assignment: &'a [u8],
+        member_metadata: Vec<u8>,
+        member_assignment: Vec<u8>,
     }
 }
 
@@ -248,8 +248,8 @@ message! {
         groups: Vec<ListedGroup<'a>>,
     }
     response ListedGroup<'a> {
-        group_id: &'a str,
-        protocol_type: &'a str,
+        group_id: String,
+        protocol_type: String,
         group_state: &'a str [4..],
         group_type: &'a str [5..],
     }

@@ -134,7 +134,7 @@ message! {
         throttle_time_ms: i32,
         allow_replication_factor_change: bool [1..] = true,
         error_code: Code,
-        error_message: Option<&'a str>,
+        error_message: Option<String>,
         responses: Vec<ReassignableTopicResponse<'a>>,
     }
     response ReassignableTopicResponse<'a> {
@@ -160,7 +160,7 @@ message! {
     response ListPartitionReassignmentsResponse<'a> {
         throttle_time_ms: i32,
         error_code: Code,
-        error_message: Option<&'a str>,
+        error_message: Option<String>,
         topics: Vec<OngoingTopicReassignment<'a>>,
     }
     response OngoingTopicReassignment<'a> {

@@ -6,9 +6,9 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use super::{access, cluster, configs, groups, offsets, partitions, records, sasl, topics, transactions};
-use crate::server::kafka::versions::{Api, SERVED};
-use crate::server::kafka::wire::declared::{Declared, Field, Type};
+use super::{records, sasl};
+use crate::server::kafka::apis::{self, Api, SERVED};
+use crate::server::kafka::wire::declared::{Field, Type, pair};
 
 /// Prints the jar's schemas as one JSON array, without their comments.
 const EXTRACT: &str = r"
@@ -19,94 +19,12 @@ print('[', ','.join(re.sub(r'(?m)^\s*//.*$', '', jar.read(name).decode()) for na
 ";
 
 fn declarations(api: Api) -> [Type; 2] {
-    fn pair<Request: Declared, Response: Declared>() -> [Type; 2] {
-        [Request::declared(), Response::declared()]
-    }
     match api {
         Api::Produce => pair::<records::ProduceRequest<'_>, records::ProduceResponse<'_>>(),
-        Api::InitProducerId => pair::<records::InitProducerIdRequest<'_>, records::InitProducerIdResponse>(),
-        Api::AddPartitionsToTxn => {
-            pair::<transactions::AddPartitionsToTxnRequest<'_>, transactions::AddPartitionsToTxnResponse<'_>>()
-        }
-        Api::AddOffsetsToTxn => {
-            pair::<transactions::AddOffsetsToTxnRequest<'_>, transactions::AddOffsetsToTxnResponse>()
-        }
-        Api::EndTxn => pair::<transactions::EndTxnRequest<'_>, transactions::EndTxnResponse>(),
-        Api::DescribeTransactions => {
-            pair::<transactions::DescribeTransactionsRequest<'_>, transactions::DescribeTransactionsResponse<'_>>()
-        }
-        Api::ListTransactions => {
-            pair::<transactions::ListTransactionsRequest<'_>, transactions::ListTransactionsResponse<'_>>()
-        }
         Api::Fetch => pair::<records::FetchRequest<'_>, records::FetchResponse<'_>>(),
-        Api::ListOffsets => pair::<records::ListOffsetsRequest<'_>, records::ListOffsetsResponse<'_>>(),
-        Api::FindCoordinator => pair::<groups::FindCoordinatorRequest<'_>, groups::FindCoordinatorResponse<'_>>(),
-        Api::JoinGroup => pair::<groups::JoinGroupRequest<'_>, groups::JoinGroupResponse<'_>>(),
-        Api::SyncGroup => pair::<groups::SyncGroupRequest<'_>, groups::SyncGroupResponse<'_>>(),
-        Api::Heartbeat => pair::<groups::HeartbeatRequest<'_>, groups::HeartbeatResponse>(),
-        Api::LeaveGroup => pair::<groups::LeaveGroupRequest<'_>, groups::LeaveGroupResponse<'_>>(),
-        Api::ConsumerGroupHeartbeat => {
-            pair::<groups::ConsumerGroupHeartbeatRequest<'_>, groups::ConsumerGroupHeartbeatResponse<'_>>()
-        }
-        Api::ConsumerGroupDescribe => {
-            pair::<groups::ConsumerGroupDescribeRequest<'_>, groups::ConsumerGroupDescribeResponse<'_>>()
-        }
-        Api::DescribeGroups => pair::<groups::DescribeGroupsRequest<'_>, groups::DescribeGroupsResponse<'_>>(),
-        Api::ListGroups => pair::<groups::ListGroupsRequest<'_>, groups::ListGroupsResponse<'_>>(),
-        Api::DeleteGroups => pair::<groups::DeleteGroupsRequest<'_>, groups::DeleteGroupsResponse<'_>>(),
-        Api::OffsetCommit => pair::<offsets::OffsetCommitRequest<'_>, offsets::OffsetCommitResponse<'_>>(),
-        Api::TxnOffsetCommit => {
-            pair::<transactions::TxnOffsetCommitRequest<'_>, transactions::TxnOffsetCommitResponse<'_>>()
-        }
-        Api::OffsetFetch => pair::<offsets::OffsetFetchRequest<'_>, offsets::OffsetFetchResponse<'_>>(),
-        Api::OffsetDelete => pair::<offsets::OffsetDeleteRequest<'_>, offsets::OffsetDeleteResponse<'_>>(),
-        Api::Metadata => pair::<topics::MetadataRequest<'_>, topics::MetadataResponse>(),
-        Api::CreateTopics => pair::<topics::CreateTopicsRequest<'_>, topics::CreateTopicsResponse<'_>>(),
-        Api::DeleteTopics => pair::<topics::DeleteTopicsRequest<'_>, topics::DeleteTopicsResponse<'_>>(),
-        Api::CreatePartitions => {
-            pair::<partitions::CreatePartitionsRequest<'_>, partitions::CreatePartitionsResponse<'_>>()
-        }
-        Api::DeleteRecords => pair::<partitions::DeleteRecordsRequest<'_>, partitions::DeleteRecordsResponse<'_>>(),
-        Api::DescribeProducers => {
-            pair::<transactions::DescribeProducersRequest<'_>, transactions::DescribeProducersResponse<'_>>()
-        }
-        Api::WriteTxnMarkers => {
-            pair::<transactions::WriteTxnMarkersRequest<'_>, transactions::WriteTxnMarkersResponse<'_>>()
-        }
-        Api::DescribeLogDirs => pair::<partitions::DescribeLogDirsRequest<'_>, partitions::DescribeLogDirsResponse>(),
-        Api::ElectLeaders => pair::<partitions::ElectLeadersRequest<'_>, partitions::ElectLeadersResponse<'_>>(),
-        Api::AlterPartitionReassignments => pair::<
-            partitions::AlterPartitionReassignmentsRequest<'_>,
-            partitions::AlterPartitionReassignmentsResponse<'_>,
-        >(),
-        Api::ListPartitionReassignments => {
-            pair::<partitions::ListPartitionReassignmentsRequest<'_>, partitions::ListPartitionReassignmentsResponse<'_>>(
-            )
-        }
-        Api::DescribeConfigs => pair::<configs::DescribeConfigsRequest<'_>, configs::DescribeConfigsResponse<'_>>(),
-        Api::AlterConfigs => pair::<configs::AlterConfigsRequest<'_>, configs::AlterConfigsResponse<'_>>(),
-        Api::IncrementalAlterConfigs => {
-            pair::<configs::IncrementalAlterConfigsRequest<'_>, configs::AlterConfigsResponse<'_>>()
-        }
         Api::SaslHandshake => pair::<sasl::SaslHandshakeRequest<'_>, sasl::SaslHandshakeResponse<'_>>(),
         Api::SaslAuthenticate => pair::<sasl::SaslAuthenticateRequest<'_>, sasl::SaslAuthenticateResponse<'_>>(),
-        Api::DescribeAcls => pair::<access::DescribeAclsRequest<'_>, access::DescribeAclsResponse<'_>>(),
-        Api::CreateAcls => pair::<access::CreateAclsRequest<'_>, access::CreateAclsResponse>(),
-        Api::DeleteAcls => pair::<access::DeleteAclsRequest<'_>, access::DeleteAclsResponse<'_>>(),
-        Api::DescribeClientQuotas => {
-            pair::<access::DescribeClientQuotasRequest<'_>, access::DescribeClientQuotasResponse<'_>>()
-        }
-        Api::AlterClientQuotas => pair::<access::AlterClientQuotasRequest<'_>, access::AlterClientQuotasResponse<'_>>(),
-        Api::DescribeUserScramCredentials => {
-            pair::<access::DescribeUserScramCredentialsRequest<'_>, access::DescribeUserScramCredentialsResponse<'_>>()
-        }
-        Api::AlterUserScramCredentials => {
-            pair::<access::AlterUserScramCredentialsRequest<'_>, access::AlterUserScramCredentialsResponse<'_>>()
-        }
-        Api::Versions => pair::<cluster::ApiVersionsRequest<'_>, cluster::ApiVersionsResponse<'_>>(),
-        Api::UpdateFeatures => pair::<cluster::UpdateFeaturesRequest<'_>, cluster::UpdateFeaturesResponse<'_>>(),
-        Api::DescribeCluster => pair::<cluster::DescribeClusterRequest, cluster::DescribeClusterResponse<'_>>(),
-        Api::DescribeQuorum => pair::<cluster::DescribeQuorumRequest<'_>, cluster::DescribeQuorumResponse<'_>>(),
+        _ => apis::declarations(api).expect("the connection serves only the APIs above"),
     }
 }
 

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use super::{Lazy, Records, Uuid};
 use crate::server::kafka::authorize::Guarded;
 use crate::server::kafka::errors::Code;
+use crate::server::kafka::handler::{Outcome, RequestContext};
 
 pub(in crate::server::kafka) enum Type {
     /// A type with this name in Kafka's schemas.
@@ -26,6 +27,17 @@ pub(in crate::server::kafka) struct Field {
 
 pub(in crate::server::kafka) trait Declared {
     fn declared() -> Type;
+}
+
+pub(in crate::server::kafka) fn pair<Request: Declared, Response: Declared>() -> [Type; 2] {
+    [Request::declared(), Response::declared()]
+}
+
+/// Returns the declarations of the request that a handler takes, and of the response that it returns.
+pub(in crate::server::kafka) fn messages_of<R: Declared, T: Declared, F: Future<Output: Outcome<Response = T>>>(
+    _handler: impl FnOnce(&'static RequestContext<'static>, R) -> F,
+) -> [Type; 2] {
+    pair::<R, T>()
 }
 
 macro_rules! named {
@@ -53,6 +65,7 @@ named! {
     String => "string",
     Cow<'_, str> => "string",
     &[u8] => "bytes",
+    Vec<u8> => "bytes",
     Records => "bytes",
 }
 

@@ -311,6 +311,12 @@ impl Encode for &[u8] {
     }
 }
 
+impl Encode for Vec<u8> {
+    fn encode(&self, writer: &mut Writer<'_>) {
+        self.as_slice().encode(writer);
+    }
+}
+
 impl<T: Encode> Encode for Vec<T> {
     fn encode(&self, writer: &mut Writer<'_>) {
         writer.length(Some(self.len()));

@@ -1,0 +1,170 @@
+//! The table of the Kafka APIs. A new API needs its messages, a [handler](super::handler) and one row here.
+//!
+//! A row has the API's key, its versions, the [`Requirement`](super::authorize::Requirement) that a client must meet,
+//! and the handler. A version is listed only if Walrus has its semantics. Some clients ignore the minimum version, so
+//! none is dropped merely for its age. With a `level`, `ApiVersions` omits the API below that feature level.
+//!
+//! Four rows have no handler, because they need the state of the connection, which serves them itself.
+
+use std::ops::RangeInclusive;
+
+use walrus_common::level::Level;
+
+use super::access::{acls, quotas, users};
+use super::admin::{cluster, configs, features, partitions, producers, reassignments, topics};
+use super::authorize::ClusterPermission::{OnCluster, OnSecureCluster};
+use super::authorize::NoClusterPermission::{Login, PerResource};
+use super::connection::Request;
+use super::groups::{self, consumer, offsets};
+use super::handler::{self, RequestContext, Running};
+use super::produce::init_producer_id;
+#[cfg(test)]
+use super::wire::declared;
+use super::wire::{Encoding, Malformed};
+use super::{api_versions, list_offsets, metadata, transactions};
+use crate::access::Operation::{Alter, AlterConfigs, Describe, DescribeConfigs};
+use crate::metrics::Label;
+
+/// An API with its supported versions.
+pub(super) struct Served {
+    pub(super) api: Api,
+    pub(super) versions: RangeInclusive<i16>,
+    /// The first version that uses [`Encoding::Compact`].
+    pub(super) first_flexible: i16,
+    /// The feature level from which `ApiVersions` lists the API.
+    pub(super) level: Level,
+}
+
+macro_rules! apis {
+    (@level) => { Level::FIRST };
+    (@level $level:ident) => { Level::$level };
+    ($(
+        $(#[$doc:meta])* $api:ident = $key:literal, versions $versions:expr, flexible from $flexible:expr
+        $(, level $level:ident)? $(, needs $requirement:expr => $handler:path)?;
+    )*) => {
+        /// A Kafka API. The discriminant is its key.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        #[repr(i16)]
+        pub(super) enum Api {
+            $($(#[$doc])* $api = $key,)*
+        }
+
+        pub(super) const SERVED: &[Served] = &[$(
+            Served { api: Api::$api, versions: $versions, first_flexible: $flexible, level: apis!(@level $($level)?) },
+        )*];
+
+        /// Starts the handler of a request's API.
+        pub(super) fn start<'a>(
+            context: &'a RequestContext<'a>,
+            request: Request<'a>,
+        ) -> Result<Running<'a>, Malformed> {
+            match request.header.api {
+                $($(Api::$api => handler::start($requirement, $handler, context, request),)?)*
+                api => unreachable!("{api:?} has no handler, so the connection must serve it"),
+            }
+        }
+
+        /// Returns the declarations of the request and the response of an API that has a handler.
+        #[cfg(test)]
+        pub(super) fn declarations(api: Api) -> Option<[declared::Type; 2]> {
+            match api {
+                $($(Api::$api => Some(declared::messages_of($handler)),)?)*
+                _ => None,
+            }
+        }
+    };
+}
+
+apis! {
+    /// Versions below 3 are rejected, but some clients disable compression unless they are listed. Version 12 tells
+    /// clients that `Produce` adds a partition to a transaction.
+    Produce = 0, versions 0..=11, flexible from 9;
+    Fetch = 1, versions 4..=18, flexible from 12;
+    ListOffsets = 2, versions 1..=11, flexible from 6, needs PerResource => list_offsets::list_offsets;
+    Metadata = 3, versions 0..=13, flexible from 9, needs PerResource => metadata::metadata;
+    OffsetCommit = 8, versions 1..=9, flexible from 8, needs PerResource => offsets::offset_commit;
+    OffsetFetch = 9, versions 1..=9, flexible from 6, needs PerResource => offsets::offset_fetch;
+    FindCoordinator = 10, versions 0..=5, flexible from 3, needs PerResource => groups::find_coordinator;
+    JoinGroup = 11, versions 0..=9, flexible from 6, needs PerResource => groups::join_group;
+    Heartbeat = 12, versions 0..=4, flexible from 4, needs PerResource => groups::heartbeat;
+    LeaveGroup = 13, versions 0..=5, flexible from 4, needs PerResource => groups::leave_group;
+    SyncGroup = 14, versions 0..=5, flexible from 4, needs PerResource => groups::sync_group;
+    DescribeGroups = 15, versions 0..=6, flexible from 5, needs PerResource => groups::describe_groups;
+    ListGroups = 16, versions 0..=5, flexible from 3, needs PerResource => groups::list_groups;
+    /// Version 0 is rejected, but librdkafka does not use SASL unless it is listed.
+    SaslHandshake = 17, versions 0..=1, flexible from i16::MAX;
+    /// `ApiVersions`.
+    Versions = 18, versions 0..=5, flexible from 3, needs Login => api_versions::api_versions;
+    CreateTopics = 19, versions 0..=7, flexible from 5, needs PerResource => topics::create_topics;
+    DeleteTopics = 20, versions 0..=6, flexible from 4, needs PerResource => topics::delete_topics;
+    DeleteRecords = 21, versions 0..=2, flexible from 2, needs PerResource => partitions::delete_records;
+    InitProducerId = 22, versions 0..=5, flexible from 2, needs PerResource => init_producer_id::init_producer_id;
+    /// Later versions are for brokers.
+    AddPartitionsToTxn = 24, versions 0..=3, flexible from 3, level TRANSACTIONS,
+        needs PerResource => transactions::add_partitions_to_txn;
+    AddOffsetsToTxn = 25, versions 0..=3, flexible from 3, level TRANSACTIONS,
+        needs PerResource => transactions::add_offsets_to_txn;
+    EndTxn = 26, versions 0..=3, flexible from 3, level TRANSACTIONS, needs PerResource => transactions::end_txn;
+    /// Only for aborts by an operator.
+    WriteTxnMarkers = 27, versions 1..=1, flexible from 1, level TRANSACTIONS,
+        needs OnCluster(Alter) => producers::write_txn_markers;
+    TxnOffsetCommit = 28, versions 0..=3, flexible from 3, level TRANSACTIONS,
+        needs PerResource => offsets::txn_offset_commit;
+    DescribeAcls = 29, versions 0..=3, flexible from 2, needs OnSecureCluster(Describe) => acls::describe_acls;
+    CreateAcls = 30, versions 0..=3, flexible from 2, level ACCESS, needs OnSecureCluster(Alter) => acls::create_acls;
+    DeleteAcls = 31, versions 0..=3, flexible from 2, level ACCESS, needs OnSecureCluster(Alter) => acls::delete_acls;
+    DescribeConfigs = 32, versions 0..=4, flexible from 4, needs PerResource => configs::describe_configs;
+    AlterConfigs = 33, versions 0..=2, flexible from 2, needs PerResource => configs::alter_configs;
+    DescribeLogDirs = 35, versions 0..=5, flexible from 2, needs OnCluster(Describe) => partitions::describe_log_dirs;
+    SaslAuthenticate = 36, versions 0..=2, flexible from 2;
+    CreatePartitions = 37, versions 0..=3, flexible from 2, needs PerResource => partitions::create_partitions;
+    DeleteGroups = 42, versions 0..=3, flexible from 2, needs PerResource => groups::delete_groups;
+    ElectLeaders = 43, versions 0..=2, flexible from 2, needs OnCluster(Alter) => reassignments::elect_leaders;
+    IncrementalAlterConfigs = 44, versions 0..=1, flexible from 1,
+        needs PerResource => configs::incremental_alter_configs;
+    AlterPartitionReassignments = 45, versions 0..=1, flexible from 0,
+        needs OnCluster(Alter) => reassignments::alter_reassignments;
+    ListPartitionReassignments = 46, versions 0..=0, flexible from 0,
+        needs OnCluster(Describe) => reassignments::list_reassignments;
+    OffsetDelete = 47, versions 0..=0, flexible from i16::MAX, needs PerResource => offsets::offset_delete;
+    DescribeClientQuotas = 48, versions 0..=1, flexible from 1, level ACCESS,
+        needs OnSecureCluster(DescribeConfigs) => quotas::describe_quotas;
+    AlterClientQuotas = 49, versions 0..=1, flexible from 1, level ACCESS,
+        needs OnSecureCluster(AlterConfigs) => quotas::alter_quotas;
+    DescribeUserScramCredentials = 50, versions 0..=0, flexible from 0, level ACCESS,
+        needs OnSecureCluster(Describe) => users::describe_users;
+    AlterUserScramCredentials = 51, versions 0..=0, flexible from 0, level ACCESS,
+        needs OnSecureCluster(Alter) => users::alter_users;
+    DescribeQuorum = 55, versions 0..=2, flexible from 0, needs OnCluster(Describe) => cluster::describe_quorum;
+    UpdateFeatures = 57, versions 0..=2, flexible from 0, needs OnCluster(Alter) => features::update_features;
+    DescribeCluster = 60, versions 0..=2, flexible from 0, needs Login => cluster::describe_cluster;
+    DescribeProducers = 61, versions 0..=0, flexible from 0, level TRANSACTIONS,
+        needs PerResource => producers::describe_producers;
+    DescribeTransactions = 65, versions 0..=0, flexible from 0, level TRANSACTIONS,
+        needs PerResource => transactions::describe_transactions;
+    ListTransactions = 66, versions 0..=1, flexible from 0, level TRANSACTIONS,
+        needs PerResource => transactions::list_transactions;
+    /// Listed even below its feature level, because librdkafka otherwise waits for it without reporting an error.
+    ConsumerGroupHeartbeat = 68, versions 0..=1, flexible from 0,
+        needs PerResource => consumer::consumer_group_heartbeat;
+    ConsumerGroupDescribe = 69, versions 0..=1, flexible from 0, level CONSUMER_GROUPS,
+        needs PerResource => consumer::consumer_group_describe;
+}
+
+impl Api {
+    /// Returns the API and encoding for a key and version, or `None` if they are not supported.
+    pub(super) fn find(key: i16, version: i16) -> Option<(Self, Encoding)> {
+        let served = SERVED.iter().find(|served| served.api as i16 == key && served.versions.contains(&version))?;
+        Some((served.api, if version >= served.first_flexible { Encoding::Compact } else { Encoding::Plain }))
+    }
+}
+
+impl Label for Api {
+    fn index(self) -> u8 {
+        self as u8
+    }
+
+    fn text(self) -> String {
+        if self == Api::Versions { "ApiVersions".to_owned() } else { format!("{self:?}") }
+    }
+}
