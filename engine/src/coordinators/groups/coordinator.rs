@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::classic::Group;
-use super::consumer::Context;
+use super::consumer::Shared;
 use super::messages::{Description, GroupType, JoinRequest, Joined};
 use super::pending::{PendingOffsets, Verifying};
 use super::records::{Event, TopicPartition};
@@ -41,7 +41,7 @@ impl Coordinator {
         let session = Duration::from_millis(node.config.group_consumer_session_timeout_ms);
         let empty = move || {
             let first_connection = node.connections.upcoming();
-            State::new(Context { memory: Arc::clone(&members), session, first_connection }, bytes_max)
+            State::new(Shared { memory: Arc::clone(&members), session, first_connection }, bytes_max)
         };
         let state = Arc::new(StateLog::new(Arc::clone(&log), Arc::clone(&partition), CHECKPOINT_AFTER_BYTES, empty));
         Coordinator { log, partition, verifying: Verifying::default(), memory, state }
@@ -227,8 +227,9 @@ impl Coordinator {
         let Some(group) = state.groups.get_mut(name) else { return Vec::new() };
         group.tick(now);
         let mut events = tombstones(name, self.obsolete_offsets(name, group, &state.pending, cutoff_ms));
-        if !events.is_empty() {
-            tracing::info!(group = ?name, offsets = events.len(), "deleting expired offsets or those of deleted topics");
+        let offsets = events.len();
+        if offsets > 0 {
+            tracing::info!(group = ?name, offsets, "deleting expired offsets or those of deleted topics");
         }
         events.extend(group.consumer.iter().flat_map(|consumer| consumer.evict(name, now)));
         if group.has_unrecorded_departure() || group.is_unused() {

@@ -1,7 +1,7 @@
 //! Kafka consumer groups: membership, partition assignment and committed offsets.
 //!
 //! ```text
-//! request ──▶ coordinator (leader of the group's internal partition) ──▶ rebalance, or consumer (KIP-848)
+//! request ──▶ coordinator (leader of the group's internal partition) ──▶ classic, or consumer (KIP-848)
 //!                 │ each durable change is an event in that partition's log
 //!                 ▼
 //!              state_log ──▶ committed ──▶ response       the next leader replays the log

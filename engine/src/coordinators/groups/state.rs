@@ -11,7 +11,7 @@ use walrus_common::records::kafka::Entry;
 use walrus_metadata::Metadata;
 
 use super::classic::Group;
-use super::consumer::{ConsumerGroup, Context};
+use super::consumer::{ConsumerGroup, Shared};
 use super::pending::PendingOffsets;
 use super::records::{Event, LegacyEvent, StoredOffset, TopicPartition};
 use super::{GroupError, Positions};
@@ -24,7 +24,7 @@ const OFFSET_BYTES: usize = 160;
 
 /// The groups of one internal partition.
 pub(super) struct State {
-    pub(super) context: Context,
+    pub(super) shared: Shared,
     pub(super) groups: HashMap<String, Group>,
     /// Each group in it is also in `groups`.
     pub(super) pending: PendingOffsets,
@@ -50,8 +50,8 @@ pub(super) fn tombstones<'a>(group: &str, partitions: impl IntoIterator<Item = &
 
 impl State {
     /// Creates a state without groups.
-    pub(super) fn new(context: Context, bytes_max: usize) -> Self {
-        State { context, groups: HashMap::new(), pending: PendingOffsets::default(), bytes: 0, bytes_max }
+    pub(super) fn new(shared: Shared, bytes_max: usize) -> Self {
+        State { shared, groups: HashMap::new(), pending: PendingOffsets::default(), bytes: 0, bytes_max }
     }
 
     /// Returns whether the budget allows this group to exist and to commit these offsets. A request that needs no
@@ -105,10 +105,10 @@ impl State {
         self.groups.get(name)?.consumer.as_deref()
     }
 
-    /// Returns the group of a member that uses the consumer protocol, and the context that its methods need.
-    pub(super) fn consumer_mut(&mut self, name: &str) -> Result<(&mut ConsumerGroup, &Context), GroupError> {
+    /// Returns the group of a member that uses the consumer protocol, and what all groups share.
+    pub(super) fn consumer_mut(&mut self, name: &str) -> Result<(&mut ConsumerGroup, &Shared), GroupError> {
         let group = self.groups.get_mut(name).and_then(|group| group.consumer.as_deref_mut());
-        Ok((group.ok_or(GroupError::UnknownMember)?, &self.context))
+        Ok((group.ok_or(GroupError::UnknownMember)?, &self.shared))
     }
 
     /// Returns an existing group after applying its elapsed deadlines.
@@ -155,12 +155,12 @@ impl StateMachine for State {
                 self.pending.set(&group, &partition, list, &mut self.bytes);
             }
             Event::Assigned { group, assignment } => {
-                let memory = Arc::clone(&self.context.memory);
+                let memory = Arc::clone(&self.shared.memory);
                 self.group_or_new(group).assign(assignment, &memory, now);
             }
             Event::Member { group, id, member: Some(member) } => {
-                let context = self.context.clone();
-                self.group_or_new(group).make_consumer().set_member(id, *member, &context, now);
+                let shared = self.shared.clone();
+                self.group_or_new(group).make_consumer().set_member(id, *member, &shared, now);
             }
             Event::Member { group, id, member: None } => {
                 if let Some(group) = self.groups.get_mut(&group).and_then(|group| group.consumer.as_mut()) {
@@ -219,11 +219,11 @@ mod tests {
     use crate::memory::MemoryBudget;
 
     #[test]
-    fn a_compaction_during_a_rebalance_does_not_make_the_group_look_abandoned() {
+    fn a_checkpoint_during_a_rebalance_does_not_make_the_group_look_abandoned() {
         let (budget, now) = (Arc::new(MemoryBudget::new(0, 1 << 20)), Instant::now());
         let (session, first_connection) = Default::default();
-        let context = Context { memory: Arc::clone(&budget), session, first_connection };
-        let [mut here, mut next] = [(); 2].map(|()| State::new(context.clone(), 1 << 20));
+        let shared = Shared { memory: Arc::clone(&budget), session, first_connection };
+        let [mut here, mut next] = [(); 2].map(|()| State::new(shared.clone(), 1 << 20));
         let partition = TopicPartition { topic: "t".to_owned(), index: 0 };
         let offset = StoredOffset::new(PartitionId(1), Committed { offset: 1, metadata: String::new() }, 100);
         here.apply(Event::Offset { group: "g".to_owned(), partition, offset }, now);

@@ -34,14 +34,14 @@ use crate::log::read::{offset_after_corruption, read_anywhere};
 const READ_BYTES: usize = 1 << 20;
 /// Delay before a blocked append is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// A compaction appends at most this many entries at once.
-const COMPACTION_KEYS_MAX: usize = 1000;
-/// A compaction adds no further entry to an append of this size.
-const COMPACTION_BYTES_MAX: u64 = 1 << 20;
+/// A checkpoint appends at most this many entries at once.
+const CHECKPOINT_KEYS_MAX: usize = 1000;
+/// A checkpoint adds no further entry to an append of this size.
+const CHECKPOINT_BYTES_MAX: u64 = 1 << 20;
 
 /// The state that a [`StateLog`] stores: a set of entries, each identified by a key.
 pub trait StateMachine: Send + 'static {
-    /// A durable change, stored as one record. Compaction repeats events, so each must carry a value, not a delta.
+    /// A durable change, stored as one record. A checkpoint repeats events, so each must carry a value, not a delta.
     type Event: Send;
     /// The error of an operation on the state.
     type Error: From<NotLeader> + Send;
@@ -61,7 +61,7 @@ pub trait StateMachine: Send + 'static {
     fn events_of(&mut self, key: &str, now: Instant) -> Vec<Self::Event>;
     /// Tells the state that a replay has skipped these offsets, because their records are lost, corrupt or unknown.
     fn skip(&mut self, _offsets: Range<Offset>) {}
-    /// Returns true if the state must not be used because of skipped offsets. The log is then not compacted, which
+    /// Returns true if the state must not be used because of skipped offsets. The log is then not checkpointed, which
     /// would erase the evidence.
     fn is_damaged(&self) -> bool {
         false
@@ -97,7 +97,7 @@ struct Replayed<S> {
     /// The offset after the last applied event.
     end: Offset,
     last: Option<Arc<Accepted>>,
-    /// Bytes that were replayed or appended since the last compaction began.
+    /// Bytes that were replayed or appended since the last checkpoint began.
     bytes: u64,
     /// Size of the state's events when it was last measured, or 0.
     live_bytes: u64,
@@ -131,20 +131,20 @@ impl<S> Replayed<S> {
     }
 }
 
-/// Replays, appends to and compacts the log of one internal partition.
+/// Replays, appends to and checkpoints the log of one internal partition.
 pub struct StateLog<S> {
     log: Arc<Log>,
     partition: Arc<Partition>,
-    /// The log is compacted once it has grown by this many bytes.
-    compact_after_bytes: u64,
+    /// The log is checkpointed once it has grown by this many bytes.
+    checkpoint_after_bytes: u64,
     /// Creates the state of an empty log.
     empty: Box<dyn Fn() -> S + Send + Sync>,
     /// `None` until the log has been replayed.
     replayed: Mutex<Option<Replayed<S>>>,
     /// Held while the log is replayed.
     reading: AsyncMutex<()>,
-    /// Held while the log is compacted.
-    compacting: AsyncMutex<()>,
+    /// Held while the log is checkpointed.
+    checkpointing: AsyncMutex<()>,
 }
 
 impl<S: StateMachine> StateLog<S> {
@@ -152,17 +152,17 @@ impl<S: StateMachine> StateLog<S> {
     pub fn new(
         log: Arc<Log>,
         partition: Arc<Partition>,
-        compact_after_bytes: u64,
+        checkpoint_after_bytes: u64,
         empty: impl Fn() -> S + Send + Sync + 'static,
     ) -> Self {
         StateLog {
             log,
             partition,
-            compact_after_bytes,
+            checkpoint_after_bytes,
             empty: Box::new(empty),
             replayed: Mutex::default(),
             reading: AsyncMutex::default(),
-            compacting: AsyncMutex::default(),
+            checkpointing: AsyncMutex::default(),
         }
     }
 
@@ -252,8 +252,8 @@ impl<S: StateMachine> StateLog<S> {
             if let Some(replayed) = self.replayed.lock().as_mut() {
                 let before = replayed.segment;
                 if replayed.follow(open) {
-                    if replayed.segment != before && self.is_compaction_due(replayed) {
-                        self.start_compaction(replayed, open.base_offset);
+                    if replayed.segment != before && self.is_checkpoint_due(replayed) {
+                        self.start_checkpoint(replayed, open.base_offset);
                     }
                     match step(replayed, Instant::now()) {
                         Ok(result) => return Ok(result),
@@ -375,42 +375,42 @@ impl<S: StateMachine> StateLog<S> {
             }
             offset = read.next_offset;
         }
-        let keys = if bytes > self.compact_after_bytes { state.keys() } else { Vec::new() };
+        let keys = if bytes > self.checkpoint_after_bytes { state.keys() } else { Vec::new() };
         let live_bytes = keys.iter().map(|key| encoded_bytes::<S>(&state.events_of(key, now))).sum();
         let (segment, mut guard) = (open.number, self.replayed.lock());
         let replayed =
             guard.insert(Replayed { state, segment, first_segment: segment, end, last: None, bytes, live_bytes });
-        // Compaction normally follows a rollover, but with frequent leader changes no segment ever fills up. It also
+        // A checkpoint normally follows a rollover, but with frequent leader changes no segment ever fills up. It also
         // converts the records of earlier versions, which clients cannot read.
-        if has_legacy || self.is_compaction_due(replayed) {
-            self.start_compaction(replayed, open.base_offset);
+        if has_legacy || self.is_checkpoint_due(replayed) {
+            self.start_checkpoint(replayed, open.base_offset);
         }
         Ok(())
     }
 
     /// Returns true if the log has grown by about a segment, and is twice as large as the state.
-    fn is_compaction_due(&self, replayed: &Replayed<S>) -> bool {
+    fn is_checkpoint_due(&self, replayed: &Replayed<S>) -> bool {
         let records = replayed.end.since(self.partition.offsets().log_start_offset);
-        replayed.bytes > self.compact_after_bytes.max(2 * replayed.live_bytes)
+        replayed.bytes > self.checkpoint_after_bytes.max(2 * replayed.live_bytes)
             || records >= self.partition.config().segment_entries.max(2 * replayed.state.event_count())
     }
 
-    fn start_compaction(self: &Arc<Self>, replayed: &mut Replayed<S>, upto: Offset) {
+    fn start_checkpoint(self: &Arc<Self>, replayed: &mut Replayed<S>, upto: Offset) {
         replayed.bytes = 0;
-        let compacting: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(Arc::clone(self).compact(upto));
-        tokio::spawn(compacting);
+        let checkpointing: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(Arc::clone(self).checkpoint(upto));
+        tokio::spawn(checkpointing);
     }
 
-    /// Compacts the log: appends each entry's current state, interleaved with new events, and then trims the log before
+    /// Checkpoints the log: appends each entry's current state, interleaved with new events, and then trims the log before
     /// `upto`.
-    async fn compact(self: Arc<Self>, upto: Offset) {
-        // A large state fills a segment by itself, and that rollover must not start another compaction.
-        let Ok(_compacting) = self.compacting.try_lock() else { return };
+    async fn checkpoint(self: Arc<Self>, upto: Offset) {
+        // A large state fills a segment by itself, and that rollover must not start another checkpoint.
+        let Ok(_checkpointing) = self.checkpointing.try_lock() else { return };
         // After a failure, a later rollover tries again.
         if self.rewrite().await.is_ok() {
             let trim = Command::Trim { partition_id: self.partition.id, upto, configured: None };
             if let Err(error) = self.log.context().metadata.propose(trim).await {
-                tracing::warn!(partition = %self.partition.name, %error, "failed to trim the log after a compaction");
+                tracing::warn!(partition = %self.partition.name, %error, "failed to trim the log after a checkpoint");
             }
         }
     }
@@ -424,7 +424,7 @@ impl<S: StateMachine> StateLog<S> {
             let appended = self.change(|state, now| {
                 check(state)?;
                 let (mut events, mut count, mut bytes) = (Vec::new(), 0, 0);
-                while count < remaining.len().min(COMPACTION_KEYS_MAX) && bytes < COMPACTION_BYTES_MAX {
+                while count < remaining.len().min(CHECKPOINT_KEYS_MAX) && bytes < CHECKPOINT_BYTES_MAX {
                     let of_key = state.events_of(&remaining[count], now);
                     (count, bytes) = (count + 1, bytes + encoded_bytes::<S>(&of_key));
                     events.extend(of_key);

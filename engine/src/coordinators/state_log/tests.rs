@@ -90,9 +90,9 @@ impl Fixture {
     }
 
     /// Returns a handle that has replayed the log, as that of a new leader would.
-    fn replay(&self, compact_after_bytes: u64) -> Arc<StateLog<Map>> {
+    fn replay(&self, checkpoint_after_bytes: u64) -> Arc<StateLog<Map>> {
         let (log, partition) = (Arc::clone(self.node.log()), Arc::clone(&self.partition));
-        let map = Arc::new(StateLog::new(log, partition, compact_after_bytes, Map::default));
+        let map = Arc::new(StateLog::new(log, partition, checkpoint_after_bytes, Map::default));
         self.node.runtime.block_on(map.with(|_, _| Ok(()))).expect("is replayed");
         map
     }
@@ -155,10 +155,10 @@ fn a_rewrite_appends_many_keys_at_once_in_batches_of_bounded_size() {
 }
 
 #[test]
-fn the_log_is_compacted_only_when_it_is_twice_the_state() {
+fn the_log_is_checkpointed_only_when_it_is_twice_the_state() {
     let fixture = Fixture::start(100_000);
     let (map, value) = (fixture.replay(1000), "v".repeat(100));
-    let is_due = |map: &StateLog<Map>| map.is_compaction_due(map.replayed.lock().as_ref().expect("is replayed"));
+    let is_due = |map: &StateLog<Map>| map.is_checkpoint_due(map.replayed.lock().as_ref().expect("is replayed"));
     fixture.set(&map, 0..100, &value);
     let map = fixture.replay(1000);
     fixture.set(&map, 0..80, &value);

@@ -15,17 +15,14 @@ use crate::memory::MemoryBudget;
 
 impl Group {
     /// Checks the protocol type and name of a `SyncGroup` request. Older requests have neither.
-    pub(in crate::coordinators::groups) fn check_protocol(
-        &self,
-        (protocol_type, name): (Option<&str>, Option<&str>),
-    ) -> Result<(), GroupError> {
+    pub(crate) fn check_protocol(&self, (protocol_type, name): (Option<&str>, Option<&str>)) -> Result<(), GroupError> {
         let is_same = protocol_type.is_none_or(|protocol_type| protocol_type == self.protocol_type)
             && name.is_none_or(|name| name == self.protocol);
         if is_same { Ok(()) } else { Err(GroupError::NoCommonProtocol) }
     }
 
     /// Checks that the assignments that the leader sent, by member id, fit the budget.
-    pub(in crate::coordinators::groups) fn check_assignment(
+    pub(crate) fn check_assignment(
         &self,
         assignments: &HashMap<String, Vec<u8>>,
         budget: &Arc<MemoryBudget>,
@@ -41,10 +38,7 @@ impl Group {
     }
 
     /// Returns the members with the assignments that the leader sent, or with their current ones.
-    pub(in crate::coordinators::groups) fn assignment(
-        &self,
-        assignments: Option<&HashMap<String, Vec<u8>>>,
-    ) -> Assignment {
+    pub(crate) fn assignment(&self, assignments: Option<&HashMap<String, Vec<u8>>>) -> Assignment {
         let member = |(id, member): (&String, &Member)| Assigned {
             id: id.clone(),
             instance_id: member.instance_id.clone(),
@@ -70,24 +64,19 @@ impl Group {
     }
 
     /// Returns the current assignment, or `None` during a rebalance and if the group is not a classic one.
-    pub(in crate::coordinators::groups) fn stable_assignment(&self) -> Option<Assignment> {
+    pub(crate) fn stable_assignment(&self) -> Option<Assignment> {
         (self.consumer.is_none() && matches!(self.phase, Phase::Stable | Phase::Empty)).then(|| self.assignment(None))
     }
 
-    /// Returns what a compaction stores for a group that is rebalancing: no members, as of now. Without it, the next
+    /// Returns what a checkpoint stores for a group that is rebalancing: no members, as of now. Without it, the next
     /// coordinator would take the group for long abandoned and expire its offsets before the members return.
-    pub(in crate::coordinators::groups) fn placeholder(&self) -> Assignment {
+    pub(crate) fn placeholder(&self) -> Assignment {
         let (generation, protocol_type) = (self.generation, self.protocol_type.clone());
         Assignment { generation, protocol_type, time_ms: now_ms(), ..Assignment::default() }
     }
 
     /// Applies an assignment from the log. The sessions of members that were unknown here start now.
-    pub(in crate::coordinators::groups) fn assign(
-        &mut self,
-        assignment: Assignment,
-        budget: &Arc<MemoryBudget>,
-        now: Instant,
-    ) {
+    pub(crate) fn assign(&mut self, assignment: Assignment, budget: &Arc<MemoryBudget>, now: Instant) {
         if assignment.members.is_empty() && matches!(self.phase, Phase::Joining { .. } | Phase::Syncing) {
             // A placeholder is meant only for the next coordinator.
             return;

@@ -10,7 +10,7 @@ use crate::coordinators::groups::records::{TopicPartition, subscribed_topics};
 impl Group {
     /// Returns the partitions whose offsets were committed before `cutoff_ms` and are abandoned: either the group has
     /// been empty since then, or it is stable and no member subscribes to their topic.
-    pub(in crate::coordinators::groups) fn expired_offsets(&self, cutoff_ms: u64) -> Vec<&TopicPartition> {
+    pub(crate) fn expired_offsets(&self, cutoff_ms: u64) -> Vec<&TopicPartition> {
         let in_use = LazyCell::new(|| self.topics_in_use(cutoff_ms));
         let is_abandoned = |topic: &str| in_use.as_ref().is_some_and(|topics| !topics.contains(topic));
         let old = self.offsets.iter().filter(|(_, offset)| offset.time_ms < cutoff_ms);
@@ -28,8 +28,8 @@ impl Group {
         }
     }
 
-    /// Returns the topics that the members subscribe to, or `None` if a member does not use the consumer protocol.
-    pub(in crate::coordinators::groups) fn subscribed_topics(&self) -> Option<HashSet<String>> {
+    /// Returns the topics that the members subscribe to, or `None` if a member is not a consumer.
+    pub(crate) fn subscribed_topics(&self) -> Option<HashSet<String>> {
         if let Some(consumer) = self.consumer.as_ref().filter(|group| group.member_count() > 0) {
             return Some(consumer.subscribed_topics().cloned().collect());
         }

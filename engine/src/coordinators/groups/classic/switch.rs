@@ -22,7 +22,7 @@ pub(super) struct Waiting {
 
 impl Group {
     /// Checks that a client with this protocol and protocol type may join the group now.
-    pub(in crate::coordinators::groups) fn admit_protocol(
+    pub(crate) fn admit_protocol(
         &mut self,
         name: &str,
         protocol: GroupType,
@@ -49,7 +49,7 @@ impl Group {
     }
 
     /// Returns the protocol of the consumers that are waiting for the members to leave, if there are any.
-    pub(in crate::coordinators::groups) fn waiting(&self, now: Instant) -> Option<GroupType> {
+    pub(crate) fn waiting(&self, now: Instant) -> Option<GroupType> {
         let waiting = self.waiting.filter(|waiting| now < waiting.until)?;
         self.has_members_other_than(waiting.protocol).then_some(waiting.protocol)
     }

@@ -337,7 +337,7 @@ fn offsets_expire_only_when_no_member_can_need_them() {
     assert_eq!(expired(&fixture, u64::MAX), 0, "the time of the departure is not stored yet");
     let emptied = crate::coordinators::groups::records::Assignment { time_ms: 500, ..fixture.group.assignment(None) };
     fixture.group.assign(emptied, &fixture.budget, fixture.now);
-    // A compaction stores the group again.
+    // A checkpoint stores the group again.
     fixture.sync();
     assert_eq!((expired(&fixture, 500), expired(&fixture, 501)), (0, 2));
 }

@@ -20,7 +20,7 @@ pub struct ConsumerDescription {
 
 impl ConsumerGroup {
     /// Returns Kafka's name for the group state.
-    pub(in crate::coordinators::groups) fn state(&self) -> &'static str {
+    pub(crate) fn state(&self) -> &'static str {
         if self.members.is_empty() {
             "Empty"
         } else if self.is_assigning() {
@@ -38,7 +38,7 @@ impl ConsumerGroup {
     }
 
     /// Describes the group as if its members were classic consumers, so that tools need to know only one format.
-    pub(in crate::coordinators::groups) fn describe_as_classic(&self, metadata: &State) -> Description {
+    pub(crate) fn describe_as_classic(&self, metadata: &State) -> Description {
         let members = self.members.iter().map(|(id, member)| MemberDescription {
             id: id.clone(),
             instance_id: member.stored.instance_id.clone(),

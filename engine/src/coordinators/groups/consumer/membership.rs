@@ -8,7 +8,7 @@ use walrus_common::platform::clock::now_ms;
 
 use super::pattern::Matches;
 use super::{
-    AWAY_EPOCH, Change, ConsumerGroup, Context, Heartbeat, JOIN_EPOCH, LEAVE_EPOCH, Member, Topics, held, member_event,
+    AWAY_EPOCH, Change, ConsumerGroup, Heartbeat, JOIN_EPOCH, LEAVE_EPOCH, Member, Shared, Topics, held, member_event,
 };
 use crate::coordinators::groups::GroupError;
 use crate::coordinators::groups::records::{Event, GroupEpochs, StoredMember};
@@ -19,14 +19,14 @@ impl ConsumerGroup {
         &mut self,
         name: &str,
         (request, matches): (&Heartbeat, Option<&Matches>),
-        (context, topics): (&Context, &dyn Topics),
+        (shared, topics): (&Shared, &dyn Topics),
         now: Instant,
     ) -> Result<Vec<Event>, GroupError> {
         let (id, known_id) = (&request.member_id, self.identify(request)?.cloned());
         if let Some(member) = self.members.get(id) {
             let owns_all = request.owned.as_ref().map(|all| member.stored.assigned.keys().all(|it| all.contains(it)));
             self.update_session(id, |session| {
-                (session.expires, session.connection) = (now + context.session, request.connection);
+                (session.expires, session.connection) = (now + shared.session, request.connection);
                 session.has_confirmed = owns_all.unwrap_or(session.has_confirmed);
             });
         }
@@ -71,7 +71,7 @@ impl ConsumerGroup {
             }
         }
         let change = Change { known, id, next };
-        self.check_changes(std::slice::from_ref(&change), context)?;
+        self.check_changes(std::slice::from_ref(&change), shared)?;
         let mut events = Vec::from_iter(has_subscribed.then(|| self.next_epoch(name)));
         events.extend(replaces.map(|replaced| member_event(name, replaced, None)));
         events.push(member_event(name, id, Some(change.next)));
@@ -110,12 +110,12 @@ impl ConsumerGroup {
     }
 
     /// Returns true if a member has missed its session timeout or its rebalance timeout.
-    pub(in crate::coordinators::groups) fn has_expired_members(&self, now: Instant) -> bool {
+    pub(crate) fn has_expired_members(&self, now: Instant) -> bool {
         self.deadlines.first().is_some_and(|(deadline, _)| *deadline <= now)
     }
 
     /// Returns the events that evict the expired members.
-    pub(in crate::coordinators::groups) fn evict(&self, name: &str, now: Instant) -> Vec<Event> {
+    pub(crate) fn evict(&self, name: &str, now: Instant) -> Vec<Event> {
         let expired = self.deadlines.iter().take_while(|(deadline, _)| *deadline <= now).map(|(_, id)| id);
         let logged = expired.inspect(|id| {
             let timeout = if self.members[*id].session.expires <= now { "session" } else { "rebalance" };
@@ -126,11 +126,7 @@ impl ConsumerGroup {
 
     /// Handles `LeaveGroup`, with which an operator removes members by member id or instance id. Returns the events
     /// and, for each, whether it was a member.
-    pub(in crate::coordinators::groups) fn leave(
-        &self,
-        name: &str,
-        members: &[(&str, Option<&str>)],
-    ) -> (Vec<Event>, Vec<bool>) {
+    pub(crate) fn leave(&self, name: &str, members: &[(&str, Option<&str>)]) -> (Vec<Event>, Vec<bool>) {
         let find = |(id, instance_id): &(&str, Option<&str>)| match *id {
             "" => self.by_instance.get((*instance_id)?),
             id => self.members.get_key_value(id).map(|(id, _)| id),

@@ -54,7 +54,7 @@ const PARTITION_BYTES: usize = 128;
 
 /// What the groups of one coordinator share.
 #[derive(Clone)]
-pub(super) struct Context {
+pub(super) struct Shared {
     /// The memory budget of the members of all groups on this node.
     pub(super) memory: Arc<MemoryBudget>,
     /// A member is evicted after this long without a heartbeat.
@@ -148,15 +148,15 @@ impl ConsumerGroup {
     }
 
     /// Adds or replaces a member. The session of a member that was unknown here starts now.
-    pub(super) fn set_member(&mut self, id: String, mut stored: StoredMember, context: &Context, now: Instant) {
+    pub(super) fn set_member(&mut self, id: String, mut stored: StoredMember, shared: &Shared, now: Instant) {
         // Add before removing, so that an unchanged subscription keeps its copy and its entries in the index.
-        stored.subscription = self.subscriptions.add(stored.subscription, &context.memory);
+        stored.subscription = self.subscriptions.add(stored.subscription, &shared.memory);
         let before = self.remove_member(&id);
         let new = Session {
-            expires: now + context.session,
+            expires: now + shared.session,
             revoke_by: None,
             connection: ConnectionNumber::default(),
-            first_trusted: context.first_connection,
+            first_trusted: shared.first_connection,
             sent_on: None,
             has_confirmed: false,
             identity: None,
@@ -171,7 +171,7 @@ impl ConsumerGroup {
         self.deadlines.insert((session.deadline(), id.clone()));
         self.by_instance.extend(stored.instance_id.clone().map(|instance_id| (instance_id, id.clone())));
         held(&stored).for_each(|partition| *self.holders.entry(*partition).or_default() += 1);
-        let memory = context.memory.force_reserve(member_bytes(&id, &stored));
+        let memory = shared.memory.force_reserve(member_bytes(&id, &stored));
         self.member_bytes += memory.bytes();
         self.record_bytes += memory.bytes() + record_bytes(&stored.subscription);
         self.members.insert(id, Box::new(Member { stored, session, memory }));
@@ -202,7 +202,7 @@ impl ConsumerGroup {
     }
 
     /// Checks that the group has room for these changes.
-    fn check_changes(&self, changes: &[Change<'_>], context: &Context) -> Result<(), GroupError> {
+    fn check_changes(&self, changes: &[Change<'_>], shared: &Shared) -> Result<(), GroupError> {
         let subscriptions =
             changes.iter().map(|it| (it.known.map(|known| &*known.stored.subscription), &*it.next.subscription));
         let mut memory = self.member_bytes + self.subscriptions.bytes_after(subscriptions);
@@ -218,7 +218,7 @@ impl ConsumerGroup {
         if records > self.record_bytes.max(GROUP_MEMBERS_BYTES_MAX) {
             return Err(GroupError::TooManyMembers);
         }
-        check_capacity(&context.memory, self.bytes(), memory.saturating_sub(self.bytes()))
+        check_capacity(&shared.memory, self.bytes(), memory.saturating_sub(self.bytes()))
     }
 
     /// Changes the session of an existing member.

@@ -9,7 +9,7 @@ use walrus_common::platform::clock::now_ms;
 
 use super::assignors::{self, Subscriber};
 use super::{
-    AWAY_EPOCH, ConsumerGroup, Context, Heartbeat, HeartbeatReply, JOIN_EPOCH, Member, PARTITION_BYTES, TopicInfo,
+    AWAY_EPOCH, ConsumerGroup, Heartbeat, HeartbeatReply, JOIN_EPOCH, Member, PARTITION_BYTES, Shared, TopicInfo,
     Topics, member_event,
 };
 use crate::coordinators::groups::records::{Assignor, Event, GroupEpochs, PartitionsVersion, StoredMember};
@@ -28,7 +28,7 @@ impl ConsumerGroup {
     pub(super) fn retarget(
         &mut self,
         name: &str,
-        (context, topics): (&Context, &dyn Topics),
+        (shared, topics): (&Shared, &dyn Topics),
         now: Instant,
     ) -> Result<Vec<Event>, GroupError> {
         let is_recent = |time: Option<Instant>| time.is_some_and(|time| now < time + ASSIGN_INTERVAL);
@@ -47,7 +47,7 @@ impl ConsumerGroup {
         }
         let targeted: usize = self.members.values().map(|member| member.stored.target.len()).sum();
         let growth = (partitions.count as usize).saturating_sub(targeted) * PARTITION_BYTES;
-        if let Err(error) = check_capacity(&context.memory, self.bytes(), growth) {
+        if let Err(error) = check_capacity(&shared.memory, self.bytes(), growth) {
             tracing::warn!(group = ?name, "failed to assign partitions for lack of memory; raise --group-member-bytes");
             self.assigned_at = Some(now);
             return Err(error);
@@ -130,7 +130,7 @@ impl ConsumerGroup {
         &mut self,
         request: &Heartbeat,
         is_new: bool,
-        context: &Context,
+        shared: &Shared,
         now: Instant,
     ) -> Result<HeartbeatReply, GroupError> {
         let Member { stored, session, .. } = self.admitted(request)?;
@@ -143,7 +143,7 @@ impl ConsumerGroup {
             if is_changing || !self.is_reconciled(stored) { RECONCILING_INTERVAL } else { HEARTBEAT_INTERVAL };
         let reply = HeartbeatReply {
             epoch: stored.epoch,
-            interval: interval.min(context.session / 3),
+            interval: interval.min(shared.session / 3),
             assignment: must_send.then(|| stored.assigned.keys().copied().collect::<BTreeSet<_>>()),
         };
         self.update_session(&request.member_id, |session| {

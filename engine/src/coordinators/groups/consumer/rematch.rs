@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::membership::trim_target;
 use super::pattern::{MatchVersion, Matches, Search};
-use super::{Change, ConsumerGroup, Context, Heartbeat, Topics, member_event};
+use super::{Change, ConsumerGroup, Heartbeat, Shared, Topics, member_event};
 use crate::coordinators::groups::records::{Event, Subscription};
 use crate::coordinators::groups::state::State;
 use crate::coordinators::groups::{Coordinator, GroupError};
@@ -51,9 +51,9 @@ impl Coordinator {
         let matches = search.run(&self.log.context().metadata);
         // The step without events records the version. An earlier one cannot, because its append may fail.
         let step = |state: &mut State, now| {
-            let (group, context) = state.consumer_mut(name)?;
+            let (group, shared) = state.consumer_mut(name)?;
             let matches = matches.as_ref().map_err(GroupError::clone);
-            let events = matches.and_then(|matches| group.rematch(name, matches, (context, self as &dyn Topics)));
+            let events = matches.and_then(|matches| group.rematch(name, matches, (shared, self as &dyn Topics)));
             // The members keep their topics. The error would be fatal for the one whose heartbeat this happens to be.
             let events = events.unwrap_or_else(|error| {
                 tracing::warn!(group = ?name, ?error, "failed to update the topics of regular expressions");
@@ -99,7 +99,7 @@ impl ConsumerGroup {
         &mut self,
         name: &str,
         matches: &Matches,
-        (context, topics): (&Context, &dyn Topics),
+        (shared, topics): (&Shared, &dyn Topics),
     ) -> Result<Vec<Event>, GroupError> {
         let mut changes = Vec::new();
         let mut is_complete = true;
@@ -126,7 +126,7 @@ impl ConsumerGroup {
             self.matching.version = is_complete.then_some(matches.version);
             return Ok(Vec::new());
         }
-        self.check_changes(&changes, context)?;
+        self.check_changes(&changes, shared)?;
         let members = changes.into_iter().map(|Change { id, next, .. }| member_event(name, id, Some(next)));
         Ok([self.next_epoch(name)].into_iter().chain(members).collect())
     }

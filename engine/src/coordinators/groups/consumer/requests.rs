@@ -1,4 +1,4 @@
-//! The coordinator's operations on groups of the consumer protocol.
+//! The coordinator's operations on groups that use the consumer protocol.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -164,7 +164,7 @@ impl State {
             return Ok((group.evict(name, now), None));
         }
         let is_new = !group.members.contains_key(&request.member_id);
-        Ok((group.admit(name, (request, matches), (&self.context, topics), now)?, Some(is_new)))
+        Ok((group.admit(name, (request, matches), (&self.shared, topics), now)?, Some(is_new)))
     }
 
     /// Returns the events of the next step for an admitted heartbeat, or its response if there are none. The targets
@@ -177,8 +177,8 @@ impl State {
         topics: Option<&dyn Topics>,
         now: Instant,
     ) -> Result<(Vec<Event>, Option<HeartbeatReply>), GroupError> {
-        let (group, context) = self.consumer_mut(name)?;
-        match topics.map(|topics| group.retarget(name, (context, topics), now)) {
+        let (group, shared) = self.consumer_mut(name)?;
+        match topics.map(|topics| group.retarget(name, (shared, topics), now)) {
             Some(Ok(events)) if !events.is_empty() => return Ok((events, None)),
             // The other members carry on with their old targets.
             Some(Err(error)) if is_new => return Err(error),
@@ -187,6 +187,6 @@ impl State {
         if let Some(event) = group.reconcile(name, request)? {
             return Ok((vec![event], None));
         }
-        Ok((Vec::new(), Some(group.respond(request, is_new, context, now)?)))
+        Ok((Vec::new(), Some(group.respond(request, is_new, shared, now)?)))
     }
 }

@@ -43,7 +43,7 @@ struct World {
 
 fn empty_state(first_connection: u64) -> State {
     let (memory, first_connection) = (Arc::new(MemoryBudget::new(0, 1 << 20)), ConnectionNumber(first_connection));
-    State::new(Context { memory, session: Duration::from_hours(1), first_connection }, 1 << 20)
+    State::new(Shared { memory, session: Duration::from_hours(1), first_connection }, 1 << 20)
 }
 
 impl World {
@@ -109,8 +109,8 @@ impl World {
         client.owns.clone_from(&client.assignment);
     }
 
-    fn fail_over(&mut self, compacts: bool) {
-        if compacts {
+    fn fail_over(&mut self, checkpoints: bool) {
+        if checkpoints {
             self.log = self.state.events_of(GROUP, self.now);
         }
         self.state = empty_state(self.connections);
@@ -193,7 +193,7 @@ fn members_are_limited_by_memory_and_release_it() {
     assert_eq!(world.handle(&join(admitted)), Err(GroupError::TooManyMembers));
     let evicted = world.state.consumer(GROUP).unwrap().evict(GROUP, world.now + Duration::from_hours(2));
     world.store((evicted, ()));
-    assert_eq!(world.state.context.memory.used_bytes(), 0);
+    assert_eq!(world.state.shared.memory.used_bytes(), 0);
     let group = world.state.consumer(GROUP).unwrap();
     assert_eq!((group.bytes(), group.record_bytes, group.subscribed_topics().count()), (0, 0, 0));
 }
@@ -206,30 +206,30 @@ fn subscriber(letter: char, bytes: usize) -> StoredMember {
 
 #[test]
 fn a_changed_subscription_needs_memory_unless_it_replaces_the_last_use_of_another() {
-    let context = empty_state(0).context;
+    let shared = empty_state(0).shared;
     let mut group = ConsumerGroup::default();
     for id in ["a", "b"] {
-        group.set_member(id.to_owned(), subscriber('t', 200_000), &context, Instant::now());
+        group.set_member(id.to_owned(), subscriber('t', 200_000), &shared, Instant::now());
     }
     assert!(Arc::ptr_eq(&group.members["a"].stored.subscription, &group.members["b"].stored.subscription));
-    assert_eq!(group.bytes(), context.memory.used_bytes());
+    assert_eq!(group.bytes(), shared.memory.used_bytes());
     let change = |id: &'static str| Change { known: Some(&*group.members[id]), id, next: subscriber('u', 200_000) };
-    assert_eq!(group.check_changes(&[change("a")], &context), Err(GroupError::TooManyMembers));
-    assert_eq!(group.check_changes(&[change("a"), change("b")], &context), Ok(()));
+    assert_eq!(group.check_changes(&[change("a")], &shared), Err(GroupError::TooManyMembers));
+    assert_eq!(group.check_changes(&[change("a"), change("b")], &shared), Ok(()));
 }
 
 #[test]
 fn a_shared_subscription_counts_for_each_member_against_the_size_of_a_batch() {
-    let context = Context { memory: Arc::new(MemoryBudget::new(0, 1 << 30)), ..empty_state(0).context };
+    let shared = Shared { memory: Arc::new(MemoryBudget::new(0, 1 << 30)), ..empty_state(0).shared };
     let member = subscriber('t', 1 << 20);
     let mut group = ConsumerGroup::default();
     let admitted = (0..100).take_while(|number| {
         let id = number.to_string();
-        let fits = group.check_changes(&[Change { known: None, id: &id, next: member.clone() }], &context).is_ok();
-        group.set_member(id, member.clone(), &context, Instant::now());
+        let fits = group.check_changes(&[Change { known: None, id: &id, next: member.clone() }], &shared).is_ok();
+        group.set_member(id, member.clone(), &shared, Instant::now());
         fits
     });
     assert_eq!(admitted.count(), 63);
     let unchanged = Change { known: Some(&*group.members["0"]), id: "0", next: member };
-    assert_eq!(group.check_changes(&[unchanged], &context), Ok(()));
+    assert_eq!(group.check_changes(&[unchanged], &shared), Ok(()));
 }

@@ -26,9 +26,9 @@ pub(super) enum Event {
     Pending { group: String, partition: TopicPartition, list: Vec<PendingOffset> },
     /// A rebalance has completed, or the group has become empty.
     Assigned { group: String, assignment: Assignment },
-    /// A member of a group of the consumer protocol has changed, or is gone if it is `None`. Needs `Level::CONSUMER_GROUPS`.
+    /// A member that uses the consumer protocol has changed, or is gone if `None`. Needs `Level::CONSUMER_GROUPS`.
     Member { group: String, id: String, member: Option<Box<StoredMember>> },
-    /// The epochs of a group of the consumer protocol have changed. Needs `Level::CONSUMER_GROUPS`.
+    /// The epochs of a group that uses the consumer protocol have changed. Needs `Level::CONSUMER_GROUPS`.
     Epochs { group: String, epochs: GroupEpochs },
     /// The group was deleted.
     Deleted { group: String },

@@ -296,7 +296,7 @@ impl StateMachine for State {
         match event {
             Event::Set(id, None) => drop(self.remove(&id)),
             Event::Set(id, Some(record)) => match self.by_id.get_mut(&id) {
-                // A compaction must not send the markers again.
+                // A checkpoint must not send the markers again.
                 Some(known) if known.record == record => known.is_unrecorded = false,
                 _ => _ = self.set(id, record, now),
             },
