@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::classic::Group;
+use super::GroupError;
+use super::classic::ClassicGroup;
 use super::consumer::Shared;
-use super::messages::{Description, GroupType, JoinRequest, Joined};
+use super::group::Group;
+use super::messages::{Description, JoinRequest, Joined};
 use super::pending::{PendingOffsets, Verifying};
 use super::records::{Event, TopicPartition};
 use super::state::{State, tombstones};
-use super::{GroupError, new_member_id};
 use crate::coordinators::internal_topic::{CHECKPOINT_AFTER_BYTES, GROUPS};
 use crate::coordinators::state_log::StateLog;
 use crate::log::Log;
@@ -50,16 +51,12 @@ impl Coordinator {
     /// Handles `JoinGroup`. Returns once the join phase of the rebalance has ended.
     pub async fn join(&self, name: &str, request: &JoinRequest) -> Result<Joined, GroupError> {
         request.validate(&self.log.context().config)?;
-        let new_id = || new_member_id(&request.client_id);
         let joined = self.state.with(|state, now| {
             if !state.has_capacity(name, &[]) {
                 return Err(GroupError::TooManyMembers);
             }
-            let group = state.group_or_new(name.to_owned());
-            group.tick(now);
-            group.admit_protocol(name, GroupType::Classic, &request.protocol_type, now)?;
             let initial_delay = Duration::from_millis(self.log.context().config.group_initial_rebalance_delay_ms);
-            group.join(request, initial_delay, &self.memory, new_id, now)
+            state.group_or_new(name.to_owned()).join(name, request, initial_delay, &self.memory, now)
         });
         let (member_id, before) = joined.await?;
         if request.member_id.is_empty() && before.is_none() {
@@ -82,8 +79,8 @@ impl Coordinator {
     ) -> Result<Vec<u8>, GroupError> {
         self.state
             .change(|state, now| {
-                let group = state.group(name, now)?;
-                group.check(member_id, instance_id, generation, now)?;
+                let group = &mut state.group(name, now)?.classic;
+                group.renew_session(member_id, instance_id, generation, now)?;
                 if group.is_joining() {
                     return Err(GroupError::Rebalancing);
                 }
@@ -109,8 +106,8 @@ impl Coordinator {
     ) -> Result<(), GroupError> {
         self.state
             .with(|state, now| {
-                let group = state.group(name, now)?;
-                group.check(member_id, instance_id, generation, now)?;
+                let group = &mut state.group(name, now)?.classic;
+                group.renew_session(member_id, instance_id, generation, now)?;
                 if group.is_joining() { Err(GroupError::Rebalancing) } else { Ok(()) }
             })
             .await?;
@@ -127,7 +124,7 @@ impl Coordinator {
             return self.state.change(remove).await;
         }
         let left = self.state.with(|state, now| {
-            let group = state.group(name, now)?;
+            let group = &mut state.group(name, now)?.classic;
             Ok(members.iter().map(|(id, instance_id)| group.leave(id, *instance_id, now)).collect())
         });
         let left: Vec<bool> = left.await?;
@@ -158,7 +155,7 @@ impl Coordinator {
     pub async fn list(&self) -> Result<Vec<(String, Description)>, GroupError> {
         let list = |state: &mut State, now: Instant| {
             let known = state.groups.iter_mut().map(|(name, group)| {
-                group.tick(now);
+                group.classic.tick(now);
                 (name.clone(), self.description(group, now))
             });
             Ok(known.collect())
@@ -174,7 +171,7 @@ impl Coordinator {
     fn description(&self, group: &Group, now: Instant) -> Description {
         let description = match &group.consumer {
             Some(consumer) => self.log.context().metadata.view(|metadata| consumer.describe_as_classic(metadata)),
-            None => group.describe(),
+            None => group.classic.describe(),
         };
         Description { waiting: group.waiting(now), ..description }
     }
@@ -203,11 +200,12 @@ impl Coordinator {
     pub async fn maintain(&self, cutoff_ms: u64) -> Result<(), GroupError> {
         let due = self.state.with(|state, now| {
             let due = state.groups.iter_mut().filter_map(|(name, group)| {
-                group.tick(now);
+                group.classic.tick(now);
                 let has_obsolete = !self.obsolete_offsets(name, group, &state.pending, cutoff_ms).is_empty();
                 let is_unused = group.is_unused() && !state.pending.has_group(name);
                 let has_expired = group.consumer.as_ref().is_some_and(|it| it.has_expired_members(now));
-                (has_obsolete || has_expired || group.has_unrecorded_departure() || is_unused).then(|| name.clone())
+                let has_emptied = group.classic.has_unrecorded_departure();
+                (has_obsolete || has_expired || has_emptied || is_unused).then(|| name.clone())
             });
             Ok(due.collect::<Vec<String>>())
         });
@@ -225,14 +223,14 @@ impl Coordinator {
     /// Returns the events of a group's maintenance. A group that loses its last offset is deleted by the next one.
     fn clean_up(&self, state: &mut State, name: &str, cutoff_ms: u64, now: Instant) -> Vec<Event> {
         let Some(group) = state.groups.get_mut(name) else { return Vec::new() };
-        group.tick(now);
+        group.classic.tick(now);
         let mut events = tombstones(name, self.obsolete_offsets(name, group, &state.pending, cutoff_ms));
         let offsets = events.len();
         if offsets > 0 {
             tracing::info!(group = ?name, offsets, "deleting expired offsets or those of deleted topics");
         }
         events.extend(group.consumer.iter().flat_map(|consumer| consumer.evict(name, now)));
-        if group.has_unrecorded_departure() || group.is_unused() {
+        if group.classic.has_unrecorded_departure() || group.is_unused() {
             events.extend(state.membership_event(name, now));
         }
         events
@@ -261,13 +259,13 @@ impl Coordinator {
         &self,
         name: &str,
         member_id: &str,
-        check: impl Fn(&Group) -> Option<Result<R, GroupError>>,
+        check: impl Fn(&ClassicGroup) -> Option<Result<R, GroupError>>,
     ) -> Result<R, GroupError> {
         let stopping = self.log.context().shutdown.stopping();
         tokio::pin!(stopping);
         loop {
             let found = self.state.read(|state, now| {
-                let group = state.group(name, now)?;
+                let group = &state.group(name, now)?.classic;
                 Ok((check(group), group.subscribe(member_id).zip(group.next_deadline())))
             });
             let ((found, wait), last) = found.await?;

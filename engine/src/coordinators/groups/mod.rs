@@ -14,6 +14,7 @@ mod consumer;
 mod coordinator;
 #[cfg(test)]
 mod golden;
+mod group;
 mod messages;
 mod offsets;
 mod pending;

@@ -6,8 +6,8 @@ use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::types::PartitionId;
 
-use super::classic::Group;
 use super::coordinator::Coordinator;
+use super::group::Group;
 use super::records::{Committed, Event, StoredOffset, TopicPartition};
 use super::state::{State, tombstones};
 use super::{GroupError, Positions};
@@ -59,7 +59,9 @@ impl Coordinator {
             return Ok(());
         }
         let group = group.ok_or(GroupError::UnknownMember)?;
-        let Some(consumer) = &group.consumer else { return group.check(member_id, instance_id, generation, now) };
+        let Some(consumer) = &group.consumer else {
+            return group.classic.renew_session(member_id, instance_id, generation, now);
+        };
         self.log.context().metadata.view(|metadata| {
             let partitions = offsets.iter().filter_map(|(at, _)| Some((metadata.topics.get(&at.topic)?.id, at.index)));
             consumer.check_commit(member_id, generation, partitions)

@@ -10,8 +10,8 @@ use tokio::time::Instant;
 use walrus_common::records::kafka::Entry;
 use walrus_metadata::Metadata;
 
-use super::classic::Group;
 use super::consumer::{ConsumerGroup, Shared};
+use super::group::Group;
 use super::pending::PendingOffsets;
 use super::records::{Event, LegacyEvent, StoredOffset, TopicPartition};
 use super::{GroupError, Positions};
@@ -93,7 +93,7 @@ impl State {
     pub(super) fn positions(&mut self, only: Option<&str>, now: Instant) -> Vec<Positions> {
         let asked = self.groups.iter_mut().filter(|(name, _)| only.is_none_or(|only| *name == only));
         let positions = asked.map(|(name, group)| {
-            group.tick(now);
+            group.classic.tick(now);
             let offsets = group.offsets.values().map(|offset| (offset.partition_id, offset.committed.offset)).collect();
             Positions { group: name.clone(), members: group.member_count(), offsets }
         });
@@ -114,7 +114,7 @@ impl State {
     /// Returns an existing group after applying its elapsed deadlines.
     pub(super) fn group(&mut self, name: &str, now: Instant) -> Result<&mut Group, GroupError> {
         let group = self.groups.get_mut(name).ok_or(GroupError::UnknownMember)?;
-        group.tick(now);
+        group.classic.tick(now);
         Ok(group)
     }
 }
@@ -167,7 +167,7 @@ impl StateMachine for State {
                     group.forget_member(&id);
                 }
             }
-            Event::Epochs { group, epochs } => self.group_or_new(group).set_epochs(epochs, now),
+            Event::Epochs { group, epochs } => self.group_or_new(group).make_consumer().set_epochs(epochs, now),
             Event::Deleted { group } => {
                 // A replay that has skipped corrupt events may have missed the end of a transaction.
                 self.pending.remove_group(&group, &mut self.bytes);
@@ -202,7 +202,7 @@ impl StateMachine for State {
             events.extend(consumer.events(name));
             return events;
         }
-        let placeholder = Event::Assigned { group: name.to_owned(), assignment: group.placeholder() };
+        let placeholder = Event::Assigned { group: name.to_owned(), assignment: group.classic.placeholder() };
         events.push(self.membership_event(name, now).unwrap_or(placeholder));
         events
     }
@@ -238,12 +238,12 @@ mod tests {
             protocols: vec![("range".to_owned(), Vec::new())],
             needs_id: false,
         };
-        here.group("g", now).unwrap().join(&request, Duration::from_secs(1), &budget, || "a".to_owned(), now).unwrap();
+        here.group("g", now).unwrap().join("g", &request, Duration::from_secs(1), &budget, now).unwrap();
         for event in here.events_of("g", now) {
             here.apply(event.clone(), now);
             next.apply(event, now);
         }
-        assert_eq!((here.groups["g"].is_joining(), here.groups["g"].member_count()), (true, 1));
+        assert_eq!((here.groups["g"].classic.is_joining(), here.groups["g"].member_count()), (true, 1));
         assert_eq!((next.groups["g"].offsets.len(), next.groups["g"].expired_offsets(200).len()), (1, 0));
     }
 }

@@ -1,19 +1,48 @@
-//! Converts between the members of a group and the [`Assignment`] that the log stores.
+//! `SyncGroup`, and the conversion between the members of a group and the [`Assignment`] that the log stores.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
 
 use super::member::{Member, member_bytes};
-use super::{Group, Phase};
+use super::{ClassicGroup, Phase};
 use crate::coordinators::groups::records::{Assigned, Assignment};
 use crate::coordinators::groups::{GroupError, check_capacity};
 use crate::memory::MemoryBudget;
 
-impl Group {
+impl ClassicGroup {
+    /// Returns true if the group is waiting for this member, its leader, to send the assignment.
+    pub(crate) fn awaits_assignment_from(&self, member_id: &str) -> bool {
+        self.phase == Phase::Syncing && self.leader == member_id
+    }
+
+    /// Records a follower's `SyncGroup` request.
+    pub(crate) fn record_sync(&mut self, member_id: &str) {
+        let waiter = (self.phase == Phase::Syncing).then(|| watch::Sender::new(()));
+        self.members.update(member_id, |member| (member.waiter, member.sync_by) = (waiter, None));
+    }
+
+    /// Returns a member's assignment in this generation, or `None` if the leader has not sent it yet.
+    pub(crate) fn partitions(
+        &self,
+        member_id: &str,
+        instance_id: Option<&str>,
+        generation: i32,
+    ) -> Option<Result<Vec<u8>, GroupError>> {
+        match (self.phase, self.members.get(member_id)) {
+            (_, None) => Some(Err(self.gone(instance_id))),
+            (Phase::Joining { .. }, _) => Some(Err(GroupError::Rebalancing)),
+            // The state may have been reloaded from a log that lacks the member's generation.
+            _ if generation != self.generation => Some(Err(GroupError::IllegalGeneration)),
+            (Phase::Stable, Some(member)) => Some(Ok(member.partitions.clone())),
+            (Phase::Empty | Phase::Syncing, _) => None,
+        }
+    }
+
     /// Checks the protocol type and name of a `SyncGroup` request. Older requests have neither.
     pub(crate) fn check_protocol(&self, (protocol_type, name): (Option<&str>, Option<&str>)) -> Result<(), GroupError> {
         let is_same = protocol_type.is_none_or(|protocol_type| protocol_type == self.protocol_type)
@@ -63,9 +92,9 @@ impl Group {
         }
     }
 
-    /// Returns the current assignment, or `None` during a rebalance and if the group is not a classic one.
+    /// Returns the current assignment, or `None` during a rebalance.
     pub(crate) fn stable_assignment(&self) -> Option<Assignment> {
-        (self.consumer.is_none() && matches!(self.phase, Phase::Stable | Phase::Empty)).then(|| self.assignment(None))
+        matches!(self.phase, Phase::Stable | Phase::Empty).then(|| self.assignment(None))
     }
 
     /// Returns what a checkpoint stores for a group that is rebalancing: no members, as of now. Without it, the next
@@ -81,7 +110,6 @@ impl Group {
             // A placeholder is meant only for the next coordinator.
             return;
         }
-        self.consumer = None;
         self.complete_pending(now);
         let Assignment { generation, protocol_type, protocol, leader, time_ms, members } = assignment;
         (self.is_occupied, self.assigned_ms) = (!members.is_empty(), time_ms);

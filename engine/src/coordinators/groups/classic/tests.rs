@@ -1,6 +1,16 @@
 //! Tests of the rebalance protocol, with a manual clock.
 
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use walrus_common::types::PartitionId;
+
 use super::*;
+use crate::coordinators::groups::group::Group;
+use crate::coordinators::groups::records::{Assignment, StoredOffset, TopicPartition};
+use crate::coordinators::groups::{Committed, JoinRequest, Joined, MEMBER_BYTES};
+use crate::memory::MemoryBudget;
 
 const INITIAL_REBALANCE_DELAY: Duration = Duration::from_millis(300);
 const SESSION: Duration = Duration::from_secs(10);
@@ -21,14 +31,14 @@ fn join_request(id: &str, instance_id: Option<&str>, metadata: &str) -> JoinRequ
 
 /// A group with a manual clock.
 struct Fixture {
-    group: Group,
+    group: ClassicGroup,
     budget: Arc<MemoryBudget>,
     now: Instant,
 }
 
 impl Fixture {
     fn new() -> Self {
-        Fixture { group: Group::default(), budget: Arc::new(MemoryBudget::new(0, 1 << 20)), now: Instant::now() }
+        Fixture { group: ClassicGroup::default(), budget: Arc::new(MemoryBudget::new(0, 1 << 20)), now: Instant::now() }
     }
 
     /// Joins a member that has already obtained its id.
@@ -64,7 +74,7 @@ impl Fixture {
     }
 
     fn heartbeat(&mut self, id: &str) {
-        self.group.check(id, None, self.group.generation, self.now).expect("a member");
+        self.group.renew_session(id, None, self.group.generation, self.now).expect("a member");
     }
 }
 
@@ -104,7 +114,7 @@ fn a_pending_join_must_be_retried_after_the_log_is_replayed() {
     let before = fixture.join("a");
     assert_eq!((before, fixture.group.joined("a", None, before)), (Some(1), None));
     let in_log = fixture.group.assignment(None);
-    fixture.group = Group::default();
+    fixture.group = ClassicGroup::default();
     fixture.group.assign(in_log, &fixture.budget, fixture.now);
     assert_eq!(fixture.joined("a", before), Err(GroupError::NotCoordinator));
 }
@@ -162,7 +172,7 @@ fn replaying_the_log_restores_the_latest_protocol() {
     here.group.assign(assignment.clone(), &here.budget, here.now);
     assignment.protocol = "sticky".to_owned();
     here.group.assign(assignment, &here.budget, here.now);
-    let known = |group: &Group| group.members.get("a").expect("a member").protocols[0].0.clone();
+    let known = |group: &ClassicGroup| group.members.get("a").expect("a member").protocols[0].0.clone();
     assert_eq!((known(&there.group), known(&here.group)), ("range".to_owned(), "sticky".to_owned()));
 }
 
@@ -321,30 +331,42 @@ fn a_member_needs_a_protocol_that_all_others_support() {
 #[test]
 fn offsets_expire_only_when_no_member_can_need_them() {
     let mut fixture = Fixture::new();
+    let mut group = Group::default();
     for topic in ["t", "u"] {
-        let committed = crate::coordinators::groups::Committed { offset: 1, metadata: String::new() };
-        let offset = StoredOffset { partition_id: walrus_common::types::PartitionId(1), committed, time_ms: 100 };
-        fixture.group.offsets.insert(TopicPartition { topic: topic.to_owned(), index: 0 }, offset);
+        let committed = Committed { offset: 1, metadata: String::new() };
+        let offset = StoredOffset { partition_id: PartitionId(1), committed, time_ms: 100 };
+        group.offsets.insert(TopicPartition { topic: topic.to_owned(), index: 0 }, offset);
     }
-    let expired = |fixture: &Fixture, cutoff_ms| fixture.group.expired_offsets(cutoff_ms).len();
-    assert_eq!((expired(&fixture, 100), expired(&fixture, 101)), (0, 2), "it has never had members");
+    let mut expired = |fixture: &mut Fixture, cutoff_ms| {
+        std::mem::swap(&mut group.classic, &mut fixture.group);
+        let topics: String = group.expired_offsets(cutoff_ms).iter().map(|it| it.topic.as_str()).collect();
+        std::mem::swap(&mut group.classic, &mut fixture.group);
+        topics
+    };
+    assert_eq!(
+        (expired(&mut fixture, 100).len(), expired(&mut fixture, 101).len()),
+        (0, 2),
+        "it has never had members"
+    );
     fixture.join_with_metadata("a", None, "\0\0\0\0\0\x01\0\x01t");
-    assert_eq!(expired(&fixture, u64::MAX), 0, "it is rebalancing");
+    assert_eq!(expired(&mut fixture, u64::MAX).len(), 0, "it is rebalancing");
     fixture.after(INITIAL_REBALANCE_DELAY);
     fixture.sync();
-    assert_eq!(fixture.group.expired_offsets(101), [&TopicPartition { topic: "u".to_owned(), index: 0 }]);
+    assert_eq!(expired(&mut fixture, 101), "u");
     fixture.group.leave("a", None, fixture.now);
-    assert_eq!(expired(&fixture, u64::MAX), 0, "the time of the departure is not stored yet");
-    let emptied = crate::coordinators::groups::records::Assignment { time_ms: 500, ..fixture.group.assignment(None) };
+    assert_eq!(expired(&mut fixture, u64::MAX).len(), 0, "the time of the departure is not stored yet");
+    let emptied = Assignment { time_ms: 500, ..fixture.group.assignment(None) };
     fixture.group.assign(emptied, &fixture.budget, fixture.now);
     // A checkpoint stores the group again.
     fixture.sync();
-    assert_eq!((expired(&fixture, 500), expired(&fixture, 501)), (0, 2));
+    assert_eq!((expired(&mut fixture, 500).len(), expired(&mut fixture, 501).len()), (0, 2));
 }
 
 #[test]
 fn a_consumer_with_the_other_protocol_counts_as_waiting_only_while_it_retries() {
-    let Fixture { mut group, now, .. } = joined_pair();
+    let Fixture { group: classic, now, .. } = joined_pair();
+    let mut group = Group::default();
+    group.classic = classic;
     assert_eq!(group.admit_protocol("g", GroupType::Consumer, "consumer", now), Err(GroupError::OtherProtocol));
     assert_eq!(group.admit_protocol("g", GroupType::Classic, "consumer", now), Ok(()));
     let waiting = [5, 60].map(|seconds| group.waiting(now + Duration::from_secs(seconds)));

@@ -233,6 +233,12 @@ impl ConsumerGroup {
         self.members.len()
     }
 
+    /// Returns true if the group has members, or has been empty since before `cutoff_ms`. The epochs change when a
+    /// member leaves, so they date an empty group.
+    pub(super) fn is_settled(&self, cutoff_ms: u64) -> bool {
+        !self.members.is_empty() || self.epochs.time_ms < cutoff_ms
+    }
+
     /// Iterates over the topics that at least one member subscribes to.
     pub(super) fn subscribed_topics(&self) -> impl Iterator<Item = &String> {
         self.subscriptions.topics()

@@ -1,0 +1,155 @@
+//! A group: its committed offsets, and its members in either protocol. A rolling deployment can switch the protocol.
+//!
+//! *Invariant:* all members of a group use the same protocol. A consumer with the other one gets a retriable error, and
+//! the first to retry after the last member has left switches the group.
+
+use std::cell::LazyCell;
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::classic::ClassicGroup;
+use super::consumer::ConsumerGroup;
+use super::records::{Assignment, StoredOffset, TopicPartition};
+use super::{CONSUMER_PROTOCOL_TYPE, GroupError, GroupType, JoinRequest, new_member_id};
+use crate::memory::MemoryBudget;
+
+/// A consumer counts as waiting for this long after its last attempt. Clients retry within a few seconds.
+const WAITING_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Consumers that are waiting to join.
+#[derive(Clone, Copy)]
+struct Waiting {
+    protocol: GroupType,
+    until: Instant,
+}
+
+#[derive(Default)]
+pub(super) struct Group {
+    /// Has no members while `consumer` is present.
+    pub(super) classic: ClassicGroup,
+    /// Present if the group uses the consumer protocol.
+    pub(super) consumer: Option<Box<ConsumerGroup>>,
+    pub(super) offsets: HashMap<TopicPartition, StoredOffset>,
+    /// The last consumer that was turned away because it uses the other protocol.
+    waiting: Option<Waiting>,
+}
+
+impl Group {
+    /// Switches to the consumer protocol. Only a replay finds classic members here: their departure was not logged.
+    pub(super) fn make_consumer(&mut self) -> &mut ConsumerGroup {
+        if self.consumer.is_none() {
+            self.classic.clear();
+        }
+        self.consumer.get_or_insert_default()
+    }
+
+    /// Switches to the classic protocol, and applies an assignment from the log.
+    pub(super) fn assign(&mut self, assignment: Assignment, budget: &Arc<MemoryBudget>, now: Instant) {
+        self.consumer = None;
+        self.classic.assign(assignment, budget, now);
+    }
+
+    /// Like [`ClassicGroup::join`]. The first member switches the group to the classic protocol.
+    pub(super) fn join(
+        &mut self,
+        name: &str,
+        request: &JoinRequest,
+        initial_delay: Duration,
+        budget: &Arc<MemoryBudget>,
+        now: Instant,
+    ) -> Result<(String, Option<i32>), GroupError> {
+        self.classic.tick(now);
+        self.admit_protocol(name, GroupType::Classic, &request.protocol_type, now)?;
+        let joined = self.classic.join(request, initial_delay, budget, || new_member_id(&request.client_id), now)?;
+        self.consumer = None;
+        Ok(joined)
+    }
+
+    /// Returns the current assignment, or `None` during a rebalance and if the group is not a classic one.
+    pub(super) fn stable_assignment(&self) -> Option<Assignment> {
+        if self.consumer.is_some() { None } else { self.classic.stable_assignment() }
+    }
+
+    pub(super) fn member_count(&self) -> usize {
+        self.consumer.as_ref().map_or(self.classic.member_count(), |group| group.member_count())
+    }
+
+    pub(super) fn has_no_members(&self) -> bool {
+        self.member_count() == 0
+    }
+
+    /// Returns true if the group has no members, pending member ids or committed offsets.
+    pub(super) fn is_unused(&self) -> bool {
+        self.has_no_members() && !self.classic.has_pending_ids() && self.offsets.is_empty()
+    }
+
+    /// Returns the group's type, and Kafka's name for its state.
+    pub(super) fn type_and_state(&self) -> (GroupType, &'static str) {
+        match &self.consumer {
+            Some(consumer) => (GroupType::Consumer, consumer.state()),
+            None => (GroupType::Classic, self.classic.state()),
+        }
+    }
+
+    /// Returns the partitions whose offsets were committed before `cutoff_ms` and are abandoned: either the group has
+    /// been empty since then, or it is stable and no member subscribes to their topic. These are Kafka's rules for
+    /// `offsets.retention.minutes`.
+    pub(super) fn expired_offsets(&self, cutoff_ms: u64) -> Vec<&TopicPartition> {
+        let is_settled = match &self.consumer {
+            Some(consumer) => consumer.is_settled(cutoff_ms),
+            None => self.classic.is_settled(cutoff_ms),
+        };
+        let in_use = LazyCell::new(|| self.subscribed_topics());
+        let is_abandoned = |topic: &str| is_settled && in_use.as_ref().is_some_and(|topics| !topics.contains(topic));
+        let old = self.offsets.iter().filter(|(_, offset)| offset.time_ms < cutoff_ms);
+        old.map(|(partition, _)| partition).filter(|partition| is_abandoned(&partition.topic)).collect()
+    }
+
+    /// Returns the topics that the members subscribe to, or `None` if a member is not a consumer.
+    pub(super) fn subscribed_topics(&self) -> Option<HashSet<String>> {
+        match &self.consumer {
+            Some(consumer) => Some(consumer.subscribed_topics().cloned().collect()),
+            None => self.classic.subscribed_topics(),
+        }
+    }
+
+    /// Checks that a client with this protocol and protocol type may join the group now.
+    pub(super) fn admit_protocol(
+        &mut self,
+        name: &str,
+        protocol: GroupType,
+        protocol_type: &str,
+        now: Instant,
+    ) -> Result<(), GroupError> {
+        if !self.has_members_other_than(protocol) {
+            self.waiting.take_if(|waiting| waiting.protocol == protocol);
+            return Ok(());
+        }
+        // Another kind of application has the same group id by mistake. Waiting would hide that forever.
+        if protocol_type != CONSUMER_PROTOCOL_TYPE {
+            return Err(GroupError::NoCommonProtocol);
+        }
+        if self.consumer.is_none() && !self.classic.has_consumers() {
+            return Err(GroupError::NotConsumerGroup);
+        }
+        if self.waiting(now).is_none() {
+            let protocol = protocol.name();
+            tracing::warn!(group = ?name, protocol, "consumers with another protocol wait for the members to stop");
+        }
+        self.waiting = Some(Waiting { protocol, until: now + WAITING_TIMEOUT });
+        Err(GroupError::OtherProtocol)
+    }
+
+    /// Returns the protocol of the consumers that are waiting for the members to leave, if there are any.
+    pub(super) fn waiting(&self, now: Instant) -> Option<GroupType> {
+        let waiting = self.waiting.filter(|waiting| now < waiting.until)?;
+        self.has_members_other_than(waiting.protocol).then_some(waiting.protocol)
+    }
+
+    fn has_members_other_than(&self, protocol: GroupType) -> bool {
+        !self.has_no_members() && self.consumer.is_some() != (protocol == GroupType::Consumer)
+    }
+}
