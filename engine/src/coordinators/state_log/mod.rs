@@ -5,11 +5,11 @@
 //! applies it in one step. A response that depends on that state is sent only after the events are committed, and only
 //! if this node is still the leader. That includes errors, because clients treat some as final.
 
+mod checkpoint;
+mod state_machine;
 #[cfg(all(test, not(feature = "sim")))]
 mod tests;
 
-use std::ops::Range;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,9 +19,9 @@ use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::records::kafka::{self, Entry, RecordBatch};
 use walrus_common::types::Offset;
-use walrus_metadata::Metadata;
-use walrus_metadata::state::Command;
 
+use self::checkpoint::encoded_bytes;
+pub use self::state_machine::StateMachine;
 use crate::log::Log;
 use crate::log::append::NotReady;
 use crate::log::append::{Accepted, Blocked};
@@ -34,39 +34,6 @@ use crate::log::read::{offset_after_corruption, read_anywhere};
 const READ_BYTES: usize = 1 << 20;
 /// Delay before a blocked append is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// A checkpoint appends at most this many entries at once.
-const CHECKPOINT_KEYS_MAX: usize = 1000;
-/// A checkpoint adds no further entry to an append of this size.
-const CHECKPOINT_BYTES_MAX: u64 = 1 << 20;
-
-/// The state that a [`StateLog`] stores: a set of entries, each identified by a key.
-pub trait StateMachine: Send + 'static {
-    /// A durable change, stored as one record. A checkpoint repeats events, so each must carry a value, not a delta.
-    type Event: Send;
-    /// The error of an operation on the state.
-    type Error: From<NotLeader> + Send;
-
-    /// Returns the record that stores an event. It must have a key.
-    fn encode(event: &Self::Event) -> Entry;
-    /// Returns the events in a record that was appended at `time_ms`, or `None` if it cannot be decoded. A record
-    /// without a key comes from an earlier version.
-    fn decode(entry: &Entry, time_ms: u64, metadata: &Metadata) -> Option<Vec<Self::Event>>;
-    /// Applies an event that was appended or replayed.
-    fn apply(&mut self, event: Self::Event, now: Instant);
-    /// Returns the keys of all entries.
-    fn keys(&self) -> Vec<String>;
-    /// Returns the number of events that recreate all entries.
-    fn event_count(&self) -> u64;
-    /// Returns the events that recreate an entry, or none if it no longer exists. They are appended in one batch.
-    fn events_of(&mut self, key: &str, now: Instant) -> Vec<Self::Event>;
-    /// Tells the state that a replay has skipped these offsets, because their records are lost, corrupt or unknown.
-    fn skip(&mut self, _offsets: Range<Offset>) {}
-    /// Returns true if the state must not be used because of skipped offsets. The log is then not checkpointed, which
-    /// would erase the evidence.
-    fn is_damaged(&self) -> bool {
-        false
-    }
-}
 
 /// This node does not lead the partition, or cannot use it now. A change may or may not have been stored.
 #[derive(Debug, Clone, Copy)]
@@ -387,69 +354,6 @@ impl<S: StateMachine> StateLog<S> {
         }
         Ok(())
     }
-
-    /// Returns true if the log has grown by about a segment, and is twice as large as the state.
-    fn is_checkpoint_due(&self, replayed: &Replayed<S>) -> bool {
-        let records = replayed.end.since(self.partition.offsets().log_start_offset);
-        replayed.bytes > self.checkpoint_after_bytes.max(2 * replayed.live_bytes)
-            || records >= self.partition.config().segment_entries.max(2 * replayed.state.event_count())
-    }
-
-    fn start_checkpoint(self: &Arc<Self>, replayed: &mut Replayed<S>, upto: Offset) {
-        replayed.bytes = 0;
-        let checkpointing: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(Arc::clone(self).checkpoint(upto));
-        tokio::spawn(checkpointing);
-    }
-
-    /// Checkpoints the log: appends each entry's current state, interleaved with new events, and then trims the log before
-    /// `upto`.
-    async fn checkpoint(self: Arc<Self>, upto: Offset) {
-        // A large state fills a segment by itself, and that rollover must not start another checkpoint.
-        let Ok(_checkpointing) = self.checkpointing.try_lock() else { return };
-        // After a failure, a later rollover tries again.
-        if self.rewrite().await.is_ok() {
-            let trim = Command::Trim { partition_id: self.partition.id, upto, configured: None };
-            if let Err(error) = self.log.context().metadata.propose(trim).await {
-                tracing::warn!(partition = %self.partition.name, %error, "failed to trim the log after a checkpoint");
-            }
-        }
-    }
-
-    /// Appends the current state of all entries.
-    async fn rewrite(self: &Arc<Self>) -> Result<(), S::Error> {
-        let check = |state: &S| if state.is_damaged() { Err(NotLeader) } else { Ok(()) };
-        let keys = self.with(|state, _| Ok(check(state).map(|()| state.keys())?)).await?;
-        let (mut remaining, mut live_bytes) = (keys.as_slice(), 0);
-        while !remaining.is_empty() {
-            let appended = self.change(|state, now| {
-                check(state)?;
-                let (mut events, mut count, mut bytes) = (Vec::new(), 0, 0);
-                while count < remaining.len().min(CHECKPOINT_KEYS_MAX) && bytes < CHECKPOINT_BYTES_MAX {
-                    let of_key = state.events_of(&remaining[count], now);
-                    (count, bytes) = (count + 1, bytes + encoded_bytes::<S>(&of_key));
-                    events.extend(of_key);
-                }
-                Ok((events, (count, bytes)))
-            });
-            let (count, bytes) = appended.await?;
-            (remaining, live_bytes) = (&remaining[count..], live_bytes + bytes);
-        }
-        if let Some(replayed) = self.replayed.lock().as_mut() {
-            replayed.live_bytes = live_bytes;
-        }
-        Ok(())
-    }
-}
-
-/// Returns the approximate size of the records that store `events`.
-fn encoded_bytes<S: StateMachine>(events: &[S::Event]) -> u64 {
-    /// The lengths, attributes and deltas of a record.
-    const OVERHEAD_BYTES: usize = 8;
-    let bytes = |entry: Entry| {
-        let headers = entry.headers.iter().flat_map(|(name, value)| [name, value]);
-        OVERHEAD_BYTES + entry.key.iter().chain(&entry.value).chain(headers).map(Vec::len).sum::<usize>()
-    };
-    events.iter().map(S::encode).map(bytes).sum::<usize>() as u64
 }
 
 fn has_moved(route: Route) -> bool {

@@ -1,12 +1,14 @@
 //! Tests of the state log, with a map of strings in an ordinary topic.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::task::{Context, Waker};
 
 use walrus_common::platform::Platform;
 use walrus_common::platform::disk::Disk;
 use walrus_common::types::{SegmentUid, TopicSettings};
-use walrus_metadata::state::Outcome;
+use walrus_metadata::Metadata;
+use walrus_metadata::state::{Command, Outcome};
 use walrus_store::disk::faulty::FaultDisk;
 
 use super::*;

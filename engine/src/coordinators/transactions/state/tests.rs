@@ -3,6 +3,7 @@
 use walrus_common::types::PartitionId;
 
 use super::*;
+use crate::coordinators::state_log::StateMachine;
 use crate::coordinators::transactions::record::Participants;
 use crate::log::transactions::Decision;
 
