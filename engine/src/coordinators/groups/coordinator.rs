@@ -16,6 +16,7 @@ use super::messages::{Description, JoinRequest, Joined};
 use super::pending::{PendingOffsets, Verifying};
 use super::records::{Event, TopicPartition};
 use super::state::{State, tombstones};
+use crate::context::Context;
 use crate::coordinators::internal_topic::{CHECKPOINT_AFTER_BYTES, GROUPS};
 use crate::coordinators::state_log::StateLog;
 use crate::log::Log;
@@ -27,6 +28,7 @@ const CLEANUP_BATCH: usize = 32;
 
 /// Coordinates the groups of one internal partition.
 pub struct Coordinator {
+    pub(super) context: Arc<Context>,
     pub(super) log: Arc<Log>,
     pub(super) partition: Arc<Partition>,
     pub(super) verifying: Verifying,
@@ -37,25 +39,29 @@ pub struct Coordinator {
 
 impl Coordinator {
     pub(super) fn new(log: Arc<Log>, partition: Arc<Partition>, memory: Arc<MemoryBudget>) -> Self {
-        let (members, bytes_max) = (Arc::clone(&memory), GROUPS.share_of(log.context().config.group_state_bytes));
-        let node = Arc::clone(log.context());
-        let session = Duration::from_millis(node.config.group_consumer_session_timeout_ms);
-        let empty = move || {
-            let first_connection = node.connections.upcoming();
-            State::new(Shared { memory: Arc::clone(&members), session, first_connection }, bytes_max)
+        let context = Arc::clone(log.context());
+        let empty = {
+            let context = Arc::clone(&context);
+            let memory = Arc::clone(&memory);
+            move || {
+                let session = Duration::from_millis(context.config.group_consumer_session_timeout_ms);
+                let shared =
+                    Shared { memory: Arc::clone(&memory), session, first_connection: context.connections.upcoming() };
+                State::new(shared, GROUPS.share_of(context.config.group_state_bytes))
+            }
         };
         let state = Arc::new(StateLog::new(Arc::clone(&log), Arc::clone(&partition), CHECKPOINT_AFTER_BYTES, empty));
-        Coordinator { log, partition, verifying: Verifying::default(), memory, state }
+        Coordinator { context, log, partition, verifying: Verifying::default(), memory, state }
     }
 
     /// Handles `JoinGroup`. Returns once the join phase of the rebalance has ended.
     pub async fn join(&self, name: &str, request: &JoinRequest) -> Result<Joined, GroupError> {
-        request.validate(&self.log.context().config)?;
+        request.validate(&self.context.config)?;
         let joined = self.state.with(|state, now| {
             if !state.has_capacity(name, &[]) {
                 return Err(GroupError::TooManyMembers);
             }
-            let initial_delay = Duration::from_millis(self.log.context().config.group_initial_rebalance_delay_ms);
+            let initial_delay = Duration::from_millis(self.context.config.group_initial_rebalance_delay_ms);
             state.group_or_new(name.to_owned()).join(name, request, initial_delay, &self.memory, now)
         });
         let (member_id, before) = joined.await?;
@@ -170,7 +176,7 @@ impl Coordinator {
 
     fn description(&self, group: &Group, now: Instant) -> Description {
         let description = match &group.consumer {
-            Some(consumer) => self.log.context().metadata.view(|metadata| consumer.describe_as_classic(metadata)),
+            Some(consumer) => self.context.metadata.view(|metadata| consumer.describe_as_classic(metadata)),
             None => group.classic.describe(),
         };
         Description { waiting: group.waiting(now), ..description }
@@ -245,7 +251,7 @@ impl Coordinator {
         cutoff_ms: u64,
     ) -> Vec<&'a TopicPartition> {
         let mut obsolete = group.expired_offsets(cutoff_ms);
-        self.log.context().metadata.view(|known| {
+        self.context.metadata.view(|known| {
             let deleted = group.offsets.iter().filter(|(_, offset)| known.is_deleted(offset.partition_id));
             obsolete.extend(deleted.map(|(partition, _)| partition));
         });
@@ -261,7 +267,7 @@ impl Coordinator {
         member_id: &str,
         check: impl Fn(&ClassicGroup) -> Option<Result<R, GroupError>>,
     ) -> Result<R, GroupError> {
-        let stopping = self.log.context().shutdown.stopping();
+        let stopping = self.context.shutdown.stopping();
         tokio::pin!(stopping);
         loop {
             let found = self.state.read(|state, now| {

@@ -38,6 +38,7 @@ pub use self::coordinator::Coordinator;
 pub use self::messages::{Description, GroupType, JoinRequest, Joined, MemberDescription};
 pub use self::records::{Assignor, Committed, PartitionRef};
 use super::internal_topic::GROUPS;
+use crate::context::Context;
 use crate::coordinators::state_log::NotLeader;
 use crate::log::Log;
 use crate::log::partition::{Partition, Route};
@@ -133,6 +134,7 @@ pub struct Positions {
 
 /// This node's coordinators, one per internal partition, created on first use.
 pub struct Coordinators {
+    context: Arc<Context>,
     log: Arc<Log>,
     memory: Arc<MemoryBudget>,
     by_partition_id: Mutex<HashMap<PartitionId, Arc<Coordinator>>>,
@@ -140,8 +142,9 @@ pub struct Coordinators {
 
 impl Coordinators {
     pub fn new(log: Arc<Log>) -> Self {
-        let memory = Arc::new(MemoryBudget::new(0, log.context().config.group_member_bytes));
-        Coordinators { log, memory, by_partition_id: Mutex::default() }
+        let context = Arc::clone(log.context());
+        let memory = Arc::new(MemoryBudget::new(0, context.config.group_member_bytes));
+        Coordinators { context, log, memory, by_partition_id: Mutex::default() }
     }
 
     /// Returns the internal partition that a group hashes to.
@@ -192,19 +195,20 @@ impl Coordinators {
     pub async fn run(self: Arc<Self>) {
         tokio::select! {
             () = self.maintain_all() => {}
-            () = self.log.context().shutdown.stopping() => {}
+            () = self.context.shutdown.stopping() => {}
         }
     }
 
     async fn maintain_all(&self) {
-        let (retention_ms, mut clock) = (self.log.context().config.group_retention_ms, WallClock::default());
+        let retention_ms = self.context.config.group_retention_ms;
+        let mut clock = WallClock::default();
         loop {
-            tokio::time::sleep(Duration::from_millis(self.log.context().config.monitor_check_ms)).await;
+            tokio::time::sleep(Duration::from_millis(self.context.config.monitor_check_ms)).await;
             clock.observe(now_ms(), Instant::now());
             // Nothing expires by a clock that has just jumped.
             let trusted_ms = clock.trusted(retention_ms).filter(|_| retention_ms > 0);
             let cutoff_ms = trusted_ms.map_or(0, |now_ms| now_ms.saturating_sub(retention_ms));
-            GROUPS.raise_replicas(self.log.context()).await;
+            GROUPS.raise_replicas(&self.context).await;
             // Includes the partitions that other nodes lead: their coordinators release the state they still hold.
             for partition in self.partitions().iter().filter(|partition| partition.route() != Route::Wait) {
                 let coordinator = self.for_partition(partition);

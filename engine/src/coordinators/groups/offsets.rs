@@ -62,7 +62,7 @@ impl Coordinator {
         let Some(consumer) = &group.consumer else {
             return group.classic.renew_session(member_id, instance_id, generation, now);
         };
-        self.log.context().metadata.view(|metadata| {
+        self.context.metadata.view(|metadata| {
             let partitions = offsets.iter().filter_map(|(at, _)| Some((metadata.topics.get(&at.topic)?.id, at.index)));
             consumer.check_commit(member_id, generation, partitions)
         })
@@ -74,7 +74,7 @@ impl Coordinator {
         by_id: impl Iterator<Item = (PartitionId, T)>,
     ) -> Result<Vec<(TopicPartition, T)>, GroupError> {
         let by_id: BTreeMap<PartitionId, T> = by_id.collect();
-        self.log.context().metadata.view(|metadata| {
+        self.context.metadata.view(|metadata| {
             if by_id.last_key_value().is_some_and(|(id, _)| !metadata.has_assigned(*id)) {
                 // The request was forwarded by a node with newer metadata, which retries it.
                 return Err(GroupError::NotCoordinator);

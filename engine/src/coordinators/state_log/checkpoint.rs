@@ -36,7 +36,7 @@ impl<S: StateMachine> StateLog<S> {
         // After a failure, a later rollover tries again.
         if self.rewrite().await.is_ok() {
             let trim = Command::Trim { partition_id: self.partition.id, upto, configured: None };
-            if let Err(error) = self.log.context().metadata.propose(trim).await {
+            if let Err(error) = self.context.metadata.propose(trim).await {
                 tracing::warn!(partition = %self.partition.name, %error, "failed to trim the log after a checkpoint");
             }
         }

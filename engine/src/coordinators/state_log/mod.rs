@@ -22,6 +22,7 @@ use walrus_common::types::Offset;
 
 use self::checkpoint::encoded_bytes;
 pub use self::state_machine::StateMachine;
+use crate::context::Context;
 use crate::log::Log;
 use crate::log::append::NotReady;
 use crate::log::append::{Accepted, Blocked};
@@ -100,6 +101,7 @@ impl<S> Replayed<S> {
 
 /// Replays, appends to and checkpoints the log of one internal partition.
 pub struct StateLog<S> {
+    context: Arc<Context>,
     log: Arc<Log>,
     partition: Arc<Partition>,
     /// The log is checkpointed once it has grown by this many bytes.
@@ -123,6 +125,7 @@ impl<S: StateMachine> StateLog<S> {
         empty: impl Fn() -> S + Send + Sync + 'static,
     ) -> Self {
         StateLog {
+            context: Arc::clone(log.context()),
             log,
             partition,
             checkpoint_after_bytes,
@@ -174,7 +177,7 @@ impl<S: StateMachine> StateLog<S> {
         self: &Arc<Self>,
         step: impl Fn(&mut S, Instant) -> Result<(Vec<S::Event>, R), S::Error>,
     ) -> Result<R, S::Error> {
-        let deadline = Instant::now() + Duration::from_millis(self.log.context().config.request_timeout_ms);
+        let deadline = Instant::now() + Duration::from_millis(self.context.config.request_timeout_ms);
         let (result, last, has_appended) = loop {
             let appended = self.with_replayed(|replayed, now| {
                 let (events, result) = step(&mut replayed.state, now)?;
@@ -269,7 +272,7 @@ impl<S: StateMachine> StateLog<S> {
     }
 
     async fn wait_writable(&self) -> Result<(), NotLeader> {
-        let limit = Duration::from_millis(self.log.context().config.request_timeout_ms);
+        let limit = Duration::from_millis(self.context.config.request_timeout_ms);
         tokio::time::timeout(limit, self.partition.wait_writable()).await.map_err(|_| NotLeader)
     }
 
@@ -331,8 +334,7 @@ impl<S: StateMachine> StateLog<S> {
                 let entries = kafka::entries(&head, batch).unwrap_or_else(|| vec![Entry::default()]);
                 for (at, entry) in (head.base_offset as u64..).zip(entries) {
                     has_legacy |= entry.key.is_none();
-                    let Some(events) = S::decode(&entry, head.times.about_ms() as u64, &self.log.context().metadata)
-                    else {
+                    let Some(events) = S::decode(&entry, head.times.about_ms() as u64, &self.context.metadata) else {
                         tracing::warn!(%partition, offset = at, "failed to decode an event");
                         state.skip(Offset(at)..Offset(at + 1));
                         continue;

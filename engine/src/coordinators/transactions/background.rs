@@ -156,14 +156,16 @@ impl Coordinator {
         }
         self.state.confirm(last).await?;
         let log = &self.shared.log;
-        let (local, mut sent) = (by_node.remove(&log.context().config.node_id).unwrap_or_default(), Vec::new());
+        let me = self.shared.context.config.node_id;
+        let local = by_node.remove(&me).unwrap_or_default();
+        let mut sent = Vec::new();
         for (node_id, requests) in by_node {
             let partitions: Vec<_> = requests.iter().map(|request| request.segment.uid.partition_id).collect();
             sent.extend(partitions.into_iter().zip(self.shared.markers.submit(node_id, requests)));
         }
         // There is no message to share, so these need not queue behind the markers of other transactions.
         for requests in local.chunks(MARKERS_MAX) {
-            let committed = write_markers(log, log.context().config.node_id, requests.to_vec()).await;
+            let committed = write_markers(log, me, requests.to_vec()).await;
             let rejected = requests.iter().zip(committed).filter(|(_, is_committed)| !is_committed);
             failed.extend(rejected.map(|(request, _)| request.segment.uid.partition_id));
         }
@@ -178,7 +180,7 @@ impl Coordinator {
     async fn clean_up_periodically(&self) {
         let mut clock = WallClock::default();
         loop {
-            tokio::time::sleep(Duration::from_millis(self.shared.log.context().config.monitor_check_ms)).await;
+            tokio::time::sleep(Duration::from_millis(self.shared.context.config.monitor_check_ms)).await;
             clock.observe(now_ms(), Instant::now());
             // Nothing expires by a clock that has just jumped.
             let now_ms = clock.trusted(RETENTION_MS_MIN);

@@ -36,11 +36,13 @@ pub struct Coordinator {
 
 impl Coordinator {
     pub(super) fn new(shared: Arc<Shared>, partition: Arc<Partition>) -> Self {
-        let (has_work, log) = (Arc::<Notify>::default(), Arc::clone(&shared.log));
-        let bytes_max = TRANSACTIONS.share_of(log.context().config.transaction_state_bytes);
+        let has_work = Arc::<Notify>::default();
+        let log = Arc::clone(&shared.log);
+        let bytes_max = TRANSACTIONS.share_of(shared.context.config.transaction_state_bytes);
         let empty = {
-            let (shared, has_work) = (Arc::clone(&shared), Arc::clone(&has_work));
-            move || State::new(bytes_max, shared.log.context().connections.upcoming(), Arc::clone(&has_work))
+            let context = Arc::clone(&shared.context);
+            let has_work = Arc::clone(&has_work);
+            move || State::new(bytes_max, context.connections.upcoming(), Arc::clone(&has_work))
         };
         let state = Arc::new(StateLog::new(log, Arc::clone(&partition), CHECKPOINT_AFTER_BYTES, empty));
         Coordinator { shared, partition, state, has_work }
@@ -61,7 +63,7 @@ impl Coordinator {
         spare_id: i64,
     ) -> Result<Producer, TransactionError> {
         assert!(!id.is_empty(), "the caller rejects an empty id");
-        let allowed = 1..=self.shared.log.context().config.transaction_max_timeout_ms;
+        let allowed = 1..=self.shared.context.config.transaction_max_timeout_ms;
         let timeout_ms = u32::try_from(timeout_ms).ok().filter(|timeout_ms| allowed.contains(&u64::from(*timeout_ms)));
         let timeout_ms = timeout_ms.ok_or(TransactionError::InvalidTimeout)?;
         let deadline = self.deadline();
@@ -87,14 +89,14 @@ impl Coordinator {
         partitions: &[PartitionId],
         connection: ConnectionNumber,
     ) -> Result<(), TransactionError> {
-        let added: Participants = self.shared.log.context().metadata.view(|metadata| {
+        let added: Participants = self.shared.context.metadata.view(|metadata| {
             partitions.iter().map(|id| (*id, metadata.partition_by_id(*id).map_or(0, |info| info.losses))).collect()
         });
         let record = self.change(id, self.deadline(), |state| {
             let known = state.get(id)?;
             let record = known.record.add(producer, &added, now_ms())?;
             known.connections =
-                Connections { adder: Some(connection), first_newer: self.shared.log.context().connections.upcoming() };
+                Connections { adder: Some(connection), first_newer: self.shared.context.connections.upcoming() };
             Ok(record)
         });
         if let Some(record) = record.await? {
@@ -205,7 +207,7 @@ impl Coordinator {
 
     /// Returns true if a participant has lost records since it was added. Fails if a recovery may yet find that.
     fn has_lost_records(&self, participants: &Participants) -> Result<bool, TransactionError> {
-        self.shared.log.context().metadata.view(|metadata| {
+        self.shared.context.metadata.view(|metadata| {
             for (id, losses) in participants {
                 match metadata.partition_by_id(*id) {
                     Some(info) if info.losses > *losses => return Ok(true),
@@ -233,11 +235,11 @@ impl Coordinator {
             biased;
             () = tokio::time::sleep_until(deadline) => false,
             _ = event => true,
-            () = self.shared.log.context().shutdown.stopping() => false,
+            () = self.shared.context.shutdown.stopping() => false,
         }
     }
 
     fn deadline(&self) -> Instant {
-        Instant::now() + Duration::from_millis(self.shared.log.context().config.request_timeout_ms)
+        Instant::now() + Duration::from_millis(self.shared.context.config.request_timeout_ms)
     }
 }

@@ -40,7 +40,7 @@ impl Coordinators {
             return Err(BrokerError::new(ErrorKind::NotReady, text));
         }
         if self.drop_orphaned_offsets().await.is_none() {
-            if self.shared.log.context().metadata.level() >= Level::ORPHANED_OFFSETS {
+            if self.shared.context.metadata.level() >= Level::ORPHANED_OFFSETS {
                 let text = "failed to reach a coordinator while dropping the offsets of lost transactions; try again";
                 return Err(BrokerError::new(ErrorKind::NotReady, text));
             }
@@ -56,7 +56,7 @@ impl Coordinators {
     async fn drop_orphaned_offsets(&self) -> Option<()> {
         let log = &self.shared.log;
         let partitions: Vec<PartitionId> =
-            log.context().metadata.view(|state| state.partitions_of(GROUPS.name).map(|info| info.id).collect());
+            self.shared.context.metadata.view(|state| state.partitions_of(GROUPS.name).map(|info| info.id).collect());
         // The offsets are listed first. Each of their transactions has begun by then, so one that is not unfinished
         // afterwards is either lost or has all its markers, and another marker changes nothing. In the opposite order,
         // a transaction that began in between would lose its offsets.
@@ -92,19 +92,19 @@ impl Coordinators {
     fn node_of(&self, coordinator: &Coordinator) -> NodeId {
         match coordinator.route() {
             Route::Node(node_id) => node_id,
-            _ => self.shared.log.context().config.node_id,
+            _ => self.shared.context.config.node_id,
         }
     }
 
     /// Returns the response of a node, which may be this one.
     async fn ask(&self, node_id: NodeId, request: Request) -> Option<Response> {
-        if node_id == self.shared.log.context().config.node_id {
+        if node_id == self.shared.context.config.node_id {
             return Some(self.answer(request).await);
         }
-        if self.shared.log.context().metadata.level() < request.level() {
+        if self.shared.context.metadata.level() < request.level() {
             return None;
         }
-        self.shared.log.context().services.call(node_id, &request).await.ok()
+        self.shared.context.services.call(node_id, &request).await.ok()
     }
 
     /// Handles [`Request::AcceptLoss`].

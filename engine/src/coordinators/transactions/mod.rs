@@ -36,6 +36,7 @@ pub use self::coordinator::Coordinator;
 use self::peers::{Verified, Verify};
 pub use self::record::{Phase, Record};
 use super::internal_topic::TRANSACTIONS;
+use crate::context::Context;
 use crate::coordinators::state_log::NotLeader;
 use crate::log::Log;
 use crate::log::partition::{Partition, Route};
@@ -106,6 +107,7 @@ pub struct Statistics {
 
 /// What the coordinators of a node share.
 struct Shared {
+    context: Arc<Context>,
     log: Arc<Log>,
     markers: Arc<Batcher<WriteMarkers>>,
     counters: Counters,
@@ -121,16 +123,19 @@ pub struct Coordinators {
 impl Coordinators {
     pub fn new(log: Arc<Log>) -> Self {
         let markers = Batcher::new(WriteMarkers(Arc::clone(&log)));
-        let verifications = Batcher::new(Verify(Arc::clone(log.context())));
-        let shared = Arc::new(Shared { log, markers, counters: Counters::default() });
+        let context = Arc::clone(log.context());
+        let verifications = Batcher::new(Verify(Arc::clone(&context)));
+        let shared = Arc::new(Shared { context, log, markers, counters: Counters::default() });
         Coordinators { shared, verifications, by_partition: OnceLock::new() }
     }
 
     /// Returns the coordinators of all internal partitions, including those that other nodes lead.
     pub fn all(&self) -> &[Arc<Coordinator>] {
         let create = || {
-            let log = Some(&self.shared.log).filter(|log| log.context().metadata.level() >= Level::TRANSACTIONS)?;
-            let partitions: Vec<Arc<Partition>> = TRANSACTIONS.partitions(log).collect::<Option<_>>()?;
+            if self.shared.context.metadata.level() < Level::TRANSACTIONS {
+                return None;
+            }
+            let partitions: Vec<Arc<Partition>> = TRANSACTIONS.partitions(&self.shared.log).collect::<Option<_>>()?;
             let new = |partition| Arc::new(Coordinator::new(Arc::clone(&self.shared), partition));
             Some(self.by_partition.get_or_init(|| partitions.into_iter().map(new).collect()))
         };
@@ -169,14 +174,14 @@ impl Coordinators {
             while self.all().is_empty() && applied.changed().await.is_ok() {}
             let _coordinators: JoinSet<()> = self.all().iter().cloned().map(Coordinator::run).collect();
             loop {
-                tokio::time::sleep(Duration::from_millis(self.shared.log.context().config.monitor_check_ms)).await;
+                tokio::time::sleep(Duration::from_millis(self.shared.context.config.monitor_check_ms)).await;
                 // A stall must be timed from its start, also if no client reads the metrics.
                 unstable(&self.shared.log);
             }
         };
         tokio::select! {
             () = running => {}
-            () = self.shared.log.context().shutdown.stopping() => {}
+            () = self.shared.context.shutdown.stopping() => {}
         }
     }
 

@@ -41,14 +41,14 @@ impl Matching {
 impl Coordinator {
     /// Matches the patterns of all members again if topics or ACLs have changed. `request` must have been admitted.
     pub(super) async fn rematch(&self, name: &str, request: &Heartbeat) -> Result<(), GroupError> {
-        let current = MatchVersion::current(&self.log.context().metadata);
+        let current = MatchVersion::current(&self.context.metadata);
         let due = self.state.with(|state, now| {
             let (group, _) = state.consumer_mut(name)?;
             group.record_identity(request);
             Ok(group.due_search(current, now))
         });
         let Some((search, _running)) = due.await? else { return Ok(()) };
-        let matches = search.run(&self.log.context().metadata);
+        let matches = search.run(&self.context.metadata);
         // The step without events records the version. An earlier one cannot, because its append may fail.
         let step = |state: &mut State, now| {
             let (group, shared) = state.consumer_mut(name)?;

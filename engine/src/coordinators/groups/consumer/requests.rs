@@ -107,7 +107,7 @@ impl Coordinator {
         }
         let mut search = Search::default();
         search.add(pattern, &request.identity);
-        search.run(&self.log.context().metadata).map(Some)
+        search.run(&self.context.metadata).map(Some)
     }
 
     /// Handles `ConsumerGroupDescribe` for one group. A classic group counts as unknown.
@@ -125,7 +125,7 @@ impl Coordinator {
 
 impl Topics for Coordinator {
     fn find(&self, name: &str) -> Option<TopicInfo> {
-        self.log.context().metadata.view(|metadata| {
+        self.context.metadata.view(|metadata| {
             let topic = metadata.topics.get(name)?;
             Some(TopicInfo {
                 id: topic.id,
@@ -136,7 +136,7 @@ impl Topics for Coordinator {
     }
 
     fn is_deleted(&self, id: PartitionId) -> bool {
-        self.log.context().metadata.view(|metadata| metadata.is_deleted(id))
+        self.context.metadata.view(|metadata| metadata.is_deleted(id))
     }
 }
 
