@@ -14,14 +14,14 @@ use super::access::{acls, quotas, users};
 use super::admin::{cluster, configs, features, partitions, producers, reassignments, topics};
 use super::authorize::ClusterPermission::{OnCluster, OnSecureCluster};
 use super::authorize::NoClusterPermission::{Login, PerResource};
-use super::connection::Request;
-use super::groups::{self, consumer, offsets};
+use super::groups::{admin, classic, consumer, offsets};
 use super::handler::{self, RequestContext, Running};
 use super::produce::init_producer_id;
+use super::request::Request;
 #[cfg(test)]
 use super::wire::declared;
 use super::wire::{Encoding, Malformed};
-use super::{api_versions, list_offsets, metadata, transactions};
+use super::{api_versions, find_coordinator, list_offsets, metadata, transactions};
 use crate::access::Operation::{Alter, AlterConfigs, Describe, DescribeConfigs};
 use crate::metrics::Label;
 
@@ -84,13 +84,13 @@ apis! {
     Metadata = 3, versions 0..=13, flexible from 9, needs PerResource => metadata::metadata;
     OffsetCommit = 8, versions 1..=9, flexible from 8, needs PerResource => offsets::offset_commit;
     OffsetFetch = 9, versions 1..=9, flexible from 6, needs PerResource => offsets::offset_fetch;
-    FindCoordinator = 10, versions 0..=5, flexible from 3, needs PerResource => groups::find_coordinator;
-    JoinGroup = 11, versions 0..=9, flexible from 6, needs PerResource => groups::join_group;
-    Heartbeat = 12, versions 0..=4, flexible from 4, needs PerResource => groups::heartbeat;
-    LeaveGroup = 13, versions 0..=5, flexible from 4, needs PerResource => groups::leave_group;
-    SyncGroup = 14, versions 0..=5, flexible from 4, needs PerResource => groups::sync_group;
-    DescribeGroups = 15, versions 0..=6, flexible from 5, needs PerResource => groups::describe_groups;
-    ListGroups = 16, versions 0..=5, flexible from 3, needs PerResource => groups::list_groups;
+    FindCoordinator = 10, versions 0..=5, flexible from 3, needs PerResource => find_coordinator::find_coordinator;
+    JoinGroup = 11, versions 0..=9, flexible from 6, needs PerResource => classic::join_group;
+    Heartbeat = 12, versions 0..=4, flexible from 4, needs PerResource => classic::heartbeat;
+    LeaveGroup = 13, versions 0..=5, flexible from 4, needs PerResource => classic::leave_group;
+    SyncGroup = 14, versions 0..=5, flexible from 4, needs PerResource => classic::sync_group;
+    DescribeGroups = 15, versions 0..=6, flexible from 5, needs PerResource => admin::describe_groups;
+    ListGroups = 16, versions 0..=5, flexible from 3, needs PerResource => admin::list_groups;
     /// Version 0 is rejected, but librdkafka does not use SASL unless it is listed.
     SaslHandshake = 17, versions 0..=1, flexible from i16::MAX;
     /// `ApiVersions`.
@@ -118,7 +118,7 @@ apis! {
     DescribeLogDirs = 35, versions 0..=5, flexible from 2, needs OnCluster(Describe) => partitions::describe_log_dirs;
     SaslAuthenticate = 36, versions 0..=2, flexible from 2;
     CreatePartitions = 37, versions 0..=3, flexible from 2, needs PerResource => partitions::create_partitions;
-    DeleteGroups = 42, versions 0..=3, flexible from 2, needs PerResource => groups::delete_groups;
+    DeleteGroups = 42, versions 0..=3, flexible from 2, needs PerResource => admin::delete_groups;
     ElectLeaders = 43, versions 0..=2, flexible from 2, needs OnCluster(Alter) => reassignments::elect_leaders;
     IncrementalAlterConfigs = 44, versions 0..=1, flexible from 1,
         needs PerResource => configs::incremental_alter_configs;

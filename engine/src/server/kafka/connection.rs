@@ -10,20 +10,18 @@ use std::time::Duration;
 use walrus_common::records::PREFIX_BYTES;
 
 use super::apis::{self, Api};
-use super::errors::Code;
 use super::handler::RequestContext;
 use super::leader_wait::ProducedPartitions;
 use super::produce::PendingProduces;
 use super::produce::forward::Redirect;
 use super::produce::order::{LeaderDeadline, PendingRetries};
 use super::produce::validation::Validator;
-use super::wire::{Decode, Encode, Encoding, Malformed, Reader, Writer};
+use super::request::{Header, Request};
+use super::wire::Encode;
 use super::{frame_bytes, frame_bytes_max, request_size, sasl};
 use crate::access::quotas::QuotaKind;
-use crate::config::Config;
 use crate::connection_number::ConnectionNumber;
 use crate::error::{BrokerError, ErrorKind};
-use crate::metrics::Counters;
 use crate::server::connection::{Channel, Close, End, Event, PendingResponses, close_gracefully};
 use crate::server::gate;
 use crate::server::input::Input;
@@ -31,105 +29,9 @@ use crate::server::input::Input;
 /// How long librdkafka may take to end a transaction after it has added offsets, before its connection is closed.
 const ADDED_OFFSETS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The part of a request's header that its response depends on.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Header {
-    pub(super) api: Api,
-    pub(super) version: i16,
-    /// The version whose fields are read and written. It is 0 for an unsupported version of `ApiVersions`.
-    wire_version: i16,
-    encoding: Encoding,
-    correlation_id: i32,
-}
-
-impl Header {
-    /// Appends a response with its length prefix and header, and counts the request. Returns the gaps for its records:
-    /// see [`Writer::into_gaps`].
-    pub(super) fn put_response(
-        self,
-        counters: &Counters,
-        out: &mut Vec<u8>,
-        response: &dyn Encode,
-    ) -> Vec<(usize, usize)> {
-        let start = out.len();
-        out.extend_from_slice(&[0; PREFIX_BYTES]);
-        let mut writer = Writer::new(out, self.wire_version, self.encoding);
-        self.correlation_id.encode(&mut writer);
-        // A client reads the header of `ApiVersions` before it knows the version of the response.
-        if self.api != Api::Versions {
-            writer.end(&[]);
-        }
-        response.encode(&mut writer);
-        self.count(counters, writer.errors.iter().copied());
-        let gaps = writer.into_gaps();
-        let length = out.len() - start - PREFIX_BYTES + gaps.iter().map(|(_, bytes)| bytes).sum::<usize>();
-        out[start..start + PREFIX_BYTES].copy_from_slice(&(length as i32).to_be_bytes());
-        gaps
-    }
-
-    /// Counts the request as answered. Each error code counts once, however many partitions of the response have it.
-    pub(super) fn count(self, counters: &Counters, codes: impl Iterator<Item = Code>) {
-        let api = counters.kafka.apis.get(self.api);
-        api.add_requests(1);
-        let mut counted = Vec::new();
-        for code in codes {
-            if code != Code::None && !counted.contains(&code) {
-                counted.push(code);
-                api.add_errors(code, 1);
-            }
-        }
-    }
-}
-
-/// A parsed request header and the unparsed body.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Request<'a> {
-    pub(super) header: Header,
-    pub(super) client_id: Option<&'a str>,
-    body: Reader<'a>,
-}
-
-impl<'a> Request<'a> {
-    pub(super) fn parse(bytes: &'a [u8]) -> Result<Self, Close> {
-        let mut body = Reader::new(bytes);
-        let (key, version, correlation_id): (i16, i16, i32) = (body.read()?, body.read()?, body.read()?);
-        let (api, wire_version, encoding) = match Api::find(key, version) {
-            Some((api, encoding)) => (api, version, encoding),
-            // Every version of `ApiVersions` gets a response.
-            None if key == Api::Versions as i16 => (Api::Versions, 0, Encoding::Plain),
-            None => {
-                let text = format!("unsupported request: API key {key}, version {version}");
-                return Err(Close::Rejected(BrokerError::new(ErrorKind::BadRequest, text)));
-            }
-        };
-        // The client id always has the plain encoding.
-        let client_id = body.read()?;
-        (body.version, body.encoding) = (wire_version, encoding);
-        body.end()?;
-        Ok(Request { header: Header { api, version, wire_version, encoding, correlation_id }, client_id, body })
-    }
-
-    /// Allows as many array elements as a request of this size may have.
-    fn with_limits(mut self, config: &Config, bytes: usize) -> Self {
-        self.body.allow_elements(request_size::elements_max(config, bytes));
-        self
-    }
-
-    /// Decodes the body. Trailing bytes are ignored, as in Kafka; librdkafka sends some after a `Metadata` request.
-    pub(super) fn decode<T: Decode<'a>>(mut self) -> Result<T, Malformed> {
-        self.body.read()
-    }
-}
-
 /// Returns true if the first frame, which may be incomplete, is a `Produce` request.
 fn starts_with_produce(bytes: &[u8]) -> bool {
     bytes.get(PREFIX_BYTES..).is_some_and(|request| request.starts_with(&(Api::Produce as i16).to_be_bytes()))
-}
-
-impl From<Malformed> for Close {
-    fn from(malformed: Malformed) -> Self {
-        Close::Rejected(BrokerError::new(ErrorKind::BadRequest, malformed.to_string()))
-    }
 }
 
 /// A Kafka connection, owned by its task.

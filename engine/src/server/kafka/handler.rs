@@ -11,7 +11,7 @@ use futures_util::future::{BoxFuture, FutureExt};
 use walrus_security::access::AccessSnapshot;
 
 use super::authorize::Requirement;
-use super::connection::Request;
+use super::request::Request;
 use super::wire::{Decode, Encode, Malformed};
 use crate::access::Session;
 use crate::broker::Broker;

@@ -5,11 +5,11 @@ use walrus_security::sasl::{Logins, Mechanism, Step};
 
 use super::api_versions;
 use super::apis::Api;
-use super::connection::{Header, Request};
 use super::errors::Code;
 use super::messages::sasl::{
     SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse,
 };
+use super::request::{Header, Request};
 use super::wire::Encode;
 use crate::error::ErrorKind;
 use crate::server::detect_protocol::Protocol;

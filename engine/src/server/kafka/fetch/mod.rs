@@ -17,13 +17,14 @@ use walrus_store::RecordBytes;
 use self::read::{code_of, read};
 use self::wait::{Unread, wait_for_bytes, wait_for_data};
 use super::authorize::require;
-use super::connection::{Connection, Header, Request};
+use super::connection::Connection;
 use super::errors::Code;
 use super::leader_wait::LeaderWait;
 use super::lookup::Lookup;
 use super::messages::records::{
     AbortedTransaction, FetchRequest, FetchResponse, FetchTopic, FetchablePartitionResponse, FetchableTopicResponse,
 };
+use super::request::{Header, Request};
 use super::topic_ids::{find_topic, first_partition_id};
 use super::wire::Records;
 use super::{Isolation, internal_name};

@@ -1,0 +1,84 @@
+//! `FindCoordinator`: names the node that coordinates a group or a transactional id.
+
+use std::sync::Arc;
+
+use super::errors::Code;
+use super::groups::create_offsets_topic;
+use super::handler::RequestContext;
+use super::messages::groups::{Coordinator, FindCoordinatorRequest, FindCoordinatorResponse};
+use super::metadata::address_of;
+use super::transactions::create_transactions_topic;
+use super::wire::broker_id;
+use crate::access::Operation;
+use crate::broker::Broker;
+use crate::log::partition::Route;
+
+/// The values of `key_type`.
+const GROUP_KEY: i8 = 0;
+const TRANSACTION_KEY: i8 = 1;
+
+pub async fn find_coordinator<'a>(
+    context: &RequestContext<'_>,
+    request: FindCoordinatorRequest<'a>,
+) -> FindCoordinatorResponse<'a> {
+    let FindCoordinatorRequest { key, key_type, coordinator_keys } = request;
+    let is_batched = context.version >= 4;
+    let RequestContext { broker, session, port: listener, .. } = context;
+    let mut coordinators = Vec::new();
+    // The outcome of creating the internal topic, which only a client with access to some key may trigger.
+    let mut usable: Option<Result<(), (Code, Option<&str>)>> = None;
+    for key in if is_batched { coordinator_keys } else { vec![key] } {
+        let allowed = match key_type {
+            GROUP_KEY => key.group(session, Operation::Describe).map_err(|error| (Code::from(&error), None)),
+            TRANSACTION_KEY => key.transactional_id(session, Operation::Describe).map_err(|(code, _)| (code, None)),
+            _ => Err((Code::InvalidRequest, Some("Walrus has coordinators only for groups and transactions"))),
+        };
+        let found = async {
+            let key = allowed?;
+            match usable {
+                Some(usable) => usable?,
+                None if key_type == GROUP_KEY => {
+                    (*usable.insert(create_offsets_topic(broker).await.map_err(|code| (code, None))))?;
+                }
+                None => (*usable.insert(create_transactions_topic(broker, context.version).await))?,
+            }
+            coordinator_of(broker, &listener.name, key_type, key).await.map_err(|code| (code, None))
+        };
+        let found = found.await;
+        let (error_code, error_message) = found.as_ref().err().copied().unwrap_or_default();
+        let (node_id, host, port) = found.unwrap_or((-1, String::new(), -1));
+        coordinators.push(Coordinator { key: key.echo(), node_id, host, port, error_code, error_message });
+    }
+    match coordinators.pop_if(|_| !is_batched) {
+        Some(Coordinator { node_id, host, port, error_code, error_message, .. }) => {
+            FindCoordinatorResponse { error_code, error_message, node_id, host, port, ..Default::default() }
+        }
+        None => FindCoordinatorResponse { coordinators, ..Default::default() },
+    }
+}
+
+/// Returns the node id, host and port of the coordinator of a group or transactional id.
+async fn coordinator_of(
+    broker: &Arc<Broker>,
+    listener: &str,
+    key_type: i8,
+    key: &str,
+) -> Result<(i32, String, i32), Code> {
+    let route = if key_type == GROUP_KEY {
+        broker.groups.partition_of(key).map_err(|error| Code::from(&error))?.route()
+    } else {
+        broker.transactions.of(key)?.route()
+    };
+    let node_id = match route {
+        Route::Here => broker.context.config.node_id,
+        Route::Node(node_id) => node_id,
+        Route::Wait | Route::Deleted => return Err(Code::CoordinatorNotAvailable),
+    };
+    // Do not send the client to an unreachable node: its connection attempt could take ten seconds to fail.
+    if node_id != broker.context.config.node_id && broker.unreachable.check(&broker.log).await.contains(&node_id) {
+        return Err(Code::CoordinatorNotAvailable);
+    }
+    let address = broker.context.metadata.view(|state| state.nodes.get(&node_id)?.address_of(listener).map(address_of));
+    let (host, port) = address.ok_or(Code::CoordinatorNotAvailable)?;
+    Ok((broker_id(node_id), host, port))
+}

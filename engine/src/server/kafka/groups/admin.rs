@@ -1,0 +1,125 @@
+//! The admin APIs for groups: `ListGroups`, `DescribeGroups` and `DeleteGroups`.
+
+use std::collections::HashSet;
+
+use super::{client_host, code, coordinator};
+use crate::access::{Operation, Resource, audit};
+use crate::coordinators::groups::{Description, GroupError, GroupType};
+use crate::log::partition::Route;
+use crate::server::kafka::errors::Code;
+use crate::server::kafka::handler::RequestContext;
+use crate::server::kafka::messages::groups::{
+    DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse,
+    DescribedGroup, DescribedGroupMember, ListGroupsRequest, ListGroupsResponse, ListedGroup,
+};
+
+pub async fn list_groups<'a>(context: &RequestContext<'_>, request: ListGroupsRequest<'a>) -> ListGroupsResponse<'a> {
+    let ListGroupsRequest { states_filter, types_filter } = request;
+    let broker = &context.broker;
+    let mut all = Vec::new();
+    // Groups whose coordinator is changing would be missing. Return an error, so that the client retries instead of
+    // trusting a partial list.
+    let is_changing = broker.groups.partitions().iter().any(|partition| partition.route() == Route::Wait);
+    let mut error_code = if is_changing { Code::CoordinatorNotAvailable } else { Code::None };
+    for coordinator in broker.groups.here() {
+        match coordinator.list().await {
+            Ok(listed) => all.extend(listed),
+            Err(_) => error_code = Code::CoordinatorNotAvailable,
+        }
+    }
+    let may_describe = |resource: Resource<'_>| context.session.allows(Operation::Describe, resource);
+    if !may_describe(Resource::Cluster) {
+        all.retain(|(group, _)| may_describe(Resource::Group(group)));
+    }
+    let passes = |filter: &[&str], value: &str| {
+        filter.is_empty() || filter.iter().any(|wanted| wanted.eq_ignore_ascii_case(value))
+    };
+    all.retain(|(_, described)| {
+        passes(&states_filter, described.state) && passes(&types_filter, described.group_type.name())
+    });
+    let groups = all.into_iter().map(|(group_id, described)| ListedGroup {
+        group_id,
+        protocol_type: described.protocol_type,
+        group_state: described.state,
+        group_type: described.group_type.name(),
+    });
+    ListGroupsResponse { error_code, groups: groups.collect(), ..Default::default() }
+}
+
+pub async fn describe_groups<'a>(
+    context: &RequestContext<'_>,
+    request: DescribeGroupsRequest<'a>,
+) -> DescribeGroupsResponse<'a> {
+    let DescribeGroupsRequest { groups: mut names, include_authorized_operations } = request;
+    // Repeating a large group must not multiply the size of the response.
+    let mut seen = HashSet::new();
+    names.retain(|name| seen.insert(*name));
+    let mut groups = Vec::with_capacity(names.len());
+    for name in names {
+        let found = match coordinator(context, name, Operation::Describe) {
+            Ok((coordinator, group)) => coordinator.describe(group).await,
+            Err(error) => Err(error),
+        };
+        let mut group = describe(name.echo(), found, context.version);
+        if include_authorized_operations && group.error_code == Code::None {
+            group.authorized_operations = context.session.authorized_operations(Resource::Group(group.group_id));
+        }
+        groups.push(group);
+    }
+    DescribeGroupsResponse { groups, ..Default::default() }
+}
+
+pub async fn delete_groups<'a>(
+    context: &RequestContext<'_>,
+    request: DeleteGroupsRequest<'a>,
+) -> DeleteGroupsResponse<'a> {
+    let DeleteGroupsRequest { groups_names } = request;
+    let mut results = Vec::with_capacity(groups_names.len());
+    for name in groups_names {
+        let deleted = match coordinator(context, name, Operation::Delete) {
+            Ok((coordinator, group)) => coordinator.delete(group).await,
+            Err(error) => Err(error),
+        };
+        let name = name.echo();
+        if deleted.is_ok() {
+            audit::changed(&context.session, "deleted a group", name);
+            tracing::info!(group = ?name, "deleted a consumer group at a client's request");
+        }
+        results.push(DeletableGroupResult { group_id: name, error_code: code(&deleted), error_message: None });
+    }
+    DeleteGroupsResponse { results, ..Default::default() }
+}
+
+fn describe(group_id: &str, found: Result<Description, GroupError>, version: i16) -> DescribedGroup<'_> {
+    let dead = DescribedGroup { group_id, group_state: "Dead", ..Default::default() };
+    let group = match found {
+        Ok(group) => group,
+        // Before version 6, an unknown group is not an error.
+        Err(GroupError::UnknownMember) if version < 6 => return dead,
+        Err(GroupError::UnknownMember) => {
+            let error_message = Some("the group does not exist");
+            return DescribedGroup { error_code: Code::GroupIdNotFound, error_message, ..dead };
+        }
+        Err(error) => return DescribedGroup { error_code: Code::from(&error), ..dead },
+    };
+    let members = group.members.into_iter().map(|member| DescribedGroupMember {
+        member_id: member.id,
+        group_instance_id: member.instance_id,
+        client_id: member.client_id,
+        client_host: client_host(member.address),
+        member_metadata: member.metadata,
+        member_assignment: member.partitions,
+    });
+    DescribedGroup {
+        // The response has no other field for this. Clients ignore a message that comes without an error code.
+        error_message: group.waiting.map(|protocol| match protocol {
+            GroupType::Classic => "consumers with group.protocol=classic are waiting until all members have stopped",
+            GroupType::Consumer => "consumers with group.protocol=consumer are waiting until all members have stopped",
+        }),
+        group_state: group.state,
+        protocol_type: group.protocol_type,
+        protocol_data: group.protocol,
+        members: members.collect(),
+        ..dead
+    }
+}
