@@ -11,10 +11,11 @@ use walrus_metadata::state::SegmentAt;
 use super::forward::messages::BrokerRequest;
 use super::{Broker, BrokerResponse, ForwardOutcome, Origin, RETRY_INTERVAL, RequestContext};
 use crate::error::{BrokerError, ErrorKind};
-use crate::log::partition::reader::{Limits, Read, ReadError};
-use crate::log::partition::{Partition, Route, reader};
-use crate::log::read::read_elsewhere;
-use crate::log::read_committed::read_committed;
+use crate::log::partition::{Partition, Route};
+use crate::log::read::committed::read_committed;
+use crate::log::read::local;
+use crate::log::read::local::{Limits, Read, ReadError};
+use crate::log::read::remote::read_elsewhere;
 use crate::log::transactions::wait_stable_past;
 
 /// How long a fetch without a wait may skip offsets that have no visible record before it responds without one.
@@ -132,7 +133,7 @@ impl Broker {
         limits: Limits,
         context: RequestContext,
     ) -> Result<Read, ReadError> {
-        let read = match reader::read_for_consumer(&self.log.read_budget, partition, limits, context.zero_copy).await {
+        let read = match local::read_for_consumer(&self.log.read_budget, partition, limits, context.zero_copy).await {
             // Another node reads a sealed segment itself, unless it has to wait here for an open transaction in it.
             Err(ReadError::Elsewhere { number, sealed: true, rejection })
                 if context.origin == Origin::Client || partition.is_transactional() =>
@@ -182,7 +183,7 @@ impl Broker {
             {
                 Box::pin(wait_stable_past(&self.log, partition, offset)).await;
             } else {
-                reader::wait_past(partition, offset).await;
+                local::wait_past(partition, offset).await;
             }
         };
         tokio::select! {

@@ -56,8 +56,8 @@ use crate::cursors::{GroupStatus, NodeCursors, get};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
 use crate::log::compaction::Cleaner;
-use crate::log::partition::reader::Read;
 use crate::log::partition::{Partition, Route};
+use crate::log::read::local::Read;
 use crate::memory::MemoryBudget;
 use crate::metrics::Counters;
 

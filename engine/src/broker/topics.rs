@@ -22,9 +22,9 @@ use crate::access::{Operation, Session, audit, topic_of};
 use crate::config::Config;
 use crate::coordinators::internal_topic::{GROUPS, TRANSACTIONS, is_internal};
 use crate::error::{BrokerError, ErrorKind};
-use crate::log::corruption::find_unreadable;
 use crate::log::lifecycle::producer_replay;
 use crate::log::partition::Offsets;
+use crate::log::read::corruption::find_unreadable;
 use crate::log::rpc::call;
 use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
 

@@ -20,11 +20,11 @@ use super::NodeCursors;
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::cursors::{COMMIT_INTERVAL, Cursor, Cursors, Position, in_metadata};
 use crate::log::partition::read_ahead::ReadAhead;
-use crate::log::partition::reader::{Limits, Read, ReadError};
 use crate::log::partition::{Offsets, Partition};
-use crate::log::read::read_anywhere;
-use crate::log::read_committed::read_committed;
-use crate::log::time_search::first_since;
+use crate::log::read::committed::read_committed;
+use crate::log::read::local::{Limits, Read, ReadError};
+use crate::log::read::remote::read_anywhere;
+use crate::log::read::time_search::first_since;
 
 /// Number of bytes that a cursor reads ahead.
 const READ_AHEAD_BYTES: usize = 64 << 10;

@@ -25,7 +25,7 @@ use walrus_store::SplitPolicy;
 
 use crate::broker::BrokerResponse;
 use crate::error::{BrokerError, ErrorKind};
-use crate::log::partition::reader::Read;
+use crate::log::read::local::Read;
 use crate::log::replication::messages::{put_at, take_at};
 
 /// The frame kind of a request that appends records.

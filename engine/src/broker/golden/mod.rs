@@ -11,7 +11,7 @@ use super::forward::messages::{
     BrokerRequest, Remainder, WriteOutcome, put_batch_group, put_group, put_response, put_written,
 };
 use crate::error::{BrokerError, ErrorKind};
-use crate::log::partition::reader::Read;
+use crate::log::read::local::Read;
 
 #[test]
 fn forwarded_requests() {

@@ -15,8 +15,8 @@ use crate::cursors::get::CursorError;
 use crate::cursors::{GroupKind, GroupStatus};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::Partition;
-use crate::log::partition::reader::Limits;
-use crate::log::time_search::Search;
+use crate::log::read::local::Limits;
+use crate::log::read::time_search::Search;
 
 /// Maximum number of group rows in a node's metrics, which are polled frequently.
 const SHOWN_MAX: usize = 1000;

@@ -27,9 +27,9 @@ use crate::log::Log;
 use crate::log::append::NotReady;
 use crate::log::append::{Accepted, Blocked};
 use crate::log::partition::producer_state::Opened;
-use crate::log::partition::reader::Limits;
 use crate::log::partition::{LastSegment, Partition, Route};
-use crate::log::read::{offset_after_corruption, read_anywhere};
+use crate::log::read::local::Limits;
+use crate::log::read::remote::{offset_after_corruption, read_anywhere};
 
 /// Number of bytes per read when the log is replayed.
 const READ_BYTES: usize = 1 << 20;

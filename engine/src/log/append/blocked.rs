@@ -10,7 +10,7 @@ use crate::error::BrokerError;
 use crate::log::Log;
 use crate::log::lifecycle::producer_replay;
 use crate::log::partition::Partition;
-use crate::log::stable::last_stable_offset;
+use crate::log::read::last_stable::last_stable_offset;
 
 /// How long a write waits for a write buffer before it checks the leader again. A stalled disk never frees buffers.
 const WRITE_BUFFER_TIMEOUT: Duration = Duration::from_millis(200);

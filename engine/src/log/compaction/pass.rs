@@ -21,12 +21,13 @@ use super::mapper::{AbortedSet, Mapped, Mapper, offsets_of};
 use super::plan::{self, Input, Plan};
 use super::rewriter::Rewriter;
 use crate::error::{BrokerError, ErrorKind};
+use crate::log::Log;
 use crate::log::compaction::output::Output;
 use crate::log::compaction::swap::Claim;
 use crate::log::lifecycle::producer_replay;
 use crate::log::partition::Partition;
-use crate::log::partition::reader::Read;
-use crate::log::{Log, stable};
+use crate::log::read::last_stable;
+use crate::log::read::local::Read;
 use crate::memory::decompression::{DecoderPermit, Decoders};
 
 /// Number of bytes per read, and per write to an output.
@@ -40,7 +41,7 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// the pass has given way to a change of a replica set.
 pub(super) async fn run(cleaner: &Cleaner, partition: &Arc<Partition>, clock: &WallClock) -> Result<bool, BrokerError> {
     let (log, began) = (&cleaner.log, Instant::now());
-    let settled_end = stable::settled_end(log, partition).await?;
+    let settled_end = last_stable::settled_end(log, partition).await?;
     // An open transaction may hold the dirty segments back for a long time. Finding that out must not need a claim.
     if !cleaner.is_due(partition, settled_end, clock) {
         return Ok(false);
@@ -220,7 +221,7 @@ impl Pass<'_> {
         if offsets.is_empty() || offsets.end <= self.claim.info.compaction.cleaned_end {
             return Ok(AbortedSet::default());
         }
-        let outcomes = stable::outcomes_here(&self.cleaner.log, self.partition, offsets.clone()).await?;
+        let outcomes = last_stable::outcomes_here(&self.cleaner.log, self.partition, offsets.clone()).await?;
         if outcomes.stable_end < offsets.end {
             return Err(not_ready("the outcome of a transaction is not known yet"));
         }

@@ -25,8 +25,8 @@ use crate::error::BrokerError;
 use crate::log::Log;
 use crate::log::lifecycle::claim::{ClaimUse, incarnation, interrupted, not_ready, propose};
 use crate::log::partition::Partition;
-use crate::log::partition::reader::{Limits, Read};
-use crate::log::read::read_anywhere;
+use crate::log::read::local::{Limits, Read};
+use crate::log::read::remote::read_anywhere;
 
 /// This incarnation's right to replace the sealed segments of a partition. Drop it after any error.
 pub struct Claim {

@@ -29,11 +29,11 @@ use super::{chain, disk_full, reconfigure, recovery, removal, retention, rollove
 use crate::log::Log;
 use crate::log::partition::transactions::try_last_stable_offset;
 use crate::log::partition::{AppendState, Chain, Partition};
+use crate::log::read::last_stable::last_stable_offset;
 use crate::log::replication::leader::LedSegment;
 use crate::log::replication::queue::ReplicaQueue;
 use crate::log::replication::recoveries::Recoveries;
 use crate::log::replication::sender::Sender;
-use crate::log::stable::last_stable_offset;
 
 /// Maximum number of threads that open replicas in one pass.
 const OPENERS: usize = 8;

@@ -7,7 +7,6 @@ pub mod name_hash;
 pub mod producer_budget;
 pub mod producer_state;
 pub mod read_ahead;
-pub mod reader;
 pub mod registry;
 pub mod traffic;
 pub mod transactions;

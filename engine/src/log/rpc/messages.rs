@@ -9,7 +9,7 @@ use walrus_metadata::QuorumStatus;
 use walrus_metadata::balance::Handover;
 use walrus_store::{Certainty, FencedReplica};
 
-use crate::log::partition::reader::Limits;
+use crate::log::read::local::Limits;
 use crate::log::replication::messages::Spec;
 use crate::log::replication::quorum::FenceResult;
 

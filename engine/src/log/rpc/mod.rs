@@ -24,8 +24,8 @@ use walrus_store::{BatchError, Segment, SegmentSpec, StoreError};
 
 use self::messages::{FenceReply, NOT_OPEN_YET, ReplicaRequest, ReplicaResponse};
 use self::report::report;
-use super::partition::reader;
-use super::partition::reader::Limits;
+use super::read::local;
+use super::read::local::Limits;
 use super::replication::messages::Spec;
 use super::replication::quorum::FenceResult;
 use crate::error::BrokerError;
@@ -188,15 +188,15 @@ async fn records(log: &Log, call: &ReplicaRequest) -> (ReplicaResponse, Bytes) {
     let reply_bytes_max = limits.reply_bytes_max;
     let limits = Limits { max_bytes: limits.max_bytes.min(reply_bytes_max), ..limits };
     let is_same_chain = !partition.has_swapped_since(swaps);
-    match reader::read(&log.read_budget, &partition, limits).await {
+    match local::read(&log.read_budget, &partition, limits).await {
         _ if !is_same_chain || partition.has_swapped_since(swaps) => failed("compaction has replaced a segment"),
         Ok(read) if read.bytes() > reply_bytes_max => (ReplicaResponse::TooLarge { bytes: read.bytes() }, Bytes::new()),
         Ok(read) => {
             let reply = ReplicaResponse::Records { next_offset: read.next_offset, count: read.count };
             (reply, read.buffers().map(Bytes::as_ref).collect::<Vec<&[u8]>>().concat().into())
         }
-        Err(reader::ReadError::TooLarge { bytes }) => (ReplicaResponse::TooLarge { bytes }, Bytes::new()),
-        Err(reader::ReadError::Transactional) => (ReplicaResponse::Transactional, Bytes::new()),
+        Err(local::ReadError::TooLarge { bytes }) => (ReplicaResponse::TooLarge { bytes }, Bytes::new()),
+        Err(local::ReadError::Transactional) => (ReplicaResponse::Transactional, Bytes::new()),
         Err(error) => failed(BrokerError::from(error).text.to_string()),
     }
 }

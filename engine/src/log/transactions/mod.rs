@@ -29,8 +29,8 @@ pub use super::append::transactional::{TransactionBlocked, Verified};
 use super::lifecycle::{producer_replay, rollover};
 pub use super::partition::transactions::{TransactionNumber, try_last_stable_offset};
 use super::partition::{Partition, Route};
-pub use super::stable::{Aborted, Outcomes, last_stable_offset, wait_stable_past};
-use super::stable::{open_transactions, outcomes_here};
+pub use super::read::last_stable::{Aborted, Outcomes, last_stable_offset, wait_stable_past};
+use super::read::last_stable::{open_transactions, outcomes_here};
 pub use super::transaction_hooks::{
     BoxFuture, Marker, MarkerRequest, OffsetMarkers, TransactionKey, Verification, Verifier, VerifyError,
 };

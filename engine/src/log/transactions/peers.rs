@@ -14,7 +14,7 @@ use walrus_security::Stream;
 use super::markers::{self, MARKERS_MAX};
 use super::{MarkerRequest, Outcomes};
 use crate::log::Log;
-use crate::log::stable::outcomes_here;
+use crate::log::read::last_stable::outcomes_here;
 
 /// Timeout for a response.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);

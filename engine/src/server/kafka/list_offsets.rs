@@ -15,7 +15,7 @@ use crate::access::{Operation, Session};
 use crate::broker::{Broker, RETRY_INTERVAL};
 use crate::error::BrokerError;
 use crate::log::partition::{Partition, Route};
-use crate::log::time_search::{first_since, max_timestamp};
+use crate::log::read::time_search::{first_since, max_timestamp};
 use crate::log::transactions::last_stable_offset;
 
 /// The timestamp that requests the high watermark, or the last stable offset for `read_committed`.

@@ -13,7 +13,7 @@ use crate::broker::forward::messages::BrokerRequest;
 use crate::broker::{Broker, BrokerResponse, Origin, RequestContext};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::Partition;
-use crate::log::partition::reader::Read;
+use crate::log::read::local::Read;
 use crate::memory::decompression::DecoderPermit;
 
 /// Number of bytes per read. A read returns at least one batch, even if it is larger.

@@ -15,7 +15,7 @@ use crate::error::{BrokerError, ErrorKind};
 use crate::log::compaction::output::Output;
 use crate::log::compaction::swap::Claim;
 use crate::log::lifecycle::claim::{Pin, incarnation};
-use crate::log::partition::reader::Limits;
+use crate::log::read::local::Limits;
 use crate::log::rpc::call;
 use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
 use crate::node::test_nodes::{RECORDS, Running, eventually};

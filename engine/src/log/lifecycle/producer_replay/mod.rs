@@ -18,9 +18,9 @@ use walrus_metadata::state::Phase;
 use crate::error::BrokerError;
 use crate::log::Log;
 use crate::log::partition::producer_state::{Producers, RETRY_WINDOW};
-use crate::log::partition::reader::{Limits, read};
 use crate::log::partition::{Partition, Route, SegmentEntry};
-use crate::log::read::{Needs, offset_after_corruption, read_anywhere, summary_anywhere};
+use crate::log::read::local::{Limits, read};
+use crate::log::read::remote::{Needs, offset_after_corruption, read_anywhere, summary_anywhere};
 
 /// [`RETRY_WINDOW`] in milliseconds.
 const RETRY_WINDOW_MS: u64 = RETRY_WINDOW.as_secs() * 1000;

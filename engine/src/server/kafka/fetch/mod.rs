@@ -33,7 +33,7 @@ use crate::access::{Operation, Resource, Session};
 use crate::broker::Broker;
 use crate::error::ErrorKind;
 use crate::log::partition::Partition;
-use crate::log::partition::reader::Read;
+use crate::log::read::local::Read;
 use crate::log::transactions::try_last_stable_offset;
 use crate::metrics::Counters;
 use crate::server::connection::Close;

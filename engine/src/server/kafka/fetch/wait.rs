@@ -13,8 +13,8 @@ use walrus_common::types::Offset;
 use walrus_store::Segment;
 
 use crate::broker::Broker;
-use crate::log::partition::reader::wait_past;
 use crate::log::partition::{LastSegment, Offsets, Partition, Route};
+use crate::log::read::local::wait_past;
 use crate::log::transactions::wait_stable_past;
 use crate::server::kafka::Isolation;
 

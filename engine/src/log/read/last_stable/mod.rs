@@ -17,11 +17,11 @@ use walrus_common::types::{Offset, PartitionId};
 use self::indexes::Sealed;
 use self::walk::Walk;
 pub use self::walk::{Aborted, Outcomes};
-use super::Log;
-use super::partition::reader::wait_past;
-use super::partition::transactions::{OpenTransactions, try_last_stable_offset};
-use super::partition::{Chain, Partition, Route};
+use super::local::wait_past;
 use crate::error::{BrokerError, ErrorKind};
+use crate::log::Log;
+use crate::log::partition::transactions::{OpenTransactions, try_last_stable_offset};
+use crate::log::partition::{Chain, Partition, Route};
 
 /// Pause after indexes have failed to load, before a waiting consumer tries again.
 const RETRY_DELAY: Duration = Duration::from_millis(100);

@@ -12,12 +12,12 @@ use walrus_common::records::RecordFormat;
 use walrus_common::records::kafka::{self, Decoder, Header};
 use walrus_common::types::Offset;
 
-use super::Log;
-use super::partition::reader::{Limits, Read, ReadError};
-use super::partition::{Partition, Route};
-use super::read::read_anywhere;
-use super::transactions::{Outcomes, outcomes};
+use super::local::{Limits, Read, ReadError};
+use super::remote::read_anywhere;
 use crate::error::BrokerError;
+use crate::log::Log;
+use crate::log::partition::{Partition, Route};
+use crate::log::transactions::{Outcomes, outcomes};
 use crate::memory::decompression::DecoderPermit;
 
 /// Repeats a read that failed with [`ReadError::Transactional`].

@@ -21,11 +21,11 @@ use walrus_common::records::kafka;
 use walrus_common::types::{Offset, SegmentUid};
 use walrus_metadata::state::{Phase, seal_times};
 
-use super::Log;
-use super::partition::Partition;
-use super::partition::reader::{Limits, Read, ReadError};
-use super::read::{Needs, read_anywhere, summary_anywhere};
+use super::local::{Limits, Read, ReadError};
+use super::remote::{Needs, read_anywhere, summary_anywhere};
 use crate::error::{BrokerError, ErrorKind};
+use crate::log::Log;
+use crate::log::partition::Partition;
 use crate::memory::decompression::DecoderPermit;
 
 /// Number of bytes per read.

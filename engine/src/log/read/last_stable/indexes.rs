@@ -9,8 +9,8 @@ use walrus_store::TransactionIndex;
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
 use crate::log::partition::Partition;
-use crate::log::partition::reader::Limits;
-use crate::log::read::{Needs, offset_after_corruption, read_anywhere, summary_anywhere};
+use crate::log::read::local::Limits;
+use crate::log::read::remote::{Needs, offset_after_corruption, read_anywhere, summary_anywhere};
 
 /// Number of bytes per read when no replica has an index.
 const READ_BYTES: usize = 1 << 20;

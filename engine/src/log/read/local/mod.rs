@@ -14,8 +14,8 @@ use walrus_common::records::{RecordFormat, kafka};
 use walrus_common::types::Offset;
 use walrus_store::{ReadBatch, RecordBytes, Segment, StoreError};
 
-use super::{Chain, Offsets, Partition, Route, SegmentEntry};
 use crate::error::{BrokerError, ErrorKind};
+use crate::log::partition::{Chain, Offsets, Partition, Route, SegmentEntry};
 use crate::memory::decompression::{DecoderPermit, Decoders};
 
 /// Maximum number of segments per read. Opening many small segments can take longer than filling a new one, and a read
@@ -95,7 +95,7 @@ pub enum ReadError {
         /// Size of the records.
         bytes: usize,
     },
-    /// A read of values starts at a batch of a transaction. [`crate::log::read_committed`] must serve it.
+    /// A read of values starts at a batch of a transaction. [`crate::log::read::committed`] must serve it.
     Transactional,
     /// The read was rejected, and trying another node would not help.
     Rejected(BrokerError),

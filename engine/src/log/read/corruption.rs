@@ -7,12 +7,12 @@ use bytes::Bytes;
 use walrus_common::types::Offset;
 use walrus_metadata::state::segment_spec::segment_spec;
 
-use super::Log;
-use super::partition::Partition;
-use super::partition::reader::Limits;
-use super::read::read_anywhere;
-use super::rpc::call;
-use super::rpc::messages::{ReplicaRequest, ReplicaResponse};
+use super::local::Limits;
+use super::remote::read_anywhere;
+use crate::log::Log;
+use crate::log::partition::Partition;
+use crate::log::rpc::call;
+use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
 
 /// Maximum number of bytes that one search reads. A request that names many large partitions must not time out.
 const SEARCH_BYTES_MAX: usize = 64 << 20;

@@ -11,11 +11,11 @@ use walrus_metadata::state::segment_spec::segment_spec;
 use walrus_metadata::state::{Phase, State};
 use walrus_store::{StoreError, Summary};
 
-use super::Log;
-use super::partition::Partition;
-use super::partition::reader::{Limits, Read, ReadError, read};
-use super::rpc::call;
+use super::local::{Limits, Read, ReadError, read};
 use crate::error::{BrokerError, ErrorKind};
+use crate::log::Log;
+use crate::log::partition::Partition;
+use crate::log::rpc::call;
 use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
 
 /// Timeout for the first attempt to read from a remote replica. After it, the other replicas are tried first.
