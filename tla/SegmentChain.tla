@@ -302,8 +302,8 @@ Recover(n) ==
      /\ UNCHANGED <<Local, high>>
 
 ---------------------------------------------------------------------------
-\* The reader group's GET cursor, owned by the leader of the open segment (engine/src/groups/cursors/), and FETCH
-\* (engine/src/log/partition/reader/mod.rs)
+\* The reader group's GET cursor, owned by the leader of the open segment (engine/src/cursors/), and FETCH
+\* (engine/src/log/read/)
 
 \* GET delivers the record at the cursor if it is committed, unless the cursor is too far ahead of its durable position
 \* (then the code answers NotReady).

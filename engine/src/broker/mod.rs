@@ -57,7 +57,7 @@ use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
 use crate::log::compaction::Cleaner;
 use crate::log::partition::{Partition, Route};
-use crate::log::read::local::Read;
+use crate::log::read::{ReadRequest, Reader, Records};
 use crate::memory::MemoryBudget;
 use crate::metrics::Counters;
 
@@ -148,7 +148,7 @@ pub enum BrokerResponse {
     /// A description, as JSON.
     Json(Bytes),
     /// The records of a fetch.
-    Records(Read),
+    Records(Records),
     /// This node does not lead the partition. Returned only to other nodes.
     NotLeader,
     /// The response would exceed [`RequestContext::reply_bytes_max`]. The request had no effect.
@@ -245,15 +245,17 @@ impl Broker {
             | BrokerRequest::DeleteGroup { topic, .. }
             | BrokerRequest::Positions { topic, .. }
             | BrokerRequest::SetPosition { topic, .. } => self.handle_on_leader(&request, topic, context).await,
-            BrokerRequest::Fetch { topic, wait_ms, .. } => {
+            BrokerRequest::Fetch { topic, offset, max_records, max_bytes, wait_ms, format } => {
                 let partition = report.partition.insert(self.log.partition(topic).await?);
-                if wait_ms.is_none() {
-                    return self.fetch(&request, partition, context, &mut report.waited).await;
-                }
+                let RequestContext { reply_bytes_max, zero_copy, .. } = context;
+                let reader = if is_client { Reader::Client } else { Reader::Forwarded };
+                let max_bytes = if is_client { max_bytes } else { max_bytes.min(reply_bytes_max) };
+                let batches = ReadRequest::batches(offset, max_records, max_bytes);
+                let read = ReadRequest { reply_bytes_max, format, reader, zero_copy, ..batches };
                 tokio::select! {
                     biased;
-                    response = self.fetch(&request, partition, context, &mut report.waited) => response,
-                    () = self.context.shutdown.stopping() => {
+                    response = self.fetch_or_wait(partition, read, wait_ms, &mut report.waited) => response,
+                    () = self.context.shutdown.stopping(), if wait_ms.is_some() => {
                         // A forwarding node retries at the next leader.
                         if is_client { Err(BrokerError::stopping()) } else { Ok(BrokerResponse::NotLeader) }
                     }

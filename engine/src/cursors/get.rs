@@ -21,10 +21,8 @@ use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::cursors::{COMMIT_INTERVAL, Cursor, Cursors, Position, in_metadata};
 use crate::log::partition::read_ahead::ReadAhead;
 use crate::log::partition::{Offsets, Partition};
-use crate::log::read::committed::read_committed;
-use crate::log::read::local::{Limits, Read, ReadError};
-use crate::log::read::remote::read_anywhere;
 use crate::log::read::time_search::first_since;
+use crate::log::read::{ReadError, ReadRequest, ReadResult, Records};
 
 /// Number of bytes that a cursor reads ahead.
 const READ_AHEAD_BYTES: usize = 64 << 10;
@@ -161,7 +159,7 @@ async fn take_turn(
                 read = Some((from, read_ahead(node, partition, from.0, reply_bytes_max).await));
                 continue;
             };
-            let Some(found): Option<Read> = found? else {
+            let Some(found): Option<Records> = found? else {
                 position.at.used_ms = now_ms();
                 return Ok(Turn::Nothing { may_be_new: position.at.offset == Offset::default() });
             };
@@ -188,38 +186,31 @@ async fn read_ahead(
     partition: &Arc<Partition>,
     offset: Offset,
     reply_bytes_max: usize,
-) -> Result<Option<Read>, CursorError> {
+) -> Result<Option<Records>, CursorError> {
     loop {
         // Skip records that retention has deleted.
         let offset = offset.max(partition.offsets().log_start_offset);
-        let (max_records, max_bytes, format) = (u64::MAX, READ_AHEAD_BYTES, RecordFormat::Plain);
-        let limits = Limits { offset, max_records, max_bytes, reply_bytes_max, format };
-        let read = match read_anywhere(&node.log, partition, limits).await {
-            Err(ReadError::Transactional) => Box::pin(read_committed(&node.log, partition, limits))
-                .await
-                .map(|read| Some(read).filter(|read| read.next_offset > offset)),
-            read => read.map(|read| {
+        let batches = ReadRequest::batches(offset, u64::MAX, READ_AHEAD_BYTES);
+        let request = ReadRequest { reply_bytes_max, format: RecordFormat::Plain, ..batches };
+        return match node.log.read(partition, request).await {
+            Ok(ReadResult { records, .. }) => {
                 // A cursor crosses a gap only once a record follows it.
-                let start = || partition.skip_gap(offset).unwrap_or(offset);
-                Some(read).filter(|read| read.count > 0 || read.next_offset > start())
-            }),
-        };
-        match read {
-            Ok(read) => return Ok(read),
-            Err(ReadError::Elsewhere { sealed: false, .. }) if !partition.is_led_here() => {
-                return Err(CursorError::NotHere);
+                let has_skipped = || records.next_offset > partition.skip_gap(offset).unwrap_or(offset);
+                Ok((records.count > 0 || has_skipped()).then_some(records))
             }
-            Err(ReadError::TooLarge { bytes }) => return Err(CursorError::TooLarge { bytes }),
-            Err(error) => match BrokerError::from(error) {
+            // The caller tries again, also if this node has become the leader since the read.
+            Err(ReadError::NotHere(rejection)) if rejection.kind == ErrorKind::NotReady || !partition.is_led_here() => {
+                Err(CursorError::NotHere)
+            }
+            Err(ReadError::TooLarge { bytes }) => Err(CursorError::TooLarge { bytes }),
+            Err(ReadError::NotHere(rejection) | ReadError::Rejected(rejection)) => match rejection.kind {
                 // Retention deleted the offset during the read.
-                rejection
-                    if matches!(rejection.kind, ErrorKind::OffsetOutOfRange { .. })
-                        && partition.offsets().log_start_offset > offset => {}
+                ErrorKind::OffsetOutOfRange { log_start_offset, .. } if log_start_offset > offset => continue,
                 // The offset is valid, but a segment that is being sealed can briefly appear to end before it.
-                rejection if matches!(rejection.kind, ErrorKind::OffsetOutOfRange { .. }) => return Ok(None),
-                rejection => return Err(rejection.into()),
+                ErrorKind::OffsetOutOfRange { .. } => Ok(None),
+                _ => Err(rejection.into()),
             },
-        }
+        };
     }
 }
 

@@ -27,7 +27,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use walrus_common::histogram::Histogram;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
@@ -42,7 +42,7 @@ use self::partition::name_hash::{NameHash, NameHasher};
 use self::partition::producer_budget::{self, ProducerBudget};
 use self::partition::registry::PartitionRegistry;
 use self::partition::{Offsets, Partition, Route};
-use self::read::local::ReadBudget;
+use self::read::budget::ReadBudget;
 use self::replication::follower;
 use self::replication::leader::LedSegments;
 use self::replication::liveness::Liveness;
@@ -51,9 +51,6 @@ use self::transaction_hooks::Transactions;
 use crate::context::Context;
 use crate::error::BrokerError;
 use crate::memory::decompression::Decoders;
-
-/// Maximum number of concurrent reads of sealed segments from other nodes.
-const FETCHES_MAX: usize = 64;
 
 /// This node's part of the replicated log. Only the modules of the log see its fields.
 pub struct Log {
@@ -71,11 +68,7 @@ pub struct Log {
     led: Arc<LedSegments>,
     /// Tracks the nodes that do not respond to requests.
     liveness: Liveness,
-    /// Limits concurrent remote reads. Thousands of consumers may read at once, and their memory is charged only after
-    /// the records arrive.
-    fetches: Semaphore,
-    /// Memory for local reads and for decompression.
-    pub read_budget: ReadBudget,
+    reads: ReadBudget,
     /// The metadata index up to which the reconciler has updated the partitions.
     applied_here: watch::Sender<u64>,
     /// Set once the startup cleanup has deleted obsolete segment files.
@@ -104,8 +97,7 @@ impl Log {
             partitions,
             led: Arc::default(),
             liveness: Liveness::default(),
-            fetches: Semaphore::new(FETCHES_MAX),
-            read_budget: ReadBudget::default(),
+            reads: ReadBudget::default(),
             applied_here,
             cleaned: AtomicBool::new(false),
             catching_up: CatchUp::default(),
@@ -132,7 +124,7 @@ impl Log {
 
     /// Returns the budget for decompression, which reads share with the validation of writes.
     pub fn decoders(&self) -> &Decoders {
-        &self.read_budget.decoders
+        &self.reads.decoders
     }
 
     /// Hashes the name of a user or a transactional id, as the partitions' tables store it.

@@ -22,8 +22,8 @@ use walrus_store::{FileRange, RecordBytes};
 
 use super::connection::{Channel, Close, PendingResponses};
 use super::reply_memory::ReplyMemory;
-use crate::broker::forward::messages::BrokerRequest;
-use crate::broker::{Broker, BrokerResponse, Origin, RequestContext};
+use crate::broker::Broker;
+use crate::log::read::ReadRequest;
 use crate::memory::Reservation;
 
 /// How long a blocked reply keeps each MiB while memory is scarce. It is several times what reading again costs.
@@ -130,14 +130,12 @@ impl Part {
     async fn reload(&mut self, broker: &Arc<Broker>) -> Option<()> {
         let Source { ref partition, mut offset, mut count, max_bytes, format } = *self.source.as_ref()?;
         let reply_bytes_max = self.bytes.max(2 * broker.context.config.batch_bytes_max());
-        let context =
-            RequestContext { origin: Origin::Client, reply_bytes_max, leader_deadline: None, zero_copy: false };
+        let partition = broker.log.partitions().get(partition)?;
         let mut all = Vec::with_capacity(self.bytes);
         // The same read may end earlier now: where it ends depends on the segment's index and on the replica.
         while all.len() < self.bytes && count > 0 {
-            let request =
-                BrokerRequest::Fetch { topic: partition, offset, max_records: count, max_bytes, wait_ms: None, format };
-            let Ok(BrokerResponse::Records(read)) = broker.handle(request, context).await else { return None };
+            let request = ReadRequest { reply_bytes_max, format, ..ReadRequest::batches(offset, count, max_bytes) };
+            let read = broker.fetch(&partition, request).await.ok()?;
             if read.count == 0 {
                 return None;
             }

@@ -7,7 +7,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The engine's layers from top to bottom. An entry names a top-level module or one of its children.
+/// The engine's layers from top to bottom. A module belongs to the longest entry that contains it.
 const ENGINE: &[&str] = &[
     "tools",
     "node",
@@ -21,17 +21,19 @@ const ENGINE: &[&str] = &[
     "coordinators",
     "cursors",
     "log/compaction",
-    "log/read_committed",
     "log/transactions",
     "log/append",
     "log/lifecycle",
-    "log/stable",
-    "log/time_search",
-    "log/corruption",
     "log/read",
     "log/in_sync",
     "log/rpc",
+    "log/read/serve",
+    "log/read/local",
+    "log/read/request",
+    "log/rpc/messages",
+    "log/rpc/transactions",
     "log",
+    "log/read/budget",
     "log/catch_up",
     "log/replication",
     "log/partition",
@@ -82,10 +84,7 @@ fn check(src: &str, layers: &[&str]) {
 
 /// Returns the index of a module's layer in `layers`.
 fn layer(layers: &[&str], module: &[&str]) -> Option<usize> {
-    let place = |name: &str| layers.iter().position(|layer| *layer == name);
-    let first = module.first()?;
-    let of_child = module.get(1).and_then(|inner| place(&format!("{first}/{inner}")));
-    of_child.or_else(|| place(first))
+    (1..=module.len()).rev().find_map(|length| layers.iter().position(|layer| *layer == module[..length].join("/")))
 }
 
 /// Resolves a path that is written in `module` to a path from the crate root.
@@ -101,7 +100,8 @@ fn paths(text: &str) -> Vec<(usize, Vec<&str>)> {
     for root in ["crate::", "super::", "self::"] {
         for (start, _) in text.match_indices(root) {
             let is_inner = text[..start].ends_with(|before: char| before.is_alphanumeric() || "_:$".contains(before));
-            if !is_inner {
+            let is_visibility = text[..start].ends_with("pub(in ");
+            if !is_inner && !is_visibility {
                 let mut found = Vec::new();
                 parse_tree(&text[start..], &mut Vec::new(), &mut found);
                 let line = text[..start].matches('\n').count() + 1;

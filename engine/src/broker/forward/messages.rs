@@ -25,7 +25,7 @@ use walrus_store::SplitPolicy;
 
 use crate::broker::BrokerResponse;
 use crate::error::{BrokerError, ErrorKind};
-use crate::log::read::local::Read;
+use crate::log::read;
 use crate::log::replication::messages::{put_at, take_at};
 
 /// The frame kind of a request that appends records.
@@ -290,7 +290,7 @@ pub fn take_response(mut body: Bytes) -> Option<Result<BrokerResponse, BrokerErr
         RECORDS => {
             let (next_offset, count) = (Offset(body.try_get_u64_le().ok()?), body.try_get_u64_le().ok()?);
             let chunks = if body.is_empty() { Vec::new() } else { vec![body.into()] };
-            BrokerResponse::Records(Read { next_offset, count, chunks })
+            BrokerResponse::Records(read::Records { next_offset, count, chunks })
         }
         NOT_LEADER => BrokerResponse::NotLeader,
         TOO_LARGE => BrokerResponse::TooLarge { bytes: body.try_get_u64_le().ok()? as usize },
@@ -333,7 +333,8 @@ mod tests {
 
     #[test]
     fn responses_round_trip() {
-        let read = Read { next_offset: Offset(7), count: 1, chunks: vec![Bytes::from_static(b"\x01\0\0\0a").into()] };
+        let read =
+            read::Records { next_offset: Offset(7), count: 1, chunks: vec![Bytes::from_static(b"\x01\0\0\0a").into()] };
         let responses = [
             Ok(BrokerResponse::Done),
             Ok(BrokerResponse::Record { partition: 3, offset: Offset(7), payload: Bytes::from_static(b"record") }),

@@ -11,7 +11,7 @@ use super::forward::messages::{
     BrokerRequest, Remainder, WriteOutcome, put_batch_group, put_group, put_response, put_written,
 };
 use crate::error::{BrokerError, ErrorKind};
-use crate::log::read::local::Read;
+use crate::log::read::Records;
 
 #[test]
 fn forwarded_requests() {
@@ -31,7 +31,7 @@ fn forwarded_writes_and_responses() {
         .map(|take| written(|out| put_group(out, "orders/1", at, take, &[b"a", b"bc"])));
     let outcomes = [Remainder::Nothing, Remainder::NotLeader, Remainder::Rejected(error())]
         .map(|rest| written(|out| put_written(out, &WriteOutcome { first_offset: Offset(5), stored: 6, rest })));
-    let read = Read { next_offset: Offset(5), count: 1, chunks: vec![Bytes::from_static(b"\x01\0\0\0a").into()] };
+    let read = Records { next_offset: Offset(5), count: 1, chunks: vec![Bytes::from_static(b"\x01\0\0\0a").into()] };
     let responses = [
         Ok(BrokerResponse::Done),
         Ok(BrokerResponse::Record { partition: 2, offset: Offset(5), payload: "a".into() }),

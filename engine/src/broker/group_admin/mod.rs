@@ -15,7 +15,6 @@ use crate::cursors::get::CursorError;
 use crate::cursors::{GroupKind, GroupStatus};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::Partition;
-use crate::log::read::local::Limits;
 use crate::log::read::time_search::Search;
 
 /// Maximum number of group rows in a node's metrics, which are polled frequently.
@@ -118,9 +117,7 @@ impl Broker {
             SeekTo::First => log_start_offset,
             SeekTo::Last => high_watermark,
             SeekTo::Offset(offset) => Offset(offset),
-            SeekTo::Time(ms) => {
-                self.first_since(&partition, ms, high_watermark, context).await?.unwrap_or(high_watermark)
-            }
+            SeekTo::Time(ms) => self.first_since(&partition, ms, high_watermark).await?.unwrap_or(high_watermark),
         };
         if !(log_start_offset..=high_watermark).contains(&offset) {
             return Err(BrokerError::out_of_range(log_start_offset, high_watermark));
@@ -135,19 +132,11 @@ impl Broker {
         partition: &Arc<Partition>,
         time_ms: u64,
         high_watermark: Offset,
-        context: RequestContext,
     ) -> Result<Option<Offset>, BrokerError> {
-        // These records are not sent to the client, so its reply limit does not apply.
-        let context = RequestContext { reply_bytes_max: self.context.config.max_frame_bytes, ..context };
         let time_ms = i64::try_from(time_ms).unwrap_or(i64::MAX);
         let mut search = Search::begin(&self.log, partition, time_ms..=time_ms, high_watermark);
-        while let Some(Limits { offset, max_records, max_bytes, format, .. }) = search.next_read().await {
-            let fetch =
-                BrokerRequest::Fetch { topic: &partition.name, offset, max_records, max_bytes, wait_ms: None, format };
-            let BrokerResponse::Records(read) = self.handle(fetch, context).await? else {
-                return Err(BrokerError::no_leader());
-            };
-            search.scan(read).await;
+        while let Some(request) = search.next_read().await {
+            search.scan(self.fetch(partition, request).await?).await;
         }
         Ok(search.found().map(|(_, offset)| offset))
     }

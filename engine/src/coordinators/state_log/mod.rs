@@ -28,8 +28,8 @@ use crate::log::append::NotReady;
 use crate::log::append::{Accepted, Blocked};
 use crate::log::partition::producer_state::Opened;
 use crate::log::partition::{LastSegment, Partition, Route};
-use crate::log::read::local::Limits;
-use crate::log::read::remote::{offset_after_corruption, read_anywhere};
+use crate::log::read::ReadRequest;
+use crate::log::read::corruption::offset_after_corruption;
 
 /// Number of bytes per read when the log is replayed.
 const READ_BYTES: usize = 1 << 20;
@@ -306,9 +306,9 @@ impl<S: StateMachine> StateLog<S> {
             (self.partition.offsets().log_start_offset, Instant::now(), 0, false);
         let partition = &self.partition.name;
         while offset < end {
-            let limits = Limits::batches(offset, u64::MAX, READ_BYTES);
-            let read = match read_anywhere(&self.log, &self.partition, limits).await {
-                Ok(read) => read,
+            let request = ReadRequest::batches(offset, u64::MAX, READ_BYTES);
+            let read = match self.log.read(&self.partition, request).await {
+                Ok(read) => read.records,
                 Err(error) => {
                     let next = offset_after_corruption(&self.log, &self.partition, &error, offset).await;
                     let next = next.ok_or(NotLeader)?;

@@ -105,10 +105,9 @@ impl Fixture {
     }
 
     fn batches_from(&self, offset: Offset) -> usize {
-        let limits = Limits::batches(offset, u64::MAX, 8 << 20);
-        let read = self.node.runtime.block_on(read_anywhere(self.node.log(), &self.partition, limits));
-        let Ok(read) = read else { panic!("the log is unreadable") };
-        read.buffers().flat_map(|chunk| kafka::batches(chunk)).count()
+        let request = ReadRequest::batches(offset, u64::MAX, 8 << 20);
+        let read = self.node.runtime.block_on(self.node.log().read(&self.partition, request));
+        read.expect("the log is readable").records.buffers().flat_map(|chunk| kafka::batches(chunk)).count()
     }
 }
 

@@ -10,7 +10,7 @@ use walrus_common::records::kafka::compact::for_each_key;
 use walrus_common::types::Offset;
 
 use super::key_map::{Digest, KeyMap, NewestOffsets};
-use crate::log::read::last_stable::Aborted;
+use crate::log::rpc::transactions::Aborted;
 use crate::memory::decompression::DecoderPermit;
 
 /// Maximum number of keys that wait for the rest of their batch to be decoded.

@@ -26,8 +26,8 @@ use crate::log::compaction::output::Output;
 use crate::log::compaction::swap::Claim;
 use crate::log::lifecycle::producer_replay;
 use crate::log::partition::Partition;
+use crate::log::read::Records;
 use crate::log::read::last_stable;
-use crate::log::read::local::Read;
 use crate::memory::decompression::{DecoderPermit, Decoders};
 
 /// Number of bytes per read, and per write to an output.
@@ -228,7 +228,7 @@ impl Pass<'_> {
         Ok(AbortedSet::new(&outcomes.aborted))
     }
 
-    async fn read(&self, offsets: Range<Offset>) -> Result<Read, BrokerError> {
+    async fn read(&self, offsets: Range<Offset>) -> Result<Records, BrokerError> {
         let read = self.claim.read(offsets, STEP_BYTES).await?;
         self.cleaner.counts.lock().read_bytes += read.bytes() as u64;
         self.cleaner.throttle.pace(read.bytes()).await;
@@ -245,12 +245,12 @@ impl Pass<'_> {
     }
 
     fn decoders(&self) -> &Decoders {
-        &self.cleaner.log.read_budget.decoders
+        self.cleaner.log.decoders()
     }
 }
 
 /// Returns the batches of a read that overlap `offsets`.
-fn batches_in(read: &Read, offsets: Range<Offset>) -> Vec<(Header, &[u8])> {
+fn batches_in(read: &Records, offsets: Range<Offset>) -> Vec<(Header, &[u8])> {
     let overlaps = |other: Range<Offset>| other.start < offsets.end && offsets.start < other.end;
     read.buffers().flat_map(|chunk| kafka::batches(chunk)).filter(|(header, _)| overlaps(offsets_of(header))).collect()
 }

@@ -25,8 +25,7 @@ use crate::error::BrokerError;
 use crate::log::Log;
 use crate::log::lifecycle::claim::{ClaimUse, incarnation, interrupted, not_ready, propose};
 use crate::log::partition::Partition;
-use crate::log::read::local::{Limits, Read};
-use crate::log::read::remote::read_anywhere;
+use crate::log::read::{ReadRequest, Records};
 
 /// This incarnation's right to replace the sealed segments of a partition. Drop it after any error.
 pub struct Claim {
@@ -96,9 +95,9 @@ impl Claim {
 
     /// Reads about `max_bytes` of whole Kafka batches, starting with the one that holds `offsets.start`. The offsets
     /// must lie in one sealed segment. Fails if that record is deleted, lost or unavailable.
-    pub async fn read(&self, offsets: Range<Offset>, max_bytes: usize) -> Result<Read, BrokerError> {
-        let limits = Limits::batches(offsets.start, offsets.end - offsets.start, max_bytes);
-        let read = read_anywhere(&self.log, &self.partition, limits).await?;
+    pub async fn read(&self, offsets: Range<Offset>, max_bytes: usize) -> Result<Records, BrokerError> {
+        let request = ReadRequest::batches(offsets.start, offsets.end - offsets.start, max_bytes);
+        let read = self.log.read(&self.partition, request).await?.records;
         if read.count > 0 && read.first_offset() <= offsets.start { Ok(read) } else { Err(interrupted()) }
     }
 

@@ -2,7 +2,7 @@
 
 use super::replication::messages::{Message, Open};
 use super::rpc::messages::{ReplicaRequest, ReplicaResponse};
-use super::transactions::peers;
+use super::rpc::transactions;
 use walrus_common::golden;
 use walrus_common::types::{Epoch, PartitionId, SegmentUid};
 use walrus_metadata::state::SegmentAt;
@@ -23,8 +23,8 @@ fn call_replies() {
 
 #[test]
 fn transaction_calls() {
-    golden::check::<peers::Request>(include_str!("level2/transaction_requests.json"));
-    golden::check::<peers::Response>(include_str!("level2/transaction_responses.json"));
+    golden::check::<transactions::Request>(include_str!("level2/transaction_requests.json"));
+    golden::check::<transactions::Response>(include_str!("level2/transaction_responses.json"));
 }
 
 #[test]

@@ -1,8 +1,10 @@
-//! Reads the values of committed records, for the text protocol.
+//! Reads committed transactions: as batches with a list of the aborted ones, or as the values that remain.
 //!
-//! *Invariant:* a read in [`RecordFormat::Plain`] returns no marker, no aborted record and no record of an open
-//! transaction. The conversion to that format stops at every transactional batch, and only a read that *starts* at one
-//! comes here. Other reads therefore never look up a transaction.
+//! *Invariant:* a read of batches ends at the last stable offset, and lists exactly the aborted transactions that have
+//! records in it. Clients drop a producer's committed records if the list names one that has already ended.
+//!
+//! *Invariant:* a read of values returns no marker, no aborted record and no record of an open transaction. The
+//! conversion to values stops at every transactional batch, and only a read that *starts* at one comes here.
 
 use std::sync::Arc;
 
@@ -12,69 +14,125 @@ use walrus_common::records::RecordFormat;
 use walrus_common::records::kafka::{self, Decoder, Header};
 use walrus_common::types::Offset;
 
-use super::local::{Limits, Read, ReadError};
-use super::remote::read_anywhere;
+use super::last_stable::{last_stable_offset, outcomes};
+use super::local::SourceError;
+use super::{ReadRequest, ReadResult, Records, read_sources};
 use crate::error::BrokerError;
 use crate::log::Log;
 use crate::log::partition::{Partition, Route};
-use crate::log::transactions::{Outcomes, outcomes};
+use crate::log::rpc::transactions::Outcomes;
 use crate::memory::decompression::DecoderPermit;
 
-/// Repeats a read that failed with [`ReadError::Transactional`].
+/// Reads records and their outcomes.
 ///
-/// The result is empty if it has only skipped markers and aborted records, and the caller continues at `next_offset`.
-/// If that has not advanced either, the read has reached the last stable offset, which only the leader reports.
-pub async fn read_committed(log: &Arc<Log>, partition: &Arc<Partition>, limits: Limits) -> Result<Read, ReadError> {
-    // The reply limit applies to the values, and a batch may exceed it.
-    let batches = Limits { format: RecordFormat::Kafka, max_records: u64::MAX, reply_bytes_max: usize::MAX, ..limits };
+/// A read of values is empty if it has only skipped markers and aborted records, and the caller continues at
+/// `next_offset`. If that has not advanced either, it has reached the last stable offset, which only the leader reports.
+pub(super) async fn read(
+    log: &Arc<Log>,
+    partition: &Arc<Partition>,
+    request: ReadRequest,
+) -> Result<ReadResult, SourceError> {
     let mut permit = DecoderPermit::default();
     loop {
         let swaps = partition.swaps();
-        let stored = read_anywhere(log, partition, batches).await?;
-        if stored.count == 0 {
-            return Ok(stored);
-        }
-        // Another node has skipped a gap, into a segment that this node does not know and so could not look up.
-        if !partition.is_transactional() {
-            return Err(ReadError::Rejected(BrokerError::no_leader()));
-        }
-        let start = stored.first_offset().max(limits.offset);
-        let outcomes = outcomes(log, partition, start..stored.next_offset).await;
-        // Compaction may have removed the markers of the records that were read.
+        let found = read_batches(log, partition, request).await;
+        // Compaction may have removed the markers of the records that were read, which would then appear to be open or
+        // take the outcome of a later transaction.
         if partition.has_swapped_since(swaps) {
             continue;
         }
-        let outcomes = outcomes.map_err(ReadError::Rejected)?;
-        if outcomes.stable_end <= start {
-            let chain = partition.chain();
-            if chain.route() == Route::Here {
-                return Ok(Read { next_offset: start, ..Read::default() });
+        let Batches { mut records, outcomes, last_stable_offset } = found?;
+        let mut aborted = Vec::new();
+        match (outcomes, request.format) {
+            (None, _) => {}
+            (Some(outcomes), RecordFormat::Kafka) => {
+                // A gap that was recorded during the read has moved its end.
+                if last_stable_offset.is_none_or(|stable| records.next_offset > stable.min(outcomes.stable_end)) {
+                    return Err(SourceError::Rejected(BrokerError::no_leader()));
+                }
+                aborted = outcomes.aborted;
             }
-            let (number, rejection) = (chain.last().number, BrokerError::no_leader());
-            return Err(ReadError::Elsewhere { number, sealed: false, rejection });
+            (Some(outcomes), RecordFormat::Plain) => {
+                let request = ReadRequest { offset: records.first_offset().max(request.offset), ..request };
+                if outcomes.stable_end <= request.offset && partition.route() != Route::Here {
+                    return Err(SourceError::not_leader());
+                }
+                let values = exec::block_in_place(|| convert(&records, &outcomes, request, permit.decoder()));
+                if values.is_err() && permit.needs_upgrade() {
+                    // A read that waits for a decoder holds no records; it reads them again.
+                    drop(records);
+                    log.decoders().upgrade(&mut permit).await;
+                    continue;
+                }
+                records = values?;
+            }
         }
-        let limits = Limits { offset: start, ..limits };
-        let read = exec::block_in_place(|| convert(&stored, &outcomes, limits, permit.decoder()));
-        if read.is_ok() || !permit.needs_upgrade() {
-            return read;
-        }
-        // A read that waits for a decoder holds no records; it reads them again.
-        drop(stored);
-        log.read_budget.decoders.upgrade(&mut permit).await;
+        return Ok(ReadResult { records, offsets: partition.offsets(), last_stable_offset, aborted });
     }
+}
+
+/// Batches as they are stored.
+struct Batches {
+    records: Records,
+    /// `None` if there are no records.
+    outcomes: Option<Outcomes>,
+    /// Present if the batches go to the reader.
+    last_stable_offset: Option<Offset>,
+}
+
+async fn read_batches(
+    log: &Arc<Log>,
+    partition: &Arc<Partition>,
+    request: ReadRequest,
+) -> Result<Batches, SourceError> {
+    let mut stable = None;
+    let stored = match request.format {
+        // The limits apply to the values, and a batch may exceed them.
+        RecordFormat::Plain => {
+            ReadRequest { reader: request.reader, ..ReadRequest::batches(request.offset, u64::MAX, request.max_bytes) }
+        }
+        // Batches that stay in their files cannot be cut afterwards, so the read itself must stop in time.
+        RecordFormat::Kafka => {
+            let stable = *stable.insert(last_stable_offset(log, partition).await.map_err(SourceError::Rejected)?);
+            // The offsets of a gap must not count as records.
+            let start = partition.skip_gap(request.offset);
+            if let Some(start) = start.filter(|start| (stable..=partition.offsets().high_watermark).contains(start)) {
+                return Ok(Batches { records: Records::none(start), outcomes: None, last_stable_offset: Some(stable) });
+            }
+            // No record is stable at an offset that is out of range, but the read must report that.
+            let stable_records = stable.since(start.unwrap_or(request.offset)).max(1);
+            ReadRequest { max_records: request.max_records.min(stable_records), ..request }
+        }
+    };
+    let records = read_sources(log, partition, stored).await?;
+    if records.count == 0 {
+        return Ok(Batches { records, outcomes: None, last_stable_offset: stable });
+    }
+    // Another node has skipped a gap, into a segment that this node does not know and so could not look up.
+    if !partition.is_transactional() {
+        return Err(SourceError::Rejected(BrokerError::no_leader()));
+    }
+    let offsets = records.first_offset().max(request.offset)..records.next_offset;
+    let outcomes = outcomes(log, partition, offsets).await.map_err(SourceError::Rejected)?;
+    Ok(Batches { records, outcomes: Some(outcomes), last_stable_offset: stable })
 }
 
 /// Returns the values of the first committed records in `stored`. They end before the next batch that must be skipped,
 /// because the records of a read have consecutive offsets.
-fn convert(stored: &Read, outcomes: &Outcomes, limits: Limits, decoder: &mut Decoder) -> Result<Read, ReadError> {
+fn convert(
+    stored: &Records,
+    outcomes: &Outcomes,
+    request: ReadRequest,
+    decoder: &mut Decoder,
+) -> Result<Records, SourceError> {
     let is_hidden = |header: &Header, base: Offset| {
-        let is_aborted = || outcomes.is_aborted(header.producer().id, base.max(limits.offset));
+        let is_aborted = || outcomes.is_aborted(header.producer().id, base.max(request.offset));
         header.is_control() || header.is_transactional() && is_aborted()
     };
-    let mut read = Read { next_offset: limits.offset, ..Read::default() };
+    let mut read = Records::none(request.offset);
     for (header, batch) in stored.buffers().map(Bytes::as_ref).flat_map(kafka::batches) {
         let base = Offset(header.base_offset as u64);
-        if base >= outcomes.stable_end || read.count >= limits.max_records {
+        if base.max(request.offset) >= outcomes.stable_end || read.count >= request.max_records {
             break;
         }
         if is_hidden(&header, base) {
@@ -84,7 +142,7 @@ fn convert(stored: &Read, outcomes: &Outcomes, limits: Limits, decoder: &mut Dec
             read.next_offset = base + header.span();
             continue;
         }
-        match read.add_payloads(batch, base..base + header.span(), limits, decoder) {
+        match read.add_payloads(batch, base..base + header.span(), request, decoder) {
             Ok(true) => {}
             Err(error) if read.count == 0 => return Err(error),
             _ => break,

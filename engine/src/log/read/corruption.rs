@@ -1,14 +1,18 @@
-//! Finds records that no replica can read, which an operator may delete even from a compacted topic.
+//! Finds records that no replica can read, which a replay skips, and which an operator may delete even from a
+//! compacted topic.
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use walrus_common::platform::exec;
 use walrus_common::types::Offset;
+use walrus_metadata::state::Phase;
 use walrus_metadata::state::segment_spec::segment_spec;
+use walrus_store::StoreError;
 
-use super::local::Limits;
-use super::remote::read_anywhere;
+use super::{ReadError, ReadRequest, ReadResult};
+use crate::error::ErrorKind;
 use crate::log::Log;
 use crate::log::partition::Partition;
 use crate::log::rpc::call;
@@ -29,8 +33,8 @@ pub async fn find_unreadable(log: &Arc<Log>, partition: &Arc<Partition>, offsets
     let mut offset = offsets.start;
     let mut searched_bytes = 0;
     while offset < offsets.end && searched_bytes < SEARCH_BYTES_MAX {
-        let limits = Limits::batches(offset, offsets.end - offset, READ_BYTES);
-        let Ok(read) = read_anywhere(log, partition, limits).await else {
+        let request = ReadRequest::batches(offset, offsets.end - offset, READ_BYTES);
+        let Ok(ReadResult { records: read, .. }) = log.read(partition, request).await else {
             return is_unreadable(log, partition, offset).await.then_some(offset);
         };
         if read.count == 0 {
@@ -61,4 +65,40 @@ async fn is_unreadable(log: &Arc<Log>, partition: &Partition, offset: Offset) ->
     }
     // The replicas also fail if they have deleted the file, because compaction has replaced it or it has moved.
     has_failed && log.catch_up().await.is_ok() && log.context.metadata.view(|state| state.segment(uid) == Some(&info))
+}
+
+/// Returns the offset after the corrupt records at `offset`, if no other replica reaches that far. Returns `None` if a
+/// retry may still succeed.
+pub async fn offset_after_corruption(
+    log: &Arc<Log>,
+    partition: &Partition,
+    error: &ReadError,
+    offset: Offset,
+) -> Option<Offset> {
+    if !matches!(error, ReadError::Rejected(rejection) if rejection.kind == ErrorKind::Corrupt) {
+        return None;
+    }
+    let (uid, segment, base_offset, offset) = {
+        let chain = partition.chain();
+        let (entry, offset) = chain.locate(offset)?;
+        (entry.uid(partition.id), entry.segment.clone()?, entry.base_offset, offset)
+    };
+    let info = log.context.metadata.view(|state| state.segment(uid).cloned())?;
+    let Phase::Sealed { count, .. } = info.phase else { return None };
+    let index = offset - base_offset;
+    for replica in info.replicas.iter().filter(|replica| replica.node_id != log.context.config.node_id) {
+        let spec = segment_spec(partition.id, &partition.config(), &info).into();
+        let ask = ReplicaRequest::Held { spec, disk_id: replica.disk_id.clone(), count };
+        // An unreachable replica may have the record.
+        let Ok((ReplicaResponse::Held(held), _)) = call(log, replica.node_id, ask, &Bytes::new()).await else {
+            return None;
+        };
+        if held > index {
+            return None;
+        }
+    }
+    match exec::spawn_blocking(move || segment.read(index, 1, 1)).await {
+        Ok(Err(StoreError::Corrupt { end_index, .. })) => Some((base_offset + end_index).max(offset + 1)),
+        _ => Some(offset + 1),
+    }
 }

@@ -1,8 +1,161 @@
-//! The read path.
+//! The read path. Every reader of records calls [`Log::read`].
+//!
+//! ```text
+//! Log::read ─▶ may_serve ─▶ sources ─┬─▶ local: this node's replicas
+//!                  │           ▲     └─▶ remote: a sealed segment on another node
+//!                  └─────▶ committed ──▶ last_stable: the transaction indexes
+//! ```
+//!
+//! A read never waits for new records and never goes to the leader. Its caller does that: see [`wait_readable`] and
+//! [`ReadError::NotHere`].
 
-pub mod committed;
+pub(super) mod budget;
+mod committed;
 pub mod corruption;
 pub(super) mod last_stable;
-pub mod local;
-pub mod remote;
+mod local;
+pub(super) mod remote;
+mod request;
+pub(super) mod serve;
 pub mod time_search;
+mod wait;
+
+use std::sync::Arc;
+
+use walrus_common::records::RecordFormat;
+use walrus_common::types::Offset;
+
+use self::last_stable::last_stable_offset;
+use self::local::SourceError;
+pub use self::request::{Isolation, ReadError, ReadRequest, ReadResult, Reader, Records};
+pub use self::wait::wait_readable;
+use super::Log;
+use super::partition::transactions::try_last_stable_offset;
+use super::partition::{Partition, Route};
+use crate::error::BrokerError;
+
+/// What a node is about to tell a reader.
+#[derive(Clone, Copy)]
+enum Answer {
+    Records,
+    /// There is no record at the offset yet.
+    End,
+}
+
+impl Log {
+    /// Reads about `request.max_bytes` of committed records, and at least one if there is one.
+    ///
+    /// # Errors
+    ///
+    /// [`ReadError::NotHere`] if the leader must answer. [`ReadError::Rejected`] if the offset is out of range, or no
+    /// replica of a sealed segment has returned the record at it.
+    pub async fn read(
+        self: &Arc<Self>,
+        partition: &Arc<Partition>,
+        request: ReadRequest,
+    ) -> Result<ReadResult, ReadError> {
+        if !self.may_serve(partition, &request, Answer::Records) {
+            return Err(SourceError::not_leader().into());
+        }
+        let result = read_isolated(self, partition, request).await;
+        let is_at_end = match &result {
+            // The other readers continue behind the offsets that an empty read has skipped.
+            Ok(ReadResult { records, .. }) => {
+                let is_last = records.next_offset == request.offset || request.reader == Reader::KafkaConsumer;
+                records.count == 0 && request.max_records > 0 && is_last
+            }
+            Err(error) => matches!(error, SourceError::PastEnd(_)),
+        };
+        if is_at_end && !self.may_serve(partition, &request, Answer::End) {
+            return Err(SourceError::not_leader().into());
+        }
+        Ok(result?)
+    }
+
+    /// Decides whether this node may give an answer.
+    fn may_serve(&self, partition: &Partition, request: &ReadRequest, answer: Answer) -> bool {
+        match (request.reader, answer) {
+            // Committed records never change, so any node may return them, even one without a lease.
+            (Reader::Internal, _) | (Reader::Client | Reader::Forwarded, Answer::Records) => true,
+            (Reader::KafkaConsumer, Answer::Records) => {
+                request.offset < partition.offsets().readable_end && !needs_outcomes(partition, request)
+                    || partition.route() == Route::Here && self.context.lease.is_valid()
+            }
+            // This must follow the read. If it came first, the node could pause in between, lose the partition, and
+            // then deny records that its successor has acknowledged.
+            (_, Answer::End) => self.knows_high_watermark(partition),
+        }
+    }
+
+    /// Returns the position of a consumer that has read all that it may, or `None` if this node is not the leader.
+    pub async fn end_offset(
+        self: &Arc<Self>,
+        partition: &Arc<Partition>,
+        isolation: Isolation,
+    ) -> Result<Option<Offset>, BrokerError> {
+        let Some(offsets) = self.leader_offsets(partition) else { return Ok(None) };
+        let end = offsets.end_of_records(offsets.high_watermark);
+        if isolation == Isolation::ReadUncommitted || !partition.is_transactional() {
+            return Ok(Some(end));
+        }
+        let stable = last_stable_offset(self, partition).await?;
+        Ok(self.knows_high_watermark(partition).then_some(end.min(stable)))
+    }
+}
+
+/// Reads from the sources, and looks up transactions only if the records may belong to one.
+async fn read_isolated(
+    log: &Arc<Log>,
+    partition: &Arc<Partition>,
+    request: ReadRequest,
+) -> Result<ReadResult, SourceError> {
+    if !needs_outcomes(partition, &request) {
+        match read_sources(log, partition, request).await {
+            Ok(records) => {
+                let offsets = partition.offsets();
+                let is_consumer = request.reader == Reader::KafkaConsumer;
+                // Another node has read on into a segment that this one does not know. It may hold transactions.
+                if is_consumer && records.count > 0 && records.next_offset > offsets.high_watermark {
+                    return Err(SourceError::not_leader());
+                }
+                let last_stable_offset = is_consumer.then(|| try_last_stable_offset(partition)).flatten();
+                // The first transaction may have begun during the read.
+                if !needs_outcomes(partition, &request) {
+                    return Ok(ReadResult { records, offsets, last_stable_offset, aborted: Vec::new() });
+                }
+            }
+            Err(SourceError::Transactional) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Box::pin(committed::read(log, partition, request)).await
+}
+
+/// Returns true if a read must look up transactions whatever it finds. A read of values finds out from the batches'
+/// headers instead, which a read of batches may leave in their files.
+fn needs_outcomes(partition: &Partition, request: &ReadRequest) -> bool {
+    request.format == RecordFormat::Kafka
+        && request.isolation == Isolation::ReadCommitted
+        && partition.is_transactional()
+}
+
+/// Tries the sources of records in order.
+async fn read_sources(
+    log: &Arc<Log>,
+    partition: &Arc<Partition>,
+    request: ReadRequest,
+) -> Result<Records, SourceError> {
+    if request.max_records == 0 && request.reader == Reader::KafkaConsumer {
+        // The response is full and needs only the offsets, so no other node should be asked.
+        return Ok(Records::none(request.offset));
+    }
+    match local::read(&log.reads, partition, request).await {
+        // A forwarding node reads a sealed segment itself, unless it has to wait here for an open transaction in it.
+        Err(SourceError::Elsewhere { sealed: Some(number), rejection })
+            if request.reader != Reader::Forwarded || partition.is_transactional() =>
+        {
+            Box::pin(remote::read(log, partition, number, request, rejection)).await
+        }
+        result => result,
+    }
+}

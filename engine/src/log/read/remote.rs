@@ -1,81 +1,34 @@
-//! Reads records and segment summaries from local or remote replicas.
+//! Reads the records and summaries of sealed segments from other nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use walrus_common::platform::exec;
 use walrus_common::records::RecordFormat;
-use walrus_common::types::{NodeId, Offset, SegmentUid};
-use walrus_metadata::state::segment_spec::segment_spec;
-use walrus_metadata::state::{Phase, State};
-use walrus_store::{StoreError, Summary};
+use walrus_common::types::{NodeId, SegmentUid};
+use walrus_metadata::state::State;
+use walrus_store::Summary;
 
-use super::local::{Limits, Read, ReadError, read};
+use super::local::SourceError;
+use super::{ReadRequest, Records};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
 use crate::log::partition::Partition;
 use crate::log::rpc::call;
-use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
+use crate::log::rpc::messages::{Limits, ReplicaRequest, ReplicaResponse};
 
 /// Timeout for the first attempt to read from a remote replica. After it, the other replicas are tried first.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Like [`read`], but falls back to other nodes for sealed segments.
-pub async fn read_anywhere(log: &Arc<Log>, partition: &Arc<Partition>, limits: Limits) -> Result<Read, ReadError> {
-    match read(&log.read_budget, partition, limits).await {
-        Err(ReadError::Elsewhere { number, sealed: true, rejection }) => {
-            read_elsewhere(log, partition, number, limits, rejection).await
-        }
-        result => result,
-    }
-}
-
-/// Returns the offset after the corrupt records at `offset`, if no other replica reaches that far. Returns `None` if a
-/// retry may still succeed.
-pub async fn offset_after_corruption(
-    log: &Arc<Log>,
-    partition: &Partition,
-    error: &ReadError,
-    offset: Offset,
-) -> Option<Offset> {
-    if !matches!(error, ReadError::Rejected(rejection) if rejection.kind == ErrorKind::Corrupt) {
-        return None;
-    }
-    let (uid, segment, base_offset, offset) = {
-        let chain = partition.chain();
-        let (entry, offset) = chain.locate(offset)?;
-        (entry.uid(partition.id), entry.segment.clone()?, entry.base_offset, offset)
-    };
-    let info = log.context.metadata.view(|state| state.segment(uid).cloned())?;
-    let Phase::Sealed { count, .. } = info.phase else { return None };
-    let index = offset - base_offset;
-    for replica in info.replicas.iter().filter(|replica| replica.node_id != log.context.config.node_id) {
-        let spec = segment_spec(partition.id, &partition.config(), &info).into();
-        let ask = ReplicaRequest::Held { spec, disk_id: replica.disk_id.clone(), count };
-        // An unreachable replica may have the record.
-        let Ok((ReplicaResponse::Held(held), _)) = call(log, replica.node_id, ask, &Bytes::new()).await else {
-            return None;
-        };
-        if held > index {
-            return None;
-        }
-    }
-    match exec::spawn_blocking(move || segment.read(index, 1, 1)).await {
-        Ok(Err(StoreError::Corrupt { end_index, .. })) => Some((base_offset + end_index).max(offset + 1)),
-        _ => Some(offset + 1),
-    }
-}
-
 /// Reads a sealed segment from another node, or the file that has replaced it since. The records come from files of
 /// this node's chain. If the local replica is corrupt, schedules its repair.
-pub async fn read_elsewhere(
+pub(super) async fn read(
     log: &Arc<Log>,
     partition: &Partition,
     number: u64,
-    limits: Limits,
+    request: ReadRequest,
     rejection: BrokerError,
-) -> Result<Read, ReadError> {
+) -> Result<Records, SourceError> {
     let locate = || {
         let (uid, swaps) = {
             let chain = partition.chain();
@@ -87,13 +40,13 @@ pub async fn read_elsewhere(
     };
     let first = locate();
     let mut tried = first.clone();
-    let mut read = read_sealed(log, partition, tried.1, &tried.2, limits).await?;
+    let mut read = read_sealed(log, partition, tried.1, &tried.2, request).await?;
     // The replica may just have moved to another node, or compaction may have replaced a file.
     while read.is_none() && log.context.lease.is_valid() && log.catch_up().await.is_ok() {
         if std::mem::replace(&mut tried, locate()) == tried {
             break;
         }
-        read = read_sealed(log, partition, tried.1, &tried.2, limits).await?;
+        read = read_sealed(log, partition, tried.1, &tried.2, request).await?;
     }
     let uid = first.0;
     // Repair finds missing records by itself, so only corruption is reported.
@@ -103,13 +56,13 @@ pub async fn read_elsewhere(
         && let Some(entry) = partition.chain().entry(uid)
         && entry.segment.is_some()
     {
-        let index = limits.offset.since(entry.base_offset);
+        let index = request.offset.since(entry.base_offset);
         log.replicas.record_corruption(uid, index);
     }
     if read.is_none() {
-        partition.record_failed_read(limits.offset);
+        partition.record_failed_read(request.offset);
     }
-    read.ok_or(ReadError::Rejected(rejection))
+    read.ok_or(SourceError::Rejected(rejection))
 }
 
 /// Returns the nodes in a segment's replica set.
@@ -125,11 +78,12 @@ async fn read_sealed(
     partition: &Partition,
     swaps: u64,
     replicas: &[NodeId],
-    limits: Limits,
-) -> Result<Option<Read>, ReadError> {
-    // The semaphore is never closed.
-    let _turn = log.fetches.acquire().await;
+    request: ReadRequest,
+) -> Result<Option<Records>, SourceError> {
+    let _turn = log.reads.remote.acquire().await;
     let index = *log.context.metadata.applied().borrow();
+    let ReadRequest { offset, max_records, max_bytes, reply_bytes_max, format, .. } = request;
+    let limits = Limits { offset, max_records, max_bytes, reply_bytes_max, format };
     let fetch = ReplicaRequest::Records { partition_id: partition.id, limits, index, swaps };
     let mut to_ask = replicas.to_vec();
     // This node comes last. It can help only if the replica has just moved here.
@@ -141,16 +95,16 @@ async fn read_sealed(
             let asked = call(log, node_id, fetch.clone(), &nothing);
             match tokio::time::timeout(timeout, asked).await {
                 Ok(Ok((ReplicaResponse::Records { next_offset, count }, records))) if count > 0 => {
-                    return Ok(Some(Read { next_offset, count, chunks: vec![records.into()] }));
+                    return Ok(Some(Records { next_offset, count, chunks: vec![records.into()] }));
                 }
                 // Compaction has removed the records in between.
                 Ok(Ok((ReplicaResponse::Records { next_offset, .. }, _)))
-                    if limits.format == RecordFormat::Plain && next_offset > limits.offset =>
+                    if request.format == RecordFormat::Plain && next_offset > request.offset =>
                 {
-                    return Ok(Some(Read { next_offset, ..Read::default() }));
+                    return Ok(Some(Records::none(next_offset)));
                 }
-                Ok(Ok((ReplicaResponse::TooLarge { bytes }, _))) => return Err(ReadError::TooLarge { bytes }),
-                Ok(Ok((ReplicaResponse::Transactional, _))) => return Err(ReadError::Transactional),
+                Ok(Ok((ReplicaResponse::TooLarge { bytes }, _))) => return Err(SourceError::TooLarge { bytes }),
+                Ok(Ok((ReplicaResponse::Transactional, _))) => return Err(SourceError::Transactional),
                 Ok(_) => {}
                 // The node may be paused or merely slow.
                 Err(_) => {

@@ -21,9 +21,9 @@ use walrus_common::records::kafka;
 use walrus_common::types::{Offset, SegmentUid};
 use walrus_metadata::state::{Phase, seal_times};
 
-use super::local::{Limits, Read, ReadError};
-use super::remote::{Needs, read_anywhere, summary_anywhere};
-use crate::error::{BrokerError, ErrorKind};
+use super::remote::{Needs, summary_anywhere};
+use super::{ReadRequest, Records};
+use crate::error::BrokerError;
 use crate::log::Log;
 use crate::log::partition::Partition;
 use crate::memory::decompression::DecoderPermit;
@@ -54,15 +54,11 @@ async fn search_here(
     times: RangeInclusive<i64>,
 ) -> Result<Option<Found>, BrokerError> {
     let mut search = Search::begin(log, partition, times, partition.offsets().high_watermark);
-    while let Some(limits) = search.next_read().await {
-        match read_anywhere(log, partition, limits).await {
-            Ok(read) => search.scan(read).await,
+    while let Some(request) = search.next_read().await {
+        match log.read(partition, request).await {
+            Ok(read) => search.scan(read.records).await,
             // The next read skips the records that were deleted meanwhile.
-            Err(_) if limits.offset < partition.offsets().log_start_offset => {}
-            // The search reached the open segment during a leader change.
-            Err(ReadError::Elsewhere { sealed: false, rejection, .. }) if rejection.kind != ErrorKind::Corrupt => {
-                return Err(BrokerError::no_leader());
-            }
+            Err(_) if request.offset < partition.offsets().log_start_offset => {}
             Err(error) => return Err(error.into()),
         }
     }
@@ -118,7 +114,7 @@ impl<'a> Search<'a> {
     }
 
     /// Returns the next read, whose result must be passed to [`Search::scan`], or `None` if the search is complete.
-    pub async fn next_read(&mut self) -> Option<Limits> {
+    pub async fn next_read(&mut self) -> Option<ReadRequest> {
         loop {
             let &Candidate { rank: (max_ms, Reverse(start)), end, segment } = self.candidates.peek()?;
             if !self.beats(self.best, (max_ms, start)) {
@@ -126,7 +122,7 @@ impl<'a> Search<'a> {
             }
             let log_start = self.partition.offsets().log_start_offset;
             if segment.is_none() && start >= log_start {
-                return Some(Limits::batches(start, end - start, READ_BYTES));
+                return Some(ReadRequest::batches(start, end - start, READ_BYTES));
             }
             self.candidates.pop();
             if let Some(uid) = segment {
@@ -142,14 +138,14 @@ impl<'a> Search<'a> {
     }
 
     /// Examines the result of the read that [`Search::next_read`] returned.
-    pub async fn scan(&mut self, read: Read) {
+    pub async fn scan(&mut self, read: Records) {
         let Some(&Candidate { rank: (max_ms, Reverse(start)), end, .. }) = self.candidates.peek() else { return };
         let mut permit = std::mem::take(&mut self.permit);
         let best = exec::block_in_place(|| self.best_in(&read, start, permit.decoder()));
         if permit.needs_upgrade() {
             // A search that waits for a decoder holds no records; it reads them again.
             drop(read);
-            self.log.read_budget.decoders.upgrade(&mut permit).await;
+            self.log.decoders().upgrade(&mut permit).await;
             self.permit = permit;
             return;
         }
@@ -182,7 +178,7 @@ impl<'a> Search<'a> {
 
     /// Returns the best record so far, including those of `read` from offset `start` on. A batch that cannot be
     /// decompressed counts as one record with the timestamp in its header.
-    fn best_in(&self, read: &Read, start: Offset, decoder: &mut kafka::Decoder) -> Option<Found> {
+    fn best_in(&self, read: &Records, start: Offset, decoder: &mut kafka::Decoder) -> Option<Found> {
         let mut best = self.best;
         for (head, batch) in read.buffers().flat_map(|chunk| kafka::batches(chunk)) {
             let base = Offset(head.base_offset as u64);
@@ -236,8 +232,8 @@ mod tests {
         let (log, partition) = (node.log(), node.log().partitions.get("t").expect("is there"));
         node.runtime.block_on(async {
             let (mut search, mut reads) = (Search::begin(log, &partition, times, partition.offsets().readable_end), 0);
-            while let Some(limits) = search.next_read().await {
-                search.scan(read_anywhere(log, &partition, limits).await.expect("is readable")).await;
+            while let Some(request) = search.next_read().await {
+                search.scan(log.read(&partition, request).await.expect("is readable").records).await;
                 reads += 1;
             }
             (search.found(), reads)

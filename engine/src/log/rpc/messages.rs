@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use walrus_common::level::is_default;
+use walrus_common::records::RecordFormat;
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
 use walrus_metadata::QuorumStatus;
 use walrus_metadata::balance::Handover;
 use walrus_store::{Certainty, FencedReplica};
 
-use crate::log::read::local::Limits;
 use crate::log::replication::messages::Spec;
 use crate::log::replication::quorum::FenceResult;
 
@@ -81,6 +81,18 @@ pub enum ReplicaRequest {
     Quorum,
     /// Asks a leader to roll over segments, in order to balance the cluster.
     HandOver { handovers: Vec<Handover> },
+}
+
+/// The fields of a [`crate::log::read::ReadRequest`] that a replica needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Limits {
+    pub offset: Offset,
+    pub max_records: u64,
+    pub max_bytes: usize,
+    pub reply_bytes_max: usize,
+    #[serde(rename = "form")]
+    pub format: RecordFormat,
 }
 
 /// The state of one node's replicas: see [`crate::log::in_sync`].

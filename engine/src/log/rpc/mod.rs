@@ -4,6 +4,7 @@
 mod compaction;
 pub mod messages;
 mod report;
+pub mod transactions;
 
 use std::io;
 use std::sync::Arc;
@@ -24,11 +25,9 @@ use walrus_store::{BatchError, Segment, SegmentSpec, StoreError};
 
 use self::messages::{FenceReply, NOT_OPEN_YET, ReplicaRequest, ReplicaResponse};
 use self::report::report;
-use super::read::local;
-use super::read::local::Limits;
+use super::read::serve::serve_records;
 use super::replication::messages::Spec;
 use super::replication::quorum::FenceResult;
-use crate::error::BrokerError;
 use crate::log::Log;
 
 /// Timeout for a response.
@@ -99,7 +98,11 @@ pub async fn serve(log: &Arc<Log>, stream: Stream) -> io::Result<()> {
 async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (ReplicaResponse, Bytes) {
     match call {
         ReplicaRequest::Follow { index } => log.wait_applied(index).await,
-        ReplicaRequest::Records { .. } => return records(log, &call).await,
+        ReplicaRequest::Records { partition_id, limits, index, swaps } => {
+            let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.wait_applied(index)).await;
+            let Some(partition) = log.partitions.by_id(partition_id) else { return failed("unknown partition") };
+            return serve_records(log, &partition, limits, swaps).await.unwrap_or_else(failed);
+        }
         ReplicaRequest::Summary { uid, index } => {
             let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.wait_applied(index)).await;
             let Some(partition) = log.partitions.by_id(uid.partition_id) else { return failed("unknown partition") };
@@ -175,30 +178,6 @@ fn is_current(log: &Log) -> bool {
 
 fn failed(reason: impl Into<String>) -> (ReplicaResponse, Bytes) {
     (ReplicaResponse::Failed { reason: reason.into() }, Bytes::new())
-}
-
-/// Reads records for a node that has no intact replica of them.
-async fn records(log: &Log, call: &ReplicaRequest) -> (ReplicaResponse, Bytes) {
-    let ReplicaRequest::Records { partition_id, limits, index, swaps } = *call else {
-        return failed("expected a request for records");
-    };
-    // After a timeout, serve the read from the local state.
-    let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.wait_applied(index)).await;
-    let Some(partition) = log.partitions.by_id(partition_id) else { return failed("unknown partition") };
-    let reply_bytes_max = limits.reply_bytes_max;
-    let limits = Limits { max_bytes: limits.max_bytes.min(reply_bytes_max), ..limits };
-    let is_same_chain = !partition.has_swapped_since(swaps);
-    match local::read(&log.read_budget, &partition, limits).await {
-        _ if !is_same_chain || partition.has_swapped_since(swaps) => failed("compaction has replaced a segment"),
-        Ok(read) if read.bytes() > reply_bytes_max => (ReplicaResponse::TooLarge { bytes: read.bytes() }, Bytes::new()),
-        Ok(read) => {
-            let reply = ReplicaResponse::Records { next_offset: read.next_offset, count: read.count };
-            (reply, read.buffers().map(Bytes::as_ref).collect::<Vec<&[u8]>>().concat().into())
-        }
-        Err(local::ReadError::TooLarge { bytes }) => (ReplicaResponse::TooLarge { bytes }, Bytes::new()),
-        Err(local::ReadError::Transactional) => (ReplicaResponse::Transactional, Bytes::new()),
-        Err(error) => failed(BrokerError::from(error).text.to_string()),
-    }
 }
 
 /// Preserves the file of an unreadable replica that a recovery proceeds without. An operator may later restore the disk

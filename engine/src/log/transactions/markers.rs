@@ -10,12 +10,12 @@ use walrus_common::records::kafka::{Decision, Producer};
 use walrus_common::types::{NodeId, PartitionId, SegmentUid};
 use walrus_metadata::state::{PartitionInfo, Phase, SegmentAt};
 
-use super::peers::{Request, Response};
 use super::{MarkerRequest, TransactionBlocked, TransactionNumber, prepare};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
 use crate::log::append::Blocked;
 use crate::log::partition::{AppendState, Chain, Partition};
+use crate::log::rpc::transactions::{Request, Response};
 
 /// Maximum number of markers per request.
 pub const MARKERS_MAX: usize = 1000;

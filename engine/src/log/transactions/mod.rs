@@ -3,7 +3,7 @@
 //! ```text
 //! Produce ─▶ verify_writes ─▶ Verifier ─▶ append_transactional ─▶ batch ─┐
 //! coordinator ─▶ marker_target ─▶ write_markers ─▶ the leader ─▶ marker ─┴▶ the segment's index, on every replica
-//! Fetch ─▶ last_stable_offset, outcomes ─▶ stable ─▶ the indexes
+//! Fetch ─▶ log::read ─▶ the indexes
 //! ```
 
 mod markers;
@@ -12,7 +12,6 @@ pub mod peers;
 mod sim;
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,18 +22,17 @@ use walrus_common::types::{Offset, PartitionId};
 use walrus_metadata::MetadataError;
 
 pub use self::markers::{MARKERS_MAX, MarkerTarget, abort_orphan, marker_target, write_markers};
-use self::peers::{Request, Response};
 use super::Log;
 pub use super::append::transactional::{TransactionBlocked, Verified};
 use super::lifecycle::{producer_replay, rollover};
-pub use super::partition::transactions::{TransactionNumber, try_last_stable_offset};
-use super::partition::{Partition, Route};
-pub use super::read::last_stable::{Aborted, Outcomes, last_stable_offset, wait_stable_past};
-use super::read::last_stable::{open_transactions, outcomes_here};
+use super::partition::Partition;
+pub use super::partition::transactions::TransactionNumber;
+use super::partition::transactions::try_last_stable_offset;
+use super::read::last_stable::{last_stable_offset, open_transactions};
 pub use super::transaction_hooks::{
     BoxFuture, Marker, MarkerRequest, OffsetMarkers, TransactionKey, Verification, Verifier, VerifyError,
 };
-use crate::error::{BrokerError, ErrorKind};
+use crate::error::BrokerError;
 
 /// Makes partitions that this node leads ready for transactional writes. The first time, that takes a rollover.
 /// Afterwards it loads the transactions that are open at the start of the segment. Fails after the request timeout.
@@ -102,36 +100,6 @@ pub async fn verify_writes(
     #[cfg(feature = "sim")]
     sim::roll_over_after_verification(log, producer, &results).await;
     Ok(results)
-}
-
-/// Returns the outcomes of the records in `range`, which must start at a record. Asks the leader about the records that
-/// this node cannot decide. Fails with a retriable error if an index or the leader is unavailable. The result holds
-/// only for records that were read from the same files: see [`Partition::swaps`].
-pub async fn outcomes(
-    log: &Arc<Log>,
-    partition: &Arc<Partition>,
-    range: Range<Offset>,
-) -> Result<Outcomes, BrokerError> {
-    let here = outcomes_here(log, partition, range.clone()).await?;
-    let route = partition.route();
-    match route {
-        Route::Node(leader) if here.stable_end == range.start && !range.is_empty() => {
-            let (swaps, Range { start: from, end: to }) = (partition.swaps(), range);
-            let index = *log.context.metadata.applied().borrow();
-            let request = Request::Outcomes { partition_id: partition.id, from, to, index, swaps };
-            match log.context.services.call(leader, &request).await {
-                Ok(Response::Outcomes(outcomes)) => Ok(outcomes),
-                response => {
-                    // The leader may have applied a swap first. The caller starts over once this node has applied it.
-                    if response.is_ok() && log.context.lease.is_valid() {
-                        log.catch_up().await?;
-                    }
-                    Err(BrokerError::new(ErrorKind::NotReady, "the partition's leader is unavailable; try again"))
-                }
-            }
-        }
-        _ => Ok(here),
-    }
 }
 
 /// What open transactions hold back in the partitions that this node leads.

@@ -1,62 +1,18 @@
-//! The requests about transactions that a partition's leader serves for other nodes. Only transactions cause them, so
-//! none is sent below `Level::TRANSACTIONS`.
+//! Serves the [requests about transactions](crate::log::rpc::transactions) of other nodes.
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-use walrus_common::types::{Offset, PartitionId};
-use walrus_peer::service::{self, Purpose, Service};
+use walrus_peer::service;
 use walrus_security::Stream;
 
 use super::markers::{self, MARKERS_MAX};
-use super::{MarkerRequest, Outcomes};
 use crate::log::Log;
 use crate::log::read::last_stable::outcomes_here;
+use crate::log::rpc::transactions::{CALL_TIMEOUT, Request, Response};
 
-/// Timeout for a response.
-const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 const _: () = assert!(markers::WRITE_TIMEOUT.as_millis() < CALL_TIMEOUT.as_millis());
-
-/// A request to a partition's leader.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(in crate::log) enum Request {
-    /// Writes markers, and waits until they are committed.
-    Markers(Vec<MarkerRequest>),
-    /// Asks for the outcomes of the records in `from..to`.
-    Outcomes {
-        partition_id: PartitionId,
-        from: Offset,
-        to: Offset,
-        /// The sender's applied metadata index. The receiver catches up to it first.
-        index: u64,
-        /// The request fails unless the receiver's chain has had as many swaps.
-        swaps: u64,
-    },
-}
-
-/// The response to a [`Request`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(in crate::log) enum Response {
-    /// Whether each marker is committed.
-    Markers(Vec<bool>),
-    Outcomes(Outcomes),
-    /// The request failed, and may be retried.
-    Unavailable,
-}
-
-impl Service for Request {
-    const PURPOSE: Purpose = Purpose::Markers;
-    type Response = Response;
-
-    fn timeout(&self) -> Duration {
-        CALL_TIMEOUT
-    }
-}
 
 /// Serves the requests of one connection.
 pub async fn serve(log: &Arc<Log>, stream: Stream) -> io::Result<()> {

@@ -8,7 +8,11 @@ use walrus_testkit::frames;
 
 use super::*;
 use crate::broker::topics;
+use crate::error::ErrorKind;
 use crate::log::append::{BatchOptions, Blocked};
+use crate::log::read::last_stable::outcomes;
+use crate::log::read::{Isolation, wait_readable};
+use crate::log::rpc::transactions::Outcomes;
 use crate::node::test_nodes::{RECORDS, Running, eventually};
 
 const P: Producer = Producer { id: 7, epoch: 0 };
@@ -248,7 +252,9 @@ fn deleting_records_moves_the_last_stable_offset_and_wakes_consumers() {
     let (node, partition) = cluster.leader();
     node.runtime.block_on(async {
         let deleted = topics::delete_records(node.broker(), "t", Some(Offset(2)));
-        tokio::join!(wait_stable_past(node.log(), &partition, Offset(0)), deleted).1.expect("is deleted");
+        tokio::join!(wait_readable(node.log(), &partition, Offset(0), Isolation::ReadCommitted), deleted)
+            .1
+            .expect("is deleted");
     });
     cluster.roll_over();
     assert_eq!(cluster.ends(), (2, 3));

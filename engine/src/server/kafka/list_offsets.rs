@@ -16,7 +16,6 @@ use crate::broker::{Broker, RETRY_INTERVAL};
 use crate::error::BrokerError;
 use crate::log::partition::{Partition, Route};
 use crate::log::read::time_search::{first_since, max_timestamp};
-use crate::log::transactions::last_stable_offset;
 
 /// The timestamp that requests the high watermark, or the last stable offset for `read_committed`.
 const LATEST: i64 = -1;
@@ -114,19 +113,11 @@ async fn end(
     deadline: LeaderWait,
 ) -> Result<i64, Code> {
     loop {
-        if let Some(offsets) = broker.log.leader_offsets(partition) {
-            let end = offsets.end_of_records(offsets.high_watermark);
-            if isolation == Isolation::ReadUncommitted || !partition.is_transactional() {
-                return Ok(end.0 as i64);
-            }
-            let stable =
-                last_stable_offset(&broker.log, partition).await.map_err(|rejection| Code::from(rejection.kind))?;
-            if broker.log.knows_high_watermark(partition) {
-                return Ok(end.min(stable).0 as i64);
-            }
+        let end = broker.log.end_offset(partition, isolation).await.map_err(|rejection| Code::from(rejection.kind))?;
+        if let Some(end) = end {
+            return Ok(end.0 as i64);
         }
-        let route = partition.route();
-        match route {
+        match partition.route() {
             Route::Here | Route::Wait if !deadline.is_over(&broker.log, partition) => {}
             Route::Deleted => return Err(Code::UnknownTopicOrPartition),
             // The client refreshes its metadata and retries at the leader.

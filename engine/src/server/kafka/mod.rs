@@ -39,6 +39,7 @@ pub(super) use self::connection::Connection;
 pub(super) use self::produce::validation::Validator;
 pub(super) use self::sasl::log_in;
 use crate::config::Config;
+use crate::log::read::Isolation;
 
 /// Returns the broker's name for a Kafka topic and partition index, or `None` if no such partition can exist.
 fn internal_name(topic: &str, index: i32) -> Option<String> {
@@ -59,15 +60,6 @@ pub(super) fn frame_bytes_max(config: &Config) -> usize {
 pub(super) fn frame_bytes(prefix: [u8; 4], bytes_max: usize) -> Option<usize> {
     let bytes = u32::from_be_bytes(prefix) as usize;
     (FRAME_BYTES_MIN..=bytes_max).contains(&bytes).then_some(bytes)
-}
-
-/// Which records a consumer reads.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Isolation {
-    /// All records up to the high watermark.
-    ReadUncommitted,
-    /// The records up to the last stable offset. The consumer drops those of aborted transactions.
-    ReadCommitted,
 }
 
 impl From<i8> for Isolation {

@@ -218,7 +218,7 @@ impl Api {
 impl Source {
     async fn read(&mut self, broker: &Arc<Broker>, plan: Plan) -> Result<(), BrokerError> {
         if let Some(time_ms) = plan.time_ms {
-            let found = broker.first_since(&self.partition, time_ms, self.stored.end, read::context(broker)).await?;
+            let found = broker.first_since(&self.partition, time_ms, self.stored.end).await?;
             self.from = found.unwrap_or(self.stored.end);
         }
         self.to = self.from;

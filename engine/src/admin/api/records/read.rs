@@ -5,15 +5,13 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use walrus_common::platform::exec;
-use walrus_common::records::RecordFormat;
 use walrus_common::records::kafka::{self, ClipLimits, Clipped, ClippedRecord, Decoder, RecordReader};
 use walrus_common::types::Offset;
 
-use crate::broker::forward::messages::BrokerRequest;
-use crate::broker::{Broker, BrokerResponse, Origin, RequestContext};
-use crate::error::{BrokerError, ErrorKind};
+use crate::broker::Broker;
+use crate::error::BrokerError;
 use crate::log::partition::Partition;
-use crate::log::read::local::Read;
+use crate::log::read::{ReadRequest, Records};
 use crate::memory::decompression::DecoderPermit;
 
 /// Number of bytes per read. A read returns at least one batch, even if it is larger.
@@ -68,33 +66,19 @@ fn field(Clipped { start, bytes }: &Clipped) -> Value {
     }
 }
 
-pub(super) fn context(broker: &Broker) -> RequestContext {
-    let reply_bytes_max = broker.context.config.max_frame_bytes;
-    RequestContext { origin: Origin::Client, reply_bytes_max, leader_deadline: None, zero_copy: false }
-}
-
 /// Returns the first `count` records of `range`, from any node, and the offset at which to continue.
 pub(super) async fn read(
     broker: &Arc<Broker>,
-    partition: &Partition,
+    partition: &Arc<Partition>,
     mut range: Range<Offset>,
     count: u64,
     limits: ClipLimits,
 ) -> Result<(Vec<Message>, Offset), BrokerError> {
-    let (mut messages, mut permit, mut context) = (Vec::new(), DecoderPermit::default(), context(broker));
+    let mut messages = Vec::new();
+    let mut permit = DecoderPermit::default();
     while !range.is_empty() && (messages.len() as u64) < count {
         let max_records = (count - messages.len() as u64).min(range.end - range.start);
-        let (topic, offset, format) = (&*partition.name, range.start, RecordFormat::Kafka);
-        let fetch = BrokerRequest::Fetch { topic, offset, max_records, max_bytes: READ_BYTES, wait_ms: None, format };
-        let read = match broker.handle(fetch, context).await? {
-            BrokerResponse::Records(read) => read,
-            // A batch may exceed the largest request by its header.
-            BrokerResponse::TooLarge { bytes } if bytes > context.reply_bytes_max => {
-                context.reply_bytes_max = bytes;
-                continue;
-            }
-            _ => return Err(BrokerError::new(ErrorKind::NotReady, "no node could supply the records; try again")),
-        };
+        let read = broker.fetch(partition, ReadRequest::batches(range.start, max_records, READ_BYTES)).await?;
         let (decoded, next) = exec::block_in_place(|| decode(&read, &range, max_records, limits, permit.decoder()));
         if permit.needs_upgrade() {
             // A reader that waits for a decoder holds no records; it reads them again.
@@ -113,7 +97,7 @@ pub(super) async fn read(
 
 /// Returns the first `count` records of `read` that are in `range`, and the offset at which to continue.
 fn decode(
-    read: &Read,
+    read: &Records,
     range: &Range<Offset>,
     count: u64,
     limits: ClipLimits,

@@ -16,7 +16,7 @@ use crate::log::compaction::key_map::KEYS_MAX;
 use crate::log::compaction::mapper::{AbortedSet, Mapper, offsets_of};
 use crate::log::compaction::pass::feed;
 use crate::log::compaction::rewriter::Rewriter;
-use crate::log::read::last_stable::Aborted;
+use crate::log::rpc::transactions::Aborted;
 use crate::memory::decompression::Decoders;
 
 /// The inputs of a pass, apart from the batches.

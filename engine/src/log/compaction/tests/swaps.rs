@@ -15,9 +15,8 @@ use crate::error::{BrokerError, ErrorKind};
 use crate::log::compaction::output::Output;
 use crate::log::compaction::swap::Claim;
 use crate::log::lifecycle::claim::{Pin, incarnation};
-use crate::log::read::local::Limits;
 use crate::log::rpc::call;
-use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
+use crate::log::rpc::messages::{Limits, ReplicaRequest, ReplicaResponse};
 use crate::node::test_nodes::{RECORDS, Running, eventually};
 
 /// Number of sealed segments.

@@ -19,8 +19,9 @@ use crate::error::BrokerError;
 use crate::log::Log;
 use crate::log::partition::producer_state::{Producers, RETRY_WINDOW};
 use crate::log::partition::{Partition, Route, SegmentEntry};
-use crate::log::read::local::{Limits, read};
-use crate::log::read::remote::{Needs, offset_after_corruption, read_anywhere, summary_anywhere};
+use crate::log::read::ReadRequest;
+use crate::log::read::corruption::offset_after_corruption;
+use crate::log::read::remote::{Needs, summary_anywhere};
 
 /// [`RETRY_WINDOW`] in milliseconds.
 const RETRY_WINDOW_MS: u64 = RETRY_WINDOW.as_secs() * 1000;
@@ -126,13 +127,14 @@ async fn read_ahead(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<(), Br
 }
 
 /// Returns true if the last batch before `end` comes from an idempotent producer, or is the marker of one.
-async fn ends_with_idempotent_batch(log: &Log, partition: &Arc<Partition>, end: Offset) -> bool {
-    if end <= partition.offsets().log_start_offset {
+async fn ends_with_idempotent_batch(log: &Arc<Log>, partition: &Arc<Partition>, end: Offset) -> bool {
+    // The answer is not worth a read from another node.
+    let is_local = || partition.chain().locate(end - 1).is_some_and(|(entry, _)| entry.segment.is_some());
+    if end <= partition.offsets().log_start_offset || !is_local() {
         return false;
     }
-    let limits = Limits::batches(end - 1, 1, 1);
-    let last = read(&log.read_budget, partition, limits).await.unwrap_or_default();
-    last.buffers().flat_map(|chunk| kafka::batches(chunk)).any(|(head, _)| head.producer().id >= 0)
+    let Ok(last) = log.read(partition, ReadRequest::batches(end - 1, 1, 1)).await else { return false };
+    last.records.buffers().flat_map(|chunk| kafka::batches(chunk)).any(|(head, _)| head.producer().id >= 0)
 }
 
 /// Brings the partition's producer table up to `end`, where a segment begins. The table is updated in place, so that
@@ -211,9 +213,9 @@ async fn from_records(
     offset: Offset,
     end: Offset,
 ) -> Result<Stretch, BrokerError> {
-    let limits = Limits::batches(offset, end.since(offset), READ_BYTES);
+    let request = ReadRequest::batches(offset, end.since(offset), READ_BYTES);
     let without_batches = |follows_loss, end| Ok(Stretch { follows_loss, batches: Vec::new(), end });
-    match read_anywhere(log, partition, limits).await {
+    match log.read(partition, request).await.map(|read| read.records) {
         Ok(read) if read.count == 0 => without_batches(true, end),
         Ok(read) => {
             let headers = read.buffers().flat_map(|chunk| kafka::batches(chunk));

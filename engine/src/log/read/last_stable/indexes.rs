@@ -9,8 +9,9 @@ use walrus_store::TransactionIndex;
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
 use crate::log::partition::Partition;
-use crate::log::read::local::Limits;
-use crate::log::read::remote::{Needs, offset_after_corruption, read_anywhere, summary_anywhere};
+use crate::log::read::corruption::offset_after_corruption;
+use crate::log::read::remote::{Needs, summary_anywhere};
+use crate::log::read::{ReadError, ReadRequest, read_sources};
 
 /// Number of bytes per read when no replica has an index.
 const READ_BYTES: usize = 1 << 20;
@@ -58,8 +59,8 @@ async fn add_records(
 ) -> Result<(), BrokerError> {
     let (mut offset, end) = (base_offset + from, base_offset + count);
     while offset < end {
-        let limits = Limits::batches(offset, end - offset, READ_BYTES);
-        let read = read_anywhere(log, partition, limits).await;
+        let request = ReadRequest::batches(offset, end - offset, READ_BYTES);
+        let read = read_sources(log, partition, request).await.map_err(ReadError::from);
         if partition.chain().entry(uid).is_none() {
             // The read may have returned the batches of another file.
             return Err(BrokerError::new(ErrorKind::NotReady, "the records were just removed; try again"));

@@ -9,22 +9,17 @@ mod walk;
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::types::{Offset, PartitionId};
 
 use self::indexes::Sealed;
 use self::walk::Walk;
-pub use self::walk::{Aborted, Outcomes};
-use super::local::wait_past;
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
 use crate::log::partition::transactions::{OpenTransactions, try_last_stable_offset};
 use crate::log::partition::{Chain, Partition, Route};
-
-/// Pause after indexes have failed to load, before a waiting consumer tries again.
-const RETRY_DELAY: Duration = Duration::from_millis(100);
+use crate::log::rpc::transactions::{Outcomes, Request, Response};
 
 /// Like [`try_last_stable_offset`], but loads the indexes that it needs. Fails with a retriable error if no replica of
 /// a recent segment is available.
@@ -33,29 +28,6 @@ pub async fn last_stable_offset(log: &Arc<Log>, partition: &Arc<Partition>) -> R
         match try_last_stable_offset(partition) {
             Some(offset) => return Ok(offset),
             None => load_inherited(log, partition).await?,
-        }
-    }
-}
-
-/// Waits until the last stable offset is past `offset` and a record is readable there, or another node leads.
-pub async fn wait_stable_past(log: &Arc<Log>, partition: &Arc<Partition>, offset: Offset) {
-    loop {
-        // Read these first, so that no later change is missed.
-        let (tail, log_start, id) = {
-            let chain = partition.chain();
-            (chain.last().end_offset(), chain.log_start_offset, chain.id())
-        };
-        let Ok(stable) = last_stable_offset(log, partition).await else {
-            return tokio::time::sleep(RETRY_DELAY).await;
-        };
-        if stable.min(tail) > offset || !matches!(partition.route(), Route::Here | Route::Wait) {
-            return;
-        }
-        // A deletion or a loss can move the last stable offset without a new record.
-        let has_changed = |chain: &Chain| (chain.log_start_offset != log_start || chain.id() != id).then_some(());
-        tokio::select! {
-            () = wait_past(partition, tail) => {}
-            () = partition.wait_for(has_changed) => {}
         }
     }
 }
@@ -135,6 +107,36 @@ async fn load_inherited(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<()
         state.inherit(id, walk.open);
     }
     Ok(())
+}
+
+/// Returns the outcomes of the records in `range`, which must start at a record. Asks the leader about the records that
+/// this node cannot decide. Fails with a retriable error if an index or the leader is unavailable. The result holds
+/// only for records that were read from the same files: see [`Partition::swaps`].
+pub async fn outcomes(
+    log: &Arc<Log>,
+    partition: &Arc<Partition>,
+    range: Range<Offset>,
+) -> Result<Outcomes, BrokerError> {
+    let here = outcomes_here(log, partition, range.clone()).await?;
+    match partition.route() {
+        Route::Node(leader) if here.stable_end == range.start && !range.is_empty() => {
+            let swaps = partition.swaps();
+            let index = *log.context.metadata.applied().borrow();
+            let request =
+                Request::Outcomes { partition_id: partition.id, from: range.start, to: range.end, index, swaps };
+            match log.context.services.call(leader, &request).await {
+                Ok(Response::Outcomes(outcomes)) => Ok(outcomes),
+                response => {
+                    // The leader may have applied a swap first. The caller starts over once this node has applied it.
+                    if response.is_ok() && log.context.lease.is_valid() {
+                        log.catch_up().await?;
+                    }
+                    Err(BrokerError::new(ErrorKind::NotReady, "the partition's leader is unavailable; try again"))
+                }
+            }
+        }
+        _ => Ok(here),
+    }
 }
 
 /// Returns the outcomes of the records in `range`, as far as this node can decide them. The range must start at a

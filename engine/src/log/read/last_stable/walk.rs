@@ -6,42 +6,12 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use serde::{Deserialize, Serialize};
 use walrus_common::records::kafka::Decision;
 use walrus_common::types::Offset;
 use walrus_store::TransactionIndex;
 
 use crate::log::partition::transactions::OpenTransactions;
-
-/// An aborted transaction: the transactional batches of its producer in `first_offset..end`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Aborted {
-    pub producer_id: i64,
-    /// The first offset of the transaction, or of its part in the first segment that was looked up.
-    pub first_offset: Offset,
-    /// The offset of the marker, or of the gap that takes its place.
-    pub end: Offset,
-}
-
-/// The outcomes of the transactions in a range of offsets.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Outcomes {
-    /// Consumers may be given the records of the range below this offset.
-    pub stable_end: Offset,
-    /// The aborted transactions among those records, ordered by first offset. None ends before the range, and none is
-    /// listed twice: either would make Kafka clients drop committed records.
-    pub aborted: Vec<Aborted>,
-}
-
-impl Outcomes {
-    /// Returns true if the producer's transactional batch at `offset` is aborted.
-    pub fn is_aborted(&self, producer_id: i64, offset: Offset) -> bool {
-        let begun = &self.aborted[..self.aborted.partition_point(|aborted| aborted.first_offset <= offset)];
-        begun.iter().rfind(|aborted| aborted.producer_id == producer_id).is_some_and(|aborted| offset < aborted.end)
-    }
-}
+use crate::log::rpc::transactions::{Aborted, Outcomes};
 
 /// Collects the transactions that have records in a range, from the segment in which the range starts onwards.
 #[derive(Debug)]

@@ -1,11 +1,14 @@
 //! Tests of waiting and queueing in local reads.
 
+use walrus_common::records::RecordFormat;
 use walrus_common::types::{Durability, Epoch, PartitionId, SegmentUid};
 use walrus_store::{Batch, Observer, SegmentSpec, SplitPolicy, Store, StoreConfig};
 
 use super::*;
 use crate::log::partition::AppendState;
 use crate::log::partition::tests::partition_named;
+use crate::log::read::budget::BACKFILLS_MAX;
+use crate::log::read::wait::wait_past;
 
 /// Stands in for followers. The tests set the committed count directly.
 #[derive(Debug)]
@@ -34,13 +37,12 @@ fn led(store: &Store) -> (Arc<Partition>, Segment) {
     (partition, segment)
 }
 
-async fn read(partition: &Arc<Partition>, limits: Limits) -> Result<Read, ReadError> {
-    super::read(&ReadBudget::default(), partition, limits).await
+async fn read(partition: &Arc<Partition>, request: ReadRequest) -> Result<Records, SourceError> {
+    super::read(&ReadBudget::default(), partition, request).await
 }
 
-fn ten_from(offset: u64) -> Limits {
-    let format = RecordFormat::Plain;
-    Limits { offset: Offset(offset), max_records: 10, max_bytes: 1000, reply_bytes_max: 1000, format }
+fn ten_from(offset: u64) -> ReadRequest {
+    ReadRequest { format: RecordFormat::Plain, ..ReadRequest::batches(Offset(offset), 10, 1000) }
 }
 
 #[tokio::test]
@@ -72,7 +74,8 @@ async fn backfills_queue_without_delaying_consumers_of_the_open_segment() {
     let others = budget.backfills.try_acquire_many(BACKFILLS_MAX as u32).expect("none is in use");
     assert_eq!(super::read(&budget, &partition, ten_from(0)).await.expect("a record").count, 1);
     partition.change(|chain| chain.segments[0].sealed_count = Some(1));
-    let mut backfill = std::pin::pin!(read_for_consumer(&budget, &partition, ten_from(0), false));
+    let mut backfill =
+        std::pin::pin!(super::read(&budget, &partition, ReadRequest { reader: Reader::Client, ..ten_from(0) }));
     assert!(tokio::time::timeout(Duration::from_millis(50), &mut backfill).await.is_err());
     assert_eq!(super::read(&budget, &partition, ten_from(0)).await.expect("recovery does not queue").count, 1);
     drop(others);
@@ -97,6 +100,6 @@ async fn a_lagging_leader_replica_returns_an_error_instead_of_an_empty_read() {
     let store = Store::open(StoreConfig::new(dir.path())).expect("a store");
     let (partition, segment) = led(&store);
     segment.commit(5);
-    let rejection = BrokerError::from(read(&partition, ten_from(0)).await.expect_err("it has none of the five"));
-    assert_eq!(rejection.kind, ErrorKind::NotReady);
+    let error = read(&partition, ten_from(0)).await.expect_err("it has none of the five");
+    assert!(matches!(error, SourceError::Rejected(rejection) if rejection.kind == ErrorKind::NotReady));
 }

@@ -33,8 +33,7 @@ use crate::access::{Operation, Resource, Session};
 use crate::broker::Broker;
 use crate::error::ErrorKind;
 use crate::log::partition::Partition;
-use crate::log::read::local::Read;
-use crate::log::transactions::try_last_stable_offset;
+use crate::log::read::{ReadRequest, ReadResult};
 use crate::metrics::Counters;
 use crate::server::connection::Close;
 use crate::server::reply_memory::ReplyMemory;
@@ -108,14 +107,17 @@ impl PartitionData {
         }
     }
 
-    /// Builds the entry for a successful read from `offset`.
-    fn read(partition: Arc<Partition>, offset: Offset, max_bytes: usize, read: Read) -> Self {
-        let offsets = partition.offsets();
+    /// Builds the entry for a successful read.
+    fn read(partition: Arc<Partition>, request: ReadRequest, result: ReadResult) -> Self {
+        let ReadRequest { offset, max_bytes, .. } = request;
+        let ReadResult { records: read, offsets, last_stable_offset: stable, aborted } = result;
         let end = offsets.end_of_records(offsets.readable_end);
         // The client may have read records that were lost since. Never report a high watermark below its position.
         let high_watermark = end.max(if read.count > 0 { read.next_offset } else { offset });
-        let stable =
-            if partition.is_transactional() { try_last_stable_offset(&partition) } else { Some(high_watermark) };
+        let aborted = aborted.iter().map(|transaction| AbortedTransaction {
+            producer_id: transaction.producer_id,
+            first_offset: transaction.first_offset.0 as i64,
+        });
         let source = (read.count > 0).then(|| Source {
             partition: Arc::clone(&partition.name),
             offset,
@@ -129,7 +131,7 @@ impl PartitionData {
             high_watermark: high_watermark.0 as i64,
             last_stable_offset: stable.map_or(-1, |stable| stable.min(high_watermark).0 as i64),
             log_start_offset: offsets.log_start_offset.0 as i64,
-            aborted: Vec::new(),
+            aborted: aborted.collect(),
             records: read.chunks,
             source,
             next,

@@ -14,9 +14,7 @@ use walrus_store::Segment;
 
 use crate::broker::Broker;
 use crate::log::partition::{LastSegment, Offsets, Partition, Route};
-use crate::log::read::local::wait_past;
-use crate::log::transactions::wait_stable_past;
-use crate::server::kafka::Isolation;
+use crate::log::read::{Isolation, wait_readable};
 
 /// Pause after an append that was not enough. Each check visits all partitions of the request.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
@@ -95,8 +93,10 @@ pub(super) async fn wait_for_data(
     isolation: Isolation,
     deadline: Instant,
 ) {
-    let mut more: Vec<_> =
-        next.iter().map(|(partition, offset)| Box::pin(wait_readable(broker, partition, *offset, isolation))).collect();
+    let mut more: Vec<_> = next
+        .iter()
+        .map(|(partition, offset)| Box::pin(wait_readable(&broker.log, partition, *offset, isolation)))
+        .collect();
     let any = poll_fn(|cx| {
         let is_any = more.iter_mut().any(|more| more.as_mut().poll(cx).is_ready());
         if is_any { Poll::Ready(()) } else { Poll::Pending }
@@ -105,14 +105,5 @@ pub(super) async fn wait_for_data(
         () = any => {}
         () = tokio::time::sleep_until(deadline) => {}
         () = broker.context.shutdown.stopping() => {}
-    }
-}
-
-async fn wait_readable(broker: &Broker, partition: &Arc<Partition>, offset: Offset, isolation: Isolation) {
-    // The rollover that makes a partition transactional ends the other wait.
-    if isolation == Isolation::ReadCommitted && partition.is_transactional() {
-        Box::pin(wait_stable_past(&broker.log, partition, offset)).await;
-    } else {
-        wait_past(partition, offset).await;
     }
 }
