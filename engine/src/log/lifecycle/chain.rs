@@ -54,6 +54,9 @@ pub(super) fn follow(
             chain.segments.push_back(follow_segment(log, partition, segment, entry, &mut unwanted));
         }
         removed.extend(old);
+        if cfg!(debug_assertions) {
+            info.segments.iter().for_each(|segment| chain.check_segment(info.id, segment.number));
+        }
         let output = info.compaction.output().filter(|output| log.replicas.is_named(&output.replicas));
         let before = std::mem::replace(&mut chain.output, output.map(|output| output.uid(info.id)));
         unwanted.extend(before.filter(|uid| chain.output != Some(*uid) && chain.entry(*uid).is_none()));

@@ -1,6 +1,7 @@
 //! A partition as this node sees it: its chain of segments, its leader, its cursors and its producer state.
 
 mod chain;
+mod check;
 pub mod cursors;
 pub mod index_cache;
 pub mod name_hash;
@@ -123,7 +124,13 @@ impl Partition {
 
     /// Changes the chain and wakes all tasks that wait for a change.
     pub(super) fn change<R>(&self, change: impl FnOnce(&mut Chain) -> R) -> R {
-        let result = change(&mut self.chain_mut());
+        let mut chain = self.chain_mut();
+        let before = cfg!(debug_assertions).then(|| chain.before_change());
+        let result = change(&mut chain);
+        if let Some(before) = before {
+            chain.check(self.id, &before);
+        }
+        drop(chain);
         self.changed.notify_waiters();
         result
     }
@@ -323,6 +330,11 @@ pub(crate) mod tests {
         ))
     }
 
+    fn next(number: u64, base_offset: u64, sealed_count: Option<u64>) -> SegmentEntry {
+        let base_offset = Offset(base_offset);
+        SegmentEntry { number, rewrite: 0, epoch: Epoch(1), base_offset, sealed_count, segment: None }
+    }
+
     #[test]
     fn after_a_loss_the_end_of_records_is_reachable_by_consumers() {
         let partition = partition_named("t");
@@ -331,21 +343,22 @@ pub(crate) mod tests {
             offsets.end_of_records(offsets.readable_end)
         };
         assert_eq!(end(), Offset(0));
-        let next = |number, base_offset, sealed_count| SegmentEntry {
-            number,
-            rewrite: 0,
-            epoch: Epoch(1),
-            base_offset: Offset(base_offset),
-            sealed_count,
-            segment: None,
-        };
         partition.change(|chain| chain.segments = VecDeque::from([next(1, 0, Some(500)), next(2, 500, None)]));
         assert_eq!(end(), Offset(500));
         partition.change(|chain| chain.segments[1] = next(2, 1 << 31, None));
         assert_eq!(end(), Offset(500), "no consumer can cross the gap yet");
         partition.change(|chain| drop(chain.segments.pop_front()));
         assert_eq!(end(), Offset(0), "everything is lost");
-        partition.change(|chain| chain.segments[0].sealed_count = Some(7));
+        partition.change(|chain| {
+            chain.segments = VecDeque::from([next(2, 1 << 31, Some(7)), next(3, (1 << 31) + 7, None)]);
+        });
         assert_eq!(end(), Offset((1 << 31) + 7));
+    }
+
+    #[test]
+    #[cfg(debug_assertions)]
+    #[should_panic(expected = "segments overlap")]
+    fn a_change_that_would_reuse_offsets_is_caught() {
+        partition_named("t").change(|chain| chain.segments = VecDeque::from([next(1, 0, Some(5)), next(2, 4, None)]));
     }
 }

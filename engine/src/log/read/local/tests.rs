@@ -73,7 +73,15 @@ async fn backfills_queue_without_delaying_consumers_of_the_open_segment() {
     let budget = ReadBudget::default();
     let others = budget.backfills.try_acquire_many(BACKFILLS_MAX as u32).expect("none is in use");
     assert_eq!(super::read(&budget, &partition, ten_from(0)).await.expect("a record").count, 1);
-    partition.change(|chain| chain.segments[0].sealed_count = Some(1));
+    partition.change(|chain| {
+        chain.segments.push_back(SegmentEntry {
+            number: 2,
+            base_offset: Offset(1),
+            segment: None,
+            ..chain.last().clone()
+        });
+        chain.segments[0].sealed_count = Some(1);
+    });
     let mut backfill =
         std::pin::pin!(super::read(&budget, &partition, ReadRequest { reader: Reader::Client, ..ten_from(0) }));
     assert!(tokio::time::timeout(Duration::from_millis(50), &mut backfill).await.is_err());
