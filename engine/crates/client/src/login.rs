@@ -7,12 +7,12 @@ use walrus_common::records::PREFIX_BYTES;
 use walrus_security::sasl::FAILURE_DELAY;
 use walrus_security::{Password, Secret};
 
+use crate::client::unexpected;
 use crate::connection::Connection;
 use crate::error::ClientError;
 use crate::protocol::Reply;
 use crate::protocol::frame::put_frame;
 use crate::read_buffer::ReadBuffer;
-use crate::unexpected;
 
 /// A user's name and password. `Debug` does not print the password.
 #[derive(Debug, Clone, PartialEq, Eq)]

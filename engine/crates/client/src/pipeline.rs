@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use walrus_common::records::PREFIX_BYTES;
 
-use crate::check_partition;
+use crate::client::check_partition;
 use crate::connection::{ClientConfig, Connection, deadline};
 use crate::error::ClientError;
 use crate::protocol::command::{put_append_head, put_put};

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use walrus_common::records::PREFIX_BYTES;
 
+use crate::client::{check_names, unexpected};
 use crate::connection::{ClientConfig, Connection};
 use crate::error::ClientError;
 use crate::protocol::reply::Fetched;
 use crate::protocol::{Reply, Request};
 use crate::read_buffer::ReadBuffer;
-use crate::{check_names, unexpected};
 
 /// Upper bound on the batch size for which buffer space is allocated up front.
 const BUFFER_BYTES_MAX: u64 = 4 << 20;

@@ -6,8 +6,12 @@ use std::net::{TcpListener, TcpStream};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use walrus_common::records::put_record;
+
+use crate::connection::Connection;
 use crate::protocol::error_code::{ErrorCode, Retry};
-use crate::protocol::{Frames, reply};
+use crate::protocol::frame::put_frame;
+use crate::protocol::{Frames, Request, reply};
 use crate::*;
 
 const MAX: usize = 1 << 20;

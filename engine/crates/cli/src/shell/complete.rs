@@ -12,7 +12,7 @@ use walrus_client::ClientConfig;
 use walrus_client::protocol::Verb;
 use walrus_common::types::split_partition;
 
-use super::BUILTINS;
+use super::help::BUILTINS;
 use crate::admin::group;
 use crate::args::{ColorChoice, ShellLine};
 use crate::failure::Failure;

@@ -1,0 +1,291 @@
+//! Routes requests to the nodes of a cluster, and retries them.
+
+use std::any::Any;
+use std::collections::{BTreeMap, BTreeSet};
+
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
+use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
+use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
+use kafka_protocol::messages::{
+    DeleteGroupsResponse, DescribeGroupsResponse, FindCoordinatorRequest, ListOffsetsRequest, MetadataRequest,
+    MetadataResponse, OffsetCommitResponse, OffsetDeleteResponse, OffsetFetchResponse,
+};
+use kafka_protocol::protocol::Request;
+use walrus_client::ClientConfig;
+use walrus_common::address::host_port;
+use walrus_security::Scram;
+
+use super::connection::Connection;
+use super::{Backoff, KafkaError, LATEST, READ_COMMITTED, check, text, topic_name};
+
+/// The `FindCoordinator` key types.
+const GROUP_KEY: i8 = 0;
+const TRANSACTION_KEY: i8 = 1;
+
+/// Where to send a request.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum To<'a> {
+    /// Any node. The request is retried on other nodes until the request timeout.
+    Any,
+    /// One node. The request fails as soon as that node turns out to be unreachable.
+    Node(i32),
+    /// The coordinator of a group. The request is retried until the request timeout while the coordinator moves.
+    Coordinator(&'a str),
+}
+
+/// Connections to the nodes of a cluster.
+#[derive(Debug)]
+pub(crate) struct Cluster {
+    config: ClientConfig,
+    /// The advertised address of each node in the latest metadata.
+    nodes: BTreeMap<i32, String>,
+    /// Open connections by address.
+    connections: BTreeMap<String, Connection>,
+    /// The addresses whose latest request got no response. [`To::Any`] tries them last.
+    failed: BTreeSet<String>,
+    /// The order in which a login tries the mechanisms.
+    mechanisms: [Scram; 2],
+}
+
+impl Cluster {
+    /// Connects to the first configured node that responds. Fails at once if none does.
+    pub(crate) fn connect(config: &ClientConfig) -> Result<Self, KafkaError> {
+        let mut cluster = Cluster {
+            config: config.clone(),
+            nodes: BTreeMap::new(),
+            connections: BTreeMap::new(),
+            failed: BTreeSet::new(),
+            mechanisms: Scram::ALL,
+        };
+        cluster.try_metadata(Some(&[]))?;
+        Ok(cluster)
+    }
+
+    /// Sends a request and returns its response, whose error codes the caller must [`check`].
+    ///
+    /// A request whose connection breaks may be sent again, so the broker may execute it twice.
+    pub(crate) fn call<R>(&mut self, to: To<'_>, request: &R) -> Result<R::Response, KafkaError>
+    where
+        R: Request<Response: 'static>,
+    {
+        match to {
+            To::Any => self.retry(|cluster| cluster.call_any(request)),
+            To::Node(node) => self.call_node(node, request),
+            To::Coordinator(group) => self.retry(|cluster| {
+                let response = cluster.call_coordinator(GROUP_KEY, group, request)?;
+                check(coordinator_error(&response), Some("the group's coordinator is unavailable; try again"))?;
+                Ok(response)
+            }),
+        }
+    }
+
+    /// Makes one attempt to send a request to the coordinator of a transactional id, for use inside [`Cluster::retry`].
+    pub(crate) fn call_transaction_coordinator<R: Request>(
+        &mut self,
+        id: &str,
+        request: &R,
+    ) -> Result<R::Response, KafkaError> {
+        self.call_coordinator(TRANSACTION_KEY, id, request)
+    }
+
+    fn call_coordinator<R: Request>(
+        &mut self,
+        key_type: i8,
+        key: &str,
+        request: &R,
+    ) -> Result<R::Response, KafkaError> {
+        let found = self.call_any(&FindCoordinatorRequest::default().with_key(text(key)).with_key_type(key_type))?;
+        check(found.error_code, found.error_message.as_deref())?;
+        self.call_addr(&host_port(&found.host, found.port as u16), request)
+    }
+
+    /// Repeats `attempt` while its error is retriable, for at most the request timeout after its first failure.
+    pub(crate) fn retry<T>(
+        &mut self,
+        mut attempt: impl FnMut(&mut Self) -> Result<T, KafkaError>,
+    ) -> Result<T, KafkaError> {
+        let mut backoff = Backoff::new(self.config.request_timeout);
+        loop {
+            match attempt(self) {
+                Ok(value) => return Ok(value),
+                Err(error) => backoff.wait(error)?,
+            }
+        }
+    }
+
+    /// Returns the metadata of the given topics, or of all, with partitions in numerical order. Never creates a topic.
+    /// The caller must check each topic's error code.
+    pub(crate) fn metadata(&mut self, topics: Option<&[&str]>) -> Result<MetadataResponse, KafkaError> {
+        self.retry(|cluster| cluster.try_metadata(topics))
+    }
+
+    /// Returns the metadata of one topic, or [`KafkaError::NoTopic`].
+    pub(crate) fn topic(&mut self, topic: &str) -> Result<MetadataResponseTopic, KafkaError> {
+        self.retry(|cluster| cluster.try_topic(topic))
+    }
+
+    /// Returns one offset for each of `partitions`, in the same order: that of the first record at or after `timestamp`
+    /// (Unix milliseconds, [`super::EARLIEST`] or [`LATEST`]), or the high watermark if there is no such record.
+    ///
+    /// Waits up to the request timeout for partitions that have no leader.
+    pub(crate) fn offsets(&mut self, topic: &str, partitions: &[i32], timestamp: i64) -> Result<Vec<i64>, KafkaError> {
+        self.list_offsets(topic, partitions, timestamp, 0)
+    }
+
+    /// Returns the last stable offset of each of `partitions`, like [`Cluster::offsets`].
+    pub(crate) fn stable_offsets(&mut self, topic: &str, partitions: &[i32]) -> Result<Vec<i64>, KafkaError> {
+        self.list_offsets(topic, partitions, LATEST, READ_COMMITTED)
+    }
+
+    fn list_offsets(
+        &mut self,
+        topic: &str,
+        partitions: &[i32],
+        timestamp: i64,
+        isolation: i8,
+    ) -> Result<Vec<i64>, KafkaError> {
+        // The end is read first, so that a record that arrives between the two requests is not skipped.
+        let ends = if timestamp >= 0 { self.offsets(topic, partitions, LATEST)? } else { Vec::new() };
+        let mut found = BTreeMap::new();
+        self.retry(|cluster| {
+            let missing = partitions.iter().copied().filter(|partition| !found.contains_key(partition));
+            for (leader, led) in by_leader(&cluster.try_topic(topic)?, missing)? {
+                let ask = |index| ListOffsetsPartition::default().with_partition_index(index).with_timestamp(timestamp);
+                let asked = ListOffsetsTopic::default()
+                    .with_name(topic_name(topic))
+                    .with_partitions(led.into_iter().map(ask).collect());
+                let request = ListOffsetsRequest::default()
+                    .with_replica_id((-1).into())
+                    .with_isolation_level(isolation)
+                    .with_topics(vec![asked]);
+                for partition in cluster.call_node(leader, &request)?.topics.iter().flat_map(|it| &it.partitions) {
+                    check(partition.error_code, Some(&format!("failed to read the offsets of `{topic}`")))?;
+                    found.insert(partition.partition_index, partition.offset);
+                }
+            }
+            Ok(())
+        })?;
+        let offset = |(index, partition)| {
+            let offset = found.get(partition).filter(|&&offset| offset >= 0).or(ends.get(index));
+            offset.copied().ok_or_else(|| KafkaError::NoLeader { topic: topic.into(), partition: *partition })
+        };
+        partitions.iter().enumerate().map(offset).collect()
+    }
+
+    fn try_metadata(&mut self, topics: Option<&[&str]>) -> Result<MetadataResponse, KafkaError> {
+        let named = |topic: &&str| MetadataRequestTopic::default().with_name(Some(topic_name(topic)));
+        let request = MetadataRequest::default()
+            .with_topics(topics.map(|topics| topics.iter().map(named).collect()))
+            .with_allow_auto_topic_creation(false);
+        let mut response = self.call_any(&request)?;
+        self.nodes =
+            response.brokers.iter().map(|node| (node.node_id.0, host_port(&node.host, node.port as u16))).collect();
+        for topic in &mut response.topics {
+            topic.partitions.sort_by_key(|partition| partition.partition_index);
+        }
+        Ok(response)
+    }
+
+    /// Makes one attempt at [`Cluster::topic`], for use inside [`Cluster::retry`].
+    pub(crate) fn try_topic(&mut self, topic: &str) -> Result<MetadataResponseTopic, KafkaError> {
+        let found = self.try_metadata(Some(&[topic]))?.topics.pop();
+        let found = found.filter(|found| found.error_code != ResponseError::UnknownTopicOrPartition.code());
+        let found = found.ok_or_else(|| KafkaError::NoTopic(topic.into()))?;
+        let is_invalid = found.error_code == ResponseError::InvalidTopicException.code();
+        let hint = if is_invalid { "; a name has only the characters A-Z a-z 0-9 . _ -" } else { "" };
+        check(found.error_code, Some(&format!("failed to look up topic `{topic}`{hint}")))?;
+        Ok(found)
+    }
+
+    /// Tries each known address once, the configured ones first.
+    fn call_any<R: Request>(&mut self, request: &R) -> Result<R::Response, KafkaError> {
+        let configured = self.config.addr.split(',').map(|addr| addr.trim().to_owned());
+        let mut seen = BTreeSet::new();
+        let mut addrs: Vec<String> =
+            configured.chain(self.nodes.values().cloned()).filter(|addr| seen.insert(addr.clone())).collect();
+        addrs.sort_by_key(|addr| self.failed.contains(addr));
+        let last = addrs.pop().expect("splitting yields at least one address");
+        for addr in &addrs {
+            match self.call_addr(addr, request) {
+                Err(error) if error.is_retriable() => {}
+                result => return result,
+            }
+        }
+        self.call_addr(&last, request)
+    }
+
+    fn call_node<R: Request>(&mut self, node: i32, request: &R) -> Result<R::Response, KafkaError> {
+        if !self.nodes.contains_key(&node) {
+            self.try_metadata(Some(&[]))?;
+        }
+        let addr = self.nodes.get(&node).ok_or(KafkaError::NoNode(node))?.clone();
+        self.call_addr(&addr, request)
+    }
+
+    fn call_addr<R: Request>(&mut self, addr: &str, request: &R) -> Result<R::Response, KafkaError> {
+        self.failed.insert(addr.into());
+        let idle = self.connections.remove(addr);
+        let was_idle = idle.is_some();
+        let mut connection = idle.map_or_else(|| Connection::open(addr, &self.config, &mut self.mechanisms), Ok)?;
+        match connection.call(request, &self.config) {
+            Ok(response) => {
+                self.failed.remove(addr);
+                self.connections.insert(addr.into(), connection);
+                Ok(response)
+            }
+            // The node may have closed the idle connection, or restarted.
+            Err(KafkaError::Connection { error, .. }) if was_idle && error.kind() != std::io::ErrorKind::TimedOut => {
+                self.call_addr(addr, request)
+            }
+            Err(KafkaError::Connection { error, .. })
+                if error.kind() != std::io::ErrorKind::TimedOut
+                    && self.config.login.is_none()
+                    && Connection::expects_login(addr, &self.config) =>
+            {
+                Err(KafkaError::Security(format!("{addr} requires a login; add --user and --password-file")))
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Groups `partitions` by the node that leads them. Fails if one of them does not exist or has no leader.
+pub(crate) fn by_leader(
+    topic: &MetadataResponseTopic,
+    partitions: impl IntoIterator<Item = i32>,
+) -> Result<BTreeMap<i32, Vec<i32>>, KafkaError> {
+    let name = || topic.name.as_ref().map(|name| name.to_string()).unwrap_or_default();
+    let mut led = BTreeMap::<i32, Vec<i32>>::new();
+    for partition in partitions {
+        match usize::try_from(partition).ok().and_then(|index| topic.partitions.get(index)) {
+            None => return Err(KafkaError::NoPartition { topic: name(), partition, count: topic.partitions.len() }),
+            Some(found) if found.leader_id.0 < 0 => return Err(KafkaError::NoLeader { topic: name(), partition }),
+            Some(found) => led.entry(found.leader_id.0).or_default().push(partition),
+        }
+    }
+    Ok(led)
+}
+
+/// Returns the error code with which a group response says that the coordinator has moved or is loading, or else 0.
+fn coordinator_error(response: &dyn Any) -> i16 {
+    const MOVED: [ResponseError; 3] = [
+        ResponseError::NotCoordinator,
+        ResponseError::CoordinatorNotAvailable,
+        ResponseError::CoordinatorLoadInProgress,
+    ];
+    let codes: Vec<i16> = if let Some(response) = response.downcast_ref::<OffsetFetchResponse>() {
+        vec![response.error_code]
+    } else if let Some(response) = response.downcast_ref::<OffsetDeleteResponse>() {
+        vec![response.error_code]
+    } else if let Some(response) = response.downcast_ref::<OffsetCommitResponse>() {
+        response.topics.iter().flat_map(|topic| &topic.partitions).map(|partition| partition.error_code).collect()
+    } else if let Some(response) = response.downcast_ref::<DescribeGroupsResponse>() {
+        response.groups.iter().map(|group| group.error_code).collect()
+    } else if let Some(response) = response.downcast_ref::<DeleteGroupsResponse>() {
+        response.results.iter().map(|group| group.error_code).collect()
+    } else {
+        Vec::new()
+    };
+    codes.into_iter().find(|&code| MOVED.iter().any(|moved| moved.code() == code)).unwrap_or(0)
+}

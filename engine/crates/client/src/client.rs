@@ -1,0 +1,306 @@
+//! The client that sends one request at a time.
+
+use std::io::IoSlice;
+use std::time::{Duration, Instant};
+
+use walrus_common::records::{PREFIX_BYTES, put_record};
+
+use crate::connection::Connection;
+use crate::protocol::frame::put_frame;
+use crate::protocol::{Reply, Request, valid_name, valid_partition};
+use crate::read_buffer::ReadBuffer;
+use crate::{Appended, ClientConfig, ClientError, Fetched, Level, NodeId, Records, SeekTo, TopicSettings};
+
+/// A connection that has been idle this long is checked before reuse. Sending to a broker that has since stopped would
+/// leave the request's outcome unknown. Back-to-back requests skip the check.
+const IDLE_BEFORE_CHECK: Duration = Duration::from_millis(1);
+
+/// A blocking client that sends one request at a time.
+///
+/// After a connection error, the next call reconnects. Requests are never retried automatically.
+#[derive(Debug)]
+pub struct Client {
+    config: ClientConfig,
+    connection: Option<Connection>,
+    /// The position of the latest connection's node in the configured list.
+    node_index: usize,
+    used_at: Instant,
+    out: Vec<u8>,
+    input: ReadBuffer,
+    /// Size of the last reply. The caller borrows from it, so it is consumed only by the next call.
+    reply_bytes: usize,
+}
+
+impl Client {
+    /// Connects with the default timeouts.
+    pub fn connect(addr: &str) -> Result<Self, ClientError> {
+        Client::with_config(ClientConfig::new(addr))
+    }
+
+    /// Connects with the given configuration.
+    pub fn with_config(config: ClientConfig) -> Result<Self, ClientError> {
+        let connection = Connection::open(&config)?;
+        Ok(Client {
+            config,
+            node_index: connection.index,
+            connection: Some(connection),
+            used_at: Instant::now(),
+            out: Vec::new(),
+            input: ReadBuffer::new(64 << 10),
+            reply_bytes: 0,
+        })
+    }
+
+    /// Returns the configured address.
+    pub fn addr(&self) -> &str {
+        &self.config.addr
+    }
+
+    /// Creates a topic. Succeeds if it already exists with the same settings.
+    pub fn register(&mut self, topic: &str, settings: TopicSettings) -> Result<(), ClientError> {
+        self.expect_ok(&Request::Register { topic, settings })
+    }
+
+    /// Appends one record.
+    pub fn put(&mut self, topic: &str, payload: &[u8]) -> Result<(), ClientError> {
+        self.expect_ok(&Request::Put { topic, payload })
+    }
+
+    /// Reads the next record and advances the cursor of `group`, or the shared cursor if `group` is `None`. Returns
+    /// `None` if there is no new record.
+    pub fn get(&mut self, topic: &str, group: Option<&str>) -> Result<Option<&[u8]>, ClientError> {
+        let addr = self.config.addr.clone();
+        match self.call(&Request::Get { topic, group })? {
+            Reply::Payload(payload) => Ok(Some(payload)),
+            Reply::Ok => Ok(Some(&[])),
+            Reply::Empty => Ok(None),
+            _ => Err(unexpected(&addr, "GET")),
+        }
+    }
+
+    /// Returns a topic's segments, leaders and settings as JSON.
+    pub fn state(&mut self, topic: &str) -> Result<&str, ClientError> {
+        self.expect_json(&Request::State { topic })
+    }
+
+    /// Returns the node's metrics as JSON.
+    pub fn metrics(&mut self) -> Result<&str, ClientError> {
+        self.expect_json(&Request::Metrics)
+    }
+
+    /// Returns the list of topics as JSON.
+    pub fn topics(&mut self) -> Result<&str, ClientError> {
+        self.expect_json(&Request::Topics)
+    }
+
+    /// Appends records as one atomic batch.
+    pub fn append<'r>(
+        &mut self,
+        topic: &str,
+        records: impl IntoIterator<Item = &'r [u8]>,
+    ) -> Result<Appended, ClientError> {
+        let mut list = Vec::new();
+        records.into_iter().for_each(|record| put_record(&mut list, record));
+        let records = Records::parse(&list).map_err(|error| ClientError::BadRequest(error.to_string()))?;
+        let addr = self.config.addr.clone();
+        match self.call(&Request::Append { topic, records })? {
+            Reply::Payload(payload) => Appended::parse(payload).map_err(|error| ClientError::not_walrus(&addr, error)),
+            _ => Err(unexpected(&addr, "APPEND")),
+        }
+    }
+
+    /// Reads up to `max_records` records and roughly `max_bytes` bytes from `offset`. At the end of the partition,
+    /// waits up to `wait` for new records.
+    pub fn fetch(
+        &mut self,
+        topic: &str,
+        offset: u64,
+        max_records: u64,
+        max_bytes: u64,
+        wait: Duration,
+    ) -> Result<Fetched<'_>, ClientError> {
+        let wait_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
+        let request = Request::Fetch {
+            topic,
+            offset,
+            max_records,
+            max_bytes: Some(max_bytes),
+            wait_ms: (wait_ms > 0).then_some(wait_ms),
+        };
+        let addr = self.config.addr.clone();
+        match self.call(&request)? {
+            Reply::Payload(payload) => Fetched::parse(payload).map_err(|error| ClientError::not_walrus(&addr, error)),
+            _ => Err(unexpected(&addr, "FETCH")),
+        }
+    }
+
+    /// Sets a group's cursor.
+    pub fn seek(&mut self, topic: &str, group: &str, to: SeekTo) -> Result<(), ClientError> {
+        self.expect_ok(&Request::Seek { topic, group, to })
+    }
+
+    /// Returns a topic's consumer groups, with their offsets and lag, as JSON.
+    pub fn groups(&mut self, topic: &str) -> Result<&str, ClientError> {
+        self.expect_json(&Request::Groups { topic })
+    }
+
+    /// Deletes a group's cursor. Using the name again creates a new group.
+    pub fn delete_group(&mut self, topic: &str, group: &str) -> Result<(), ClientError> {
+        self.expect_ok(&Request::DeleteGroup { topic, group })
+    }
+
+    /// Deletes a topic and its records.
+    pub fn delete(&mut self, topic: &str) -> Result<(), ClientError> {
+        self.expect_ok(&Request::Delete { topic })
+    }
+
+    /// Decommissions a node. It is removed once its replicas have moved to other nodes.
+    pub fn leave(&mut self, node_id: NodeId) -> Result<(), ClientError> {
+        self.expect_ok(&Request::Leave { node_id, lost: false })
+    }
+
+    /// Decommissions a node whose disk is lost. Records that no other node holds are reported as lost.
+    pub fn leave_lost(&mut self, node_id: NodeId) -> Result<(), ClientError> {
+        self.expect_ok(&Request::Leave { node_id, lost: true })
+    }
+
+    /// Returns the cluster's feature level and the levels that each node supports, as JSON.
+    pub fn cluster_status(&mut self) -> Result<&str, ClientError> {
+        self.expect_json(&Request::ClusterStatus)
+    }
+
+    /// Raises the cluster's feature level, by default to the highest that any node supports. This cannot be undone.
+    /// Returns the previous and the new level as JSON.
+    pub fn cluster_upgrade(&mut self, level: Option<Level>) -> Result<&str, ClientError> {
+        self.expect_json(&Request::ClusterUpgrade { level })
+    }
+
+    /// Resumes the transaction coordinators whose logs have lost records. This cannot be undone. Returns the names
+    /// of their partitions as JSON.
+    pub fn accept_transaction_loss(&mut self) -> Result<&str, ClientError> {
+        self.expect_json(&Request::ClusterAcceptTransactionLoss)
+    }
+
+    /// Checks that the broker responds.
+    pub fn ping(&mut self) -> Result<(), ClientError> {
+        self.expect_ok(&Request::Ping)
+    }
+
+    /// Sends a request and waits for the reply. An `ERR` reply is returned as [`ClientError::Rejected`].
+    pub fn call(&mut self, request: &Request<'_>) -> Result<Reply<'_>, ClientError> {
+        check_names(request)?;
+        self.out.clear();
+        request.encode(&mut self.out);
+        let timeout = self.config.request_timeout.saturating_add(server_wait(request));
+        let addr = self.config.addr.clone();
+        let body = self.exchange(timeout)?;
+        match Reply::parse(body).map_err(|error| ClientError::not_walrus(&addr, error))? {
+            Reply::Err { code, text } => Err(ClientError::Rejected { code, text: text.into() }),
+            reply => Ok(reply),
+        }
+    }
+
+    /// Sends `body` as one frame and returns the body of the reply without parsing it.
+    pub fn call_raw(&mut self, body: &[u8]) -> Result<&[u8], ClientError> {
+        self.out.clear();
+        put_frame(&mut self.out, body);
+        self.exchange(self.config.request_timeout)
+    }
+
+    /// Sends `self.out` and waits for one frame. Drops the connection on failure, because a late reply would be matched
+    /// to the wrong request.
+    fn exchange(&mut self, timeout: Duration) -> Result<&[u8], ClientError> {
+        let mut connection = self.checked_connection()?;
+        let fully_written = connection.write_all(&mut [IoSlice::new(&self.out)], Some(&mut self.input), timeout)?;
+        let body_bytes = connection.read_frame(&mut self.input, timeout)?;
+        self.used_at = Instant::now();
+        self.reply_bytes = PREFIX_BYTES + body_bytes;
+        let body = &self.input.filled()[PREFIX_BYTES..self.reply_bytes];
+        self.connection = (fully_written && !self.config.should_fail_over(body)).then_some(connection);
+        Ok(body)
+    }
+
+    /// Takes the current connection, or opens a new one if it is missing or stale.
+    fn checked_connection(&mut self) -> Result<Connection, ClientError> {
+        let idle = self.used_at.elapsed() > IDLE_BEFORE_CHECK;
+        if let Some(connection) = self.connection.take()
+            && !(idle && connection.is_stale())
+        {
+            self.input.consume(std::mem::take(&mut self.reply_bytes));
+            return Ok(connection);
+        }
+        self.input.consume(self.input.filled().len());
+        self.reply_bytes = 0;
+        Connection::reopen(&self.config, Some(self.node_index)).inspect(|connection| self.node_index = connection.index)
+    }
+
+    fn expect_ok(&mut self, request: &Request<'_>) -> Result<(), ClientError> {
+        let addr = self.config.addr.clone();
+        match self.call(request)? {
+            Reply::Ok => Ok(()),
+            _ => Err(unexpected(&addr, request.verb().name())),
+        }
+    }
+
+    fn expect_json(&mut self, request: &Request<'_>) -> Result<&str, ClientError> {
+        let addr = self.config.addr.clone();
+        let verb = request.verb().name();
+        match self.call(request)? {
+            Reply::Json(json) => std::str::from_utf8(json).map_err(|_| unexpected(&addr, verb)),
+            _ => Err(unexpected(&addr, verb)),
+        }
+    }
+}
+
+/// Validates names before sending, because a name with a space would change the meaning of the request.
+pub(crate) fn check_names(request: &Request<'_>) -> Result<(), ClientError> {
+    let (topic, group) = match *request {
+        Request::Get { topic, group } => (topic, group),
+        Request::Seek { topic, group, .. } | Request::DeleteGroup { topic, group } => (topic, Some(group)),
+        Request::Register { topic, .. }
+        | Request::Put { topic, .. }
+        | Request::State { topic }
+        | Request::Groups { topic }
+        | Request::Append { topic, .. }
+        | Request::Fetch { topic, .. }
+        | Request::Delete { topic } => (topic, None),
+        Request::Metrics
+        | Request::Topics
+        | Request::Leave { .. }
+        | Request::ClusterStatus
+        | Request::ClusterAcceptTransactionLoss
+        | Request::ClusterUpgrade { .. }
+        | Request::Ping => return Ok(()),
+    };
+    let needs_topic = matches!(request, Request::Register { .. } | Request::Delete { .. });
+    let checked = if needs_topic { check_name("topic", topic) } else { check_partition(topic) };
+    checked?;
+    group.map_or(Ok(()), |group| check_name("group", group))
+}
+
+/// Validates the name of a topic or of one of its partitions.
+pub(crate) fn check_partition(topic: &str) -> Result<(), ClientError> {
+    if valid_partition(topic.as_bytes()) { Ok(()) } else { check_name("topic", topic) }
+}
+
+fn check_name(what: &str, name: &str) -> Result<(), ClientError> {
+    if valid_name(name.as_bytes()) {
+        return Ok(());
+    }
+    Err(ClientError::BadRequest(format!(
+        "invalid {what} name `{}`; use 1 to 249 of the characters A-Z a-z 0-9 . _ -",
+        name.escape_debug()
+    )))
+}
+
+/// Returns how long the request allows the broker to wait before replying.
+fn server_wait(request: &Request<'_>) -> Duration {
+    match request {
+        Request::Fetch { wait_ms: Some(wait_ms), .. } => Duration::from_millis(*wait_ms),
+        _ => Duration::ZERO,
+    }
+}
+
+pub(crate) fn unexpected(addr: &str, verb: &str) -> ClientError {
+    ClientError::NotWalrus { addr: addr.into(), reason: format!("unexpected reply to {verb}") }
+}
