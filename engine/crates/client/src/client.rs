@@ -33,11 +33,19 @@ pub struct Client {
 
 impl Client {
     /// Connects with the default timeouts.
+    ///
+    /// # Errors
+    /// Those of [`Client::with_config`].
     pub fn connect(addr: &str) -> Result<Self, ClientError> {
         Client::with_config(ClientConfig::new(addr))
     }
 
     /// Connects with the given configuration.
+    ///
+    /// # Errors
+    /// `Resolve`, `Refused` or `Connect` if no node can be reached. `Tls` if one side rejects the other's certificate.
+    /// `Rejected` with the code `Unauthenticated` if the login fails, and `PasswordNeedsTls` or `BadRequest` if it is
+    /// not attempted. With several nodes, also the error of asking one whether it is ready, such as `TimedOut`.
     pub fn with_config(config: ClientConfig) -> Result<Self, ClientError> {
         let connection = Connection::open(&config)?;
         Ok(Client {
@@ -57,17 +65,29 @@ impl Client {
     }
 
     /// Creates a topic. Succeeds if it already exists with the same settings.
+    ///
+    /// # Errors
+    /// Those of [`Client::call`], with the code `TopicExists` if the topic has other settings than those given.
     pub fn register(&mut self, topic: &str, settings: TopicSettings) -> Result<(), ClientError> {
         self.expect_ok(&Request::Register { topic, settings })
     }
 
-    /// Appends one record.
+    /// Appends one record, and returns once it is committed.
+    ///
+    /// # Errors
+    /// Those of [`Client::call`], with the code `UnknownTopic`, `DiskFull`, or `FrameTooLarge` above
+    /// `--max-frame-bytes` (8 MiB by default). After `TimedOut`, `Closed`, `Io` or the codes `Timeout` and `Internal`,
+    /// the record may have been stored.
     pub fn put(&mut self, topic: &str, payload: &[u8]) -> Result<(), ClientError> {
         self.expect_ok(&Request::Put { topic, payload })
     }
 
     /// Reads the next record and advances the cursor of `group`, or the shared cursor if `group` is `None`. Returns
     /// `None` if there is no new record.
+    ///
+    /// # Errors
+    /// Those of [`Client::call`], with the code `UnknownTopic` or `Corrupt`. After `TimedOut`, `Closed`, `Io` or the
+    /// code `Timeout`, the cursor may have moved past a record that was not delivered.
     pub fn get(&mut self, topic: &str, group: Option<&str>) -> Result<Option<&[u8]>, ClientError> {
         let addr = self.config.addr.clone();
         match self.call(&Request::Get { topic, group })? {
@@ -79,21 +99,33 @@ impl Client {
     }
 
     /// Returns a topic's segments, leaders and settings as JSON.
+    ///
+    /// # Errors
+    /// Those of [`Client::call`], with the code `UnknownTopic`.
     pub fn state(&mut self, topic: &str) -> Result<&str, ClientError> {
         self.expect_json(&Request::State { topic })
     }
 
     /// Returns the node's metrics as JSON.
+    ///
+    /// # Errors
+    /// Those of [`Client::call`].
     pub fn metrics(&mut self) -> Result<&str, ClientError> {
         self.expect_json(&Request::Metrics)
     }
 
     /// Returns the list of topics as JSON.
+    ///
+    /// # Errors
+    /// Those of [`Client::call`].
     pub fn topics(&mut self) -> Result<&str, ClientError> {
         self.expect_json(&Request::Topics)
     }
 
-    /// Appends records as one atomic batch.
+    /// Appends records as one atomic batch, and returns once it is committed.
+    ///
+    /// # Errors
+    /// Those of [`Client::put`], and the code `BadRequest` if there are no records.
     pub fn append<'r>(
         &mut self,
         topic: &str,
@@ -111,6 +143,10 @@ impl Client {
 
     /// Reads up to `max_records` records and roughly `max_bytes` bytes from `offset`. At the end of the partition,
     /// waits up to `wait` for new records.
+    ///
+    /// # Errors
+    /// Those of [`Client::call`], with the code `UnknownTopic`, `OffsetOutOfRange` if `offset` is outside the log, or
+    /// `Corrupt` if no replica of the records is intact.
     pub fn fetch(
         &mut self,
         topic: &str,
@@ -135,58 +171,99 @@ impl Client {
     }
 
     /// Sets a group's cursor.
+    ///
+    /// # Errors
+    /// Those of [`Client::call`], with the code `UnknownTopic`, `OffsetOutOfRange` if the offset is outside the log, or
+    /// `BadRequest` if `group` is a Kafka group with members.
     pub fn seek(&mut self, topic: &str, group: &str, to: SeekTo) -> Result<(), ClientError> {
         self.expect_ok(&Request::Seek { topic, group, to })
     }
 
     /// Returns a topic's consumer groups, with their offsets and lag, as JSON.
+    ///
+    /// # Errors
+    /// Those of [`Client::call`], with the code `UnknownTopic`.
     pub fn groups(&mut self, topic: &str) -> Result<&str, ClientError> {
         self.expect_json(&Request::Groups { topic })
     }
 
     /// Deletes a group's cursor. Using the name again creates a new group.
+    ///
+    /// # Errors
+    /// Those of [`Client::call`], with the code `UnknownTopic`.
     pub fn delete_group(&mut self, topic: &str, group: &str) -> Result<(), ClientError> {
         self.expect_ok(&Request::DeleteGroup { topic, group })
     }
 
     /// Deletes a topic and its records.
+    ///
+    /// # Errors
+    /// Those of [`Client::call`], with the code `UnknownTopic`, or `BadRequest` for an internal topic.
     pub fn delete(&mut self, topic: &str) -> Result<(), ClientError> {
         self.expect_ok(&Request::Delete { topic })
     }
 
     /// Decommissions a node. It is removed once its replicas have moved to other nodes.
+    ///
+    /// # Errors
+    /// Those of [`Client::call`], with the code `BadRequest` if the node is not a member, or is the last one.
     pub fn leave(&mut self, node_id: NodeId) -> Result<(), ClientError> {
         self.expect_ok(&Request::Leave { node_id, lost: false })
     }
 
     /// Decommissions a node whose disk is lost. Records that no other node holds are reported as lost.
+    ///
+    /// # Errors
+    /// Those of [`Client::leave`].
     pub fn leave_lost(&mut self, node_id: NodeId) -> Result<(), ClientError> {
         self.expect_ok(&Request::Leave { node_id, lost: true })
     }
 
     /// Returns the cluster's feature level and the levels that each node supports, as JSON.
+    ///
+    /// # Errors
+    /// Those of [`Client::call`], with the code `NotReady` or `Timeout` if the node cannot reach a majority.
     pub fn cluster_status(&mut self) -> Result<&str, ClientError> {
         self.expect_json(&Request::ClusterStatus)
     }
 
     /// Raises the cluster's feature level, by default to the highest that any node supports. This cannot be undone.
     /// Returns the previous and the new level as JSON.
+    ///
+    /// # Errors
+    /// Those of [`Client::call`], with the code `BadRequest` if a node does not support the level, or if it is below
+    /// the current one.
     pub fn cluster_upgrade(&mut self, level: Option<Level>) -> Result<&str, ClientError> {
         self.expect_json(&Request::ClusterUpgrade { level })
     }
 
     /// Resumes the transaction coordinators whose logs have lost records. This cannot be undone. Returns the names
     /// of their partitions as JSON.
+    ///
+    /// # Errors
+    /// Those of [`Client::call`].
     pub fn accept_transaction_loss(&mut self) -> Result<&str, ClientError> {
         self.expect_json(&Request::ClusterAcceptTransactionLoss)
     }
 
     /// Checks that the broker responds.
+    ///
+    /// # Errors
+    /// Those of [`Client::call`].
     pub fn ping(&mut self) -> Result<(), ClientError> {
         self.expect_ok(&Request::Ping)
     }
 
-    /// Sends a request and waits for the reply. An `ERR` reply is returned as [`ClientError::Rejected`].
+    /// Sends a request and waits for the reply.
+    ///
+    /// # Errors
+    /// [`ClientError::retry`] says whether the request can be sent again.
+    /// - `BadRequest` if a topic or group name is invalid. Nothing was sent.
+    /// - Those of [`Client::with_config`], if the client has to reconnect. Nothing was sent.
+    /// - `TimedOut`, `Closed` or `Io` if no reply arrives. The request may have taken effect.
+    /// - `Tls`, `TlsRequired` or `NotWalrus` if the port does not accept the client, or the reply is malformed.
+    /// - `Rejected` if the reply is `ERR`. Its [code](crate::ErrorCode) can be `NotReady`, `Timeout`, `Overloaded`,
+    ///   `Internal`, `Unauthenticated` or `Forbidden`, or one that the request's method lists.
     pub fn call(&mut self, request: &Request<'_>) -> Result<Reply<'_>, ClientError> {
         check_names(request)?;
         self.out.clear();
@@ -201,6 +278,9 @@ impl Client {
     }
 
     /// Sends `body` as one frame and returns the body of the reply without parsing it.
+    ///
+    /// # Errors
+    /// The connection errors of [`Client::call`]. Names are not checked, and an `ERR` reply is returned as a body.
     pub fn call_raw(&mut self, body: &[u8]) -> Result<&[u8], ClientError> {
         self.out.clear();
         put_frame(&mut self.out, body);

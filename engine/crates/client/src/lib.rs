@@ -53,7 +53,7 @@
 //!
 //! Writes are never retried automatically. [`ClientError::retry`] says whether a retry is safe, and
 //! [`ClientError::code`] returns the [`ErrorCode`] of a request that the broker rejected.
-#![warn(missing_docs)]
+#![warn(missing_docs, clippy::missing_errors_doc)]
 
 mod client;
 mod connection;

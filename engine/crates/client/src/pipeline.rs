@@ -72,6 +72,9 @@ pub struct Pipeline {
 
 impl Pipeline {
     /// Connects to the broker.
+    ///
+    /// # Errors
+    /// Those of [`Client::with_config`](crate::Client::with_config), and `Io` if the socket cannot be duplicated.
     pub fn connect(client: &ClientConfig, config: PipelineConfig) -> Result<Self, ClientError> {
         let connection = Connection::open(client)?;
         let receiver =
@@ -93,6 +96,10 @@ impl Pipeline {
     }
 
     /// Queues a `PUT`, flushing first if the write buffer is full.
+    ///
+    /// # Errors
+    /// `BadRequest` if the topic's name is invalid; nothing is queued. Otherwise those of [`Pipeline::flush`]. A
+    /// rejection by the broker is an [`Outcome`], not an error.
     #[inline]
     pub fn push_put(&mut self, topic: &str, payload: &[u8]) -> Result<(), ClientError> {
         self.flush_if_full(topic, payload.len())?;
@@ -100,16 +107,26 @@ impl Pipeline {
     }
 
     /// Queues an `APPEND`. A large batch is written immediately, without copying, after the requests already queued.
+    ///
+    /// # Errors
+    /// Those of [`Pipeline::push_put`].
     pub fn push_append(&mut self, topic: &str, batch: &RecordBatch) -> Result<(), ClientError> {
         self.sender.append(topic, batch, Some(&mut self.receiver.input))
     }
 
     /// Writes all queued requests. Replies that arrive meanwhile are buffered.
+    ///
+    /// # Errors
+    /// `TimedOut` if the broker does not take the bytes within the request timeout, and `Closed`, `Io`, `Tls` or
+    /// `TlsRequired` if the connection fails. Some of the requests may have been stored, and no more can be sent.
     pub fn flush(&mut self) -> Result<(), ClientError> {
         self.sender.write_out(&[], Some(&mut self.receiver.input))
     }
 
-    /// See [`Receiver::recv_replies`].
+    /// Receives replies like [`Receiver::recv_replies`].
+    ///
+    /// # Errors
+    /// Those of [`Receiver::recv_replies`].
     pub fn recv_replies(&mut self, wait: Duration, on_outcome: impl FnMut(Outcome<'_>)) -> Result<u64, ClientError> {
         self.receiver.recv_replies(wait, on_outcome)
     }
@@ -148,6 +165,9 @@ pub struct Sender {
 
 impl Sender {
     /// Queues a `PUT`, flushing first if the write buffer is full.
+    ///
+    /// # Errors
+    /// Those of [`Pipeline::push_put`].
     #[inline]
     pub fn push_put(&mut self, topic: &str, payload: &[u8]) -> Result<(), ClientError> {
         if !self.has_capacity(topic, payload.len()) {
@@ -156,12 +176,18 @@ impl Sender {
         self.encode_put(topic, payload)
     }
 
-    /// See [`Pipeline::push_append`].
+    /// Queues an `APPEND` like [`Pipeline::push_append`].
+    ///
+    /// # Errors
+    /// Those of [`Pipeline::push_put`].
     pub fn push_append(&mut self, topic: &str, batch: &RecordBatch) -> Result<(), ClientError> {
         self.append(topic, batch, None)
     }
 
     /// Writes all queued requests.
+    ///
+    /// # Errors
+    /// Those of [`Pipeline::flush`].
     pub fn flush(&mut self) -> Result<(), ClientError> {
         self.write_out(&[], None)
     }
@@ -234,6 +260,10 @@ pub struct Receiver {
 impl Receiver {
     /// Passes the available replies to `on_outcome` in order, merging consecutive `OK`s. If there are none, waits up to
     /// `wait` for the first. Returns the number of replies, which is 0 on timeout.
+    ///
+    /// # Errors
+    /// `Closed`, `Io`, `Tls` or `TlsRequired` if the connection fails, and `NotWalrus` if a reply is malformed. The
+    /// requests without a reply may have been stored. A rejected request is an [`Outcome::Err`], not an error.
     pub fn recv_replies(
         &mut self,
         wait: Duration,

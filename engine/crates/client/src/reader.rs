@@ -53,6 +53,9 @@ pub struct Reader {
 
 impl Reader {
     /// Connects. No request is sent until [`Reader::next_batch`] is called.
+    ///
+    /// # Errors
+    /// Those of [`Client::with_config`](crate::Client::with_config). The topic is not checked yet.
     pub fn open(client: ClientConfig, topic: &str, config: ReaderConfig) -> Result<Self, ClientError> {
         let connection = Connection::open(&client)?;
         // The buffer grows on demand.
@@ -81,6 +84,10 @@ impl Reader {
     /// the offsets that compaction has removed. A batch can therefore start after the requested offset although
     /// nothing was lost, and an empty batch is the end of the partition only if [`Reader::next_offset`] has not
     /// advanced.
+    ///
+    /// # Errors
+    /// Those of [`Client::fetch`](crate::Client::fetch). After `Closed` or `Io`, it first tries once more on a new
+    /// connection.
     pub fn next_batch(&mut self) -> Result<Fetched<'_>, ClientError> {
         self.input.consume(std::mem::take(&mut self.borrowed_bytes));
         let before = self.input.filled().len();

@@ -40,13 +40,18 @@ impl Appender {
     }
 
     /// Copies a record into the write buffer and returns its offset. Waits only for buffer space or for a rollover.
-    /// Fails like [`Topic::append`].
+    ///
+    /// # Errors
+    /// Those of [`Topic::append`]. If the write of this record fails, only a later call reports it.
     #[inline]
     pub fn enqueue(&mut self, record: &[u8]) -> Result<u64, Error> {
         self.enqueue_batch(&[record]).map(|offsets| offsets.start)
     }
 
     /// Like [`Appender::enqueue`], but atomically enqueues several records and returns their offsets.
+    ///
+    /// # Errors
+    /// Those of [`Appender::enqueue`]. The size limit applies to the whole batch.
     #[inline]
     pub fn enqueue_batch(&mut self, records: &[&[u8]]) -> Result<Range<u64>, Error> {
         if records.is_empty() {
@@ -73,7 +78,11 @@ impl Appender {
     }
 
     /// Waits until the record that this appender enqueued at `offset` is acknowledged, and with it all earlier ones.
-    /// Returns false if `timeout` expires first. Fails if the record could not be written.
+    /// Returns false if `timeout` expires first.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if `offset` is beyond this appender's last record, [`Error::Deleted`] if the topic was
+    /// deleted first, and [`Error::DiskFull`] or [`Error::Storage`] if the record could not be written.
     pub fn wait_for(&self, offset: u64, timeout: Duration) -> Result<bool, Error> {
         if offset >= self.enqueued_end {
             return Err(Error::Invalid(format!("this appender has not enqueued offset {offset}; use Topic::wait_for")));
@@ -86,7 +95,10 @@ impl Appender {
         }
     }
 
-    /// Waits until all records that this appender has enqueued are acknowledged. Fails if one could not be written.
+    /// Waits until all records that this appender has enqueued are acknowledged.
+    ///
+    /// # Errors
+    /// [`Error::DiskFull`] or [`Error::Storage`] if one of them could not be written.
     #[inline]
     pub fn flush(&self) -> Result<(), Error> {
         let end_index = self.enqueued_end.saturating_sub(self.current.base_offset);

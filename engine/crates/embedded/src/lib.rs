@@ -41,7 +41,7 @@
 //!
 //! After a failed write or fsync, for example on a full disk, the topic rejects appends until the log is opened again.
 //! Reads, retention and deletion still work.
-#![warn(missing_docs)]
+#![warn(missing_docs, clippy::missing_errors_doc)]
 
 mod appender;
 mod chain;
@@ -101,8 +101,10 @@ impl Log {
     /// Opens the log in `dir`, which is created if necessary, and recovers it after a crash. `options` apply to all
     /// topics, and may differ from those of the last time.
     ///
-    /// Fails with [`Error::InUse`] if the directory is already open, and with [`Error::BrokerDirectory`] if it belongs
-    /// to a broker.
+    /// # Errors
+    /// [`Error::Invalid`] if an option is out of range or the files have an unknown format, [`Error::InUse`] if the
+    /// directory is already open, [`Error::BrokerDirectory`] if it belongs to a broker, [`Error::Mismatch`] if its
+    /// files do not belong together, and [`Error::DiskFull`] or [`Error::Storage`] if I/O fails.
     pub fn open(dir: impl AsRef<Path>, options: Options) -> Result<Log, Error> {
         options.check()?;
         let shared = Arc::new(recovery::open(dir.as_ref(), options)?);
@@ -110,12 +112,19 @@ impl Log {
         Ok(Log { shared, retention, is_closed: false })
     }
 
-    /// Returns the topic, and durably creates it first if it does not exist. A name has 1 to 249 bytes.
+    /// Returns the topic, and durably creates it first if it does not exist.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] unless the name has 1 to 249 bytes, and [`Error::DiskFull`] or [`Error::Storage`] if the list
+    /// of topics cannot be written.
     pub fn create_topic(&self, name: &str) -> Result<Topic, Error> {
         Ok(self.create_topics(&[name])?.remove(0))
     }
 
     /// Like [`Log::create_topic`], for many topics at the cost of one. Returns them in the order of `names`.
+    ///
+    /// # Errors
+    /// Those of [`Log::create_topic`]. One invalid name keeps all topics from being created.
     pub fn create_topics(&self, names: &[impl AsRef<str>]) -> Result<Vec<Topic>, Error> {
         let shared = &*self.shared;
         let names = || names.iter().map(AsRef::as_ref);
@@ -153,7 +162,9 @@ impl Log {
     /// Durably deletes a topic and its records, and returns false if there is no such topic. Its handles then fail with
     /// [`Error::Deleted`]. A new topic of the same name starts at offset 0.
     ///
-    /// After an error, the topic may or may not exist when the log is next opened.
+    /// # Errors
+    /// [`Error::DiskFull`] or [`Error::Storage`] if the list of topics cannot be written or a file cannot be removed.
+    /// The topic then may or may not exist when the log is next opened.
     pub fn delete_topic(&self, name: &str) -> Result<bool, Error> {
         let shared = &*self.shared;
         let _changing = shared.changing.lock();
@@ -166,17 +177,27 @@ impl Log {
     }
 
     /// Makes every record that was appended or enqueued before this call survive a power failure.
+    ///
+    /// # Errors
+    /// [`Error::DiskFull`] or [`Error::Storage`] if a write or fsync of any topic has failed, now or earlier.
     pub fn sync(&self) -> Result<(), Error> {
         topic::sync(&self.shared.store, &self.topics())
     }
 
     /// Deletes the segments that exceed the retention limits now. A background thread also does this once per second.
+    ///
+    /// # Errors
+    /// [`Error::DiskFull`] or [`Error::Storage`] if a topic cannot roll over, the new start offsets cannot be written,
+    /// or a file cannot be removed.
     pub fn apply_retention(&self) -> Result<(), Error> {
         retention::apply(&self.shared)
     }
 
     /// Writes and fsyncs all records, stops the log's threads and unlocks the directory, even if it returns an error.
     /// Remaining handles then fail with [`Error::Closed`].
+    ///
+    /// # Errors
+    /// Those of [`Log::sync`], which also occur if the topics' end offsets cannot be written.
     pub fn close(mut self) -> Result<(), Error> {
         self.close_once()
     }

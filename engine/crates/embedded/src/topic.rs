@@ -14,8 +14,6 @@ use crate::{Appender, Error, Shared};
 
 /// A handle to a sequence of records in a [`Log`](crate::Log). It is cheap to clone, and any number of threads can
 /// append and read at once.
-///
-/// Its calls fail with [`Error::Closed`] once the log is closed, and with [`Error::Deleted`] once the topic is deleted.
 #[derive(Clone)]
 pub struct Topic(Arc<Inner>);
 
@@ -45,13 +43,18 @@ impl Topic {
     /// Appends a record, waits until it is acknowledged, and returns its offset. Concurrent appends share writes and
     /// fsyncs.
     ///
-    /// Fails with [`Error::TooLarge`] if the record does not fit in the write buffer, and with [`Error::DiskFull`] or
-    /// [`Error::Storage`] if this or an earlier write to the topic failed.
+    /// # Errors
+    /// [`Error::TooLarge`] if the record does not fit in the write buffer, [`Error::DiskFull`] or [`Error::Storage`] if
+    /// this or an earlier write to the topic failed, and [`Error::Closed`] or [`Error::Deleted`] if the log is closed
+    /// or the topic deleted.
     pub fn append(&self, record: &[u8]) -> Result<u64, Error> {
         self.append_batch(&[record]).map(|offsets| offsets.start)
     }
 
     /// Like [`Topic::append`], but atomically appends several records and returns their offsets.
+    ///
+    /// # Errors
+    /// Those of [`Topic::append`]. The size limit applies to the whole batch.
     pub fn append_batch(&self, records: &[&[u8]]) -> Result<Range<u64>, Error> {
         let mut appender = self.appender();
         let offsets = appender.enqueue_batch(records)?;
@@ -67,8 +70,10 @@ impl Topic {
     /// Reads consecutive records from `offset`, or from the end of the [gap](Topic::gaps) that it is in. Returns up to
     /// `max_bytes`, but always at least one record unless the topic has no more. Continue at [`Records::next_offset`].
     ///
-    /// Fails with [`Error::OutOfRange`] if `offset` is below the start offset or above the end offset, and with
-    /// [`Error::Corrupt`] if the first record is damaged.
+    /// # Errors
+    /// [`Error::OutOfRange`] if `offset` is below the start offset or above the end offset, [`Error::Corrupt`] if the
+    /// first record is damaged, [`Error::Storage`] if its file cannot be read, and [`Error::Closed`] or
+    /// [`Error::Deleted`].
     pub fn read(&self, offset: u64, max_bytes: usize) -> Result<Records, Error> {
         let SegmentEntry { segment, base_offset } = self.chain().find(offset)?.clone();
         let first_offset = offset.max(base_offset);
@@ -90,7 +95,11 @@ impl Topic {
     }
 
     /// Waits until the end offset is past `offset`, so that a read from there makes progress. Returns false if
-    /// `timeout` expires first. Fails if a write to the topic has failed.
+    /// `timeout` expires first.
+    ///
+    /// # Errors
+    /// [`Error::DiskFull`] or [`Error::Storage`] if a write to the topic has failed, and [`Error::Closed`] or
+    /// [`Error::Deleted`], also during the wait.
     pub fn wait_for(&self, offset: u64, timeout: Duration) -> Result<bool, Error> {
         let deadline = Instant::now().checked_add(timeout);
         loop {
@@ -105,6 +114,10 @@ impl Topic {
     }
 
     /// Like [`Log::sync`](crate::Log::sync), for this topic only.
+    ///
+    /// # Errors
+    /// [`Error::DiskFull`] or [`Error::Storage`] if a write or fsync has failed, and [`Error::Closed`] or
+    /// [`Error::Deleted`].
     pub fn sync(&self) -> Result<(), Error> {
         let store = self.chain().store()?.clone();
         sync(&store, std::slice::from_ref(self))

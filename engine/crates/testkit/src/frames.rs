@@ -117,6 +117,9 @@ fn encode(
 }
 
 /// Sends one request and reads its response.
+///
+/// # Errors
+/// Returns the stream's error, such as `UnexpectedEof` if the broker closes it. A malformed response panics.
 pub fn call<R: Request>(stream: &mut (impl Read + Write), request: &R, version: i16) -> io::Result<R::Response> {
     stream.write_all(&frame(request, version, 1))?;
     stream.flush()?;

@@ -51,6 +51,9 @@ impl Batch {
 }
 
 /// Returns the error code and the base offset in the response to a [`Batch`].
+///
+/// # Errors
+/// Fails if `body` cannot be decoded. A rejected batch is not an error.
 pub fn parse_response(mut body: Bytes) -> io::Result<(i16, i64)> {
     ResponseHeader::decode(&mut body, ProduceResponse::header_version(VERSION)).map_err(io::Error::other)?;
     let response = ProduceResponse::decode(&mut body, VERSION).map_err(io::Error::other)?;

@@ -1,6 +1,7 @@
 //! Helpers that the engine's test programs share. They report failures by panicking.
 //!
 //! The engine's unit tests use this crate too, so it must not depend on `walrus-engine`.
+#![warn(clippy::missing_errors_doc)]
 
 pub mod checker;
 #[cfg(target_os = "linux")]

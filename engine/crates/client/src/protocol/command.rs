@@ -153,6 +153,9 @@ impl<'a> Request<'a> {
     /// Parses the body of a frame.
     ///
     /// `PUT` is matched first and takes a few nanoseconds, because a broker parses millions per second.
+    ///
+    /// # Errors
+    /// A [`RequestError`] if the verb is unknown, or an argument, a setting or the record list is missing or invalid.
     #[inline]
     pub fn parse(body: &'a [u8]) -> Result<Self, RequestError> {
         match body {

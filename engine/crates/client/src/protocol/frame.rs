@@ -36,6 +36,9 @@ pub enum FrameError {
 /// Returns the body length of the first frame, or `None` if its length prefix is incomplete.
 ///
 /// Only the prefix is inspected, so an invalid length is detected before memory is allocated for the body.
+///
+/// # Errors
+/// `Empty` if the length is 0, and `TooLarge` if it is above `max_frame_bytes`.
 #[inline]
 pub fn body_bytes(buffer: &[u8], max_frame_bytes: usize) -> Result<Option<usize>, FrameError> {
     let Some(prefix) = buffer.first_chunk::<PREFIX_BYTES>() else {

@@ -46,6 +46,9 @@ pub enum ReplyError {
 
 impl<'a> Reply<'a> {
     /// Parses the body of a frame.
+    ///
+    /// # Errors
+    /// `Unknown` if the body is not `OK`, `EMPTY`, `ERR` or JSON. An `ERR` reply is not an error.
     #[inline]
     pub fn parse(body: &'a [u8]) -> Result<Self, ReplyError> {
         match body {
@@ -150,6 +153,9 @@ pub struct Appended {
 
 impl Appended {
     /// Parses the payload of the reply to `APPEND`.
+    ///
+    /// # Errors
+    /// `Numbers` if it is not an offset and a count.
     pub fn parse(payload: &[u8]) -> Result<Self, ReplyError> {
         let (first_offset, count) = two_numbers(payload).ok_or(ReplyError::Numbers("APPEND"))?;
         Ok(Appended { first_offset, count })
@@ -177,6 +183,9 @@ impl<'a> Fetched<'a> {
     }
 
     /// Parses the payload of the reply to `FETCH`.
+    ///
+    /// # Errors
+    /// `Numbers` if the offset or count is missing or the count is wrong, and `Records` if a record is cut short.
     pub fn parse(payload: &'a [u8]) -> Result<Self, ReplyError> {
         const NUMBERS: ReplyError = ReplyError::Numbers("FETCH");
         let head_bytes = payload.iter().position(|&byte| byte == b'\n').ok_or(NUMBERS)?;

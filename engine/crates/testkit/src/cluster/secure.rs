@@ -104,6 +104,9 @@ impl Node {
     }
 
     /// Connects to the peer port, in secure mode with this node's own certificate.
+    ///
+    /// # Errors
+    /// Fails if the node does not accept the connection, or the TLS handshake fails.
     pub fn connect_peer(&self) -> io::Result<ClientStream> {
         let tls = self.security_dir.as_ref().map(|dir| {
             let own = KeyPairPaths { certificate: dir.join(NODE_CERTIFICATE_FILE), key: dir.join(NODE_KEY_FILE) };
@@ -113,6 +116,9 @@ impl Node {
     }
 
     /// Logs in as `admin` over TLS and sends one Kafka request.
+    ///
+    /// # Errors
+    /// Fails if the connection or the TLS handshake fails, or a response does not arrive. A rejected login panics.
     pub fn call_as_admin<R: Request>(&self, request: &R, version: i16) -> io::Result<R::Response> {
         let address = format!("{}:{SECURE_PORT}", self.host);
         let mut stream = connect(&address, WAIT_TIMEOUT, tls_of(&self.host), &self.host)?;
