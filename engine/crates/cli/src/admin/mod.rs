@@ -20,12 +20,11 @@ const SIMILARITY_MIN: f64 = 0.8;
 
 /// Parses the JSON reply to a request of the text protocol.
 fn parse_reply<T: DeserializeOwned>(json: &str) -> Result<T, Failure> {
-    serde_json::from_str(json).map_err(unexpected_reply)
-}
-
-#[expect(clippy::needless_pass_by_value, reason = "it is an argument of `map_err`")]
-fn unexpected_reply(error: serde_json::Error) -> Failure {
-    Failure::Refused(format!("failed to parse the broker's reply: {error}; use a walrus-cli of the broker's release"))
+    serde_json::from_str(json).map_err(|error| {
+        Failure::Refused(format!(
+            "failed to parse the broker's reply: {error}; use a walrus-cli of the broker's release"
+        ))
+    })
 }
 
 /// Returns "did you mean `name`? " for the name that is closest to `typo`, or nothing if none is close.

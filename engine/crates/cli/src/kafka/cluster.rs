@@ -17,7 +17,7 @@ use walrus_common::address::host_port;
 use walrus_security::Scram;
 
 use super::connection::Connection;
-use super::{Backoff, KafkaError, LATEST, READ_COMMITTED, check, text, topic_name};
+use super::{Backoff, KafkaError, LATEST, READ_COMMITTED, check, name_of, text, topic_name};
 
 /// The `FindCoordinator` key types.
 const GROUP_KEY: i8 = 0;
@@ -255,7 +255,7 @@ pub(crate) fn by_leader(
     topic: &MetadataResponseTopic,
     partitions: impl IntoIterator<Item = i32>,
 ) -> Result<BTreeMap<i32, Vec<i32>>, KafkaError> {
-    let name = || topic.name.as_ref().map(|name| name.to_string()).unwrap_or_default();
+    let name = || name_of(topic).to_owned();
     let mut led = BTreeMap::<i32, Vec<i32>>::new();
     for partition in partitions {
         match usize::try_from(partition).ok().and_then(|index| topic.partitions.get(index)) {

@@ -8,6 +8,7 @@ mod error;
 pub(crate) mod settings;
 
 use kafka_protocol::messages::TopicName;
+use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use kafka_protocol::protocol::StrBytes;
 
 pub(crate) use cluster::{Cluster, To, by_leader};
@@ -29,4 +30,9 @@ pub(crate) fn text(text: &str) -> StrBytes {
 /// Converts a string to the protocol's type for topic names.
 pub(crate) fn topic_name(topic: &str) -> TopicName {
     text(topic).into()
+}
+
+/// Returns the name of a topic in the metadata.
+pub(crate) fn name_of(topic: &MetadataResponseTopic) -> &str {
+    topic.name.as_ref().map_or("", |name| name.as_str())
 }

@@ -63,11 +63,16 @@ pub(crate) fn overrides(cluster: &mut Cluster, topic: &str) -> Result<BTreeMap<S
     Ok(set.filter_map(|setting| Some((setting.name.to_string(), setting.value?.to_string()))).collect())
 }
 
+/// Returns the value of a setting that is in effect, whether the topic sets it or inherits it.
+pub(crate) fn effective(cluster: &mut Cluster, topic: &str, name: &str) -> Result<Option<String>, KafkaError> {
+    let setting = describe_one(cluster, topic)?.into_iter().find(|setting| &*setting.name == name);
+    Ok(setting.and_then(|setting| Some(setting.value?.to_string())))
+}
+
 /// Returns the topic's `max.message.bytes`.
 pub(crate) fn batch_bytes_max(cluster: &mut Cluster, topic: &str) -> Result<usize, KafkaError> {
-    let setting = describe_one(cluster, topic)?.into_iter().find(|setting| &*setting.name == "max.message.bytes");
-    setting
-        .and_then(|setting| setting.value?.parse().ok())
+    effective(cluster, topic, "max.message.bytes")?
+        .and_then(|bytes| bytes.parse().ok())
         .ok_or_else(|| KafkaError::Protocol(format!("the broker reports no max.message.bytes for `{topic}`")))
 }
 

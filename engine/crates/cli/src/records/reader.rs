@@ -15,7 +15,7 @@ use walrus_client::ClientConfig;
 use walrus_common::records::kafka::{Decoder, DecoderLimits, Header, RecordView, batches, has_checksum, views};
 
 use crate::failure::Failure;
-use crate::kafka::{Backoff, Cluster, EARLIEST, KafkaError, LATEST, READ_COMMITTED, To, check, topic_name};
+use crate::kafka::{Backoff, Cluster, EARLIEST, KafkaError, LATEST, READ_COMMITTED, To, check, name_of, topic_name};
 
 /// The end of a range that has none.
 pub(super) const ENDLESS: i64 = i64::MAX;
@@ -127,7 +127,7 @@ impl Reader {
         // The thread ends at its next event after the reader is dropped.
         std::thread::spawn(move || {
             let result = Cluster::connect(&config).map_err(Failure::from).and_then(|cluster| {
-                let name = topic.name.as_ref().map(|name| name.to_string()).unwrap_or_default();
+                let name = name_of(&topic).to_owned();
                 Fetcher {
                     cluster,
                     name,

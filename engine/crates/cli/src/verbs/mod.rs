@@ -16,7 +16,7 @@ use self::bulk::Verb;
 use crate::admin;
 use crate::failure::Failure;
 use crate::output::table::Table;
-use crate::output::{Output, per_second, thousands};
+use crate::output::{Output, count, per_second, thousands};
 use crate::session::Session;
 
 impl Session {
@@ -147,8 +147,7 @@ impl Session {
         let stored = bulk::send_lines(&self.config, verb, topic, io::stdin().lock())?;
         let elapsed = started.elapsed();
         let (seconds, rate) = (elapsed.as_secs_f64(), per_second(stored, elapsed));
-        let plural = if stored == 1 { "" } else { "s" };
-        let message = format!("{} record{plural} in {seconds:.1} s ({}/s)", thousands(stored), thousands(rate));
+        let message = format!("{} in {seconds:.1} s ({}/s)", count(stored, "record"), thousands(rate));
         let fields = json!({ "topic": topic, "count": stored, "seconds": seconds });
         Ok(self.output.done(fields, &message)?)
     }

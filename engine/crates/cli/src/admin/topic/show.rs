@@ -12,7 +12,7 @@ use super::settings::{self, CLEANUP_POLICY, FLUSH, RETENTION_BYTES, RETENTION_MS
 use crate::admin::partitions::{Disks, Partitions};
 use crate::admin::transaction::load::{Open, open_in};
 use crate::failure::Failure;
-use crate::kafka::{Cluster, To};
+use crate::kafka::{Cluster, To, name_of};
 use crate::output::table::{self, Table, or_dash, print_fields};
 use crate::output::{Output, thousands};
 use crate::records::UNFINISHED_RESTORE;
@@ -70,7 +70,7 @@ impl Summary {
         let deletes = cleanup_policy.as_ref().is_none_or(|policy| policy.contains("delete"));
         let limit = |name| settings.filter(|_| deletes)?.get(name).and_then(Setting::limit);
         Summary {
-            topic: name(topic).into(),
+            topic: name_of(topic).into(),
             internal: topic.is_internal,
             partitions: rows.len(),
             replicas: rows.iter().map(|row| row.replicas.len()).max().unwrap_or(0),
@@ -105,10 +105,6 @@ impl Summary {
     }
 }
 
-fn name(topic: &MetadataResponseTopic) -> &str {
-    topic.name.as_ref().map_or("", |name| name.as_str())
-}
-
 fn rows(
     topic: &MetadataResponseTopic,
     all: &Partitions,
@@ -117,7 +113,7 @@ fn rows(
     let ids = |nodes: &[BrokerId]| nodes.iter().map(|node| node.0).collect();
     let rows = topic.partitions.iter().map(|partition| {
         let index = partition.partition_index;
-        let offsets = all.get(name(topic), index);
+        let offsets = all.get(name_of(topic), index);
         PartitionRow {
             partition: index,
             leader: Some(partition.leader_id.0).filter(|leader| *leader >= 0),
@@ -128,7 +124,7 @@ fn rows(
             last_stable_offset: offsets.and_then(|it| it.last_stable_offset),
             compacted_offset: offsets.and_then(|it| it.compacted_offset),
             records: offsets.map_or(0, |it| it.records_from(0)),
-            bytes: sizes.map(|sizes| sizes.get(&(name(topic), index)).copied().unwrap_or(0)),
+            bytes: sizes.map(|sizes| sizes.get(&(name_of(topic), index)).copied().unwrap_or(0)),
         }
     });
     rows.collect()
@@ -148,7 +144,7 @@ pub(super) fn list(session: &mut Session, internal: bool) -> Result<(), Failure>
     let mut cluster = Cluster::connect(&session.config)?;
     let metadata = cluster.metadata(None)?;
     let topics: BTreeMap<&str, &MetadataResponseTopic> =
-        metadata.topics.iter().filter(|topic| internal || !topic.is_internal).map(|it| (name(it), it)).collect();
+        metadata.topics.iter().filter(|topic| internal || !topic.is_internal).map(|it| (name_of(it), it)).collect();
     let names: Vec<&str> = topics.keys().copied().collect();
     let shown = [CLEANUP_POLICY, RETENTION_MS, RETENTION_BYTES, FLUSH[0], FLUSH[1]];
     let settings = settings::load(&mut cluster, &names, Some(&shown))?;
