@@ -14,48 +14,46 @@ import json
 import os
 import re
 import shutil
-import socket
 import subprocess
 import sys
-import time
+import tempfile
 import tomllib
 from contextlib import contextmanager
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
-HOST, PORT = "127.0.0.1", 19392
+sys.path.append(str(HERE.parent / "scripts"))
+
+from local_cluster import Cluster, Node, start_all, wait_ready
+
+PORT_OFFSET = 10_300
 FRANZ_GO = "github.com/twmb/franz-go/pkg/kgo"
 # Some tests write to the last of four partitions of an auto-created topic.
 # The suites are written for test brokers, which may allow shorter sessions than Kafka's default.
 # Some tests ask for three replicas, which one node accepts only with --dev. They keep the usual rebalance delay.
 BROKER_FLAGS = ["--kafka-partitions", "4", "--group-min-session-timeout-ms", "1", "--dev",
                 "--group-initial-rebalance-delay-ms", "300", "--log", "warn"]
-START_S = 30
 SUITE_S = 900
+
+
+class DevCluster(Cluster):
+    def flags(self, node: Node) -> list[str]:
+        # With --dev, a node chooses its data directory itself.
+        return ["--client-port", str(node.client_port), *BROKER_FLAGS]
 
 
 @contextmanager
 def broker(walrus: Path):
     """Runs a fresh node and yields its address. Stops it and deletes its data afterwards."""
-    process = subprocess.Popen([walrus, "--client-port", str(PORT), *BROKER_FLAGS], stdout=subprocess.DEVNULL)
-    try:
-        wait_until_open(process)
-        yield f"{HOST}:{PORT}"
-    finally:
-        process.terminate()
-        process.wait()
-
-
-def wait_until_open(process: subprocess.Popen) -> None:
-    deadline = time.monotonic() + START_S
-    while True:
+    with tempfile.TemporaryDirectory() as directory:
+        cluster = DevCluster(Path(directory), PORT_OFFSET, walrus)
+        [(node, process)] = start_all(cluster, 1).items()
         try:
-            socket.create_connection((HOST, PORT), timeout=1).close()
-            return
-        except OSError:
-            if process.poll() is not None or time.monotonic() > deadline:
-                raise SystemExit("the broker failed to start") from None
-            time.sleep(0.1)
+            wait_ready(node, process)
+            yield cluster.addresses()
+        finally:
+            process.terminate()
+            process.wait()
 
 
 def run(*command: str | Path, where: Path, **more) -> subprocess.CompletedProcess:
@@ -86,13 +84,13 @@ def build_librdkafka(work: Path) -> Path:
 def librdkafka(work: Path, walrus: Path, only: list[str], log_path: Path, group_protocol: str = "classic") -> set[str]:
     """Runs librdkafka's tests that need a broker, in their quick form. Returns those that pass."""
     tests = build_librdkafka(work)
-    (tests / "test.conf").write_text(f"bootstrap.servers={HOST}:{PORT}\n")
     libraries = os.pathsep.join(str(tests.parent / name) for name in ("src", "src-cpp"))
     environment = {**os.environ, "LD_LIBRARY_PATH": libraries, "TEST_CONSUMER_GROUP_PROTOCOL": group_protocol}
     if only:
         # The runner selects tests by their numbers.
         environment["TESTS"] = ",".join(name[:4] for name in only)
-    with broker(walrus), open(log_path, "w+", errors="replace") as log:
+    with broker(walrus) as address, open(log_path, "w+", errors="replace") as log:
+        (tests / "test.conf").write_text(f"bootstrap.servers={address}\n")
         # Run six at a time, since they mostly wait. Failed tests leak threads, so ignore the exit status.
         subprocess.run(["./test-runner", "-L", "-p6", "-Q", "-E"], cwd=tests, env=environment, stdout=log, stderr=log, timeout=SUITE_S)
         log.seek(0)

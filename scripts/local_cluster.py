@@ -165,14 +165,8 @@ class Cluster:
             if not node.security_dir.is_dir():
                 self.cert("node", node.dir.name, "--host", f"{HOST},localhost")
         ca, password = self.security / "ca.pem", admin_password(self.security)
-        variables = {
-            "WALRUS_ADDR": ",".join(f"{HOST}:{node.client_port}" for node in nodes),
-            "WALRUS_CLI_TLS_CA": ca,
-            "WALRUS_CLI_USER": "admin",
-            "WALRUS_CLI_PASSWORD_FILE": self.security / "admin.password",
-        }
         write_private(self.security / "admin.env",
-                      [f"export {name}={shlex.quote(str(value))}" for name, value in variables.items()])
+                      [f"export {name}={shlex.quote(value)}" for name, value in self.admin_variables(nodes).items()])
         # The SCRAM of librdkafka 2.6.0 and older is rejected, as it is by Kafka. TLS protects the password.
         common = ["security.protocol=SASL_SSL", "sasl.mechanism=PLAIN"]
         write_private(self.security / "kcat.properties",
@@ -182,6 +176,15 @@ class Cluster:
             "sasl.jaas.config=org.apache.kafka.common.security.plain.PlainLoginModule required "
             f'username="admin" password="{password}";',
         ])
+
+    def admin_variables(self, nodes: list[Node]) -> dict[str, str]:
+        """Returns the environment variables with which walrus-cli logs in as admin."""
+        return {
+            "WALRUS_ADDR": ",".join(f"{HOST}:{node.client_port}" for node in nodes),
+            "WALRUS_CLI_TLS_CA": str(self.security / "ca.pem"),
+            "WALRUS_CLI_USER": "admin",
+            "WALRUS_CLI_PASSWORD_FILE": str(self.security / "admin.password"),
+        }
 
     def node(self, number: int) -> Node:
         return Node(number, self.dir / f"node{number}", self.port_offset)
@@ -203,14 +206,17 @@ class Cluster:
             raise Problem(f"there is no node {number}; there are {', '.join(map(str, known))}")
         return self.node(number)
 
+    def flags(self, node: Node) -> list[str]:
+        """Returns the flags for the node's data and client ports. A test may override this, and add others."""
+        return ["--data-dir", str(node.dir / "data"), "--client-host", HOST, "--client-port", str(node.client_port)]
+
     def start(self, node: Node) -> subprocess.Popen:
         """Starts one process."""
         check_ports(node)
         seeds = [f"{HOST}:{seed.peer_port}" for seed in self.nodes()]
         node.dir.mkdir(parents=True, exist_ok=True)
         command = [
-            str(self.walrus), "--node-id", str(node.number), "--data-dir", str(node.dir / "data"),
-            "--client-host", HOST, "--client-port", str(node.client_port),
+            str(self.walrus), "--node-id", str(node.number), *self.flags(node),
             "--raft-host", HOST, "--raft-port", str(node.peer_port),
             "--admin-host", HOST, "--admin-port", str(node.admin_port),
             *(["--seeds", ",".join(seeds)] if len(seeds) > 1 else []),

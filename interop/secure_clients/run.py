@@ -10,7 +10,6 @@ import os
 import re
 import secrets
 import shutil
-import socket
 import subprocess
 import sys
 import tempfile
@@ -18,14 +17,18 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts"))
+
 import clients
 import confluent_kafka
+import local_cluster
 from clients import VALUES, Login
+from local_cluster import HOST, Node, admin_password, command_line, down, start_all, wait_healthy
 
 MECHANISMS = ["SCRAM-SHA-256", "SCRAM-SHA-512", "PLAIN"]
 # Less than the clients' default timeouts, so that a client that retries until then fails the test.
 PROMPT_S = 10
-# Timeout for the cluster to form, and for a log line to appear.
+# Timeout for a log line to appear.
 SETTLE_S = 20
 
 # What each client reports for the same mistake against Kafka 4.4. The two Python clients hide why a login has failed.
@@ -79,53 +82,34 @@ def eventually(check):
             time.sleep(0.2)
 
 
-def free_ports(count: int) -> list[int]:
-    with contextlib.ExitStack() as stack:
-        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
+def certificate_address(node: Node) -> str:
+    return f"{HOST}:{node.client_port + 10}"
 
 
-class Cluster:
+class Cluster(local_cluster.Cluster):
     """Three nodes that log at trace level, each with a listener for passwords and one for certificates."""
 
-    def __init__(self, walrus: Path, jars: Path, work: Path):
-        self.walrus, self.jars, self.work = walrus, jars, work
-        self.certs, self.nodes, self.passwords = work / "walrus-certs", [], []
-        self.logs = [work / f"node{number}.log" for number in (1, 2, 3)]
-        self.environment = {name: value for name, value in os.environ.items() if not name.startswith("WALRUS_")}
+    def __init__(self, walrus: Path, jars: Path, work: Path, port_offset: int):
+        super().__init__(work, port_offset, walrus)
+        self.jars, self.passwords = jars, []
 
-    def start(self) -> None:
-        self.cli("cert", "ca")
-        addresses = [f"127.0.0.1:{port}" for port in free_ports(9)]
-        peers, by_password, by_certificate = addresses[:3], addresses[3:6], addresses[6:]
-        for index, log in enumerate(self.logs):
-            self.cli("cert", "node", log.stem, "--host", "127.0.0.1")
-            command = [
-                self.walrus, f"--node-id={index + 1}", f"--data-dir={self.work / log.stem}", "--log=trace",
-                f"--raft-port={peers[index].split(':')[1]}", f"--seeds={','.join(peers)}", "--disable-admin",
-                f"--security-dir={self.certs / 'nodes' / log.stem}", f"--client-ca={self.certs / 'ca.pem'}",
-                f"--listener=default={by_password[index]}", f"--listener=mutual={by_certificate[index]},auth=cert",
-            ]
-            with log.open("wb") as output:
-                self.nodes.append(subprocess.Popen(command, stdout=output, stderr=output, env=self.environment))
-        self.passwords.append((self.certs / "admin.password").read_text().strip())
-        self.admin = Login(",".join(by_password), self.certs / "ca.pem", user="admin", password=self.passwords[0])
-        self.certificate_address = ",".join(by_certificate)
-        self.environment |= {"WALRUS_ADDR": self.admin.address, "WALRUS_CLI_TLS_CA": str(self.admin.ca),
-                             "WALRUS_CLI_USER": "admin", "WALRUS_CLI_PASSWORD_FILE": str(self.certs / "admin.password")}
-        eventually(lambda: self.cli("cluster", "status"))
+    def flags(self, node: Node) -> list[str]:
+        return [f"--data-dir={node.dir / 'data'}", "--log=trace", f"--client-ca={self.security / 'ca.pem'}",
+                f"--listener=default={HOST}:{node.client_port}", f"--listener=mutual={certificate_address(node)},auth=cert"]
 
-    def stop(self) -> None:
-        for node in self.nodes:
-            node.kill()
-            node.wait()
+    def bootstrap(self) -> None:
+        wait_healthy(self, start_all(self, 3, secure=True))
+        self.passwords.append(admin_password(self.security))
+        self.admin = Login(self.addresses(), self.security / "ca.pem", user="admin", password=self.passwords[0])
 
-    def cli(self, *arguments):
-        command = [self.walrus.with_name("walrus-cli"), "--json", "--yes", *arguments]
-        return json.loads(run(*command, cwd=self.work, env=self.environment))
+    def as_admin(self, *arguments):
+        """Runs walrus-cli, and returns its output."""
+        environment = os.environ | self.admin_variables(self.nodes())
+        return json.loads(run(self.cli, "--json", "--yes", *arguments, env=environment))
 
     def tool(self, main_class: str, *arguments) -> str:
         """Runs one of Kafka's tools as admin, as its shell script would."""
-        properties = self.admin.write_java_properties(self.work / "admin.properties")
+        properties = self.admin.write_java_properties(self.dir / "admin.properties")
         return run(*clients.JAVA, "-cp", f"{self.jars}/*", main_class, "--bootstrap-server", self.admin.address,
                    "--command-config", properties, *arguments)
 
@@ -134,14 +118,14 @@ class Cluster:
         return self.passwords[-1]
 
     def create_user(self, name: str) -> Login:
-        login, file = replace(self.admin, user=name, password=self.new_password()), self.work / "new.password"
+        login, file = replace(self.admin, user=name, password=self.new_password()), self.dir / "new.password"
         file.write_text(login.password)
-        self.cli("user", "create", name, "--new-password-file", file)
+        self.as_admin("user", "create", name, "--new-password-file", file)
         return login
 
     def certified(self, name: str, certs: Path, expired: bool = False) -> Login:
         """Returns a login with a new certificate from the CA in `certs`."""
-        self.cli("cert", "client", name, "--dir", certs)
+        self.as_admin("cert", "client", name, "--dir", certs)
         certificate, key = certs / "clients" / f"{name}.pem", certs / "clients" / f"{name}.key"
         text = certificate.read_text()
         if expired:
@@ -151,25 +135,25 @@ class Cluster:
                        "-CAkey", certs / "ca.key", input=request)
         both = certificate.with_suffix(".both")
         both.write_text(key.read_text() + text)
-        return Login(self.certificate_address, self.admin.ca, certificate=both)
+        return Login(",".join(map(certificate_address, self.nodes())), self.admin.ca, certificate=both)
 
     def allow(self, user: str) -> None:
-        self.cli("acl", "add", "--user", user, "--producer", "--consumer", "--topic", "ok.", "--group", "ok.", "--prefix")
+        self.as_admin("acl", "add", "--user", user, "--producer", "--consumer", "--topic", "ok.", "--group", "ok.", "--prefix")
 
     def new_topic(self, prefix: str = "ok.") -> str:
         name = prefix + secrets.token_hex(4)
-        self.cli("topic", "create", name, "--partitions", "3")
+        self.as_admin("topic", "create", name, "--partitions", "3")
         return name
 
     @contextlib.contextmanager
     def expect_log(self, pattern: str):
         """Requires that the block makes some node write a matching line to its audit log."""
-        starts = [log.stat().st_size for log in self.logs]
+        starts = {node.log: node.log.stat().st_size for node in self.nodes()}
         yield
 
         def check():
             lines = []
-            for log, start in zip(self.logs, starts):
+            for log, start in starts.items():
                 with log.open(errors="replace") as file:
                     file.seek(start)
                     lines += [line for line in file if " audit: " in line]
@@ -199,10 +183,10 @@ def fails(cluster: Cluster, client, login: Login, error: str, advice: str, topic
 
 def client_cases(cluster: Cluster, by_name: dict):
     """Yields the name, the function and the arguments of each case."""
-    other_certs = cluster.work / "other-certs"
-    cluster.cli("cert", "ca", "--dir", other_certs)
-    expired = cluster.certified("expired", cluster.certs, expired=True)
-    certified, foreign = cluster.certified("billing", cluster.certs), cluster.certified("billing", other_certs)
+    other_certs = cluster.dir / "other-certs"
+    cluster.as_admin("cert", "ca", "--dir", other_certs)
+    expired = cluster.certified("expired", cluster.security, expired=True)
+    certified, foreign = cluster.certified("billing", cluster.security), cluster.certified("billing", other_certs)
     alice = cluster.create_user("alice")
     for user in "alice", "CN=billing", "CN=expired":
         cluster.allow(user)
@@ -231,23 +215,23 @@ def kafka_acls_agrees_with_walrus_cli(cluster: Cluster) -> None:
         return cluster.tool("org.apache.kafka.tools.AclCommand", *arguments)
 
     def listed(user):
-        return [{**acl, "principal": None} for acl in cluster.cli("acl", "list", "--user", user)]
+        return [{**acl, "principal": None} for acl in cluster.as_admin("acl", "list", "--user", user)]
 
     both = ["--producer", "--consumer", "--topic", "orders", "--group", "billing"]
     acls("--add", "--allow-principal", "User:by-kafka", *both)
     acls("--add", "--deny-principal", "User:by-kafka", "--deny-host", "192.0.2.1", "--operation", "Read",
          "--topic", "logs.", "--resource-pattern-type", "prefixed")
-    cluster.cli("acl", "add", "--user", "by-walrus", *both)
-    cluster.cli("acl", "add", "--user", "by-walrus", "--deny", "--host", "192.0.2.1", "--operation", "Read",
-                "--topic", "logs.", "--prefix")
-    assert listed("by-kafka") == listed("by-walrus") and len(listed("by-kafka")) == 6, cluster.cli("acl", "list")
+    cluster.as_admin("acl", "add", "--user", "by-walrus", *both)
+    cluster.as_admin("acl", "add", "--user", "by-walrus", "--deny", "--host", "192.0.2.1", "--operation", "Read",
+                     "--topic", "logs.", "--prefix")
+    assert listed("by-kafka") == listed("by-walrus") and len(listed("by-kafka")) == 6, cluster.as_admin("acl", "list")
     shown = re.findall(r"principal=(\S+), host=(\S+), operation=(\w+), permissionType=(\w+)", acls("--list"))
     assert sorted(shown) == sorted((acl["principal"], acl["host"], acl["operation"].upper(), acl["permission"].upper())
-                                   for acl in cluster.cli("acl", "list")), shown
+                                   for acl in cluster.as_admin("acl", "list")), shown
 
     acls("--remove", "--force", "--allow-principal", "User:by-walrus", *both)
-    cluster.cli("acl", "delete", "--user", "by-kafka", *both)
-    assert listed("by-kafka") == listed("by-walrus") and len(listed("by-kafka")) == 1, cluster.cli("acl", "list")
+    cluster.as_admin("acl", "delete", "--user", "by-kafka", *both)
+    assert listed("by-kafka") == listed("by-walrus") and len(listed("by-kafka")) == 1, cluster.as_admin("acl", "list")
 
 
 def kafka_configs_agrees_with_walrus_cli(cluster: Cluster) -> None:
@@ -257,14 +241,14 @@ def kafka_configs_agrees_with_walrus_cli(cluster: Cluster) -> None:
     bob = replace(cluster.admin, mechanism="SCRAM-SHA-512", user="bob", password=cluster.new_password())
     configs("--alter", "--entity-name", "bob", "--add-config", f"SCRAM-SHA-512=[password={bob.password}]")
     configs("--alter", "--entity-name", "bob", "--add-config", "producer_byte_rate=1048576")
-    assert {"user": "bob", "mechanisms": ["SCRAM-SHA-512"]} in cluster.cli("user", "list")
-    assert cluster.cli("quota", "list") == [{"user": "bob", "producer_byte_rate": 1 << 20, "consumer_byte_rate": None}]
+    assert {"user": "bob", "mechanisms": ["SCRAM-SHA-512"]} in cluster.as_admin("user", "list")
+    assert cluster.as_admin("quota", "list") == [{"user": "bob", "producer_byte_rate": 1 << 20, "consumer_byte_rate": None}]
     cluster.allow("bob")
     works(cluster, clients.librdkafka, bob)
 
     cluster.create_user("carol")
-    cluster.cli("quota", "set", "--user", "carol", "--consume", "2MiB")
-    cluster.cli("quota", "set", "--default", "--produce", "8MiB")
+    cluster.as_admin("quota", "set", "--user", "carol", "--consume", "2MiB")
+    cluster.as_admin("quota", "set", "--default", "--produce", "8MiB")
     shown = configs("--describe")
     for line in ("'carol' are consumer_byte_rate=2097152", "default user-principal are producer_byte_rate=8388608",
                  "'carol' are SCRAM-SHA-256=iterations=", "'bob' are SCRAM-SHA-512=iterations="):
@@ -272,9 +256,9 @@ def kafka_configs_agrees_with_walrus_cli(cluster: Cluster) -> None:
 
     configs("--alter", "--entity-name", "bob", "--delete-config", "producer_byte_rate")
     configs("--alter", "--entity-name", "bob", "--delete-config", "SCRAM-SHA-512")
-    cluster.cli("quota", "delete", "--user", "carol")
-    cluster.cli("quota", "delete", "--default")
-    assert cluster.cli("quota", "list") == []
+    cluster.as_admin("quota", "delete", "--user", "carol")
+    cluster.as_admin("quota", "delete", "--default")
+    assert cluster.as_admin("quota", "list") == []
     fails(cluster, clients.librdkafka, bob, ERRORS["librdkafka"]["password"], 'user="bob"')
 
 
@@ -284,7 +268,7 @@ def quotas_limit_librdkafka(cluster: Cluster) -> None:
     expected_s = records * len(value) / rate
     login, topic, throttled = cluster.create_user("slow"), cluster.new_topic(), []
     cluster.allow("slow")
-    cluster.cli("quota", "set", "--user", "slow", "--produce", rate, "--consume", rate)
+    cluster.as_admin("quota", "set", "--user", "slow", "--produce", rate, "--consume", rate)
     settings = {**login.librdkafka(), "throttle_cb": throttled.append}
 
     @contextlib.contextmanager
@@ -308,12 +292,12 @@ def quotas_limit_librdkafka(cluster: Cluster) -> None:
 
 
 def no_password_leaks(cluster: Cluster) -> None:
-    places = {f"the command line of process {node.pid}": run("ps", "-ww", "-o", "args=", "-p", node.pid).encode()
-              for node in cluster.nodes}
-    for log in cluster.logs:
-        places[log] = log.read_bytes()
-        assert b" TRACE " in places[log], f"{log} is not at trace level"
-        places |= {file: file.read_bytes() for file in (cluster.work / log.stem).rglob("*")
+    places = {}
+    for node in cluster.nodes():
+        places[f"the command line of node {node.number}"] = command_line(node.pid()).encode()
+        places[node.log] = node.log.read_bytes()
+        assert b" TRACE " in places[node.log], f"{node.log} is not at trace level"
+        places |= {file: file.read_bytes() for file in (node.dir / "data").rglob("*")
                    if file.is_file() and file.stat().st_size < 1 << 20}
     for password in map(str.encode, cluster.passwords):
         # Rust's `Debug` prints bytes as a list of numbers.
@@ -327,16 +311,20 @@ def main() -> int:
     parser.add_argument("--walrus", type=Path, required=True, help="the broker, with walrus-cli beside it")
     parser.add_argument("--jars", type=Path, required=True, help="the directory of the jars that pom.xml names")
     parser.add_argument("--only", default="", help="run only the cases whose names match this regular expression")
+    parser.add_argument("--port-offset", type=int, default=700, help="added to every port, to avoid other clusters")
     arguments = parser.parse_args()
+    # The developer's settings must reach neither the nodes nor walrus-cli.
+    for name in [name for name in os.environ if name.startswith("WALRUS_")]:
+        del os.environ[name]
     logging.disable()
     work, failures = Path(tempfile.mkdtemp(prefix="walrus-secure-clients-")), 0
-    cluster = Cluster(arguments.walrus.resolve(), arguments.jars.resolve(), work)
+    cluster = Cluster(arguments.walrus.resolve(), arguments.jars.resolve(), work, arguments.port_offset)
     by_name = {"java": clients.Java(cluster.jars, work), "librdkafka": clients.librdkafka,
                "kafka-python": clients.kafka_python, "aiokafka": clients.aio_kafka}
     others = [kafka_acls_agrees_with_walrus_cli, kafka_configs_agrees_with_walrus_cli, quotas_limit_librdkafka,
               no_password_leaks]
     try:
-        cluster.start()
+        cluster.bootstrap()
         cases = [*client_cases(cluster, by_name), *((case.__name__.replace("_", " "), case, (), {}) for case in others)]
         for name, case, positional, named in cases:
             if not re.search(arguments.only, name):
@@ -348,7 +336,7 @@ def main() -> int:
                 failures += 1
                 print(f"FAILED  {name}: {error!r}", flush=True)
     finally:
-        cluster.stop()
+        down(cluster)
     if failures:
         print(f"{failures} cases failed. The nodes' logs are in {work}.")
         return 1
