@@ -87,15 +87,17 @@ SCENARIOS = $(PLAIN) test --release -p walrus-engine --test cluster --
 CLUSTER = python3 scripts/cluster.py --walrus $(TARGET)/release/walrus $(if $(PORT_OFFSET),--port-offset $(PORT_OFFSET))
 
 .DEFAULT_GOAL := help
-.PHONY: help setup build lint clean test test-slow test-sim test-tla test-drivers test-harness test-kafka-clients \
-  test-secure-clients test-exactly-once test-migration dist test-deploy test-examples test-upgrade fuzz mutants \
-  sim sim-bugs trace-check tlc tlc-small tlc-deep tlc-mutants \
-  harness probe bench-all bench-baseline bench-micro publish \
-  cluster-bootstrap cluster-status cluster-kill cluster-restart cluster-down cluster-test cluster-idle \
-  power-cuts power-cuts-control test-file-systems soak needs-root raft-entries rollover-pause cluster-starved cluster-segments
+.PHONY: help setup build dist clean cluster-bootstrap cluster-status cluster-kill cluster-restart cluster-down test \
+  test-slow test-sim test-tla lint cluster-test test-upgrade test-kafka-clients test-secure-clients test-exactly-once \
+  test-migration test-examples test-deploy test-drivers test-harness sim sim-bugs trace-check tlc tlc-small tlc-deep \
+  tlc-mutants fuzz mutants power-cuts power-cuts-control test-file-systems soak needs-root bench-all probe \
+  bench-baseline bench-micro measure harness publish
+
+##@ Build
 
 help: ## Show this list
-	@awk 'BEGIN {FS = ":.*## "} /^[a-z-]+:.*## / {printf "  make %-19s %s\n", $$1, $$2}' Makefile
+	@awk 'BEGIN {FS = ":.*## "} /^##@ / {printf "%s%s\n", gap, substr($$0, 5); gap = "\n"} \
+	  /^[a-z-]+:.*## / {printf "  make %-19s %s\n", $$1, $$2}' Makefile
 
 setup: ## Install what the benchmark needs besides Rust, or print the command that does
 	@SYSTEMS=$(or $(BUILT),all) ROCKSDB=$(ROCKSDB) TLS=$(if $(TLS),1) scripts/setup.sh
@@ -105,6 +107,29 @@ build: ## Build walrus and walrus-cli in target/release (needs only Rust)
 
 dist: build ## Build a tarball and a Debian package in target/dist (needs Linux)
 	deploy/dist.sh $(TARGET)/release $(TARGET)/dist
+
+clean: ## Remove build outputs and unpublished benchmark results
+	$(PLAIN) clean
+	find results -mindepth 1 -maxdepth 1 ! -name reference ! -name machines ! -name README.md ! -name index.html -exec rm -rf {} +
+
+##@ Local cluster
+
+cluster-bootstrap: build ## Start a local cluster of NODES=3 nodes in .cluster/ (ports from 9091; SECURE=1 for TLS and logins)
+	$(CLUSTER) bootstrap $(if $(NODES),--nodes $(NODES)) $(if $(filter-out 0,$(SECURE)),--secure)
+
+cluster-status: ## Show the nodes, leases, leaders and segments of the local cluster
+	@$(CLUSTER) status
+
+cluster-kill: ## Kill node N=2 with SIGKILL
+	@$(CLUSTER) kill $(or $(N),$(error which node? make cluster-kill N=2))
+
+cluster-restart: ## Restart node N=2 with its data
+	@$(CLUSTER) restart $(or $(N),$(error which node? make cluster-restart N=2))
+
+cluster-down: ## Stop the local cluster and keep its data
+	@$(CLUSTER) down
+
+##@ Test
 
 test: ## Run the quick unit tests and single-node tests (needs only Rust)
 	$(ENGINE_TESTS)
@@ -121,32 +146,25 @@ test-slow: ## Run the slow and multi-node tests, the simulation and the small TL
 test-sim:
 	@if [ "$$(uname)" = Linux ]; then $(SIM); else echo "SKIPPED: the simulation needs Linux"; fi
 
-sim: ## Simulate a three-node cluster: SEEDS=1000, or SEED=42 TRACE=1, or BUG=<name>
-	$(SIM_LONG) -- $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),200) --first $(or $(FIRST),0)) $(if $(BUG),--bug $(BUG)) $(if $(TRACE),--trace)
-
-sim-bugs: ## Inject each known bug in turn; the simulation must find it within 1,000 seeds
-	$(SIM_LONG) -- --bugs
-
-# The wrapper changes the generated code without cargo's knowledge, so this build gets its own directory. It starts
-# from the workspace's lock file, so that it tests the versions that the broker uses.
-fuzz: ## Fuzz each parser for SECONDS=60, or ONLY=<target>; SAVE=1 updates the corpus (needs C++ and Python)
-	cp Cargo.lock fuzz/Cargo.lock
-	CARGO_TARGET_DIR=$(TARGET)/fuzz RUSTC_WRAPPER="$(CURDIR)/fuzz/instrument.sh" cargo build --manifest-path fuzz/Cargo.toml
-	python3 fuzz/run.py $(TARGET)/fuzz/debug/walrus-fuzz $(TARGET)/fuzz/inputs $(if $(SECONDS),--seconds $(SECONDS)) $(if $(ONLY),--only $(ONLY)) $(if $(SAVE),--save)
-
-mutants: ## Test the tests with random bugs in the lines changed SINCE=<revision>, for MINUTES=20 (needs cargo-mutants)
-	python3 scripts/mutants.py --since $(or $(SINCE),$(error since which revision? make mutants SINCE=main)) \
-	  --work $(TARGET)/mutants $(if $(MINUTES),--minutes $(MINUTES))
-
 test-tla:
 	cd tla/tools && python3 -m unittest -q test_tlc
 	python3 tla/tools/tlc.py small --skip-if-missing
 
-test-drivers: setup harness ## Test the benchmark drivers against real Kafka and RocksDB (TLS=1 adds the tests over TLS)
-	$(PLAIN) test --profile measure -p walrus-drivers --features kafka,rocksdb$(if $(TLS),$(comma)tls)
+# `--all-targets` skips the programs with `test = false` and overrides `--test`, so they need a call of their own. It
+# selects the same packages and profile, and therefore checks no dependency again.
+lint: $(ROCKSDB_LIB) ## Check formatting, vocabulary, licences and clippy (needs cargo-deny)
+	cargo fmt --all --check
+	python3 scripts/check_words.py
+	@command -v cargo-deny > /dev/null || { echo "make lint needs cargo-deny. Run: cargo install --locked cargo-deny"; exit 1; }
+	cargo deny check licenses bans sources
+	$(PLAIN) clippy --profile measure --workspace --all-targets -- -D warnings
+	$(PLAIN) clippy --profile measure --workspace --test metadata --test cluster -- -D warnings
+	$(PLAIN) clippy -p walrus-engine --features sim --lib --test sim -- -D warnings
 
-test-harness: setup harness ## Test the benchmark harness
-	$(PLAIN) test --profile measure -p walrus-harness
+# The measurements, the power cuts and the soak test have targets of their own.
+cluster-test: ## Run the cluster scenarios, including the long ones (SECURE=1; network partitions need root)
+	WALRUS_TEST_SECURE=$(SECURE) $(SCENARIOS) --include-ignored --nocapture --test-threads=1 \
+	  --skip measurements:: --skip soak:: --skip random_power_cuts
 
 # The previous release gets its own target directory, for the same reason as in bench-baseline.
 test-upgrade: ## Upgrade a loaded cluster from the previous release, downgrade it, and upgrade it again
@@ -156,22 +174,6 @@ test-upgrade: ## Upgrade a loaded cluster from the previous release, downgrade i
 	mkdir -p $(PREVIOUS) && git archive $(PREVIOUS_RELEASE) | tar -x -C $(PREVIOUS)
 	cd $(PREVIOUS) && CARGO_TARGET_DIR=$(PREVIOUS)/target cargo build --locked -p walrus-engine --no-default-features --bin walrus
 	WALRUS_PREVIOUS_RELEASE=$(PREVIOUS)/target/debug/walrus $(ENGINE_TESTS) --test cluster -- --nocapture rolling_upgrade
-
-EXAMPLES := $(TARGET)/examples
-test-examples: export WALRUS_BIN = $(TARGET)/debug/walrus
-test-examples: ## Run the pytest, Go and JUnit examples against walrus --dev (needs Python, Go, Java and Maven)
-	$(PLAIN) build --bin walrus
-	python3 -m venv $(EXAMPLES)/python
-	$(EXAMPLES)/python/bin/pip install -q -r examples/pytest/requirements.txt
-	$(EXAMPLES)/python/bin/pytest -q -p no:cacheprovider examples/pytest
-	cd examples/go && go test -count=1 ./...
-	cd examples/junit && mvn -q -B test
-
-# The last part deploys to a Kubernetes cluster, so it runs only if one is named: KUBE_CONTEXT=kind-kind IMAGE=walrus
-test-deploy: needs-root dist ## Install and run the Debian package and the compose cluster (needs root and Docker)
-	deploy/test.sh package $(TARGET)/dist/walrus_*.deb
-	deploy/test.sh compose
-	$(if $(KUBE_CONTEXT),deploy/test.sh kubernetes $(KUBE_CONTEXT) $(or $(IMAGE),walrus) $(TARGET)/release/walrus-cli,@echo "SKIPPED: Kubernetes needs KUBE_CONTEXT")
 
 KAFKA_CLIENTS := $(TARGET)/kafka-suites
 test-kafka-clients: build ## Run librdkafka during failovers, and the test suites of two clients (needs Go, Python, C++, OpenSSL)
@@ -208,25 +210,64 @@ test-migration: ## Move a topic and its groups from a real Kafka with MirrorMake
 	$(MIGRATION)/python/bin/python interop/migration.py --walrus $(TARGET)/debug/walrus --work $(MIGRATION) \
 	  --kafka-jars $(MIGRATION)/kafka --mirror-jars $(MIGRATION)/mirror
 
-cluster-bootstrap: build ## Start a local cluster of NODES=3 nodes in .cluster/ (ports from 9091; SECURE=1 for TLS and logins)
-	$(CLUSTER) bootstrap $(if $(NODES),--nodes $(NODES)) $(if $(filter-out 0,$(SECURE)),--secure)
+EXAMPLES := $(TARGET)/examples
+test-examples: export WALRUS_BIN = $(TARGET)/debug/walrus
+test-examples: ## Run the pytest, Go and JUnit examples against walrus --dev (needs Python, Go, Java and Maven)
+	$(PLAIN) build --bin walrus
+	python3 -m venv $(EXAMPLES)/python
+	$(EXAMPLES)/python/bin/pip install -q -r examples/pytest/requirements.txt
+	$(EXAMPLES)/python/bin/pytest -q -p no:cacheprovider examples/pytest
+	cd examples/go && go test -count=1 ./...
+	cd examples/junit && mvn -q -B test
 
-cluster-status: ## Show the nodes, leases, leaders and segments of the local cluster
-	@$(CLUSTER) status
+# The last part deploys to a Kubernetes cluster, so it runs only if one is named: KUBE_CONTEXT=kind-kind IMAGE=walrus
+test-deploy: needs-root dist ## Install and run the Debian package and the compose cluster (needs root and Docker)
+	deploy/test.sh package $(TARGET)/dist/walrus_*.deb
+	deploy/test.sh compose
+	$(if $(KUBE_CONTEXT),deploy/test.sh kubernetes $(KUBE_CONTEXT) $(or $(IMAGE),walrus) $(TARGET)/release/walrus-cli,@echo "SKIPPED: Kubernetes needs KUBE_CONTEXT")
 
-cluster-kill: ## Kill node N=2 with SIGKILL
-	@$(CLUSTER) kill $(or $(N),$(error which node? make cluster-kill N=2))
+test-drivers: setup harness ## Test the benchmark drivers against real Kafka and RocksDB (TLS=1 adds the tests over TLS)
+	$(PLAIN) test --profile measure -p walrus-drivers --features kafka,rocksdb$(if $(TLS),$(comma)tls)
 
-cluster-restart: ## Restart node N=2 with its data
-	@$(CLUSTER) restart $(or $(N),$(error which node? make cluster-restart N=2))
+test-harness: setup harness ## Test the benchmark harness
+	$(PLAIN) test --profile measure -p walrus-harness
 
-cluster-down: ## Stop the local cluster and keep its data
-	@$(CLUSTER) down
+##@ Find bugs: simulation, model checking and fault injection
 
-# The measurements, the power cuts and the soak test have targets of their own.
-cluster-test: ## Run the cluster scenarios, including the long ones (SECURE=1; network partitions need root)
-	WALRUS_TEST_SECURE=$(SECURE) $(SCENARIOS) --include-ignored --nocapture --test-threads=1 \
-	  --skip measurements:: --skip soak:: --skip random_power_cuts
+sim: ## Simulate a three-node cluster: SEEDS=1000, or SEED=42 TRACE=1, or BUG=<name>
+	$(SIM_LONG) -- $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),200) --first $(or $(FIRST),0)) $(if $(BUG),--bug $(BUG)) $(if $(TRACE),--trace)
+
+sim-bugs: ## Inject each known bug in turn; the simulation must find it within 1,000 seeds
+	$(SIM_LONG) -- --bugs
+
+# The simulation records every step, and TLC checks that the specification allows it.
+trace-check: ## Check SEEDS=20 simulation runs against the specification, starting at FIRST=0
+	rm -rf $(TARGET)/steps && mkdir -p $(TARGET)/steps
+	$(SIM_LONG) -- --seeds $(or $(SEEDS),20) --first $(or $(FIRST),0) --steps $(TARGET)/steps
+	python3 tla/tools/tlc.py traces --steps $(TARGET)/steps
+
+tlc: ## Model-check all TLA+ configurations
+	python3 tla/tools/tlc.py run
+
+tlc-small: ## Model-check the small configurations (about a minute)
+	python3 tla/tools/tlc.py small
+
+tlc-deep: ## Check larger bounds with random simulation
+	python3 tla/tools/tlc.py deep
+
+tlc-mutants: ## Check that TLC detects each deliberately weakened specification
+	python3 tla/tools/tlc.py mutants
+
+# The wrapper changes the generated code without cargo's knowledge, so this build gets its own directory. It starts
+# from the workspace's lock file, so that it tests the versions that the broker uses.
+fuzz: ## Fuzz each parser for SECONDS=60, or ONLY=<target>; SAVE=1 updates the corpus (needs C++ and Python)
+	cp Cargo.lock fuzz/Cargo.lock
+	CARGO_TARGET_DIR=$(TARGET)/fuzz RUSTC_WRAPPER="$(CURDIR)/fuzz/instrument.sh" cargo build --manifest-path fuzz/Cargo.toml
+	python3 fuzz/run.py $(TARGET)/fuzz/debug/walrus-fuzz $(TARGET)/fuzz/inputs $(if $(SECONDS),--seconds $(SECONDS)) $(if $(ONLY),--only $(ONLY)) $(if $(SAVE),--save)
+
+mutants: ## Test the tests with random bugs in the lines changed SINCE=<revision>, for MINUTES=20 (needs cargo-mutants)
+	python3 scripts/mutants.py --since $(or $(SINCE),$(error since which revision? make mutants SINCE=main)) \
+	  --work $(TARGET)/mutants $(if $(MINUTES),--minutes $(MINUTES))
 
 # Two stacked file systems ensure that only fsynced data survives a cut. See faults/src/machine.rs.
 power-cuts: needs-root ## Cut the power of real clusters CUTS=20 times (SEED=1, DURABILITY=synced; needs root)
@@ -245,20 +286,7 @@ soak: needs-root ## Inject faults into a loaded cluster for MINUTES=20 (SEED=1, 
 needs-root:
 	@[ "$$(id -u)" = 0 ] || { echo 'This target creates loop devices or namespaces, which needs root. Run: sudo env "PATH=$$PATH" "HOME=$$HOME" make $(MAKECMDGOALS)'; exit 1; }
 
-cluster-idle: ## Measure the CPU and memory of an idle cluster with 1,000 topics
-	$(SCENARIOS) --ignored --nocapture a_thousand_idle_topics
-
-cluster-segments: ## Measure rollovers, idle cost and restarts with SEGMENTS=100000 in TOPICS=1
-	$(SCENARIOS) --ignored --nocapture many_segments_cost_little
-
-cluster-starved: ## Measure the writes that five nodes acknowledge at NICE=12 next to busy loops, for STARVED_SECONDS=120
-	$(SCENARIOS) --ignored --nocapture a_starved_cluster
-
-raft-entries: ## Count the Raft entries per million records
-	$(SCENARIOS) --ignored --nocapture a_million_records
-
-rollover-pause: ## Measure how long writers wait during a segment rollover
-	$(SCENARIOS) --ignored --nocapture measures_the_rollover_pause
+##@ Benchmark
 
 bench-all: $(if $(BOOTSTRAP),probe) setup harness ## Benchmark, verify and chart all systems in results/latest/index.html
 	$(HARNESS) run --profile $(PROFILE) $(if $(BOOTSTRAP),,--yes) $(if $(WORKLOAD),--workload $(WORKLOAD)) $(if $(SYSTEMS),--systems $(SYSTEMS)) $(if $(BENCH_DIR),--bench-dir $(BENCH_DIR)) $(if $(OUT),--out $(OUT)) \
@@ -277,6 +305,14 @@ bench-baseline: build ## Compare the broker with revision REV in nine interleave
 	cp $(TARGET)/release/walrus $(TARGET)/measure/harness $(TARGET)/baseline/
 	$(TARGET)/baseline/harness run --yes --baseline $(BASELINE)/target/release/walrus $(if $(OUT),--out $(OUT))
 
+bench-micro: ## Run the engine's micro-benchmarks
+	$(PLAIN) bench -p walrus-engine
+
+# Each measurement is a module of engine/tests/cluster/measurements, whose comment lists its options.
+MEASUREMENTS := idle many_segments raft_entries rollover_pause starved
+measure: ## Measure a cluster: NAME=idle, many_segments, raft_entries, rollover_pause or starved
+	$(SCENARIOS) --ignored --nocapture measurements::$(or $(filter $(MEASUREMENTS),$(NAME)),$(error which one? NAME is one of: $(MEASUREMENTS)))::
+
 # Kafka's jars are downloaded during the build. If that fails, the harness reports Kafka as missing.
 WITH_JARS = $(if $(call chosen,kafka),scripts/download.sh kafka & trap wait EXIT;)
 # The harness runs the broker binary that it finds in its own directory.
@@ -291,39 +327,3 @@ endif
 
 publish: harness ## Add RUN=results/latest to results/machines and regenerate results/index.html
 	$(HARNESS) publish $(or $(RUN),results/latest)
-
-bench-micro: ## Run the engine's micro-benchmarks
-	$(PLAIN) bench -p walrus-engine
-
-# `--all-targets` skips the programs with `test = false` and overrides `--test`, so they need a call of their own. It
-# selects the same packages and profile, and therefore checks no dependency again.
-lint: $(ROCKSDB_LIB) ## Check formatting, vocabulary, licences and clippy (needs cargo-deny)
-	cargo fmt --all --check
-	python3 scripts/check_words.py
-	@command -v cargo-deny > /dev/null || { echo "make lint needs cargo-deny. Run: cargo install --locked cargo-deny"; exit 1; }
-	cargo deny check licenses bans sources
-	$(PLAIN) clippy --profile measure --workspace --all-targets -- -D warnings
-	$(PLAIN) clippy --profile measure --workspace --test metadata --test cluster -- -D warnings
-	$(PLAIN) clippy -p walrus-engine --features sim --lib --test sim -- -D warnings
-
-tlc: ## Model-check all TLA+ configurations
-	python3 tla/tools/tlc.py run
-
-tlc-small: ## Model-check the small configurations (about a minute)
-	python3 tla/tools/tlc.py small
-
-tlc-deep: ## Check larger bounds with random simulation
-	python3 tla/tools/tlc.py deep
-
-tlc-mutants: ## Check that TLC detects each deliberately weakened specification
-	python3 tla/tools/tlc.py mutants
-
-# The simulation records every step, and TLC checks that the specification allows it.
-trace-check: ## Check SEEDS=20 simulation runs against the specification, starting at FIRST=0
-	rm -rf $(TARGET)/steps && mkdir -p $(TARGET)/steps
-	$(SIM_LONG) -- --seeds $(or $(SEEDS),20) --first $(or $(FIRST),0) --steps $(TARGET)/steps
-	python3 tla/tools/tlc.py traces --steps $(TARGET)/steps
-
-clean: ## Remove build outputs and unpublished benchmark results
-	$(PLAIN) clean
-	find results -mindepth 1 -maxdepth 1 ! -name reference ! -name machines ! -name README.md ! -name index.html -exec rm -rf {} +

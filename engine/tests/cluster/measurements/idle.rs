@@ -14,7 +14,7 @@ const CPU_PERCENT_MAX: f64 = 2.0;
 const RESIDENT_MB_MAX: f64 = 150.0;
 
 #[test]
-#[ignore = "measurement: run with `make cluster-idle`"]
+#[ignore = "measurement: run with `make measure NAME=idle`"]
 fn a_thousand_idle_topics_cost_next_to_nothing() {
     let cluster = Cluster::start(3);
     for number in 0..TOPICS {

@@ -1,4 +1,5 @@
 //! Measures what many segments cost: CPU per rollover as the chains grow, then idle CPU, memory and restart time.
+//! Options: `SEGMENTS=100000`, `TOPICS=1`.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +20,7 @@ const RESIDENT_MB_MAX: f64 = 400.0;
 const RESTART_MAX: Duration = Duration::from_secs(10);
 
 #[test]
-#[ignore = "measurement: run with `make cluster-segments`"]
+#[ignore = "measurement: run with `make measure NAME=many_segments`"]
 fn many_segments_cost_little_and_do_not_slow_a_rollover() {
     let (segments, topics): (u64, u64) = (from_env("SEGMENTS").unwrap_or(100_000), from_env("TOPICS").unwrap_or(1));
     let mut cluster = Cluster::start(3);

@@ -9,7 +9,7 @@ const BATCH: u64 = 10_000;
 const ENTRIES_MAX: f64 = 10.0;
 
 #[test]
-#[ignore = "measurement: run with `make raft-entries`"]
+#[ignore = "measurement: run with `make measure NAME=raft_entries`"]
 fn a_million_records_cost_a_handful_of_raft_entries() {
     let cluster = Cluster::start(3);
     cluster.register("t", &[]);

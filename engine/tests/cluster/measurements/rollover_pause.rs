@@ -29,7 +29,7 @@ const AROUND: u64 = SEGMENT_RECORDS / 5;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
-#[ignore = "measurement: run with `make rollover-pause`"]
+#[ignore = "measurement: run with `make measure NAME=rollover_pause`"]
 fn measures_the_rollover_pause() {
     let cluster = Cluster::start(3);
     let entries = format!("segment_entries={SEGMENT_RECORDS}");

@@ -1,4 +1,5 @@
 //! Measures how many writes a cluster acknowledges while other processes take nearly all of the CPU.
+//! Options: `NICE=12`, `STARVED_SECONDS=120`.
 
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,7 +20,7 @@ const RECORD: [u8; 100] = [b'r'; 100];
 const ACKED_PERCENT_MIN: f64 = 95.0;
 
 #[test]
-#[ignore = "measurement: run with `make cluster-starved`"]
+#[ignore = "measurement: run with `make measure NAME=starved`"]
 fn a_starved_cluster_acknowledges_nearly_all_writes() {
     let duration = Duration::from_secs(from_env("STARVED_SECONDS").unwrap_or(120));
     let nice: String = from_env("NICE").unwrap_or_else(|| "12".into());
