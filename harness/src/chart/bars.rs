@@ -2,7 +2,7 @@
 
 use plotters::prelude::*;
 
-use super::canvas::{Area, Drawn, bold, plain, take, write_at_right};
+use super::canvas::{Area, Drawn, bold, mesh, plain, take, write_at_right};
 use super::{Bar, Figure, Section, Tone};
 use crate::results::measure::Footnotes;
 
@@ -55,14 +55,10 @@ fn chart(area: &Area<'_>, figure: &Figure, bars: &[Bar], axis: u32, notes: &mut 
         .margin_right(VALUES)
         .x_label_area_size(axis)
         .build_cartesian_2d(0.0..scale, bars.len() as f64..0.0)?;
-    chart
-        .configure_mesh()
+    mesh(&mut chart)
         .disable_mesh()
         .x_labels(6)
         .x_label_formatter(&|value| if *value > 0.0 { (figure.tick)(*value) } else { "0".to_owned() })
-        .label_style(plain(11, Tone::MUTED))
-        .axis_style(Tone::LIMIT.rgb())
-        .set_all_tick_mark_size(4)
         .draw()?;
     let rows = || bars.iter().enumerate().map(|(row, bar)| (row as f64 + 0.5, bar));
     chart.draw_series(rows().map(|(y, bar)| {

@@ -1,6 +1,8 @@
 //! The SVG surface that `plotters` draws on, and the styles of text.
 
+use plotters::chart::MeshStyle;
 use plotters::coord::Shift;
+use plotters::coord::ranged1d::ValueFormatter;
 use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
 
@@ -28,6 +30,19 @@ pub(super) fn take<'a>(rest: &mut Area<'a>, height: u32) -> Area<'a> {
     let (top, below) = rest.split_vertically(height);
     *rest = below;
     top
+}
+
+/// Returns the axes and the grid of a chart, in the style that all charts share.
+pub(super) fn mesh<'a, 'b, X, Y, B>(chart: &'b mut ChartContext<'a, B, Cartesian2d<X, Y>>) -> MeshStyle<'a, 'b, X, Y, B>
+where
+    X: Ranged<ValueType = f64> + ValueFormatter<f64>,
+    Y: Ranged<ValueType = f64> + ValueFormatter<f64>,
+    B: DrawingBackend,
+{
+    let mut mesh = chart.configure_mesh();
+    mesh.label_style(plain(11, Tone::MUTED)).axis_style(Tone::LIMIT.rgb()).set_all_tick_mark_size(4);
+    mesh.bold_line_style(Tone::RULE.rgb()).light_line_style(TRANSPARENT);
+    mesh
 }
 
 /// Returns the style of text that starts at its position, and is centred on it vertically.

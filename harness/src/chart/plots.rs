@@ -2,7 +2,7 @@
 
 use plotters::prelude::*;
 
-use super::canvas::{Area, Drawn, bold, plain, take, write_at_right};
+use super::canvas::{Area, Drawn, bold, mesh, plain, take, write_at_right};
 use super::{Plot, Series, Strip, Tone};
 use crate::results::units::{human, human_us, seconds, three_digits};
 
@@ -83,18 +83,12 @@ fn strip_chart(area: &Area<'_>, strip: &Strip, frame: &Frame, axis: u32) -> Draw
         .y_label_area_size(LABELS)
         .x_label_area_size(axis)
         .build_cartesian_2d(0.0..end_s, 0.0..top)?;
-    chart
-        .configure_mesh()
+    mesh(&mut chart)
         .disable_x_mesh()
         .x_labels((area.dim_in_pixel().0 / LABEL_SPACING).min(9) as usize)
         .y_labels(4)
         .x_label_formatter(&|at_s| format!("{} s", three_digits(*at_s)))
         .y_label_formatter(&|rate| human(*rate))
-        .label_style(plain(11, Tone::MUTED))
-        .axis_style(Tone::LIMIT.rgb())
-        .set_all_tick_mark_size(4)
-        .bold_line_style(Tone::RULE.rgb())
-        .light_line_style(TRANSPARENT)
         .draw()?;
     // Each sample is the rate of the interval that it ends.
     let points = &strip.series.points;
@@ -129,16 +123,10 @@ fn percentiles(area: &Area<'_>, series: &[Series]) -> Drawn {
         .y_label_area_size(LABELS)
         .x_label_area_size(AXIS)
         .build_cartesian_2d(tail, latencies)?;
-    chart
-        .configure_mesh()
+    mesh(&mut chart)
         .y_labels(8)
         .x_label_formatter(&|percentile| format!("p{percentile}"))
         .y_label_formatter(&|us| human_us(*us))
-        .label_style(plain(11, Tone::MUTED))
-        .axis_style(Tone::LIMIT.rgb())
-        .set_all_tick_mark_size(4)
-        .bold_line_style(Tone::RULE.rgb())
-        .light_line_style(TRANSPARENT)
         .draw()?;
     for (place, line) in series.iter().enumerate() {
         // Rows of one system share its colour, so their lines differ in their dashes.
