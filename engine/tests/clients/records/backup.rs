@@ -147,7 +147,8 @@ fn a_corrupt_backup_is_rejected_before_anything_is_created() {
 
 #[test]
 fn retention_that_would_delete_restored_records_needs_a_decision() {
-    let (broker, dir) = (Broker::start(), tempfile::tempdir().unwrap());
+    let broker = Broker::start_with(&["--topic-default=retention.ms=7d"]);
+    let dir = tempfile::tempdir().unwrap();
     let (cli, restore) = (Cli::of(&broker), format!("topic restore --from {}", dir.path().display()));
     cli.run("register a retention_ms=86400000");
     cli.feed("produce a --input json", r#"{"timestamp":1000,"value":"old"}"#);
@@ -157,6 +158,28 @@ fn retention_that_would_delete_restored_records_needs_a_decision() {
     cli.run(&format!("{restore} --as c --retention original"));
     let retention = |topic| settings(&cli, topic)["retention_ms"].take();
     assert_eq!((retention("b"), retention("c")), (Value::Null, json!(86_400_000)));
+}
+
+#[test]
+fn a_backup_has_a_key_that_was_replaced_and_compacted_while_it_ran() {
+    let flags = ["cleanup.policy=compact", "max.compaction.lag.ms=1"].map(|it| format!("--topic-default={it}"));
+    let broker = Broker::start_with(&[&flags[0], &flags[1], "--retention-check-ms=50"]);
+    let cli = Cli::of(&broker);
+    for (topic, settings) in [("own", " --config cleanup.policy=compact"), ("inherited", "")] {
+        let dir = tempfile::tempdir().unwrap();
+        let backup = format!("topic backup {topic} --to {}", dir.path().display());
+        cli.run(&format!("topic create {topic} --partitions 1{settings}"));
+        cli.feed(&format!("produce {topic} -K ="), "a=1\nb=1\n");
+        cli.run(&backup);
+        // The directory is now that of a backup that has chosen its end, but copied nothing.
+        fs::rename(dir.path().join("manifest.json"), dir.path().join("incomplete.json")).unwrap();
+        fs::remove_dir_all(dir.path().join("topics")).unwrap();
+        cli.feed(&format!("produce {topic} -K ="), "a=2\n");
+        eventually("the old value is removed", || cli.records(topic).len() == 2);
+        cli.run(&backup);
+        cli.run(&format!("topic restore --from {} --as {topic}-copy", dir.path().display()));
+        assert_eq!(cli.run(&format!("consume {topic}-copy")), "1\n2\n", "{topic}");
+    }
 }
 
 #[test]

@@ -263,14 +263,16 @@ fn extend(cluster: &mut Cluster, topic: &mut Topic, progress: &Progress<'_>) -> 
         from_leader: bool,
     }
 
-    if !topic.settings.get("cleanup.policy").is_some_and(|policy| policy.contains("compact")) {
-        return Ok(None);
-    }
     match cluster.topic(&topic.name) {
         Ok(current) if current.topic_id.to_string() == topic.id => {}
         // The topic was deleted after it had been copied.
         Ok(_) | Err(KafkaError::NoTopic(_)) => return Ok(None),
         Err(error) => return Err(error.into()),
+    }
+    // The manifest has only the topic's own settings, so it misses a policy that comes from the cluster's defaults.
+    let policy = settings::effective(cluster, &topic.name, "cleanup.policy")?;
+    if !policy.iter().chain(topic.settings.get("cleanup.policy")).any(|policy| policy.contains("compact")) {
+        return Ok(None);
     }
     let mut client = Client::with_config(progress.session.config.clone())?;
     let mut behind = Vec::new();

@@ -132,7 +132,8 @@ impl RestoreArgs {
         let name = self.rename.as_ref().unwrap_or(&topic.name);
         let mut settings: BTreeMap<_, _> = topic.settings.iter().map(|(name, value)| (&**name, &**value)).collect();
         if self.retention == Some(Retention::Unlimited) {
-            settings.retain(|name, _| !matches!(*name, "retention.ms" | "retention.bytes"));
+            // Without values of its own, the topic would inherit the cluster's default retention.
+            settings.extend([("retention.ms", "-1"), ("retention.bytes", "-1")]);
         }
         let target = Target::inspect(cluster, name, topic, settings, !self.no_groups, progress)?;
         let (mut decoder, mut oldest_ms) = (ChunkDecoder::new(), i64::MAX);
