@@ -137,7 +137,7 @@ async fn describe_all(
                 })
             }
             Wanted::Id(topic_id) => {
-                let found = match find_topic(&broker.log, &mut lookup, topic_id).await {
+                let found = match find_topic(broker, &mut lookup, topic_id).await {
                     Ok(first) => session
                         .require(Operation::Describe, Resource::Topic(&first.name))
                         .map(|()| describe(broker, &first.name, unreachable, &states))
@@ -248,7 +248,7 @@ fn describe(
     });
     Some(MetadataResponseTopic {
         name: Some(name.to_owned()),
-        topic_id: topic_id(&broker.log, first),
+        topic_id: topic_id(broker, first),
         is_internal: is_internal(name),
         partitions: partitions.collect(),
         ..Default::default()

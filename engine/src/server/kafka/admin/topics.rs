@@ -153,7 +153,7 @@ async fn create(
     }
     let config = created.map_err(|rejection| api_error(&rejection))?;
     let first = broker.log.partitions().get(name).filter(|_| !validate_only);
-    Ok((first.map_or(0, |first| topic_id(&broker.log, first.id)), config))
+    Ok((first.map_or(0, |first| topic_id(broker, first.id)), config))
 }
 
 /// Rejects invalid topic names.
@@ -184,7 +184,7 @@ async fn delete_by_id(broker: &Arc<Broker>, session: &Session, id: Uuid) -> Resu
         ErrorKind::UnknownTopic => (Code::UnknownTopicId, rejection.text.to_string()),
         _ => api_error(&rejection),
     };
-    let first = find_topic(&broker.log, &mut Lookup::default(), id).await.map_err(error)?;
+    let first = find_topic(broker, &mut Lookup::default(), id).await.map_err(error)?;
     require(session, Operation::Delete, Resource::Topic(&first.name))?;
     let done = topics::delete_by_id(broker, &first.name, first.id).await;
     audit::outcome(session, "deleted a topic", &first.name, &done);

@@ -283,7 +283,7 @@ async fn names_of(broker: &Broker, topics: &[FetchTopic<'_>]) -> Vec<Result<Arc<
     let mut names = Vec::with_capacity(topics.len());
     let mut lookup = Lookup::default();
     for topic in topics {
-        names.push(match find_topic(&broker.log, &mut lookup, topic.topic_id).await {
+        names.push(match find_topic(broker, &mut lookup, topic.topic_id).await {
             Ok(first) => Ok(Arc::clone(&first.name)),
             Err(rejection) if rejection.kind == ErrorKind::UnknownTopic => Err(Code::UnknownTopicId),
             Err(rejection) => Err(code_of(rejection.kind)),

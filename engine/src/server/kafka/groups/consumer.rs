@@ -46,8 +46,7 @@ pub async fn consumer_group_heartbeat(
         }
         Err(error) => return failed(explain(&error)),
     };
-    let assigned =
-        |(first, partitions)| AssignedPartitions { topic_id: topic_id(&context.broker.log, first), partitions };
+    let assigned = |(first, partitions)| AssignedPartitions { topic_id: topic_id(&context.broker, first), partitions };
     let assignment = reply.assignment.as_ref().map(|all| by_topic(all).into_iter().map(assigned).collect());
     Ok(ConsumerGroupHeartbeatResponse {
         member_id: Some(heartbeat.member_id),
@@ -138,12 +137,16 @@ pub async fn consumer_group_describe<'a>(
 
 /// Converts a description. Omits deleted topics from assignments, and all topics that the client may not describe.
 fn describe_consumers(context: &RequestContext<'_>, group: ConsumerDescription) -> DescribedConsumerGroup<'static> {
-    let log = &context.broker.log;
+    let broker = &context.broker;
     let is_shown = |topic: &String| context.session.allows(Operation::Describe, Resource::Topic(topic));
     let assignment = |topics: Vec<(PartitionId, Vec<i32>)>| {
         let named = topics.into_iter().filter_map(|(first, partitions)| {
-            let name = context.broker.context.metadata.view(|state| Some(state.partition_by_id(first)?.topic.clone()));
-            Some(DescribedPartitions { topic_id: topic_id(log, first), topic_name: name.filter(is_shown)?, partitions })
+            let name = broker.context.metadata.view(|state| Some(state.partition_by_id(first)?.topic.clone()));
+            Some(DescribedPartitions {
+                topic_id: topic_id(broker, first),
+                topic_name: name.filter(is_shown)?,
+                partitions,
+            })
         });
         DescribedAssignment { topic_partitions: named.collect() }
     };

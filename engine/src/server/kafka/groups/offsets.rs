@@ -19,9 +19,7 @@ use crate::server::kafka::messages::offsets::{
     OffsetFetchRequest, OffsetFetchRequestTopic, OffsetFetchResponse, OffsetFetchResponseGroup,
     OffsetFetchResponsePartition, OffsetFetchResponseTopic,
 };
-use crate::server::kafka::messages::transactions::{
-    TxnOffsetCommitRequest, TxnOffsetCommitResponse, TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic,
-};
+use crate::server::kafka::messages::transactions::{TxnOffsetCommitRequest, TxnOffsetCommitResponse};
 
 /// Maximum size of the metadata string of a committed offset, as in Kafka.
 const METADATA_BYTES_MAX: usize = 4096;
@@ -31,7 +29,8 @@ pub async fn offset_commit<'a>(
     request: OffsetCommitRequest<'a>,
 ) -> OffsetCommitResponse<'a> {
     // `retention_time_ms` is ignored: the broker's flags decide how long offsets are kept.
-    let (mut offsets, mut topics) = (Vec::new(), Vec::new());
+    let mut offsets = Vec::new();
+    let mut topics = Vec::new();
     let coordinator = coordinator(context, request.group_id, Operation::Read);
     for topic in &request.topics {
         let name = match &coordinator {
@@ -55,8 +54,7 @@ pub async fn offset_commit<'a>(
         Err(error) => Err(error),
     };
     let done = if context.version < 9 { done.map_err(without_member_epochs) } else { done };
-    let partitions = topics.iter_mut().flat_map(|topic| &mut topic.partitions);
-    partitions.filter(|valid| valid.error_code == Code::None).for_each(|valid| valid.error_code = code(&done));
+    record_outcome(&mut topics, code(&done));
     OffsetCommitResponse { topics, ..Default::default() }
 }
 
@@ -64,7 +62,8 @@ pub async fn txn_offset_commit<'a>(
     context: &RequestContext<'_>,
     request: TxnOffsetCommitRequest<'a>,
 ) -> TxnOffsetCommitResponse<'a> {
-    let (mut offsets, mut topics) = (Vec::new(), Vec::new());
+    let mut offsets = Vec::new();
+    let mut topics = Vec::new();
     let transactional_id = request.transactional_id.transactional_id(&context.session, Operation::Write);
     let allowed = transactional_id.map_err(|(code, _)| code).and_then(|transactional_id| {
         let found = coordinator(context, request.group_id, Operation::Read).map_err(|error| Code::from(&error))?;
@@ -77,9 +76,9 @@ pub async fn txn_offset_commit<'a>(
             let (offset, metadata) = (partition.committed_offset, partition.committed_metadata);
             let checked = check_offset(context, name, partition.partition_index, offset, metadata);
             let error_code = checked.map(|offset| offsets.push(offset)).err().unwrap_or_default();
-            TxnOffsetCommitResponsePartition { partition_index: partition.partition_index, error_code }
+            OffsetCommitResponsePartition { partition_index: partition.partition_index, error_code }
         });
-        topics.push(TxnOffsetCommitResponseTopic { name: topic.name.echo(), partitions: partitions.collect() });
+        topics.push(OffsetCommitResponseTopic { name: topic.name.echo(), partitions: partitions.collect() });
     }
     if let Ok((transactional_id, (coordinator, group))) = allowed
         && !offsets.is_empty()
@@ -92,10 +91,15 @@ pub async fn txn_offset_commit<'a>(
             .commit_in_transaction(group, member, (transactional_id, producer), &offsets)
             .await
             .map_err(without_member_epochs);
-        let partitions = topics.iter_mut().flat_map(|topic| &mut topic.partitions);
-        partitions.filter(|valid| valid.error_code == Code::None).for_each(|valid| valid.error_code = code(&done));
+        record_outcome(&mut topics, code(&done));
     }
     TxnOffsetCommitResponse { topics, ..Default::default() }
+}
+
+/// Gives the outcome of a commit to the partitions that were part of it, which are those without an error.
+fn record_outcome(topics: &mut [OffsetCommitResponseTopic<'_>], outcome: Code) {
+    let partitions = topics.iter_mut().flat_map(|topic| &mut topic.partitions);
+    partitions.filter(|valid| valid.error_code == Code::None).for_each(|valid| valid.error_code = outcome);
 }
 
 /// Validates one partition of a commit.

@@ -1,5 +1,6 @@
 //! The messages for transactions. `InitProducerId` is in [`super::records`].
 
+use super::offsets::OffsetCommitResponseTopic;
 use crate::server::kafka::authorize::Guarded;
 use crate::server::kafka::errors::Code;
 use crate::server::kafka::wire::message;
@@ -78,15 +79,7 @@ message! {
     }
     response TxnOffsetCommitResponse<'a> {
         throttle_time_ms: i32,
-        topics: Vec<TxnOffsetCommitResponseTopic<'a>>,
-    }
-    response TxnOffsetCommitResponseTopic<'a> {
-        name: &'a str,
-        partitions: Vec<TxnOffsetCommitResponsePartition>,
-    }
-    response TxnOffsetCommitResponsePartition {
-        partition_index: i32,
-        error_code: Code,
+        topics: Vec<OffsetCommitResponseTopic<'a>>,
     }
 }
 
