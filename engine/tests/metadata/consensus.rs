@@ -4,7 +4,7 @@ use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
 use walrus_common::types::{Epoch, NodeId, SegmentUid};
-use walrus_metadata::state::{Closing, Command, Outcome, Placement, SegmentAt};
+use walrus_metadata::state::{Closing, Command, Outcome, SegmentAt};
 use walrus_metadata::{Metadata, Timeouts};
 use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
@@ -137,21 +137,7 @@ fn a_leaving_node_is_removed_once_it_holds_no_replica() {
     let leave = Command::LeaveNode { node_id: NodeId(3), generation: 0, lost: false };
     assert_eq!(propose(&node, &leave), Outcome::Applied(vec![true]));
     assert!(node.view(|state| state.nodes.contains_key(&NodeId(3))), "its replica of the open segment is still needed");
-    let closing = Closing {
-        segment: SegmentAt { uid: SegmentUid { partition_id, number: 1 }, epoch: Epoch(1) },
-        count: 10,
-        bytes: 100,
-        possible_loss: false,
-        index_limit: None,
-        holders: None,
-        next: Placement::default(),
-        cursors: Vec::new(),
-        hands_over: false,
-        max_time_ms: None,
-        ahead_ms: None,
-        stable_before: None,
-        incomplete: Vec::new(),
-    };
+    let closing = Closing::new(SegmentAt { uid: SegmentUid { partition_id, number: 1 }, epoch: Epoch(1) }, 10, 100);
     propose(&node, &Command::SealAndOpen { closings: vec![closing], at_ms: 2 });
     let uid = SegmentUid { partition_id, number: 1 };
     let from = node.view(|state| state.named("t").segments[0].replicas.clone());

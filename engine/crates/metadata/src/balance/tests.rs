@@ -30,19 +30,8 @@ fn create(state: &mut State, live: &[u64], name: &str, partitions: u32, rotation
 fn balance(state: &mut State, live: &[u64], with_rotating: bool) -> usize {
     let leases = leases(state, live);
     let closing = |Handover { segment, to }| Closing {
-        segment,
-        count: 0,
-        bytes: 0,
-        possible_loss: false,
-        index_limit: None,
-        holders: None,
         next: Placement { leader: to, ..Placement::default() },
-        cursors: Vec::new(),
-        hands_over: false,
-        max_time_ms: None,
-        ahead_ms: None,
-        stable_before: None,
-        incomplete: Vec::new(),
+        ..Closing::new(segment, 0, 0)
     };
     let plan = plan_handovers(state, &leases, |_| 0, with_rotating);
     let closings: Vec<Closing> = plan.handovers.into_values().flatten().map(closing).collect();

@@ -81,7 +81,8 @@ async fn check(raft_node: &RaftNode, seen: u64) -> u64 {
         let _ = timeout(Duration::from_secs(1), write(raft_node, Some(term), releases)).await;
         return seen;
     }
-    tracing::info!(lost = ?Vec::from_iter(&lost), segments = segments.len(), "sealing the segments of failed or restarted nodes");
+    let listed = Vec::from_iter(&lost);
+    tracing::info!(lost = ?listed, segments = segments.len(), "sealing the segments of failed or restarted nodes");
     // There is no await between checking the leases and this call, so no grant can intervene.
     granter.set_reassigning(&lost, true);
     let command = Command::BeginSeal { segments, recoverers };

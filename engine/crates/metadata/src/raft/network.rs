@@ -1,11 +1,10 @@
 //! openraft's network layer, implemented on one control connection per peer.
 
 use std::collections::HashMap;
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::error::{InstallSnapshotError, NetworkError, RPCError, RaftError, RemoteError, Unreachable};
+use openraft::error::{Infallible, InstallSnapshotError, NetworkError, RPCError, RaftError, RemoteError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse, VoteRequest,
@@ -62,7 +61,7 @@ pub(crate) struct RaftClient {
     peers: Peers,
 }
 
-type Failed<E> = RPCError<RaftId, BasicNode, RaftError<RaftId, E>>;
+type Failed<E = Infallible> = RPCError<RaftId, BasicNode, RaftError<RaftId, E>>;
 
 impl RaftClient {
     /// Sends a request and waits for the reply.
@@ -89,63 +88,38 @@ impl RaftClient {
     }
 }
 
-// The futures are spelled out because openraft wants them to be `Send`.
 impl RaftNetwork<TypeConfig> for RaftClient {
-    fn append_entries(
+    async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> impl Future<Output = Result<AppendEntriesResponse<RaftId>, RPCError<RaftId, BasicNode, RaftError<RaftId>>>> + Send
-    {
-        let (target, prev_log_id) = (self.target, request.prev_log_id);
-        async move {
-            let response = self.ask(Request::Append { target, request }, option, |reply| match reply {
-                Reply::Append(result) => Some(result),
-                _ => None,
-            });
-            match response.await? {
-                // Only an error makes openraft release the entries in flight and back off. See `flow_control`.
-                AppendEntriesResponse::PartialSuccess(matching) if matching == prev_log_id => {
-                    Err(Unreachable::new(&AnyError::error("the follower's log is full")).into())
-                }
-                response => Ok(response),
+    ) -> Result<AppendEntriesResponse<RaftId>, Failed> {
+        let prev_log_id = request.prev_log_id;
+        let response = self.ask(Request::Append { target: self.target, request }, option, |reply| match reply {
+            Reply::Append(result) => Some(result),
+            _ => None,
+        });
+        match response.await? {
+            // Only an error makes openraft release the entries in flight and back off. See `flow_control`.
+            AppendEntriesResponse::PartialSuccess(matching) if matching == prev_log_id => {
+                Err(Unreachable::new(&AnyError::error("the follower's log is full")).into())
             }
+            response => Ok(response),
         }
     }
 
-    fn install_snapshot(
+    async fn install_snapshot(
         &mut self,
         piece: InstallSnapshotRequest<TypeConfig>,
         option: RPCOption,
-    ) -> impl Future<
-        Output = Result<
-            InstallSnapshotResponse<RaftId>,
-            RPCError<RaftId, BasicNode, RaftError<RaftId, InstallSnapshotError>>,
-        >,
-    > + Send {
-        let target = self.target;
-        async move {
-            self.ask(Request::Snapshot { target, piece }, option, |reply| match reply {
-                Reply::Snapshot(result) => Some(result),
-                _ => None,
-            })
-            .await
-        }
+    ) -> Result<InstallSnapshotResponse<RaftId>, Failed<InstallSnapshotError>> {
+        let unpack = |reply| if let Reply::Snapshot(result) = reply { Some(result) } else { None };
+        self.ask(Request::Snapshot { target: self.target, piece }, option, unpack).await
     }
 
-    fn vote(
-        &mut self,
-        request: VoteRequest<RaftId>,
-        option: RPCOption,
-    ) -> impl Future<Output = Result<VoteResponse<RaftId>, RPCError<RaftId, BasicNode, RaftError<RaftId>>>> + Send {
-        let target = self.target;
-        async move {
-            self.ask(Request::Vote { target, request }, option, |reply| match reply {
-                Reply::Vote(result) => Some(result),
-                _ => None,
-            })
-            .await
-        }
+    async fn vote(&mut self, request: VoteRequest<RaftId>, option: RPCOption) -> Result<VoteResponse<RaftId>, Failed> {
+        let unpack = |reply| if let Reply::Vote(result) = reply { Some(result) } else { None };
+        self.ask(Request::Vote { target: self.target, request }, option, unpack).await
     }
 
     fn backoff(&self) -> Backoff {

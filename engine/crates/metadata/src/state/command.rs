@@ -66,7 +66,7 @@ pub struct Closing {
     /// See [`SegmentInfo::ahead_ms`](crate::state::SegmentInfo::ahead_ms).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ahead_ms: Option<u64>,
-    /// See [`SegmentInfo::incomplete`](crate::state::SegmentInfo::short).
+    /// See [`SegmentInfo::incomplete`](crate::state::SegmentInfo::incomplete).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "short")]
     pub incomplete: Vec<NodeId>,
@@ -74,6 +74,27 @@ pub struct Closing {
     /// [`TransactionBounds`](crate::state::TransactionBounds).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stable_before: Option<Offset>,
+}
+
+impl Closing {
+    /// Returns a rollover without loss that leaves the replicas as they are, and the next placement to the Raft leader.
+    pub fn new(segment: SegmentAt, count: u64, bytes: u64) -> Self {
+        Closing {
+            segment,
+            count,
+            bytes,
+            possible_loss: false,
+            index_limit: None,
+            holders: None,
+            next: Placement::default(),
+            cursors: Vec::new(),
+            hands_over: false,
+            max_time_ms: None,
+            ahead_ms: None,
+            incomplete: Vec::new(),
+            stable_before: None,
+        }
+    }
 }
 
 /// The cursor of one consumer group.

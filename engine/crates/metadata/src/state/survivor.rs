@@ -71,19 +71,11 @@ impl State {
             let (count, bytes) = held.files.get(&uid).copied().unwrap_or_default();
             let from = last.base_offset + count;
             let closing = Closing {
-                segment: SegmentAt { uid, epoch: last.epoch },
-                count,
-                bytes,
                 possible_loss: true,
-                index_limit: None,
                 holders: Some(vec![replica.clone()]),
                 next: next.clone(),
-                cursors: Vec::new(),
-                hands_over: false,
                 max_time_ms: Some(i64::MAX),
-                ahead_ms: None,
-                stable_before: None,
-                incomplete: Vec::new(),
+                ..Closing::new(SegmentAt { uid, epoch: last.epoch }, count, bytes)
             };
             assert!(self.seal_and_open(&closing, at_ms), "the closing names the last segment at its epoch");
             let partition = self.partitions.get_mut(&partition_id).expect("the id was just listed");

@@ -29,21 +29,7 @@ fn at(partition_id: u64, number: u64, epoch: u64) -> SegmentAt {
 }
 
 fn seal(segment: SegmentAt, count: u64) -> Command {
-    let closing = Closing {
-        segment,
-        count,
-        bytes: 100,
-        possible_loss: false,
-        index_limit: None,
-        holders: None,
-        next: placement(),
-        cursors: Vec::new(),
-        hands_over: false,
-        max_time_ms: None,
-        ahead_ms: None,
-        stable_before: None,
-        incomplete: Vec::new(),
-    };
+    let closing = Closing { next: placement(), ..Closing::new(segment, count, 100) };
     Command::SealAndOpen { closings: vec![closing], at_ms: 6 }
 }
 
@@ -262,21 +248,8 @@ fn cursors_move_only_through_the_open_segment_at_its_epoch() {
 fn a_recoverer_sets_no_cursors() {
     let moves =
         vec![CursorMove { group: "g".into(), cursor: CursorInfo { offset: Offset(3), generation: 0, used_ms: 0 } }];
-    let closing = |epoch| Closing {
-        segment: at(1, 1, epoch),
-        count: 10,
-        bytes: 100,
-        possible_loss: false,
-        index_limit: None,
-        holders: None,
-        next: placement(),
-        cursors: moves.clone(),
-        hands_over: false,
-        max_time_ms: None,
-        ahead_ms: None,
-        stable_before: None,
-        incomplete: Vec::new(),
-    };
+    let closing =
+        |epoch| Closing { next: placement(), cursors: moves.clone(), ..Closing::new(at(1, 1, epoch), 10, 100) };
     let seal = |epoch| Command::SealAndOpen { closings: vec![closing(epoch)], at_ms: 6 };
     let fence = Command::BeginSeal { segments: vec![at(1, 1, 1)], recoverers: Vec::new() };
     assert_eq!(run(&[create("t"), seal(1)]).0.named("t").cursors["g"].offset, Offset(3));

@@ -125,21 +125,7 @@ fn any_node_recovers_a_segment_whose_replicas_are_all_dead() {
 }
 
 fn closing(segment: SegmentAt) -> Closing {
-    Closing {
-        segment,
-        count: 1,
-        bytes: 1,
-        possible_loss: false,
-        index_limit: None,
-        holders: None,
-        next: Placement::default(),
-        cursors: Vec::new(),
-        hands_over: false,
-        max_time_ms: None,
-        ahead_ms: None,
-        stable_before: None,
-        incomplete: Vec::new(),
-    }
+    Closing::new(segment, 1, 1)
 }
 
 fn first_of(partition_id: PartitionId) -> SegmentAt {
