@@ -36,6 +36,8 @@ mod seeds;
 #[cfg(feature = "sim")]
 pub mod sim;
 pub mod state;
+#[cfg(all(test, not(feature = "sim")))]
+mod tests;
 
 use parking_lot::Mutex;
 use walrus_common::injected_bugs;

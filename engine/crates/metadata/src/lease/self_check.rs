@@ -172,6 +172,17 @@ mod tests {
         assert!(self_check.is_behind(30, DEFAULT_LENGTH, at(2900)));
     }
 
+    #[test]
+    fn a_probe_measures_from_its_oldest_task_that_has_not_run() {
+        // This runtime runs tasks only inside `block_on`.
+        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+        let mut probe = Probe::default();
+        let mut delay_ms = |ms| probe.delay(runtime.handle(), at(ms)).as_millis();
+        assert_eq!([100, 200, 300].map(&mut delay_ms), [0, 100, 200]);
+        runtime.block_on(runtime.spawn(async {})).expect("runs after the probe's task");
+        assert_eq!([400, 500].map(&mut delay_ms), [0, 100]);
+    }
+
     /// The old leader had not replicated its last entries, so the new leader does not have them.
     #[test]
     fn an_index_granted_by_a_deposed_leader_is_not_awaited() {

@@ -254,3 +254,18 @@ impl TopicConfig {
         self.acks.needed(write_quorum, replicas).max(if minimum <= replicas { minimum } else { 0 })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::state::fixtures::topic_config;
+
+    #[test]
+    fn a_segment_spans_an_eighth_of_the_retention_time_unless_the_topic_chooses() {
+        let mut config = topic_config(1);
+        assert_eq!(config.effective_segment_ms(), None);
+        config.set("retention.ms", Some("800"));
+        assert_eq!(config.effective_segment_ms(), Some(100));
+        config.set("segment.ms", Some("500"));
+        assert_eq!(config.effective_segment_ms(), Some(500));
+    }
+}

@@ -72,7 +72,9 @@ async fn dial(client: ClientTls, host: &'static str) -> (TcpStream, tokio::task:
     let near = near.into_std().unwrap();
     near.set_nonblocking(false).unwrap();
     let client = tokio::task::spawn_blocking(move || {
+        assert!(!ClientStream::from(near.try_clone()?).is_tls());
         let mut stream = client.connect(host, near)?;
+        assert!(stream.is_tls());
         stream.try_clone()?.write_all(b"ping")?;
         io::read_to_string(Read::by_ref(&mut stream))
     });
@@ -164,6 +166,11 @@ async fn the_peer_port_accepts_only_nodes_of_its_cluster() {
     let (mut near, far) = sockets().await;
     near.write_all(b"WALRPEER").await.unwrap();
     assert_fails(tls.accept_peer(far).await, "does not use TLS");
+    // The hello of a TLS 1.0 client with one cipher suite.
+    let hello = [&[22, 3, 1, 0, 45, 1, 0, 0, 41, 3, 1][..], &[0; 33], &[0, 2, 0, 47, 1, 0]].concat();
+    let (mut near, far) = sockets().await;
+    near.write_all(&hello).await.unwrap();
+    assert_fails(tls.accept_peer(far).await, "use TLS 1.3");
 }
 
 #[tokio::test]
