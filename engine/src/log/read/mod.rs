@@ -31,7 +31,7 @@ pub use self::request::{Isolation, ReadError, ReadRequest, ReadResult, Reader, R
 pub use self::wait::wait_readable;
 use super::Log;
 use super::partition::transactions::try_last_stable_offset;
-use super::partition::{Partition, Route};
+use super::partition::{AppendState, Partition};
 use crate::error::BrokerError;
 
 /// What a node is about to tell a reader.
@@ -54,7 +54,7 @@ impl Log {
         partition: &Arc<Partition>,
         request: ReadRequest,
     ) -> Result<ReadResult, ReadError> {
-        if !self.may_serve(partition, &request, Answer::Records) {
+        if !self.may_serve(partition, request.reader, Answer::Records) {
             return Err(SourceError::not_leader().into());
         }
         let result = read_isolated(self, partition, request).await;
@@ -66,20 +66,27 @@ impl Log {
             }
             Err(error) => matches!(error, SourceError::PastEnd(_)),
         };
-        if is_at_end && !self.may_serve(partition, &request, Answer::End) {
+        if is_at_end && !self.may_serve(partition, request.reader, Answer::End) {
             return Err(SourceError::not_leader().into());
         }
         Ok(result?)
     }
 
     /// Decides whether this node may give an answer.
-    fn may_serve(&self, partition: &Partition, request: &ReadRequest, answer: Answer) -> bool {
-        match (request.reader, answer) {
+    fn may_serve(&self, partition: &Partition, reader: Reader, answer: Answer) -> bool {
+        match (reader, answer) {
             // Committed records never change, so any node may return them, even one without a lease.
             (Reader::Internal, _) | (Reader::Client | Reader::Forwarded, Answer::Records) => true,
+            // Any other node, such as a restarted former leader, would report lower offsets than consumers have seen.
+            // One check before the read is enough, because this node's offsets only grow from then on.
             (Reader::KafkaConsumer, Answer::Records) => {
-                request.offset < partition.offsets().readable_end && !needs_outcomes(partition, request)
-                    || partition.route() == Route::Here && self.context.lease.is_valid()
+                // A recovery can last as long as the disks are full, and consumers must not stop meanwhile.
+                let is_stuck = || {
+                    matches!(partition.append_state(), AppendState::Rejecting(_))
+                        && self.context.lease.is_valid()
+                        && self.is_recovering(partition)
+                };
+                self.leader_offsets(partition).is_some() || is_stuck()
             }
             // This must follow the read. If it came first, the node could pause in between, lose the partition, and
             // then deny records that its successor has acknowledged.

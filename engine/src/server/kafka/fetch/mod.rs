@@ -79,7 +79,7 @@ struct Fetch<'a> {
 /// One partition of the response.
 struct PartitionData {
     code: Code,
-    /// The offset after the last committed record, as far as this node knows.
+    /// The offset after the last committed record.
     high_watermark: i64,
     /// −1 if this node does not know it yet.
     last_stable_offset: i64,
@@ -111,7 +111,8 @@ impl PartitionData {
     fn read(partition: Arc<Partition>, request: ReadRequest, result: ReadResult) -> Self {
         let ReadRequest { offset, max_bytes, .. } = request;
         let ReadResult { records: read, offsets, last_stable_offset: stable, aborted } = result;
-        let end = offsets.end_of_records(offsets.readable_end);
+        // Not the readable end: a response with records from a follower's replica may already have passed that.
+        let end = offsets.end_of_records(offsets.high_watermark);
         // The client may have read records that were lost since. Never report a high watermark below its position.
         let high_watermark = end.max(if read.count > 0 { read.next_offset } else { offset });
         let aborted = aborted.iter().map(|transaction| AbortedTransaction {

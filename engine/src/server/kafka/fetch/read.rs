@@ -105,38 +105,41 @@ mod tests {
         assert_eq!(code_of(ErrorKind::UnknownTopic), Code::UnknownTopicOrPartition);
     }
 
-    /// Such a node does not know the high watermark. If it forwarded the fetch, the client would seem to have no lag.
+    /// A former leader has the sealed records, but would report the end of those as the high watermark.
     #[cfg(not(feature = "sim"))]
     #[test]
-    fn a_node_without_a_replica_redirects_consumers_to_the_leader() {
+    fn only_the_leader_serves_consumers_even_from_a_sealed_segment() {
         use walrus_common::types::TopicSettings;
 
         use super::super::ROLLOVER_TIMEOUT;
         use crate::log::read::Isolation;
-        use crate::node::test_nodes::{Running, eventually};
+        use crate::node::test_nodes::{RECORDS, Running, eventually};
 
         let dirs = [tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory")];
         let nodes = Running::start_cluster(&[dirs[0].path(), dirs[1].path()]);
         let mut client = nodes[0].client();
         client.register("t", TopicSettings { replicas: Some(1), ..TopicSettings::default() }).expect("is registered");
+        let knows_second_segment =
+            |node: &Running| node.log().partitions().get("t").filter(|it| it.segment_count() == 2);
+        (0..RECORDS).for_each(|_| client.put("t", b"x").expect("is stored"));
+        let partitions: Vec<_> =
+            nodes.iter().map(|node| eventually("it rolls over", || knows_second_segment(node))).collect();
         client.put("t", b"x").expect("is stored");
-        let partition = |node: &Running| eventually("it knows the topic", || node.log().partitions().get("t"));
-        let leader = eventually("a node leads", || nodes.iter().position(|node| partition(node).is_led_here()));
-        let code_of = |node: &Running| {
-            let wanted = FetchPartition {
-                topic: Ok("t"),
-                topic_id: None,
-                index: 0,
-                offset: 0,
-                max_bytes: 1000,
-                isolation: Isolation::ReadUncommitted,
-            };
-            let leader_wait = LeaderWait::new(ROLLOVER_TIMEOUT, 1);
-            node.runtime
-                .block_on(read(node.broker(), &mut Lookup::default(), &wanted, Some(1000), leader_wait, false))
-                .code
-        };
-        assert_eq!(code_of(&nodes[leader]), Code::None);
-        assert_eq!(code_of(&nodes[1 - leader]), Code::NotLeaderOrFollower);
+        let leader = partitions.iter().position(|partition| partition.is_led_here()).expect("a node leads");
+        let end = RECORDS as i64 + 1;
+        for isolation in [Isolation::ReadUncommitted, Isolation::ReadCommitted] {
+            for offset in [0, end - 1] {
+                let wanted =
+                    FetchPartition { topic: Ok("t"), topic_id: None, index: 0, offset, max_bytes: 1, isolation };
+                let fetch = |node: &Running| {
+                    let (mut lookup, leader_wait) = (Lookup::default(), LeaderWait::new(ROLLOVER_TIMEOUT, 1));
+                    let found =
+                        node.runtime.block_on(read(node.broker(), &mut lookup, &wanted, Some(1), leader_wait, false));
+                    (found.code, found.high_watermark, found.last_stable_offset)
+                };
+                assert_eq!(fetch(&nodes[1 - leader]), (Code::NotLeaderOrFollower, -1, -1));
+                eventually("the leader serves it", || fetch(&nodes[leader]) == (Code::None, end, end));
+            }
+        }
     }
 }

@@ -326,9 +326,7 @@ impl Checker<'_> {
         if state.last_stable_offset < state.high_watermark {
             self.report(Violation::Stuck { partition, at: state.last_stable_offset });
         }
-        // Without transactions, a former leader may answer with the high watermark that it knows.
-        let is_plain = !stored.is_empty() && self.history.transactions.iter().all(|transaction| transaction.is_plain);
-        if !state.lost.is_empty() || is_plain {
+        if !state.lost.is_empty() {
             return;
         }
         let mut reached: Vec<(Nanos, u64)> =

@@ -150,7 +150,7 @@ fn the_last_stable_offset_neither_goes_back_nor_gets_stuck() {
         [Violation::StableWentBack { partition: 0, from: END, to: 8 }, Violation::Stuck { partition: 1, at: 9 }];
     assert_eq!(check(&history), expected);
     history.write(End::Plain, &[(0, END - 1)]).reads.iter_mut().for_each(|read| read.offsets = 0..0);
-    assert_eq!(check(&history), expected[1..], "a history without transactions is exempt");
+    assert_eq!(check(&history), expected, "the rule also holds without transactions");
 }
 
 #[test]
