@@ -27,7 +27,7 @@ use walrus_store::{Segment, Summary};
 pub use self::chain::{AppendState, LastSegment, Offsets, Route};
 pub(super) use self::chain::{Chain, SegmentEntry};
 use self::cursors::Cursors;
-use self::producer_state::{Opened, Producers};
+use self::producer_state::Producers;
 use self::traffic::Traffic;
 use self::transactions::TransactionState;
 
@@ -197,26 +197,6 @@ impl Partition {
         self.producers.lock()
     }
 
-    /// Prepares the producer table for reading the log, and returns the offset at which to continue. Clears the table
-    /// and returns `None` if it ends before `recent` or a compacted segment, or if records that it covers were truncated
-    /// or lost.
-    pub fn resume_producers(&self, recent: Offset) -> Option<Offset> {
-        let mut producers = self.producers();
-        let chain = self.chain();
-        let next = (0..chain.segments.len()).map(|index| chain.opened_at(index)).find(|next| producers.reaches(*next));
-        // Compaction may have removed the later batches of a producer that the table knows. It starts at the oldest
-        // segment, so the others are unchanged if this one is.
-        let original = |next: &Opened| SegmentUid { partition_id: self.id, number: next.number };
-        let next = next.filter(|next| chain.entry(original(next)).is_some());
-        drop(chain);
-        let offset = next.map(|next| next.base_offset).filter(|offset| *offset >= recent);
-        if offset.is_none() {
-            *producers = Producers::default();
-        }
-        producers.begin_reading();
-        offset
-    }
-
     /// Reloads the cursors from the metadata when this node becomes the leader.
     pub fn take_cursors(&self, info: &PartitionInfo) {
         *self.cursors.write() = Arc::new(Cursors::new(&info.cursors));
@@ -317,48 +297,4 @@ impl Partition {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
-    use walrus_metadata::state::fixtures;
-
-    use super::*;
-
-    /// Returns a partition with id 1 and one open segment, which no node has started to lead.
-    pub fn partition_named(name: &str) -> Arc<Partition> {
-        Arc::new(Partition::new(
-            &PartitionInfo { topic: name.into(), ..fixtures::partition() },
-            &fixtures::topic_config(3),
-        ))
-    }
-
-    fn next(number: u64, base_offset: u64, sealed_count: Option<u64>) -> SegmentEntry {
-        let base_offset = Offset(base_offset);
-        SegmentEntry { number, rewrite: 0, epoch: Epoch(1), base_offset, sealed_count, segment: None }
-    }
-
-    #[test]
-    fn after_a_loss_the_end_of_records_is_reachable_by_consumers() {
-        let partition = partition_named("t");
-        let end = || {
-            let offsets = partition.offsets();
-            offsets.end_of_records(offsets.readable_end)
-        };
-        assert_eq!(end(), Offset(0));
-        partition.change(|chain| chain.segments = VecDeque::from([next(1, 0, Some(500)), next(2, 500, None)]));
-        assert_eq!(end(), Offset(500));
-        partition.change(|chain| chain.segments[1] = next(2, 1 << 31, None));
-        assert_eq!(end(), Offset(500), "no consumer can cross the gap yet");
-        partition.change(|chain| drop(chain.segments.pop_front()));
-        assert_eq!(end(), Offset(0), "everything is lost");
-        partition.change(|chain| {
-            chain.segments = VecDeque::from([next(2, 1 << 31, Some(7)), next(3, (1 << 31) + 7, None)]);
-        });
-        assert_eq!(end(), Offset((1 << 31) + 7));
-    }
-
-    #[test]
-    #[cfg(debug_assertions)]
-    #[should_panic(expected = "segments overlap")]
-    fn a_change_that_would_reuse_offsets_is_caught() {
-        partition_named("t").change(|chain| chain.segments = VecDeque::from([next(1, 0, Some(5)), next(2, 4, None)]));
-    }
-}
+pub(crate) mod tests;

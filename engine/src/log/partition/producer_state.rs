@@ -21,8 +21,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use walrus_common::records::kafka::{self, BATCHES_IN_FLIGHT_MAX, ProducerSequence};
-use walrus_common::types::Offset;
+use walrus_common::types::{Offset, SegmentUid};
 
+use super::Partition;
 use super::name_hash::NameHash;
 use crate::error::{BrokerError, ErrorKind};
 
@@ -255,6 +256,28 @@ impl Producers {
     /// Removes the producers that have not written after `cutoff`.
     pub fn evict(&mut self, cutoff: Instant) {
         self.by_id.retain(|_, producer| producer.used > cutoff);
+    }
+}
+
+impl Partition {
+    /// Prepares the producer table for reading the log, and returns the offset at which to continue. Clears the table
+    /// and returns `None` if it ends before `recent` or a compacted segment, or if records that it covers were truncated
+    /// or lost.
+    pub fn resume_producers(&self, recent: Offset) -> Option<Offset> {
+        let mut producers = self.producers();
+        let chain = self.chain();
+        let next = (0..chain.segments.len()).map(|index| chain.opened_at(index)).find(|next| producers.reaches(*next));
+        // Compaction may have removed the later batches of a producer that the table knows. It starts at the oldest
+        // segment, so the others are unchanged if this one is.
+        let original = |next: &Opened| SegmentUid { partition_id: self.id, number: next.number };
+        let next = next.filter(|next| chain.entry(original(next)).is_some());
+        drop(chain);
+        let offset = next.map(|next| next.base_offset).filter(|offset| *offset >= recent);
+        if offset.is_none() {
+            *producers = Producers::default();
+        }
+        producers.begin_reading();
+        offset
     }
 }
 

@@ -1,0 +1,42 @@
+//! Tests of the chain, and a fixture for other modules.
+
+use walrus_metadata::state::fixtures;
+
+use super::*;
+
+/// Returns a partition with id 1 and one open segment, which no node has started to lead.
+pub fn partition_named(name: &str) -> Arc<Partition> {
+    Arc::new(Partition::new(&PartitionInfo { topic: name.into(), ..fixtures::partition() }, &fixtures::topic_config(3)))
+}
+
+fn next(number: u64, base_offset: u64, sealed_count: Option<u64>) -> SegmentEntry {
+    let base_offset = Offset(base_offset);
+    SegmentEntry { number, rewrite: 0, epoch: Epoch(1), base_offset, sealed_count, segment: None }
+}
+
+#[test]
+fn after_a_loss_the_end_of_records_is_reachable_by_consumers() {
+    let partition = partition_named("t");
+    let end = || {
+        let offsets = partition.offsets();
+        offsets.end_of_records(offsets.readable_end)
+    };
+    assert_eq!(end(), Offset(0));
+    partition.change(|chain| chain.segments = VecDeque::from([next(1, 0, Some(500)), next(2, 500, None)]));
+    assert_eq!(end(), Offset(500));
+    partition.change(|chain| chain.segments[1] = next(2, 1 << 31, None));
+    assert_eq!(end(), Offset(500), "no consumer can cross the gap yet");
+    partition.change(|chain| drop(chain.segments.pop_front()));
+    assert_eq!(end(), Offset(0), "everything is lost");
+    partition.change(|chain| {
+        chain.segments = VecDeque::from([next(2, 1 << 31, Some(7)), next(3, (1 << 31) + 7, None)]);
+    });
+    assert_eq!(end(), Offset((1 << 31) + 7));
+}
+
+#[test]
+#[cfg(debug_assertions)]
+#[should_panic(expected = "segments overlap")]
+fn a_change_that_would_reuse_offsets_is_caught() {
+    partition_named("t").change(|chain| chain.segments = VecDeque::from([next(1, 0, Some(5)), next(2, 4, None)]));
+}
