@@ -68,6 +68,21 @@ impl PendingOffsets {
         *bytes -= lists.iter().map(|(partition, list)| list_bytes(group, partition, list)).sum::<usize>();
     }
 
+    /// Panics if the lists are inconsistent. Returns the memory that must be charged for them.
+    pub(super) fn check(&self, group_exists: impl Fn(&str) -> bool) -> usize {
+        let mut bytes = 0;
+        for (group, lists) in &self.0 {
+            assert!(group_exists(group) && !lists.is_empty(), "{group} has a stray entry");
+            for (partition, list) in lists {
+                // A marker ends only one entry of a list, so a second one of the same producer would stay forever.
+                let producers: BTreeSet<i64> = list.iter().map(|entry| entry.producer_id).collect();
+                assert!(!list.is_empty() && producers.len() == list.len(), "{group} has {list:?}");
+                bytes += list_bytes(group, partition, list);
+            }
+        }
+        bytes
+    }
+
     pub(super) fn event_count(&self) -> u64 {
         self.0.values().map(|lists| lists.len() as u64).sum()
     }

@@ -38,6 +38,12 @@ pub(super) fn offset_bytes(group: &str, partition: &TopicPartition, offset: Opti
     offset.map_or(0, |offset| OFFSET_BYTES + group.len() + partition.topic.len() + offset.committed.metadata.len())
 }
 
+/// Returns the memory charged for a group and its committed offsets.
+fn group_bytes(name: &str, group: &Group) -> usize {
+    let offsets = group.offsets.iter().map(|(partition, offset)| offset_bytes(name, partition, Some(offset)));
+    GROUP_BYTES + name.len() + offsets.sum::<usize>()
+}
+
 /// Returns the events that delete these offsets of a group.
 pub(super) fn tombstones<'a>(group: &str, partitions: impl IntoIterator<Item = &'a TopicPartition>) -> Vec<Event> {
     let tombstone = |partition: &TopicPartition| Event::Offset {
@@ -172,10 +178,8 @@ impl StateMachine for State {
                 // A replay that has skipped corrupt events may have missed the end of a transaction.
                 self.pending.remove_group(&group, &mut self.bytes);
                 if let Some(removed) = self.groups.remove(&group) {
-                    let offsets = removed.offsets.iter().map(|(at, offset)| offset_bytes(&group, at, Some(offset)));
-                    self.bytes -= GROUP_BYTES + group.len() + offsets.sum::<usize>();
+                    self.bytes -= group_bytes(&group, &removed);
                 }
-                debug_assert!(!self.groups.is_empty() || self.bytes == 0, "{} bytes belong to no group", self.bytes);
             }
         }
     }
@@ -205,6 +209,40 @@ impl StateMachine for State {
         let placeholder = Event::Assigned { group: name.to_owned(), assignment: group.classic.placeholder() };
         events.push(self.membership_event(name, now).unwrap_or(placeholder));
         events
+    }
+
+    fn bytes(&self) -> usize {
+        self.bytes + self.shared.memory.used_bytes()
+    }
+
+    fn check(&self) {
+        let mut bytes = self.pending.check(|name| self.groups.contains_key(name));
+        for (name, group) in &self.groups {
+            bytes += group_bytes(name, group);
+            group.classic.check();
+            if let Some(consumer) = &group.consumer {
+                assert_eq!(group.classic.state(), "Empty", "{name} uses both protocols");
+                consumer.check();
+            }
+        }
+        assert_eq!(self.bytes, bytes);
+    }
+
+    fn check_event(&self, event: &Event) {
+        match event {
+            Event::Offset { .. } | Event::Pending { .. } => {}
+            Event::Assigned { group, .. } => assert!(self.consumer(group).is_none(), "{group} is not a classic group"),
+            Event::Member { group, id, member } => {
+                self.consumer(group).expect("the epochs come first").check_member(id, member.as_deref());
+            }
+            Event::Epochs { group, epochs } => match self.consumer(group) {
+                Some(consumer) => consumer.check_epochs(epochs),
+                None => assert!(self.groups.get(group).is_none_or(Group::has_no_members), "{group} is a classic group"),
+            },
+            Event::Deleted { group } => {
+                assert!(self.groups[group].has_no_members() && !self.pending.has_group(group), "{group} is in use");
+            }
+        }
     }
 }
 

@@ -33,6 +33,9 @@ use crate::log::read::corruption::offset_after_corruption;
 
 /// Number of bytes per read when the log is replayed.
 const READ_BYTES: usize = 1 << 20;
+/// Debug builds check a state after each step. One that is n times this size is checked only after every nth, or else
+/// the time to build it would grow quadratically.
+const CHECK_BYTES_PER_STEP: usize = 64 << 10;
 /// Delay before a blocked append is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -69,9 +72,24 @@ struct Replayed<S> {
     bytes: u64,
     /// Size of the state's events when it was last measured, or 0.
     live_bytes: u64,
+    /// Number of steps since the state was last checked.
+    unchecked_steps: usize,
 }
 
-impl<S> Replayed<S> {
+impl<S: StateMachine> Replayed<S> {
+    /// Runs a step that may change the state.
+    fn run<R>(&mut self, step: impl FnOnce(&mut Self) -> R) -> R {
+        let result = step(self);
+        if cfg!(debug_assertions) {
+            self.unchecked_steps += 1;
+            if self.unchecked_steps > self.state.bytes() / CHECK_BYTES_PER_STEP {
+                self.state.check();
+                self.unchecked_steps = 0;
+            }
+        }
+        result
+    }
+
     /// Returns true if the state is valid for the open segment `open`. It carries over to the next segment only if that
     /// starts exactly where the state ends.
     fn is_valid_for(&self, open: Opened) -> bool {
@@ -138,7 +156,7 @@ impl<S: StateMachine> StateLog<S> {
 
     /// Runs `step` on the state in memory, if there is one, without replaying the log. The state may be stale.
     pub fn peek<R>(&self, step: impl FnOnce(&mut S) -> R) -> Option<R> {
-        self.replayed.lock().as_mut().map(|replayed| step(&mut replayed.state))
+        self.replayed.lock().as_mut().map(|replayed| replayed.run(|replayed| step(&mut replayed.state)))
     }
 
     /// Runs `step` on the state, after replaying the log if the state is missing or outdated. The state may include
@@ -225,7 +243,7 @@ impl<S: StateMachine> StateLog<S> {
                     if replayed.segment != before && self.is_checkpoint_due(replayed) {
                         self.start_checkpoint(replayed, open.base_offset);
                     }
-                    match step(replayed, Instant::now()) {
+                    match replayed.run(|replayed| step(replayed, Instant::now())) {
                         Ok(result) => return Ok(result),
                         Err(error) => break (error, replayed.last_append()),
                     }
@@ -253,7 +271,12 @@ impl<S: StateMachine> StateLog<S> {
         }
         (replayed.end, replayed.last) = (end, Some(Arc::new(accepted)));
         replayed.bytes += encoded.len() as u64;
-        events.into_iter().for_each(|event| replayed.state.apply(event, now));
+        for event in events {
+            if cfg!(debug_assertions) {
+                replayed.state.check_event(&event);
+            }
+            replayed.state.apply(event, now);
+        }
         Ok(())
     }
 
@@ -347,8 +370,16 @@ impl<S: StateMachine> StateLog<S> {
         let keys = if bytes > self.checkpoint_after_bytes { state.keys() } else { Vec::new() };
         let live_bytes = keys.iter().map(|key| encoded_bytes::<S>(&state.events_of(key, now))).sum();
         let (segment, mut guard) = (open.number, self.replayed.lock());
-        let replayed =
-            guard.insert(Replayed { state, segment, first_segment: segment, end, last: None, bytes, live_bytes });
+        let replayed = guard.insert(Replayed {
+            state,
+            segment,
+            first_segment: segment,
+            end,
+            last: None,
+            bytes,
+            live_bytes,
+            unchecked_steps: 0,
+        });
         // A checkpoint normally follows a rollover, but with frequent leader changes no segment ever fills up. It also
         // converts the records of earlier versions, which clients cannot read.
         if has_legacy || self.is_checkpoint_due(replayed) {

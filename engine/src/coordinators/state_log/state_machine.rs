@@ -36,4 +36,11 @@ pub trait StateMachine: Send + 'static {
     fn is_damaged(&self) -> bool {
         false
     }
+    /// Returns the memory that the state is charged for.
+    fn bytes(&self) -> usize;
+    /// Panics if the state is inconsistent. It must hold for whatever a replay can produce, also after a loss.
+    fn check(&self);
+    /// Panics if this node should not have appended the event to the current state. Replayed events are exempt, because
+    /// the events before them may have been trimmed or lost.
+    fn check_event(&self, event: &Self::Event);
 }

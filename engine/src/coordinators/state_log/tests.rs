@@ -71,6 +71,14 @@ impl StateMachine for Map {
     fn is_damaged(&self) -> bool {
         !self.skipped.is_empty()
     }
+
+    fn bytes(&self) -> usize {
+        0
+    }
+
+    fn check(&self) {}
+
+    fn check_event(&self, _: &Self::Event) {}
 }
 
 struct Fixture {

@@ -137,7 +137,13 @@ fn accepting_a_loss_drops_only_the_offsets_that_no_marker_will_end() {
     }
     on_any(&nodes, async |node| {
         let coordinator = node.broker().transactions.of("lost").ok()?;
-        coordinator.state.change(|_, _| Ok((vec![Event::Set("lost".to_owned(), None)], ()))).await.ok()
+        // The decision is gone before the coordinator can send its markers.
+        let forget = coordinator.state.change(|state, _| {
+            let aborted = state.get("lost")?.record.abort_by_force();
+            let records = [Some(aborted.clone()), Some(aborted.complete()), None];
+            Ok((records.map(|record| Event::Set("lost".to_owned(), record)).into(), ()))
+        });
+        forget.await.ok()
     });
     // The command goes to the node that does not coordinate the group.
     on_any(&nodes, async |node| {

@@ -161,6 +161,22 @@ impl Members {
         self.by_id.contains_key(id) || self.pending.contains_key(id)
     }
 
+    /// Panics unless the indexes match the members.
+    pub(super) fn check(&self) {
+        let deadlines = self.iter().filter_map(|(id, member)| Some((member.deadline()?, id.clone())));
+        assert_eq!(self.deadlines, deadlines.collect());
+        let instances = self.iter().filter_map(|(id, member)| Some((member.instance_id.clone()?, id.clone())));
+        assert_eq!(self.by_instance, instances.collect());
+        let mut supporters = HashMap::new();
+        for name in self.by_id.values().flat_map(|member| member.protocol_names()) {
+            *supporters.entry(name.to_owned()).or_default() += 1;
+        }
+        assert_eq!(self.supporters, supporters);
+        assert_eq!(self.member_bytes, self.by_id.values().map(|member| member.memory.bytes()).sum::<usize>());
+        let expiries = self.pending.iter().map(|(id, (expiry, _))| (*expiry, id.clone()));
+        assert_eq!(self.pending_expiries, expiries.collect());
+    }
+
     pub(super) fn has_pending_ids(&self) -> bool {
         !self.pending.is_empty()
     }

@@ -144,6 +144,19 @@ impl ClassicGroup {
         }
     }
 
+    /// Panics if the phase does not fit the members.
+    pub(super) fn check(&self) {
+        self.members.check();
+        assert!(self.is_occupied || self.members.is_empty(), "the departure of these members would not be logged");
+        match self.phase {
+            Phase::Empty => assert!(self.members.is_empty()),
+            Phase::Joining { not_before, until } => assert!(not_before <= until),
+            Phase::Syncing | Phase::Stable => assert!(self.members.get(&self.leader).is_some(), "the leader is gone"),
+        }
+        // A member with a pending request never expires, and in a stable group nothing would complete the request.
+        assert!(self.phase != Phase::Stable || self.members.waiting() == 0, "a member of a stable group waits");
+    }
+
     /// Returns the description of a classic group for `DescribeGroups`.
     pub(super) fn describe(&self) -> Description {
         let member = |(id, member): (&String, &Member)| MemberDescription {

@@ -57,6 +57,7 @@ impl Fixture {
     fn after(&mut self, pause: Duration) {
         self.now += pause;
         self.group.tick(self.now);
+        self.group.check();
     }
 
     /// Applies the leader's assignment.

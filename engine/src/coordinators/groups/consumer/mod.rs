@@ -16,6 +16,7 @@
 
 mod assignors;
 mod description;
+mod invariants;
 mod membership;
 mod pattern;
 mod reconcile;

@@ -53,6 +53,19 @@ impl Subscriptions {
         }
     }
 
+    /// Panics unless exactly these members are counted, and each keeps the shared copy. Returns the sum of their
+    /// [`record_bytes`].
+    pub(super) fn check<'a>(&self, of_members: impl Iterator<Item = &'a Arc<Subscription>>) -> usize {
+        let mut members = BTreeMap::new();
+        of_members.for_each(|copy| *members.entry(Arc::as_ptr(copy)).or_default() += 1);
+        assert_eq!(members, self.copies.iter().map(|(copy, usage)| (Arc::as_ptr(copy), usage.members)).collect());
+        let mut topics = BTreeMap::new();
+        self.iter().flat_map(|copy| copy.topics()).for_each(|topic| *topics.entry(topic.clone()).or_default() += 1);
+        assert_eq!(self.topics, topics);
+        assert_eq!(self.bytes, self.iter().map(|copy| copy_bytes(copy)).sum::<usize>());
+        self.copies.iter().map(|(copy, usage)| usage.members * record_bytes(copy)).sum()
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<Subscription>> {
         self.copies.keys()
     }

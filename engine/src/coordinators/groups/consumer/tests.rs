@@ -69,6 +69,7 @@ impl World {
         for event in events {
             assert_eq!(Event::decode(&event.encode()).as_ref(), Some(&event));
             self.log.push(event.clone());
+            self.state.check_event(&event);
             self.state.apply(event, self.now);
         }
         result
@@ -158,6 +159,7 @@ proptest! {
         let mut world = World::new();
         for (action, member) in steps {
             world.step(action, member);
+            world.state.check();
             let owned = world.owned();
             prop_assert_eq!(owned.len(), owned.iter().collect::<BTreeSet<_>>().len());
         }

@@ -182,6 +182,34 @@ impl Record {
         matches!(self.phase, Phase::Empty | Phase::Completed(_))
     }
 
+    /// Returns true if one step of the diagram above leads from this record to `next`.
+    pub(super) fn may_become(&self, next: &Record) -> bool {
+        let is_same_producer = next.producer == self.producer;
+        let is_next_epoch = next.producer == Producer { epoch: self.producer.epoch.saturating_add(1), ..self.producer };
+        let begins = self.is_idle() && next.phase == Phase::Ongoing;
+        let is_legal = match (self.phase, next.phase) {
+            (Phase::Empty | Phase::Completed(_), Phase::Empty) => {
+                is_same_producer || is_next_epoch || self.producer.epoch >= EPOCH_MAX && next.producer.epoch == 0
+            }
+            (Phase::Empty | Phase::Completed(_), Phase::Ongoing) => is_same_producer,
+            // A participant that was dropped would get no marker, and one with a newer count would hide a loss.
+            (Phase::Ongoing, Phase::Ongoing) => {
+                is_same_producer
+                    && self.participants.iter().all(|(id, losses)| next.participants.get(id) == Some(losses))
+            }
+            (Phase::Ongoing, Phase::Decided(decision)) => {
+                (is_same_producer || is_next_epoch && decision == Decision::Abort)
+                    && next.participants == self.participants
+            }
+            (Phase::Decided(made), Phase::Completed(decision)) => is_same_producer && decision == made,
+            (Phase::Completed(Decision::Abort), Phase::Completed(Decision::Abort)) => {
+                self.previous == Some(next.producer)
+            }
+            _ => false,
+        };
+        is_legal && next.number.0 == self.number.0 + u64::from(begins)
+    }
+
     fn check(&self, producer: Producer) -> Result<(), TransactionError> {
         if producer.id != self.producer.id {
             return Err(TransactionError::UnknownProducer);

@@ -123,6 +123,7 @@ proptest! {
                 _ => record.marker().map(|_| record.complete()),
             };
             let Some(next) = next else { continue };
+            prop_assert!(record.may_become(&next), "{record:?} became {next:?}");
             if let Some(marker) = record.marker() {
                 prop_assert_eq!(next.phase, Phase::Completed(marker.decision));
                 for (id, number, partition) in open.drain(..) {

@@ -8,9 +8,9 @@ use walrus_common::records::kafka::Entry;
 use walrus_common::types::Offset;
 use walrus_metadata::Metadata;
 
-use super::State;
+use super::{State, bytes_of};
 use crate::coordinators::state_log::StateMachine;
-use crate::coordinators::transactions::{Record, TransactionError};
+use crate::coordinators::transactions::{Phase, Record, TransactionError};
 
 /// The key of [`Event::LossAccepted`]. No transactional id is empty.
 const LOSS_KEY: &str = "";
@@ -93,5 +93,39 @@ impl StateMachine for State {
 
     fn is_damaged(&self) -> bool {
         self.is_damaged
+    }
+
+    fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    fn check(&self) {
+        for (id, known) in &self.by_id {
+            let record = &known.record;
+            assert!(!record.is_idle() || record.participants.is_empty(), "{id} is idle with participants");
+            assert_eq!(known.deadline.is_some(), record.phase == Phase::Ongoing, "the deadline of {id}");
+            assert_eq!(known.completion.is_some(), record.marker().is_some(), "the completion of {id}");
+            assert!(!known.is_unrecorded || matches!(record.phase, Phase::Completed(_)), "{id} is not completed");
+        }
+        let deadlines = self.by_id.iter().filter_map(|(id, known)| Some((known.deadline?, id.clone())));
+        assert_eq!(self.deadlines, deadlines.collect());
+        for (timeout_ms, id) in &self.inherited {
+            let record = &self.by_id[id].record;
+            assert_eq!((record.phase, record.timeout_ms), (Phase::Ongoing, *timeout_ms), "{id} is inherited");
+        }
+        assert!(self.decided.iter().all(|id| self.by_id[id].record.marker().is_some()));
+        assert_eq!(self.bytes, self.by_id.iter().map(|(id, known)| bytes_of(id, &known.record)).sum::<usize>());
+    }
+
+    fn check_event(&self, event: &Event) {
+        let Event::Set(id, next) = event else { return };
+        assert!(!self.is_damaged, "{id} has changed although the log has lost records");
+        let record = self.by_id.get(id).map(|known| &known.record);
+        let is_legal = match (record, next) {
+            (Some(record), Some(next)) => record == next || record.may_become(next),
+            (None, Some(next)) => next.phase == Phase::Empty,
+            (record, None) => record.is_some_and(Record::is_idle),
+        };
+        assert!(is_legal, "{id} must not go from {record:?} to {next:?}");
     }
 }

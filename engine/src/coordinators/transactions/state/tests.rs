@@ -13,6 +13,7 @@ fn state(bytes_max: usize) -> State {
 
 fn set(state: &mut State, id: &str, record: &Record, now: Instant) {
     state.apply(Event::Set(id.to_owned(), Some(record.clone())), now);
+    state.check();
 }
 
 fn with_partition(record: &Record, id: u64) -> Record {
