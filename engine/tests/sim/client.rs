@@ -16,7 +16,7 @@ use walrus_testkit::frames::frame;
 pub const PORT: u16 = 9091;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The client abandons its connection if it gets no reply within this time.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(4);
+pub const REPLY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A connection to one node.
 pub struct Client {

@@ -14,13 +14,13 @@ use walrus_testkit::checker::Log;
 use walrus_testkit::history::{History, Nanos};
 
 use crate::client::Client;
+use crate::configure;
 use crate::consume::{final_state, read_all, read_by_cursor, read_by_offset};
 use crate::features::{Feature, Features};
 use crate::groups::Group;
 use crate::plan::Plan;
-use crate::produce::{append, put};
+use crate::produce::{append, produce_idempotently, put};
 use crate::transactions::{self, Clients};
-use crate::{configure, idempotent_producer};
 
 const PRODUCERS: u32 = 3;
 /// The id of the idempotent producer.
@@ -184,7 +184,7 @@ fn start_record_clients(shared: &Rc<Shared>) {
         work(shared, put(Rc::clone(shared), producer));
     }
     work(shared, append(Rc::clone(shared), PRODUCERS + 1));
-    work(shared, idempotent_producer::produce(Rc::clone(shared), IDEMPOTENT_PRODUCER));
+    work(shared, produce_idempotently(Rc::clone(shared), IDEMPOTENT_PRODUCER));
     if shared.features.has(Feature::Settings) {
         work(shared, configure::change_constantly(Rc::clone(shared)));
     }

@@ -8,8 +8,10 @@ use walrus_client::protocol::reply::Appended;
 use walrus_client::protocol::{Records, Reply, Request};
 use walrus_common::sim::{random, trace};
 use walrus_testkit::history::{Id, Outcome, Sent, encode, outcome_of};
+use walrus_testkit::idempotent::{self, OUT_OF_ORDER};
 
 use crate::client::Client;
+use crate::environment::Simulated;
 use crate::load::{Shared, Topic, now, pause};
 
 /// Records per `APPEND`.
@@ -142,5 +144,17 @@ async fn append_once(topic: &Topic, client: &mut Client, first: Id, connection: 
             topic.error("(connection lost)");
             false
         }
+    }
+}
+
+/// Runs an idempotent Kafka producer until the load stops.
+pub async fn produce_idempotently(shared: Rc<Shared>, id: u32) {
+    const BATCH_RECORDS: u64 = 3;
+    let mut producer = idempotent::Producer::new(Simulated::new(&shared), id, &[OUT_OF_ORDER]);
+    while !shared.stop.get() {
+        let topic = &shared.topics[shared.any_busy_topic()];
+        let Some(offset) = producer.write(&topic.name, BATCH_RECORDS, &topic.history).await else { return };
+        trace::event("idempotent", &[offset], topic.name.as_bytes());
+        pause(10, 80).await;
     }
 }

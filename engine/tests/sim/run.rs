@@ -15,6 +15,7 @@ use walrus_engine::node::probe::Probe;
 use walrus_metadata::sim::replicas;
 use walrus_metadata::sim::replicas::ReplicaSetChange;
 use walrus_testkit::checker::{self, Violation};
+use walrus_testkit::idempotent::OUT_OF_ORDER_ERROR;
 use walrus_testkit::transactions::Decision;
 
 use crate::Options;
@@ -22,7 +23,6 @@ use crate::cluster::{CLIENTS, FOUNDERS, Host, Loss, network};
 use crate::faults::{Faults, Rng};
 use crate::features::Feature;
 use crate::groups::{Group, Protocol};
-use crate::idempotent_producer::OUT_OF_ORDER_ERROR;
 use crate::load::{self, IDEMPOTENT_PRODUCER, Shared, Topic};
 use crate::plan::{NODES, Plan};
 use crate::transactions::{self, Clients};

@@ -6,11 +6,13 @@
 pub mod checker;
 #[cfg(target_os = "linux")]
 pub mod cluster;
+pub mod environment;
 pub mod frames;
 pub mod history;
 pub mod idempotent;
 pub mod keyed;
 pub mod process;
+pub mod route;
 pub mod runbook;
 pub mod secure;
 pub mod serial;

@@ -1,5 +1,6 @@
 //! Producers and readers that run against all nodes concurrently and record their histories.
 
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,8 +15,9 @@ use walrus_testkit::eventually;
 use walrus_testkit::history::{
     Delivery, Fetch, FetchResult, History, Id, Outcome, Sent, decode, encode, now, outcome_of,
 };
+use walrus_testkit::idempotent::Producer;
 
-use super::idempotent_producer;
+use super::environment::{Blocking, block_on};
 
 /// Records per burst of `PUT`s.
 const BURST: u64 = 16;
@@ -23,7 +25,7 @@ const BURST: u64 = 16;
 const WINDOW: u64 = 48;
 /// Pause between bursts. It keeps histories small and leaves CPU time for the nodes.
 pub const PACE: Duration = Duration::from_millis(4);
-/// Records per `APPEND`.
+/// Records per `APPEND`, and per batch of the Kafka producer.
 const APPEND_RECORDS: u64 = 5;
 /// A client abandons its connection after this time. It exceeds the broker's own request timeout.
 pub const REPLY_TIMEOUT: Duration = Duration::from_secs(12);
@@ -50,12 +52,12 @@ pub struct Load {
 }
 
 /// State shared by the threads of a load.
-pub struct Shared {
+struct Shared {
     /// `PUT` producers write to all of these topics. All other clients use the first.
     topics: Vec<String>,
     nodes: Vec<(u64, String)>,
-    stop: AtomicBool,
-    pub acked: AtomicU64,
+    stop: Arc<AtomicBool>,
+    acked: AtomicU64,
     /// The first producer id of this load.
     first_producer: u32,
     timing: ProducerTiming,
@@ -81,9 +83,7 @@ impl Load {
         let mut load = Self::put_as(timing, nodes, vec![topic.to_owned()]);
         let Load { shared, threads } = &mut load;
         threads.push(spawn(shared, |shared| AppendProducer::new(shared).run()));
-        threads.push(spawn(shared, |shared| {
-            idempotent_producer::produce(shared, shared.first_producer + shared.nodes.len() as u32 + 1)
-        }));
+        threads.push(spawn(shared, produce_idempotently));
         for index in 0..2 {
             threads.push(spawn(shared, move |shared| read_by_offset(shared, index)));
         }
@@ -102,7 +102,7 @@ impl Load {
         let shared = Arc::new(Shared {
             topics,
             nodes,
-            stop: AtomicBool::new(false),
+            stop: Arc::default(),
             acked: AtomicU64::new(0),
             // Reserve two more ids for the `APPEND` producer and the Kafka producer.
             first_producer: NEXT_PRODUCER.fetch_add(producers as u32 + 2, Ordering::Relaxed),
@@ -161,7 +161,7 @@ fn spawn(shared: &Arc<Shared>, work: impl FnOnce(&Shared) -> History + Send + 's
 
 impl Shared {
     /// Returns the topic of a single-topic load.
-    pub fn topic(&self) -> &str {
+    fn topic(&self) -> &str {
         &self.topics[0]
     }
 
@@ -170,12 +170,12 @@ impl Shared {
         (sequence % self.topics.len() as u64) as usize
     }
 
-    pub fn stopped(&self) -> bool {
+    fn stopped(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
     }
 
     /// Returns the client address of the node at index `node`, wrapping around.
-    pub fn address(&self, node: usize) -> &str {
+    fn address(&self, node: usize) -> &str {
         &self.nodes[node % self.nodes.len()].1
     }
 
@@ -359,6 +359,21 @@ impl<'a> AppendProducer<'a> {
             }
         }
     }
+}
+
+/// Runs an idempotent Kafka producer.
+fn produce_idempotently(shared: &Shared) -> History {
+    /// `NOT_ENOUGH_REPLICAS` and `NOT_ENOUGH_REPLICAS_AFTER_APPEND`, which Kafka clients also retry.
+    const TOO_FEW_REPLICAS: &[i16] = &[19, 20];
+    let environment = Blocking::new(shared.nodes.clone(), REPLY_TIMEOUT, Arc::clone(&shared.stop));
+    let mut producer =
+        Producer::new(environment, shared.first_producer + shared.nodes.len() as u32 + 1, TOO_FEW_REPLICAS);
+    let history = RefCell::default();
+    while !shared.stopped() && block_on(producer.write(shared.topic(), APPEND_RECORDS, &history)).is_some() {
+        shared.acked.fetch_add(APPEND_RECORDS, Ordering::Relaxed);
+        std::thread::sleep(PACE);
+    }
+    history.into_inner()
 }
 
 /// Follows the log with `FETCH`, rotating over the nodes, and occasionally rereads older offsets.

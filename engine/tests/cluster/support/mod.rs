@@ -1,7 +1,7 @@
 //! The clients, the load and the helpers that the scenarios share.
 
+pub mod environment;
 pub mod hello;
-pub mod idempotent_producer;
 pub mod kafka_client;
 pub mod load;
 pub mod long_run;

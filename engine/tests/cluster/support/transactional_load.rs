@@ -1,26 +1,18 @@
 //! Runs the transactional clients over TCP, each on its own thread.
 
-use std::io::{self, Read, Write};
-use std::net::TcpStream;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll, Waker};
 use std::thread::JoinHandle;
-use std::time::Duration;
 
-use bytes::Bytes;
-use parking_lot::Mutex;
 use walrus_testkit::checker::transactions::{Violation, check};
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::frames::{alter_request, call};
-use walrus_testkit::history::{Nanos, now};
-use walrus_testkit::transactions::{COMPACTION_SETTINGS, Clients, Decision, Environment, Partition};
+use walrus_testkit::transactions::{COMPACTION_SETTINGS, Clients, Decision, Partition};
 use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
+use super::environment::{Blocking, block_on};
 use super::kafka_client::connect;
 use super::load::REPLY_TIMEOUT;
-use super::rng::Rng;
 
 /// Transactional producers and `read_committed` consumers that run until [`TransactionalLoad::finish`].
 pub struct TransactionalLoad {
@@ -47,7 +39,7 @@ impl TransactionalLoad {
         };
         let partitions = partitions.iter().map(partition);
         let stop = Arc::<AtomicBool>::default();
-        let environment = Blocking { nodes: cluster.addresses(), rng: Mutex::new(Rng(now())), stop: Arc::clone(&stop) };
+        let environment = Blocking::new(cluster.addresses(), REPLY_TIMEOUT, Arc::clone(&stop));
         let clients = Arc::new(Clients::new(environment, partitions.collect()));
         let spawn = |role| {
             let clients = Arc::clone(&clients);
@@ -88,67 +80,5 @@ impl TransactionalLoad {
 impl Drop for TransactionalLoad {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
-    }
-}
-
-/// An environment whose futures block their thread.
-struct Blocking {
-    nodes: Vec<(u64, String)>,
-    rng: Mutex<Rng>,
-    stop: Arc<AtomicBool>,
-}
-
-fn block_on(future: impl Future<Output = ()>) {
-    assert_eq!(pin!(future).poll(&mut Context::from_waker(Waker::noop())), Poll::Ready(()));
-}
-
-fn exchange(stream: &mut TcpStream, frame: &[u8], length: fn([u8; 4]) -> u32) -> io::Result<Bytes> {
-    stream.write_all(frame)?;
-    let mut prefix = [0; 4];
-    stream.read_exact(&mut prefix)?;
-    let mut body = vec![0; length(prefix) as usize];
-    stream.read_exact(&mut body)?;
-    Ok(body.into())
-}
-
-impl Environment for Blocking {
-    type Stream = TcpStream;
-
-    async fn connect(&self, node: u64) -> io::Result<TcpStream> {
-        let (_, address) = self.nodes.iter().find(|(id, _)| *id == node).expect("a node of the cluster");
-        let stream = connect(address)?;
-        stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
-        Ok(stream)
-    }
-
-    async fn call(&self, stream: &mut TcpStream, frame: &[u8], length: fn([u8; 4]) -> u32) -> io::Result<Bytes> {
-        exchange(stream, frame, length)
-    }
-
-    fn send_later(&self, mut stream: TcpStream, frame: Vec<u8>, delay: Duration) {
-        std::thread::spawn(move || {
-            std::thread::sleep(delay);
-            exchange(&mut stream, &frame, u32::from_be_bytes)
-        });
-    }
-
-    async fn sleep(&self, time: Duration) {
-        std::thread::sleep(time);
-    }
-
-    fn now(&self) -> Nanos {
-        now()
-    }
-
-    fn random(&self) -> u64 {
-        self.rng.lock().next()
-    }
-
-    fn nodes(&self) -> Vec<u64> {
-        self.nodes.iter().map(|(id, _)| *id).collect()
-    }
-
-    fn is_stopped(&self) -> bool {
-        self.stop.load(Ordering::Relaxed)
     }
 }

@@ -10,15 +10,17 @@ use kafka_protocol::messages::offset_commit_request::{OffsetCommitRequestPartiti
 use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
 use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
 use kafka_protocol::messages::{
-    ConsumerGroupHeartbeatRequest, FindCoordinatorRequest, GroupId, HeartbeatRequest, JoinGroupRequest,
-    LeaveGroupRequest, MetadataRequest, OffsetCommitRequest, OffsetFetchRequest, SyncGroupRequest,
+    ConsumerGroupHeartbeatRequest, GroupId, HeartbeatRequest, JoinGroupRequest, LeaveGroupRequest, MetadataRequest,
+    OffsetCommitRequest, OffsetFetchRequest, SyncGroupRequest,
 };
-use kafka_protocol::protocol::{Request, StrBytes};
+use kafka_protocol::protocol::StrBytes;
 use walrus_common::sim::{random, trace};
 use walrus_testkit::frames::name;
+use walrus_testkit::route::{Route, Target};
 
 use super::{Assignment, Commit, Group, Outcome, Protocol, SESSION_TIMEOUT_MS};
 use crate::client::Client;
+use crate::environment::Simulated;
 use crate::load::{Shared, now, pause};
 
 /// `COORDINATOR_LOAD_IN_PROGRESS`, `COORDINATOR_NOT_AVAILABLE` and `NOT_COORDINATOR`.
@@ -40,7 +42,7 @@ struct Member {
     group: Rc<Group>,
     shared: Rc<Shared>,
     index: usize,
-    coordinator: Option<Client>,
+    coordinator: Route<Simulated>,
     /// Empty until the member has an id.
     id: StrBytes,
     /// The member epoch, or the generation.
@@ -54,7 +56,8 @@ struct Member {
 
 /// Runs a member until the group is finished.
 pub(super) async fn run(group: Rc<Group>, shared: Rc<Shared>, index: usize) {
-    let (coordinator, id, owned, is_known, topics) = Default::default();
+    let coordinator = Route::new(Simulated::new(&shared), Target::GroupCoordinator(group_id(&group).0));
+    let (id, owned, is_known, topics) = Default::default();
     let mut member = Member { group, shared, index, coordinator, id, epoch: JOIN_EPOCH, owned, is_known, topics };
     while !member.group.is_done.get() {
         let polled = match member.group.protocol {
@@ -72,27 +75,11 @@ pub(super) async fn run(group: Rc<Group>, shared: Rc<Shared>, index: usize) {
     }
 }
 
+fn group_id(group: &Group) -> GroupId {
+    StrBytes::from_string(format!("{:?}", group.protocol)).into()
+}
+
 impl Member {
-    fn group_id(&self) -> GroupId {
-        StrBytes::from_string(format!("{:?}", self.group.protocol)).into()
-    }
-
-    async fn call<R: Request>(&mut self, request: &R, version: i16) -> Option<R::Response> {
-        let mut coordinator = match self.coordinator.take() {
-            Some(coordinator) => coordinator,
-            None => self.find_coordinator().await?,
-        };
-        let response = coordinator.request(request, version).await.ok()?;
-        self.coordinator = Some(coordinator);
-        Some(response)
-    }
-
-    async fn find_coordinator(&self) -> Option<Client> {
-        let request = FindCoordinatorRequest::default().with_key(self.group_id().0);
-        let response = Client::connect(self.shared.any_node()).await.ok()?.request(&request, 2).await.ok()?;
-        Client::connect(u64::try_from(response.node_id.0).ok()?).await.ok()
-    }
-
     /// Reacts to an error code as a Kafka consumer does. Returns `None` unless it is 0.
     fn check(&mut self, api: &str, code: i16) -> Option<()> {
         match code {
@@ -100,7 +87,7 @@ impl Member {
             UNKNOWN_MEMBER_ID if self.group.protocol == Protocol::Classic => self.start_over(),
             ILLEGAL_GENERATION | UNKNOWN_MEMBER_ID | REBALANCE_IN_PROGRESS | FENCED_MEMBER_EPOCH => self.revoke_all(),
             STALE_MEMBER_EPOCH => {}
-            _ if COORDINATOR_ERRORS.contains(&code) => self.coordinator = None,
+            _ if COORDINATOR_ERRORS.contains(&code) => self.coordinator.reroute(),
             _ => self.group.report(&format!("{api} failed with the error {code}")),
         }
         trace::note("clients", format!("{:?} member {}: {api}: error {code}", self.group.protocol, self.index));
@@ -126,25 +113,27 @@ impl Member {
         let id = self.id.clone();
         self.start_over();
         if random::next().is_multiple_of(4) {
-            self.coordinator = None;
+            self.coordinator.reroute();
         } else if self.group.protocol == Protocol::Classic {
-            self.call(&LeaveGroupRequest::default().with_group_id(self.group_id()).with_member_id(id), 2).await;
+            let request = LeaveGroupRequest::default().with_group_id(group_id(&self.group)).with_member_id(id);
+            self.coordinator.send(&request, 2).await;
         } else {
-            let request = ConsumerGroupHeartbeatRequest::default().with_group_id(self.group_id()).with_member_id(id);
-            self.call(&request.with_member_epoch(LEAVE_EPOCH), 1).await;
+            let request =
+                ConsumerGroupHeartbeatRequest::default().with_group_id(group_id(&self.group)).with_member_id(id);
+            self.coordinator.send(&request.with_member_epoch(LEAVE_EPOCH), 1).await;
         }
     }
 
     /// Joins a classic group, and computes the assignment if this member leads it.
     async fn rebalance(&mut self) -> Option<()> {
         let join = JoinGroupRequest::default()
-            .with_group_id(self.group_id())
+            .with_group_id(group_id(&self.group))
             .with_session_timeout_ms(SESSION_TIMEOUT_MS as i32)
             .with_rebalance_timeout_ms(REBALANCE_TIMEOUT_MS)
             .with_member_id(self.id.clone())
             .with_protocol_type("simulation".into())
             .with_protocols(vec![JoinGroupRequestProtocol::default().with_name("round-robin".into())]);
-        let Some(joined) = self.call(&join, 3).await else {
+        let Some(joined) = self.coordinator.send(&join, 3).await else {
             // The request may still arrive. The coordinator would take it for this member's consent to a later
             // rebalance, and give away partitions that the member still consumes.
             self.start_over();
@@ -159,12 +148,12 @@ impl Member {
             SyncGroupRequestAssignment::default().with_member_id(member.member_id.clone()).with_assignment(partitions)
         });
         let sync = SyncGroupRequest::default()
-            .with_group_id(self.group_id())
+            .with_group_id(group_id(&self.group))
             .with_generation_id(joined.generation_id)
             .with_member_id(self.id.clone())
             .with_assignments(assignments.collect());
         let sent_at = now();
-        let synced = self.call(&sync, 3).await?;
+        let synced = self.coordinator.send(&sync, 3).await?;
         self.check("SyncGroup", synced.error_code)?;
         self.epoch = joined.generation_id;
         self.owned = (0..).zip(synced.assignment).filter(|(_, owns)| *owns == 1).map(|(at, _)| at).collect();
@@ -174,11 +163,11 @@ impl Member {
 
     async fn classic_heartbeat(&mut self) -> Option<()> {
         let request = HeartbeatRequest::default()
-            .with_group_id(self.group_id())
+            .with_group_id(group_id(&self.group))
             .with_generation_id(self.epoch)
             .with_member_id(self.id.clone());
         let sent_at = now();
-        let response = self.call(&request, 3).await?;
+        let response = self.coordinator.send(&request, 3).await?;
         self.check("Heartbeat", response.error_code)?;
         self.group.confirm(self.index, &self.owned, sent_at);
         Some(())
@@ -197,7 +186,7 @@ impl Member {
             TopicPartitions::default().with_topic_id(topic.topic_id).with_partitions(indexes.collect())
         });
         let mut request = ConsumerGroupHeartbeatRequest::default()
-            .with_group_id(self.group_id())
+            .with_group_id(group_id(&self.group))
             .with_member_id(self.id.clone())
             .with_member_epoch(self.epoch)
             .with_topic_partitions(Some(owned.filter(|topic| !topic.partitions.is_empty()).collect()));
@@ -206,7 +195,7 @@ impl Member {
             request.subscribed_topic_names = self.topics.iter().map(|topic| topic.name.clone()).collect();
         }
         let sent_at = now();
-        let response = self.call(&request, 1).await?;
+        let response = self.coordinator.send(&request, 1).await?;
         self.check("ConsumerGroupHeartbeat", response.error_code)?;
         self.is_known = true;
         self.epoch = response.member_epoch;
@@ -236,9 +225,10 @@ impl Member {
         let (topic, index) = self.group.partitions[usize::from(partition)].clone();
         if random::next().is_multiple_of(2) {
             let wanted = OffsetFetchRequestTopic::default().with_name(name(&topic)).with_partition_indexes(vec![index]);
-            let request = OffsetFetchRequest::default().with_group_id(self.group_id()).with_topics(Some(vec![wanted]));
+            let request =
+                OffsetFetchRequest::default().with_group_id(group_id(&self.group)).with_topics(Some(vec![wanted]));
             let sent_at = now();
-            let response = self.call(&request, 7).await?;
+            let response = self.coordinator.send(&request, 7).await?;
             self.check("OffsetFetch", response.error_code)?;
             let found = &response.topics[0].partitions[0];
             self.check("OffsetFetch", found.error_code)?;
@@ -249,13 +239,13 @@ impl Member {
         let committed =
             OffsetCommitRequestPartition::default().with_partition_index(index).with_committed_offset(offset as i64);
         let request = OffsetCommitRequest::default()
-            .with_group_id(self.group_id())
+            .with_group_id(group_id(&self.group))
             .with_generation_id_or_member_epoch(self.epoch)
             .with_member_id(self.id.clone())
             .with_topics(vec![
                 OffsetCommitRequestTopic::default().with_name(name(&topic)).with_partitions(vec![committed]),
             ]);
-        let code = self.call(&request, 9).await?.topics[0].partitions[0].error_code;
+        let code = self.coordinator.send(&request, 9).await?.topics[0].partitions[0].error_code;
         self.group.commits.borrow_mut()[offset].outcome = match code {
             0 => Outcome::AckedAt(now()),
             ILLEGAL_GENERATION | UNKNOWN_MEMBER_ID | STALE_MEMBER_EPOCH => Outcome::Fenced,

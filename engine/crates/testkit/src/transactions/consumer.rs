@@ -10,10 +10,11 @@ use walrus_client::protocol::reply::Fetched;
 use walrus_client::protocol::{Reply, Request};
 use walrus_common::types::split_partition;
 
-use super::route::{DELAY_MAX_MS, Route, Target, id_name};
-use super::{Clients, Environment, IDS, OffsetRead, Protocol, Read, records};
+use super::{Clients, IDS, OffsetRead, Protocol, Read, id_name, records};
+use crate::environment::Environment;
 use crate::frames::name;
 use crate::history::Nanos;
+use crate::route::{DELAY_MAX_MS, Route, Target};
 
 /// How long the last stable offset may stay behind after the clients have stopped. It is many transaction timeouts.
 const STABLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -24,7 +25,7 @@ const EARLIEST: i64 = -2;
 struct Consumer<'a, E: Environment> {
     clients: &'a Clients<E>,
     partition: usize,
-    leader: Route<'a, E>,
+    leader: Route<E>,
     /// The last known log start offset. No read starts before it.
     start: u64,
 }
@@ -38,7 +39,8 @@ struct Position {
 
 impl<'a, E: Environment> Consumer<'a, E> {
     fn new(clients: &'a Clients<E>, partition: usize) -> Self {
-        Consumer { clients, partition, leader: Route::new(clients, Target::Leader(partition)), start: 0 }
+        let leader = clients.route(Target::Leader(clients.partitions[partition].clone()));
+        Consumer { clients, partition, leader, start: 0 }
     }
 
     /// Learns how far retention has advanced. Returns false if the leader does not answer.
@@ -117,7 +119,7 @@ impl<'a, E: Environment> Consumer<'a, E> {
                 }
                 _ => {
                     self.update_start().await;
-                    self.clients.pause(50, 100).await;
+                    self.clients.environment.pause(50, 100).await;
                 }
             }
         }
@@ -135,40 +137,41 @@ impl<'a, E: Environment> Consumer<'a, E> {
                 }
             }
             self.update_start().await;
-            self.clients.pause(20, 50).await;
+            self.clients.environment.pause(20, 50).await;
         }
     }
 }
 
 /// Follows a partition, and often reads again from an older offset, which may be inside a transaction or a batch.
 pub(super) async fn follow<E: Environment>(clients: &Clients<E>, partition: usize) {
+    let environment = &clients.environment;
     let (mut consumer, mut reached, mut text) = (Consumer::new(clients, partition), 0, None);
-    while !clients.environment.is_stopped() {
-        let from = if clients.one_in(3) { clients.below(reached + 1) } else { reached };
-        let next = if clients.one_in(3) {
-            if text.is_none() || clients.one_in(8) {
-                text = clients.connect_to_any().await;
+    while !environment.is_stopped() {
+        let from = if environment.one_in(3) { environment.below(reached + 1) } else { reached };
+        let next = if environment.one_in(3) {
+            if text.is_none() || environment.one_in(8) {
+                text = environment.connect_to_any().await;
             }
             let Some((_, stream)) = &mut text else {
-                clients.pause(5, 30).await;
+                environment.pause(5, 30).await;
                 continue;
             };
-            let next = consumer.fetch_text(stream, from, clients.one_of(&[2, 100])).await;
+            let next = consumer.fetch_text(stream, from, environment.one_of(&[2, 100])).await;
             text = text.filter(|_| next.is_some());
             next
         } else {
-            consumer.fetch(from, clients.one_of(&[1, 1000, BYTES_MAX])).await.map(|position| position.next)
+            consumer.fetch(from, environment.one_of(&[1, 1000, BYTES_MAX])).await.map(|position| position.next)
         };
         match next {
             Some(next) => reached = reached.max(next),
             None => _ = consumer.update_start().await,
         }
-        clients.pause(5, 30).await;
+        environment.pause(5, 30).await;
     }
 }
 
 /// Makes one attempt to read a group's stable offset. Returns false if it fails.
-pub(super) async fn read_offset<E: Environment>(clients: &Clients<E>, route: &mut Route<'_, E>, group: usize) -> bool {
+pub(super) async fn read_offset<E: Environment>(clients: &Clients<E>, route: &mut Route<E>, group: usize) -> bool {
     let (topic, index) = split_partition(&clients.partitions[0]);
     let topic = OffsetFetchRequestTopic::default().with_name(name(topic)).with_partition_indexes(vec![index as i32]);
     let request = OffsetFetchRequest::default()
@@ -200,16 +203,16 @@ pub(super) async fn read_all<E: Environment>(clients: &Clients<E>) {
         // A second scan shows whether a value has outlived a tombstone that the first one lacked.
         let end = consumer.scan(deadline).await;
         while !consumer.update_start().await {
-            clients.pause(50, 100).await;
+            clients.environment.pause(50, 100).await;
         }
         let state = &mut clients.history().partitions[partition];
         state.log_start_offset = consumer.start;
         (state.last_stable_offset, state.high_watermark) = (end.last_stable_offset, end.high_watermark);
     }
     for group in 0..IDS {
-        let mut route = Route::new(clients, Target::GroupCoordinator(group));
+        let mut route = clients.route(Target::GroupCoordinator(id_name(group)));
         while !read_offset(clients, &mut route, group).await {
-            clients.pause(50, 100).await;
+            clients.environment.pause(50, 100).await;
         }
     }
 }

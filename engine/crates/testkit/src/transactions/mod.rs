@@ -7,35 +7,13 @@ mod consumer;
 mod history;
 mod producer;
 mod records;
-mod route;
 
-use std::io;
-use std::time::Duration;
-
-use bytes::Bytes;
+use kafka_protocol::protocol::StrBytes;
 use parking_lot::{Mutex, MutexGuard};
 
 pub use self::history::{Decision, History, OffsetRead, Partition, Protocol, Read, Rejection, Transaction, Write};
-use crate::history::Nanos;
-
-/// The network, the clock and the randomness of the clients.
-#[allow(async_fn_in_trait, reason = "no future moves to another thread")]
-pub trait Environment {
-    type Stream;
-
-    async fn connect(&self, node: u64) -> io::Result<Self::Stream>;
-    /// Sends a frame and returns the body of the reply, whose prefix `length` decodes. Fails after a timeout.
-    async fn call(&self, stream: &mut Self::Stream, frame: &[u8], length: fn([u8; 4]) -> u32) -> io::Result<Bytes>;
-    /// Returns at once, and sends the frame after `delay`, like a network that has held it up.
-    fn send_later(&self, stream: Self::Stream, frame: Vec<u8>, delay: Duration);
-    async fn sleep(&self, time: Duration);
-    fn now(&self) -> Nanos;
-    fn random(&self) -> u64;
-    /// Returns the ids of all nodes, including those that are down.
-    fn nodes(&self) -> Vec<u64>;
-    /// Returns true once the clients must stop, even in the middle of a transaction.
-    fn is_stopped(&self) -> bool;
-}
+use crate::environment::Environment;
+use crate::route::{Route, Target};
 
 /// One of the concurrent clients.
 #[derive(Debug, Clone, Copy)]
@@ -56,6 +34,11 @@ pub const COMPACTION_SETTINGS: [(&str, &str); 3] =
 
 /// Number of transactional ids, and of groups.
 const IDS: usize = 3;
+
+/// Returns the name of a transactional id, which is also that of its group.
+fn id_name(id: usize) -> StrBytes {
+    StrBytes::from_string(format!("id-{id}"))
+}
 
 /// The clients of one run.
 pub struct Clients<E> {
@@ -104,25 +87,7 @@ impl<E: Environment> Clients<E> {
         self.history.lock()
     }
 
-    /// Returns a random number in `0..end`.
-    fn below(&self, end: u64) -> u64 {
-        self.environment.random() % end
-    }
-
-    fn one_in(&self, count: u64) -> bool {
-        self.below(count) == 0
-    }
-
-    fn one_of<T: Copy>(&self, choices: &[T]) -> T {
-        choices[self.below(choices.len() as u64) as usize]
-    }
-
-    async fn pause(&self, from_ms: u64, to_ms: u64) {
-        self.environment.sleep(Duration::from_millis(from_ms + self.below(to_ms - from_ms))).await;
-    }
-
-    async fn connect_to_any(&self) -> Option<(u64, E::Stream)> {
-        let node = self.one_of(&self.environment.nodes());
-        Some((node, self.environment.connect(node).await.ok()?))
+    fn route(&self, target: Target) -> Route<E> {
+        Route::new(self.environment.clone(), target)
     }
 }

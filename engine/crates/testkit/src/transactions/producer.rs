@@ -18,9 +18,10 @@ use walrus_common::types::split_partition;
 
 use super::consumer::read_offset;
 use super::records::{self, Identity};
-use super::route::{Route, Target, id_name};
-use super::{Clients, Decision, Environment, Rejection, Transaction, Write};
+use super::{Clients, Decision, Rejection, Transaction, Write, id_name};
+use crate::environment::Environment;
 use crate::frames::{name, produce_to};
+use crate::route::{Route, Target};
 
 const PRODUCE_VERSION: i16 = 7;
 /// `INVALID_PRODUCER_EPOCH` and `PRODUCER_FENCED`.
@@ -40,12 +41,13 @@ struct Writer<'a, E: Environment> {
     transactional_id: Option<TransactionalId>,
     identity: Identity,
     /// The route to each partition, and its next sequence number.
-    partitions: Vec<(Route<'a, E>, i32)>,
+    partitions: Vec<(Route<E>, i32)>,
 }
 
 impl<'a, E: Environment> Writer<'a, E> {
     fn new(clients: &'a Clients<E>, transactional_id: Option<TransactionalId>) -> Self {
-        let partitions = (0..clients.partitions.len()).map(|at| (Route::new(clients, Target::Leader(at)), 0)).collect();
+        let partitions =
+            clients.partitions.iter().map(|name| (clients.route(Target::Leader(name.clone())), 0)).collect();
         Writer { clients, transactional_id, identity: Identity { id: -1, epoch: -1 }, partitions }
     }
 
@@ -55,17 +57,18 @@ impl<'a, E: Environment> Writer<'a, E> {
     }
 
     fn any_partition(&self) -> usize {
-        self.clients.below(self.partitions.len() as u64) as usize
+        self.clients.environment.below(self.partitions.len() as u64) as usize
     }
 
     /// Adds a few writes to the history. Returns their indexes, and the request that stores them.
     fn prepare(&mut self, transaction: usize, partition: usize) -> (Range<usize>, ProduceRequest) {
+        let environment = &self.clients.environment;
         let clients = self.clients;
         let write = |_| {
-            let key = clients.below(if clients.one_in(3) { RARE_KEYS } else { COMMON_KEYS }) as u32;
-            Write { transaction, partition, key, is_tombstone: clients.one_in(5), offset: None }
+            let key = environment.below(if environment.one_in(3) { RARE_KEYS } else { COMMON_KEYS }) as u32;
+            Write { transaction, partition, key, is_tombstone: environment.one_in(5), offset: None }
         };
-        let writes: Vec<Write> = (0..=clients.below(3)).map(write).collect();
+        let writes: Vec<Write> = (0..=environment.below(3)).map(write).collect();
         let (mut history, sequence) = (clients.history(), &mut self.partitions[partition].1);
         let first = history.writes.len();
         let batch = records::batch(&writes, first, self.identity, *sequence, self.transactional_id.is_some());
@@ -113,7 +116,7 @@ pub(super) async fn produce_plainly<E: Environment>(clients: &Clients<E>, number
                 writer.restart_as(Identity { id: writer.identity.id + 1, epoch: 0 });
             }
         }
-        clients.pause(10, 80).await;
+        clients.environment.pause(10, 80).await;
     }
 }
 
@@ -123,17 +126,17 @@ pub(super) async fn transact<E: Environment>(clients: &Clients<E>, id: usize, is
         clients,
         id,
         writer: Writer::new(clients, Some(id_name(id).into())),
-        coordinator: Route::new(clients, Target::TransactionCoordinator(id)),
-        group: Route::new(clients, Target::GroupCoordinator(id)),
+        coordinator: clients.route(Target::TransactionCoordinator(id_name(id))),
+        group: clients.route(Target::GroupCoordinator(id_name(id))),
         timeout_ms: 0,
     };
     loop {
         if is_rival {
-            clients.pause(500, 2500).await;
+            clients.environment.pause(500, 2500).await;
         }
         producer.init().await?;
         while producer.run_transaction().await? {
-            clients.pause(0, 20).await;
+            clients.environment.pause(0, 20).await;
         }
     }
 }
@@ -142,8 +145,8 @@ struct Producer<'a, E: Environment> {
     clients: &'a Clients<E>,
     id: usize,
     writer: Writer<'a, E>,
-    coordinator: Route<'a, E>,
-    group: Route<'a, E>,
+    coordinator: Route<E>,
+    group: Route<E>,
     timeout_ms: u64,
 }
 
@@ -158,8 +161,8 @@ struct Strays {
 impl<E: Environment> Producer<'_, E> {
     /// Takes a new epoch, either as the same instance or as a new one.
     async fn init(&mut self) -> Option<()> {
-        self.timeout_ms = if self.clients.one_in(3) { SHORT_TIMEOUT_MS } else { LONG_TIMEOUT_MS };
-        let mut claimed = Some(self.writer.identity).filter(|_| self.clients.one_in(2));
+        self.timeout_ms = if self.clients.environment.one_in(3) { SHORT_TIMEOUT_MS } else { LONG_TIMEOUT_MS };
+        let mut claimed = Some(self.writer.identity).filter(|_| self.clients.environment.one_in(2));
         loop {
             let request = InitProducerIdRequest::default()
                 .with_transactional_id(Some(id_name(self.id).into()))
@@ -180,11 +183,12 @@ impl<E: Environment> Producer<'_, E> {
 
     /// Runs one transaction. Returns false if the producer needs a new epoch.
     async fn run_transaction(&mut self) -> Option<bool> {
+        let environment = &self.clients.environment;
         let clients = self.clients;
-        let group = clients.one_in(2).then_some(self.id);
+        let group = environment.one_in(2).then_some(self.id);
         let transaction = begin(clients, Transaction { group, ..Transaction::default() });
         // Only a transaction's first write to a partition is verified.
-        if clients.one_in(10) {
+        if environment.one_in(10) {
             return self.abort_during_write(transaction).await.map(|()| false);
         }
         let strays = match self.fill(transaction, group.is_some()).await? {
@@ -198,17 +202,19 @@ impl<E: Environment> Producer<'_, E> {
                 return Some(false);
             }
         };
-        match clients.below(12) {
+        match environment.below(12) {
             0 => return Some(false),
             1 => return self.abort_during_write(transaction).await.map(|()| false),
-            2 | 3 if self.timeout_ms == SHORT_TIMEOUT_MS => clients.pause(SHORT_TIMEOUT_MS / 2, SHORT_TIMEOUT_MS).await,
+            2 | 3 if self.timeout_ms == SHORT_TIMEOUT_MS => {
+                environment.pause(SHORT_TIMEOUT_MS / 2, SHORT_TIMEOUT_MS).await;
+            }
             _ => {}
         }
-        let decision = if clients.one_in(3) { Decision::Abort } else { Decision::Commit };
+        let decision = if environment.one_in(3) { Decision::Abort } else { Decision::Commit };
         let mut is_current = self.end(transaction, decision).await?;
         // Flink repeats commits, also after a failover.
-        if clients.one_in(if is_current { 6 } else { 2 }) {
-            clients.pause(0, if is_current { 50 } else { 1500 }).await;
+        if environment.one_in(if is_current { 6 } else { 2 }) {
+            environment.pause(0, if is_current { 50 } else { 1500 }).await;
             is_current &= self.end(transaction, decision).await?;
         }
         if group.is_some() {
@@ -226,7 +232,7 @@ impl<E: Environment> Producer<'_, E> {
                 Err(rejection) => return Some(Err(rejection)),
             }
         }
-        for _ in 0..=self.clients.below(3) {
+        for _ in 0..=self.clients.environment.below(3) {
             let partition = self.writer.any_partition();
             if !added.contains(&partition) {
                 if let Err(rejection) = self.add(partition).await? {
@@ -248,7 +254,7 @@ impl<E: Environment> Producer<'_, E> {
         if self.add(partition).await?.is_ok() {
             let (_, request) = self.writer.prepare(transaction, partition);
             self.writer.partitions[partition].0.abandon(&request, PRODUCE_VERSION, Duration::ZERO).await;
-            self.clients.pause(0, 20).await;
+            self.clients.environment.pause(0, 20).await;
         }
         self.end(transaction, Decision::Abort).await.map(drop)
     }
