@@ -250,30 +250,6 @@ impl ConsumerGroup {
         let members = self.members.iter().map(|(id, member)| member_event(name, id, Some(member.stored.clone())));
         [Event::Epochs { group: name.to_owned(), epochs: self.epochs }].into_iter().chain(members).collect()
     }
-
-    /// Checks that a member may commit offsets for these partitions. A commit can cross the heartbeat that raises the
-    /// epoch, so an older epoch is valid for the partitions that the member has held ever since.
-    pub(super) fn check_commit(
-        &self,
-        id: &str,
-        epoch: i32,
-        mut partitions: impl Iterator<Item = PartitionRef>,
-    ) -> Result<(), GroupError> {
-        let member = &self.members.get(id).ok_or(GroupError::UnknownMember)?.stored;
-        let has_held = |partition| {
-            let since = member.assigned.get(&partition).or_else(|| member.revoking.get(&partition));
-            since.is_some_and(|since| *since <= epoch)
-        };
-        let is_valid =
-            epoch > JOIN_EPOCH && (epoch == member.epoch || epoch < member.epoch && partitions.all(has_held));
-        if is_valid { Ok(()) } else { Err(GroupError::StaleMemberEpoch) }
-    }
-
-    /// Checks the member id and epoch of an `OffsetFetch` request.
-    pub(super) fn check_epoch(&self, id: &str, epoch: i32) -> Result<(), GroupError> {
-        let member = self.members.get(id).ok_or(GroupError::UnknownMember)?;
-        if epoch == member.stored.epoch { Ok(()) } else { Err(GroupError::StaleMemberEpoch) }
-    }
 }
 
 fn member_event(group: &str, id: &str, member: Option<StoredMember>) -> Event {

@@ -123,6 +123,32 @@ impl Coordinator {
     }
 }
 
+impl ConsumerGroup {
+    /// Checks that a member may commit offsets for these partitions. A commit can cross the heartbeat that raises the
+    /// epoch, so an older epoch is valid for the partitions that the member has held ever since.
+    pub(crate) fn check_commit(
+        &self,
+        id: &str,
+        epoch: i32,
+        mut partitions: impl Iterator<Item = PartitionRef>,
+    ) -> Result<(), GroupError> {
+        let member = &self.members.get(id).ok_or(GroupError::UnknownMember)?.stored;
+        let has_held = |partition| {
+            let since = member.assigned.get(&partition).or_else(|| member.revoking.get(&partition));
+            since.is_some_and(|since| *since <= epoch)
+        };
+        let is_valid =
+            epoch > JOIN_EPOCH && (epoch == member.epoch || epoch < member.epoch && partitions.all(has_held));
+        if is_valid { Ok(()) } else { Err(GroupError::StaleMemberEpoch) }
+    }
+
+    /// Checks the member id and epoch of an `OffsetFetch` request.
+    fn check_epoch(&self, id: &str, epoch: i32) -> Result<(), GroupError> {
+        let member = self.members.get(id).ok_or(GroupError::UnknownMember)?;
+        if epoch == member.stored.epoch { Ok(()) } else { Err(GroupError::StaleMemberEpoch) }
+    }
+}
+
 impl Topics for Coordinator {
     fn find(&self, name: &str) -> Option<TopicInfo> {
         self.context.metadata.view(|metadata| {
