@@ -150,6 +150,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn adjacent_verified_ranges_are_merged() {
+        let loans = Loans::default();
+        let uid = SegmentUid { partition_id: PartitionId(1), number: 1 };
+        let settled = std::fs::metadata(env!("CARGO_MANIFEST_PATH")).unwrap();
+        let begin = || loans.begin(uid, &settled, &(10..20)).unwrap();
+        [10..20, 0..10, 20..30, 31..40].into_iter().for_each(|range| assert!(loans.commit(uid, &begin(), range)));
+        assert_eq!(begin().verified, 0..30);
+    }
+
+    #[test]
     fn a_read_that_overlaps_a_truncation_or_removal_lends_nothing() {
         let (loans, uid) = (Loans::default(), SegmentUid { partition_id: PartitionId(1), number: 1 });
         let file = tempfile::tempfile().unwrap().metadata().unwrap();

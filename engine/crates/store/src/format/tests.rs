@@ -42,7 +42,10 @@ proptest! {
         prop_assert_eq!(Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..]).unwrap(), footer);
         prop_assert_eq!(Footer::decode_index(&bytes).unwrap(), index);
         let mark = FlushedMark { position: data_end, index: count };
-        prop_assert_eq!(FlushedMark::decode(&mark.encode()), mark);
+        let mut bytes = mark.encode();
+        prop_assert_eq!(FlushedMark::decode(&bytes), mark);
+        bytes[count as usize % FlushedMark::BYTES] ^= 1;
+        prop_assert_eq!(FlushedMark::decode(&bytes), FlushedMark::default(), "a torn mark proves nothing");
     }
 
     #[test]

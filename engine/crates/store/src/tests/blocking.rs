@@ -136,6 +136,11 @@ fn an_unfinished_output_counts_as_part_of_the_reserve() {
     [&output, &ordinary].into_iter().for_each(|segment| append_durably(segment, 0..5));
     let space = &store.running.shared.space;
     assert_eq!(space.output_bytes(), output.size_bytes());
+    let reserve = store.reserve_bytes();
+    assert_eq!(reserve, (store.total_bytes().unwrap() / 20).min(1 << 30));
+    // Other writers may change the free space between the two calls.
+    let has_reserve = |_| space.available_to(output.inner()) > space.available_to(ordinary.inner()) + reserve / 2;
+    assert!((0..10).any(has_reserve), "only the output may use the reserve");
     output.abandon();
     while space.output_bytes() > 0 {
         std::thread::yield_now();

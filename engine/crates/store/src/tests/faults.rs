@@ -397,3 +397,11 @@ fn a_device_that_is_unreadable_at_startup_loses_no_records() {
     let store = Store::open_on(StoreConfig::new(dir.path()), disk).unwrap();
     assert_eq!(store.recover(spec(1, Durability::Synced)).unwrap().1.count, 5);
 }
+
+#[test]
+#[cfg(debug_assertions)]
+#[should_panic(expected = "invariant 6")]
+fn a_broken_invariant_is_reported_when_the_state_is_unlocked() {
+    let (_dir, store, _) = new_store();
+    store.create(spec(1, Durability::PageCache)).inner().state().record_fsync(DATA_START);
+}

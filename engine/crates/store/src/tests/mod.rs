@@ -141,6 +141,7 @@ mod appends;
 mod blocking;
 mod faults;
 mod files;
+mod inspection;
 mod lists;
 #[cfg(target_os = "linux")]
 mod loans;

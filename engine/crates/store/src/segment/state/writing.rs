@@ -330,6 +330,16 @@ mod tests {
     }
 
     #[test]
+    fn a_segment_is_queued_once_and_only_while_a_writer_would_find_work() {
+        let mut state = State::default();
+        assert!(!state.mark_queued() && state.take_write_slot() && !state.take_write_slot());
+        state.copy_in(Incoming::Records(&[&RECORD]), Durability::Synced, &pool()).unwrap();
+        assert!(!state.mark_queued() && state.dequeue().is_none(), "another thread has the write slot");
+        assert!(state.release_write_slot() && !state.mark_queued());
+        assert!(state.dequeue().is_some() && state.mark_queued());
+    }
+
+    #[test]
     fn large_gaps_and_synced_batches_are_not_padded() {
         for (record_bytes, durability) in [(50_000, Durability::PageCache), (1_000, Durability::Synced)] {
             let (header, _) = first_batch(&vec![7; record_bytes], durability, &pool());
