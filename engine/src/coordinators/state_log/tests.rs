@@ -6,12 +6,14 @@ use std::task::{Context, Waker};
 
 use walrus_common::platform::Platform;
 use walrus_common::platform::disk::Disk;
-use walrus_common::types::{SegmentUid, TopicSettings};
+use walrus_common::records::kafka::Entry;
+use walrus_common::types::{Offset, SegmentUid, TopicSettings};
 use walrus_metadata::Metadata;
 use walrus_metadata::state::{Command, Outcome};
 use walrus_store::disk::faulty::FaultDisk;
 
 use super::*;
+use crate::log::read::ReadRequest;
 use crate::node::test_nodes::{Running, eventually};
 
 /// A value that cannot be decoded.
