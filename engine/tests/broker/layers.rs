@@ -148,7 +148,8 @@ fn code(text: &str) -> String {
 /// Returns true for files that are compiled only for tests.
 fn is_test(file: &Path) -> bool {
     let name = file.file_stem().unwrap_or_default().to_string_lossy();
-    name.ends_with("tests") || name == "test_nodes" || file.ends_with("golden/mod.rs")
+    let is_in_tests = file.parent().is_some_and(|folder| folder.ends_with("tests"));
+    is_in_tests || name.ends_with("tests") || name == "test_nodes" || file.ends_with("golden/mod.rs")
 }
 
 fn files(dir: &Path) -> Vec<PathBuf> {
