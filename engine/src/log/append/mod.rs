@@ -158,11 +158,11 @@ impl Log {
     /// Appends records to a partition, and starts a rollover if they fill the segment.
     pub fn append(self: &Arc<Self>, partition: &Arc<Partition>, payload: Payload<'_>) -> Result<Accepted, Blocked> {
         if let Payload::Batch { batch, options } = payload
-            && let Some(stamp) = batch.stamp
+            && let Some(sequence) = batch.sequence
         {
             assert!(!batch.is_transactional(), "a transactional batch must be verified");
-            return append_idempotent(self, partition, batch, stamp, options, |target| {
-                transactional::check_outside_transaction(partition, &target, stamp.producer_id, options)?;
+            return append_idempotent(self, partition, batch, sequence, options, |target| {
+                transactional::check_outside_transaction(partition, &target, sequence.producer_id, options)?;
                 append_to(self, partition, target, payload)
             });
         }
@@ -212,7 +212,7 @@ fn append_idempotent<E: From<Blocked>>(
     log: &Arc<Log>,
     partition: &Arc<Partition>,
     batch: RecordBatch<'_>,
-    stamp: ProducerSequence,
+    sequence: ProducerSequence,
     BatchOptions { is_behind, acks_all, user }: BatchOptions,
     append: impl FnOnce(Target) -> Result<Accepted, E>,
 ) -> Result<Accepted, E> {
@@ -231,19 +231,19 @@ fn append_idempotent<E: From<Blocked>>(
         let text = "an earlier batch was rejected and must be retried first";
         Err(Blocked::Rejected(BrokerError::new(ErrorKind::NotReady, text)).into())
     };
-    let is_foreign = producers.is_foreign(stamp.producer_id, user);
+    let is_foreign = producers.is_foreign(sequence.producer_id, user);
     let classified = if !is_foreign {
-        producers.classify(&stamp)
+        producers.classify(&sequence)
     } else if batch.is_transactional() {
         // `append` succeeds only if the coordinator confirms that the producer id is this sender's. The other user's
         // sequence numbers must then not make the batch look like a duplicate.
         Ok(BatchStatus::New)
     } else {
-        let text = format!("producer id {} is used by another user; create a new producer", stamp.producer_id);
+        let text = format!("producer id {} is used by another user; create a new producer", sequence.producer_id);
         Err(BrokerError::new(ErrorKind::Forbidden(ResourceType::Topic), text))
     };
     let status = match classified {
-        Ok(BatchStatus::New) if is_behind && (is_foreign || !producers.knows(&stamp)) => return too_early(),
+        Ok(BatchStatus::New) if is_behind && (is_foreign || !producers.knows(&sequence)) => return too_early(),
         Err(rejection) if is_behind && rejection.kind == ErrorKind::OutOfOrderSequence => return too_early(),
         Ok(status) => status,
         // Another leader may have stored the missing batches. Sequence errors are fatal, so only a current leader may
@@ -266,7 +266,7 @@ fn append_idempotent<E: From<Blocked>>(
         }
         BatchStatus::New => {
             let accepted = append(target)?;
-            let is_added = producers.record_from(user, stamp, accepted.first_offset(), accepted.count);
+            let is_added = producers.record_from(user, sequence, accepted.first_offset(), accepted.count);
             drop(producers);
             log.producer_budget.charge(usize::from(is_added), &log.partitions);
             Ok(accepted)

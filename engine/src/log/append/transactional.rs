@@ -61,9 +61,9 @@ impl Log {
         verified: Option<Verified>,
         options: BatchOptions,
     ) -> Result<Accepted, TransactionBlocked> {
-        let stamp = batch.stamp.expect("a transactional batch was parsed with a sequence number");
-        let producer = Producer { id: stamp.producer_id, epoch: stamp.epoch };
-        append_idempotent(self, partition, batch, stamp, options, |target| {
+        let sequence = batch.sequence.expect("a transactional batch was parsed with a sequence number");
+        let producer = Producer { id: sequence.producer_id, epoch: sequence.epoch };
+        append_idempotent(self, partition, batch, sequence, options, |target| {
             let mut writes = lock_writes(partition, &target)?;
             let payload = Payload::Batch { batch, options };
             if writes.is_verified(producer, transactional_id) {

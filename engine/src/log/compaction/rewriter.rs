@@ -87,7 +87,7 @@ impl Rewriter {
             self.next = offsets.end;
             return Ok(true);
         }
-        let is_listed = header.stamp.is_some() && self.listed.binary_search(&offsets.start).is_ok();
+        let is_listed = header.sequence.is_some() && self.listed.binary_search(&offsets.start).is_ok();
         let producer = if is_listed { ProducerFields::Keep } else { ProducerFields::Clear };
         let kept = if aborted.has_committed_records(header) { self.select(header, batch, permit)? } else { 0 };
         if kept == 0 && (!is_listed || injected_bugs::is_on(Bug::ProducerHeaderRemoved)) {

@@ -148,29 +148,29 @@ impl Producers {
     }
 
     /// Classifies a batch as new or duplicate. Fails on a sequence gap or an outdated producer epoch.
-    pub fn classify(&self, stamp: &ProducerSequence) -> Result<BatchStatus, BrokerError> {
+    pub fn classify(&self, sequence: &ProducerSequence) -> Result<BatchStatus, BrokerError> {
         let gap = |due: i32| {
-            let (id, first) = (stamp.producer_id, stamp.first);
+            let (id, first) = (sequence.producer_id, sequence.first);
             let text = format!("producer {id} sent sequence number {first}, but {due} was expected");
             Err(BrokerError::new(ErrorKind::OutOfOrderSequence, text))
         };
-        let Some(producer) = self.by_id.get(&stamp.producer_id) else { return Ok(BatchStatus::New) };
-        if stamp.epoch < producer.epoch {
+        let Some(producer) = self.by_id.get(&sequence.producer_id) else { return Ok(BatchStatus::New) };
+        if sequence.epoch < producer.epoch {
             return Err(BrokerError::new(ErrorKind::InvalidProducerEpoch, "the producer was fenced by a newer epoch"));
         }
-        if stamp.epoch > producer.epoch {
+        if sequence.epoch > producer.epoch {
             // The first batches of the new epoch may have been lost.
-            return if stamp.first == 0 || producer.may_skip { Ok(BatchStatus::New) } else { gap(0) };
+            return if sequence.first == 0 || producer.may_skip { Ok(BatchStatus::New) } else { gap(0) };
         }
         let batches = producer.batches();
-        if let Some(known) = batches.iter().find(|known| (known.first, known.last) == (stamp.first, stamp.last)) {
+        if let Some(known) = batches.iter().find(|known| (known.first, known.last) == (sequence.first, sequence.last)) {
             return Ok(BatchStatus::Duplicate(known.offset));
         }
         let (oldest, newest) = (batches[0], batches[batches.len() - 1]);
         let due = newest.last.checked_add(1).unwrap_or(0);
-        if stamp.first == due || producer.may_skip && precedes(due, stamp.first) {
+        if sequence.first == due || producer.may_skip && precedes(due, sequence.first) {
             Ok(BatchStatus::New)
-        } else if producer.is_truncated && precedes(stamp.last, oldest.first) {
+        } else if producer.is_truncated && precedes(sequence.last, oldest.first) {
             Ok(BatchStatus::DuplicateBefore(oldest.offset))
         } else {
             gap(due)
@@ -178,19 +178,19 @@ impl Producers {
     }
 
     /// Returns true if the next sequence number of this producer and epoch is known exactly.
-    pub fn knows(&self, stamp: &ProducerSequence) -> bool {
-        self.by_id.get(&stamp.producer_id).is_some_and(|known| known.epoch == stamp.epoch && !known.may_skip)
+    pub fn knows(&self, sequence: &ProducerSequence) -> bool {
+        self.by_id.get(&sequence.producer_id).is_some_and(|known| known.epoch == sequence.epoch && !known.may_skip)
     }
 
     /// Records that a batch of `count` records is stored at `offset`. Returns true if this added a producer.
-    pub fn record(&mut self, stamp: ProducerSequence, offset: Offset, count: u64, written: Instant) -> bool {
+    pub fn record(&mut self, sequence: ProducerSequence, offset: Offset, count: u64, written: Instant) -> bool {
         let before = self.by_id.len();
-        let new = || Producer::new(stamp.epoch, self.skipped_deleted && stamp.first != 0, written);
-        let producer = self.by_id.entry(stamp.producer_id).or_insert_with(|| Box::new(new()));
-        if producer.epoch != stamp.epoch || producer.may_skip && self.skipped_deleted {
+        let new = || Producer::new(sequence.epoch, self.skipped_deleted && sequence.first != 0, written);
+        let producer = self.by_id.entry(sequence.producer_id).or_insert_with(|| Box::new(new()));
+        if producer.epoch != sequence.epoch || producer.may_skip && self.skipped_deleted {
             **producer = new();
         }
-        producer.push(StoredBatch { first: stamp.first, last: stamp.last, offset });
+        producer.push(StoredBatch { first: sequence.first, last: sequence.last, offset });
         producer.may_skip = false;
         producer.used = written;
         producer.user = None;
@@ -204,13 +204,19 @@ impl Producers {
     }
 
     /// Like [`Producers::record`], for a batch that `user` has just written. Forgets the batches of any other user.
-    pub fn record_from(&mut self, user: Option<NameHash>, stamp: ProducerSequence, offset: Offset, count: u64) -> bool {
-        if self.is_foreign(stamp.producer_id, user) {
-            self.by_id.remove(&stamp.producer_id);
+    pub fn record_from(
+        &mut self,
+        user: Option<NameHash>,
+        sequence: ProducerSequence,
+        offset: Offset,
+        count: u64,
+    ) -> bool {
+        if self.is_foreign(sequence.producer_id, user) {
+            self.by_id.remove(&sequence.producer_id);
         }
-        let is_added = self.record(stamp, offset, count, Instant::now());
+        let is_added = self.record(sequence, offset, count, Instant::now());
         if user.is_some() {
-            self.by_id.get_mut(&stamp.producer_id).expect("the batch was just recorded").user = user;
+            self.by_id.get_mut(&sequence.producer_id).expect("the batch was just recorded").user = user;
         }
         is_added
     }
@@ -285,7 +291,7 @@ impl Partition {
 mod tests {
     use super::*;
 
-    fn stamp(epoch: i16, first: i32, last: i32) -> ProducerSequence {
+    fn sequence(epoch: i16, first: i32, last: i32) -> ProducerSequence {
         ProducerSequence { producer_id: 7, epoch, first, last }
     }
 
@@ -297,22 +303,26 @@ mod tests {
     fn a_batch_is_new_once_and_a_duplicate_afterwards() {
         let mut producers = Producers::default();
         for number in 0..7 {
-            let stamp = stamp(0, 10 * number, 10 * number + 9);
-            assert_eq!(producers.classify(&stamp), Ok(BatchStatus::New));
-            producers.record(stamp, Offset(100 * number as u64), 10, Instant::now());
-            assert_eq!(producers.classify(&stamp), Ok(BatchStatus::Duplicate(Offset(100 * number as u64))));
+            let sequence = sequence(0, 10 * number, 10 * number + 9);
+            assert_eq!(producers.classify(&sequence), Ok(BatchStatus::New));
+            producers.record(sequence, Offset(100 * number as u64), 10, Instant::now());
+            assert_eq!(producers.classify(&sequence), Ok(BatchStatus::Duplicate(Offset(100 * number as u64))));
         }
-        assert_eq!(kind(producers.classify(&stamp(0, 80, 89))), ErrorKind::OutOfOrderSequence, "70 to 79 are missing");
         assert_eq!(
-            kind(producers.classify(&stamp(0, 0, 9))),
+            kind(producers.classify(&sequence(0, 80, 89))),
+            ErrorKind::OutOfOrderSequence,
+            "70 to 79 are missing"
+        );
+        assert_eq!(
+            kind(producers.classify(&sequence(0, 0, 9))),
             ErrorKind::OutOfOrderSequence,
             "older than the remembered batches"
         );
-        assert_eq!(producers.classify(&stamp(1, 0, 9)), Ok(BatchStatus::New), "a new epoch restarts at sequence 0");
-        producers.record(stamp(1, 0, 9), Offset(900), 10, Instant::now());
-        assert_eq!(kind(producers.classify(&stamp(0, 70, 79))), ErrorKind::InvalidProducerEpoch);
+        assert_eq!(producers.classify(&sequence(1, 0, 9)), Ok(BatchStatus::New), "a new epoch restarts at sequence 0");
+        producers.record(sequence(1, 0, 9), Offset(900), 10, Instant::now());
+        assert_eq!(kind(producers.classify(&sequence(0, 70, 79))), ErrorKind::InvalidProducerEpoch);
         assert_eq!(
-            producers.classify(&ProducerSequence { producer_id: 8, ..stamp(3, 50, 59) }),
+            producers.classify(&ProducerSequence { producer_id: 8, ..sequence(3, 50, 59) }),
             Ok(BatchStatus::New),
             "an unknown producer may start at any sequence"
         );
@@ -321,28 +331,32 @@ mod tests {
     #[test]
     fn after_a_loss_a_producer_may_skip_ahead_and_surviving_batches_are_deduplicated() {
         let mut producers = Producers::default();
-        producers.record(stamp(0, 0, 9), Offset(0), 10, Instant::now());
+        producers.record(sequence(0, 0, 9), Offset(0), 10, Instant::now());
         producers.record_loss();
         assert_eq!(
-            producers.classify(&stamp(0, 0, 9)),
+            producers.classify(&sequence(0, 0, 9)),
             Ok(BatchStatus::Duplicate(Offset(0))),
             "the batch survived the loss"
         );
-        assert_eq!(producers.classify(&stamp(0, 30, 39)), Ok(BatchStatus::New), "10 to 29 were lost");
+        assert_eq!(producers.classify(&sequence(0, 30, 39)), Ok(BatchStatus::New), "10 to 29 were lost");
         assert_eq!(
-            producers.classify(&stamp(1, 30, 39)),
+            producers.classify(&sequence(1, 30, 39)),
             Ok(BatchStatus::New),
             "the start of the new epoch was lost too"
         );
-        producers.record(stamp(0, 30, 39), Offset(500), 10, Instant::now());
-        assert_eq!(kind(producers.classify(&stamp(0, 50, 59))), ErrorKind::OutOfOrderSequence, "40 to 49 are missing");
+        producers.record(sequence(0, 30, 39), Offset(500), 10, Instant::now());
+        assert_eq!(
+            kind(producers.classify(&sequence(0, 50, 59))),
+            ErrorKind::OutOfOrderSequence,
+            "40 to 49 are missing"
+        );
     }
 
     #[test]
     fn sequence_numbers_wrap_around() {
         let mut producers = Producers::default();
-        producers.record(stamp(0, i32::MAX - 1, i32::MAX), Offset(0), 2, Instant::now());
-        assert_eq!(producers.classify(&stamp(0, 0, 0)), Ok(BatchStatus::New));
+        producers.record(sequence(0, i32::MAX - 1, i32::MAX), Offset(0), 2, Instant::now());
+        assert_eq!(producers.classify(&sequence(0, 0, 0)), Ok(BatchStatus::New));
     }
 
     #[test]
@@ -350,7 +364,7 @@ mod tests {
         let learned = || {
             let mut producers = Producers::default();
             producers.finish_reading(4);
-            producers.record(stamp(0, 0, 9), Offset(90), 10, Instant::now());
+            producers.record(sequence(0, 0, 9), Offset(90), 10, Instant::now());
             producers
         };
         let opened = |number, base_offset, after_loss| Opened { number, base_offset: Offset(base_offset), after_loss };
@@ -369,20 +383,20 @@ mod tests {
     #[test]
     fn a_producer_may_skip_deleted_batches_across_the_largest_sequence_number() {
         let mut producers = Producers::default();
-        producers.record(stamp(0, i32::MAX - 9, i32::MAX - 5), Offset(0), 5, Instant::now());
+        producers.record(sequence(0, i32::MAX - 9, i32::MAX - 5), Offset(0), 5, Instant::now());
         producers.record_deletion();
-        assert_eq!(producers.classify(&stamp(0, 3, 3)), Ok(BatchStatus::New));
+        assert_eq!(producers.classify(&sequence(0, 3, 3)), Ok(BatchStatus::New));
     }
 
     #[test]
     fn a_retry_of_a_skipped_batch_is_a_duplicate_if_it_was_deleted_but_not_if_it_was_lost() {
         let retry_after = |skip: fn(&mut Producers)| {
             let mut producers = Producers::default();
-            producers.record(stamp(0, 0, 9), Offset(0), 10, Instant::now());
+            producers.record(sequence(0, 0, 9), Offset(0), 10, Instant::now());
             skip(&mut producers);
-            producers.record(stamp(0, 20, 29), Offset(20), 10, Instant::now());
+            producers.record(sequence(0, 20, 29), Offset(20), 10, Instant::now());
             producers.finish_reading(2);
-            producers.classify(&stamp(0, 10, 19))
+            producers.classify(&sequence(0, 10, 19))
         };
         assert_eq!(retry_after(Producers::record_deletion), Ok(BatchStatus::DuplicateBefore(Offset(20))));
         assert_eq!(kind(retry_after(Producers::record_loss)), ErrorKind::OutOfOrderSequence);
@@ -392,10 +406,10 @@ mod tests {
     #[test]
     fn a_producer_continues_from_a_batch_that_was_stored_twice() {
         let mut producers = Producers::default();
-        for (offset, sequence) in (0..).zip([0, 1, 2, 0]) {
-            producers.record(stamp(0, sequence, sequence), Offset(offset), 1, Instant::now());
+        for (offset, number) in (0..).zip([0, 1, 2, 0]) {
+            producers.record(sequence(0, number, number), Offset(offset), 1, Instant::now());
         }
-        assert_eq!(producers.classify(&stamp(0, 0, 0)), Ok(BatchStatus::Duplicate(Offset(3))));
-        assert_eq!(producers.classify(&stamp(0, 1, 1)), Ok(BatchStatus::New), "or sequence 3 would look like a gap");
+        assert_eq!(producers.classify(&sequence(0, 0, 0)), Ok(BatchStatus::Duplicate(Offset(3))));
+        assert_eq!(producers.classify(&sequence(0, 1, 1)), Ok(BatchStatus::New), "or sequence 3 would look like a gap");
     }
 }

@@ -120,7 +120,7 @@ async fn store(broker: &Arc<Broker>, sender: &Sender, mut body: &[u8], reply: &m
 /// but the topic's rules need what the validation finds out about its records.
 async fn batch_of<'a>(broker: &Broker, group: &ForwardedGroup<'a>) -> Option<RecordBatch<'a>> {
     let [bytes] = group.records[..] else { return None };
-    let mut batch = RecordBatch::parse(bytes).ok().filter(|batch| batch.stamp.is_none())?;
+    let mut batch = RecordBatch::parse(bytes).ok().filter(|batch| batch.sequence.is_none())?;
     if batch.is_compressed() {
         Validator::default().validate(broker.log.decoders(), &mut batch).await.ok()?;
     }

@@ -122,7 +122,7 @@ fn check_batches(before: &[u8], after: &[u8], rules: &Rules) {
         }
         assert!(!header.is_transactional());
         if header.producer().id >= 0 {
-            assert_eq!(header.stamp, old_header.stamp);
+            assert_eq!(header.sequence, old_header.sequence);
             listed.push(offsets_of(&header).start);
         }
         if let Some(latest_ms) = decode(batch).iter().map(|record| record.timestamp).max() {

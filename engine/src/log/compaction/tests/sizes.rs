@@ -139,6 +139,6 @@ fn a_batch_that_must_grow_is_split_and_its_producer_can_continue() {
     let spans: Vec<_> = headers.iter().map(|header| (header.base_offset, header.span())).collect();
     assert_eq!(spans, [(0, 4), (4, 2)]);
     assert!(headers.iter().all(|header| header.total_bytes < before + (8 << 20)));
-    let next_sequences: Vec<_> = headers.iter().map(|header| header.stamp.map(|stamp| stamp.next())).collect();
+    let next_sequences: Vec<_> = headers.iter().map(|header| header.sequence.map(|sequence| sequence.next())).collect();
     assert_eq!(next_sequences, [Some(6), None]);
 }

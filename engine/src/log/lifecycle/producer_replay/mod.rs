@@ -166,8 +166,9 @@ async fn read_sealed(log: &Arc<Log>, partition: &Arc<Partition>, end: Offset) ->
         if stretch.follows_loss {
             producers.record_loss();
         }
-        for (first, stamp) in stretch.batches {
-            added += usize::from(producers.record(stamp, first, stamp.count(), written_at(first + stamp.count())));
+        for (first, sequence) in stretch.batches {
+            added +=
+                usize::from(producers.record(sequence, first, sequence.count(), written_at(first + sequence.count())));
         }
         drop(producers);
         log.producer_budget.charge(added, &log.partitions);
@@ -201,8 +202,8 @@ async fn from_summary(
     }
     let summary = summary_anywhere(log, partition, uid, count, Needs::Producers).await;
     let listed = summary.producer_batches().filter(|_| summary.end() == count)?.iter();
-    let batches = listed.map(|batch| (base_offset + batch.index, batch.stamp));
-    let batches = batches.filter(|(first, stamp)| *first + stamp.count() > offset).collect();
+    let batches = listed.map(|batch| (base_offset + batch.index, batch.sequence));
+    let batches = batches.filter(|(first, sequence)| *first + sequence.count() > offset).collect();
     Some(Stretch { follows_loss: base_offset > offset, batches, end: base_offset + count })
 }
 
@@ -220,7 +221,7 @@ async fn from_records(
         Ok(read) => {
             let headers = read.buffers().flat_map(|chunk| kafka::batches(chunk));
             let batches =
-                headers.filter_map(|(head, _)| Some((Offset(head.base_offset as u64), head.stamp?))).collect();
+                headers.filter_map(|(head, _)| Some((Offset(head.base_offset as u64), head.sequence?))).collect();
             Ok(Stretch { follows_loss: read.first_offset() > offset, batches, end: read.next_offset })
         }
         // The caller skips the deleted records.

@@ -164,7 +164,7 @@ fn a_node_without_a_replica_gets_the_summary_from_another_node() {
             node.log().partitions.get("t").filter(|partition| partition.chain().last().number > 1)
         });
         let stretch = node.runtime.block_on(from_summary(node.log(), &partition, Offset(0), &mut None));
-        let last = stretch.expect("a summary").batches.pop().map(|(offset, stamp)| (offset, stamp.last));
+        let last = stretch.expect("a summary").batches.pop().map(|(offset, sequence)| (offset, sequence.last));
         assert_eq!(last, Some((Offset(RECORDS - 1), RECORDS as i32 - 1)));
     }
 }

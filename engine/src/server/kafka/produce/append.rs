@@ -83,17 +83,17 @@ impl Connection {
         if batch.is_transactional() && transaction.is_none() {
             return rejected(Code::TransactionalIdAuthorizationFailed);
         }
-        let Some(stamp) = batch.stamp else {
+        let Some(sequence) = batch.sequence else {
             return self
                 .append_batch(&name, index, batch, BatchOptions { is_behind: false, acks_all, user: None }, None)
                 .await;
         };
-        let is_behind = self.pending_retries.has_earlier(&name, stamp);
+        let is_behind = self.pending_retries.has_earlier(&name, sequence);
         let user = self.channel.session.principal().map(|user| self.channel.broker.log.hash_name(user.name()));
         let options = BatchOptions { is_behind, acks_all, user };
         let partition = self.append_batch(&name, index, batch, options, transaction).await?;
         if !is_behind || partition.code == Code::None {
-            self.pending_retries.record_outcome(&name, stamp, partition.code);
+            self.pending_retries.record_outcome(&name, sequence, partition.code);
         }
         Ok(partition)
     }
@@ -110,7 +110,7 @@ impl Connection {
         let rejected = |code| Ok(PartitionAppend::rejected(index, code));
         let log = Arc::clone(&self.channel.broker.log);
         loop {
-            if batch.stamp.is_some() && self.channel.pending_responses.failed_at.is_some() {
+            if batch.sequence.is_some() && self.channel.pending_responses.failed_at.is_some() {
                 return rejected(Code::NotLeaderOrFollower);
             }
             let partition = match log.partitions().get(name) {
@@ -121,8 +121,8 @@ impl Connection {
                     Err(rejection) => return Ok(self.reject(name, index, &rejection)),
                 },
             };
-            let appended = if let Some((transaction, stamp)) = transaction.as_deref_mut().zip(batch.stamp) {
-                let producer = Producer { id: stamp.producer_id, epoch: stamp.epoch };
+            let appended = if let Some((transaction, sequence)) = transaction.as_deref_mut().zip(batch.sequence) {
+                let producer = Producer { id: sequence.producer_id, epoch: sequence.epoch };
                 let verified = transaction.result(&partition, producer).and_then(Result::ok);
                 match log.append_transactional(&partition, batch, transaction.id_hash(), verified, options) {
                     Ok(accepted) => Ok(accepted),

@@ -72,7 +72,7 @@ impl Connection {
         let limit = Duration::from_millis(broker.context.config.request_timeout_ms);
         // Only the leader's own connections keep the batches of an idempotent producer in order.
         let may_forward = broker.context.metadata.level() >= Level::FORWARDED_BATCHES
-            && kafka::Header::read(batch).is_some_and(|header| header.stamp.is_none());
+            && kafka::Header::read(batch).is_some_and(|header| header.sequence.is_none());
         let name = internal_name(topic, index).filter(|_| may_forward);
         while let Some(partition) = name.as_ref().and_then(|name| broker.log.partitions().get(name)) {
             let (route, at) = partition.route_and_last();

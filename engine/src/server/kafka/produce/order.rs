@@ -79,15 +79,15 @@ impl PendingRetries {
     }
 
     /// Returns true if an earlier batch of the same producer has to be retried before this one.
-    pub(super) fn has_earlier(&self, partition: &str, stamp: ProducerSequence) -> bool {
+    pub(super) fn has_earlier(&self, partition: &str, sequence: ProducerSequence) -> bool {
         let Some((first, _)) = self.rejected.get(partition) else { return false };
         // Sequence numbers wrap from `i32::MAX` to 0.
-        let behind = stamp.first.wrapping_sub(first.first) & i32::MAX;
-        (first.producer_id, first.epoch) == (stamp.producer_id, stamp.epoch) && (1..1 << 30).contains(&behind)
+        let behind = sequence.first.wrapping_sub(first.first) & i32::MAX;
+        (first.producer_id, first.epoch) == (sequence.producer_id, sequence.epoch) && (1..1 << 30).contains(&behind)
     }
 
     /// Tracks a batch that failed with a retriable error. Any other outcome clears the partition's entry.
-    pub(super) fn record_outcome(&mut self, partition: &str, stamp: ProducerSequence, code: Code) {
+    pub(super) fn record_outcome(&mut self, partition: &str, sequence: ProducerSequence, code: Code) {
         let lacks_replicas = matches!(code, Code::NotEnoughReplicas | Code::NotEnoughReplicasAfterAppend);
         // The Java client splits a batch that is too large, and retries the parts with the same sequence numbers.
         let is_split = code == Code::MessageTooLarge;
@@ -95,7 +95,7 @@ impl PendingRetries {
             || is_split
             || matches!(code, Code::NotLeaderOrFollower | Code::RequestTimedOut | Code::StorageError)
         {
-            self.rejected.insert(partition.into(), (stamp, Instant::now()));
+            self.rejected.insert(partition.into(), (sequence, Instant::now()));
         } else if !self.rejected.is_empty() {
             self.rejected.remove(partition);
         }
@@ -126,19 +126,19 @@ mod tests {
 
     #[test]
     fn a_rejected_batch_blocks_later_ones_until_it_is_stored_or_expires() {
-        let stamp = |epoch, first| ProducerSequence { producer_id: 1, epoch, first, last: first };
+        let sequence = |epoch, first| ProducerSequence { producer_id: 1, epoch, first, last: first };
         let mut retries = PendingRetries::default();
-        retries.record_outcome("t", stamp(0, 5), Code::StorageError);
-        let has_earlier = |retries: &PendingRetries, epoch, first| retries.has_earlier("t", stamp(epoch, first));
-        assert!(has_earlier(&retries, 0, 6) && !retries.has_earlier("u", stamp(0, 6)));
+        retries.record_outcome("t", sequence(0, 5), Code::StorageError);
+        let has_earlier = |retries: &PendingRetries, epoch, first| retries.has_earlier("t", sequence(epoch, first));
+        assert!(has_earlier(&retries, 0, 6) && !retries.has_earlier("u", sequence(0, 6)));
         assert!(!has_earlier(&retries, 0, 5) && !has_earlier(&retries, 0, 4), "the retry itself, and an earlier batch");
         assert!(!has_earlier(&retries, 1, 0), "a new producer epoch");
-        retries.record_outcome("t", stamp(0, i32::MAX), Code::NotLeaderOrFollower);
+        retries.record_outcome("t", sequence(0, i32::MAX), Code::NotLeaderOrFollower);
         assert!(has_earlier(&retries, 0, 0), "sequence numbers wrap around");
         retries.begin_request(Instant::now() + RETRY_TIMEOUT);
         assert!(!has_earlier(&retries, 0, 0), "the retry is no longer expected");
-        retries.record_outcome("t", stamp(0, 5), Code::NotLeaderOrFollower);
-        retries.record_outcome("t", stamp(0, 5), Code::None);
+        retries.record_outcome("t", sequence(0, 5), Code::NotLeaderOrFollower);
+        retries.record_outcome("t", sequence(0, 5), Code::None);
         assert!(!has_earlier(&retries, 0, 6), "the retry was stored");
     }
 }

@@ -153,8 +153,8 @@ impl Thinner {
         thinned[23..27].copy_from_slice(&last_delta.to_be_bytes());
         // The producer state lists a batch by its first offset, so only the first part of a split one keeps its
         // producer. That part must end at the batch's last sequence number, or a new leader would reject the next one.
-        if let Some(stamp) = header.stamp {
-            let first = (i64::from(stamp.last) - i64::from(last_delta)).rem_euclid(SEQUENCE_END) as i32;
+        if let Some(sequence) = header.sequence {
+            let first = (i64::from(sequence.last) - i64::from(last_delta)).rem_euclid(SEQUENCE_END) as i32;
             thinned[53..57].copy_from_slice(&first.to_be_bytes());
         }
         let producer = if from == 0 { producer } else { ProducerFields::Clear };

@@ -64,7 +64,7 @@ pub struct Header {
     pub total_bytes: usize,
     pub times: Times,
     /// Present if the batch comes from an idempotent producer.
-    pub stamp: Option<ProducerSequence>,
+    pub sequence: Option<ProducerSequence>,
     producer: Producer,
     attributes: i16,
     last_delta: i32,
@@ -138,7 +138,7 @@ impl Header {
             base_offset: i64_at(header, 0),
             total_bytes,
             times: Times::read(header),
-            stamp: ProducerSequence::read(header),
+            sequence: ProducerSequence::read(header),
             producer: Producer { id: i64_at(header, 43), epoch: i16_at(header, 51) },
             attributes: i16_at(header, 21),
             last_delta: i32_at(header, 23),
@@ -221,7 +221,7 @@ pub enum BadBatch {
 #[derive(Debug, Clone, Copy)]
 pub struct RecordBatch<'a> {
     /// Present if the batch comes from an idempotent producer.
-    pub stamp: Option<ProducerSequence>,
+    pub sequence: Option<ProducerSequence>,
     pub times: Times,
     /// For a compressed batch, this is empty until [`RecordBatch::validate_records`] has succeeded.
     pub contents: Contents,
@@ -253,7 +253,7 @@ impl<'a> RecordBatch<'a> {
         if !compression::is_known(header.attributes & CODEC_MASK) {
             return Err(BadBatch::UnknownCodec);
         }
-        if header.producer.id >= 0 && header.stamp.is_none() {
+        if header.producer.id >= 0 && header.sequence.is_none() {
             return Err(BadBatch::MissingSequence);
         }
         let is_dense = (1..=COUNT_MAX).contains(&header.count) && header.last_delta == header.count - 1;
@@ -265,7 +265,7 @@ impl<'a> RecordBatch<'a> {
         } else {
             read::validate(&bytes[HEADER_BYTES..], header.count, header.times).map_err(|_| BadBatch::WrongRecords)?
         };
-        Ok(RecordBatch { stamp: header.stamp, times: header.times, contents, bytes, count: header.count as u64 })
+        Ok(RecordBatch { sequence: header.sequence, times: header.times, contents, bytes, count: header.count as u64 })
     }
 
     /// Returns true if its records are compressed.
@@ -308,7 +308,7 @@ impl<'a> RecordBatch<'a> {
         buffer[35..43].copy_from_slice(&times.max_ms.to_be_bytes());
         let crc = crc_fast::crc32_iscsi(&buffer[CRC_END..]);
         buffer[17..CRC_END].copy_from_slice(&crc.to_be_bytes());
-        RecordBatch { stamp: self.stamp, times, contents: self.contents, bytes: buffer, count: self.count }
+        RecordBatch { sequence: self.sequence, times, contents: self.contents, bytes: buffer, count: self.count }
     }
 
     /// Returns true if the batch is compressed with zstd, which older clients cannot read.

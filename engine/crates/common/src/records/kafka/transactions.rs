@@ -72,7 +72,7 @@ impl<'a> RecordBatch<'a> {
         buffer.put_slice(&AFTER_DECISION);
         end_batch(buffer, Offset(0));
         let times = Header::read(buffer).expect("the batch was just encoded").times;
-        RecordBatch { stamp: None, times, contents: Contents::EMPTY, bytes: buffer, count: 1 }
+        RecordBatch { sequence: None, times, contents: Contents::EMPTY, bytes: buffer, count: 1 }
     }
 
     /// Returns true if the batch belongs to a transaction, as data or as its marker.
@@ -97,7 +97,7 @@ mod tests {
         for decision in [Decision::Abort, Decision::Commit] {
             RecordBatch::marker(producer, decision, 7, &mut bytes);
             let header = Header::read(&bytes).unwrap();
-            assert_eq!((header.attributes, header.producer(), header.stamp, header.span()), (48, producer, None, 1));
+            assert_eq!((header.attributes, header.producer(), header.sequence, header.span()), (48, producer, None, 1));
             let record = entries(&header, &bytes).unwrap().remove(0);
             assert_eq!((record.key, record.value), (Some(vec![0, 0, 0, decision as u8]), Some(vec![0; 6])));
             assert!(has_checksum(&bytes) && Decision::of_marker(&bytes[HEADER_BYTES..]) == decision);

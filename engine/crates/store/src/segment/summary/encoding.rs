@@ -17,12 +17,12 @@ impl Summary {
             out.put_i64_le(block.max_ms);
         }
         out.put_u32_le(self.producers.len() as u32);
-        for ProducerBatch { index, stamp } in &self.producers {
+        for ProducerBatch { index, sequence } in &self.producers {
             out.put_u64_le(*index);
-            out.put_i64_le(stamp.producer_id);
-            out.put_i16_le(stamp.epoch);
-            out.put_i32_le(stamp.first);
-            out.put_i32_le(stamp.last);
+            out.put_i64_le(sequence.producer_id);
+            out.put_i16_le(sequence.epoch);
+            out.put_i32_le(sequence.first);
+            out.put_i32_le(sequence.last);
         }
         // Without transactions, the encoding is that of feature level 1.
         if let Some(index) = &self.transactions {
@@ -38,7 +38,7 @@ impl Summary {
             list(&mut bytes, 16, |mut entry| TimeBlock { index: entry.get_u64_le(), max_ms: entry.get_i64_le() })?;
         let producers = list(&mut bytes, 26, |mut entry| ProducerBatch {
             index: entry.get_u64_le(),
-            stamp: ProducerSequence {
+            sequence: ProducerSequence {
                 producer_id: entry.get_i64_le(),
                 epoch: entry.get_i16_le(),
                 first: entry.get_i32_le(),

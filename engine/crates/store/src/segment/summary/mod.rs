@@ -33,7 +33,7 @@ struct TimeBlock {
 pub struct ProducerBatch {
     /// Index of the first record.
     pub index: u64,
-    pub stamp: ProducerSequence,
+    pub sequence: ProducerSequence,
 }
 
 /// The timestamps, idempotent producers and transactions of a segment's first records.
@@ -111,7 +111,7 @@ impl Summary {
         let mut later: BTreeMap<i64, usize> = BTreeMap::new();
         self.producers.reverse();
         self.producers.retain(|batch| {
-            let later = later.entry(batch.stamp.producer_id).or_default();
+            let later = later.entry(batch.sequence.producer_id).or_default();
             *later += 1;
             *later <= BATCHES_IN_FLIGHT_MAX
         });

@@ -71,8 +71,8 @@ impl Summarizer {
             && let Some(head) = input.read(bytes.start).and_then(|head| kafka::Header::decode(&head))
         {
             max_ms = max_ms.max(head.times.latest_ms().unwrap_or(i64::MAX));
-            if let Some(stamp) = head.stamp {
-                self.add_producer_batch(ProducerBatch { index, stamp });
+            if let Some(sequence) = head.sequence {
+                self.add_producer_batch(ProducerBatch { index, sequence });
             }
             if head.is_transactional() {
                 let is_marker = head.is_control() && head.total_bytes >= kafka::HEADER_BYTES + MARKER_RECORD_BYTES;

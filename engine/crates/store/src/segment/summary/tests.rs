@@ -66,7 +66,7 @@ fn last_batches(batches: impl DoubleEndedIterator<Item = (u64, i64)>) -> BTreeMa
 }
 
 fn listed(summary: &Summary) -> Option<BTreeMap<i64, Vec<u64>>> {
-    Some(last_batches(summary.producer_batches()?.iter().map(|batch| (batch.index, batch.stamp.producer_id))))
+    Some(last_batches(summary.producer_batches()?.iter().map(|batch| (batch.index, batch.sequence.producer_id))))
 }
 
 proptest! {
