@@ -1,7 +1,7 @@
 //! Records the steps of the replication protocol as JSON lines. `make trace-check` passes them to TLC, which checks
 //! that `tla/Replication.tla` and `tla/SegmentChain.tla` allow what the code did.
 //!
-//! The simulation has one thread, so the lines are in execution order. The scripts in `scripts/tlc_tool` map each step
+//! The simulation has one thread, so the lines are in execution order. The scripts in `tla/tools` map each step
 //! to an action of the specifications and depend on the serialized names.
 
 use std::cell::RefCell;
