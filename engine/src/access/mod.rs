@@ -11,6 +11,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use tokio::sync::watch;
+use walrus_metadata::Metadata;
 use walrus_security::Principal;
 use walrus_security::access::AccessSnapshot;
 use walrus_security::acl::Rules;
@@ -18,7 +19,6 @@ pub use walrus_security::acl::{Operation, Resource, ResourceType};
 
 use self::quotas::QuotaKind;
 use crate::error::{BrokerError, ErrorKind};
-use crate::log::Log;
 
 /// A client's identity and its current rules. A check that succeeds neither allocates nor locks.
 #[derive(Debug, Clone)]
@@ -53,9 +53,8 @@ impl Session {
     }
 
     /// Returns the session of a client that has logged in from `host`.
-    pub fn new(log: &Log, principal: Principal, host: IpAddr) -> Self {
-        let mut login =
-            Login { principal, host: host.to_canonical(), access: log.context().metadata.access(), version: 0 };
+    pub fn new(metadata: &Metadata, principal: Principal, host: IpAddr) -> Self {
+        let mut login = Login { principal, host: host.to_canonical(), access: metadata.access(), version: 0 };
         Session { rules: login.load_rules(), login: Some(login) }
     }
 

@@ -17,24 +17,25 @@ impl Admin {
     /// current users.
     pub(super) async fn log_in(&self, headers: &HeaderMap, host: IpAddr) -> Result<Session, Failure> {
         let Some(security) = &self.broker.security else { return Ok(Session::open()) };
-        let (log, received) = (&self.broker.log, Instant::now());
+        let metadata = &self.broker.context.metadata;
+        let received = Instant::now();
         let Some((user, password)) = credentials(headers) else {
             return Err(Failure(StatusCode::UNAUTHORIZED, "log in with HTTP Basic authentication".to_owned()));
         };
-        if user != Principal::ADMIN && log.context().metadata.caught_up().is_none() {
+        if user != Principal::ADMIN && metadata.caught_up().is_none() {
             let text =
                 "this node serves only admin until it has caught up with the cluster; retry, or use another node";
             return Err(Failure(StatusCode::SERVICE_UNAVAILABLE, text.to_owned()));
         }
-        let access = log.context().metadata.access().borrow().clone();
+        let access = metadata.access().borrow().clone();
         if let Some(principal) = self.passwords.find(&user, &password, &access) {
-            return Ok(Session::new(log, principal, host));
+            return Ok(Session::new(metadata, principal, host));
         }
         match security.logins.check_password(&user, password.clone(), &access).await {
             Ok(principal) => {
                 self.passwords.insert(&principal, &password, &access);
                 audit::login(&principal, host, "HTTP Basic");
-                Ok(Session::new(log, principal, host))
+                Ok(Session::new(metadata, principal, host))
             }
             Err(error) => {
                 audit::login_failed(error.user.as_deref(), host, error.reason);

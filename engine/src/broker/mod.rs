@@ -190,7 +190,7 @@ impl Broker {
             forwards: Forwards::new(context.peers.clone(), context.metadata.clone()),
             senders: Senders::default(),
             unreachable: UnreachableNodes::default(),
-            partition_limit: PartitionLimit::new(&log),
+            partition_limit: PartitionLimit::new(&context),
             replica_states: replica_states::Cache::default(),
             security,
             connections_max,

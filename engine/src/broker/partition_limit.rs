@@ -8,6 +8,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use walrus_common::types::PARTITIONS_MAX;
 use walrus_metadata::MetadataError;
 
+use crate::context::Context;
 use crate::coordinators::internal_topic::{GROUPS, TRANSACTIONS};
 use crate::error::BrokerError;
 use crate::log::Log;
@@ -18,8 +19,8 @@ pub(super) struct PartitionLimit {
 }
 
 impl PartitionLimit {
-    pub(super) fn new(log: &Log) -> Self {
-        log.context().metadata.limit_partitions(log.context().config.max_partitions, &[GROUPS.name, TRANSACTIONS.name]);
+    pub(super) fn new(context: &Context) -> Self {
+        context.metadata.limit_partitions(context.config.max_partitions, &[GROUPS.name, TRANSACTIONS.name]);
         PartitionLimit { in_flight: Semaphore::new(PARTITIONS_MAX as usize) }
     }
 

@@ -59,7 +59,7 @@ pub async fn reassign(
     log.catch_up().await?;
     let unreachable = broker.unreachable.check(log).await;
     let Plan { resize, assignments } =
-        log.context().metadata.view(|state| validate(state, &unreachable, topic, assignments))?;
+        broker.context.metadata.view(|state| validate(state, &unreachable, topic, assignments))?;
     let is_resized = resize.is_some();
     if is_resized && !may_resize {
         return Err(invalid("the request would change the replication factor, but does not allow that".into()));
@@ -69,7 +69,7 @@ pub async fn reassign(
         reject_internal(topic)?;
         propose_and_apply(broker, command).await?;
     }
-    let remaining = || log.context().metadata.view(|state| handovers(state, topic, &assignments));
+    let remaining = || broker.context.metadata.view(|state| handovers(state, topic, &assignments));
     for _ in 0..ATTEMPTS {
         balancer::request(log, remaining()).await;
         log.catch_up().await?;

@@ -24,14 +24,14 @@
 //! - The text `FETCH`. Committed records never change, and a survivor without a majority must keep serving them.
 //! - `ApiVersions`, `PING`, `METRICS` and `TOPICS`, which describe this node. `TOPICS` marks its rows as stale.
 
-use crate::log::Log;
+use crate::context::Context;
 
 /// Waits until this node holds its lease. Returns false if it is or becomes isolated instead.
-pub(super) async fn wait_for_lease(log: &Log) -> bool {
+pub(super) async fn wait_for_lease(context: &Context) -> bool {
     tokio::select! {
         biased;
-        _ = log.context().metadata.ready() => true,
-        () = log.context().lease.isolated() => false,
+        _ = context.metadata.ready() => true,
+        () = context.lease.isolated() => false,
     }
 }
 
@@ -49,7 +49,7 @@ mod tests {
         let stall = node.stall_metadata();
         eventually("the lease expires", || (!node.context().lease.is_valid()).then_some(()));
         node.runtime.block_on(async {
-            let mut gate = std::pin::pin!(super::wait_for_lease(node.log()));
+            let mut gate = std::pin::pin!(super::wait_for_lease(node.context()));
             let during_stall = tokio::time::timeout(Duration::from_secs(4), &mut gate).await;
             assert!(during_stall.is_err(), "the request must wait beyond the isolation timeout");
             drop(stall);

@@ -40,25 +40,26 @@ impl Api {
     }
 
     fn describe_cluster(&self, session: &Session, snapshot: &Snapshot) -> Value {
-        let log = &self.broker.log;
-        let (raft, not_ready) = (log.context().metadata.raft_metrics(), status::not_ready(&self.broker));
-        let (known, leaving) = log.context().metadata.view(|state| (state.nodes.clone(), state.leaving.clone()));
+        let context = &self.broker.context;
+        let (raft, not_ready) = (context.metadata.raft_metrics(), status::not_ready(&self.broker));
+        let (known, leaving) = context.metadata.view(|state| (state.nodes.clone(), state.leaving.clone()));
         let node = |(id, info): (&NodeId, &NodeInfo)| {
             let mut row = node_row(snapshot, *id, info);
             row["raft_role"] = role(&raft, *id).into();
             row["leaving"] = leaving.contains(id).into();
-            row["incoming_bytes"] = log.balance_progress().disks.get(id).map_or(0, |disk| disk.incoming_bytes).into();
+            row["incoming_bytes"] =
+                self.broker.log.balance_progress().disks.get(id).map_or(0, |disk| disk.incoming_bytes).into();
             row
         };
         let visible = || snapshot.topics.iter().filter(|(name, _)| is_listed(session, name)).map(|(_, topic)| topic);
         json!({
-            "node_id": log.context().config.node_id,
+            "node_id": context.config.node_id,
             "at_ms": snapshot.at_ms,
             "version": env!("CARGO_PKG_VERSION"),
-            "feature_level": log.context().metadata.level(),
+            "feature_level": context.metadata.level(),
             "needs_upgrade": known.len() > 1 && !self.nodes.can_ask_others(),
             "not_ready": not_ready,
-            "problems": problems(snapshot, log.context().config.node_id, not_ready),
+            "problems": problems(snapshot, context.config.node_id, not_ready),
             "raft": {
                 "leader": raft.current_leader.map(node_of),
                 "term": raft.current_term,

@@ -79,20 +79,21 @@ impl Api {
 
     /// Records an event when a node stops or resumes responding, which the metadata does not show.
     pub(super) async fn watch_nodes(&self) -> Infallible {
-        let (log, mut before) = (&self.broker.log, Arc::<BTreeSet<NodeId>>::default());
+        let context = &self.broker.context;
+        let mut before = Arc::<BTreeSet<NodeId>>::default();
         loop {
             tokio::time::sleep(WATCH_INTERVAL).await;
             // Without a lease, the check reports no node.
-            let had_lease = log.context().lease.is_valid();
-            let now = self.broker.unreachable.check(log).await;
-            if !had_lease || !log.context().lease.is_valid() {
+            let had_lease = context.lease.is_valid();
+            let now = self.broker.unreachable.check(&self.broker.log).await;
+            if !had_lease || !context.lease.is_valid() {
                 continue;
             }
             let members = self.members();
             let lost = now.difference(&before).map(|&node| Change::NodeUnreachable { node });
             let back = before.difference(&now).filter(|node| members.contains(node));
             for change in lost.chain(back.map(|&node| Change::NodeReachable { node })) {
-                log.context().metadata.events().record(change, None);
+                context.metadata.events().record(change, None);
             }
             before = now;
         }
@@ -100,8 +101,8 @@ impl Api {
 
     /// Returns the ids of all nodes. This node is included even while it is joining.
     fn members(&self) -> BTreeSet<NodeId> {
-        let log = &self.broker.log;
-        log.context().metadata.view(|state| state.nodes.keys().copied().chain([log.context().config.node_id]).collect())
+        let context = &self.broker.context;
+        context.metadata.view(|state| state.nodes.keys().copied().chain([context.config.node_id]).collect())
     }
 
     /// Calls `visit` for every partition, and releases the metadata lock in between.

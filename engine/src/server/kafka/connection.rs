@@ -208,8 +208,8 @@ impl Connection {
         if self.channel.broker.context.lease.is_valid() {
             return Ok(());
         }
-        let log = Arc::clone(&self.channel.broker.log);
-        let has_lease = self.channel.send_while(Box::pin(gate::wait_for_lease(&log))).await?;
+        let context = Arc::clone(&self.channel.broker.context);
+        let has_lease = self.channel.send_while(Box::pin(gate::wait_for_lease(&context))).await?;
         self.channel.pending_responses.restart_failure_window();
         if has_lease { Ok(()) } else { Err(Close::Isolated) }
     }

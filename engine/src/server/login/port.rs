@@ -133,7 +133,7 @@ impl Port {
         let Some(principal) = principal else { return Ok(Admission { session: Session::open(), seat }) };
         self.slots.refund();
         audit::login(&principal, host, mechanism);
-        Ok(Admission { session: Session::new(&broker.log, principal, host), seat })
+        Ok(Admission { session: Session::new(&broker.context.metadata, principal, host), seat })
     }
 }
 

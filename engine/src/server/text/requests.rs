@@ -36,7 +36,7 @@ async fn dispatch_gated(
     if matches!(request, Request::Fetch { .. } | Request::Metrics | Request::Topics) {
         return dispatch_authorized(broker, session, request, context, report).await;
     }
-    if !broker.context.lease.is_valid() && !gate::wait_for_lease(&broker.log).await {
+    if !broker.context.lease.is_valid() && !gate::wait_for_lease(&broker.context).await {
         return Err(BrokerError::isolated());
     }
     tokio::select! {
