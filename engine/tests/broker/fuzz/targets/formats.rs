@@ -27,7 +27,8 @@ fn text_request(body: &[u8]) -> bool {
     true
 }
 
-/// Validates a batch as `Produce` does. A batch that passes must be readable in full.
+/// Validates a batch as `Produce` does. A batch that passes must be readable in full, and `ruzstd` must find the same
+/// values in it as libzstd.
 pub fn record_batch(input: &[u8]) -> bool {
     let _ = RecordBatch::parse(input);
     if input.len() < HEADER_BYTES {
@@ -53,6 +54,10 @@ pub fn record_batch(input: &[u8]) -> bool {
     }
     drop(reader);
     let limits = PayloadLimits { max_records: u64::MAX, max_bytes: 4 << 20, reserved_bytes: 4 << 20 };
-    assert_eq!(payloads(&bytes, 0, limits, &mut decoder).expect("a valid batch has payloads").count, batch.count());
+    let found = payloads(&bytes, 0, limits, &mut decoder).expect("a valid batch has payloads");
+    assert_eq!(found.count, batch.count());
+    let streamed =
+        payloads(&bytes, 0, limits, &mut Decoder::streaming(LIMITS)).expect("the streaming decoder accepts it");
+    assert!(streamed.list == found.list, "the decoders disagree");
     true
 }

@@ -1,11 +1,12 @@
-//! Streaming decompression of record batches, for validation and for readers that need single records. Batches are
-//! stored as the producer sent them.
+//! Decompression of record batches, for validation and for readers that need single records. Batches are stored as the
+//! producer sent them. Most zstd batches are decompressed as a [`whole`]; all others are streamed.
 //!
 //! Invariant: a [`Decoder`] never allocates more than its [`DecoderLimits`] allow, even if a stream declares more.
 
 mod encode;
 mod lz4;
 mod matcher;
+mod whole;
 mod zstd;
 
 use std::io::{self, BufRead, Read};
@@ -55,7 +56,7 @@ impl DecoderLimits {
     pub const fn memory_bytes(&self) -> usize {
         let zstd_bytes = zstd::memory_bytes(self.window_bytes);
         let larger = if zstd_bytes > self.block_bytes { zstd_bytes } else { self.block_bytes };
-        // The chunk, the lz4 history, and the state of gzip.
+        // The chunk, the lz4 history, and the state of gzip and of libzstd.
         larger + 8 * CHUNK_BYTES
     }
 }
@@ -66,6 +67,8 @@ pub struct Decoder {
     limits: DecoderLimits,
     buffer: Vec<u8>,
     zstd: Option<Box<ruzstd::decoding::FrameDecoder>>,
+    libzstd: whole::Libzstd,
+    always_streams: bool,
     has_failed: bool,
 }
 
@@ -73,6 +76,11 @@ impl Decoder {
     /// Creates a decoder. It allocates on first use.
     pub fn new(limits: DecoderLimits) -> Self {
         Decoder { limits, ..Decoder::default() }
+    }
+
+    /// Creates a decoder that never uses libzstd. Fuzz tests compare the two kinds.
+    pub fn streaming(limits: DecoderLimits) -> Self {
+        Decoder { always_streams: true, ..Decoder::new(limits) }
     }
 
     /// Returns its limits.
@@ -96,6 +104,16 @@ impl Decoder {
         let output_left = output_bytes.min(self.limits.output_bytes);
         let state = if codec == NONE { State::Uncompressed } else { State::Start(codec) };
         Stream { decoder: self, state, input, start: 0, end: 0, output_left }
+    }
+
+    /// Tries to decompress all of a zstd batch to the front of the buffer at once, and returns the size if that succeeds.
+    fn whole(&mut self, input: &[u8], output_bytes: usize) -> Option<usize> {
+        if self.always_streams {
+            return None;
+        }
+        let bytes = whole::buffer_bytes(input)?.min(output_bytes);
+        self.buffer(bytes).ok()?;
+        self.libzstd.decompress(input, &mut self.buffer[..bytes])
     }
 
     /// Returns the first `bytes` of the buffer, which grows if needed. A grown buffer does not keep its contents.
@@ -167,6 +185,14 @@ impl Stream<'_> {
         let Stream { decoder, state, input, .. } = self;
         match state {
             State::Start(GZIP) => *state = State::Gzip(None),
+            State::Start(ZSTD) => {
+                if let Some(bytes) = decoder.whole(input, self.output_left) {
+                    *input = &[];
+                    *state = State::End;
+                    return Ok(bytes);
+                }
+                *state = State::Zstd(None);
+            }
             State::Start(SNAPPY) if input.starts_with(FRAMED_SNAPPY) => {
                 take(input, FRAMED_SNAPPY_HEADER_BYTES)?;
                 *state = State::FramedSnappy;
@@ -176,7 +202,6 @@ impl Stream<'_> {
                 return snappy(decoder, std::mem::take(input), self.output_left);
             }
             State::Start(LZ4) => *state = State::Lz4(lz4::Frame::open(input)?),
-            State::Start(ZSTD) => *state = State::Zstd(None),
             State::Start(_) => return Err(io::ErrorKind::Unsupported.into()),
             State::Gzip(member) => return gzip(member, input, decoder.buffer(CHUNK_BYTES)?),
             State::FramedSnappy => {

@@ -10,7 +10,7 @@ use ruzstd::decoding::BlockDecodingStrategy;
 use super::{CHUNK_BYTES, Decoder, invalid, take_array, too_large};
 
 /// In the frame header descriptor: there is no window descriptor, and the content size is the window.
-const SINGLE_SEGMENT: u8 = 1 << 5;
+pub(super) const SINGLE_SEGMENT: u8 = 1 << 5;
 /// In the frame header descriptor: the length of the content size field. Zero is one byte or none.
 const CONTENT_SIZE_MASK: u8 = 0b11 << 6;
 /// Maximum decompressed size of a valid block.
