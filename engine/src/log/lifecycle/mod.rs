@@ -11,7 +11,7 @@
 //! ```
 
 pub mod balancer;
-mod chain;
+mod chain_update;
 pub mod claim;
 pub mod data_loss;
 pub mod decommission;

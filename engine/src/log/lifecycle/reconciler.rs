@@ -25,7 +25,7 @@ use walrus_metadata::state::{ChainVersion, PartitionInfo, Phase, SegmentAt, Segm
 use walrus_store::{Segment, SegmentSpec};
 
 use super::recovery::Recovery;
-use super::{chain, disk_full, reconfigure, recovery, removal, retention, rollover};
+use super::{chain_update, disk_full, reconfigure, recovery, removal, retention, rollover};
 use crate::log::Log;
 use crate::log::partition::transactions::try_last_stable_offset;
 use crate::log::partition::{AppendState, Chain, Partition};
@@ -163,7 +163,7 @@ fn reconcile(log: &Arc<Log>, owned: &Owned, changes: Changes) {
             partition
         });
         reconfigure::apply(log, &partition, &config, info.last());
-        unwanted.append(&mut chain::follow(log, &partition, &info, complete_from));
+        unwanted.append(&mut chain_update::follow(log, &partition, &info, complete_from));
         follow_last(log, owned, &partition, info, &mut work);
     }
     // Remove in one batch, because writers wait for the fsync, and remove first, because new segments may need the

@@ -12,11 +12,11 @@
 pub(super) mod budget;
 mod committed;
 pub mod corruption;
+pub(super) mod for_peers;
 pub(super) mod last_stable;
 mod local;
 pub(super) mod remote;
 mod request;
-pub(super) mod serve;
 pub mod time_search;
 mod wait;
 

@@ -25,7 +25,7 @@ use walrus_store::{BatchError, Segment, SegmentSpec, StoreError};
 
 use self::messages::{FenceReply, NOT_OPEN_YET, ReplicaRequest, ReplicaResponse};
 use self::report::report;
-use super::read::serve::serve_records;
+use super::read::for_peers::serve_records;
 use super::replication::messages::Spec;
 use super::replication::quorum::FenceResult;
 use crate::log::Log;
