@@ -76,7 +76,10 @@ impl Broker {
                 Ok(records) => return Ok(BrokerResponse::Records(records)),
                 Err(ReadError::TooLarge { bytes }) => return Ok(BrokerResponse::TooLarge { bytes }),
                 Err(ReadError::Rejected(rejection)) => return Err(rejection),
-                Err(ReadError::NotHere(_)) if is_forwarded => return Ok(BrokerResponse::NotLeader),
+                // A leader that only lacks its lease waits below. `NotLeader` would make the sender reconnect each time.
+                Err(ReadError::NotHere(_)) if is_forwarded && partition.route() != Route::Here => {
+                    return Ok(BrokerResponse::NotLeader);
+                }
                 Err(error @ ReadError::NotHere(_)) => {
                     match partition.route() {
                         Route::Deleted => return Err(BrokerError::unknown_topic(&partition.name)),

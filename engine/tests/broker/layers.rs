@@ -27,7 +27,7 @@ const ENGINE: &[&str] = &[
     "log/read",
     "log/in_sync",
     "log/rpc",
-    "log/read/serve",
+    "log/read/for_peers",
     "log/read/local",
     "log/read/request",
     "log/rpc/messages",

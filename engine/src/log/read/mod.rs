@@ -24,14 +24,15 @@ use std::sync::Arc;
 
 use walrus_common::records::RecordFormat;
 use walrus_common::types::Offset;
+use walrus_metadata::state::{PartitionInfo, Phase};
 
 use self::last_stable::last_stable_offset;
 use self::local::SourceError;
 pub use self::request::{Isolation, ReadError, ReadRequest, ReadResult, Reader, Records};
 pub use self::wait::wait_readable;
 use super::Log;
+use super::partition::Partition;
 use super::partition::transactions::try_last_stable_offset;
-use super::partition::{AppendState, Partition};
 use crate::error::BrokerError;
 
 /// What a node is about to tell a reader.
@@ -80,18 +81,25 @@ impl Log {
             // Any other node, such as a restarted former leader, would report lower offsets than consumers have seen.
             // One check before the read is enough, because this node's offsets only grow from then on.
             (Reader::KafkaConsumer, Answer::Records) => {
-                // A recovery can last as long as the disks are full, and consumers must not stop meanwhile.
-                let is_stuck = || {
-                    matches!(partition.append_state(), AppendState::Rejecting(_))
-                        && self.context.lease.is_valid()
-                        && self.is_recovering(partition)
-                };
-                self.leader_offsets(partition).is_some() || is_stuck()
+                self.leader_offsets(partition).is_some() || self.awaits_recovery_as_leader(partition)
             }
             // This must follow the read. If it came first, the node could pause in between, lose the partition, and
             // then deny records that its successor has acknowledged.
             (_, Answer::End) => self.knows_high_watermark(partition),
         }
+    }
+
+    /// Returns true if this incarnation led the segment that is being recovered. A recovery lasts for as long as replicas
+    /// are missing or disks are full. If the leader stopped serving meanwhile, an outage of writes would also keep
+    /// consumers from the records that are committed.
+    fn awaits_recovery_as_leader(&self, partition: &Partition) -> bool {
+        let ours = (partition.last_at().uid.number, self.context.metadata.incarnation_id());
+        let is_ours = |info: &PartitionInfo| {
+            let last = info.last();
+            matches!(last.phase, Phase::Sealing { .. }) && (last.number, last.leader_incarnation) == ours
+        };
+        self.context.lease.is_valid()
+            && self.context.metadata.view(|state| state.partition_by_id(partition.id).is_some_and(is_ours))
     }
 
     /// Returns the position of a consumer that has read all that it may, or `None` if this node is not the leader.

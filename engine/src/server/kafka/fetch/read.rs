@@ -92,9 +92,14 @@ pub(super) fn code_of(kind: ErrorKind) -> Code {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, not(feature = "sim")))]
 mod tests {
+    use walrus_common::types::TopicSettings;
+
+    use super::super::ROLLOVER_TIMEOUT;
     use super::*;
+    use crate::log::read::Isolation;
+    use crate::node::test_nodes::{RECORDS, Running, eventually};
 
     #[test]
     fn transient_errors_map_to_codes_that_consumers_retry() {
@@ -106,15 +111,8 @@ mod tests {
     }
 
     /// A former leader has the sealed records, but would report the end of those as the high watermark.
-    #[cfg(not(feature = "sim"))]
     #[test]
     fn only_the_leader_serves_consumers_even_from_a_sealed_segment() {
-        use walrus_common::types::TopicSettings;
-
-        use super::super::ROLLOVER_TIMEOUT;
-        use crate::log::read::Isolation;
-        use crate::node::test_nodes::{RECORDS, Running, eventually};
-
         let dirs = [tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory")];
         let nodes = Running::start_cluster(&[dirs[0].path(), dirs[1].path()]);
         let mut client = nodes[0].client();
@@ -141,5 +139,34 @@ mod tests {
                 eventually("the leader serves it", || fetch(&nodes[leader]) == (Code::None, end, end));
             }
         }
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn a_leader_serves_consumers_while_its_recovery_waits_for_replicas() {
+        let dirs = [(); 5].map(|()| tempfile::tempdir().expect("a directory"));
+        let mut nodes = Running::start_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
+        let settings = TopicSettings { replicas: Some(3), ..TopicSettings::default() };
+        nodes[0].client().register("t", settings).expect("creates the topic");
+        eventually("the topic takes writes", || nodes[0].client().put("t", b"x").ok());
+        let id = nodes[0].log().partitions().get("t").expect("exists").id;
+        let last = nodes[0].context().metadata.view(|state| state.partition_by_id(id).expect("exists").last().clone());
+        nodes.retain(|node| {
+            let node_id = node.context().config.node_id;
+            node_id == last.leader || last.replicas.iter().all(|replica| replica.node_id != node_id)
+        });
+        let leader = nodes.iter().find(|node| node.context().config.node_id == last.leader).expect("is running");
+        let partition = leader.log().partitions().by_id(id).expect("exists");
+        assert!(leader.client().put("t", b"y").is_err(), "the write quorum is gone");
+
+        let isolation = Isolation::ReadUncommitted;
+        let wanted = FetchPartition { topic: Ok("t"), topic_id: None, index: 0, offset: 0, max_bytes: 1, isolation };
+        let fetch = || {
+            let leader_wait = LeaderWait::new(ROLLOVER_TIMEOUT, 1);
+            leader.runtime.block_on(read(leader.broker(), &mut Lookup::default(), &wanted, Some(1), leader_wait, false))
+        };
+        eventually("the recovery begins", || leader.log().is_recovering(&partition));
+        eventually("the leader serves the record", || fetch().high_watermark == 1);
+        assert!(leader.log().is_recovering(&partition));
     }
 }
