@@ -11,7 +11,7 @@ use walrus_metadata::state::{PartitionInfo, Phase, SegmentInfo, State};
 use crate::broker::Broker;
 use crate::broker::status::under_replicated_segments;
 use crate::log::Log;
-use crate::log::partition::AppendState;
+use crate::log::partition::{AppendState, Partition};
 
 /// A read-only handle to a node. It does not keep the node alive.
 #[derive(Clone)]
@@ -32,12 +32,10 @@ impl Probe {
     pub fn writable(&self) -> Vec<(PartitionId, u64)> {
         let Some(broker) = self.0.upgrade() else { return Vec::new() };
         let partitions = broker.log.partitions().all();
-        let open =
-            partitions.iter().filter(|partition| broker.log.knows_high_watermark(partition)).filter_map(|partition| {
-                matches!(partition.append_state(), AppendState::Open)
-                    .then(|| (partition.id, partition.segment_uid().number))
-            });
-        open.collect()
+        let leads = |partition: &&Arc<Partition>| {
+            broker.log.knows_high_watermark(partition) && matches!(partition.append_state(), AppendState::Open)
+        };
+        partitions.iter().filter(leads).map(|partition| (partition.id, partition.segment_uid().number)).collect()
     }
 
     /// Returns how often compaction has replaced segments, in all partitions.

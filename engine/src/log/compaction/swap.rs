@@ -35,7 +35,7 @@ pub struct Claim {
     pub config: TopicConfig,
     log: Arc<Log>,
     partition: Arc<Partition>,
-    _claim: ClaimUse,
+    _in_use: ClaimUse,
     /// See [`walrus_metadata::state::CompactionState::steps`].
     steps: u64,
     quorum: usize,
@@ -51,7 +51,7 @@ impl Claim {
             let compaction = &state.partition_by_id(partition.id)?.compaction;
             compaction.claim.is_none().then_some(compaction.steps)
         };
-        let (claim, is_alone) = ClaimUse::begin(partition);
+        let (in_use, is_alone) = ClaimUse::begin(partition);
         let steps = log.context.metadata.view(unclaimed).filter(|_| is_alone);
         let steps = steps.ok_or_else(|| not_ready("another pass or a repair has claimed the partition"))?;
         let id = partition.id;
@@ -68,7 +68,7 @@ impl Claim {
             config,
             log: Arc::clone(log),
             partition: Arc::clone(partition),
-            _claim: claim,
+            _in_use: in_use,
             steps: steps + 1,
             quorum,
         })
