@@ -12,7 +12,7 @@ use kafka_protocol::messages::txn_offset_commit_request::{
 };
 use kafka_protocol::messages::{
     AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, DescribeTransactionsRequest, EndTxnRequest,
-    InitProducerIdRequest, ProduceRequest, TransactionalId, TxnOffsetCommitRequest,
+    InitProducerIdRequest, ProduceRequest, ProduceResponse, TransactionalId, TxnOffsetCommitRequest,
 };
 use walrus_common::types::split_partition;
 
@@ -83,8 +83,14 @@ impl<'a, E: Environment> Writer<'a, E> {
     async fn write(&mut self, transaction: usize, partition: usize) -> Option<Result<bool, Rejection>> {
         let (writes, request) = self.prepare(transaction, partition);
         let route = &mut self.partitions[partition].0;
-        let answer =
-            route.call(&request, PRODUCE_VERSION, |it| it.responses[0].partition_responses[0].error_code).await?;
+        let code_of = |response: &ProduceResponse| response.responses[0].partition_responses[0].error_code;
+        // Act as if a response was lost, and retry much later. Compaction may have removed the batch's records by then,
+        // and the leader must still recognize the duplicate.
+        if self.transactional_id.is_none() && self.clients.environment.one_in(12) {
+            route.call(&request, PRODUCE_VERSION, code_of).await?;
+            self.clients.environment.pause(500, 2000).await;
+        }
+        let answer = route.call(&request, PRODUCE_VERSION, code_of).await?;
         if answer.code != 0 {
             return Some(Err(Rejection { api: "Produce", code: answer.code, partition: Some(partition) }));
         }
