@@ -112,6 +112,12 @@ impl<S: StateMachine> StateLog<S> {
     pub async fn confirm(&self, last: LastAppend) -> Result<(), NotLeader> {
         self.wait_committed(&last).await?;
         self.still_leads()?;
+        // A leader that hands over keeps its lease, and may learn of its successor long after that has begun to write.
+        // Its metadata would still name it, and it would answer from state that is out of date.
+        if self.partition.route() == Route::Wait {
+            self.wait_writable().await?;
+        }
+        self.log.leader_offsets(&self.partition).ok_or(NotLeader)?;
         // Leadership may have left and returned.
         let open = self.partition.last_segment().opened;
         let is_same =
@@ -149,7 +155,7 @@ impl<S: StateMachine> StateLog<S> {
         Ok(result)
     }
 
-    /// Fails unless this node leads the partition and holds a valid lease.
+    /// Fails unless this node holds a valid lease and its metadata names it as the leader. It may be handing over.
     pub fn still_leads(&self) -> Result<(), NotLeader> {
         if self.log.knows_high_watermark(&self.partition) { Ok(()) } else { Err(NotLeader) }
     }

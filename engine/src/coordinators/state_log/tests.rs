@@ -13,6 +13,7 @@ use walrus_metadata::state::{Command, Outcome};
 use walrus_store::disk::faulty::FaultDisk;
 
 use super::*;
+use crate::log::partition::AppendState;
 use crate::log::read::ReadRequest;
 use crate::node::test_nodes::{Running, eventually};
 
@@ -119,6 +120,19 @@ impl Fixture {
         let read = self.node.runtime.block_on(self.node.log().read(&self.partition, request));
         read.expect("the log is readable").records.buffers().flat_map(|chunk| kafka::batches(chunk)).count()
     }
+}
+
+#[test]
+fn a_read_during_a_rollover_is_not_confirmed_until_the_next_leader_is_known() {
+    let fixture = Fixture::start(1000);
+    let map = fixture.replay(u64::MAX);
+    let _entered = fixture.node.runtime.enter();
+    let ((), last) = fixture.node.runtime.block_on(map.read(|_, _| Ok(()))).expect("is read");
+    fixture.partition.set_append_state(AppendState::RollingOver);
+    let mut confirming = Box::pin(map.confirm(last));
+    assert!(confirming.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    fixture.partition.set_append_state(AppendState::Open);
+    assert!(fixture.node.runtime.block_on(confirming).is_ok());
 }
 
 #[test]
