@@ -197,6 +197,8 @@ fn copy_dir(from: &Path, to: &Path, content: &mut impl FnMut(&Path, Vec<u8>) -> 
             copy_dir(&from, &to, content)?;
         } else {
             fs::write(&to, content(&from, fs::read(&from)?))?;
+            // Otherwise the store would scan every open segment after a clean shutdown too.
+            File::open(&to)?.set_modified(fs::metadata(&from)?.modified()?)?;
         }
     }
     Ok(())

@@ -223,6 +223,7 @@ pub(crate) struct Shared {
     /// The page cache may have been lost since the last incarnation, which did not shut down cleanly.
     machine_crashed: bool,
     flushed: Mutex<FlushedAtStart>,
+    open_segments: recovery::open_segments::OpenSegments,
 }
 
 impl Shared {
@@ -270,7 +271,7 @@ impl Store {
     pub fn begin(config: StoreConfig, disk: Arc<dyn Disk>) -> Result<Store, StoreError> {
         let throttle = Arc::new(WritebackThrottle::new(config.backlog_bytes));
         let health = Arc::new(Health::new(Arc::clone(&throttle)));
-        let Start { identity, files, fences, flushed } = Start::new(&config, &disk, &health)?;
+        let Start { identity, files, fences, flushed, open_segments } = Start::new(&config, &disk, &health)?;
         let (queue, waking) = backend::threads::make_queue(&config, &*disk);
         let (background, tasks) = Background::new(Duration::from_millis(config.flush_interval_ms));
         let shared = Arc::new(Shared {
@@ -295,6 +296,7 @@ impl Store {
             suspect_files: Mutex::default(),
             machine_crashed: identity.machine_crashed(),
             flushed: Mutex::new(flushed),
+            open_segments,
         });
         #[cfg(test)]
         if config.hand_over_always {
@@ -392,7 +394,9 @@ impl Store {
 
     /// Deletes a segment's file if it exists. Concurrent reads may fail.
     pub fn remove(&self, uid: SegmentUid) -> Result<(), StoreError> {
-        self.running.shared.files.remove(uid).map_err(|error| StoreError::io(format!("removing segment {uid}"), error))
+        let shared = &self.running.shared;
+        shared.open_segments.forget(uid);
+        shared.files.remove(uid).map_err(|error| StoreError::io(format!("removing segment {uid}"), error))
     }
 
     /// Zeroes the unreadable pages of a segment's file so that the rest can be opened. If there are any, their records
@@ -460,6 +464,7 @@ impl Running {
         // The threads fsynced only this incarnation's writes. Those of a crashed predecessor may still be dirty.
         let all_flushed = || graceful && fsync_all(&self.shared.files, &*self.shared.disk).is_ok();
         if flushed && (!self.identity.inherits_unflushed() || all_flushed()) {
+            self.shared.open_segments.save(&self.shared, self.identity.journal_id());
             self.identity.record_clean_shutdown();
         }
         self.shared.spares.remove_all(&self.shared);

@@ -72,6 +72,7 @@ fn write(segment: &Arc<Inner>, count: u64) -> io::Result<()> {
     file.set_len(data_end + bytes.len() as u64)?;
     with_sticky_failure(segment, || shared.health.background_fsyncs.time(|| shared.disk.flush(&file)))?;
     *segment.summarizer.lock() = Summarizer::new(&shared.summary_budget);
+    shared.open_segments.forget(segment.spec.uid);
     segment.state().record_footer(data_end);
     segment.waiters.wake_all();
     Ok(())

@@ -68,6 +68,14 @@
 //! │magic │ crc │ sequence │ length │ parts │ id │ │ partition │ number │ position │ length │ 0×4 │
 //! ```
 //!
+//! **Open segments** (`open-segments`, see [`crate::recovery::open_segments`]). Sizes are in bytes.
+//!
+//! ```text
+//! │ magic │ u64 journal id │ entries │ crc of everything before it │
+//! entry: │ u64 partition │ u64 number │ u64 file length │ i64 modification time, ns │ u64 size of last time block │
+//!        │ u32 size │ index │ u32 size │ summary │
+//! ```
+//!
 //! **Fences** (`fences`, see [`crate::replica::fences`]): a sequence of 64-byte entries, then zeros. A segment's last
 //! entry supersedes its earlier ones.
 //!

@@ -5,6 +5,7 @@ pub(crate) mod data_dir;
 pub(crate) mod footer;
 #[cfg(test)]
 mod golden;
+pub(crate) mod open_segments;
 pub(crate) mod salvage;
 pub(crate) mod scan;
 mod sealed;

@@ -16,6 +16,7 @@ use crate::format::{
     BATCH_HEADER_BYTES, BATCH_MAGIC_BYTES, BatchHeader, DATA_START, FileHeader, FlushedMark, FormatError, MARK_POSITION,
 };
 use crate::segment::state::Contents;
+use crate::segment::summary::Summarizer;
 use crate::{SegmentSpec, Shared};
 
 /// Size of one read during a scan.
@@ -31,15 +32,14 @@ pub(super) struct Scan {
     pub(super) header_corrupt: bool,
 }
 
-/// Reads and verifies the batches of a file, up to record `limit`. Passes each valid batch to `visit`.
-pub(super) fn scan(
-    file: &File,
-    shared: &Shared,
-    spec: &SegmentSpec,
-    limit: u64,
-    mut visit: impl FnMut(&[u8]),
-) -> io::Result<Scan> {
+/// Finds the batches of a file that has no footer, at least up to record `limit`, and summarizes them. Reads and
+/// verifies them, unless a clean shutdown has [saved](super::open_segments) the result.
+pub(super) fn scan(file: &File, shared: &Shared, spec: &SegmentSpec, limit: u64) -> io::Result<(Scan, Summarizer)> {
     let (disk, uid) = (&*shared.disk, spec.uid);
+    if let Some(saved) = shared.open_segments.saved(shared, file, uid)? {
+        return Ok(saved);
+    }
+    let mut summarizer = Summarizer::new(&shared.summary_budget);
     let mut window = Window::new(file, disk)?;
     let header = window.at(0, FileHeader::BYTES as u64)?.map(FileHeader::decode);
     let mark = window.at(MARK_POSITION, FlushedMark::BYTES as u64)?.map(FlushedMark::decode).unwrap_or_default();
@@ -60,7 +60,7 @@ pub(super) fn scan(
         }
         // No record is acknowledged before the header is written, so a file with no header and no batches is empty.
         _ if is_unmarked && !window.has_batches(uid, is_torn)? => {
-            return Ok(scan);
+            return Ok((scan, summarizer));
         }
         _ => true,
     };
@@ -69,7 +69,7 @@ pub(super) fn scan(
     let mut verified = 0;
     while scan.count < limit {
         if let Some(batch) = window.batch(scan.contents.data_end, uid)?.filter(|batch| batch.base_index == scan.count) {
-            visit(window.at(scan.contents.data_end, batch.total_bytes())?.unwrap_or_default());
+            summarizer.add(window.at(scan.contents.data_end, batch.total_bytes())?);
             scan.take(&batch);
             verified += u64::from(batch.count);
         } else if scan.contents.data_end >= marked_end || !scan.skip_corruption(&mut window, uid, mark)? {
@@ -81,7 +81,7 @@ pub(super) fn scan(
     let keeps_fsynced_data = scan.count >= limit || scan.contents.data_end >= mark.position.min(window.length);
     assert!(keeps_fsynced_data, "invariant 5: the scan of segment {uid} stopped below the flushed mark");
     scan.torn_bytes = window.nonzero_after(scan.contents.data_end)?;
-    Ok(scan)
+    Ok((scan, summarizer))
 }
 
 impl Scan {

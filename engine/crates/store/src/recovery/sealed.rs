@@ -8,7 +8,6 @@ use crate::StoreError;
 use crate::flush::background::with_sticky_failure;
 use crate::segment::Inner;
 use crate::segment::state::Contents;
-use crate::segment::summary::Summarizer;
 
 /// Loads the index of a sealed segment on first use, from the footer or by scanning the file.
 pub(crate) fn load_if_sealed(segment: &Inner) -> Result<(), StoreError> {
@@ -22,9 +21,8 @@ pub(crate) fn load_if_sealed(segment: &Inner) -> Result<(), StoreError> {
             Contents { index, data_end: footer.data_end, corrupt_ranges: Vec::new() }
         }
         _ => {
-            tracing::info!(segment = %segment.spec.uid, "no valid footer; scanning");
-            let mut summarizer = Summarizer::new(&shared.summary_budget);
-            let scan = scan(&file, shared, &segment.spec, count, |batch| summarizer.add([batch])).map_err(failed)?;
+            tracing::info!(segment = %segment.spec.uid, "opening a sealed segment that has no valid footer");
+            let (scan, summarizer) = scan(&file, shared, &segment.spec, count).map_err(failed)?;
             *segment.summarizer.lock() = summarizer;
             scan.contents
         }
@@ -70,6 +68,6 @@ pub(crate) fn held(segment: &Inner, count: u64) -> Result<Held, StoreError> {
     if let Some((footer, _)) = read_footer(&file, &*shared.disk, segment.spec.uid).map_err(failed)? {
         return Ok(Held { count: footer.count.min(count), has_corruption: false, ended: true });
     }
-    let found = scan(&file, shared, &segment.spec, count, |_| {}).map_err(failed)?;
+    let (found, _) = scan(&file, shared, &segment.spec, count).map_err(failed)?;
     Ok(Held { count: found.count.min(count), has_corruption: !found.contents.corrupt_ranges.is_empty(), ended: false })
 }

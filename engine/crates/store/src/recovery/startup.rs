@@ -9,6 +9,7 @@ use walrus_common::platform::fd_limit;
 use walrus_common::types::{Durability, SegmentUid};
 
 use super::data_dir::Identity;
+use super::open_segments::OpenSegments;
 use super::{consistency, read_footer};
 use crate::disk::segment_files::Files;
 use crate::replica::fences;
@@ -22,6 +23,7 @@ pub(crate) struct Start {
     pub(crate) files: Files,
     pub(crate) fences: Fences,
     pub(crate) flushed: FlushedAtStart,
+    pub(crate) open_segments: OpenSegments,
 }
 
 /// The segment files whose contents are known to be durable at startup.
@@ -77,6 +79,8 @@ impl Start {
         let rebooted = identity.rebooted();
         // If the page cache survived, the segment files have every journaled batch and only need an fsync.
         let suspect = replayed.is_torn && (machine_crashed || fsync_all(&files, &**disk).is_err());
+        // The next line replaces the journal id of the previous incarnation.
+        let open_segments = OpenSegments::load(&config.data_dir, identity.journal_id());
         identity.begin_incarnation(suspect)?;
         let stamp = identity.stamp().now;
         let writes = Arc::clone(health.stall_detector(Durability::Synced));
@@ -91,7 +95,7 @@ impl Start {
         }
         let flushed =
             if rebooted { FlushedAtStart::AllExcept(HashSet::new()) } else { FlushedAtStart::Only(replayed.segments) };
-        Ok(Start { identity, files, fences, flushed })
+        Ok(Start { identity, files, fences, flushed, open_segments })
     }
 }
 

@@ -12,7 +12,6 @@ use super::scan::{WINDOW_BYTES, scan};
 use crate::flush::background;
 use crate::format::FileHeader;
 use crate::segment::state::{Contents, State};
-use crate::segment::summary::Summarizer;
 use crate::{Observer, Recovered, Segment, SegmentSpec, Shared, StoreError};
 
 /// See [`crate::Store::open_replica`].
@@ -61,6 +60,7 @@ pub(crate) fn recover(
     };
     let was_suspect = shared.is_suspect(spec.uid);
     if was_suspect {
+        shared.open_segments.forget(spec.uid);
         rewrite(&file, &*shared.disk).map_err(failed)?;
         shared.suspect_files.lock().remove(&spec.uid);
     }
@@ -74,8 +74,7 @@ pub(crate) fn recover(
         let contents = Contents { index, data_end: footer.data_end, corrupt_ranges: Vec::new() };
         return Ok(open(State::finished(footer.count, contents), footer.epoch, false));
     }
-    let mut summarizer = Summarizer::new(&shared.summary_budget);
-    let scan = scan(&file, shared, &spec, u64::MAX, |batch| summarizer.add([batch])).map_err(failed)?;
+    let (scan, summarizer) = scan(&file, shared, &spec, u64::MAX).map_err(failed)?;
     if scan.torn_bytes > 0 {
         tracing::info!(segment = %spec.uid, torn_bytes = scan.torn_bytes, "truncating a torn tail");
     }
@@ -92,6 +91,7 @@ pub(crate) fn recover(
     let may_be_short = possible_loss(scan.count) || scan.header_corrupt;
     let (segment, recovered) = open(State::recovered(scan.count, scan.contents), scan.epoch, may_be_short);
     *segment.inner().summarizer.lock() = summarizer;
+    shared.open_segments.track(segment.inner());
     // Make the recovered records durable before reporting them, so that another crash cannot take them back.
     if on_device {
         background::mark(segment.inner()).map_err(failed)?;

@@ -139,6 +139,7 @@ macro_rules! on_every_backend {
 
 mod appends;
 mod blocking;
+mod clean_restarts;
 mod faults;
 mod files;
 mod inspection;

@@ -110,6 +110,7 @@ fn create_file(segment: &Arc<Inner>) -> io::Result<Arc<File>> {
     }
     segment.state().record_creation(spare_bytes.unwrap_or(DATA_START));
     shared.space.track(segment);
+    shared.open_segments.track(segment);
     Ok(file)
 }
 

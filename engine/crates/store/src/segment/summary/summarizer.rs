@@ -43,6 +43,22 @@ impl Summarizer {
         Summarizer { summary: Summary::default(), block_bytes: 0, budget: budget.clone(), reserved: 0 }
     }
 
+    /// Continues where an earlier summarizer has stopped, given its whole summary and its
+    /// [`Summarizer::block_bytes`].
+    pub(crate) fn resume(budget: &Budget, summary: Summary, block_bytes: u64) -> Self {
+        let batches = summary.producers.len();
+        let mut resumed = Summarizer { summary, block_bytes, budget: budget.clone(), reserved: 0 };
+        if !resumed.reserve(batches) {
+            resumed.summary.drop_producers();
+        }
+        resumed
+    }
+
+    /// Returns the size of the batches in the last time block.
+    pub(crate) fn block_bytes(&self) -> u64 {
+        self.block_bytes
+    }
+
     /// Adds the encoded batches that `pieces` form together. Ignores a batch that is not the next one.
     pub(crate) fn add<'a>(&mut self, pieces: impl IntoIterator<Item = &'a [u8]>) {
         let mut input = Pieces { rest: pieces.into_iter(), piece: &[], piece_start: 0 };
