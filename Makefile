@@ -90,8 +90,8 @@ CLUSTER = python3 scripts/cluster.py --walrus $(TARGET)/release/walrus $(if $(PO
 .PHONY: help setup build dist clean cluster-bootstrap cluster-status cluster-kill cluster-restart cluster-down test \
   test-slow test-sim test-tla lint cluster-test test-upgrade test-kafka-clients test-secure-clients test-exactly-once \
   test-migration test-examples test-deploy test-drivers test-harness sim sim-bugs trace-check tlc tlc-small tlc-deep \
-  tlc-mutants fuzz mutants power-cuts power-cuts-control test-file-systems soak needs-root bench-all probe \
-  bench-baseline bench-micro measure harness publish
+  tlc-mutants fuzz mutants power-cuts power-cuts-reused power-cuts-control test-file-systems soak needs-root bench-all \
+  probe bench-baseline bench-micro measure harness publish
 
 ##@ Build
 
@@ -272,6 +272,9 @@ mutants: ## Test the tests with random bugs in the lines changed SINCE=<revision
 # Two stacked file systems ensure that only fsynced data survives a cut. See faults/src/machine.rs.
 power-cuts: needs-root ## Cut the power of real clusters CUTS=20 times (SEED=1, DURABILITY=synced; needs root)
 	CUTS=$(CUTS) SEED=$(SEED) DURABILITY=$(DURABILITY) $(SCENARIOS) --ignored --exact --nocapture power_cuts::random_power_cuts_violate_no_guarantee
+
+power-cuts-reused: needs-root ## Cut the power CUTS=20 times while expired files are overwritten (SEED=1; needs root)
+	CUTS=$(CUTS) SEED=$(SEED) $(SCENARIOS) --ignored --nocapture power_cuts::random_power_cuts_of_reused_files
 
 # This build loses data on purpose, so it gets its own directory and cannot be mistaken for the real broker.
 power-cuts-control: needs-root ## Show that the power-cut test detects a build that skips an fsync (needs root)

@@ -333,6 +333,7 @@ fn storage(out: &mut Scrape, broker: &BrokerMetrics, log: &Log) {
         "Page-cache records not yet written to the device",
         broker.writeback_backlog_bytes,
     );
+    out.counter("walrus_reused_files_total", "Segments that overwrote an expired file", log.store().reused_files());
     out.gauge(
         "walrus_unreadable_replicas",
         "Replicas of open segments that this node cannot read",

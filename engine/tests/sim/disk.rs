@@ -8,7 +8,7 @@ use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, IoSlice};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::time::Duration;
 
@@ -236,6 +236,13 @@ impl Disk for SimDisk {
         file.write_all_at(&bytes, position)?;
         let mut state = self.lock();
         let Some(name) = state.name_of(file)? else { return Ok(()) };
+        if position == 0 && file.metadata()?.nlink() > 1 {
+            // This is the header of a reused file, whose old bytes are durable under the segment's name too.
+            let reused = Path::new(&name).with_extension("reused");
+            if let Some(old) = state.flushed.remove(&*reused.to_string_lossy()) {
+                state.flushed.insert(name.clone(), old);
+            }
+        }
         if position >= DATA_START {
             state.written.insert(name.clone(), sim::elapsed());
         }
@@ -298,6 +305,10 @@ impl Disk for SimDisk {
         // Some reads miss the cache, so that both read paths run.
         let is_cached = self.lock().fault != DiskFault::Stalled && !random::next().is_multiple_of(4);
         is_cached.then(|| self.read_new(file, position, length).ok())?
+    }
+
+    fn prepare_overwrite(&self, file: &File) -> bool {
+        self.flush(file).is_ok()
     }
 
     /// Even machines lose only their volume in a power failure, and mount it again without a reboot.

@@ -15,6 +15,7 @@
 //! | | The requests that find the pending offsets of lost transactions |
 //! | | Cluster-wide defaults for topic settings |
 //! | | Forwarded Kafka batches |
+//! | | Segment files that were another segment's before |
 //!
 //! CONTRIBUTING.md describes how to put a feature behind a level.
 
@@ -57,6 +58,8 @@ impl Level {
     pub const TOPIC_DEFAULTS: Level = Level(3);
     /// A forwarded write can hold the Kafka batch of a producer with `acks=0`.
     pub const FORWARDED_BATCHES: Level = Level(3);
+    /// A segment file can have a reuse mark, and the bytes of an expired segment after it.
+    pub const FILE_REUSE: Level = Level(3);
 }
 
 impl Default for Level {

@@ -22,6 +22,7 @@
 //!    even if segments fail or are deleted.
 //! 8. A thread that appends or waits only copies into the page cache. The store's threads open and allocate files.
 //! 9. A page-cache replica never stores a record at or past the index limit in its durable fence entry.
+//! 10. The old bytes of a reused file never become records, after any crash. See `write::reuse`.
 #![cfg_attr(feature = "sim", allow(dead_code, reason = "the simulation has no I/O threads to stop"))]
 
 mod backend;
@@ -213,6 +214,9 @@ pub(crate) struct Shared {
     background: Background,
     throttle: Arc<WritebackThrottle>,
     spares: write::spare::Spares,
+    expired: write::reuse::expired::Expired,
+    reused: write::reuse::Reused,
+    recent_reads: flush::eviction::RecentReads,
     space: write::space::Space,
     clean_markers: flush::clean_marker::CleanMarkers,
     health: Arc<Health>,
@@ -289,6 +293,9 @@ impl Store {
             background,
             throttle,
             spares: write::spare::Spares::default(),
+            expired: write::reuse::expired::Expired::default(),
+            reused: write::reuse::Reused::default(),
+            recent_reads: flush::eviction::RecentReads::default(),
             space: write::space::Space::default(),
             clean_markers: flush::clean_marker::CleanMarkers::default(),
             health,
@@ -392,11 +399,14 @@ impl Store {
         self.running.shared.files.list().map_err(|error| StoreError::io("listing the segment files", error))
     }
 
-    /// Deletes a segment's file if it exists. Concurrent reads may fail.
+    /// Deletes a segment's file if it exists, or keeps it for [reuse](Store::enable_file_reuse). Concurrent reads may
+    /// fail.
     pub fn remove(&self, uid: SegmentUid) -> Result<(), StoreError> {
         let shared = &self.running.shared;
         shared.open_segments.forget(uid);
-        shared.files.remove(uid).map_err(|error| StoreError::io(format!("removing segment {uid}"), error))
+        let remove = |()| if shared.expired.keep(shared, uid) { Ok(()) } else { shared.files.remove(uid) };
+        let removed = shared.reused.remove(shared, uid).and_then(remove);
+        removed.map_err(|error| StoreError::io(format!("removing segment {uid}"), error))
     }
 
     /// Zeroes the unreadable pages of a segment's file so that the rest can be opened. If there are any, their records
@@ -461,13 +471,14 @@ impl Running {
     fn stop(&self, graceful: bool) {
         let Some(threads) = self.threads.lock().take() else { return };
         let flushed = threads.stop(&self.shared);
+        // A reused file has the length that `open_segments` needs only once it is trimmed.
+        self.shared.spares.release_all(&self.shared);
         // The threads fsynced only this incarnation's writes. Those of a crashed predecessor may still be dirty.
         let all_flushed = || graceful && fsync_all(&self.shared.files, &*self.shared.disk).is_ok();
         if flushed && (!self.identity.inherits_unflushed() || all_flushed()) {
             self.shared.open_segments.save(&self.shared, self.identity.journal_id());
             self.identity.record_clean_shutdown();
         }
-        self.shared.spares.remove_all(&self.shared);
         // Close the descriptors explicitly, because segment handles may keep the shared state alive.
         self.shared.files.close();
     }

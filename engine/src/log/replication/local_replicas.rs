@@ -81,6 +81,9 @@ impl LocalReplicas {
         if level >= Level::INDEX_LIMITS {
             self.store.enable_index_limits();
         }
+        if level >= Level::FILE_REUSE {
+            self.store.enable_file_reuse();
+        }
         self.record_ahead(self.store.record_replicas(segments, written)?);
         Ok(())
     }

@@ -2,15 +2,18 @@
 //!
 //! `make power-cuts` generates clusters, topics and cut times from seeds until it has cut the power `CUTS` times.
 //! `SEED` sets the first seed, and `DURABILITY` selects one durability level. `make power-cuts-control` tests a build
-//! that omits one fsync.
+//! that omits one fsync. `make power-cuts-reused` cuts the power while expired files are overwritten.
 
 mod campaign;
 mod plan;
+mod reused_files;
 mod run;
 
 use plan::{Cut, Moment, Plan, Target};
 use walrus_common::types::Durability;
 use walrus_faults::DiskCache;
+
+use crate::support::long_run::from_env;
 
 /// Returns a plan with two cuts of a single node whose small synced batches share the journal.
 fn two_cuts() -> Plan {
@@ -46,6 +49,22 @@ fn a_build_that_omits_one_fsync_loses_records() {
 #[ignore = "long: twenty power cuts by default; needs root"]
 fn random_power_cuts_violate_no_guarantee() {
     campaign::run(&campaign::Options::from_env());
+}
+
+#[test]
+#[ignore = "long: twenty power cuts by default; needs root"]
+fn random_power_cuts_of_reused_files_lose_and_revive_nothing() {
+    let cuts: u64 = from_env("CUTS").unwrap_or(20);
+    let seed = from_env("SEED").unwrap_or(1);
+    for (nodes, cuts) in [(1, cuts - cuts / 4), (3, cuts / 4)] {
+        let Some(report) = reused_files::run(nodes, cuts, seed) else { return };
+        let run::Report { acked, lost, violations, .. } = report;
+        println!(
+            "nodes {nodes}, cuts {cuts}, acknowledged records {acked}, lost {lost}, violations {}",
+            violations.len()
+        );
+        assert_eq!(violations, Vec::<String>::new());
+    }
 }
 
 /// Returns a plan with repeated cuts during start-up, so that segments are opened but never receive a record.

@@ -13,7 +13,7 @@ use crate::support::transactional_load::TransactionalLoad;
 
 /// Holds a node's two journals (72 MiB), the records of a run, and the 1 MiB that each of a hundred topics
 /// preallocates, twice during a rollover.
-const DISK: DiskSize = DiskSize::bytes(768 << 20);
+pub const DISK: DiskSize = DiskSize::bytes(768 << 20);
 /// The topic that is written and read throughout the run.
 const BUSY: &str = "busy";
 /// Written once at the start and then left idle.
@@ -23,7 +23,7 @@ const EMPTY: &str = "empty";
 /// Written in transactions throughout the run. The second is compacted.
 const TRANSACTIONAL: [&str; 2] = ["transfers", "balances"];
 /// With an fsync interval below [`SHORT_FSYNC_INTERVAL_MS`], data of this age has certainly been fsynced.
-const SURELY_FLUSHED: Duration = Duration::from_secs(3);
+pub const SURELY_FLUSHED: Duration = Duration::from_secs(3);
 const SHORT_FSYNC_INTERVAL_MS: u64 = 1_000;
 /// Number of acknowledged records that counts as progress.
 const PROGRESS_RECORDS: u64 = 300;

@@ -46,6 +46,13 @@ pub trait Disk: Send + Sync + std::fmt::Debug {
     fn is_cached(&self, _file: &File, _position: u64, _length: usize) -> bool {
         false
     }
+    /// Hints that the page cache should drop the clean pages that lie wholly within a range.
+    fn evict(&self, _file: &File, _position: u64, _length: u64) {}
+    /// Evicts a file that has lost its name. Returns true if it can now be overwritten in place without a reader
+    /// noticing: no process has another descriptor of it, and no socket refers to one of its cached pages.
+    fn prepare_overwrite(&self, _file: &File) -> bool {
+        false
+    }
     /// Returns the machine's boot id. If it has changed, data that was not fsynced may be lost.
     fn boot_id(&self) -> String {
         sys::boot_id()
@@ -134,6 +141,27 @@ impl Disk for RealDisk {
     }
 
     #[cfg(target_os = "linux")]
+    fn evict(&self, file: &File, position: u64, length: u64) {
+        use rustix::fs::{Advice, fadvise};
+        // No length would mean the rest of the file. It is only a hint, so errors are ignored.
+        if let Some(length) = std::num::NonZeroU64::new(length) {
+            let _ = fadvise(file, position, Some(length), Advice::DontNeed);
+        }
+    }
+
+    #[cfg(target_os = "linux")]
+    fn prepare_overwrite(&self, file: &File) -> bool {
+        let Ok(length) = file.metadata().map(|file| file.len()) else { return false };
+        // Check the descriptors first. One that was closed in between could have sent more pages to a socket.
+        if !sys::overwrites_in_place(file) || !sys::is_only_descriptor(file) {
+            return false;
+        }
+        // The kernel does not evict a page while a socket refers to it.
+        self.evict(file, 0, i64::MAX as u64);
+        sys::cached_pages(file, 0, length as usize).is_some_and(|mut pages| !pages.any(|is_cached| is_cached))
+    }
+
+    #[cfg(target_os = "linux")]
     fn mount_id(&self, dir: &Path) -> Option<u64> {
         super::mount::id(dir)
     }
@@ -155,6 +183,11 @@ mod sys {
 
     use rustix::buffer::spare_capacity;
     use rustix::io::Errno;
+
+    #[cfg(target_os = "linux")]
+    const EXT4: u32 = 0xef53;
+    #[cfg(target_os = "linux")]
+    const XFS: u32 = 0x5846_5342;
 
     /// Returns the kernel's boot id. If there is none, returns a random id, so that every restart counts as a reboot
     /// and errs on the side of reporting a possible loss.
@@ -184,9 +217,14 @@ mod sys {
         result == 0 && counts[0] == pages as u64
     }
 
-    /// Asks `mincore` about a temporary mapping, which works everywhere.
     #[cfg(target_os = "linux")]
     pub(super) fn is_cached_by_mincore(file: &File, position: u64, length: usize) -> bool {
+        cached_pages(file, position, length).is_some_and(|mut pages| pages.all(|is_cached| is_cached))
+    }
+
+    /// Returns whether each page of a range is cached. Asks `mincore` about a temporary mapping, which works everywhere.
+    #[cfg(target_os = "linux")]
+    pub(super) fn cached_pages(file: &File, position: u64, length: usize) -> Option<impl Iterator<Item = bool>> {
         use std::os::fd::AsRawFd;
         let page_bytes = page_bytes();
         let before = position as usize % page_bytes;
@@ -198,13 +236,32 @@ mod sys {
             let map =
                 libc::mmap(std::ptr::null_mut(), length, libc::PROT_NONE, libc::MAP_SHARED, file.as_raw_fd(), start);
             if map == libc::MAP_FAILED {
-                return false;
+                return None;
             }
             let result = libc::mincore(map, length, pages.as_mut_ptr());
             libc::munmap(map, length);
             result == 0
         };
-        is_known && pages.iter().all(|page| page & 1 == 1)
+        is_known.then(|| pages.into_iter().map(|page| page & 1 == 1))
+    }
+
+    /// Returns true if no process has opened or mapped the file apart from this descriptor. The kernel grants a write
+    /// lease only then (`fcntl(2)`).
+    #[cfg(target_os = "linux")]
+    pub(super) fn is_only_descriptor(file: &File) -> bool {
+        use std::os::fd::AsRawFd;
+        const F_SETSIG: libc::c_int = 10;
+        // SAFETY: these commands take an integer, and the descriptor is open.
+        let set = |command, value: libc::c_int| unsafe { libc::fcntl(file.as_raw_fd(), command, value) } == 0;
+        // If another process opens the file during the lease, this one gets a signal. The default, `SIGIO`, would kill
+        // it, whereas `SIGURG` is ignored.
+        set(F_SETSIG, libc::SIGURG) && set(libc::F_SETLEASE, libc::F_WRLCK) && set(libc::F_SETLEASE, libc::F_UNLCK)
+    }
+
+    /// Returns true if writing over a file's blocks allocates no new ones.
+    #[cfg(target_os = "linux")]
+    pub(super) fn overwrites_in_place(file: &File) -> bool {
+        rustix::fs::fstatfs(file).is_ok_and(|stats| matches!(stats.f_type as u32, EXT4 | XFS))
     }
 
     /// Reads into a new buffer without zeroing it first.
@@ -284,8 +341,6 @@ mod sys {
     /// extent for as long as one of its blocks is in use, and overlayfs and network file systems may be backed by it.
     #[cfg(target_os = "linux")]
     fn frees_preallocation(file: &File) -> bool {
-        const EXT4: u32 = 0xef53;
-        const XFS: u32 = 0x5846_5342;
         const F2FS: u32 = 0xf2f5_2010;
         const TMPFS: u32 = 0x0102_1994;
         rustix::fs::fstatfs(file).is_ok_and(|stats| matches!(stats.f_type as u32, EXT4 | XFS | F2FS | TMPFS))

@@ -114,7 +114,6 @@ impl Writer {
             self.slots.len() - 1
         });
         let pieces = write
-            .batch
             .pieces()
             .map(|piece| libc::iovec { iov_base: piece.as_ptr().cast_mut().cast(), iov_len: piece.len() })
             .collect();

@@ -1,6 +1,5 @@
 //! An in-memory batch: records copied into pool chunks, after space for the header.
 
-use std::io::IoSlice;
 use std::sync::Arc;
 
 use walrus_common::records::RecordFormat;
@@ -159,11 +158,6 @@ impl Batch {
     pub fn pieces(&self) -> impl Iterator<Item = &[u8]> {
         let used = self.used;
         self.chunks.iter().enumerate().map(move |(at, chunk)| &chunk[..(used - at * CHUNK_BYTES).min(CHUNK_BYTES)])
-    }
-
-    /// Returns the slices for a vectored write.
-    pub fn io_slices(&self) -> Vec<IoSlice<'_>> {
-        self.pieces().map(IoSlice::new).collect()
     }
 
     /// Fills in the format, sizes, base index and checksum of `header`, and writes it to the front of the batch.

@@ -52,6 +52,7 @@ pub struct FaultDisk {
     written: AtomicU64,
     read_bytes: AtomicU64,
     blocking_reads: AtomicU64,
+    evicted_end: AtomicU64,
     mounts: AtomicU64,
     hides_mount_id: AtomicBool,
     changed: Condvar,
@@ -119,6 +120,11 @@ impl FaultDisk {
         self.blocking_reads.load(Ordering::Relaxed)
     }
 
+    /// Returns the file position at which the last eviction ended, or 0 if there was none.
+    pub fn evicted_end(&self) -> u64 {
+        self.evicted_end.load(Ordering::Relaxed)
+    }
+
     fn flush_fault(&self) -> io::Result<()> {
         self.flushes.fetch_add(1, Ordering::Relaxed);
         match self.fault() {
@@ -181,6 +187,16 @@ impl Disk for FaultDisk {
             Fault::Writeback { errno } => Err(io::Error::from_raw_os_error(errno)),
             _ => RealDisk.wait_for_writeback(file, position, length),
         }
+    }
+
+    fn evict(&self, file: &File, position: u64, length: u64) {
+        self.evicted_end.store(position + length, Ordering::Relaxed);
+        RealDisk.evict(file, position, length);
+    }
+
+    /// Allows every overwrite, so that tests do not depend on the file system. No socket refers to a page of this disk.
+    fn prepare_overwrite(&self, _file: &File) -> bool {
+        true
     }
 
     fn mount_id(&self, _dir: &Path) -> Option<u64> {

@@ -79,6 +79,8 @@ const LARGE_BYTES: u64 = 64 << 20;
 const REMOVED: &str = "removed";
 /// Extension of the files that hold space for a future segment.
 const SPARE: &str = "spare";
+/// Extension of a [reused](crate::write::reuse) file for as long as it holds old bytes.
+const REUSED: &str = "reused";
 
 impl Remover {
     #[cfg(not(feature = "sim"))]
@@ -177,6 +179,32 @@ impl Files {
         is_renamed
     }
 
+    /// Returns the path of a segment's spare file if that is a reused one. The file keeps this name beside the
+    /// segment's until it is trimmed.
+    pub fn reused_path(&self, uid: SegmentUid) -> PathBuf {
+        self.path(uid).with_extension(REUSED)
+    }
+
+    /// Moves a file from [`Files::retire`] to [`Files::reused_path`]. Fails if that path is taken.
+    pub fn rename_to_reused(&self, retired: &Path, uid: SegmentUid) -> io::Result<()> {
+        fs::hard_link(retired, self.reused_path(uid))?;
+        remove_now(retired, None);
+        self.dir_changed.store(true, Ordering::Release);
+        Ok(())
+    }
+
+    /// Like [`Files::use_spare`], for the file at [`Files::reused_path`].
+    pub fn use_reused(&self, uid: SegmentUid) -> bool {
+        let is_linked = fs::hard_link(self.reused_path(uid), self.path(uid)).is_ok();
+        self.dir_changed.fetch_or(is_linked, Ordering::AcqRel);
+        is_linked
+    }
+
+    /// Returns the segments that have a file at [`Files::reused_path`], sorted by uid.
+    pub fn list_reused(&self) -> io::Result<Vec<SegmentUid>> {
+        list_with(&self.dir, REUSED)
+    }
+
     /// Returns a segment's file if its descriptor is cached. Does no I/O.
     pub fn get_if_open(&self, uid: SegmentUid) -> Option<Arc<File>> {
         self.open.lock().touch(uid)
@@ -192,7 +220,14 @@ impl Files {
             open.removals
         };
         let file = self.open_file(uid, OpenOptions::new().read(true).write(true))?;
-        let _evicted = self.open.lock().insert(uid, &file, removals);
+        let mut open = self.open.lock();
+        let may_be_removed = open.removals != removals;
+        let _evicted = open.insert(uid, &file, removals);
+        drop(open);
+        // The file may be on its way to another segment, whose check for open descriptors came before this one existed.
+        if may_be_removed && !fs::exists(self.path(uid))? {
+            return Err(io::ErrorKind::NotFound.into());
+        }
         Ok(file)
     }
 
@@ -282,6 +317,24 @@ impl Files {
         Ok(())
     }
 
+    /// Like [`Files::remove`], but leaves the file at the returned path, where the next startup would delete it.
+    pub fn retire(&self, uid: SegmentUid) -> io::Result<PathBuf> {
+        let retired = self.path(uid).with_extension(format!("expired.{REMOVED}"));
+        fs::rename(self.path(uid), &retired)?;
+        drop(self.unlinked(uid));
+        self.loans.forget(uid);
+        Ok(retired)
+    }
+
+    /// Frees a name that is no segment's at once, and deletes its file in the background.
+    pub fn discard(&self, path: &Path) {
+        let aside = path.with_added_extension(REMOVED);
+        match fs::rename(path, &aside) {
+            Ok(()) => self.remover.remove(aside, None),
+            Err(_) => remove_now(path, None),
+        }
+    }
+
     /// Hard-links a segment's file under a name that the store ignores, and returns that path.
     pub fn keep_aside(&self, uid: SegmentUid) -> io::Result<PathBuf> {
         let aside = self.path(uid).with_extension("seg.unreadable");
@@ -308,9 +361,14 @@ impl Files {
 
 /// Returns the segments that have a file in `dir`, sorted by uid.
 pub(crate) fn list(dir: &Path) -> io::Result<Vec<SegmentUid>> {
+    list_with(dir, "seg")
+}
+
+fn list_with(dir: &Path, extension: &str) -> io::Result<Vec<SegmentUid>> {
     let mut uids = Vec::new();
     for entry in fs::read_dir(dir)? {
-        uids.extend(entry?.file_name().to_str().and_then(parse_name));
+        let name = entry?.file_name();
+        uids.extend(name.to_str().and_then(|name| parse_stem(name.strip_suffix(extension)?.strip_suffix('.')?)));
     }
     uids.sort_unstable();
     Ok(uids)
@@ -324,7 +382,11 @@ pub(crate) fn file_name(uid: SegmentUid) -> String {
 }
 
 pub(crate) fn parse_name(name: &str) -> Option<SegmentUid> {
-    let (partition, number) = name.strip_suffix(".seg")?.split_once('-')?;
+    parse_stem(name.strip_suffix(".seg")?)
+}
+
+fn parse_stem(stem: &str) -> Option<SegmentUid> {
+    let (partition, number) = stem.split_once('-')?;
     let (position, rewrite) = number.split_once('-').unwrap_or((number, "0"));
     let partition_id = PartitionId(u64::from_str_radix(partition, 16).ok()?);
     Some(SegmentUid::rewritten(partition_id, position.parse().ok()?, rewrite.parse().ok()?))

@@ -29,6 +29,10 @@ const FLUSH_THREADS: usize = 8;
 #[cfg(not(feature = "sim"))]
 const TASKS_MAX: usize = 256;
 
+/// Unused files must be deleted on time, however long the flush interval is.
+#[cfg(not(feature = "sim"))]
+const SLEEP_MAX: Duration = Duration::from_secs(5);
+
 /// Work for the background thread.
 #[derive(Debug)]
 pub(crate) enum Task {
@@ -123,7 +127,7 @@ fn run(shared: &Shared, tasks: &Receiver<Task>) {
         if !perform(shared, &mut schedule, first.into_iter().chain(tasks.try_iter()).take(TASKS_MAX)) {
             return schedule.flush_all(shared);
         }
-        next_run = schedule.run(shared, Instant::now());
+        next_run = schedule.run(shared, Instant::now()).min(Instant::now() + SLEEP_MAX);
     }
 }
 
@@ -218,11 +222,16 @@ pub(crate) fn with_sticky_failure(segment: &Inner, flush: impl FnOnce() -> io::R
     flush().inspect_err(|error| {
         // A segment that was deleted in the meantime needs no fsync.
         if error.kind() != io::ErrorKind::NotFound {
-            segment.state().record_failed_fsync();
-            segment.shared.fsync_failed.store(true, Ordering::Relaxed);
-            segment.mark_suspect();
+            record_failed_fsync(segment);
         }
     })
+}
+
+/// Records that it is unknown which parts of the segment's file are on the device. The caller holds `flushing`.
+pub(crate) fn record_failed_fsync(segment: &Inner) {
+    segment.state().record_failed_fsync();
+    segment.shared.fsync_failed.store(true, Ordering::Relaxed);
+    segment.mark_suspect();
 }
 
 fn flush_and_mark(segment: &Inner) -> io::Result<()> {
@@ -234,8 +243,7 @@ fn flush_and_mark(segment: &Inner) -> io::Result<()> {
     write_back_journaled(segment, &file, mark.position)?;
     segment.shared.health.background_fsyncs.time(|| segment.shared.disk.flush(&file))?;
     segment.shared.throttle.release(segment, mark.position);
-    record_fsync(segment, &file, mark);
-    Ok(())
+    record_fsync(segment, &file, mark)
 }
 
 /// Returns the flushed mark for everything that has been written so far.
@@ -244,15 +252,22 @@ fn end_mark(segment: &Inner) -> FlushedMark {
     FlushedMark { position: state.data_end(), index: segment.local_end() }
 }
 
-/// Advances the flushed mark after a successful fsync up to `mark`.
-pub(crate) fn record_fsync(segment: &Inner, file: &File, mark: FlushedMark) {
+/// Advances the flushed mark after a successful fsync up to `mark`. An error counts as a failure of that fsync.
+pub(crate) fn record_fsync(segment: &Inner, file: &File, mark: FlushedMark) -> io::Result<()> {
     // A device that is busy with thousands of fsyncs is not stalled.
     segment.shared.throttle.record_progress();
     segment.shared.health.record_progress(segment.spec.durability);
+    if segment.state().is_reused() {
+        // After a power failure, a reused file ends at this mark. Until the mark is durable, the records are not.
+        segment.shared.disk.write(file, MARK_POSITION, &mut [IoSlice::new(&mark.encode())], true)?;
+        segment.state().record_fsync(mark.position);
+        return Ok(());
+    }
     // The data is durable even if this fails, and a stale mark only understates that.
     if let Err(error) = write_mark(segment, file, mark) {
         tracing::warn!(segment = %segment.spec.uid, %error, "failed to advance the flushed mark");
     }
+    Ok(())
 }
 
 /// Advances the flushed mark to the end of a file that is already durable.

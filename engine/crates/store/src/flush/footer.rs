@@ -7,9 +7,10 @@ use parking_lot::Mutex;
 
 use super::background::{each, flush, with_sticky_failure};
 use crate::Shared;
-use crate::format::{BATCH_HEADER_BYTES, BatchHeader, Crc, DATA_START, Footer};
+use crate::format::{BATCH_HEADER_BYTES, BatchHeader, Crc, DATA_START, FlushedMark, Footer, MARK_POSITION};
 use crate::segment::Inner;
 use crate::segment::summary::Summarizer;
+use crate::write::reuse;
 
 /// Writes the footers of `segments`, and removes the fence entries of those that succeeded.
 pub(crate) fn write_all(shared: &Shared, segments: &[Arc<Inner>]) {
@@ -46,6 +47,7 @@ fn write(segment: &Arc<Inner>, count: u64) -> io::Result<()> {
         // A footer would make the replica look complete.
         return Err(io::Error::other("corrupt records must be repaired first"));
     }
+    reuse::trim(segment)?;
     // Recovery has already fsynced a recovered segment.
     if !segment.state().is_fsynced() {
         flush(segment)?;
@@ -67,6 +69,11 @@ fn write(segment: &Arc<Inner>, count: u64) -> io::Result<()> {
     };
     let bytes = [summary, footer.encode(entries)].concat();
     let file = shared.files.truncate(segment.spec.uid, data_end)?;
+    if data_end < segment.state().data_end() {
+        // A mark past the cut would make every reader of the footer walk all batches to confirm it.
+        let mark = FlushedMark { position: data_end, index: count }.encode();
+        shared.disk.write(&file, MARK_POSITION, &mut [IoSlice::new(&mark)], false)?;
+    }
     shared.disk.write(&file, data_end, &mut [IoSlice::new(&bytes)], false)?;
     // Release the space that was reserved past the end.
     file.set_len(data_end + bytes.len() as u64)?;

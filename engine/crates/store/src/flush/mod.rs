@@ -1,7 +1,8 @@
-//! What happens to records after their write: writeback and its throttle, fsync, clean markers and footers.
+//! What happens to records after their write: writeback and its throttle, fsync, eviction, clean markers and footers.
 
 pub(crate) mod background;
 pub(crate) mod clean_marker;
+pub(crate) mod eviction;
 pub(crate) mod footer;
 pub(crate) mod throttle;
 pub(crate) mod writeback;

@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use walrus_common::types::Durability;
 
 use super::background::{self, each, fsync_or_fail};
-use super::footer;
+use super::{eviction, footer};
 use crate::Shared;
 use crate::format::FlushedMark;
 use crate::segment::Inner;
@@ -96,6 +96,7 @@ impl Schedule {
     pub(crate) fn run(&mut self, shared: &Shared, now: Instant) -> Instant {
         self.waiting.append(&mut shared.background.take_dirty());
         shared.throttle.adjust_limit();
+        let is_released = shared.spares.release_unused(shared, now);
         if now >= self.interval_began + self.interval {
             self.interval_began = now;
             self.end_interval(shared);
@@ -120,7 +121,7 @@ impl Schedule {
         self.write_footers(shared);
         if shared.throttle.is_urgent() {
             now
-        } else if self.due.is_empty() {
+        } else if self.due.is_empty() && is_released {
             self.next_round().min(self.interval_began + self.interval)
         } else {
             now.max(Instant::now()) + TURN_PAUSE
@@ -142,7 +143,6 @@ impl Schedule {
     /// Does the work that is needed only once per flush interval.
     pub(crate) fn end_interval(&mut self, shared: &Shared) {
         background::sync_dir(shared);
-        shared.spares.remove_unused(shared);
         let active = shared.background.take_active();
         // Synced records are already durable. Their fsync only advances the flushed mark.
         self.due.extend(active.iter().filter(|segment| segment.spec.durability == Durability::Synced).cloned());
@@ -174,7 +174,8 @@ impl Schedule {
     }
 
     fn take_turn(&mut self, shared: &Shared) {
-        let share = if shared.throttle.is_urgent() { URGENT_TURN_SHARE } else { TURN_SHARE };
+        let is_saturated = shared.throttle.is_urgent();
+        let share = if is_saturated { URGENT_TURN_SHARE } else { TURN_SHARE };
         let turn_bytes = (shared.throttle.backlog_bytes() / share).clamp(TURN_BYTES_MIN, TURN_BYTES_MAX);
         let (mut portions, mut left) = (Vec::new(), turn_bytes);
         while left > 0
@@ -191,7 +192,9 @@ impl Schedule {
         write_back(shared, &portions, (turn_bytes / 8).next_power_of_two().min(STEP_BYTES_MAX));
         // A file's data is not durable until its name is.
         background::sync_dir(shared);
-        each(&portions.chunks(FILES_PER_THREAD).collect::<Vec<_>>(), |some| some.iter().for_each(Portion::fsync));
+        each(&portions.chunks(FILES_PER_THREAD).collect::<Vec<_>>(), |some| {
+            some.iter().for_each(|portion| portion.fsync(is_saturated));
+        });
         self.due.extend(portions.into_iter().filter(|portion| portion.is_partial).map(|portion| portion.segment));
     }
 
@@ -251,7 +254,7 @@ impl Portion {
         numbers.map(move |number| (number * step_bytes).max(start)..((number + 1) * step_bytes).min(end))
     }
 
-    fn fsync(&self) {
+    fn fsync(&self, is_saturated: bool) {
         let segment = &self.segment;
         attempt(segment, |file| {
             let state = segment.state();
@@ -269,7 +272,10 @@ impl Portion {
                         disk.flush_up_to(file, self.end.position)
                     }
                 })?;
-                background::record_fsync(segment, file, self.end);
+                background::record_fsync(segment, file, self.end)?;
+                if is_saturated {
+                    eviction::evict_if_unread(segment, file, self.end.position);
+                }
             }
             Ok(())
         });

@@ -14,14 +14,17 @@
 //! └─────────┴──────────┴── … ──┴──────────┴─────────┴───────┴────────┘
 //! ```
 //!
-//! **File header** (56 bytes at 0) and **flushed mark** (32 bytes at 512). The mark is rewritten in place, so it has a
-//! sector of its own.
+//! **File header** (56 bytes at 0), **flushed mark** (32 bytes at 512) and **reuse mark** (16 bytes at 1024). The marks
+//! are rewritten in place, so each has a sector of its own. Only a [reused](crate::write::reuse) file has a reuse mark,
+//! which needs feature level 3.
 //!
 //! ```text
 //! 0      4         8      12          20       28      36      44               48         56
 //! │magic │ version │ crc  │ partition │ number │ epoch │ 0×8   │ durability,0×3 │ reserved │
 //! 512    516       520    528        536      544
 //! │magic │ crc     │ 0×8  │ position │ index  │      everything below is fsynced
+//! 1024   1028      1032       1040
+//! │magic │ crc     │ position │               the rest of the file holds old bytes
 //! ```
 //!
 //! **Batch**: a 64-byte header, then the records. Batches are byte-identical on all replicas.
@@ -94,7 +97,7 @@ use walrus_common::records::RecordFormat;
 
 pub use self::fence::FenceEntry;
 pub use self::journal::{PartHeader, RoundHeader};
-pub use self::segment::{BatchHeader, FileHeader, FlushedMark, Footer};
+pub use self::segment::{BatchHeader, FileHeader, FlushedMark, Footer, ReuseMark};
 
 /// Newest data directory version that can be opened.
 pub const STORE_VERSION: u32 = STORE_VERSION_LEVEL_1;
@@ -116,6 +119,8 @@ pub const FOOTER_BYTES: usize = 64;
 pub const INDEX_ENTRY_BYTES: usize = 16;
 /// Position of the flushed mark within the file header page.
 pub const MARK_POSITION: u64 = 512;
+/// Position of the reuse mark within the file header page.
+pub const REUSE_MARK_POSITION: u64 = 1024;
 
 /// The magic number at the start of every batch. Recovery searches for it to skip corruption.
 pub const BATCH_MAGIC_BYTES: [u8; 4] = *b"WBAT";

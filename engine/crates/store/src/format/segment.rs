@@ -1,4 +1,4 @@
-//! The structures in a segment file: file header, flushed mark, batch header and footer.
+//! The structures in a segment file: file header, flushed mark, reuse mark, batch header and footer.
 
 use walrus_common::records::RecordFormat;
 use walrus_common::types::{Durability, Epoch, PartitionId, SegmentUid};
@@ -10,6 +10,7 @@ use super::{
 
 const FILE_MAGIC: u32 = u32::from_le_bytes(*b"WSEG");
 const MARK_MAGIC: u32 = u32::from_le_bytes(*b"WMRK");
+const REUSE_MAGIC: u32 = u32::from_le_bytes(*b"WUSE");
 const BATCH_MAGIC: u32 = u32::from_le_bytes(*b"WBAT");
 const FOOTER_MAGIC: u32 = u32::from_le_bytes(*b"WFTR");
 
@@ -87,6 +88,34 @@ impl FlushedMark {
             return FlushedMark::default();
         }
         FlushedMark { position: u64_at(bytes, 16), index: u64_at(bytes, 24) }
+    }
+}
+
+/// Records that the file was another segment's before, whose bytes it still holds from `written_end` on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReuseMark {
+    /// File position after the last batch that was written to the page cache.
+    pub written_end: u64,
+}
+
+impl ReuseMark {
+    /// Encoded size.
+    pub const BYTES: usize = 16;
+
+    /// Returns the on-disk encoding.
+    pub fn encode(&self) -> [u8; Self::BYTES] {
+        let mut out = [0; Self::BYTES];
+        put_u32(&mut out, 0, REUSE_MAGIC);
+        put_u64(&mut out, 8, self.written_end);
+        let crc = Crc::of(&out[8..]);
+        put_u32(&mut out, 4, crc);
+        out
+    }
+
+    /// Decodes the mark, or returns `None` if there is no valid one.
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        check_start(bytes, Self::BYTES, REUSE_MAGIC).ok()?;
+        (u32_at(bytes, 4) == Crc::of(&bytes[8..Self::BYTES])).then(|| ReuseMark { written_end: u64_at(bytes, 8) })
     }
 }
 

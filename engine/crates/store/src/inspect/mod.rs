@@ -144,6 +144,7 @@ impl StoppedStore {
     pub fn open_segment(&self, path: &Path) -> io::Result<SegmentFile<'_>> {
         let mut file = SegmentFile::open(path)?;
         file.journaled = self.journaled.get(&file.uid);
+        file.lost_page_cache = self.identity.as_ref().is_ok_and(Identity::machine_crashed);
         Ok(file)
     }
 

@@ -15,8 +15,10 @@ use crate::format::{
     BATCH_HEADER_BYTES, BATCH_MAGIC_BYTES, BatchHeader, Crc, DATA_START, FOOTER_BYTES, FileHeader, FlushedMark, Footer,
     FormatError, MARK_POSITION,
 };
+use crate::recovery::marks::Marks;
 use crate::recovery::read_footer;
 use crate::recovery::scan::Window;
+use crate::write::reuse;
 
 /// A segment file that is open for reading.
 #[derive(Debug)]
@@ -27,6 +29,8 @@ pub struct SegmentFile<'a> {
     path: PathBuf,
     file: File,
     pub(super) journaled: Option<&'a Journaled>,
+    /// The power has failed since a broker last had the file open.
+    pub(super) lost_page_cache: bool,
 }
 
 /// The result of reading a segment file.
@@ -53,13 +57,14 @@ impl SegmentFile<'_> {
         let uid = named.or(header.map(|header| header.uid)).or(batch.map(|batch| batch.uid));
         let uid = uid.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "it is not a segment file"))?;
         let footer = read_footer(&file, &RealDisk, uid)?.map(|(footer, _)| footer);
-        Ok(SegmentFile { uid, footer, path: path.to_owned(), file, journaled: None })
+        Ok(SegmentFile { uid, footer, path: path.to_owned(), file, journaled: None, lost_page_cache: false })
     }
 
     /// Verifies the file, and passes the position, header and records of each valid batch to `visit`. Continues after
     /// corruption.
     pub fn scan(&self, mut visit: impl FnMut(u64, &BatchHeader, &[u8]) -> io::Result<()>) -> io::Result<SegmentScan> {
-        let mut window = Window::new(&self.file, &RealDisk)?;
+        let end_of_reused = Marks::read(&self.file, &RealDisk)?.end_of_reused(self.lost_page_cache);
+        let mut window = Window::new(&self.file, &RealDisk)?.ending_at(end_of_reused);
         let mut scan = SegmentScan::default();
         let mark = self.verify_header_page(&mut window, &mut scan.findings)?;
         let durable = self.footer.map_or(mark, |footer| FlushedMark { position: footer.data_end, index: footer.count });
@@ -124,8 +129,9 @@ impl SegmentFile<'_> {
         let problem = match header {
             Ok(header) if header.uid == self.uid => None,
             Ok(header) => Some(format!("the file belongs to segment {}", header.uid)),
-            // A crash can leave a file that was allocated but never written.
+            // A crash can leave a file that was allocated or reused, but never written.
             Err(_) if window.nonzero_after(0)? == 0 => None,
+            Err(_) if window.at(0, DATA_START)? == Some(&reuse::blank_header_page()) => None,
             Err(error) => Some(format!("the file header is corrupt: {error}")),
         };
         findings.extend(problem.map(|problem| Finding::damage(&self.path, problem).at(0)));

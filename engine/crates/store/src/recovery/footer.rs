@@ -6,8 +6,9 @@ use std::io;
 use walrus_common::platform::disk::Disk;
 use walrus_common::types::SegmentUid;
 
+use super::marks::Marks;
 use crate::Summary;
-use crate::format::{Crc, FOOTER_BYTES, Footer};
+use crate::format::{BATCH_HEADER_BYTES, BatchHeader, Crc, DATA_START, FOOTER_BYTES, Footer};
 use crate::segment::Inner;
 use crate::segment::index::SparseIndex;
 
@@ -36,5 +37,33 @@ fn read_unverified(file: &File, disk: &dyn Disk, uid: SegmentUid) -> io::Result<
     let mut bytes = [0; FOOTER_BYTES];
     disk.read(file, at, &mut bytes)?;
     let fits = |footer: &Footer| length.checked_sub(footer.total_bytes()) == Some(footer.index_start());
-    Ok(Footer::decode(&bytes).ok().filter(|footer| footer.uid == uid && fits(footer)))
+    let Some(footer) = Footer::decode(&bytes).ok().filter(|footer| footer.uid == uid && fits(footer)) else {
+        return Ok(None);
+    };
+    Ok(batches_end_at(file, disk, footer.data_end)?.then_some(footer))
+}
+
+/// Returns true if the file's batches end at `data_end`, and something else follows.
+///
+/// A file without a footer ends with bytes that a producer chose: its last record, or the old bytes of a reused file.
+/// Without this check, a record that looks like a footer would decide how many records the segment has.
+fn batches_end_at(file: &File, disk: &dyn Disk, data_end: u64) -> io::Result<bool> {
+    // A bad sector in the header page must not cost a sealed segment its footer.
+    let marks = Marks::read(file, disk).unwrap_or_default();
+    if marks.reuse.is_some() {
+        return Ok(false);
+    }
+    // The flushed mark is at a batch boundary. With a footer it is normally at `data_end`, so that one read is enough.
+    let flushed = marks.flushed.position;
+    let mut position = if (DATA_START..=data_end).contains(&flushed) { flushed } else { DATA_START };
+    let mut bytes = [0; BATCH_HEADER_BYTES];
+    while position <= data_end {
+        disk.read(file, position, &mut bytes)?;
+        match BatchHeader::decode(&bytes) {
+            Ok(batch) => position += batch.total_bytes(),
+            // Zeros are what a power failure leaves of a batch header.
+            Err(_) => return Ok(position == data_end && bytes != [0; BATCH_HEADER_BYTES]),
+        }
+    }
+    Ok(false)
 }

@@ -5,6 +5,7 @@ pub(crate) mod data_dir;
 pub(crate) mod footer;
 #[cfg(test)]
 mod golden;
+pub(crate) mod marks;
 pub(crate) mod open_segments;
 pub(crate) mod salvage;
 pub(crate) mod scan;
@@ -14,4 +15,4 @@ mod torn_tail;
 
 pub(crate) use self::footer::read_footer;
 pub(crate) use self::sealed::{held, is_complete, load_if_sealed};
-pub(crate) use self::torn_tail::{recover, reopen};
+pub(crate) use self::torn_tail::{recover, reopen, rewrite};

@@ -89,7 +89,12 @@ impl OpenSegments {
 
     /// Returns what a scan of `file` would find, if that is known. Reads only the headers of the file and of its first
     /// batch.
-    pub(super) fn saved(&self, shared: &Shared, file: &File, uid: SegmentUid) -> io::Result<Option<(Scan, Summarizer)>> {
+    pub(super) fn saved(
+        &self,
+        shared: &Shared,
+        file: &File,
+        uid: SegmentUid,
+    ) -> io::Result<Option<(Scan, Summarizer)>> {
         let saved = match self.entries.lock().get(&uid) {
             Some(Entry::Saved(saved)) => Arc::clone(saved),
             _ => return Ok(None),
@@ -170,7 +175,8 @@ fn decode(bytes: &[u8], journal_id: u64) -> Option<BTreeMap<SegmentUid, Entry>> 
         let version = FileVersion { length: rest.try_get_u64_le().ok()?, modified_ns: rest.try_get_i64_le().ok()? };
         let block_bytes = rest.try_get_u64_le().ok()?;
         let index = take_sized(&mut rest)?.chunks_exact(INDEX_ENTRY_BYTES);
-        let index = SparseIndex::from_entries(index.map(|mut entry| (entry.get_u64_le(), entry.get_u64_le())).collect());
+        let index =
+            SparseIndex::from_entries(index.map(|mut entry| (entry.get_u64_le(), entry.get_u64_le())).collect());
         let summary = Summary::decode(take_sized(&mut rest)?)?;
         entries.insert(uid, Entry::Saved(Arc::new(Saved { version, index, summary, block_bytes })));
     }

@@ -12,8 +12,9 @@ use std::io;
 use walrus_common::platform::disk::Disk;
 use walrus_common::types::{Durability, Epoch, SegmentUid};
 
+use super::marks::Marks;
 use crate::format::{
-    BATCH_HEADER_BYTES, BATCH_MAGIC_BYTES, BatchHeader, DATA_START, FileHeader, FlushedMark, FormatError, MARK_POSITION,
+    BATCH_HEADER_BYTES, BATCH_MAGIC_BYTES, BatchHeader, DATA_START, FileHeader, FlushedMark, FormatError,
 };
 use crate::segment::state::Contents;
 use crate::segment::summary::Summarizer;
@@ -32,17 +33,19 @@ pub(super) struct Scan {
     pub(super) header_corrupt: bool,
 }
 
-/// Finds the batches of a file that has no footer, at least up to record `limit`, and summarizes them. Reads and
+/// Finds the batches of a file that has no footer, up to record `limit`, and summarizes them. Reads and
 /// verifies them, unless a clean shutdown has [saved](super::open_segments) the result.
 pub(super) fn scan(file: &File, shared: &Shared, spec: &SegmentSpec, limit: u64) -> io::Result<(Scan, Summarizer)> {
     let (disk, uid) = (&*shared.disk, spec.uid);
-    if let Some(saved) = shared.open_segments.saved(shared, file, uid)? {
+    if let Some(saved) = shared.open_segments.saved(shared, file, uid)?.filter(|(scan, _)| scan.count <= limit) {
         return Ok(saved);
     }
     let mut summarizer = Summarizer::new(&shared.summary_budget);
-    let mut window = Window::new(file, disk)?;
+    let marks = Marks::read(file, disk)?;
+    // Startup has trimmed the reused files of earlier incarnations, so a reuse mark is this one's.
+    let mut window = Window::new(file, disk)?.ending_at(marks.end_of_reused(false));
     let header = window.at(0, FileHeader::BYTES as u64)?.map(FileHeader::decode);
-    let mark = window.at(MARK_POSITION, FlushedMark::BYTES as u64)?.map(FlushedMark::decode).unwrap_or_default();
+    let mark = marks.flushed;
     let is_unmarked = mark == FlushedMark::default();
     // After a power failure, any page that was not fsynced may be missing. Otherwise a gap is corruption, even if the
     // flushed mark that would prove it is lost.
@@ -123,6 +126,11 @@ pub(crate) struct Window<'a> {
 impl<'a> Window<'a> {
     pub(crate) fn new(file: &'a File, disk: &'a dyn Disk) -> io::Result<Self> {
         Ok(Window { file, disk, length: file.metadata()?.len(), start: 0, bytes: Vec::new() })
+    }
+
+    /// Hides the bytes from position `end` on.
+    pub(crate) fn ending_at(self, end: Option<u64>) -> Self {
+        Window { length: self.length.min(end.unwrap_or(u64::MAX)), ..self }
     }
 
     /// Returns the bytes in a range, or `None` if it extends past the end of the file.

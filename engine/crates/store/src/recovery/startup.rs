@@ -14,7 +14,7 @@ use super::{consistency, read_footer};
 use crate::disk::segment_files::Files;
 use crate::replica::fences;
 use crate::replica::fences::Fences;
-use crate::write::journal;
+use crate::write::{journal, reuse};
 use crate::{Health, StoreConfig, StoreError};
 
 /// The data directory, locked, with the journal replayed.
@@ -76,6 +76,8 @@ impl Start {
             tracing::info!(segments = replayed.segments.len(), "replayed the journal");
         }
         let machine_crashed = identity.machine_crashed();
+        reuse::trim_at_startup(&files, &**disk, machine_crashed)
+            .map_err(|error| StoreError::io(format!("truncating the reused files in {}", path.display()), error))?;
         let rebooted = identity.rebooted();
         // If the page cache survived, the segment files have every journaled batch and only need an fsync.
         let suspect = replayed.is_torn && (machine_crashed || fsync_all(&files, &**disk).is_err());

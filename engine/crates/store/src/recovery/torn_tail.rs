@@ -12,6 +12,7 @@ use super::scan::{WINDOW_BYTES, scan};
 use crate::flush::background;
 use crate::format::FileHeader;
 use crate::segment::state::{Contents, State};
+use crate::write::reuse;
 use crate::{Observer, Recovered, Segment, SegmentSpec, Shared, StoreError};
 
 /// See [`crate::Store::open_replica`].
@@ -51,6 +52,7 @@ pub(crate) fn recover(
         (segment, Recovered { count, epoch, possible_loss, corrupt_ranges })
     };
     let empty = || State::recovered(0, Contents::default());
+    shared.reused.take_over(spec.uid).map_err(failed)?;
     let file = match shared.files.get(spec.uid) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -74,6 +76,8 @@ pub(crate) fn recover(
         let contents = Contents { index, data_end: footer.data_end, corrupt_ranges: Vec::new() };
         return Ok(open(State::finished(footer.count, contents), footer.epoch, false));
     }
+    // Startup overlooks a reused file that has lost its second name, for example in a copy of the directory.
+    reuse::trim_by_marks(&shared.files, &*shared.disk, spec.uid, shared.machine_crashed).map_err(failed)?;
     let (scan, summarizer) = scan(&file, shared, &spec, u64::MAX).map_err(failed)?;
     if scan.torn_bytes > 0 {
         tracing::info!(segment = %spec.uid, torn_bytes = scan.torn_bytes, "truncating a torn tail");
@@ -115,7 +119,7 @@ fn repair_header(shared: &Shared, spec: &SegmentSpec, file: &File) -> Result<(),
 
 /// Rewrites and fsyncs a file. After a failed fsync the kernel marks the pages clean, so the cache can hold data that
 /// is not on the device, and another fsync alone would not write it.
-fn rewrite(file: &File, disk: &dyn Disk) -> io::Result<()> {
+pub(crate) fn rewrite(file: &File, disk: &dyn Disk) -> io::Result<()> {
     let (mut position, length) = (0, file.metadata()?.len());
     while position < length {
         let mut bytes = vec![0; WINDOW_BYTES.min(length - position) as usize];

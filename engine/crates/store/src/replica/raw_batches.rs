@@ -170,6 +170,7 @@ impl Segment {
     pub fn read_batches(&self, from_index: u64, max_bytes: usize) -> Result<EncodedBatches, StoreError> {
         let inner = self.inner();
         recovery::load_if_sealed(inner)?;
+        inner.shared.recent_reads.record(inner.spec.uid);
         let state = inner.state();
         let limit = state.sealed_count().unwrap_or(u64::MAX).min(inner.local_end());
         if from_index >= limit {

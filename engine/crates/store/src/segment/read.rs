@@ -166,6 +166,7 @@ impl Cut {
         max_records: u64,
         max_bytes: usize,
     ) -> Result<(Self, Range<u64>), StoreError> {
+        segment.shared.recent_reads.record(segment.spec.uid);
         let state = segment.state();
         let limit = state.sealed_count().map_or_else(|| segment.readable_end(), |count| count.min(segment.local_end()));
         if let Some(range) = state.corrupt_ranges().iter().find(|range| range.contains(&from)) {

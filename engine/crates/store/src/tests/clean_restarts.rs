@@ -72,12 +72,11 @@ fn a_clean_restart_finds_the_records_and_the_summary_without_a_scan() {
 fn a_segment_that_was_sealed_while_the_node_was_down_needs_no_scan_either() {
     let stopped = Stopped::new(Durability::PageCache);
     let (store, disk) = store_on(stopped.dir.path());
-    let held = |count| store.held(stopped.spec, count).unwrap();
-    assert_eq!([RECORDS - 100, RECORDS + 100].map(held), [RECORDS - 100, RECORDS]);
-    let sealed = store.sealed(stopped.spec, RECORDS - 100);
-    assert_eq!(sealed.summary().unwrap().end(), RECORDS - 100);
+    assert_eq!(store.held(stopped.spec, RECORDS + 100).unwrap(), RECORDS);
+    let sealed = store.sealed(stopped.spec, RECORDS);
+    assert_eq!(sealed.summary().unwrap(), stopped.summary);
     assert!(sealed.is_complete().unwrap() && disk.read_bytes() < 4 * FEW_BYTES);
-    expect(&sealed, 0..RECORDS - 100);
+    expect(&sealed, 0..RECORDS);
 }
 
 #[test]

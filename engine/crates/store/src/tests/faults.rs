@@ -280,6 +280,8 @@ fn three_large_records(dir: &Path, durability: Durability) -> std::fs::File {
 fn a_bad_sector_loses_only_the_records_on_it() {
     let dir = tempfile::tempdir().unwrap();
     three_large_records(dir.path(), Durability::PageCache);
+    // After a clean shutdown, only a read would find the bad sector.
+    crash(store_on(dir.path()).0);
     let (store, disk) = store_on(dir.path());
     let open = || store.open_replica(spec(1, Durability::PageCache), Arc::new(NoopObserver));
     disk.set(Fault::BadSector { position: DATA_START + 15_000 });

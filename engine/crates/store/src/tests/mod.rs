@@ -151,7 +151,9 @@ mod power_loss;
 mod reads;
 mod replicas;
 mod restarts;
+mod reuse;
 mod writeback;
+use self::reuse::batches_of_any_size_overwrite_a_reused_file_in_whole_blocks;
 use self::{appends::*, files::*, lists::*, memory::*, power_loss::*, reads::*, replicas::*, restarts::*};
 
 on_every_backend!(
@@ -175,6 +177,7 @@ on_every_backend!(
     a_file_that_cannot_be_made_ahead_is_made_by_the_first_write,
     large_batches_are_aligned_and_readers_never_see_the_padding,
     segments_that_end_together_all_get_footers_before_the_store_stops,
+    batches_of_any_size_overwrite_a_reused_file_in_whole_blocks,
     limits_close_the_segment,
     a_clean_restart_loses_nothing,
     a_crash_of_the_process_loses_nothing_acknowledged,

@@ -10,7 +10,7 @@
 
 use std::collections::VecDeque;
 use std::fs::File;
-use std::io;
+use std::io::{self, IoSlice};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::disk;
 use walrus_common::types::Durability;
 
-use super::preallocate;
+use super::{preallocate, reuse};
 use crate::buffer::batch::Batch;
 use crate::disk::stall_detector::IoGuard;
 use crate::flush::clean_marker;
@@ -199,6 +199,8 @@ pub(crate) struct Write {
     pub(crate) batch: Arc<Batch>,
     pub(crate) file: Arc<File>,
     pub(crate) position: u64,
+    /// The batch overwrites the old bytes of a [reused](reuse) file.
+    is_overwrite: bool,
     /// Counts the write as in flight for stall detection.
     pub(crate) io_guard: IoGuard,
 }
@@ -216,20 +218,34 @@ impl Write {
             && !self.segment.shared.journal.is_held()
     }
 
+    /// Returns the file position after the batch.
+    fn end(&self) -> u64 {
+        self.position + self.batch.total_bytes() as u64
+    }
+
+    /// Returns the bytes to write at `position`. They may go on past the end of the batch.
+    pub(crate) fn pieces(&self) -> impl Iterator<Item = &[u8]> {
+        self.batch.pieces().chain(self.is_overwrite.then(|| reuse::zeros_after(self.end())))
+    }
+
+    fn io_slices(&self) -> Vec<IoSlice<'_>> {
+        self.pieces().map(IoSlice::new).collect()
+    }
+
     /// Writes the batch on the calling thread, with an fsync if its durability requires one.
     pub(crate) fn run(&self) -> io::Result<()> {
         if !self.is_synced() {
             return self.run_unsynced();
         }
         let shared = &self.segment.shared;
-        let write = || shared.disk.write(&self.file, self.position, &mut self.batch.io_slices(), true);
+        let write = || shared.disk.write(&self.file, self.position, &mut self.io_slices(), true);
         shared.health.synced_writes.time(write)
     }
 
     /// Writes the batch without an fsync. The journal keeps a synced one durable until the segment is fsynced.
     pub(crate) fn run_unsynced(&self) -> io::Result<()> {
         let disk = &self.segment.shared.disk;
-        disk.write(&self.file, self.position, &mut self.batch.io_slices(), false)
+        disk.write(&self.file, self.position, &mut self.io_slices(), false)
     }
 }
 
@@ -279,7 +295,8 @@ fn prepare_as(segment: Arc<Inner>, caller: Caller) -> Option<Write> {
         Ok(file) => {
             let batch = Arc::new(batch);
             segment.submitted(&batch);
-            Some(Write { segment, batch, file, position, io_guard })
+            let is_overwrite = segment.state().is_reused();
+            Some(Write { segment, batch, file, position, is_overwrite, io_guard })
         }
         Err(error) => {
             segment.fail_unwritten(&error, "reserving space");
@@ -396,7 +413,10 @@ impl SlowWrites {
 }
 
 /// Completes a write. With synced durability the batch has been fsynced, in its own file or in the journal.
-pub(crate) fn complete(write: Write, result: io::Result<()>) {
+pub(crate) fn complete(write: Write, mut result: io::Result<()>) {
+    if write.is_overwrite {
+        result = result.and_then(|()| reuse::advance_mark(&*write.segment.shared.disk, &write.file, write.end()));
+    }
     let Write { segment, batch, file, io_guard, .. } = write;
     // Once the write has ended, the file may be deleted, and closing it last would free its blocks on this thread.
     drop((file, io_guard));

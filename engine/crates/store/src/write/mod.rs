@@ -4,6 +4,7 @@ pub(crate) mod group_commit;
 pub(crate) mod journal;
 mod journal_file;
 pub(crate) mod preallocate;
+pub(crate) mod reuse;
 pub(crate) mod space;
 pub(crate) mod spare;
 pub(crate) mod unbuffered;

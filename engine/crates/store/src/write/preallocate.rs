@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use walrus_common::types::Durability;
 
+use super::reuse;
 use crate::SegmentSpec;
 use crate::format::{DATA_START, FileHeader};
 use crate::segment::Inner;
@@ -36,7 +37,7 @@ pub(crate) fn prepare_file(segment: &Arc<Inner>, end: u64) -> io::Result<Arc<Fil
     let shared = &segment.shared;
     let uid = segment.spec.uid;
     let file = if segment.state().reserved_end() == 0 {
-        create_file(segment).inspect_err(|_| shared.spares.remove_all(shared))?
+        create_file(segment).inspect_err(|_| shared.spares.release_all(shared))?
     } else {
         shared.files.get(uid)?
     };
@@ -98,13 +99,16 @@ pub(crate) fn make_file_ahead(segment: &Arc<Inner>) {
 fn create_file(segment: &Arc<Inner>) -> io::Result<Arc<File>> {
     let SegmentSpec { uid, epoch, durability, .. } = segment.spec;
     let shared = &segment.shared;
-    let spare_bytes = shared.spares.take(shared, uid);
+    // An earlier attempt or handle may have left a reused file. If it were only truncated, a power failure could bring
+    // its old bytes back under a header page without a reuse mark.
+    shared.reused.remove(shared, uid)?;
+    let spare_bytes = shared.spares.take(segment);
     let file = if spare_bytes.is_some() { shared.files.get(uid) } else { shared.files.create(uid) }?;
-    let header = FileHeader { uid, epoch, durability }.encode();
     // Write the entire header page, so that the first batch starts on a page boundary.
-    let rest = [0; DATA_START as usize - FileHeader::BYTES];
+    let mut page = if segment.state().is_reused() { reuse::blank_header_page() } else { [0; DATA_START as usize] };
+    page[..FileHeader::BYTES].copy_from_slice(&FileHeader { uid, epoch, durability }.encode());
     let synced = durability == Durability::Synced;
-    shared.disk.write(&file, 0, &mut [IoSlice::new(&header), IoSlice::new(&rest)], synced)?;
+    shared.disk.write(&file, 0, &mut [IoSlice::new(&page)], synced)?;
     if synced {
         shared.files.sync_dir()?;
     }

@@ -158,9 +158,10 @@ impl Space {
         preallocated.segments.insert(uid, Arc::downgrade(segment));
     }
 
-    /// Deletes the spare files, and releases the preallocated space of every segment that is not being written. Blocks.
+    /// Deletes the spare and expired files, and releases the preallocated space of every segment that is not being
+    /// written. Blocks.
     pub(crate) fn reclaim(&self, shared: &Shared) {
-        shared.spares.remove_all(shared);
+        shared.spares.release_all(shared);
         let segments = std::mem::take(&mut self.preallocated.lock().segments);
         for segment in segments.values().filter_map(Weak::upgrade) {
             if !try_release(&segment) {

@@ -2,10 +2,11 @@
 //!
 //! Allocating space can make the file system read its free-space maps, which takes hundreds of milliseconds on a
 //! saturated device. The file is locked meanwhile, so its partition would stall whichever thread made the call. A spare
-//! file is allocated while it is unused, and later renamed. It holds no data, so a crash loses nothing with it.
+//! file is allocated while it is unused, and later renamed. It holds no records, so a crash loses nothing with it.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,12 +15,13 @@ use tokio::time::Instant;
 use walrus_common::types::{Durability, SegmentUid};
 
 use super::preallocate::FAST_SHARE;
+use super::reuse::HOLD_TIME;
 use crate::segment::Inner;
 use crate::{SegmentSpec, Shared};
 
 /// A half-full segment must be at least this large for its successor to get a spare file.
 pub(crate) const HALF_BYTES_MIN: u64 = if cfg!(feature = "sim") { 4 << 10 } else { 8 << 20 };
-/// It must also have become half full within this time. An unused spare file is deleted after twice as long.
+/// It must also have become half full within this time. That is half of [`HOLD_TIME`].
 const HALF_FULL_WITHIN: Duration = Duration::from_secs(30);
 
 /// The spare files, by the segment that they are meant for.
@@ -29,6 +31,8 @@ pub(crate) struct Spares(Mutex<BTreeMap<SegmentUid, Spare>>);
 #[derive(Debug)]
 struct Spare {
     bytes: u64,
+    /// It is an expired file, whose blocks are written already. See [`super::reuse`].
+    is_reused: bool,
     made: Instant,
 }
 
@@ -53,53 +57,79 @@ pub(crate) fn start_making(segment: Arc<Inner>, bytes: u64) {
 }
 
 impl Spares {
-    #[cfg(test)]
     pub(crate) fn has(&self, uid: SegmentUid) -> bool {
         self.0.lock().contains_key(&uid)
     }
 
-    /// Allocates a file of `bytes` for the successor of `segment`, if that segment fills fast and space is plentiful.
-    fn make(&self, segment: &Inner, bytes: u64) {
-        let (shared, uid) = (&segment.shared, segment.spec.uid.next());
+    /// Provides a file of `bytes` for the successor of `segment`, if that segment fills fast. It is an expired file if
+    /// possible, and otherwise a new one if space is plentiful.
+    pub(crate) fn make(&self, segment: &Inner, bytes: u64) {
+        let shared = &segment.shared;
+        let uid = segment.spec.uid.next();
         let is_busy = segment.state().file_age().is_some_and(|age| age < HALF_FULL_WITHIN);
-        if !is_busy || bytes > shared.space.available(shared) / FAST_SHARE {
+        if !is_busy || self.has(uid) {
             return;
         }
-        match File::create(shared.files.spare_path(uid)).and_then(|file| shared.disk.reserve(&file, 0, bytes)) {
-            Ok(()) => drop(self.0.lock().insert(uid, Spare { bytes, made: Instant::now() })),
-            Err(error) => {
+        let plenty = shared.space.available(shared) / FAST_SHARE;
+        let spare = if let Some((file, length)) = shared.expired.take(shared, uid, bytes) {
+            let rest = bytes - length;
+            let has_rest = (1..=plenty).contains(&rest) && shared.disk.reserve(&file, length, rest).is_ok();
+            Spare { bytes: if has_rest { bytes } else { length }, is_reused: true, made: Instant::now() }
+        } else if bytes <= plenty {
+            let path = shared.files.spare_path(uid);
+            if let Err(error) = File::create(&path).and_then(|file| shared.disk.reserve(&file, 0, bytes)) {
                 tracing::debug!(segment = %uid, %error, "failed to allocate a spare file");
-                remove(shared, uid);
+                return shared.files.discard(&path);
             }
-        }
+            Spare { bytes, is_reused: false, made: Instant::now() }
+        } else {
+            return;
+        };
+        self.0.lock().insert(uid, spare);
     }
 
-    /// Makes the segment's spare file its segment file, and returns its allocated size.
-    pub(crate) fn take(&self, shared: &Shared, uid: SegmentUid) -> Option<u64> {
+    /// Makes the segment's spare file its segment file, and returns its allocated size. The caller has the write slot.
+    pub(crate) fn take(&self, segment: &Arc<Inner>) -> Option<u64> {
+        let shared = &segment.shared;
+        let SegmentSpec { uid, durability, .. } = segment.spec;
         let spare = self.0.lock().remove(&uid)?;
-        if shared.files.use_spare(uid) {
+        if !spare.is_reused && shared.files.use_spare(uid) {
             return Some(spare.bytes);
         }
-        remove(shared, uid);
+        // The topic's durability may have changed since the previous segment.
+        if spare.is_reused && durability == Durability::PageCache && shared.files.use_reused(uid) {
+            shared.reused.add(segment);
+            return Some(spare.bytes);
+        }
+        shared.files.discard(&spare.path(shared, uid));
         None
     }
 
-    /// Deletes the spare files that were not needed, for example because the segment went to other nodes.
-    pub(crate) fn remove_unused(&self, shared: &Shared) {
-        self.remove_older_than(shared, 2 * HALF_FULL_WITHIN);
+    /// Deletes the spare and expired files that were not needed within [`HOLD_TIME`], for example because the segment
+    /// went to other nodes, and trims the reused files of that age. Returns false if the caller should try again soon.
+    pub(crate) fn release_unused(&self, shared: &Shared, now: Instant) -> bool {
+        let Some(time) = now.checked_sub(HOLD_TIME) else { return true };
+        self.release_up_to(shared, time).for_each(|path| shared.files.discard(&path));
+        shared.reused.trim_up_to(time)
     }
 
-    pub(crate) fn remove_all(&self, shared: &Shared) {
-        self.remove_older_than(shared, Duration::ZERO);
+    /// Like [`Spares::release_unused`], for files of any age. Returns once their space is free.
+    pub(crate) fn release_all(&self, shared: &Shared) {
+        let now = Instant::now();
+        // The next startup deletes what is left.
+        self.release_up_to(shared, now).for_each(|path| _ = fs::remove_file(path));
+        shared.reused.trim_up_to(now);
     }
 
-    fn remove_older_than(&self, shared: &Shared, age: Duration) {
-        let old: Vec<_> = self.0.lock().extract_if(.., |_, spare| spare.made.elapsed() >= age).collect();
-        old.into_iter().for_each(|(uid, _)| remove(shared, uid));
+    /// Gives up the spare and expired files that have waited since `time` or longer, and returns their paths.
+    fn release_up_to(&self, shared: &Shared, time: Instant) -> impl Iterator<Item = PathBuf> {
+        let old: Vec<_> = self.0.lock().extract_if(.., |_, spare| spare.made <= time).collect();
+        old.into_iter().map(|(uid, spare)| spare.path(shared, uid)).chain(shared.expired.release_up_to(time))
     }
 }
 
-fn remove(shared: &Shared, uid: SegmentUid) {
-    // The next startup deletes what is left.
-    let _ = fs::remove_file(shared.files.spare_path(uid));
+impl Spare {
+    fn path(&self, shared: &Shared, uid: SegmentUid) -> PathBuf {
+        if self.is_reused { shared.files.reused_path(uid) } else { shared.files.spare_path(uid) }
+    }
 }

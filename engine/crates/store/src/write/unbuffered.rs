@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use walrus_common::platform::clock::now_ms;
 
+use super::reuse;
 use crate::Appended;
 use crate::buffer::batch::Incoming;
 use crate::buffer::pool::Pool;
@@ -35,6 +36,7 @@ pub(crate) fn write(segment: &Arc<Inner>, mut state: StateGuard<'_>, file: &File
     let count = incoming.count();
     let first_index = state.next_index();
     let position = state.write_position();
+    let is_overwrite = state.is_reused();
     state.begin_unbuffered_write(bytes, count);
     let appended = state.finish_append(&segment.spec, count);
     drop(state);
@@ -51,8 +53,13 @@ pub(crate) fn write(segment: &Arc<Inner>, mut state: StateGuard<'_>, file: &File
     };
     let header = header(segment, first_index, &incoming, pieces);
     segment.summarizer.lock().add([&header[..], pieces[0], pieces[1]]);
-    let pieces = &mut [IoSlice::new(&header), IoSlice::new(pieces[0]), IoSlice::new(pieces[1])];
-    let result = segment.shared.slow_writes.watch(|| segment.shared.disk.write(file, position, pieces, false));
+    let disk = &*segment.shared.disk;
+    let zeros = if is_overwrite { reuse::zeros_after(position + bytes) } else { &[] };
+    let pieces = &mut [&header, pieces[0], pieces[1], zeros].map(IoSlice::new);
+    let mut result = segment.shared.slow_writes.watch(|| disk.write(file, position, pieces, false));
+    if is_overwrite {
+        result = result.and_then(|()| reuse::advance_mark(disk, file, position + bytes));
+    }
     drop(io_guard);
     if segment.end_write(bytes, first_index..first_index + count, result) {
         segment.hand_over();

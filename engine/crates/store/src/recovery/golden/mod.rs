@@ -6,7 +6,9 @@ use walrus_common::types::{Durability, Epoch, PartitionId, SegmentUid};
 
 use super::consistency::segments_stamp;
 use super::data_dir::Record;
-use crate::format::{BatchHeader, Crc, FenceEntry, FileHeader, FlushedMark, Footer, PartHeader, RoundHeader};
+use crate::format::{
+    BatchHeader, Crc, FenceEntry, FileHeader, FlushedMark, Footer, PartHeader, ReuseMark, RoundHeader,
+};
 
 #[test]
 fn store_json() {
@@ -46,6 +48,11 @@ fn binary_structures() {
         fence(false, true, Some(6)),
     ];
     golden::check_bytes(include_str!("level1/structures.hex"), structures);
+}
+
+#[test]
+fn reuse_mark() {
+    golden::check_bytes(include_str!("level3/reuse_mark.hex"), [ReuseMark { written_end: 5 }.encode().to_vec()]);
 }
 
 #[test]

@@ -27,6 +27,8 @@ pub(super) struct FileState {
     bookmarks: Bookmarks,
     /// End of the space reserved in the file, or 0 if the file does not exist yet.
     reserved_end: u64,
+    /// The file has a reuse mark, and old bytes after its batches. See [`crate::write::reuse`].
+    is_reused: bool,
     /// When space was last reserved.
     reserved_at: Option<Instant>,
     /// When this handle created the file.
@@ -70,6 +72,15 @@ impl State {
 
     pub(crate) fn reserved_end(&self) -> u64 {
         self.file.reserved_end
+    }
+
+    pub(crate) fn is_reused(&self) -> bool {
+        self.file.is_reused
+    }
+
+    /// Records whether the file holds old bytes. Returns true if that is a change.
+    pub(crate) fn set_reused(&mut self, is_reused: bool) -> bool {
+        std::mem::replace(&mut self.file.is_reused, is_reused) != is_reused
     }
 
     /// Returns how long ago this handle created the file, if it did.
@@ -134,7 +145,13 @@ impl State {
         self.file.reserved_end = reserved_end;
     }
 
+    /// Records that the file now ends with its last batch. One whose header was never written must be created again.
+    pub(crate) fn record_trim(&mut self) {
+        self.file.reserved_end = self.data_end();
+    }
+
     pub(super) fn check_file(&self, uid: SegmentUid) {
+        assert!(!(self.is_reused() && self.footer == FooterState::Written), "segment {uid} is sealed with old bytes");
         let last_entry = self.index().entries().last().map_or(0, |(_, position)| *position);
         assert!(last_entry <= self.data_end(), "invariant 3: the index of segment {uid} points past its data");
         let may_write_footer = self.footer != FooterState::Skipped;

@@ -1,0 +1,52 @@
+//! Evicts the fsynced pages of partitions that are written as fast as the device allows and that nobody reads.
+//!
+//! The kernel then hands the same few pages to the writers again, instead of cycling through all of the memory. That
+//! costs less CPU time, and leaves the cache to the partitions that have consumers. See `docs/decisions/022`.
+
+use std::fs::File;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use walrus_common::platform::clock::now_ms;
+use walrus_common::types::SegmentUid;
+
+use crate::format::DATA_START;
+use crate::segment::Inner;
+
+/// A partition keeps its pages for this long after a read, because its consumer may be far behind.
+const READ_WITHIN_MS: u64 = 60_000;
+/// Partitions share this many slots, so that a read needs no lock. A collision only keeps pages in the cache.
+const SLOTS: usize = 1024;
+
+/// When the partitions were last read, in milliseconds since the Unix epoch.
+#[derive(Debug)]
+pub(crate) struct RecentReads(Box<[AtomicU64]>);
+
+impl Default for RecentReads {
+    fn default() -> Self {
+        RecentReads((0..SLOTS).map(|_| AtomicU64::new(0)).collect())
+    }
+}
+
+impl RecentReads {
+    /// Records that a consumer or another replica reads the segment.
+    pub(crate) fn record(&self, uid: SegmentUid) {
+        self.slot(uid).store(now_ms(), Ordering::Relaxed);
+    }
+
+    fn slot(&self, uid: SegmentUid) -> &AtomicU64 {
+        &self.0[uid.partition_id.0 as usize % SLOTS]
+    }
+}
+
+/// Evicts the batches below position `end`, which were just fsynced while the device is saturated, unless a consumer is
+/// likely to want them.
+pub(crate) fn evict_if_unread(segment: &Inner, file: &File, end: u64) {
+    let shared = &segment.shared;
+    let read_ms = shared.recent_reads.slot(segment.spec.uid).load(Ordering::Relaxed);
+    // A reused file means that the load has lasted long enough for retention to begin. The consumers of a mere burst
+    // may not have started yet.
+    if segment.state().is_reused() && now_ms().abs_diff(read_ms) > READ_WITHIN_MS {
+        // Every write changes the header page, so it must stay.
+        shared.disk.evict(file, DATA_START, end - DATA_START);
+    }
+}

@@ -1,0 +1,204 @@
+//! Reused files: a busy partition's next segment overwrites an [expired] file instead of allocating new blocks, which
+//! doubles the speed of a saturated disk. See `docs/decisions/022`.
+//!
+//! ```text
+//! │ header page │ batches, fsynced │ batches, in the page cache │ old bytes … │
+//!                     flushed mark ┘                 reuse mark ┘
+//! ```
+//! *Invariant:* old bytes never become records, after any crash. Checksums cannot ensure that, because a producer chose
+//! those bytes and could have imitated a batch. Instead nothing looks at a byte that a mark does not vouch for:
+//!
+//! 1. The file has a durable [`ReuseMark`] before it gets a segment's name, and keeps it until it is *trimmed*, which
+//!    means that the old bytes are durably cut off. It is an ordinary file from then on, and can get its footer.
+//! 2. Each write advances the reuse mark before it is acknowledged. After a process crash, the file ends there.
+//! 3. After a power failure, any page that was not fsynced may still hold old bytes, so the file ends at the flushed
+//!    mark. An fsync therefore counts only once that mark is durable too. This would double the fsyncs of a synced
+//!    segment, so only page-cache segments get reused files.
+//!
+//! *Invariant:* old bytes leave the disk. They wait for at most [`HOLD_TIME`] as an expired file, as a spare file, and
+//! in a segment's file. An untrimmed file has a second name, `.reused`, by which the next startup finds it.
+
+pub(crate) mod expired;
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, IoSlice};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use walrus_common::platform::disk::Disk;
+use walrus_common::types::SegmentUid;
+
+use crate::disk::segment_files::Files;
+use crate::flush::background;
+use crate::format::{DATA_START, REUSE_MARK_POSITION, ReuseMark};
+use crate::recovery::marks::Marks;
+use crate::recovery::{self, salvage};
+use crate::segment::Inner;
+use crate::{Shared, Store};
+
+/// How long a file is kept in each of its stages: expired, spare, and reused but not trimmed.
+pub(crate) const HOLD_TIME: Duration = Duration::from_secs(if cfg!(feature = "sim") { 2 } else { 60 });
+/// The block size of the file systems that reuse files.
+const BLOCK_BYTES: u64 = 4096;
+
+/// The segments whose files hold old bytes.
+#[derive(Debug, Default)]
+pub(crate) struct Reused {
+    /// Each handle, and when it got its file.
+    segments: Mutex<BTreeMap<SegmentUid, (Arc<Inner>, Instant)>>,
+    total: AtomicU64,
+}
+
+impl Store {
+    /// Returns how many segments have overwritten an expired file since the store was opened.
+    pub fn reused_files(&self) -> u64 {
+        self.running.shared.reused.total.load(Ordering::Relaxed)
+    }
+}
+
+impl Reused {
+    /// Records that the segment's file is a reused one. The caller has the write slot.
+    pub(crate) fn add(&self, segment: &Arc<Inner>) {
+        segment.state().set_reused(true);
+        self.segments.lock().insert(segment.spec.uid, (Arc::clone(segment), Instant::now()));
+        self.total.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn get(&self, uid: SegmentUid) -> Option<Arc<Inner>> {
+        self.segments.lock().get(&uid).map(|(segment, _)| Arc::clone(segment))
+    }
+
+    /// Deletes the segment's file under both of its names, if it holds old bytes. Blocks.
+    pub(crate) fn remove(&self, shared: &Shared, uid: SegmentUid) -> io::Result<()> {
+        let Some(segment) = self.get(uid) else { return Ok(()) };
+        // Without the lock, a trim that has already begun could truncate a later file of the same segment.
+        let _flushing = segment.flushing.lock();
+        shared.files.remove(uid)?;
+        self.release(&segment);
+        Ok(())
+    }
+
+    /// Trims the file that an earlier handle of the segment has left, if it holds old bytes. Blocks.
+    pub(crate) fn take_over(&self, uid: SegmentUid) -> io::Result<()> {
+        let Some(earlier) = self.get(uid) else { return Ok(()) };
+        // A write that ended after the trim would put the reuse mark back, and hide the batches of the new handle.
+        earlier.drain();
+        trim(&earlier)
+    }
+
+    /// Trims the files that were reused at or before `time`. Returns false if one was skipped, because it is being
+    /// written. Blocks.
+    pub(crate) fn trim_up_to(&self, time: Instant) -> bool {
+        let is_due = |(segment, since): &(Arc<Inner>, Instant)| (*since <= time).then(|| Arc::clone(segment));
+        let due: Vec<Arc<Inner>> = self.segments.lock().values().filter_map(is_due).collect();
+        due.iter().filter(|segment| !try_trim(segment)).count() == 0
+    }
+
+    /// Records that the file has no old bytes any longer. The caller holds the segment's `flushing` lock.
+    fn release(&self, segment: &Inner) {
+        if segment.state().set_reused(false) {
+            self.segments.lock().remove(&segment.spec.uid);
+            let files = &segment.shared.files;
+            files.discard(&files.reused_path(segment.spec.uid));
+        }
+    }
+}
+
+/// Returns the zeros to write after a batch that ends at position `end` of a reused file. They complete the block,
+/// which the kernel would otherwise read from the device first. They are no part of the batch, and the next one
+/// replaces them.
+pub(crate) fn zeros_after(end: u64) -> &'static [u8] {
+    static ZEROS: [u8; BLOCK_BYTES as usize] = [0; BLOCK_BYTES as usize];
+    &ZEROS[..(end.next_multiple_of(BLOCK_BYTES) - end) as usize]
+}
+
+/// Advances the reuse mark after a write that ended at `written_end`. The caller still has the write slot.
+pub(crate) fn advance_mark(disk: &dyn Disk, file: &File, written_end: u64) -> io::Result<()> {
+    disk.write(file, REUSE_MARK_POSITION, &mut [IoSlice::new(&ReuseMark { written_end }.encode())], false)
+}
+
+/// Returns the header page of a reused file that has no header and no batch yet.
+pub(crate) fn blank_header_page() -> [u8; DATA_START as usize] {
+    let mut page = [0; DATA_START as usize];
+    let mark = ReuseMark { written_end: DATA_START }.encode();
+    page[REUSE_MARK_POSITION as usize..][..mark.len()].copy_from_slice(&mark);
+    page
+}
+
+/// Trims a segment's file unless a write is in flight. Returns false in that case.
+fn try_trim(segment: &Arc<Inner>) -> bool {
+    if !segment.state().take_write_slot() {
+        return false;
+    }
+    if let Err(error) = trim(segment)
+        && segment.state().failure().is_none()
+    {
+        segment.fail(&error, "fsync");
+    }
+    if segment.release_write_slot() {
+        segment.shared.queue.push(Arc::clone(segment));
+    }
+    true
+}
+
+/// Trims a segment's file if it holds old bytes. No write may be in flight or begin. An error counts as a failed fsync.
+pub(crate) fn trim(segment: &Inner) -> io::Result<()> {
+    // An fsync between the two steps below would leave its flushed mark unsynced while the reuse mark is still durable.
+    let _flushing = segment.flushing.lock();
+    let state = segment.state();
+    if !state.is_reused() {
+        return Ok(());
+    }
+    let end = state.write_position();
+    drop(state);
+    let shared = &segment.shared;
+    match trim_file(&shared.files, &*shared.disk, segment.spec.uid, end) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            background::record_failed_fsync(segment);
+            return Err(error);
+        }
+        _ => segment.state().record_trim(),
+    }
+    shared.reused.release(segment);
+    Ok(())
+}
+
+/// Trims a file that no handle has open, if it has a reuse mark. `lost_page_cache` is true after a power failure.
+pub(crate) fn trim_by_marks(files: &Files, disk: &dyn Disk, uid: SegmentUid, lost_page_cache: bool) -> io::Result<()> {
+    let file = files.get(uid)?;
+    let Some(end) = Marks::read(&file, disk)?.end_of_reused(lost_page_cache) else { return Ok(()) };
+    trim_file(files, disk, uid, end.min(file.metadata()?.len()))
+}
+
+fn trim_file(files: &Files, disk: &dyn Disk, uid: SegmentUid, end: u64) -> io::Result<()> {
+    let file = files.truncate(uid, end)?;
+    // Without this fsync, a power failure could undo the truncation or a write, and leave old bytes without a mark.
+    disk.flush(&file)?;
+    disk.write(&file, REUSE_MARK_POSITION, &mut [IoSlice::new(&[0; ReuseMark::BYTES])], true)
+}
+
+/// Trims the files that an earlier incarnation has left with old bytes. This must precede the record of the new
+/// incarnation, because the one after that could no longer tell that the power has failed.
+pub(crate) fn trim_at_startup(files: &Files, disk: &dyn Disk, lost_page_cache: bool) -> io::Result<()> {
+    for uid in files.list_reused()? {
+        // A spare file has no other name.
+        if fs::exists(files.path(uid))? {
+            match trim_by_marks(files, disk, uid, lost_page_cache) {
+                Err(error) if salvage::is_unreadable(&error) => {
+                    let file = files.get(uid)?;
+                    salvage::zero_unreadable(&file, disk)?;
+                    // The error may have come from the fsync, and a second one would then succeed without writing.
+                    recovery::rewrite(&file, disk)?;
+                    trim_by_marks(files, disk, uid, lost_page_cache)?;
+                }
+                trimmed => trimmed?,
+            }
+        }
+        files.discard(&files.reused_path(uid));
+    }
+    Ok(())
+}
