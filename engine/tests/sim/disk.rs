@@ -240,6 +240,7 @@ impl Disk for SimDisk {
             // This is the header of a reused file, whose old bytes are durable under the segment's name too.
             let reused = Path::new(&name).with_extension("reused");
             if let Some(old) = state.flushed.remove(&*reused.to_string_lossy()) {
+                trace::note(format!("n{}", self.node), format!("{name} reuses an expired file"));
                 state.flushed.insert(name.clone(), old);
             }
         }

@@ -1,6 +1,7 @@
 //! Nodes that are killed, paused or restarted, or whose clock is wrong.
 
 mod balance;
+mod clean_restart;
 mod coordinators_killed;
 mod followers_killed;
 mod full_stop;
