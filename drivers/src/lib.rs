@@ -117,6 +117,34 @@ pub enum Usage {
     /// Records start with a key of [`KEY_BYTES`], and the topics are compacted after the load. The first `records`
     /// records overwrite each other's keys. With `has_zstd`, the producer compresses them.
     Compaction { records: u64, has_zstd: bool },
+    /// Producers compress their batches with this codec.
+    Compressed(Codec),
+    /// Records are so rare in each partition of a keyed topic that producers neither linger nor compress.
+    Sparse,
+}
+
+/// A compression codec of the Kafka protocol, with its number in the attributes of a batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Codec {
+    Gzip = 1,
+    Snappy = 2,
+    Lz4 = 3,
+    Zstd = 4,
+}
+
+impl Codec {
+    pub const ALL: [Codec; 4] = [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd];
+
+    /// Returns the value of `compression.type`.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Codec::Gzip => "gzip",
+            Codec::Snappy => "snappy",
+            Codec::Lz4 => "lz4",
+            Codec::Zstd => "zstd",
+        }
+    }
 }
 
 /// In a keyed setup, drivers send this many leading bytes of a record as its key, and rejoin key and value when they
@@ -256,6 +284,10 @@ pub trait Session: Send + Sync {
     /// Returns the first offset that retention has not deleted.
     fn start_offset(&self, _topic: usize) -> Result<u64, DriverError> {
         Ok(0)
+    }
+    /// Counts the records that are stored in batches of `codec`. The topic must have one partition and no retention.
+    fn count_compressed(&self, _topic: usize, _codec: Codec) -> Result<u64, DriverError> {
+        Err(needs_librdkafka("compression needs"))
     }
     /// Joins a consumer group that reads all topics of the setup from their start.
     fn join(&self, _group: &str) -> Result<Box<dyn GroupMember + '_>, DriverError> {

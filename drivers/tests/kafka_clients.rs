@@ -15,9 +15,9 @@ use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
 use rdkafka::message::Message;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use walrus_client::Client;
-use walrus_drivers::kafka::default_libs_dir;
+use walrus_drivers::kafka::{WalrusKafka, default_libs_dir};
 use walrus_drivers::walrus::Walrus;
-use walrus_drivers::{Server, System};
+use walrus_drivers::{Codec, Server, System, Usage};
 
 const TIMEOUT: Duration = Duration::from_mins(1);
 const RECORDS: u32 = 1_000;
@@ -67,6 +67,29 @@ fn read(config: &ClientConfig, seen: &mut BTreeSet<u32>, enough: u32) {
         assert!(seen.insert(value), "{value} came twice");
     }
     consumer.commit_consumer_state(CommitMode::Sync).unwrap();
+}
+
+#[test]
+fn librdkafka_writes_and_reads_every_codec_and_its_batches_have_no_other() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut server = start(dir.path());
+    for written in Codec::ALL.map(Some).into_iter().chain([None]) {
+        let mut setup = common::setup(dir.path(), &["tuned"]);
+        setup.topics = vec![written.map_or("none", Codec::name).to_owned()];
+        setup.endpoint = Some(server.endpoint().to_owned());
+        setup.usage = written.map_or(Usage::Plain, Usage::Compressed);
+        let session = WalrusKafka.open(&setup).unwrap();
+        common::produce_all(&*session, &setup);
+        common::read_back(&*session, &setup);
+        let records = u64::from(setup.producers) * common::RECORDS_PER_PRODUCER;
+        for codec in Codec::ALL {
+            // librdkafka does not compress a batch that would grow, as one with a single record may.
+            let expected = if written == Some(codec) { records * 9 / 10..=records } else { 0..=0 };
+            let count = session.count_compressed(0, codec).unwrap();
+            assert!(expected.contains(&count), "wrote {written:?}, and found {count} records with {codec:?}");
+        }
+    }
+    server.stop().unwrap();
 }
 
 #[test]

@@ -175,12 +175,12 @@ fn retention_deletes_records_and_the_rest_is_verified() {
 
 #[test]
 fn transactions_are_measured_and_verified() {
-    assert!(flag_values(&two_verified_rows("transactions"), "commits_per_s").iter().all(|per_s| *per_s > 0.0));
+    assert!(flag_values(&verified_rows("transactions", 2), "commits_per_s").iter().all(|per_s| *per_s > 0.0));
 }
 
 #[test]
 fn compaction_is_measured_and_verified_with_and_without_zstd() {
-    let summary = two_verified_rows("compaction");
+    let summary = verified_rows("compaction", 2);
     assert!(flag_values(&summary, "mb_per_cpu_s").iter().all(|per_s| *per_s > 0.0));
     let before = flag_values(&summary, "size_before_mb");
     let after = flag_values(&summary, "size_after_mb");
@@ -188,13 +188,29 @@ fn compaction_is_measured_and_verified_with_and_without_zstd() {
     assert!((0..2).all(|row| (0.1..0.4).contains(&(after[row] / before[row]))), "{summary}");
 }
 
-/// Runs a workload of two cases on Walrus with librdkafka, and returns `summary.csv`.
-fn two_verified_rows(workload: &str) -> String {
+#[test]
+fn every_codec_is_measured_and_verified() {
+    let summary = verified_rows("codecs", 4);
+    for (run_id, codec) in column(&summary, "run_id").iter().zip(["gzip", "snappy", "lz4", "zstd"]) {
+        assert!(run_id.contains(codec), "{summary}");
+    }
+}
+
+#[test]
+fn quiet_partitions_are_measured_without_the_first_record_of_each() {
+    let summary = verified_rows("quiet-partitions", 1);
+    let number = |name| column(&summary, name)[0].parse::<f64>().unwrap();
+    assert!(number("p50_us") > 0.0 && number("cpu_s_per_million_server") > 0.0, "{summary}");
+    assert!(number("records_per_s") < 1.1 * number("offered_per_s"), "{summary}");
+}
+
+/// Runs a workload of so many cases on Walrus with librdkafka, and returns `summary.csv`.
+fn verified_rows(workload: &str, cases: usize) -> String {
     walrus();
     let dir = scratch();
     let succeeded = harness_of("walrus-kafka", dir.path(), workload, &[]).status().unwrap().success();
     let summary = read(&dir.path().join("results/one/summary.csv"));
-    assert!(succeeded && column(&summary, "verified") == ["true"; 2], "{summary}");
+    assert!(succeeded && column(&summary, "verified") == vec!["true"; cases], "{summary}");
     summary
 }
 

@@ -15,12 +15,12 @@ use rdkafka::metadata::MetadataTopic;
 use rdkafka::types::RDKafkaType;
 
 use super::consumer::{KafkaConsumer, KafkaGroupMember, watermarks};
-use super::light::{LightConsumer, LightProducer};
+use super::light::{self, LightConsumer, LightProducer};
 use super::producer::{Instance, KafkaProducer};
 use super::settings::Settings;
 use super::transactions::TransactionalProducer;
 use super::{ADMIN_TIMEOUT, kafka_error};
-use crate::{Consumer, DriverError, GroupMember, Producer, Session, Setup, Usage};
+use crate::{Codec, Consumer, DriverError, GroupMember, Producer, Session, Setup, Usage};
 
 /// The producer of a keyed setup. It replaces the system's `producer.*` settings, so that every broker gets the same
 /// client. librdkafka sends a request per partition and linger, and a shorter linger would saturate two cores.
@@ -30,6 +30,18 @@ const KEYED_PRODUCER: [(&str, &str); 3] =
 /// A transactional producer, likewise for every broker. It sends at once, and retries after 1 ms instead of 100 ms.
 const TRANSACTIONAL_PRODUCER: [(&str, &str); 3] =
     [("linger.ms", "0"), ("socket.nagle.disable", "true"), ("retry.backoff.ms", "1")];
+
+/// The producer of [`Usage::Sparse`]. No second record would join a batch, so a linger would only hide the broker's
+/// latency.
+const SPARSE_PRODUCER: [(&str, &str); 3] =
+    [("enable.idempotence", "true"), ("linger.ms", "0"), ("socket.nagle.disable", "true")];
+
+/// The producer of [`Usage::Compressed`]. The size of a batch is that before compression.
+///
+/// It is not idempotent, because librdkafka then busy-waits for each response while the next batch is ready, which
+/// starves a broker on the same cores. One request in flight keeps the records in order instead.
+const COMPRESSING_PRODUCER: [(&str, &str); 2] =
+    [("batch.size", "65536"), ("max.in.flight.requests.per.connection", "1")];
 
 /// The producer of the records that are compacted later.
 const COMPACTION_PRODUCER: [(&str, &str); 2] = [("enable.idempotence", "true"), ("batch.size", "65536")];
@@ -76,7 +88,7 @@ impl KafkaSession {
         let settings = Settings::new(setup)?;
         if (setup.is_keyed() || setup.usage != Usage::Plain) && settings.light()?.is_some() {
             return Err(DriverError::Unavailable {
-                cause: "the light client has no keys, transactions or several partitions".into(),
+                cause: "the light client has no keys, compression, transactions or several partitions".into(),
                 remedy: "remove `light` from the row".into(),
             });
         }
@@ -156,6 +168,12 @@ impl KafkaSession {
                 config.set("compression.type", if has_zstd { "zstd" } else { "none" });
                 config
             }
+            Usage::Compressed(codec) => {
+                let mut config = self.config(&COMPRESSING_PRODUCER);
+                config.set("compression.type", codec.name());
+                config
+            }
+            Usage::Sparse => self.config(&SPARSE_PRODUCER),
             _ if self.partitions > 1 => self.config(&KEYED_PRODUCER),
             _ => self.settings.producer(&self.endpoint),
         };
@@ -268,9 +286,17 @@ impl Session for KafkaSession {
         Ok(watermarks(&client, self.partition(topic))?.0 as u64)
     }
 
+    fn count_compressed(&self, topic: usize, codec: Codec) -> Result<u64, DriverError> {
+        light::count_compressed(&self.endpoint, &self.topics[topic], codec)
+    }
+
     fn join(&self, group: &str) -> Result<Box<dyn GroupMember + '_>, DriverError> {
         let mut config = self.config(&GROUP_MEMBER);
         config.set("group.id", group);
+        if self.usage == Usage::Sparse {
+            // Producers write to the partitions in turn. With ranges, only one member at a time would be busy.
+            config.set("partition.assignment.strategy", "roundrobin");
+        }
         Ok(Box::new(KafkaGroupMember::new(&config, &self.topics, self.partitions)?))
     }
 }

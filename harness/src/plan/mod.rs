@@ -13,7 +13,7 @@ pub mod workload;
 use std::path::PathBuf;
 
 use walrus_drivers::walrus::BASELINE;
-use walrus_drivers::{Deployment, Durability};
+use walrus_drivers::{Deployment, Durability, Usage};
 
 use self::profile::{BlockTable, Profile, RowName};
 use self::workload::{Case, Kind};
@@ -199,7 +199,7 @@ fn retention_bytes(case: &Case, profile: &Profile, throttle: Throttle) -> Option
         let bytes = (throttle.dirty_bytes / case.replicas()).next_multiple_of(128 << 20);
         return Some(bytes.min(bytes_max).max(64 << 20));
     }
-    (case.partitions > 1 && case.kind != Kind::Transactions).then(|| bytes_max.clamp(8 << 20, KEYED_RETENTION_BYTES))
+    case.is_typical().then(|| bytes_max.clamp(8 << 20, KEYED_RETENTION_BYTES))
 }
 
 /// Returns the payload limit that keeps a run of `seconds` within its disk budget.
@@ -226,8 +226,9 @@ pub fn page_cache_bytes(case: &Case, load: &Load) -> u64 {
 
 /// Returns true if `raw` runs before and after the case, which applies to short closed loops on one node.
 fn has_ceilings(case: &Case) -> bool {
-    // Three replicas on one device cannot be compared with a ceiling that writes once.
-    case.nodes == 1 && matches!(case.kind, Kind::Burst | Kind::Timed)
+    // Three replicas on one device cannot be compared with a ceiling that writes once, nor can compressed records
+    // with one that writes all their bytes.
+    case.nodes == 1 && case.usage == Usage::Plain && matches!(case.kind, Kind::Burst | Kind::Timed)
 }
 
 /// Returns the profile's tables for the requested workloads. Those that it lacks come from `reference`.
@@ -302,7 +303,7 @@ fn add_blocks(
 }
 
 /// Adds requested systems that the profile does not list, such as a newly added one, to every block that has Kafka.
-/// Only those with Kafka's protocol can use the light client, retention and consumer groups.
+/// Only those with Kafka's protocol can use the light client, retention, compression and consumer groups.
 fn add_custom_systems(rows: &mut Vec<RowName>, case: &Case, profile: &Profile, options: &RunOptions) {
     let kafka = rows.iter().find(|row| row.system == "kafka" && row.variant.ends_with("tuned"));
     let Some(kafka) = kafka.cloned() else { return };
@@ -310,7 +311,7 @@ fn add_custom_systems(rows: &mut Vec<RowName>, case: &Case, profile: &Profile, o
         let file = settings::read(options.systems_dir.as_deref(), system).unwrap_or_default();
         if file.get("protocol").and_then(toml::Value::as_str) == Some("kafka") {
             rows.push(RowName { system: system.clone(), ..kafka.clone() });
-        } else if case.kind != Kind::Sustained && case.partitions == 1 {
+        } else if case.kind != Kind::Sustained && case.partitions == 1 && case.usage == Usage::Plain {
             rows.push(RowName { system: system.clone(), variant: "tuned".into(), ..kafka.clone() });
         }
     }

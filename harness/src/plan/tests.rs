@@ -152,10 +152,22 @@ fn the_baseline_profile_runs_no_ceilings() {
 }
 
 #[test]
-fn transactions_and_compaction_are_not_part_of_the_default_run() {
-    let is_new = |block: &&Block| matches!(block.case.kind, Kind::Transactions | Kind::Compaction);
-    let count = |profile| plan(profile, &[], &[]).blocks.iter().filter(is_new).count();
-    assert_eq!((count("quick"), count("reference")), (0, 4));
+fn the_optional_workloads_are_in_the_reference_run_but_not_in_the_default_one() {
+    for (name, cases) in [("transactions", 2), ("compaction", 2), ("quiet-partitions", 2), ("codecs", 4)] {
+        let count = |profile| plan(profile, &[], &[]).blocks.iter().filter(|block| block.workload == name).count();
+        assert_eq!((count("quick"), count("reference")), (0, cases), "{name}");
+    }
+}
+
+#[test]
+fn quiet_partitions_and_codecs_have_no_retention_or_ceiling_and_need_the_kafka_protocol() {
+    let plan = plan("quick", &["quiet-partitions", "codecs"], &["kafka", "nisshi", "redis"]);
+    assert_eq!(plan.blocks.len(), 6);
+    for block in &plan.blocks {
+        let systems: Vec<&str> = block.rows.iter().map(|row| row.system.as_str()).collect();
+        assert_eq!((systems, block.case.retention_bytes), (vec!["kafka", "nisshi"], None));
+        assert!(!has_ceilings(&block.case));
+    }
 }
 
 #[test]

@@ -17,10 +17,12 @@
 //! tls = true                # with TLS and a login (default: false)
 //! transactional_ids = 2     # that each producer uses in turn; transactions only (default: 1)
 //! zstd = true               # compressed values that resemble JSON; compaction only (default: false)
+//! codecs = ["gzip"]         # compressed batches of values that resemble JSON (default: none)
+//! sparse = true             # partitions without lz4, linger or retention (default: false)
 //! ```
 
 use serde::Deserialize;
-use walrus_drivers::{Durability, KEY_BYTES, Usage};
+use walrus_drivers::{Codec, Durability, KEY_BYTES, Usage};
 
 use crate::results::csv::LoadMode;
 use crate::results::{ALTERNATING, ZSTD};
@@ -28,7 +30,7 @@ use crate::worker::load::OPEN_LOOP_BYTES_MAX;
 use crate::worker::record::{COMPRESSION_RATIO, JSON_COMPRESSION_RATIO_MAX, RecordBytes};
 
 /// The built-in workloads.
-const TEXTS: [(&str, &str); 15] = [
+const TEXTS: [(&str, &str); 17] = [
     ("writes-burst", include_str!("../../workloads/writes-burst.toml")),
     ("sustained", include_str!("../../workloads/sustained.toml")),
     ("writes-synced", include_str!("../../workloads/writes-synced.toml")),
@@ -44,6 +46,8 @@ const TEXTS: [(&str, &str); 15] = [
     ("failover", include_str!("../../workloads/failover.toml")),
     ("transactions", include_str!("../../workloads/transactions.toml")),
     ("compaction", include_str!("../../workloads/compaction.toml")),
+    ("quiet-partitions", include_str!("../../workloads/quiet-partitions.toml")),
+    ("codecs", include_str!("../../workloads/codecs.toml")),
 ];
 
 /// Disk space for segments that are due for deletion. Kafka takes two seconds to delete one, or longer under load.
@@ -136,6 +140,11 @@ impl Case {
         u64::from(self.topics * self.partitions * self.nodes.min(3))
     }
 
+    /// Returns true for `typical` and its relatives, whose keyed topic has lz4 and retention.
+    pub fn is_typical(&self) -> bool {
+        self.partitions > 1 && self.usage == Usage::Plain
+    }
+
     /// Returns an eighth of the retention, which is Walrus's default, or a part of the volume that is compacted. All
     /// brokers must roll over alike.
     pub fn segment_bytes(&self) -> Option<u64> {
@@ -185,7 +194,7 @@ impl Case {
 
     /// Returns the mean size of a record after compression, without any framing.
     pub fn stored_record_bytes(&self) -> f64 {
-        self.record_bytes.mean() / if self.partitions > 1 { COMPRESSION_RATIO as f64 } else { 1.0 }
+        self.record_bytes.mean() / if self.is_typical() { COMPRESSION_RATIO as f64 } else { 1.0 }
     }
 
     /// Returns the number of records that retention must keep in a partition. Brokers count their framing as retained
@@ -197,19 +206,20 @@ impl Case {
 
     /// Returns a short key that is unique within the workload. It is part of the run id.
     pub fn key(&self) -> String {
-        let kind = match self.kind {
-            Kind::ReadCold => "cold".to_owned(),
-            Kind::ReadWarm => "warm".to_owned(),
-            Kind::Tail => "tail".to_owned(),
-            _ if matches!(self.usage, Usage::Transactions { ids: 2.. }) => ALTERNATING.to_owned(),
-            _ if self.has_zstd() => ZSTD.to_owned(),
-            _ => String::new(),
+        let kind = match (self.kind, self.usage) {
+            (Kind::ReadCold, _) => "cold",
+            (Kind::ReadWarm, _) => "warm",
+            (Kind::Tail, _) => "tail",
+            (_, Usage::Transactions { ids: 2.. }) => ALTERNATING,
+            (_, Usage::Compaction { has_zstd: true, .. }) => ZSTD,
+            (_, Usage::Compressed(codec)) => codec.name(),
+            _ => "",
         };
         let one = if self.window_bytes.is_none() { "one" } else { "" };
         let load = self.rate_per_s.map_or_else(|| one.to_owned(), |rate| format!("{rate}ps"));
         let size = format!("p{}-t{}-b{}", self.producers, self.topics, self.record_bytes.max);
         let nodes = if self.nodes > 1 { format!("n{}", self.nodes) } else { String::new() };
-        [size, nodes, kind, load].into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("-")
+        [size, nodes, kind.to_owned(), load].into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("-")
     }
 
     /// Returns the durability and whether only one record is in flight. Cases with equal keys share their `raw`
@@ -294,6 +304,10 @@ struct Cases {
     transactional_ids: u32,
     #[serde(default)]
     zstd: bool,
+    #[serde(default)]
+    codecs: Vec<Codec>,
+    #[serde(default)]
+    sparse: bool,
 }
 
 fn page_cache() -> Durability {
@@ -312,21 +326,28 @@ fn parse(name: &str, text: &str, rates_per_s: &[f64]) -> Result<Workload, String
     let file: File = toml::from_str(text).map_err(|error| error.to_string())?;
     let mut cases = Vec::new();
     for list in &file.case {
-        list.expand(rates_per_s, &mut cases)?;
+        for usage in list.usages() {
+            list.expand(usage, rates_per_s, &mut cases)?;
+        }
     }
     Ok(Workload { name: name.to_owned(), about: file.about, cases })
 }
 
 impl Cases {
-    fn expand(&self, rates_per_s: &[f64], cases: &mut Vec<Case>) -> Result<(), String> {
+    fn usages(&self) -> Vec<Usage> {
+        match self.kind {
+            Kind::Transactions => vec![Usage::Transactions { ids: self.transactional_ids }],
+            Kind::Compaction => vec![Usage::Compaction { records: 0, has_zstd: self.zstd }],
+            _ if self.sparse => vec![Usage::Sparse],
+            _ if self.codecs.is_empty() => vec![Usage::Plain],
+            _ => self.codecs.iter().copied().map(Usage::Compressed).collect(),
+        }
+    }
+
+    fn expand(&self, usage: Usage, rates_per_s: &[f64], cases: &mut Vec<Case>) -> Result<(), String> {
         let own = if rates_per_s.is_empty() { &self.rates_per_s[..] } else { rates_per_s };
         let rates: Vec<Option<f64>> =
             if self.kind.has_rate() { own.iter().copied().map(Some).collect() } else { vec![None] };
-        let usage = match self.kind {
-            Kind::Transactions => Usage::Transactions { ids: self.transactional_ids },
-            Kind::Compaction => Usage::Compaction { records: 0, has_zstd: self.zstd },
-            _ => Usage::Plain,
-        };
         for &producers in &self.producers {
             for &topics in &self.topics {
                 for &record_bytes in &self.record_bytes {

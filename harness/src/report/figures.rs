@@ -44,6 +44,7 @@ impl Figures {
                     let measures = [Measure::CompactedMbPerCpuS, Measure::AddedMemoryMb, Measure::SizeAfterMb];
                     all.cost.extend(measures.into_iter().filter_map(chart));
                 }
+                "quiet-partitions" | "codecs" => all.cost.extend(chart(Measure::CpuPerMillion)),
                 "writes-burst" => {
                     all.cost.extend([Measure::CpuPerMillion, Measure::MemoryMb].into_iter().filter_map(chart));
                 }
@@ -112,7 +113,9 @@ fn figure(view: &View<'_>, case: &RowKey, groups: &[&RowGroup<'_>], measure: Mea
     let sections: Vec<Section> = sections.filter_map(|part| section(view, part, client(part[0]), measure)).collect();
     let is_failover = case.workload.starts_with("failover");
     let what = match measure {
-        Measure::RecordsPerS | Measure::CommitsPerS | Measure::CompactedMbPerS => String::new(),
+        Measure::RecordsPerS | Measure::UncompressedMbPerS | Measure::CommitsPerS | Measure::CompactedMbPerS => {
+            String::new()
+        }
         Measure::CompactedMbPerCpuS => " per CPU second of the broker".to_owned(),
         Measure::AddedMemoryMb => ": added memory".to_owned(),
         Measure::SizeAfterMb => ": size afterwards".to_owned(),

@@ -21,13 +21,15 @@ const FIXED_RATE: &[&str] = &["typical", "latency", "everyday"];
 const TLS: &[&str] = &["typical-tls"];
 const TRANSACTIONS: &[&str] = &["transactions"];
 const COMPACTION: &[&str] = &["compaction"];
+const QUIET_PARTITIONS: &[&str] = &["quiet-partitions"];
+const CODECS: &[&str] = &["codecs"];
 /// The default run leaves these workloads out, so the scorecard does not list their lines as missing.
-const OPTIONAL: [&[&str]; 3] = [TLS, TRANSACTIONS, COMPACTION];
+const OPTIONAL: [&[&str]; 5] = [TLS, TRANSACTIONS, COMPACTION, QUIET_PARTITIONS, CODECS];
 
 /// A line's label, the workloads that can supply it, the cases that qualify, and the measure.
 type Source = (&'static str, &'static [&'static str], fn(&RowKey) -> bool, Measure);
 
-const SOURCES: [Source; 21] = [
+const SOURCES: [Source; 31] = [
     ("Burst writes", &["writes-burst"], is_closed, Measure::RecordsPerS),
     ("Sustained writes", &["sustained"], is_closed, Measure::RecordsPerS),
     ("Typical workload", &["typical"], is_closed, Measure::RecordsPerS),
@@ -49,6 +51,16 @@ const SOURCES: [Source; 21] = [
     ("Compaction speed, zstd", COMPACTION, |case| case.phase == ZSTD, Measure::CompactedMbPerS),
     ("Compaction per broker CPU, zstd", COMPACTION, |case| case.phase == ZSTD, Measure::CompactedMbPerCpuS),
     ("Size after compaction, zstd", COMPACTION, |case| case.phase == ZSTD, Measure::SizeAfterMb),
+    ("Quiet partitions, CPU", QUIET_PARTITIONS, |_| true, Measure::CpuPerMillion),
+    ("Quiet partitions, p99", QUIET_PARTITIONS, |_| true, Measure::P99Us),
+    ("Writes with gzip", CODECS, |case| case.phase == "gzip", Measure::UncompressedMbPerS),
+    ("Broker CPU with gzip", CODECS, |case| case.phase == "gzip", Measure::CpuPerMillion),
+    ("Writes with snappy", CODECS, |case| case.phase == "snappy", Measure::UncompressedMbPerS),
+    ("Broker CPU with snappy", CODECS, |case| case.phase == "snappy", Measure::CpuPerMillion),
+    ("Writes with lz4", CODECS, |case| case.phase == "lz4", Measure::UncompressedMbPerS),
+    ("Broker CPU with lz4", CODECS, |case| case.phase == "lz4", Measure::CpuPerMillion),
+    ("Writes with zstd", CODECS, |case| case.phase == "zstd", Measure::UncompressedMbPerS),
+    ("Broker CPU with zstd", CODECS, |case| case.phase == "zstd", Measure::CpuPerMillion),
 ];
 
 fn is_closed(case: &RowKey) -> bool {
@@ -228,7 +240,8 @@ impl Scorecard {
             is_like.then(|| view.client(&first.key).name().to_owned()),
             Some(labels::conditions(case).collect::<Vec<_>>().join(", ")).filter(|words| !words.is_empty()),
             length.filter(|_| {
-                measure != Measure::RecordsPerS && case.workload != "compaction" && first.rows[0].duration_s >= 1.0
+                let shows_length = matches!(measure, Measure::RecordsPerS | Measure::UncompressedMbPerS);
+                !shows_length && case.workload != "compaction" && first.rows[0].duration_s >= 1.0
             }),
             Some(view::repeats(&groups)),
         ];

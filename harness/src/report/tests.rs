@@ -223,6 +223,43 @@ fn compaction_with_zstd_has_lines_of_its_own_with_the_size_afterwards() {
 }
 
 #[test]
+fn each_codec_has_its_own_lines_and_charts_for_throughput_and_cpu() {
+    let mut f = Fixture::default();
+    for (codec, factor) in [("gzip", 2.0), ("snappy", 3.0), ("lz4", 4.0), ("zstd", 5.0)] {
+        for (system, per_s) in [("walrus-kafka", factor * 1e5), ("kafka", 1e5)] {
+            f.add(&plain_row("codecs", system, "tuned", per_s), |row| {
+                row.run_id = format!("codecs.p10-{codec}.{}", row.run_id);
+                row.payload_mb_per_s = per_s / 1e3;
+                row.cpu_s_per_million_server = Some(1e6 / per_s);
+            });
+        }
+    }
+    let page = page_of(&load(&f));
+    for (codec, speed, cpu) in [("gzip", 2, 50), ("snappy", 3, 33), ("lz4", 4, 25), ("zstd", 5, 20)] {
+        assert_eq!(cell(&line(&f, &format!("Writes with {codec}")), 0).text, format!("{speed}00 MB/s"));
+        assert_eq!(ratio(&line(&f, &format!("Broker CPU with {codec}"))), Some(format!("0.{cpu} better")));
+        assert!(page.contains(&format!("Compressed writes, {codec}: CPU time")), "{codec}");
+    }
+    assert_eq!(card(&f).lines.len(), 8);
+}
+
+#[test]
+fn quiet_partitions_are_compared_at_the_highest_rate_that_saturates_neither_broker() {
+    let mut f = Fixture::default();
+    for per_s in [500.0, 2000.0] {
+        for (system, cpu_s) in [("walrus-kafka", 150.0), ("kafka", 750.0)] {
+            f.add(&tail_row("quiet-partitions", system, "tuned", per_s, 2e3), |row| {
+                row.cpu_s_per_million_server = Some(cpu_s);
+                row.flags = if system == "kafka" && per_s > 500.0 { "saturated".into() } else { String::new() };
+            });
+        }
+    }
+    let lines = card(&f).lines;
+    assert!(lines.len() == 2 && lines.iter().all(|line| line.about.contains(" 500 records/s")), "{lines:?}");
+    assert_eq!(ratio(&line(&f, "Quiet partitions, CPU")).as_deref(), Some("0.20 better"));
+}
+
+#[test]
 fn overlapping_repeats_are_similar() {
     let f = duel(|row| row.records_per_s *= if row.repeat == 3 { 1.5 } else { 1.0 });
     assert_eq!(ratio(&line(&f, "Burst")).as_deref(), Some("1.50 similar"));

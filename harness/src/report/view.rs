@@ -143,6 +143,9 @@ impl<'a> View<'a> {
             Measure::RecordsPerS => {
                 format!("{} MB/s for {length}", median(|row| Some(row.payload_mb_per_s), thousands))
             }
+            Measure::UncompressedMbPerS => {
+                format!("{} records/s for {length}", median(|row| Some(row.records_per_s), thousands))
+            }
             Measure::P99Us => {
                 format!("p50 {} · p99.9 {}", median(|row| row.p50_us, human_us), median(|row| row.p999_us, human_us))
             }
@@ -160,8 +163,14 @@ impl<'a> View<'a> {
         let key = &group.key;
         let has = |flag: &str| group.rows.iter().any(|row| row.has_flag(flag));
         let is_failover = key.workload.starts_with("failover");
-        let is_speed =
-            matches!(measure, Measure::RecordsPerS | Measure::DrainPerS | Measure::P99Us | Measure::CommitsPerS);
+        let is_speed = matches!(
+            measure,
+            Measure::RecordsPerS
+                | Measure::UncompressedMbPerS
+                | Measure::DrainPerS
+                | Measure::P99Us
+                | Measure::CommitsPerS
+        );
         let (is_transactional, name) = (key.workload == "transactions", labels::system_name(&key.system));
         let all = [
             // A backlog is drained at full speed, so it is meant to saturate the machine.

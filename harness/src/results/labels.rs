@@ -57,6 +57,8 @@ pub(crate) fn workload(workload: &str) -> (&str, &'static str) {
             ("Transactions", "A transaction writes a record to each of 4 partitions. Every tenth aborts.")
         }
         "compaction" => ("Compaction", "One partition, in which each key of 16 bytes was written about ten times."),
+        "quiet-partitions" => ("Quiet partitions", "Two consumers follow 1,000 partitions that rarely get a record."),
+        "codecs" => ("Compressed writes", "JSON events in batches of 64 KiB. MB are counted before compression."),
         other => (other, ""),
     }
 }
@@ -87,6 +89,7 @@ pub(crate) fn case_title(key: &RowKey) -> String {
     };
     let extras = [
         (key.workload == "scaling").then(|| format!("{} topics", thousands(key.topics.into()))),
+        (key.workload == "codecs").then(|| key.phase.to_owned()),
         key.is_one_in_flight().then(|| "one record in flight".to_owned()),
     ];
     extras.into_iter().flatten().fold(name.to_owned(), |name, extra| format!("{name}, {extra}"))

@@ -16,6 +16,8 @@ const SIMILAR: f64 = 1.1;
 pub enum Measure {
     /// Acknowledged (or read) records per second.
     RecordsPerS,
+    /// Acknowledged MB per second, before compression.
+    UncompressedMbPerS,
     /// Records per second at which consumers drained a backlog.
     DrainPerS,
     /// 99th percentile of latency in µs.
@@ -49,6 +51,7 @@ impl Measure {
             _ if key.workload.starts_with("failover") => Self::GapMs,
             _ if key.workload == "transactions" => Self::CommitsPerS,
             _ if key.workload == "compaction" => Self::CompactedMbPerS,
+            _ if key.workload == "codecs" => Self::UncompressedMbPerS,
             0 => Self::RecordsPerS,
             _ => Self::P99Us,
         }
@@ -73,7 +76,7 @@ impl Measure {
             Self::CpuPerMillion => row.cpu_s_per_million_server,
             Self::MemoryMb => row.peak_rss_mb,
             Self::CommitsPerS => row.flag_value("commits_per_s"),
-            Self::CompactedMbPerS => Some(row.payload_mb_per_s),
+            Self::UncompressedMbPerS | Self::CompactedMbPerS => Some(row.payload_mb_per_s),
             Self::CompactedMbPerCpuS => row.flag_value("mb_per_cpu_s"),
             Self::AddedMemoryMb => row.flag_value("added_rss_mb"),
             Self::SizeAfterMb => row.flag_value("size_after_mb"),
@@ -84,6 +87,7 @@ impl Measure {
     pub fn better(self) -> Better {
         match self {
             Self::RecordsPerS
+            | Self::UncompressedMbPerS
             | Self::DrainPerS
             | Self::CommitsPerS
             | Self::CompactedMbPerS
@@ -112,7 +116,7 @@ impl Measure {
             Self::CpuPerMillion => format!("{} s per million", three_digits(value)),
             Self::MemoryMb | Self::AddedMemoryMb | Self::SizeAfterMb => format!("{} MB", thousands(value)),
             Self::CommitsPerS => format!("{} commits/s", thousands(value)),
-            Self::CompactedMbPerS => format!("{} MB/s", thousands(value)),
+            Self::UncompressedMbPerS | Self::CompactedMbPerS => format!("{} MB/s", thousands(value)),
             Self::CompactedMbPerCpuS => format!("{} MB per CPU s", thousands(value)),
         }
     }

@@ -20,7 +20,7 @@ pub mod units;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
-use walrus_drivers::{Deployment, Durability};
+use walrus_drivers::{Codec, Deployment, Durability};
 
 use self::csv::{LatencyRow, LoadMode, SummaryRow, ThroughputRow};
 use self::measure::Measure;
@@ -32,7 +32,7 @@ pub const ENV_FILE: &str = "env.json";
 /// The word in the run id of a case whose producers alternate between transactional ids.
 pub const ALTERNATING: &str = "alternating";
 /// The word in the run id of a case that compacts compressed records.
-pub const ZSTD: &str = "zstd";
+pub const ZSTD: &str = Codec::Zstd.name();
 
 /// An error while reading results or generating a report.
 #[derive(Debug, thiserror::Error)]
@@ -175,8 +175,8 @@ pub struct RowKey {
     pub system: String,
     /// Keywords joined by `-`.
     pub variant: String,
-    /// `warm`, `cold` or `tail` for reads, [`ALTERNATING`] for such transactions, [`ZSTD`] for such a compaction,
-    /// otherwise empty.
+    /// `warm`, `cold` or `tail` for reads, [`ALTERNATING`] for such transactions, the codec for `codecs` and for
+    /// a compaction with one, otherwise empty.
     pub phase: &'static str,
     pub deployment: Deployment,
     pub durability: Durability,
@@ -244,7 +244,7 @@ fn phase(row: &SummaryRow) -> &'static str {
     let case = row.run_id.split('.').nth(1).unwrap_or("");
     let has = |text: &str, word: &str| text.split('-').any(|w| w == word);
     if !matches!(row.load_mode, LoadMode::Read | LoadMode::Tail) {
-        return [ALTERNATING, ZSTD].into_iter().find(|word| has(case, word)).unwrap_or("");
+        return [ALTERNATING].into_iter().chain(Codec::ALL.map(Codec::name)).find(|word| has(case, word)).unwrap_or("");
     }
     ["warm", "cold", "tail"]
         .into_iter()

@@ -4,7 +4,7 @@
 //! warm-ups stop when they reach it.
 
 use walrus_drivers::walrus::BASELINE;
-use walrus_drivers::{Deployment, Durability};
+use walrus_drivers::{Deployment, Durability, Usage};
 
 use crate::plan::profile::{Profile, RowName};
 use crate::plan::workload::Kind;
@@ -22,8 +22,10 @@ const READ_BYTES_PER_S: f64 = 800e6;
 const WARMED_BYTES_PER_S: f64 = 1.5e9;
 /// Seconds to start a JVM and to restart it after SIGKILL, excluding the warm-up.
 const JVM_START_S: f64 = 15.0;
-/// Payload rate of a keyed topic that is compressed and consumed at the same time.
+/// Payload rate of producers that compress, with or without consumers.
 const KEYED_BYTES_PER_S: f64 = 200e6;
+/// Seconds to create a partition, to connect to it for verification, and to delete it.
+const PARTITION_S: f64 = 0.02;
 /// Payload rate of small transactions.
 const TRANSACTIONS_BYTES_PER_S: f64 = 3e6;
 
@@ -109,6 +111,7 @@ pub fn of_row(plan: &Plan, block: &Block, row: &RowName) -> Estimate {
     let full_speed = match case.kind {
         Kind::Sustained => DEVICE_BYTES_PER_S / replicas,
         Kind::Transactions => TRANSACTIONS_BYTES_PER_S,
+        _ if matches!(case.usage, Usage::Compressed(_)) => KEYED_BYTES_PER_S,
         _ if case.groups > 0 => KEYED_BYTES_PER_S / replicas / f64::from(case.groups).sqrt(),
         _ => model.bytes_per_s,
     };
@@ -133,7 +136,7 @@ pub fn of_row(plan: &Plan, block: &Block, row: &RowName) -> Estimate {
     let warming_s = page_cache_bytes(case, &load) as f64 / WARMED_BYTES_PER_S + load_warm_up_s;
     let held_bytes = case.disk_bytes_max().map_or(payload_max(&load) * model.amplification, |bytes| bytes as f64);
     Estimate {
-        seconds: model.start_s + warming_s + load_s + read_s + writeback_s,
+        seconds: model.start_s + f64::from(case.partitions) * PARTITION_S + warming_s + load_s + read_s + writeback_s,
         written_bytes,
         held_bytes: held_bytes.max(if is_jvm(row) { warm_up.disk_bytes() } else { 0.0 }),
     }
@@ -221,7 +224,7 @@ mod tests {
         assert!(quick.seconds < 900.0, "{} s", quick.seconds);
         assert!(quick.written_bytes > 1e9);
         assert!(estimate("smoke").seconds < 600.0, "{} s", estimate("smoke").seconds);
-        assert!(estimate("reference").seconds < 6000.0, "{} s", estimate("reference").seconds);
+        assert!(estimate("reference").seconds < 6600.0, "{} s", estimate("reference").seconds);
     }
 
     #[test]

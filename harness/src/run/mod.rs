@@ -28,7 +28,7 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use walrus_drivers::{Durability, Server, Setup, System, Tools, registry};
+use walrus_drivers::{Durability, Server, Setup, System, Tools, Usage, registry};
 
 use self::backlog::Backlog;
 use self::warm_servers::WarmServers;
@@ -48,6 +48,8 @@ use crate::{host, plan};
 const CACHED_PCT_MAX: f64 = 5.0;
 /// Passes of a warm read, in which one pass may take only a quarter of a second.
 pub const WARM_PASSES: u32 = 5;
+/// Readers per core that verify nearly empty partitions. Each spends most of its time waiting for the broker.
+const SPARSE_READERS_PER_CORE: u32 = 8;
 
 /// The environment shared by all runs.
 #[derive(Debug, Clone)]
@@ -287,7 +289,8 @@ impl Run<'_> {
     /// Reads everything back in a new worker. Returns the verification result and, after a kill, the seconds that the
     /// system needed to finish its background work.
     fn verify(&self, acked_sets: Vec<AckedSet>) -> Result<(Verification, Result<f64, RunError>), RunError> {
-        let spec = self.spec(Job::Verify { acked_sets, threads: self.env.cores, kept_min: self.task.case.kept_min() });
+        let threads = self.env.cores * if self.setup.usage == Usage::Sparse { SPARSE_READERS_PER_CORE } else { 1 };
+        let spec = self.spec(Job::Verify { acked_sets, threads, kept_min: self.task.case.kept_min() });
         let mut worker = Worker::spawn(&spec, None)?;
         let timeout = WORKER_TIMEOUT + Duration::from_mins(10);
         let Event::Verified { verification, .. } = worker.receive(timeout, "verifying the records")? else {

@@ -14,6 +14,8 @@ use crate::worker::verify::Verification;
 
 /// A fixed-rate run saturates the machine if client and server together use more than this share of its cores.
 const SATURATED_SHARE: f64 = 0.85;
+/// One record in this many may lack the case's codec, because librdkafka does not compress a batch that would grow.
+const RECORDS_PER_UNCOMPRESSED: u64 = 100;
 
 impl Run<'_> {
     /// Fills in the summary row and the latency rows.
@@ -177,7 +179,7 @@ pub(super) fn record_verification(row: &mut SummaryRow, verification: &Verificat
         row.add_flag(&format!("redelivered={}", followed.duplicates));
     }
     let is_idempotent = row.workload.starts_with("typical")
-        || matches!(row.workload.as_str(), "transactions" | "compaction")
+        || matches!(row.workload.as_str(), "transactions" | "compaction" | "quiet-partitions")
         || row.variant.split('-').any(|word| matches!(word, "light" | "idempotent"));
     let verdict = match (verification.duplicates, verification.unacked_stored) {
         (count @ 1.., _) if is_idempotent => Err(format!("{count} records of idempotent producers were stored twice")),
@@ -190,7 +192,11 @@ pub(super) fn record_verification(row: &mut SummaryRow, verification: &Verificat
         _ => verification.verdict(),
     };
     let Err(why) = verdict else {
-        row.verified = true;
+        // A wrong codec violates no guarantee, but the row did not measure what its name says.
+        row.verified = verification.without_codec <= verification.records / RECORDS_PER_UNCOMPRESSED;
+        if !row.verified {
+            row.error = format!("{} records are not stored with the case's codec", verification.without_codec);
+        }
         return;
     };
     let is_killed = row.has_flag("killed");
@@ -295,6 +301,17 @@ mod tests {
             ["typical", "transactions", "compaction"].map(outcome),
             [(true, false), (false, true), (false, false)]
         );
+    }
+
+    #[test]
+    fn a_row_fails_if_more_than_a_few_records_lack_its_codec() {
+        let outcome = |without_codec| {
+            let mut row = SummaryRow { verified: false, ..plain_row("codecs", "kafka", "tuned", 1.0) };
+            let stored = Verification { records: 1000, without_codec, ..Verification::default() };
+            record_verification(&mut row, &stored, &Verification::default());
+            (row.is_valid(), row.is_disproved())
+        };
+        assert_eq!([10, 11].map(outcome), [(true, false), (false, false)]);
     }
 
     #[test]

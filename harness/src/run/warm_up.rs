@@ -25,8 +25,8 @@ use crate::worker::protocol::{Event, Job, Load, Spec};
 const QUIET_PCT: f64 = jit::BUSY_PCT / 2.0;
 /// Maximum payload of a round over all replicas. It is deleted before the kernel writes much of it to the device.
 const ROUND_BYTES: u64 = 1 << 30;
-/// Length of a round of small requests in windows. It is longer, because its clients take long to start.
-const SMALL_WINDOWS: f64 = 2.5;
+/// Length of a round, in windows, if it takes long to start: with several kinds of client, or with many partitions.
+const LONG_WINDOWS: f64 = 2.5;
 /// Records per second of the keyed client among the small requests.
 const KEYED_PER_S: f64 = 2000.0;
 /// The nice value of the clients. On a small machine they would otherwise starve the compiler.
@@ -78,7 +78,8 @@ impl WarmUp {
 
     /// Returns the row's own load, shortened to one round and without faults. A compaction is rehearsed in full.
     pub fn own_load(self, system: &dyn System, setup: &Setup, task: &Task) -> Result<Part, RunError> {
-        let load = Load { seconds: Some(self.window_s), ..task.load.clone() };
+        let windows = if setup.usage == Usage::Sparse { LONG_WINDOWS } else { 1.0 };
+        let load = Load { seconds: Some(windows * self.window_s), ..task.load.clone() };
         let mut part = Part { command: system.worker_command(setup)?, ..Part::new(system, setup.clone(), load, "own") };
         if let Some(bytes) = task.case.compacted_stored_bytes() {
             (part.spec.job, part.compacted_bytes) = (Job::Load(task.load.clone()), Some(bytes));
@@ -91,7 +92,7 @@ impl WarmUp {
     /// client at once, so that it compiles its code only once. Transactions are small requests already, and run
     /// code that the other clients do not reach.
     pub fn small_requests(self, system: &dyn System, setup: &Setup, load: &Load) -> Vec<Part> {
-        let seconds = Some(SMALL_WINDOWS * self.window_s);
+        let seconds = Some(LONG_WINDOWS * self.window_s);
         if matches!(setup.usage, Usage::Transactions { .. }) {
             let setup = Setup { usage: Usage::Transactions { ids: 2 }, ..setup.clone() };
             return vec![Part::new(system, setup, Load { seconds, ..load.clone() }, "transactions")];

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 
-use walrus_drivers::{Consumer, DriverError, Session, Setup};
+use walrus_drivers::{Consumer, DriverError, Session, Setup, Usage};
 
 use super::keys::Keys;
 use super::write::sample;
@@ -49,7 +49,7 @@ where
 }
 
 /// Reads every topic to its end and checks it against the acknowledged records. Of those, a compacted topic
-/// must hold the last one of each key.
+/// must hold the last one of each key. If the setup names a codec, the batches are checked for it too.
 pub(super) fn verify(
     setup: &Setup,
     session: &dyn Session,
@@ -67,7 +67,7 @@ pub(super) fn verify(
             let verifier = TopicVerifier::new(Assignment::of(setup), topic, &names[topic], acked_sets);
             read_topic(session, topic, verifier, keys, is_trimmed)
         };
-        let verification = match kept_min {
+        let mut verification = match kept_min {
             None => read(false)?.finish(),
             // Retention may delete one more segment after the last write, and the read then starts again.
             Some(kept_min) => loop {
@@ -78,6 +78,9 @@ pub(super) fn verify(
                 }
             },
         };
+        if let Usage::Compressed(codec) = setup.usage {
+            verification.without_codec = verification.records.saturating_sub(session.count_compressed(topic, codec)?);
+        }
         let _ = found.send(verification);
         Ok(())
     })?;

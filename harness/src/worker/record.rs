@@ -11,8 +11,8 @@
 //! Each record identifies its producer, its topic and its position, and shows whether any byte changed. The `sequence`
 //! field counts from 0 without gaps for each producer and topic. Bodies and their checksums are prepared before the
 //! clock starts, so only the header is computed per record. In a keyed setup the header is the key, the name is that of
-//! the partition, and the second half of the body is zeros, so that lz4 halves it. For compaction with zstd the body
-//! resembles JSON, because an encoder's quality shows on text and not on zeros.
+//! the partition, and the second half of the body is zeros, so that lz4 halves it. For `codecs`, and for compaction
+//! with zstd, the body resembles JSON, because a codec's speed and quality show on text and not on zeros.
 
 use walrus_drivers::{Setup, Usage};
 
@@ -159,7 +159,7 @@ pub enum Body {
 impl Body {
     pub fn of(setup: &Setup) -> Body {
         match setup.usage {
-            Usage::Compaction { has_zstd: true, .. } => Body::Json,
+            Usage::Compaction { has_zstd: true, .. } | Usage::Compressed(_) => Body::Json,
             _ if setup.is_keyed() => Body::HalfZeros,
             _ => Body::Random,
         }

@@ -49,6 +49,9 @@ pub struct Verification {
     pub duplicates: u64,
     /// Stored though never acknowledged.
     pub unacked_stored: u64,
+    /// Stored without the codec that the case names.
+    #[serde(default)]
+    pub without_codec: u64,
 }
 
 impl Verification {
@@ -64,6 +67,7 @@ impl Verification {
         self.never_sent += other.never_sent;
         self.duplicates += other.duplicates;
         self.unacked_stored += other.unacked_stored;
+        self.without_codec += other.without_codec;
     }
 
     /// Returns an error that lists the violations. Duplicates and stored but unacknowledged records are not violations.

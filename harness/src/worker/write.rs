@@ -91,9 +91,15 @@ impl<'a> Job<'a> {
         Some(schedule)
     }
 
-    /// Returns the number of records with which each producer fills the retention of a keyed topic before an open loop.
+    /// Returns the number of records that each producer sends before an open loop on a keyed topic. They fill its
+    /// retention, if it has any.
     fn prefill_records(&self) -> u64 {
         let Job { setup, load, .. } = self;
+        if setup.usage == Usage::Sparse {
+            // A broker prepares files and producer state for a partition's first record. With so few records, that
+            // would be a large part of the measured CPU time.
+            return u64::from(setup.partitions);
+        }
         let (Some(retention_bytes), true, Some(_)) = (setup.retention_bytes, load.has_ramp, load.rate_per_s) else {
             return 0;
         };

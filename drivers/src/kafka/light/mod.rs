@@ -7,9 +7,11 @@
 //! ```text
 //! link.rs  the connection to a topic's leader     producer.rs  idempotent, pipelined `Produce`
 //! wire.rs  the protocol's primitive types         consumer.rs  `ListOffsets` and `Fetch`
+//! codecs.rs  checks the codec of batches that librdkafka wrote
 //! ```
 //! The messages are specified at <https://kafka.apache.org/protocol>.
 
+mod codecs;
 mod consumer;
 mod link;
 mod producer;
@@ -17,6 +19,7 @@ mod wire;
 
 use std::time::Duration;
 
+pub(super) use self::codecs::count_compressed;
 pub(super) use self::consumer::LightConsumer;
 pub(super) use self::producer::LightProducer;
 
