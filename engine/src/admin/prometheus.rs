@@ -382,6 +382,11 @@ fn raft(out: &mut Scrape, raft: &RaftMetrics) {
 fn memory(out: &mut Scrape, broker: &BrokerMetrics) {
     out.gauge("walrus_connection_buffer_bytes", "Memory for requests and replies", broker.connection_buffer_bytes);
     out.gauge("walrus_read_ahead_bytes", "Memory for records that cursors have read ahead", broker.read_ahead_bytes);
+    out.gauge(
+        "walrus_fetch_state_bytes",
+        "Memory for the partitions that Kafka consumers follow",
+        broker.fetch_state_bytes,
+    );
     out.gauge("walrus_producer_state_bytes", "Memory for idempotent producer state", broker.producer_state_bytes);
     out.counter("walrus_producers_evicted_total", "Recently active producers evicted", broker.producers_evicted);
     out.gauge("walrus_group_state_bytes", "Memory for Kafka groups and committed offsets", broker.group_state_bytes);

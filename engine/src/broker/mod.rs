@@ -97,6 +97,8 @@ pub struct Broker {
     pub replies: Arc<MemoryBudget>,
     /// Memory for large Kafka requests while they are handled, in bytes.
     pub large_requests: Arc<Semaphore>,
+    /// Memory for the partitions that Kafka connections keep between their fetches.
+    pub fetch_state: Arc<MemoryBudget>,
     /// What each user has used of its quotas.
     pub buckets: Buckets,
     pub counters: Counters,
@@ -180,6 +182,7 @@ impl Broker {
         let request_memory_bytes = context.config.request_memory_bytes;
         let (buffers, replies, read_ahead) =
             (budget(request_memory_bytes), budget(request_memory_bytes), budget(request_memory_bytes / 4));
+        let fetch_state = budget(request_memory_bytes);
         let connections_max = context.config.max_connections.min(fd_limit::for_clients(fd_limit::limit()));
         let log = Arc::new(log);
         Broker {
@@ -197,6 +200,7 @@ impl Broker {
             buffers,
             replies,
             large_requests: Arc::new(Semaphore::new(request_memory_bytes.min(Semaphore::MAX_PERMITS))),
+            fetch_state,
             buckets: Buckets::default(),
             counters: Counters::default(),
             history: History::default(),

@@ -244,8 +244,8 @@ pub struct Config {
     #[arg(long, alias = "pool-bytes", value_name = "BYTES", help_heading = MEMORY)]
     #[arg(default_value_t = Config::default().write_buffer_bytes)]
     pub write_buffer_bytes: usize,
-    /// Memory for the requests of all connections. Replies get the same amount again, and cursor read-ahead a quarter
-    /// of it. The default grows with `--max-frame-bytes`.
+    /// Memory for the requests of all connections. Replies and fetch sessions each get the same amount again, and
+    /// cursor read-ahead a quarter of it. The default grows with `--max-frame-bytes`.
     #[arg(long, alias = "connection-bytes", value_name = "BYTES", help_heading = MEMORY)]
     #[arg(default_value_t = Config::default().request_memory_bytes)]
     pub request_memory_bytes: usize,

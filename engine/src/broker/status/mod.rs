@@ -314,6 +314,7 @@ fn broker_metrics(broker: &Broker, totals: &Totals) -> BrokerMetrics {
         connections_refused: count(&counters.connections_rejected),
         connection_buffer_bytes: (broker.buffers.used_bytes() + broker.replies.used_bytes()) as u64,
         read_ahead_bytes: broker.cursors.read_ahead.used_bytes() as u64,
+        fetch_state_bytes: broker.fetch_state.used_bytes() as u64,
         producer_state_bytes: broker.log.producer_state_bytes() as u64,
         producers_evicted: broker.log.producers_evicted(),
         group_state_bytes: broker.groups.state_bytes() as u64,

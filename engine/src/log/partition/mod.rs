@@ -13,7 +13,7 @@ pub mod traffic;
 pub mod transactions;
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -53,6 +53,8 @@ pub struct Partition {
     /// The records that this node has delivered to consumers.
     pub consumed: Traffic,
     chain: RwLock<Chain>,
+    /// The number of calls of [`Partition::change`]. It is raised under the lock of `chain`.
+    chain_changes: AtomicU64,
     changed: Notify,
 }
 
@@ -95,6 +97,7 @@ impl Partition {
                 swaps: 0,
                 output: None,
             }),
+            chain_changes: AtomicU64::new(0),
             changed: Notify::new(),
         }
     }
@@ -126,6 +129,7 @@ impl Partition {
     pub(super) fn change<R>(&self, change: impl FnOnce(&mut Chain) -> R) -> R {
         let mut chain = self.chain_mut();
         let before = cfg!(debug_assertions).then(|| chain.before_change());
+        self.chain_changes.fetch_add(1, Ordering::Release);
         let result = change(&mut chain);
         if let Some(before) = before {
             chain.check(self.id, &before);
@@ -133,6 +137,11 @@ impl Partition {
         drop(chain);
         self.changed.notify_waiters();
         result
+    }
+
+    /// Returns a number that rises with each change of the chain. Takes no lock.
+    pub(super) fn chain_changes(&self) -> u64 {
+        self.chain_changes.load(Ordering::Acquire)
     }
 
     /// Waits until `check` returns `Some` for the chain.

@@ -6,8 +6,8 @@
 //!                  └─────▶ committed ──▶ last_stable: the transaction indexes
 //! ```
 //!
-//! A read never waits for new records and never goes to the leader. Its caller does that: see [`wait_readable`] and
-//! [`ReadError::NotHere`].
+//! A read never waits for new records and never goes to the leader. Its caller does that: see [`wait_readable`],
+//! [`PartitionVersion`] and [`ReadError::NotHere`].
 
 pub(super) mod budget;
 mod committed;
@@ -18,6 +18,7 @@ mod local;
 pub(super) mod remote;
 mod request;
 pub mod time_search;
+mod version;
 mod wait;
 
 use std::sync::Arc;
@@ -29,6 +30,7 @@ use walrus_metadata::state::{PartitionInfo, Phase};
 use self::last_stable::last_stable_offset;
 use self::local::SourceError;
 pub use self::request::{Isolation, ReadError, ReadRequest, ReadResult, Reader, Records};
+pub use self::version::{LeadershipVersion, PartitionVersion};
 pub use self::wait::wait_readable;
 use super::Log;
 use super::partition::Partition;

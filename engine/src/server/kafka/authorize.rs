@@ -108,6 +108,22 @@ impl<'a> Guarded<'a> {
     }
 }
 
+/// A [`Guarded`] name that outlives its request.
+#[derive(PartialEq, Eq, Hash)]
+pub(super) struct OwnedGuarded(Box<str>);
+
+impl OwnedGuarded {
+    pub(super) fn get(&self) -> Guarded<'_> {
+        Guarded(&self.0)
+    }
+}
+
+impl From<Guarded<'_>> for OwnedGuarded {
+    fn from(name: Guarded<'_>) -> Self {
+        OwnedGuarded(name.0.into())
+    }
+}
+
 impl<'a> Decode<'a> for Guarded<'a> {
     fn decode(reader: &mut Reader<'a>) -> Result<Self, Malformed> {
         reader.read().map(Guarded)

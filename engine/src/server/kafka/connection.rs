@@ -10,6 +10,7 @@ use std::time::Duration;
 use walrus_common::records::PREFIX_BYTES;
 
 use super::apis::{self, Api};
+use super::fetch::KeptFetch;
 use super::handler::RequestContext;
 use super::leader_wait::ProducedPartitions;
 use super::produce::PendingProduces;
@@ -44,6 +45,8 @@ pub(in crate::server) struct Connection {
     pub(super) produced_to: ProducedPartitions,
     pub(super) redirect: Redirect,
     pub(super) validator: Validator,
+    /// `None` until the first `Fetch`.
+    pub(super) kept_fetch: Option<Box<KeptFetch>>,
     stage: Stage,
 }
 
@@ -70,6 +73,7 @@ impl Connection {
             produced_to: ProducedPartitions::default(),
             redirect: Redirect::default(),
             validator: Validator::default(),
+            kept_fetch: None,
             stage: Stage::New,
         }
     }
@@ -105,7 +109,7 @@ impl Connection {
     }
 
     /// Queues a response without records.
-    fn respond(&mut self, header: Header, response: &dyn Encode) {
+    pub(super) fn respond(&mut self, header: Header, response: &dyn Encode) {
         let gaps = header.put_response(&self.channel.broker.counters, &mut self.channel.output.small, response);
         assert!(gaps.is_empty(), "records are sent with `send_parts`");
     }

@@ -8,6 +8,7 @@ mod cluster;
 mod compression;
 mod defaults;
 mod fetch;
+pub mod fetch_sessions;
 mod fuzz;
 mod groups;
 mod limits;

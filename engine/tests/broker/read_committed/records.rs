@@ -11,6 +11,7 @@ use walrus_testkit::text::{RawClient, parse_fetched};
 
 use super::{COMMITTED, Producer, TOPIC, start, write_mixed};
 use crate::kafka::client::{Client, fetch_request, records};
+use crate::kafka::fetch_sessions::Followers;
 
 type Values = Vec<(u64, String)>;
 
@@ -176,4 +177,38 @@ fn compaction_keeps_a_marker_while_it_holds_the_last_offset() {
     producer.send(&["x"]).abort();
     assert_eq!(compacted_to(4), (vec![(0, false), (3, true)], committed));
     assert_eq!([(); 2].map(|()| text.call("GET t g")), ["OK kept", "EMPTY"]);
+}
+
+#[test]
+fn kept_partitions_follow_the_last_stable_offset_and_list_aborted_transactions() {
+    for (segment_entries, isolation_level) in [(3, 1), (1000, 1), (1000, 0)] {
+        let broker = start(segment_entries);
+        let connect = || Client::connect(&broker);
+        let mut followers = Followers::new(connect, 1, isolation_level);
+        let mut ends = || followers.check(connect).first().map(|it| (it.last_stable_offset, it.high_watermark));
+        let mut producer = Producer::new(&broker, "a");
+        assert_eq!(ends(), Some((0, 0)));
+        producer.send(&["x"]);
+        assert_eq!(ends(), Some((0, 1)));
+        producer.send(&["x", "x"]);
+        assert_eq!(ends(), Some((0, 3)));
+        producer.abort();
+        assert_eq!(ends(), Some((4, 4)));
+        producer.send(&["y"]);
+        assert_eq!(ends(), Some((4, 5)));
+        producer.commit();
+        assert_eq!(ends(), Some((6, 6)));
+    }
+}
+
+#[test]
+fn a_session_gets_the_records_of_an_open_transaction_once_it_reads_uncommitted() {
+    let broker = start(1000);
+    let mut producer = Producer::new(&broker, "a");
+    producer.send(&["open"]);
+    let mut client = Client::connect(&broker);
+    let first = client.call(&fetch_request(TOPIC, 0, 0).with_isolation_level(1).with_session_epoch(0), 11);
+    assert!(records(&first.responses[0].partitions[0]).is_empty());
+    let next = client.call(&FetchRequest::default().with_session_id(first.session_id).with_session_epoch(1), 11);
+    assert_eq!(records(&next.responses[0].partitions[0]).len(), 1);
 }

@@ -47,6 +47,7 @@ pub struct BrokerMetrics {
     pub connections_refused: u64,
     pub connection_buffer_bytes: u64,
     pub read_ahead_bytes: u64,
+    pub fetch_state_bytes: u64,
     pub producer_state_bytes: u64,
     pub producers_evicted: u64,
     pub group_state_bytes: u64,

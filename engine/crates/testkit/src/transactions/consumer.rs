@@ -3,9 +3,12 @@
 use std::time::Duration;
 
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
+use kafka_protocol::messages::fetch_response::PartitionData;
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
-use kafka_protocol::messages::{FetchRequest, ListOffsetsRequest, OffsetFetchRequest, OffsetFetchResponse};
+use kafka_protocol::messages::{
+    FetchRequest, FetchResponse, ListOffsetsRequest, OffsetFetchRequest, OffsetFetchResponse,
+};
 use walrus_client::protocol::reply::Fetched;
 use walrus_client::protocol::{Reply, Request};
 use walrus_common::types::split_partition;
@@ -28,6 +31,19 @@ struct Consumer<'a, E: Environment> {
     leader: Route<E>,
     /// The last known log start offset. No read starts before it.
     start: u64,
+    /// Asks for fetch sessions, like the Java client.
+    wants_session: bool,
+    session: Option<FetchSession>,
+}
+
+/// A fetch session (KIP-227) of one partition.
+struct FetchSession {
+    id: i32,
+    /// The epoch of the last request.
+    epoch: i32,
+    wanted: FetchPartition,
+    /// The last answer, without its records. It holds until a response includes the partition again.
+    known: PartitionData,
 }
 
 /// The result of a Kafka fetch.
@@ -40,7 +56,7 @@ struct Position {
 impl<'a, E: Environment> Consumer<'a, E> {
     fn new(clients: &'a Clients<E>, partition: usize) -> Self {
         let leader = clients.route(Target::Leader(clients.partitions[partition].clone()));
-        Consumer { clients, partition, leader, start: 0 }
+        Consumer { clients, partition, leader, start: 0, wants_session: clients.environment.one_in(2), session: None }
     }
 
     /// Learns how far retention has advanced. Returns false if the leader does not answer.
@@ -60,25 +76,48 @@ impl<'a, E: Environment> Consumer<'a, E> {
 
     async fn fetch(&mut self, from: u64, max_bytes: i32) -> Option<Position> {
         let from = from.max(self.start);
-        let (topic, index) = split_partition(&self.clients.partitions[self.partition]);
-        let wanted = FetchPartition::default()
-            .with_partition(index as i32)
-            .with_fetch_offset(from as i64)
-            .with_partition_max_bytes(max_bytes);
-        let request = FetchRequest::default()
-            .with_isolation_level(1)
-            .with_max_wait_ms(20)
-            .with_min_bytes(1)
-            .with_topics(vec![FetchTopic::default().with_topic(name(topic)).with_partitions(vec![wanted])]);
         let sent_at = self.clients.environment.now();
-        let mut response = self.leader.try_call(&request, 11, |it| it.responses[0].partitions[0].error_code).await?;
-        let fetched = response.responses.remove(0).partitions.remove(0);
+        let fetched = self.send_fetch(from, max_bytes).await?;
         let last_stable_offset = u64::try_from(fetched.last_stable_offset).expect("the leader knows the offset");
         let high_watermark = fetched.high_watermark as u64;
         let (records, next) = records::committed(fetched, from);
         let last = Some(last_stable_offset);
         self.record(Read { records, last_stable_offset: last, ..self.read(Protocol::Kafka, sent_at, from, next) });
         Some(Position { next, last_stable_offset, high_watermark })
+    }
+
+    /// Sends one `Fetch`, and returns the answer for the partition. Any failure ends the session.
+    async fn send_fetch(&mut self, from: u64, max_bytes: i32) -> Option<PartitionData> {
+        let (topic, index) = split_partition(&self.clients.partitions[self.partition]);
+        let wanted = FetchPartition::default()
+            .with_partition(index as i32)
+            .with_fetch_offset(from as i64)
+            .with_partition_max_bytes(max_bytes);
+        let session = self.session.take();
+        let full = (0, if self.wants_session { 0 } else { -1 });
+        let (id, epoch) = session.as_ref().map_or(full, |session| (session.id, session.epoch + 1));
+        let mut request = FetchRequest::default()
+            .with_isolation_level(1)
+            .with_max_wait_ms(20)
+            .with_min_bytes(1)
+            .with_session_id(id)
+            .with_session_epoch(epoch);
+        if session.as_ref().is_none_or(|session| session.wanted != wanted) {
+            request.topics.push(FetchTopic::default().with_topic(name(topic)).with_partitions(vec![wanted.clone()]));
+        }
+        let code_of =
+            |it: &FetchResponse| it.responses.first().map_or(it.error_code, |topic| topic.partitions[0].error_code);
+        let mut response = self.leader.try_call(&request, 11, code_of).await?;
+        let fetched = match response.responses.pop() {
+            Some(mut topic) => topic.partitions.remove(0),
+            None => session.expect("only an incremental response omits a partition").known,
+        };
+        if response.session_id != 0 {
+            let known =
+                fetched.clone().with_records(Some(bytes::Bytes::new())).with_aborted_transactions(Some(Vec::new()));
+            self.session = Some(FetchSession { id: response.session_id, epoch, wanted, known });
+        }
+        Some(fetched)
     }
 
     /// Sends one `FETCH`, and returns the next offset.

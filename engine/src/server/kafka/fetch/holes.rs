@@ -7,7 +7,7 @@ use bytes::Bytes;
 use walrus_common::records::kafka;
 use walrus_store::RecordBytes;
 
-use super::PartitionData;
+use super::read::PartitionData;
 
 impl PartitionData {
     /// Removes the empty batches. If there are no others, keeps the last one and returns true.

@@ -3,51 +3,142 @@
 use std::sync::Arc;
 
 use tokio::time::timeout_at;
+use walrus_common::records::RecordFormat;
 use walrus_common::types::Offset;
+use walrus_store::RecordBytes;
 
-use super::{FetchPartition, PartitionData};
 use crate::broker::Broker;
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::{Partition, Route};
-use crate::log::read::{ReadError, ReadRequest, Reader};
+use crate::log::read::{Isolation, ReadError, ReadRequest, ReadResult, Reader};
 use crate::server::kafka::errors::Code;
-use crate::server::kafka::internal_name;
 use crate::server::kafka::leader_wait::LeaderWait;
-use crate::server::kafka::lookup::Lookup;
+use crate::server::kafka::messages::records::{AbortedTransaction, FetchPartition};
+use crate::server::stored_reply::Source;
 
 /// Maximum number of further reads that look for a record behind empty batches. The consumer continues after them.
 const SKIPS_MAX: usize = 16;
 
+/// What a client wants from a partition.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Position {
+    pub(super) offset: i64,
+    pub(super) max_bytes: usize,
+    pub(super) isolation: Isolation,
+}
+
+impl Position {
+    pub(super) fn new(wanted: &FetchPartition, isolation: Isolation) -> Self {
+        Position { offset: wanted.fetch_offset, max_bytes: wanted.partition_max_bytes.max(0) as usize, isolation }
+    }
+}
+
+/// The offsets in a response. All are −1 after an error.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct PartitionOffsets {
+    /// The offset after the last committed record.
+    pub(super) high_watermark: i64,
+    /// −1 if this node does not know it yet.
+    pub(super) last_stable_offset: i64,
+    pub(super) log_start_offset: i64,
+}
+
+/// One partition of the response.
+pub(super) struct PartitionData {
+    pub(super) code: Code,
+    pub(super) offsets: PartitionOffsets,
+    /// The aborted transactions in `records`, for a `read_committed` consumer.
+    pub(super) aborted: Vec<AbortedTransaction>,
+    pub(super) records: Vec<RecordBytes>,
+    /// How to read `records` again. `None` if they are just one empty batch.
+    pub(super) source: Option<Source>,
+    /// The partition and the offset behind `records`. `None` unless a read has succeeded.
+    pub(super) next: Option<(Arc<Partition>, Offset)>,
+}
+
+impl PartitionData {
+    pub(super) fn idle(offsets: PartitionOffsets) -> Self {
+        PartitionData { code: Code::None, offsets, aborted: Vec::new(), records: Vec::new(), source: None, next: None }
+    }
+
+    pub(super) fn error(code: Code) -> Self {
+        let unknown = PartitionOffsets { high_watermark: -1, last_stable_offset: -1, log_start_offset: -1 };
+        PartitionData { code, ..PartitionData::idle(unknown) }
+    }
+
+    /// Builds the answer for a successful read.
+    fn read(partition: Arc<Partition>, request: ReadRequest, result: ReadResult) -> Self {
+        let ReadRequest { offset, max_bytes, .. } = request;
+        let ReadResult { records: read, offsets, last_stable_offset: stable, aborted } = result;
+        // Not the readable end: a response with records from a follower's replica may already have passed that.
+        let end = offsets.end_of_records(offsets.high_watermark);
+        // The client may have read records that were lost since. Never report a high watermark below its position.
+        let high_watermark = end.max(if read.count > 0 { read.next_offset } else { offset });
+        let aborted = aborted.iter().map(|transaction| AbortedTransaction {
+            producer_id: transaction.producer_id,
+            first_offset: transaction.first_offset.0 as i64,
+        });
+        let source = (read.count > 0).then(|| Source {
+            partition: Arc::clone(&partition.name),
+            offset,
+            count: read.count,
+            max_bytes,
+            format: RecordFormat::Kafka,
+        });
+        let next = Some((partition, read.next_offset));
+        PartitionData {
+            code: Code::None,
+            offsets: PartitionOffsets {
+                high_watermark: high_watermark.0 as i64,
+                last_stable_offset: stable.map_or(-1, |stable| stable.min(high_watermark).0 as i64),
+                log_start_offset: offsets.log_start_offset.0 as i64,
+            },
+            aborted: aborted.collect(),
+            records: read.chunks,
+            source,
+            next,
+        }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.records.iter().map(RecordBytes::len).sum()
+    }
+
+    pub(super) fn count_as_consumed(&self) {
+        if let (Some((partition, _)), Some(source)) = (&self.next, &self.source) {
+            partition.consumed.add(source.count, self.bytes());
+        }
+    }
+
+    /// Returns true if the consumer could have read further, so that waiting would not enlarge the response.
+    pub(super) fn is_truncated(&self, isolation: Isolation) -> bool {
+        let PartitionOffsets { high_watermark, last_stable_offset, .. } = self.offsets;
+        let end = if isolation == Isolation::ReadCommitted { last_stable_offset } else { high_watermark };
+        self.next.as_ref().is_some_and(|(_, next)| (next.0 as i64) < end)
+    }
+}
+
 /// Reads one partition. `capacity` is the space left in the response in bytes, or `None` if it is full.
 pub(super) async fn read(
-    broker: &Arc<Broker>,
-    lookup: &mut Lookup,
-    wanted: &FetchPartition<'_>,
+    broker: &Broker,
+    partition: &Arc<Partition>,
+    wanted: Position,
     capacity: Option<usize>,
     leader_wait: LeaderWait,
     zero_copy: bool,
 ) -> PartitionData {
-    let name = wanted.topic.and_then(|topic| internal_name(topic, wanted.index).ok_or(Code::UnknownTopicOrPartition));
-    let name = match name {
-        Ok(name) => name,
-        Err(code) => return PartitionData::error(code),
-    };
     let Ok(offset) = u64::try_from(wanted.offset).map(Offset) else {
         return PartitionData::error(Code::OffsetOutOfRange);
-    };
-    let partition = match lookup.partition(&broker.log, &name).await {
-        Ok(partition) => partition,
-        Err(rejection) => return PartitionData::error(code_of(rejection.kind)),
     };
     let max_records = if capacity.is_some() { u64::MAX } else { 0 };
     let batches = ReadRequest::batches(offset, max_records, wanted.max_bytes.min(capacity.unwrap_or(0)));
     let request = ReadRequest { isolation: wanted.isolation, reader: Reader::KafkaConsumer, zero_copy, ..batches };
-    let mut found = read_here(broker, &partition, request, leader_wait).await;
+    let mut found = read_here(broker, partition, request, leader_wait).await;
     // Read on behind a lone empty batch. The last one stays if no record follows.
     let mut skips = 0;
     while found.omit_empty_batches() && found.is_truncated(request.isolation) && skips < SKIPS_MAX {
         let Some((_, offset)) = found.next else { break };
-        let later = Box::pin(read_here(broker, &partition, ReadRequest { offset, ..request }, leader_wait)).await;
+        let later = Box::pin(read_here(broker, partition, ReadRequest { offset, ..request }, leader_wait)).await;
         if later.records.is_empty() {
             // After an error, the consumer's next fetch starts at this offset and gets it.
             break;
@@ -98,7 +189,6 @@ mod tests {
 
     use super::super::ROLLOVER_TIMEOUT;
     use super::*;
-    use crate::log::read::Isolation;
     use crate::node::test_nodes::{RECORDS, Running, eventually};
 
     #[test]
@@ -127,16 +217,15 @@ mod tests {
         let end = RECORDS as i64 + 1;
         for isolation in [Isolation::ReadUncommitted, Isolation::ReadCommitted] {
             for offset in [0, end - 1] {
-                let wanted =
-                    FetchPartition { topic: Ok("t"), topic_id: None, index: 0, offset, max_bytes: 1, isolation };
-                let fetch = |node: &Running| {
-                    let (mut lookup, leader_wait) = (Lookup::default(), LeaderWait::new(ROLLOVER_TIMEOUT, 1));
-                    let found =
-                        node.runtime.block_on(read(node.broker(), &mut lookup, &wanted, Some(1), leader_wait, false));
-                    (found.code, found.high_watermark, found.last_stable_offset)
+                let wanted = Position { offset, max_bytes: 1, isolation };
+                let fetch = |at: usize| {
+                    let leader_wait = LeaderWait::new(ROLLOVER_TIMEOUT, 1);
+                    let reading = read(nodes[at].broker(), &partitions[at], wanted, Some(1), leader_wait, false);
+                    let found = nodes[at].runtime.block_on(reading);
+                    (found.code, found.offsets.high_watermark, found.offsets.last_stable_offset)
                 };
-                assert_eq!(fetch(&nodes[1 - leader]), (Code::NotLeaderOrFollower, -1, -1));
-                eventually("the leader serves it", || fetch(&nodes[leader]) == (Code::None, end, end));
+                assert_eq!(fetch(1 - leader), (Code::NotLeaderOrFollower, -1, -1));
+                eventually("the leader serves it", || fetch(leader) == (Code::None, end, end));
             }
         }
     }
@@ -159,14 +248,13 @@ mod tests {
         let partition = leader.log().partitions().by_id(id).expect("exists");
         assert!(leader.client().put("t", b"y").is_err(), "the write quorum is gone");
 
-        let isolation = Isolation::ReadUncommitted;
-        let wanted = FetchPartition { topic: Ok("t"), topic_id: None, index: 0, offset: 0, max_bytes: 1, isolation };
+        let wanted = Position { offset: 0, max_bytes: 1, isolation: Isolation::ReadUncommitted };
         let fetch = || {
             let leader_wait = LeaderWait::new(ROLLOVER_TIMEOUT, 1);
-            leader.runtime.block_on(read(leader.broker(), &mut Lookup::default(), &wanted, Some(1), leader_wait, false))
+            leader.runtime.block_on(read(leader.broker(), &partition, wanted, Some(1), leader_wait, false))
         };
         eventually("the recovery begins", || leader.log().is_recovering(&partition));
-        eventually("the leader serves the record", || fetch().high_watermark == 1);
+        eventually("the leader serves the record", || fetch().offsets.high_watermark == 1);
         assert!(leader.log().is_recovering(&partition));
     }
 }

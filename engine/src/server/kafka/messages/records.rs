@@ -84,7 +84,7 @@ message! {
         partition_max_bytes: i32,
     }
     request ForgottenTopic<'a> {
-        topic: &'a str [..=12],
+        topic: Guarded<'a> [..=12],
         topic_id: Uuid [13..],
         partitions: Vec<i32>,
     }

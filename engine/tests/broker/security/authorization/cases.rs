@@ -22,6 +22,7 @@ use walrus_testkit::text::{RawClient, append_body, frame};
 
 use super::{Admin, LISTENER, error_codes, start, start_node, text};
 use crate::kafka::client::{Client, fetch_request, records};
+use crate::kafka::fetch_sessions::Followers;
 use crate::support::TestBroker;
 
 fn codes(response: &impl Debug) -> Vec<i16> {
@@ -101,6 +102,17 @@ fn a_long_poll_returns_no_records_after_its_acl_is_deleted() {
     let fetched = &kafka.receive::<FetchRequest>(11).responses[0].partitions[0];
     assert_eq!((fetched.error_code, fetched.high_watermark, records(fetched).len()), (29, -1, 0));
     assert!(text.receive_text().starts_with("ERR Forbidden"));
+}
+
+#[test]
+fn the_partitions_that_a_connection_keeps_follow_the_acls() {
+    let (_node, mut admin) = start();
+    admin.run(&["REGISTER t"]);
+    let mut followers = Followers::new(|| admin.kafka_user(), 1, 0);
+    for (acls, code) in [(&[(Read, Topic("t"))][..], 0), (&[], 29), (&[(Read, Topic("t"))], 0)] {
+        admin.set_acls(acls, &[]);
+        assert_eq!(followers.check(|| admin.kafka_user())[0].error_code, code);
+    }
 }
 
 #[test]

@@ -1,0 +1,171 @@
+//! One partition that a connection fetches, with the result of its last read.
+
+use std::pin::Pin;
+use std::sync::Arc;
+
+use futures_util::future::{AbortHandle, Abortable, abortable};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+
+use super::min_bytes::Unread;
+use super::read::{PartitionData, PartitionOffsets, Position};
+use crate::log::partition::Partition;
+use crate::log::read::PartitionVersion;
+use crate::server::kafka::authorize::OwnedGuarded;
+use crate::server::kafka::errors::Code;
+use crate::server::kafka::wire::Uuid;
+
+/// A topic as a request names it. Either the name is empty, or the id is zero.
+#[derive(PartialEq, Eq, Hash)]
+pub(super) struct Topic {
+    pub(super) name: OwnedGuarded,
+    pub(super) id: Uuid,
+}
+
+/// The place of an entry in its [`super::state::FetchState`]. It stays the same until the entry is removed.
+pub(super) type Slot = usize;
+
+/// A future that completes with the slot of an entry once its partition has changed.
+type Wait = Pin<Box<dyn Future<Output = Slot> + Send + Sync>>;
+
+/// The waits of a connection's entries. They stay registered with their partitions from one request to the next.
+#[derive(Default)]
+pub(super) struct Waits(FuturesUnordered<Abortable<Wait>>);
+
+impl Waits {
+    /// Waits for the next entry whose partition has changed.
+    pub(super) async fn next(&mut self) -> Slot {
+        while let Some(ended) = self.0.next().await {
+            if let Ok(slot) = ended {
+                return slot;
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Like [`Waits::next`], but does not wait. Also frees the waits that were cancelled.
+    pub(super) fn try_next(&mut self) -> Option<Slot> {
+        self.next().now_or_never()
+    }
+}
+
+/// The version of a partition that an entry has seen, and the wait for the next one.
+struct Watch {
+    version: PartitionVersion,
+    wait: Option<AbortHandle>,
+}
+
+impl Drop for Watch {
+    fn drop(&mut self) {
+        self.wait.iter().for_each(AbortHandle::abort);
+    }
+}
+
+pub(super) struct Entry {
+    pub(super) topic: Arc<Topic>,
+    pub(super) index: i32,
+    /// Entries are read in ascending order of rank. No two have the same.
+    pub(super) rank: u64,
+    /// The request has named this partition before. Such an entry lasts for one request, and registers no wait: the
+    /// first entry's wait covers it, and a segment searches its list of waits at each registration.
+    pub(super) is_duplicate: bool,
+    position: Position,
+    watch: Option<Watch>,
+    /// The result of a read at `position` that found no record, at the version of `watch`.
+    idle: Option<PartitionOffsets>,
+    /// What the session's client was last told, unless that was an error.
+    reported: Option<PartitionOffsets>,
+    /// Counts the bytes that the last read has not returned, if the request has a `min_bytes` above 1.
+    pub(super) unread: Option<Box<Unread>>,
+}
+
+impl Entry {
+    pub(super) fn new(topic: Arc<Topic>, index: i32, position: Position, rank: u64, is_duplicate: bool) -> Self {
+        Entry { topic, index, rank, is_duplicate, position, watch: None, idle: None, reported: None, unread: None }
+    }
+
+    pub(super) fn position(&self) -> Position {
+        self.position
+    }
+
+    pub(super) fn move_to(&mut self, position: Position) {
+        if self.position != position {
+            self.position = position;
+            self.idle = None;
+            self.unread = None;
+        }
+    }
+
+    /// Returns the partition that the last read has found.
+    pub(super) fn partition(&self) -> Option<&Arc<Partition>> {
+        self.watch.as_ref().map(|watch| watch.version.partition())
+    }
+
+    /// Returns true if a read would find no record, and the same offsets as the last one. The caller must check the
+    /// leadership and the ACLs.
+    #[inline]
+    pub(super) fn is_idle(&self) -> bool {
+        self.idle.is_some() && self.watch.as_ref().is_some_and(|watch| watch.version.is_current())
+    }
+
+    /// Returns the answer for an entry that was not read because it was idle.
+    pub(super) fn idle_offsets(&self) -> PartitionOffsets {
+        self.idle.expect("an entry is read unless it is idle")
+    }
+
+    /// Drops all that was derived from the partition, so that it is looked up and read again.
+    pub(super) fn invalidate(&mut self) {
+        self.watch = None;
+        self.idle = None;
+        self.unread = None;
+    }
+
+    /// Makes `waits` return `slot` after the next change of the partition. Call this before looking at the partition.
+    pub(super) fn watch(&mut self, partition: &Arc<Partition>, slot: Slot, waits: &Waits) {
+        let is_watched =
+            |watch: &Watch| Arc::ptr_eq(watch.version.partition(), partition) && watch.version.is_current();
+        if self.watch.as_ref().is_some_and(is_watched) {
+            return;
+        }
+        let version = PartitionVersion::of(partition);
+        let wait = (!self.is_duplicate).then(|| {
+            let wait: Wait = Box::pin(version.clone().outdated().map(move |()| slot));
+            let (wait, handle) = abortable(wait);
+            waits.0.push(wait);
+            handle
+        });
+        self.watch = Some(Watch { version, wait });
+        self.idle = None;
+    }
+
+    /// Keeps the result of a read that followed [`Entry::watch`], if it can be reused. Without `had_capacity`, the read
+    /// has neither looked for records nor checked the offset.
+    pub(super) fn record_read(&mut self, found: &PartitionData, had_capacity: bool) {
+        let is_at_end =
+            found.code == Code::None && found.records.is_empty() && !found.is_truncated(self.position.isolation);
+        // Loading the transaction indexes yields the last stable offset without changing the version.
+        let is_complete = had_capacity && found.offsets.last_stable_offset >= 0;
+        self.idle = (is_at_end && is_complete).then_some(found.offsets);
+        self.unread = None;
+    }
+
+    /// Notes an answer. Returns true if an incremental response must include it, by the rules of KIP-227.
+    pub(super) fn report(&mut self, found: &PartitionData) -> bool {
+        let offsets = (found.code == Code::None).then_some(found.offsets);
+        let before = std::mem::replace(&mut self.reported, offsets);
+        offsets.is_none() || offsets != before || !found.records.is_empty()
+    }
+
+    /// Notes that a full response has included [`Entry::idle_offsets`].
+    pub(super) fn report_idle(&mut self) {
+        self.reported = self.idle;
+    }
+
+    /// Ends a request in which the entry was read.
+    pub(super) fn finish(&mut self) {
+        if self.idle.is_none() {
+            // The count starts behind the records of the response, but the client may ask for them again.
+            self.unread = None;
+        }
+    }
+}

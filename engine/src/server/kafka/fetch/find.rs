@@ -1,0 +1,77 @@
+//! Finds the partition that an entry names, and checks that the client may read it.
+
+use std::sync::Arc;
+
+use super::entry::{Entry, Topic};
+use super::read::code_of;
+use crate::access::{Operation, Resource, Session};
+use crate::broker::Broker;
+use crate::error::ErrorKind;
+use crate::log::partition::Partition;
+use crate::server::kafka::authorize::require;
+use crate::server::kafka::errors::Code;
+use crate::server::kafka::internal_name;
+use crate::server::kafka::lookup::Lookup;
+use crate::server::kafka::topic_ids::{find_topic, first_partition_id};
+
+/// The lookups of one request.
+pub(super) struct Finder<'a> {
+    broker: &'a Broker,
+    session: Session,
+    has_topic_ids: bool,
+    lookup: Lookup,
+    /// The last topic and its name, so that a run of its partitions needs one check and audits one denial.
+    last: Option<(Arc<Topic>, Result<Arc<str>, Code>)>,
+}
+
+impl<'a> Finder<'a> {
+    pub(super) fn new(broker: &'a Broker, session: Session, has_topic_ids: bool) -> Self {
+        Finder { broker, session, has_topic_ids, lookup: Lookup::default(), last: None }
+    }
+
+    /// Loads the current ACLs, and returns the session that has them.
+    pub(super) fn refresh(&mut self) -> &Session {
+        let version = self.session.version();
+        self.session.refresh();
+        if self.session.version() != version {
+            self.last = None;
+        }
+        &self.session
+    }
+
+    /// Returns the entry's partition, or the error for its part of the response.
+    pub(super) async fn partition(&mut self, entry: &Entry) -> Result<Arc<Partition>, Code> {
+        let topic = match &self.last {
+            Some((topic, name)) if *topic == entry.topic => name.clone(),
+            _ => {
+                let name = self.name_of(&entry.topic).await;
+                self.last.insert((Arc::clone(&entry.topic), name)).1.clone()
+            }
+        };
+        let name = internal_name(&topic?, entry.index).ok_or(Code::UnknownTopicOrPartition)?;
+        let found = self.lookup.partition(&self.broker.log, &name).await;
+        if self.has_topic_ids {
+            // The name may belong to an earlier or a later topic. Ids only rise, so the partitions of an earlier one have
+            // lower ids, and there is no later one as long as this one exists.
+            let first = first_partition_id(entry.topic.id);
+            let is_earlier = found.as_ref().is_ok_and(|partition| partition.id < first);
+            if is_earlier || self.broker.context.metadata.view(|state| state.partition_by_id(first).is_none()) {
+                return Err(Code::UnknownTopicId);
+            }
+        }
+        found.map_err(|rejection| code_of(rejection.kind))
+    }
+
+    async fn name_of(&mut self, topic: &Topic) -> Result<Arc<str>, Code> {
+        if !self.has_topic_ids {
+            return topic.name.get().topic(&self.session, Operation::Read).map(Arc::from).map_err(|(code, _)| code);
+        }
+        let first = match find_topic(self.broker, &mut self.lookup, topic.id).await {
+            Ok(first) => first,
+            Err(rejection) if rejection.kind == ErrorKind::UnknownTopic => return Err(Code::UnknownTopicId),
+            Err(rejection) => return Err(code_of(rejection.kind)),
+        };
+        require(&self.session, Operation::Read, Resource::Topic(&first.name)).map_err(|(code, _)| code)?;
+        Ok(Arc::clone(&first.name))
+    }
+}
