@@ -1,4 +1,4 @@
-//! Evicts the fsynced pages of partitions that are written as fast as the device allows and that nobody reads.
+//! Evicts the fsynced pages of partitions that are written as fast as the device allows and that no consumer reads.
 //!
 //! The kernel then hands the same few pages to the writers again, instead of cycling through all of the memory. That
 //! costs less CPU time, and leaves the cache to the partitions that have consumers. See `docs/decisions/022`.

@@ -5,7 +5,7 @@ use std::io;
 use super::read_footer;
 use super::scan::scan;
 use crate::StoreError;
-use crate::flush::background::with_sticky_failure;
+use crate::flush::background::{self, with_sticky_failure};
 use crate::segment::Inner;
 use crate::segment::state::Contents;
 
@@ -49,7 +49,11 @@ pub(crate) fn is_complete(segment: &Inner, count: u64) -> Result<bool, StoreErro
         // An earlier incarnation may have left the data in the page cache only.
         let shared = &segment.shared;
         let flush = || shared.disk.flush(&*shared.files.get(segment.spec.uid)?);
-        let flushed = with_sticky_failure(segment, flush);
+        let flushed = match shared.reused.get(segment.spec.uid) {
+            // A power failure cuts a reused file at its flushed mark, which only the handle that wrote it can advance.
+            Some(writer) => background::flush(&writer),
+            None => with_sticky_failure(segment, flush),
+        };
         flushed.map_err(|error| StoreError::io(format!("fsyncing segment {}", segment.spec.uid), error))?;
     }
     Ok(is_complete)

@@ -76,7 +76,8 @@ impl Start {
             tracing::info!(segments = replayed.segments.len(), "replayed the journal");
         }
         let machine_crashed = identity.machine_crashed();
-        reuse::trim_at_startup(&files, &**disk, machine_crashed)
+        let is_suspect = |uid| stored_fences.entries.get(&uid).is_some_and(|entry| entry.suspect);
+        reuse::trim_at_startup(&files, &**disk, machine_crashed, is_suspect)
             .map_err(|error| StoreError::io(format!("truncating the reused files in {}", path.display()), error))?;
         let rebooted = identity.rebooted();
         // If the page cache survived, the segment files have every journaled batch and only need an fsync.

@@ -77,7 +77,7 @@ pub(crate) fn recover(
         return Ok(open(State::finished(footer.count, contents), footer.epoch, false));
     }
     // Startup overlooks a reused file that has lost its second name, for example in a copy of the directory.
-    reuse::trim_by_marks(&shared.files, &*shared.disk, spec.uid, shared.machine_crashed).map_err(failed)?;
+    reuse::trim_by_marks(&shared.files, &*shared.disk, spec.uid, shared.machine_crashed, false).map_err(failed)?;
     let (scan, summarizer) = scan(&file, shared, &spec, u64::MAX).map_err(failed)?;
     if scan.torn_bytes > 0 {
         tracing::info!(segment = %spec.uid, torn_bytes = scan.torn_bytes, "truncating a torn tail");

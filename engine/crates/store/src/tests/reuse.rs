@@ -172,6 +172,39 @@ fn an_fsync_of_a_reused_file_counts_only_once_its_mark_is_durable() {
 }
 
 #[test]
+fn a_reused_file_that_is_reported_complete_survives_a_power_failure() {
+    let (dir, store, _) = new_store();
+    partly_fsynced(&store);
+    assert!(store.sealed(reusing(), 5).is_complete().unwrap());
+    crash(store);
+    pretend_reboot(dir.path());
+    assert_eq!(store_on(dir.path()).0.held(reusing(), 5).unwrap(), 5);
+}
+
+/// The kernel has marked the lost pages clean, so the device keeps their old bytes unless they are written again.
+#[test]
+fn after_a_failed_fsync_the_batches_are_written_again_before_the_reuse_mark_is_removed() {
+    for is_restarted in [false, true] {
+        let (dir, store, disk) = new_store();
+        let segments = [partly_fsynced(&store)];
+        disk.set(Fault::Flush { errno: libc::EIO });
+        assert!(store.sync(&segments).is_err());
+        disk.set(Fault::None);
+        let shared = &store.running.shared;
+        let written = if is_restarted {
+            shared.fences.record([reusing().uid], |entry| entry.suspect = true).unwrap();
+            crash(store);
+            store_on(dir.path()).1.written()
+        } else {
+            let before = disk.written();
+            shared.spares.release_all(shared);
+            disk.written() - before
+        };
+        assert!(written >= 5 * BATCH_BYTES, "{written} bytes were written, is_restarted = {is_restarted}");
+    }
+}
+
+#[test]
 fn a_record_is_not_acknowledged_unless_the_reuse_mark_covers_it() {
     let (_dir, store, disk) = new_store();
     let segment = partly_fsynced(&store);

@@ -68,7 +68,8 @@ impl Reused {
         self.total.fetch_add(1, Ordering::Relaxed);
     }
 
-    fn get(&self, uid: SegmentUid) -> Option<Arc<Inner>> {
+    /// Returns the handle that writes the segment's file, if that holds old bytes.
+    pub(crate) fn get(&self, uid: SegmentUid) -> Option<Arc<Inner>> {
         self.segments.lock().get(&uid).map(|(segment, _)| Arc::clone(segment))
     }
 
@@ -154,9 +155,10 @@ pub(crate) fn trim(segment: &Inner) -> io::Result<()> {
         return Ok(());
     }
     let end = state.write_position();
+    let is_suspect = state.fsync_failed();
     drop(state);
     let shared = &segment.shared;
-    match trim_file(&shared.files, &*shared.disk, segment.spec.uid, end) {
+    match trim_file(&shared.files, &*shared.disk, segment.spec.uid, end, is_suspect) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             background::record_failed_fsync(segment);
             return Err(error);
@@ -167,15 +169,26 @@ pub(crate) fn trim(segment: &Inner) -> io::Result<()> {
     Ok(())
 }
 
-/// Trims a file that no handle has open, if it has a reuse mark. `lost_page_cache` is true after a power failure.
-pub(crate) fn trim_by_marks(files: &Files, disk: &dyn Disk, uid: SegmentUid, lost_page_cache: bool) -> io::Result<()> {
+/// Trims a file that no handle has open, if it has a reuse mark. `lost_page_cache` is true after a power failure,
+/// and `is_suspect` if an fsync of the file may have failed.
+pub(crate) fn trim_by_marks(
+    files: &Files,
+    disk: &dyn Disk,
+    uid: SegmentUid,
+    lost_page_cache: bool,
+    is_suspect: bool,
+) -> io::Result<()> {
     let file = files.get(uid)?;
     let Some(end) = Marks::read(&file, disk)?.end_of_reused(lost_page_cache) else { return Ok(()) };
-    trim_file(files, disk, uid, end.min(file.metadata()?.len()))
+    trim_file(files, disk, uid, end.min(file.metadata()?.len()), is_suspect)
 }
 
-fn trim_file(files: &Files, disk: &dyn Disk, uid: SegmentUid, end: u64) -> io::Result<()> {
+fn trim_file(files: &Files, disk: &dyn Disk, uid: SegmentUid, end: u64, is_suspect: bool) -> io::Result<()> {
     let file = files.truncate(uid, end)?;
+    if is_suspect {
+        // The device still has old bytes where a failed fsync has lost a page, and another fsync would not write it.
+        recovery::rewrite(&file, disk)?;
+    }
     // Without this fsync, a power failure could undo the truncation or a write, and leave old bytes without a mark.
     disk.flush(&file)?;
     disk.write(&file, REUSE_MARK_POSITION, &mut [IoSlice::new(&[0; ReuseMark::BYTES])], true)
@@ -183,17 +196,22 @@ fn trim_file(files: &Files, disk: &dyn Disk, uid: SegmentUid, end: u64) -> io::R
 
 /// Trims the files that an earlier incarnation has left with old bytes. This must precede the record of the new
 /// incarnation, because the one after that could no longer tell that the power has failed.
-pub(crate) fn trim_at_startup(files: &Files, disk: &dyn Disk, lost_page_cache: bool) -> io::Result<()> {
+pub(crate) fn trim_at_startup(
+    files: &Files,
+    disk: &dyn Disk,
+    lost_page_cache: bool,
+    is_suspect: impl Fn(SegmentUid) -> bool,
+) -> io::Result<()> {
     for uid in files.list_reused()? {
         // A spare file has no other name.
         if fs::exists(files.path(uid))? {
-            match trim_by_marks(files, disk, uid, lost_page_cache) {
+            match trim_by_marks(files, disk, uid, lost_page_cache, is_suspect(uid)) {
                 Err(error) if salvage::is_unreadable(&error) => {
                     let file = files.get(uid)?;
                     salvage::zero_unreadable(&file, disk)?;
                     // The error may have come from the fsync, and a second one would then succeed without writing.
                     recovery::rewrite(&file, disk)?;
-                    trim_by_marks(files, disk, uid, lost_page_cache)?;
+                    trim_by_marks(files, disk, uid, lost_page_cache, false)?;
                 }
                 trimmed => trimmed?,
             }
