@@ -3,7 +3,7 @@
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
 
-const RECORD: [u8; 500_000] = [7; 500_000];
+static RECORD: [u8; 500_000] = [7; 500_000];
 const RECORDS: u64 = 60;
 
 /// Returns the bytes that the process has read from files, whether they were cached or not.

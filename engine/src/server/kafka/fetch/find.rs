@@ -14,6 +14,9 @@ use crate::server::kafka::internal_name;
 use crate::server::kafka::lookup::Lookup;
 use crate::server::kafka::topic_ids::{find_topic, first_partition_id};
 
+/// A topic's name, or the error for all its partitions.
+type TopicName = Result<Arc<str>, Code>;
+
 /// The lookups of one request.
 pub(super) struct Finder<'a> {
     broker: &'a Broker,
@@ -21,7 +24,7 @@ pub(super) struct Finder<'a> {
     has_topic_ids: bool,
     lookup: Lookup,
     /// The last topic and its name, so that a run of its partitions needs one check and audits one denial.
-    last: Option<(Arc<Topic>, Result<Arc<str>, Code>)>,
+    last: Option<(Arc<Topic>, TopicName)>,
 }
 
 impl<'a> Finder<'a> {
@@ -62,7 +65,7 @@ impl<'a> Finder<'a> {
         found.map_err(|rejection| code_of(rejection.kind))
     }
 
-    async fn name_of(&mut self, topic: &Topic) -> Result<Arc<str>, Code> {
+    async fn name_of(&mut self, topic: &Topic) -> TopicName {
         if !self.has_topic_ids {
             return topic.name.get().topic(&self.session, Operation::Read).map(Arc::from).map_err(|(code, _)| code);
         }
