@@ -108,23 +108,24 @@ impl Spares {
     /// Deletes the spare and expired files that were not needed within [`HOLD_TIME`], for example because the segment
     /// went to other nodes, and trims the reused files of that age. Returns false if the caller should try again soon.
     pub(crate) fn release_unused(&self, shared: &Shared, now: Instant) -> bool {
-        let Some(time) = now.checked_sub(HOLD_TIME) else { return true };
-        self.release_up_to(shared, time).for_each(|path| shared.files.discard(&path));
-        shared.reused.trim_up_to(time)
+        let is_due = |since| since + HOLD_TIME <= now;
+        self.release_if(shared, is_due).iter().for_each(|path| shared.files.discard(path));
+        shared.reused.trim_if(is_due)
     }
 
     /// Like [`Spares::release_unused`], for files of any age. Returns once their space is free.
+    ///
+    /// This must not read the clock. The simulation drops a store outside its runtime, where that is the real one.
     pub(crate) fn release_all(&self, shared: &Shared) {
-        let now = Instant::now();
         // The next startup deletes what is left.
-        self.release_up_to(shared, now).for_each(|path| _ = fs::remove_file(path));
-        shared.reused.trim_up_to(now);
+        self.release_if(shared, |_| true).iter().for_each(|path| _ = fs::remove_file(path));
+        shared.reused.trim_if(|_| true);
     }
 
-    /// Gives up the spare and expired files that have waited since `time` or longer, and returns their paths.
-    fn release_up_to(&self, shared: &Shared, time: Instant) -> impl Iterator<Item = PathBuf> {
-        let old: Vec<_> = self.0.lock().extract_if(.., |_, spare| spare.made <= time).collect();
-        old.into_iter().map(|(uid, spare)| spare.path(shared, uid)).chain(shared.expired.release_up_to(time))
+    /// Gives up the spare and expired files whose wait began at a time that `is_due`, and returns their paths.
+    fn release_if(&self, shared: &Shared, is_due: impl Fn(Instant) -> bool) -> Vec<PathBuf> {
+        let old: Vec<_> = self.0.lock().extract_if(.., |_, spare| is_due(spare.made)).collect();
+        old.into_iter().map(|(uid, spare)| spare.path(shared, uid)).chain(shared.expired.release_if(is_due)).collect()
     }
 }
 

@@ -98,11 +98,11 @@ impl Expired {
         }
     }
 
-    /// Gives up the files that have waited since `time` or longer, and returns their paths.
-    pub(crate) fn release_up_to(&self, time: Instant) -> Vec<PathBuf> {
+    /// Gives up the files whose wait began at a time that `is_due`, and returns their paths.
+    pub(crate) fn release_if(&self, is_due: impl Fn(Instant) -> bool) -> Vec<PathBuf> {
         let mut state = self.state.lock();
-        state.busy.retain(|_, asked| *asked > time);
-        let count = state.files.partition_point(|file| file.since <= time);
+        state.busy.retain(|_, asked| !is_due(*asked));
+        let count = state.files.partition_point(|file| is_due(file.since));
         state.files.drain(..count).map(|file| file.path).collect()
     }
 }

@@ -91,11 +91,11 @@ impl Reused {
         trim(&earlier)
     }
 
-    /// Trims the files that were reused at or before `time`. Returns false if one was skipped, because it is being
-    /// written. Blocks.
-    pub(crate) fn trim_up_to(&self, time: Instant) -> bool {
-        let is_due = |(segment, since): &(Arc<Inner>, Instant)| (*since <= time).then(|| Arc::clone(segment));
-        let due: Vec<Arc<Inner>> = self.segments.lock().values().filter_map(is_due).collect();
+    /// Trims the files that were reused at a time that `is_due`. Returns false if one was skipped, because it is
+    /// being written. Blocks.
+    pub(crate) fn trim_if(&self, is_due: impl Fn(Instant) -> bool) -> bool {
+        let if_due = |(segment, since): &(Arc<Inner>, Instant)| is_due(*since).then(|| Arc::clone(segment));
+        let due: Vec<Arc<Inner>> = self.segments.lock().values().filter_map(if_due).collect();
         due.iter().filter(|segment| !try_trim(segment)).count() == 0
     }
 
