@@ -17,11 +17,13 @@ use walrus_metadata::state::{Command, CursorCommit, CursorInfo, CursorMove};
 use super::get::MOVES_MAX;
 use crate::log::Log;
 use crate::log::partition::Partition;
+use crate::log::partition::activity::Watcher;
+use crate::log::schedule::Schedule;
 
 /// Number of times per retention period that the last use of a polling group is recorded.
 const USAGE_UPDATES: u64 = 4;
 
-/// Checks all cursors periodically until the broker stops. Shutdown also interrupts a check, which can block for a long
+/// Checks the cursors periodically until the broker stops. Shutdown also interrupts a check, which can block for a long
 /// time while Raft has no leader.
 pub async fn run(log: Arc<Log>) {
     tokio::select! {
@@ -33,13 +35,15 @@ pub async fn run(log: Arc<Log>) {
 async fn check_periodically(log: &Arc<Log>) {
     let retention_ms = log.context().config.group_retention_ms;
     let (mut unused, mut clock) = (HashSet::new(), WallClock::default());
+let mut schedule = Schedule::new(Watcher::CursorExpiry);
     loop {
         tokio::time::sleep(Duration::from_millis(log.context().config.monitor_check_ms)).await;
         clock.observe(now_ms(), Instant::now());
+let due = schedule.due(log, now_ms(), |partition, at_ms| has_work(log, partition, at_ms));
         // Distrust a clock that has just jumped: it could stay wrong for both checks that expire a group.
         let now_ms = clock.trusted(retention_ms).filter(|_| retention_ms > 0);
         let mut still_unused = HashSet::new();
-        for partition in log.partitions().all() {
+        for partition in due {
             // Only the leader of the open segment moves cursors.
             if !partition.owns_cursors() {
                 continue;
@@ -51,6 +55,18 @@ async fn check_periodically(log: &Arc<Log>) {
         }
         unused = still_unused;
     }
+}
+
+/// Returns true if a check at that time may forget, refresh or delete a cursor.
+fn has_work(log: &Log, partition: &Partition, at_ms: u64) -> bool {
+    let cursors = partition.cursors();
+    let retention_ms = log.context().config.group_retention_ms;
+    log.context().metadata.view(|state| {
+        state.partition_by_id(partition.id).is_some_and(|info| {
+            let plan = || plan(&info.cursors, |group| cursors.used_ms(group), at_ms, retention_ms);
+            cursors.has_new(&info.cursors) || retention_ms > 0 && plan() != Plan::default()
+        })
+    })
 }
 
 /// The result of checking one partition's cursors.

@@ -18,6 +18,7 @@ use walrus_metadata::state::{Command, CursorInfo, CursorMove, Outcome};
 
 use super::NodeCursors;
 use crate::error::{BrokerError, ErrorKind};
+use crate::log::partition::activity::Watcher;
 use crate::log::partition::cursors::{COMMIT_INTERVAL, Cursor, Cursors, Position, in_metadata};
 use crate::log::partition::read_ahead::ReadAhead;
 use crate::log::partition::{Offsets, Partition};
@@ -161,6 +162,7 @@ async fn take_turn(
             };
             let Some(found): Option<Records> = found? else {
                 position.at.used_ms = now_ms();
+partition.activity().notify(Watcher::CursorExpiry);
                 return Ok(Turn::Nothing { may_be_new: position.at.offset == Offset::default() });
             };
             position.at.offset = found.first_offset();
@@ -254,6 +256,7 @@ pub async fn seek(node: &NodeCursors, partition: &Arc<Partition>, group: &str, t
         }
     }
     *position = Position::at(CursorInfo { offset, generation: generation + 1, used_ms: now_ms() });
+partition.activity().notify(Watcher::CursorExpiry);
     Ok(())
 }
 

@@ -15,9 +15,7 @@ pub mod get;
 
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::types::Offset;
 use walrus_metadata::state::{CursorInfo, PartitionInfo};
@@ -26,7 +24,8 @@ use self::checkpoint::Committer;
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
 use crate::log::partition::Partition;
-use crate::log::partition::cursors::{COMMIT_INTERVAL, Cursor, Cursors, SHARED_GROUP};
+use crate::log::partition::activity::Watcher;
+use crate::log::partition::cursors::{Cursor, Cursors, SHARED_GROUP};
 use crate::memory::MemoryBudget;
 
 /// The state that all cursors on a node share.
@@ -35,14 +34,12 @@ pub struct NodeCursors {
     pub committer: Committer,
     /// Memory for records that cursors have read ahead.
     pub read_ahead: Arc<MemoryBudget>,
-    /// The number of cursors in the cluster, and when they were counted.
-    cursor_count: Mutex<Option<(usize, Instant)>>,
 }
 
 impl NodeCursors {
     /// Creates the shared state. No task runs yet.
     pub fn new(log: Arc<Log>, read_ahead: Arc<MemoryBudget>) -> Self {
-        NodeCursors { log, committer: Committer::default(), read_ahead, cursor_count: Mutex::default() }
+        NodeCursors { log, committer: Committer::default(), read_ahead }
     }
 
     /// Returns the cursor of a group, and creates it if `--max-cursors` allows that. The shared cursor is exempt.
@@ -51,21 +48,16 @@ impl NodeCursors {
             return Ok(cursor);
         }
         let limit = self.log.context().config.max_cursors;
-        if group != SHARED_GROUP && self.count_cursors() >= limit {
+        // Only committed cursors count, so a burst of new groups can exceed the limit slightly.
+        let count = self.log.context().metadata.view(|state| state.partitions.totals().cursors());
+        if group != SHARED_GROUP && count >= limit {
             let text = format!("the cluster is limited to {limit} cursors; use DELETE-GROUP, or raise --max-cursors");
             return Err(BrokerError::new(ErrorKind::Overloaded, text));
         }
-        cursors.get(&self.log.context().metadata, partition.id, group)
-    }
-
-    /// Returns the number of committed cursors. Counting visits every partition, so the result is cached for one commit
-    /// interval, and a burst of new groups can exceed the limit slightly.
-    fn count_cursors(&self) -> usize {
-        let mut cached = self.cursor_count.lock();
-        cached.take_if(|(_, counted_at)| counted_at.elapsed() >= COMMIT_INTERVAL);
-        let count =
-            || self.log.context().metadata.view(|state| state.partitions.values().map(|info| info.cursors.len()).sum());
-        cached.get_or_insert_with(|| (count(), Instant::now())).0
+        let cursor = cursors.get(&self.log.context().metadata, partition.id, group)?;
+        // If the request fails before it moves the cursor, only expiry removes it from memory.
+        partition.activity().notify(Watcher::CursorExpiry);
+        Ok(cursor)
     }
 }
 

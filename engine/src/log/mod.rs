@@ -20,6 +20,7 @@ pub mod partition;
 pub mod read;
 pub mod replication;
 pub mod rpc;
+pub mod schedule;
 mod transaction_hooks;
 pub mod transactions;
 

@@ -17,6 +17,11 @@ pub struct WallClock {
 }
 
 impl WallClock {
+    /// Returns a trusted clock that shows `now_ms`, to find out what would be due at that time.
+    pub fn steady_at(now_ms: u64) -> Self {
+        WallClock { since: None, now_ms, steady_for_ms: STEADY_MS_MAX }
+    }
+
     /// Records a reading of both clocks. Call this periodically.
     pub fn observe(&mut self, now_ms: u64, now: Instant) {
         let (since_ms, since) = *self.since.get_or_insert((now_ms, now));

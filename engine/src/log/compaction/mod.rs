@@ -39,6 +39,8 @@ use walrus_metadata::state::{Compaction, PartitionInfo};
 
 use super::Log;
 use super::partition::Partition;
+use super::partition::activity::Watcher;
+use super::schedule::Schedule;
 
 /// Maximum number of check intervals between the attempts for a partition whose passes keep failing.
 const RETRY_INTERVALS_MAX: u32 = 32;
@@ -108,11 +110,18 @@ impl Cleaner {
         clock.observe(now_ms(), Instant::now());
         // Retention rolls segments over at the same interval, and a partition has no leader meanwhile.
         tokio::time::sleep(interval / 2).await;
+        let mut schedule = Schedule::new(Watcher::Compaction);
+        let mut assumed_bytes = 0;
         loop {
-            self.check_space().await;
+            if space::update_assumption(&mut assumed_bytes, self.measure_space()) {
+                schedule.wake_all();
+            }
+            clock.observe(now_ms(), Instant::now());
+            let due = schedule.due(&self.log, now_ms(), |partition, at_ms| self.has_work(partition, at_ms, assumed_bytes));
+            self.roll_over_urgent(&due).await;
             let passes = self.counts().passes;
             retries.retain(|id, _| self.log.partitions.by_id(*id).is_some());
-            for partition in self.log.partitions.all() {
+            for partition in due {
                 clock.observe(now_ms(), Instant::now());
                 let retry = retries.get(&partition.id);
                 if retry.is_some_and(|retry| Instant::now() < retry.at)
@@ -153,10 +162,18 @@ impl Cleaner {
     /// Returns true if this node should start a pass that maps nothing after `settled_end`.
     fn is_due(&self, partition: &Partition, settled_end: Offset, clock: &WallClock) -> bool {
         let is_due = |info: &PartitionInfo, settings: &Compaction| {
-            info.compaction.claim.is_none()
-                && plan::plan(info, &self.adapt(info, *settings), settled_end, clock).is_some()
+            is_pass_due(info, &self.adapt(info, *settings), settled_end, clock)
         };
         self.with_led(partition, is_due).unwrap_or(false)
+    }
+
+    /// Returns true if the partition would need a pass or an early rollover at that time and with that much space.
+    fn has_work(&self, partition: &Partition, at_ms: u64, available_bytes: u64) -> bool {
+        let is_due = |info: &PartitionInfo, settings: &Compaction| {
+            let settings = space::adapt(info, *settings, available_bytes);
+            is_pass_due(info, &settings, Offset(u64::MAX), &WallClock::steady_at(at_ms))
+        };
+        self.with_led(partition, is_due).is_some_and(|is_due| is_due || self.must_roll_over(partition, available_bytes))
     }
 
     /// Calls `read` with a partition's metadata if it is compacted and this node leads it.
@@ -165,6 +182,10 @@ impl Cleaner {
             partition.config().compaction(self.log.context.metadata.level()).filter(|_| partition.is_led_here())?;
         self.log.context.metadata.view(|state| Some(read(state.partition_by_id(partition.id)?, &settings)))
     }
+}
+
+fn is_pass_due(info: &PartitionInfo, settings: &Compaction, settled_end: Offset, clock: &WallClock) -> bool {
+    info.compaction.claim.is_none() && plan::plan(info, settings, settled_end, clock).is_some()
 }
 
 #[cfg(all(test, not(feature = "sim")))]

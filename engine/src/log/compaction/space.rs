@@ -21,17 +21,41 @@ fn is_urgent(uncompacted_bytes: u64, available_bytes: u64) -> bool {
     uncompacted_bytes >= WORTHWHILE_BYTES.max(available_bytes / 2)
 }
 
+/// Returns the settings to plan with: the topic's, but without the dirty ratio if space is short.
+pub(super) fn adapt(info: &PartitionInfo, settings: Compaction, available_bytes: u64) -> Compaction {
+    let is_urgent = is_urgent(plan::dirty_bytes(info), available_bytes);
+    if is_urgent { Compaction { min_dirty_ratio: 0.0, ..settings } } else { settings }
+}
+
+/// Maintains a lower bound of the available space that rarely changes, by which idle partitions are judged. Returns
+/// true if it has fallen, so that the writes to other partitions may have made an idle one urgent.
+pub(super) fn update_assumption(assumed_bytes: &mut u64, available_bytes: u64) -> bool {
+    let has_fallen = available_bytes < *assumed_bytes;
+    if has_fallen || available_bytes / 2 > *assumed_bytes {
+        *assumed_bytes = available_bytes / 2;
+    }
+    has_fallen
+}
+
 impl Cleaner {
-    /// Measures the available space, and rolls over the open segments that must be compacted now.
-    pub(super) async fn check_space(&self) {
+    /// Measures and returns the available space.
+    pub(super) fn measure_space(&self) -> u64 {
         let available_bytes = self.log.store.available_bytes();
         self.available_bytes.store(available_bytes, Ordering::Relaxed);
-        let level = self.log.context.metadata.level();
-        let must_roll_over = |partition: &Arc<Partition>| {
-            partition.config().compaction(level).is_some()
-                && partition.led_segment().is_some_and(|open| is_urgent(open.size_bytes(), available_bytes))
-        };
-        let partitions: Vec<_> = self.log.partitions.all().into_iter().filter(must_roll_over).collect();
+        available_bytes
+    }
+
+    /// Returns true if this node leads the partition, and the records in its open segment must be compacted now.
+    pub(super) fn must_roll_over(&self, partition: &Partition, available_bytes: u64) -> bool {
+        partition.config().compaction(self.log.context.metadata.level()).is_some()
+            && partition.led_segment().is_some_and(|open| is_urgent(open.size_bytes(), available_bytes))
+    }
+
+    /// Rolls over those of the `partitions` whose open segments must be compacted now.
+    pub(super) async fn roll_over_urgent(&self, partitions: &[Arc<Partition>]) {
+        let available_bytes = self.available_bytes.load(Ordering::Relaxed);
+        let partitions: Vec<_> =
+            partitions.iter().filter(|partition| self.must_roll_over(partition, available_bytes)).cloned().collect();
         if !partitions.is_empty() {
             tracing::info!(partitions = partitions.len(), available_bytes, "compacting early to free disk space");
             rollover::hand_over(&self.log, partitions).await;
@@ -39,10 +63,9 @@ impl Cleaner {
         }
     }
 
-    /// Returns the settings to plan with: the topic's, but without the dirty ratio if space is short.
+    /// Calls [`adapt`] with the space that was measured last.
     pub(super) fn adapt(&self, info: &PartitionInfo, settings: Compaction) -> Compaction {
-        let is_urgent = is_urgent(plan::dirty_bytes(info), self.available_bytes.load(Ordering::Relaxed));
-        if is_urgent { Compaction { min_dirty_ratio: 0.0, ..settings } } else { settings }
+        adapt(info, settings, self.available_bytes.load(Ordering::Relaxed))
     }
 
     /// Returns true if the disk has space for an output of `bytes`. Otherwise the output is swapped in as it is, which
@@ -55,6 +78,13 @@ impl Cleaner {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn idle_partitions_are_checked_again_when_half_of_the_space_is_gone() {
+        let mut assumed_bytes = 0;
+        let wakes = [100, 50, 49, 51, 49, 400, 199].map(|available| update_assumption(&mut assumed_bytes, available));
+        assert_eq!(wakes, [false, false, true, false, false, false, true]);
+    }
 
     #[test]
     fn records_are_urgent_once_they_take_half_as_much_as_is_available() {

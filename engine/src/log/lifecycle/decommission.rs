@@ -11,7 +11,7 @@ use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::types::{NodeId, SegmentUid};
 use walrus_metadata::state::segment_spec::segment_spec;
-use walrus_metadata::state::{Command, PartitionInfo, Phase, Replica, SegmentInfo, State};
+use walrus_metadata::state::{Command, PartitionIndex, PartitionInfo, Phase, Replica, SegmentInfo, State};
 use walrus_store::SegmentSpec;
 
 use crate::log::Log;
@@ -29,9 +29,10 @@ struct Departure {
     to: Vec<Replica>,
 }
 
-/// Runs one pass over all segments. `complete` holds the segments whose local replica is verified as complete.
-pub async fn round(log: &Arc<Log>, complete: &HashSet<SegmentUid>) {
-    let departures = log.context.metadata.view(|state| plan(log, state, complete));
+/// Runs one pass. `complete` holds the segments whose local replica is verified as complete, and `affected` keeps the
+/// partitions with a departing replica between the passes.
+pub async fn round(log: &Arc<Log>, complete: &HashSet<SegmentUid>, affected: &mut PartitionIndex) {
+    let departures = log.context.metadata.view(|state| plan(log, state, complete, affected));
     let mut short = HashSet::new();
     for Departure { spec, count, from, to } in departures {
         // Skip a node for the rest of the round once it fails, or its timeouts would delay all other segments.
@@ -52,12 +53,12 @@ pub async fn round(log: &Arc<Log>, complete: &HashSet<SegmentUid>) {
     }
 }
 
-fn plan(log: &Log, state: &State, complete: &HashSet<SegmentUid>) -> Vec<Departure> {
+fn plan(log: &Log, state: &State, complete: &HashSet<SegmentUid>, affected: &mut PartitionIndex) -> Vec<Departure> {
     if state.leaving.is_empty() {
         return Vec::new();
     }
     let is_left = |info: &SegmentInfo| info.replicas.iter().any(|replica| state.leaving.contains(&replica.node_id));
-    let partitions = state.partitions.values().filter(|partition| partition.segments.count_by_replicas(is_left) > 0);
+    let partitions = affected.filter(state, |partition| partition.segments.count_by_replicas(is_left) > 0);
     partitions
         .flat_map(|partition| partition.segments.iter().map(move |info| (partition, info)))
         .filter(|(_, info)| is_left(info))

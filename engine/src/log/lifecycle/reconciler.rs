@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use walrus_common::platform::exec;
 use walrus_common::types::{NodeId, PartitionId, SegmentUid};
 use walrus_metadata::state::segment_spec::segment_spec;
-use walrus_metadata::state::{ChainVersion, PartitionInfo, Phase, SegmentAt, SegmentInfo, State, TopicConfig};
+use walrus_metadata::state::{ChainVersion, PartitionInfo, PartitionsVersion, Phase, SegmentAt, SegmentInfo, State, TopicConfig};
 use walrus_store::{Segment, SegmentSpec};
 
 use super::recovery::Recovery;
@@ -46,6 +46,15 @@ struct Owned {
     /// The outgoing replication queue of each node.
     queues: Mutex<HashMap<NodeId, Arc<ReplicaQueue>>>,
     recoveries: Recoveries,
+}
+
+/// The metadata as of the last pass.
+#[derive(Default)]
+struct Seen {
+    partitions: PartitionsVersion,
+    /// The number of applied commands.
+    commands: u64,
+    chains: HashMap<PartitionId, ChainVersion>,
 }
 
 /// What changed since the last pass.
@@ -92,12 +101,11 @@ pub async fn run(log: Arc<Log>) {
     let mut applied = log.context.metadata.applied();
     let stopped = log.context.shutdown.stopped();
     tokio::pin!(stopped);
-    let mut seen = HashMap::new();
-    let mut seen_commands = 0;
+    let mut seen = Seen::default();
     let owned = Arc::new(Owned::default());
     loop {
         let index = *applied.borrow_and_update();
-        let changes = log.context.metadata.view(|state| changes(state, &mut seen, &mut seen_commands));
+        let changes = log.context.metadata.view(|state| changes(state, &mut seen));
         if !changes.partitions.is_empty() || !changes.gone.is_empty() {
             let reconciling = Arc::clone(&log);
             let owned = Arc::clone(&owned);
@@ -109,7 +117,7 @@ pub async fn run(log: Arc<Log>) {
             if pass.await.is_err() {
                 tracing::error!("failed to apply a metadata change");
                 // The next change of each partition must not build on this pass.
-                seen.values_mut().for_each(|version| *version = ChainVersion::default());
+                seen.chains.values_mut().for_each(|version| *version = ChainVersion::default());
             }
         }
         log.applied_here.send_replace(index);
@@ -120,29 +128,28 @@ pub async fn run(log: Arc<Log>) {
     }
 }
 
-/// Returns the partitions that changed or disappeared since the last pass. Updates `seen`, the version of each
-/// partition, and `seen_commands`, the number of applied commands.
-fn changes(state: &State, seen: &mut HashMap<PartitionId, ChainVersion>, seen_commands: &mut u64) -> Changes {
-    let before = std::mem::replace(seen_commands, state.commands);
+/// Returns the partitions that changed or disappeared since the last pass, and updates `seen`.
+fn changes(state: &State, seen: &mut Seen) -> Changes {
+    let before = std::mem::replace(&mut seen.commands, state.commands);
+    // `changed` leaves out the changes that need no action here, such as the move of a cursor.
+    let has_changed = |info: &PartitionInfo| before == 0 || info.changed > before;
     let mut partitions = Vec::new();
-    for info in state.partitions.values() {
-        // `changed` is the number of the last command that changed the partition. Most commands change none.
-        if before == 0 || info.changed > before {
-            let version = seen.insert(info.id, info.segments.version()).unwrap_or_default();
-            let (segments, complete_from) = info.segments.changed_since(version);
-            let config = state.topic_of(info).config.clone();
-            partitions.push(Changed { info: info.with_segments(segments), complete_from, config });
+    let mut gone = Vec::new();
+    for id in state.partitions.changed_since(&mut seen.partitions, seen.chains.keys()) {
+        match state.partition_by_id(id) {
+            Some(info) if has_changed(info) => {
+                let version = seen.chains.insert(id, info.segments.version()).unwrap_or_default();
+                let (segments, complete_from) = info.segments.changed_since(version);
+                let config = state.topic_of(info).config.clone();
+                partitions.push(Changed { info: info.with_segments(segments), complete_from, config });
+            }
+            Some(_) => {}
+            None => gone.extend(seen.chains.remove(&id).map(|_| id)),
         }
     }
-    let mut gone = Vec::new();
-    if seen.len() > state.partitions.len() {
-        seen.retain(|id, _| {
-            let there = state.partition_by_id(*id).is_some();
-            if !there {
-                gone.push(*id);
-            }
-            there
-        });
+    if state.partitions.are_checked() {
+        let scanned = state.partitions.values().filter(|info| has_changed(info)).count();
+        assert_eq!((partitions.len(), seen.chains.len()), (scanned, state.partitions.len()), "a change was missed");
     }
     Changes { partitions, gone }
 }
@@ -158,7 +165,7 @@ fn reconcile(log: &Arc<Log>, owned: &Owned, changes: Changes) {
     let mut work = Work::default();
     for Changed { info, complete_from, config } in changes.partitions {
         let partition = log.partitions.by_id(info.id).unwrap_or_else(|| {
-            let partition = Arc::new(Partition::new(&info, &config));
+            let partition = Arc::new(Partition::new(&info, &config, log.partitions.activities()));
             log.partitions.insert(&partition);
             partition
         });
@@ -293,7 +300,8 @@ fn prepare(log: &Log, owned: &Owned, partition: &Arc<Partition>, info: Partition
         (log.store.create(spec), None)
     } else {
         let needed = reconfigure::commit_quorum(&partition.config(), last);
-        let leading = LedSegment::new(at, last.replicas.clone(), needed, others, log.context.lease.clone());
+let activity = partition.activity().clone();
+        let leading = LedSegment::new(at, last.replicas.clone(), needed, others, log.context.lease.clone(), activity);
         let leading = Arc::new(leading);
         (log.store.create_observed(spec, Arc::<LedSegment>::clone(&leading)), Some(leading))
     };

@@ -1,22 +1,24 @@
 //! Trims a partition's oldest sealed segments by size, by age, or because `DeleteRecords` removed their records. Also
 //! rolls over segments that have reached `segment.ms` or `max.compaction.lag.ms`.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::records::kafka::TIME_AHEAD_MS_MAX;
-use walrus_common::types::{Offset, PartitionId};
+use walrus_common::types::Offset;
 use walrus_common::wall_clock::WallClock;
 use walrus_metadata::state::seal_times::SealTimes;
 use walrus_metadata::state::segment_spec::record_bytes;
-use walrus_metadata::state::{Command, PartitionInfo, Phase, State, TopicInfo};
+use walrus_metadata::state::{Command, PartitionInfo, Phase, TopicInfo};
+use walrus_store::Segment;
 
 use super::rollover;
 use crate::log::Log;
 use crate::log::partition::Partition;
+use crate::log::partition::activity::Watcher;
+use crate::log::schedule::Schedule;
 
 /// Minimum size at which an open segment is rolled over because all its records were deleted. Some applications delete
 /// consumed records every 30 seconds, and each rollover is a metadata change for every node.
@@ -33,18 +35,18 @@ pub async fn run(log: Arc<Log>) {
 
 async fn check_periodically(log: &Arc<Log>) {
     let mut clock = WallClock::default();
+let mut schedule = Schedule::new(Watcher::Retention);
     loop {
         tokio::time::sleep(Duration::from_millis(log.context.config.monitor_check_ms)).await;
         clock.observe(now_ms(), Instant::now());
-        let aged = log.partitions.all().into_iter().filter(|partition| has_aged(log, partition, &clock)).collect();
+        let due = schedule.due(log, now_ms(), |partition, at_ms| {
+            let clock = WallClock::steady_at(at_ms);
+            has_aged(log, partition, &clock) || plan(log, partition, Some(&clock)).is_some()
+        });
+        let aged = due.iter().filter(|partition| has_aged(log, partition, &clock)).cloned().collect();
         rollover::hand_over(log, aged).await;
-        let with_deleted = log.context.metadata.view(with_deleted_records);
-        for partition in log.partitions.all() {
-            let config = partition.config();
-            let has_limit = config.effective_retention_ms().is_some() || config.effective_retention_bytes().is_some();
-            if has_limit || with_deleted.contains(&partition.id) {
-                retain(log, &partition, Some(&clock)).await;
-            }
+        for partition in due {
+            retain(log, &partition, Some(&clock)).await;
         }
     }
 }
@@ -63,12 +65,6 @@ fn has_aged(log: &Log, partition: &Partition, clock: &WallClock) -> bool {
     opened_at_ms.zip(clock.trusted(limit)).is_some_and(|(opened_at_ms, now_ms)| now_ms.abs_diff(opened_at_ms) > limit)
 }
 
-/// Returns the ids of the partitions whose first segment starts before the log start offset.
-fn with_deleted_records(state: &State) -> HashSet<PartitionId> {
-    let has_some = |info: &&PartitionInfo| info.segments[0].base_offset < info.log_start_offset;
-    state.partitions.values().filter(has_some).map(|info| info.id).collect()
-}
-
 /// Enforces size-based retention after a rollover, so that a busy partition does not wait for the next periodic check.
 pub fn rolled_over(log: &Arc<Log>, partition: &Arc<Partition>) {
     if partition.config().effective_retention_bytes().is_some() {
@@ -79,12 +75,37 @@ pub fn rolled_over(log: &Arc<Log>, partition: &Arc<Partition>) {
 
 /// Enforces retention on a partition if this node leads it. Without `clock`, nothing expires by age.
 async fn retain(log: &Arc<Log>, partition: &Arc<Partition>, clock: Option<&WallClock>) {
+    let Some(Plan { trim, roll_over }) = plan(log, partition, clock) else { return };
+    // The reconciler deletes the files once the trim is applied.
+    if let Some(trim) = trim
+        && let Err(error) = log.context.metadata.propose(trim).await
+    {
+        tracing::error!(partition = %partition.name, %error, "failed to trim expired segments");
+    }
+    if let Some(open) = roll_over {
+        rollover::start(log, partition, &open, None);
+    }
+}
+
+/// What retention does to a partition.
+struct Plan {
+    trim: Option<Command>,
+    roll_over: Option<Segment>,
+}
+
+/// Returns `None` if there is nothing to do.
+fn plan(log: &Log, partition: &Partition, clock: Option<&WallClock>) -> Option<Plan> {
+    let config = partition.config();
+    let has_limit = config.effective_retention_ms().is_some() || config.effective_retention_bytes().is_some();
+    if !has_limit && partition.chain().log_start_offset == Offset(0) {
+        return None;
+    }
     // This includes a leader whose disk is full, which needs retention most.
-    let Some(open) = partition.led_segment() else { return };
+    let open = partition.led_segment()?;
     let open_bytes = open.size_bytes();
     let open_time_ms = Some(open.max_time_ms(open.committed()));
     // `None` unless the wall clock has been steady for long enough.
-    let now_ms = partition.config().effective_retention_ms().and_then(|limit| clock?.trusted(limit));
+    let now_ms = config.effective_retention_ms().and_then(|limit| clock?.trusted(limit));
     let plan = log.context.metadata.view(|state| {
         // After a pause, this node may still hold a segment that is already sealed. Its size would count twice.
         let info = state.partition_by_id(partition.id).filter(|info| info.last().number == open.spec().uid.number)?;
@@ -100,18 +121,11 @@ async fn retain(log: &Arc<Log>, partition: &Arc<Partition>, clock: Option<&WallC
         let is_deleted = info.last().base_offset + open.committed() <= info.log_start_offset;
         Some((trim, timed.map_or(Age::Young, |(limit, now_ms)| age(info, limit, open_time_ms, now_ms)), is_deleted))
     });
-    let Some((trim, age, is_deleted)) = plan else { return };
-    // The reconciler deletes the files once the trim is applied.
-    if let Some(trim) = trim
-        && let Err(error) = log.context.metadata.propose(trim).await
-    {
-        tracing::error!(partition = %partition.name, %error, "failed to trim expired segments");
-    }
+    let (trim, age, is_deleted) = plan?;
     let may_go = age == Age::Old || is_deleted && open_bytes >= DELETED_BYTES_MIN;
-    if age == Age::Unknown || may_go && open.committed() > 0 {
-        // Only sealed segments can be trimmed, so roll over even though the segment is not full.
-        rollover::start(log, partition, &open, None);
-    }
+    // Only sealed segments can be trimmed, so roll over even though the segment is not full.
+    let roll_over = (age == Age::Unknown || may_go && open.committed() > 0).then_some(open);
+    (trim.is_some() || roll_over.is_some()).then_some(Plan { trim, roll_over })
 }
 
 /// Returns the offset up to which segments can be trimmed while at least `limit` bytes remain.

@@ -159,6 +159,11 @@ impl Cursors {
         new.iter().for_each(|group| self.forget_new(metadata, partition_id, group));
     }
 
+    /// Returns true if some group is not among the `committed` ones.
+    pub fn has_new(&self, committed: &BTreeMap<String, CursorInfo>) -> bool {
+        self.groups.lock().keys().any(|group| !committed.contains_key(&**group))
+    }
+
     /// Returns a group's last use on this node in Unix milliseconds, or 0 if it is unknown.
     pub fn used_ms(&self, group: &str) -> u64 {
         self.find(group).map_or(0, |cursor| {

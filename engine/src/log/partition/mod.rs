@@ -1,5 +1,6 @@
 //! A partition as this node sees it: its chain of segments, its leader, its cursors and its producer state.
 
+pub mod activity;
 mod chain;
 mod check;
 pub mod cursors;
@@ -24,6 +25,7 @@ use walrus_common::types::{Epoch, Offset, PartitionId, SegmentUid};
 use walrus_metadata::state::{AppendRules, PartitionInfo, SegmentAt, TopicConfig};
 use walrus_store::{Segment, Summary};
 
+use self::activity::{Activities, Activity};
 pub use self::chain::{AppendState, LastSegment, Offsets, Route};
 pub(super) use self::chain::{Chain, SegmentEntry};
 use self::cursors::Cursors;
@@ -52,6 +54,7 @@ pub struct Partition {
     pub produced: Traffic,
     /// The records that this node has delivered to consumers.
     pub consumed: Traffic,
+    activity: Activity,
     chain: RwLock<Chain>,
     /// The number of calls of [`Partition::change`]. It is raised under the lock of `chain`.
     chain_changes: AtomicU64,
@@ -60,7 +63,7 @@ pub struct Partition {
 
 impl Partition {
     /// Creates a partition from its metadata, without opening any segment.
-    pub fn new(info: &PartitionInfo, config: &TopicConfig) -> Self {
+    pub fn new(info: &PartitionInfo, config: &TopicConfig, activities: &Activities) -> Self {
         let first = &info.segments[0];
         let entry = SegmentEntry {
             number: first.number,
@@ -83,6 +86,7 @@ impl Partition {
             claim_uses: AtomicU32::new(0),
             produced: Traffic::default(),
             consumed: Traffic::default(),
+activity: activities.register(info.id),
             chain: RwLock::new(Chain {
                 segments: VecDeque::from([entry]),
                 log_start_offset: info.first_offset(),
@@ -100,6 +104,11 @@ impl Partition {
             chain_changes: AtomicU64::new(0),
             changed: Notify::new(),
         }
+    }
+
+    /// Returns the handle that tells the background tasks of this partition's use.
+    pub fn activity(&self) -> &Activity {
+        &self.activity
     }
 
     /// Returns the current topic configuration.

@@ -8,11 +8,13 @@ use walrus_common::types::{PartitionId, partition_name};
 use walrus_store::Segment;
 
 use super::Partition;
+use super::activity::Activities;
 
 /// The partitions, indexed by name and by id.
 #[derive(Default)]
 pub struct PartitionRegistry {
     index: RwLock<Index>,
+activities: Activities,
 }
 
 #[derive(Default)]
@@ -49,7 +51,12 @@ impl PartitionRegistry {
         self.index.read().by_id.get(&id).cloned()
     }
 
-    /// Returns all partitions in arbitrary order.
+    /// Returns the record of which partitions were used.
+    pub fn activities(&self) -> &Activities {
+        &self.activities
+    }
+
+    /// Returns all partitions in arbitrary order. Do not call this periodically or per metadata change.
     pub fn all(&self) -> Vec<Arc<Partition>> {
         self.index.read().by_id.values().cloned().collect()
     }
@@ -67,6 +74,7 @@ impl PartitionRegistry {
 
     /// Removes a deleted partition. A newer partition with the same name stays.
     pub fn remove(&self, partition: &Partition) {
+partition.activity.close();
         let mut index = self.index.write();
         index.by_id.remove(&partition.id);
         if index.by_name.get(&partition.name).is_some_and(|found| found.id == partition.id) {

@@ -15,7 +15,7 @@ use walrus_common::types::{NodeId, SegmentUid};
 use super::placement::{self, LiveNodes};
 use super::proposals::write;
 use crate::raft::RaftNode;
-use crate::state::{Command, CompactionStep, Incarnation, PartitionInfo, Phase, SegmentAt, State};
+use crate::state::{Command, CompactionStep, Incarnation, PartitionIndex, PartitionInfo, Phase, SegmentAt, State};
 
 /// How often a follower checks whether it leads, in the absence of a notification.
 const LEADERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -29,7 +29,7 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
     let mut ticks = interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut last_check = Instant::now();
-    let mut seen = 0;
+    let mut detector = Detector::default();
     let mut leadership = raft_node.raft.server_metrics();
     loop {
         if !raft_node.leads() {
@@ -49,38 +49,32 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
             let grace = pause.min(raft_node.timeouts.lease * factor);
             raft_node.granter.postpone_expiry(raft_node.clock.now().plus(grace));
         }
-        seen = check(&raft_node, seen).await;
+        check(&raft_node, &mut detector).await;
         last_check = Instant::now();
     }
 }
 
-/// Runs one failure-detection pass. `seen` is the last applied index at which no unsealed segment belonged to an old
-/// incarnation. Returns its new value.
-async fn check(raft_node: &RaftNode, seen: u64) -> u64 {
-    let applied = raft_node.view.applied_index();
+/// Runs one failure-detection pass.
+async fn check(raft_node: &RaftNode, detector: &mut Detector) {
     let now = raft_node.clock.now();
     let granter = &raft_node.granter;
-    let Some(term) = granter.term() else { return seen };
+    let Some(term) = granter.term() else { return };
     let is_expired = |node_id: &NodeId| granter.is_expired(*node_id, now);
     let lost: BTreeSet<NodeId> = raft_node.view.read(|state| state.nodes.keys().copied().filter(is_expired).collect());
     let live = granter.live(now);
     let full: BTreeSet<NodeId> = granter.full().into_iter().filter(|node_id| live.contains_key(node_id)).collect();
+let nodes = Nodes { lost: lost.clone(), live, full };
+let Actions { seals, releases, full_leaders } = raft_node.view.read(|state| detector.actions(state, nodes));
     // A node with a full disk may serve its partitions' high watermarks while it has a lease, so let that expire first.
-    let full_leaders = raft_node.view.read(|state| full_leaders(state, &live, &full));
     granter.withhold(full_leaders);
-    if lost.is_empty() && applied == seen {
-        return seen;
-    }
-    let (segments, recoverers) = raft_node.view.read(|state| orphaned_segments(state, &live, &lost));
-    if segments.is_empty() {
-        let releases = raft_node.view.read(|state| orphaned_claims(state, &lost));
-        if releases.is_empty() {
-            return applied;
+    if seals.is_empty() {
+        if !releases.is_empty() {
+            // Releasing a claim is always safe, and the next check repeats it if necessary.
+            let _ = timeout(Duration::from_secs(1), write(raft_node, Some(term), releases)).await;
         }
-        // Releasing a claim is always safe, and the next check repeats it if necessary.
-        let _ = timeout(Duration::from_secs(1), write(raft_node, Some(term), releases)).await;
-        return seen;
+        return;
     }
+    let (segments, recoverers): (Vec<_>, Vec<_>) = seals.into_iter().unzip();
     let listed = Vec::from_iter(&lost);
     tracing::info!(lost = ?listed, segments = segments.len(), "sealing the segments of failed or restarted nodes");
     // There is no await between checking the leases and this call, so no grant can intervene.
@@ -95,7 +89,6 @@ async fn check(raft_node: &RaftNode, seen: u64) -> u64 {
         }
     }
     granter.set_reassigning(&lost, false);
-    seen
 }
 
 /// Returns true if a quorum responds, which implies that all earlier proposals are in the log.
@@ -103,56 +96,108 @@ async fn has_quorum(raft_node: &RaftNode) -> bool {
     raft_node.read_index.confirm().await.is_ok()
 }
 
-/// Returns the nodes with a full disk that lead a partition which other nodes could take over.
-fn full_leaders(state: &State, live: &LiveNodes, full: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-    if full.is_empty() {
-        return BTreeSet::new();
+/// What the leases say about the nodes.
+#[derive(Default, PartialEq, Eq)]
+struct Nodes {
+    /// The nodes whose leases have expired.
+    lost: BTreeSet<NodeId>,
+    live: LiveNodes,
+    /// The live nodes whose disks are full.
+    full: BTreeSet<NodeId>,
+}
+
+/// Tracks the partitions that need an action. It visits all partitions only when the state of a node changes.
+#[derive(Default)]
+struct Detector {
+    /// What `affected` is based on.
+    nodes: Nodes,
+    affected: PartitionIndex<Needs>,
+}
+
+/// The actions that one partition needs.
+#[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Needs {
+    seal: bool,
+    release: bool,
+    full_leader: Option<NodeId>,
+}
+
+/// The actions of one pass. Each list has at most [`SEALS_MAX`] items.
+#[derive(Default)]
+struct Actions {
+    seals: Vec<(SegmentAt, Incarnation)>,
+    releases: Vec<Command>,
+    full_leaders: BTreeSet<NodeId>,
+}
+
+impl Detector {
+    fn actions(&mut self, state: &State, nodes: Nodes) -> Actions {
+        if self.nodes != nodes {
+            *self = Detector { nodes, affected: PartitionIndex::default() };
+        }
+        let nodes = &self.nodes;
+        let mut actions = Actions::default();
+        for (needs, ids) in self.affected.group(state, |partition| nodes.needs(state, partition)) {
+            let partitions = || ids.iter().map(|id| &state.partitions[id]);
+            if needs.seal {
+                let seals = partitions().filter_map(|partition| nodes.orphaned_segment(state, partition));
+                actions.seals.extend(seals.take(SEALS_MAX - actions.seals.len()));
+            }
+            if needs.release {
+                let releases = partitions().filter_map(|partition| nodes.orphaned_claim(state, partition));
+                actions.releases.extend(releases.take(SEALS_MAX - actions.releases.len()));
+            }
+            actions.full_leaders.extend(needs.full_leader);
+        }
+        actions
     }
-    let open = state.partitions.values().filter(|partition| partition.last().phase == Phase::Open);
-    let on_full_disks = open.filter(|partition| full.contains(&partition.last().leader));
-    let movable = on_full_disks.filter(|partition| {
+}
+
+impl Nodes {
+    fn needs(&self, state: &State, partition: &PartitionInfo) -> Option<Needs> {
+        let needs = Needs {
+            seal: self.orphaned_segment(state, partition).is_some(),
+            release: self.orphaned_claim(state, partition).is_some(),
+            full_leader: self.full_leader(state, partition),
+        };
+        (needs != Needs::default()).then_some(needs)
+    }
+
+    /// Returns the partition's leader if its disk is full and other nodes could take over.
+    fn full_leader(&self, state: &State, partition: &PartitionInfo) -> Option<NodeId> {
+        let Nodes { live, full, .. } = self;
         let last = partition.last();
-        // No other node can recover a segment that has no other live replica. Its leader seals it itself.
-        let has_live_follower =
-            last.replicas.iter().any(|replica| replica.node_id != last.leader && live.contains_key(&replica.node_id));
-        has_live_follower && placement::can_store(state, live, full, state.topic_of(partition).config.replicas)
-    });
-    movable.map(|partition| partition.last().leader).collect()
-}
+        let is_movable = full.contains(&last.leader)
+            && last.phase == Phase::Open
+            // No other node can recover a segment that has no other live replica. Its leader seals it itself.
+            && last.replicas.iter().any(|replica| replica.node_id != last.leader && live.contains_key(&replica.node_id))
+            && placement::can_store(state, live, full, state.topic_of(partition).config.replicas);
+        is_movable.then_some(last.leader)
+    }
 
-/// Returns true if the incarnation has failed, or its node has restarted.
-fn is_gone(state: &State, lost: &BTreeSet<NodeId>, Incarnation { node_id, incarnation_id }: Incarnation) -> bool {
-    lost.contains(&node_id) || !state.is_current(node_id, incarnation_id)
-}
+    /// Returns true if the incarnation has failed, or its node has restarted.
+    fn is_gone(&self, state: &State, node_id: NodeId, incarnation_id: u64) -> bool {
+        self.lost.contains(&node_id) || !state.is_current(node_id, incarnation_id)
+    }
 
-/// Returns the commands that release the compaction claims of failed or restarted nodes.
-fn orphaned_claims(state: &State, lost: &BTreeSet<NodeId>) -> Vec<Command> {
-    let release = |info: &PartitionInfo| {
-        let (steps, holder) = (info.compaction.steps, info.compaction.claim.as_ref()?.holder);
-        let step = CompactionStep::Release;
-        is_gone(state, lost, holder).then_some(Command::Compact { partition_id: info.id, steps, step })
-    };
-    state.partitions.values().filter_map(release).take(SEALS_MAX).collect()
-}
+    /// Returns the command that releases the compaction claim, if a failed or restarted node holds it.
+    fn orphaned_claim(&self, state: &State, partition: &PartitionInfo) -> Option<Command> {
+        let holder = partition.compaction.claim.as_ref()?.holder;
+        let steps = partition.compaction.steps;
+        let release = Command::Compact { partition_id: partition.id, steps, step: CompactionStep::Release };
+        self.is_gone(state, holder.node_id, holder.incarnation_id).then_some(release)
+    }
 
-/// Returns the unsealed segments whose leader or recoverer has failed or restarted, and a new recoverer for each.
-fn orphaned_segments(state: &State, live: &LiveNodes, lost: &BTreeSet<NodeId>) -> (Vec<SegmentAt>, Vec<Incarnation>) {
-    let gone = |node_id, incarnation_id| is_gone(state, lost, Incarnation { node_id, incarnation_id });
-    state
-        .partitions
-        .values()
-        .filter_map(|partition| {
-            let last = partition.last();
-            let is_orphaned = match last.phase {
-                Phase::Open => gone(last.leader, last.leader_incarnation),
-                Phase::Sealing { recoverer, recoverer_incarnation } => gone(recoverer, recoverer_incarnation),
-                Phase::Sealed { .. } => false,
-            };
-            let uid = SegmentUid { partition_id: partition.id, number: last.number };
-            let at = SegmentAt { uid, epoch: last.epoch };
-            // Skip the segment while all its replicas are down.
-            is_orphaned.then(|| Some((at, placement::recoverer(state, live, at)?))).flatten()
-        })
-        .take(SEALS_MAX)
-        .unzip()
+    /// Returns the last segment and a new recoverer, if its leader or recoverer has failed or restarted.
+    fn orphaned_segment(&self, state: &State, partition: &PartitionInfo) -> Option<(SegmentAt, Incarnation)> {
+        let last = partition.last();
+        let is_orphaned = match last.phase {
+            Phase::Open => self.is_gone(state, last.leader, last.leader_incarnation),
+            Phase::Sealing { recoverer, recoverer_incarnation } => self.is_gone(state, recoverer, recoverer_incarnation),
+            Phase::Sealed { .. } => false,
+        };
+        let at = SegmentAt { uid: SegmentUid { partition_id: partition.id, number: last.number }, epoch: last.epoch };
+        // Skip the segment while all its replicas are down.
+        is_orphaned.then(|| Some((at, placement::recoverer(state, &self.live, at)?))).flatten()
+    }
 }

@@ -71,4 +71,11 @@ impl State {
         let (topic, index) = split_partition(name);
         self.partition(topic, index).expect("the partition exists")
     }
+
+    /// Like [`State::named`], for changing it.
+    #[track_caller]
+    pub fn named_mut(&mut self, name: &str) -> &mut PartitionInfo {
+        let id = self.named(name).id;
+        self.partitions.get_mut(&id).expect("the partition exists")
+    }
 }

@@ -20,6 +20,7 @@ mod gaps;
 pub(crate) mod level;
 mod nodes;
 mod partition;
+mod partitions;
 mod racks;
 pub mod seal_times;
 pub mod segment_spec;
@@ -45,6 +46,7 @@ pub use self::gaps::Loss;
 pub use self::nodes::{DEFAULT_LISTENER, NodeInfo};
 use self::partition::open_segment;
 pub use self::partition::{PartitionInfo, Phase, Replica, SegmentInfo};
+pub use self::partitions::{PartitionIndex, Partitions, PartitionsVersion, Totals};
 pub use self::segments::{ChainVersion, Segments};
 pub use self::survivor::{Holdings, Remains};
 pub use self::topics::TopicInfo;
@@ -87,7 +89,7 @@ pub struct State {
     /// Topics by name.
     pub topics: BTreeMap<String, TopicInfo>,
     /// The partitions of all topics.
-    pub partitions: BTreeMap<PartitionId, PartitionInfo>,
+    pub partitions: Partitions,
     /// See [`State::lease_limit`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) lease_limit_ms: Option<u32>,
@@ -102,6 +104,12 @@ impl State {
     /// Applies the next command.
     pub fn apply(&mut self, command: &Command) -> Outcome {
         self.commands += 1;
+        let outcome = self.execute(command);
+        self.partitions.end_command();
+        outcome
+    }
+
+    fn execute(&mut self, command: &Command) -> Outcome {
         match command {
             Command::RegisterNode { node_id, info } => self.register_node(*node_id, info),
             Command::LeaveNode { node_id, generation, lost } => self.leave_node(*node_id, *generation, *lost),

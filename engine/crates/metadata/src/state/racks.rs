@@ -44,7 +44,7 @@ mod tests {
         let exposed = |nodes: &[u64], write_quorum| {
             let mut state = cluster_in_racks(&["a", "a", "b", "c", "", ""]);
             state.apply(&create_topic("t", 3));
-            state.partitions.values_mut().next().expect("was created").segments.edit(0, |segment| {
+            state.named_mut("t").segments.edit(0, |segment| {
                 (segment.replicas, segment.write_quorum) = (nodes.iter().copied().map(replica).collect(), write_quorum);
             });
             state.rack_exposed_segments()

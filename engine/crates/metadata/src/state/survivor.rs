@@ -129,7 +129,7 @@ mod tests {
     fn missing_records_become_gaps_and_nothing_on_the_disk_is_assigned_again() {
         let mut state = State::default();
         state.apply(&fixtures::create_topic("t", 3));
-        let partition = state.partitions.values_mut().next().expect("a partition");
+        let partition = state.named_mut("t");
         let (partition_id, open) = (partition.id, partition.last().clone());
         let mut segments = vec![open; 5];
         for (number, segment) in (1..).zip(&mut segments) {

@@ -371,7 +371,7 @@ fn a_trim_based_on_outdated_settings_is_stale() {
 }
 
 /// Generates commands from small ranges, so that both valid and stale ones are frequent.
-fn any_command() -> impl Strategy<Value = Command> {
+pub(super) fn any_command() -> impl Strategy<Value = Command> {
     let segment = (1..6u64, 1..4u64, 1..5u64).prop_map(|(id, number, epoch)| at(id, number, epoch));
     prop_oneof![
         "[ab]".prop_map(|name| create(&name)),

@@ -129,7 +129,7 @@ impl State {
                 changed: number,
             };
             topic.partitions.push(partition.id);
-            self.partitions.insert(partition.id, partition);
+            self.partitions.insert(partition);
             self.commands = number;
         }
         assert_eq!(topic.partitions.len(), topic.config.partitions as usize);
@@ -191,7 +191,7 @@ impl State {
             return Outcome::Stale;
         }
         let ids = self.topics.remove(name).into_iter().flat_map(|topic| topic.partitions);
-        let deleted = ids.filter_map(|id| self.partitions.remove(&id));
+        let deleted = ids.filter_map(|id| self.partitions.remove(id));
         Outcome::Deleted { leaders: deleted.map(|partition| partition.last().leader).collect() }
     }
 }

@@ -13,7 +13,7 @@ use walrus_common::platform::clock::now_ms;
 use walrus_common::records::kafka;
 use walrus_common::records::kafka::ProducerSequence;
 use walrus_common::types::{Offset, SegmentUid};
-use walrus_metadata::state::Phase;
+use walrus_metadata::state::{PartitionsVersion, Phase};
 
 use crate::error::BrokerError;
 use crate::log::Log;
@@ -75,21 +75,26 @@ pub async fn run(log: Arc<Log>) {
 }
 
 async fn read_ahead_regularly(log: &Arc<Log>) {
-    // The number of each partition's open segment at the previous check.
+    let mut seen = PartitionsVersion::default();
+    // The number of the open segment at the previous check, for each partition that has sealed segments.
     let mut before = HashMap::new();
     loop {
         tokio::time::sleep(Duration::from_millis(log.context.config.monitor_check_ms)).await;
-        let mut now = HashMap::new();
-        for partition in log.partitions.all() {
+        let changed = log.context.metadata.view(|state| state.partitions.changed_since(&mut seen, before.keys()));
+        // A change is reported only once, so the chains must already show it.
+        log.wait_reconciled().await;
+        for id in changed {
+            let Some(partition) = log.partitions.by_id(id).filter(|partition| partition.segment_count() > 1) else {
+                before.remove(&id);
+                continue;
+            };
             let number = partition.chain().last().number;
-            if before.get(&partition.id) != Some(&number)
+            if before.insert(id, number) != Some(number)
                 && let Err(rejection) = read_ahead(log, &partition).await
             {
                 tracing::debug!(partition = %partition.name, %rejection, "failed to preload producer state");
             }
-            now.insert(partition.id, number);
         }
-        before = now;
     }
 }
 

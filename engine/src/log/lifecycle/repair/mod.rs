@@ -15,9 +15,10 @@
 
 mod limits;
 mod mover;
+mod pending;
 mod transfer;
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -30,12 +31,13 @@ use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::exec;
 use walrus_common::types::{NodeId, PartitionId, SegmentUid};
 use walrus_metadata::state::{
-    ChainVersion, Command, NodeInfo, Outcome, PartitionInfo, Phase, Replica, SegmentInfo, State,
+    Command, Outcome, PartitionIndex, PartitionInfo, Phase, Replica, SegmentInfo, State,
 };
 use walrus_store::{Segment, StoreError};
 
 use self::limits::Limits;
 use self::mover::Mover;
+use self::pending::Pending;
 use self::transfer::{blocking, open, pull, repair_ranges, repair_reported_corruption};
 use super::claim::Pin;
 use super::{data_loss, decommission, removal};
@@ -51,7 +53,7 @@ const CLEANED_CHECK: Duration = Duration::from_millis(10);
 const GRACE: Duration = if cfg!(feature = "sim") { Duration::from_millis(300) } else { Duration::from_secs(5) };
 /// How long a follower waits for the last batches of a newly sealed segment before it repairs the replica instead.
 const TRAILING_TIMEOUT: Duration = Duration::from_millis(if cfg!(feature = "sim") { 50 } else { 1_000 });
-/// Minimum number of remembered partitions and segments at which deleted ones are pruned.
+/// Minimum number of remembered segments at which deleted ones are pruned.
 const FORGET_AT_MIN: usize = 1024;
 /// A node adopts a replica only if enough space remains for another segment plus this many bytes.
 const HEADROOM_BYTES: u64 = 4 << 20;
@@ -70,42 +72,17 @@ struct RepairState {
     abandoned: Vec<SegmentUid>,
     /// When each segment's repair last failed. Retries have the lowest priority, because they may keep failing.
     failed_at: HashMap<SegmentUid, Instant>,
-    /// What is left to inspect in each partition.
-    progress: HashMap<PartitionId, Progress>,
-    /// The id, disk id and departure flag of each node. Any change invalidates `progress`.
-    nodes: Vec<(NodeId, String, bool)>,
+    pending: Pending,
+    /// See [`decommission::round`].
+    departing: PartitionIndex,
     /// Number of entries at which the next pruning happens.
     forget_at: usize,
 }
 
-/// The segments of a partition that may need a repair. A round inspects only these.
-#[derive(Default)]
-struct Progress {
-    /// The chain and the target number of replicas that `pending` is based on.
-    seen: ChainVersion,
-    target_replicas: usize,
-    pending: BTreeSet<u64>,
-}
-
-impl Progress {
-    /// Adds the segments that have changed since the last call.
-    fn update(&mut self, state: &State, partition: &PartitionInfo) {
-        let target_replicas = state.target_replicas(&state.topic_of(partition).config);
-        if std::mem::replace(&mut self.target_replicas, target_replicas) != target_replicas {
-            self.seen = ChainVersion::default();
-        }
-        let seen = std::mem::replace(&mut self.seen, partition.segments.version());
-        if seen != self.seen {
-            let (changed, _) = partition.segments.changed_since(seen);
-            self.pending.extend(changed.iter().filter(|info| info.is_sealed()).map(|info| info.number));
-        }
-    }
-}
-
 impl RepairState {
-    /// Prunes deleted partitions and segments each time the number of entries has doubled.
+    /// Prunes deleted segments each time the number of entries has doubled.
     fn forget_gone(&mut self, state: &State) {
-        if self.verified.len() + self.progress.len() + self.lacking_since.len() < self.forget_at {
+        if self.verified.len() + self.failed_at.len() + self.lacking_since.len() < self.forget_at {
             return;
         }
         let exists = |uid: &SegmentUid| state.segment(*uid).is_some();
@@ -113,11 +90,9 @@ impl RepairState {
         let is_listed = |id, number| state.partition_by_id(id).and_then(|it| it.segments.by_number(number)).is_some();
         self.lacking_since.retain(|(id, number), _| is_listed(*id, *number));
         self.failed_at.retain(|uid, _| exists(uid));
-        self.progress.retain(|id, _| state.partition_by_id(*id).is_some());
-        let left = self.verified.len() + self.progress.len() + self.lacking_since.len();
+        let left = self.verified.len() + self.failed_at.len() + self.lacking_since.len();
         self.forget_at = (2 * left).max(FORGET_AT_MIN);
         self.verified.shrink_to(self.forget_at);
-        self.progress.shrink_to(self.forget_at);
     }
 }
 
@@ -221,7 +196,7 @@ async fn round(log: &Arc<Log>, limits: &Arc<Limits>, memory: &mut RepairState) -
             }
         }
     }
-    decommission::round(log, &memory.verified).await;
+    decommission::round(log, &memory.verified, &mut memory.departing).await;
     is_full && progressed
 }
 
@@ -235,35 +210,13 @@ async fn discard(log: &Arc<Log>, abandoned: Vec<SegmentUid>) {
 }
 
 fn plan(log: &Log, state: &State, memory: &mut RepairState) -> Vec<Job> {
-    let disk = |(id, info): (&NodeId, &NodeInfo)| (*id, info.disk_id.clone(), state.leaving.contains(id));
-    let nodes: Vec<(NodeId, String, bool)> = state.nodes.iter().map(disk).collect();
-    if memory.nodes != nodes {
-        memory.progress.clear();
-        memory.nodes = nodes;
-    }
     memory.forget_gone(state);
     let mut jobs = Jobs::default();
-    for partition in state.partitions.values() {
-        let mut progress = memory.progress.remove(&partition.id).unwrap_or_default();
-        progress.update(state, partition);
-        let mut healthy = Vec::new();
-        for number in &progress.pending {
-            if jobs.fresh.len() >= JOBS_MAX {
-                break;
-            }
-            let info = partition.segments.by_number(*number);
-            if info.is_none_or(|info| plan_segment(log, state, partition, info, memory, &mut jobs)) {
-                healthy.push(*number);
-            }
-        }
-        for number in healthy {
-            progress.pending.remove(&number);
-        }
-        memory.progress.insert(partition.id, progress);
-        if jobs.fresh.len() >= JOBS_MAX {
-            break;
-        }
-    }
+    let mut pending = std::mem::take(&mut memory.pending);
+    pending.inspect(state, |partition, info| {
+        (jobs.fresh.len() < JOBS_MAX).then(|| plan_segment(log, state, partition, info, memory, &mut jobs))
+    });
+    memory.pending = pending;
     jobs.fresh.into_iter().chain(jobs.again).take(JOBS_MAX).collect()
 }
 

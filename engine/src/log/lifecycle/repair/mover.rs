@@ -122,7 +122,7 @@ impl Mover {
         let has_failures = !self.given_up_at.is_empty();
         self.given_up_at.retain(|_, at| at.elapsed() < interval * GIVEN_UP_INTERVALS);
         let is_due = |state: &State| {
-            let segments: usize = state.partitions.values().map(|partition| partition.segments.len()).sum();
+            let segments = state.partitions.totals().segments();
             let pause = interval * (segments / SEGMENTS_PER_INTERVAL) as u32;
             let is_old =
                 |(at, commands): (Instant, u64)| at.elapsed() >= pause && (commands != state.commands || has_failures);

@@ -16,15 +16,14 @@ fn deleted_partitions_are_pruned_from_the_repair_state() {
         state.apply(&fixtures::create_topic(&name, 1));
         let id = state.named(&name).id;
         memory.verified.insert(SegmentUid { partition_id: id, number: 1 });
-        memory.progress.insert(id, Progress::default());
         memory.forget_gone(&state);
         if number % 100 != 0 {
             state.apply(&Command::DeleteTopic { name, id });
         }
     }
-    assert!(memory.progress.len() + memory.verified.len() <= 2 * FORGET_AT_MIN);
+    assert!(memory.verified.len() <= 2 * FORGET_AT_MIN);
     assert!(
-        state.partitions.values().all(|partition| memory.progress.contains_key(&partition.id)),
+        state.partitions.values().all(|partition| memory.verified.contains(&partition.last().uid(partition.id))),
         "existing partitions are kept"
     );
 }

@@ -1,17 +1,20 @@
 //! Monitors the segments that this node leads, and rolls over those that are stalled or under-replicated.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
 use walrus_common::types::{NodeId, PartitionId};
-use walrus_metadata::state::PartitionInfo;
+use walrus_metadata::state::{PartitionIndex, PartitionInfo, Replica, State};
+use walrus_store::Segment;
 
 use super::rollover;
 use crate::log::Log;
+use crate::log::partition::activity::Watcher;
 use crate::log::partition::{AppendState, Partition};
+use crate::log::replication::leader::LedSegment;
 use crate::log::rpc::call;
 use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
 
@@ -47,12 +50,13 @@ pub async fn run(log: Arc<Log>) {
 async fn watch_commits(log: &Arc<Log>) {
     let stopping = log.context.shutdown.stopping();
     tokio::pin!(stopping);
+let mut watched = BTreeSet::new();
     loop {
         tokio::select! {
             () = tokio::time::sleep(INTERVAL) => {}
             () = &mut stopping => return,
         }
-        check_commits(log);
+        check_commits(log, &mut watched);
     }
 }
 
@@ -69,10 +73,35 @@ async fn watch_replica_sets(log: &Arc<Log>) {
     }
 }
 
-fn check_commits(log: &Arc<Log>) {
+/// Returns the led segments that pass `test`, and keeps their partitions in `watched`. Any other segment can come to
+/// pass it only through an event of which `watcher` is notified.
+fn find_segments(
+    log: &Log,
+    watcher: Watcher,
+    watched: &mut BTreeSet<PartitionId>,
+    test: impl Fn(&Segment, &LedSegment) -> bool,
+) -> Vec<(Segment, Arc<LedSegment>)> {
+    let passes = |(segment, leading): &(Segment, Arc<LedSegment>)| test(segment, leading);
+    watched.extend(log.partitions.activities().take(watcher));
+    let found: Vec<_> = watched.iter().flat_map(|id| log.led.of_partition(*id)).filter(passes).collect();
+    *watched = found.iter().map(|(_, leading)| leading.at.uid.partition_id).collect();
+    // With more than one thread, a segment could be used during the check.
+    if cfg!(feature = "sim") {
+        for (_, leading) in log.led.all().into_iter().filter(passes) {
+            let id = leading.at.uid.partition_id;
+            let is_deleted = log.partitions.by_id(id).is_none();
+            assert!(is_deleted || watched.contains(&id), "{watcher:?} has missed {leading:?}");
+        }
+    }
+    found
+}
+
+fn check_commits(log: &Arc<Log>, watched: &mut BTreeSet<PartitionId>) {
     let timeout = Duration::from_millis(log.context.config.request_timeout_ms);
     let lease = log.context.lease.is_valid();
-    for (segment, leading) in log.led.all() {
+    let is_pending =
+        |segment: &Segment, leading: &LedSegment| leading.waiting(segment).is_some() || segment.failure().is_some();
+    for (segment, leading) in find_segments(log, Watcher::Commits, watched, is_pending) {
         if lease {
             leading.lease_renewed(&segment);
         }
@@ -114,10 +143,13 @@ fn transfer_time(batch_bytes_max: u64, uncommitted_bytes: u64) -> Duration {
     TRANSFER_TIME_PER_MIB * (large_bytes >> 20) as u32
 }
 
-/// Tracks under-replicated open segments by partition id, and spare nodes by node id.
+/// Tracks under-replicated open segments and spare nodes.
 #[derive(Default)]
 struct ReplicaSetMonitor {
-    under_replicated_since: HashMap<PartitionId, Instant>,
+    /// The partitions that this node leads. Thousands share a replica set, which is assessed once for all of them.
+    led: PartitionIndex<ReplicaSet>,
+    under_replicated_since: BTreeMap<ReplicaSet, Instant>,
+    with_failed_replica: BTreeSet<PartitionId>,
     rolled_at: HashMap<PartitionId, Instant>,
     /// When each partition was last rolled over because a replica had failed.
     renewed_at: HashMap<PartitionId, Instant>,
@@ -143,7 +175,9 @@ impl ReplicaSetMonitor {
     fn failed(&mut self, log: &Log) -> Vec<Arc<Partition>> {
         self.renewed_at.retain(|_, at| at.elapsed() < FAILED_PAUSE);
         let mut due = Vec::new();
-        for (_, leading) in log.led.all().into_iter().filter(|(_, leading)| over(leading.failed_for(), REPLACE_AFTER)) {
+let has_failed = |_: &Segment, leading: &LedSegment| leading.failed_for().is_some();
+let failed = find_segments(log, Watcher::FailedReplicas, &mut self.with_failed_replica, has_failed);
+        for (_, leading) in failed.into_iter().filter(|(_, leading)| over(leading.failed_for(), REPLACE_AFTER)) {
             let uid = leading.at.uid;
             let partition = log
                 .partitions
@@ -161,10 +195,11 @@ impl ReplicaSetMonitor {
 
     /// Returns the partitions that are due for a rollover to replace a missing or departing replica.
     async fn under_replicated(&mut self, log: &Arc<Log>) -> Vec<Arc<Partition>> {
-        let under_replicated: Vec<UnderReplicated> =
-            candidates(log).into_iter().filter_map(|partition| assess(log, partition)).collect();
-        self.under_replicated_since
-            .retain(|id, _| under_replicated.iter().any(|under_replicated| under_replicated.partition.id == *id));
+        let under_replicated: Vec<UnderReplicated> = log.context.metadata.view(|state| {
+            let sets = self.led.group(state, |info| ReplicaSet::of(log, state, info));
+            sets.iter().filter_map(|(set, ids)| assess(log, state, set, ids)).collect()
+        });
+        self.under_replicated_since.retain(|set, _| under_replicated.iter().any(|found| found.set == *set));
         self.rolled_at.retain(|_, at| at.elapsed() < REPLACE_PAUSE);
         let incarnation_ids: Vec<u64> =
             log.context.metadata.view(|state| state.nodes.values().map(|node| node.incarnation_id).collect());
@@ -183,19 +218,19 @@ impl ReplicaSetMonitor {
         )
         .await;
         let mut due = Vec::new();
-        for UnderReplicated { partition, spares, leaving, too_few } in under_replicated {
-            let since = *self.under_replicated_since.entry(partition.id).or_insert_with(Instant::now);
+        for UnderReplicated { set, spares, leaving, too_few } in under_replicated {
+            let since = *self.under_replicated_since.entry(set.clone()).or_insert_with(Instant::now);
             let spare_for =
                 spares.iter().filter_map(|node_id| self.spare_since.get(node_id)).map(Instant::elapsed).max();
-            let paused = self.rolled_at.contains_key(&partition.id);
             // Keep a departing node while none of the spare nodes is reachable.
             let may_go = leaving && (spares.is_empty() || spare_for.is_some());
             let may_grow = too_few && over(spare_for, SPARE_AFTER);
-            if (may_go || may_grow || (since.elapsed() >= REPLACE_AFTER && over(spare_for, REPLACE_AFTER))) && !paused {
-                self.rolled_at.insert(partition.id, Instant::now());
-                due.push(partition);
+            if may_go || may_grow || (since.elapsed() >= REPLACE_AFTER && over(spare_for, REPLACE_AFTER)) {
+                let ids = self.led.get(&set).filter(|id| !self.rolled_at.contains_key(id));
+                due.extend(ids.filter_map(|id| log.partitions.by_id(id)).filter(|partition| partition.is_led_here()));
             }
         }
+        self.rolled_at.extend(due.iter().map(|partition| (partition.id, Instant::now())));
         due
     }
 
@@ -219,9 +254,27 @@ fn over(time: Option<Duration>, limit: Duration) -> bool {
     time.is_some_and(|time| time >= limit)
 }
 
-/// A partition whose open segment should get a new replica set.
+/// The replicas of an open segment, and the number that its topic requires.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct ReplicaSet {
+    replicas: Vec<Replica>,
+    target: usize,
+}
+
+impl ReplicaSet {
+    /// Returns `None` unless this node leads the last segment, and there are other nodes.
+    fn of(log: &Log, state: &State, info: &PartitionInfo) -> Option<Self> {
+        let last = info.last();
+        (last.leader == log.context.config.node_id && state.nodes.len() > 1).then(|| ReplicaSet {
+            replicas: last.replicas.clone(),
+            target: state.target_replicas(&state.topic_of(info).config),
+        })
+    }
+}
+
+/// A replica set whose open segments should get a new one.
 struct UnderReplicated {
-    partition: Arc<Partition>,
+    set: ReplicaSet,
     /// Nodes that could provide a replica.
     spares: HashSet<NodeId>,
     /// One of the replicas is on a departing node.
@@ -230,52 +283,25 @@ struct UnderReplicated {
     too_few: bool,
 }
 
-/// Returns the partitions led here whose open segment has a spare node, or a departing or lost replica. This prefilter
-/// takes one pass over the metadata, so it stays cheap with thousands of partitions.
-fn candidates(log: &Log) -> Vec<Arc<Partition>> {
-    let me = log.context.config.node_id;
-    let found: Vec<PartitionId> = log.context.metadata.view(|state| {
-        if state.nodes.len() <= 1 {
-            return Vec::new();
-        }
-        let leaves = |node_id: &NodeId| state.leaving.contains(node_id);
-        let may_be = |info: &&PartitionInfo| {
-            let last = info.last();
-            let has = |node_id: &NodeId| last.replicas.iter().any(|replica| replica.node_id == *node_id);
-            last.leader == me
-                && (last.replicas.iter().any(|replica| leaves(&replica.node_id) || !state.exists(replica))
-                    || state.nodes.keys().any(|node_id| !has(node_id) && !leaves(node_id)))
-        };
-        state.partitions.values().filter(may_be).map(|info| info.id).collect()
-    });
-    found.into_iter().filter_map(|id| log.partitions.by_id(id)).collect()
-}
-
-/// Returns the details if the open segment has a departing replica, or lacks one that a spare node could provide.
-fn assess(log: &Log, partition: Arc<Partition>) -> Option<UnderReplicated> {
-    if !partition.is_led_here() {
-        return None;
-    }
-    let (set, nodes, full, leaving) = log.context.metadata.view(|state| {
-        let info = state.partition_by_id(partition.id)?;
-        // A replica on a replaced disk does not count, and its node becomes a spare.
-        let replicas = info.last().replicas.iter().filter(|replica| state.exists(replica));
-        let set: HashSet<NodeId> = replicas.map(|replica| replica.node_id).collect();
-        let nodes: HashSet<NodeId> = state.nodes.keys().filter(|id| !state.leaving.contains(id)).copied().collect();
-        let leaving = set.iter().any(|node_id| state.leaving.contains(node_id));
-        Some((set, nodes, state.target_replicas(&partition.config()), leaving))
-    })?;
+/// Returns the details if the set, which the partitions `ids` share, has a departing replica, or lacks one that a spare
+/// node could provide.
+fn assess(log: &Log, state: &State, set: &ReplicaSet, ids: &BTreeSet<PartitionId>) -> Option<UnderReplicated> {
+    // A replica on a replaced disk does not count, and its node becomes a spare.
+    let existing: HashSet<NodeId> =
+        set.replicas.iter().filter(|replica| state.exists(replica)).map(|replica| replica.node_id).collect();
+    let is_spare = |node_id: &NodeId| !state.leaving.contains(node_id) && !existing.contains(node_id);
+    let spares: HashSet<NodeId> = state.nodes.keys().copied().filter(is_spare).collect();
+    let leaving = existing.iter().any(|node_id| state.leaving.contains(node_id));
     let away = || {
-        log.led
-            .get(partition.segment_uid())
-            .is_some_and(|(_, leading)| leading.disconnected_for() >= Some(REPLACE_AFTER))
+        // The segments share their connections to the followers, so any one of them stands for all.
+        let led = ids.iter().find_map(|id| log.led.get(state.partitions[id].last().uid(*id)));
+        led.is_some_and(|(_, leading)| leading.disconnected_for() >= Some(REPLACE_AFTER))
     };
-    let spares: HashSet<NodeId> = nodes.difference(&set).copied().collect();
     // No other node can recover a single replica, so a leader with a blocked disk must hand it over itself.
-    let is_stranded = set.len() == 1 && log.store.health().write_error().is_some();
-    let too_few = set.len() < full;
-    let lacks = !spares.is_empty() && (too_few || is_stranded || away());
-    (leaving || lacks).then_some(UnderReplicated { partition, spares, leaving, too_few })
+    let is_stranded = existing.len() == 1 && log.store.health().write_error().is_some();
+    let too_few = existing.len() < set.target;
+    let lacks = !spares.is_empty() && (too_few || is_stranded || set.replicas.len() > 1 && away());
+    (leaving || lacks).then(|| UnderReplicated { set: set.clone(), spares, leaving, too_few })
 }
 
 #[cfg(all(test, not(feature = "sim")))]

@@ -10,7 +10,7 @@
 //! A *live* follower gets each batch as it is submitted. A follower that overflows its queue or reconnects catches up
 //! from the segment file, and then becomes live again.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 #[cfg(feature = "sim")]
 use walrus_common::sim::steps::Step;
-use walrus_common::types::{NodeId, SegmentUid};
+use walrus_common::types::{NodeId, PartitionId, SegmentUid};
 use walrus_metadata::lease::Lease;
 use walrus_metadata::state::{Replica, SegmentAt};
 use walrus_store::{Batch, Observer, Segment};
@@ -26,6 +26,7 @@ use walrus_store::{Batch, Observer, Segment};
 use super::messages::{Message, Open};
 use super::queue::ReplicaQueue;
 use super::quorum::committed_end;
+use crate::log::partition::activity::{Activity, Watcher};
 
 /// A follower that is at most this many bytes behind is expected to catch up shortly, and is not reported as lagging.
 const SOON_BYTES: u64 = 32 << 20;
@@ -41,6 +42,7 @@ pub struct LedSegment {
     /// Number of replicas that must store a record before it is committed.
     pub needed: usize,
     lease: Lease,
+activity: Activity,
     /// The followers' queues, in the order of `Progress::followers`.
     queues: Vec<Arc<ReplicaQueue>>,
     progress: Mutex<Progress>,
@@ -49,7 +51,7 @@ pub struct LedSegment {
 /// The replicated segments that this node leads.
 #[derive(Default)]
 pub struct LedSegments {
-    by_uid: Mutex<HashMap<SegmentUid, (Segment, Arc<LedSegment>)>>,
+    by_uid: Mutex<BTreeMap<SegmentUid, (Segment, Arc<LedSegment>)>>,
 }
 
 impl LedSegments {
@@ -65,6 +67,12 @@ impl LedSegments {
     /// Stops replicating a segment.
     pub fn remove(&self, uid: SegmentUid) {
         self.by_uid.lock().remove(&uid);
+    }
+
+    /// Returns a partition's open segment, and the sealed ones whose followers are still catching up.
+    pub fn of_partition(&self, partition_id: PartitionId) -> Vec<(Segment, Arc<LedSegment>)> {
+        let uids = SegmentUid { partition_id, number: 0 }..=SegmentUid { partition_id, number: u64::MAX };
+        self.by_uid.lock().range(uids).map(|(_, led)| led.clone()).collect()
     }
 
     pub fn all(&self) -> Vec<(Segment, Arc<LedSegment>)> {
@@ -138,6 +146,7 @@ impl LedSegment {
         needed: usize,
         queues: Vec<Arc<ReplicaQueue>>,
         lease: Lease,
+activity: Activity,
     ) -> Self {
         let fresh = |_: &_| ReplicaProgress {
             stored: 0,
@@ -155,7 +164,7 @@ impl LedSegment {
             held: false,
             stuck: None,
         };
-        LedSegment { at, replicas, needed, lease, queues, progress: Mutex::new(progress) }
+        LedSegment { at, replicas, needed, lease, activity, queues, progress: Mutex::new(progress) }
     }
 
     /// Announces the segment to its followers. Must precede the first batch.
@@ -215,6 +224,7 @@ impl LedSegment {
             let follower = &mut self.progress.lock().followers[index];
             follower.state = FollowerState::Unavailable;
             follower.failed_since.get_or_insert_with(Instant::now);
+self.activity.notify(Watcher::FailedReplicas);
         }
     }
 
@@ -432,6 +442,8 @@ impl Observer for LedSegment {
     fn progressed(&self, segment: &Segment) {
         // Read the local end before the fence epoch. `Reports::progressed` explains why.
         let (stored, fence_epoch) = (segment.local_end(), segment.fence_epoch());
+        // The store also calls this when the segment fails, which a background fsync can do long after the last append.
+        self.activity.notify(Watcher::Commits);
         let mut progress = self.progress.lock();
         assert!(stored <= progress.submitted, "invariant 1: segment {} stored an unsubmitted batch", self.at.uid);
         if fence_epoch <= self.at.epoch {

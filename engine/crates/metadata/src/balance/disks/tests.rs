@@ -91,7 +91,7 @@ fn segments_stay_if_they_need_repair_or_expire_soon_or_a_node_is_leaving() {
         let phase = Phase::Sealed { count: 1, bytes: 10, at_ms: 0 };
         let mut sealed = SegmentInfo { phase, replicas: [1, 2, 3].map(replica).into(), ..open.clone() };
         change(&mut state, &mut sealed);
-        state.partitions.values_mut().next().expect("was created").segments = vec![sealed, open].into();
+        state.named_mut("t").segments = vec![sealed, open].into();
         Layout::of(&state).plan().moves.len()
     };
     assert_eq!(moves(|_, _| {}), 1);

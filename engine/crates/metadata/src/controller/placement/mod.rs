@@ -8,6 +8,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 
 use walrus_common::types::{NodeId, Rotation};
 
+use self::ring::Ring;
 use crate::balance::Leases;
 use crate::rpc::Rejection;
 use crate::state::{Command, Incarnation, PartitionInfo, Phase, Placement, Replica, SegmentAt, State};
@@ -37,31 +38,33 @@ pub(crate) fn fill_in(
 ) -> Result<(), Rejection> {
     match command {
         Command::CreateTopic { config, placement, others, .. } => {
-            let (live, leaders) = candidates(state, live, full, config.replicas);
+            let placer = Placer::new(state, live, full, config.replicas);
             let partitions = config.partitions.max(1) as usize;
             let mut in_turn =
-                assign_round_robin(led.get_or_insert_with(|| leader_counts(state)), &leaders, turn, partitions);
-            *placement = place(state, &live, config.replicas, in_turn.next().unwrap_or_default())?;
-            *others = in_turn.map(|leader| place(state, &live, config.replicas, leader)).collect::<Result<_, _>>()?;
+                assign_round_robin(led.get_or_insert_with(|| leader_counts(state)), &placer.leaders, turn, partitions);
+            *placement = placer.place(in_turn.next().unwrap_or_default())?;
+            *others = in_turn.map(|leader| placer.place(leader)).collect::<Result<_, _>>()?;
         }
         Command::AddPartitions { name, partitions, placements, .. } => {
             let Some(topic) = state.topics.get(name) else { return Ok(()) };
             let replicas = topic.config.replicas;
-            let (live, leaders) = candidates(state, live, full, replicas);
-            if leaders.is_empty() {
+            let placer = Placer::new(state, live, full, replicas);
+            if placer.leaders.is_empty() {
                 // A newly elected leader has not granted any leases yet.
                 return Err(Rejection::TooFewNodes { needed: write_quorum(replica_count(state, replicas)), live: 0 });
             }
             let added = partitions.saturating_sub(topic.config.partitions) as usize;
-            let in_turn = assign_round_robin(led.get_or_insert_with(|| leader_counts(state)), &leaders, turn, added);
-            *placements = in_turn.map(|leader| place(state, &live, replicas, leader)).collect::<Result<_, _>>()?;
+            let in_turn = assign_round_robin(led.get_or_insert_with(|| leader_counts(state)), &placer.leaders, turn, added);
+            *placements = in_turn.map(|leader| placer.place(leader)).collect::<Result<_, _>>()?;
         }
         Command::SealAndOpen { closings, .. } => {
             let is_alone = closings.len() == 1;
+let mut placers = BTreeMap::new();
             for closing in closings {
                 let Some(partition) = partition_of(state, closing.segment)? else { continue };
                 let config = &state.topic_of(partition).config;
-                let (live, leaders) = candidates(state, live, full, config.replicas);
+                let placer = placers.entry(config.replicas).or_insert_with(|| Placer::new(state, live, full, config.replicas));
+let leaders = &placer.leaders;
                 let last = partition.last();
                 // A leader that is stopping, has failed or is stuck must not lead the next segment.
                 let may_stay = !closing.hands_over && last.phase == Phase::Open;
@@ -69,11 +72,11 @@ pub(crate) fn fill_in(
                 let next = match config.rotation {
                     _ if requested.is_some() => requested,
                     Rotation::Balance if may_stay && leaders.contains(&last.leader) => Some(last.leader),
-                    Rotation::Always if is_alone => next_leader(&leaders, last.leader),
+                    Rotation::Always if is_alone => next_leader(leaders, last.leader),
                     // Spread partitions that move together over several nodes.
-                    _ => another_leader(led.get_or_insert_with(|| leader_counts(state)), &leaders, last.leader),
+                    _ => another_leader(led.get_or_insert_with(|| leader_counts(state)), leaders, last.leader),
                 };
-                closing.next = place(state, &live, config.replicas, next.unwrap_or_default())?;
+                closing.next = placer.place(next.unwrap_or_default())?;
             }
         }
         Command::BeginSeal { segments, recoverers } => {
@@ -111,9 +114,7 @@ fn assign_round_robin(
 }
 
 fn leader_counts(state: &State) -> LeaderCounts {
-    let mut led = LeaderCounts::new();
-    state.partitions.values().for_each(|partition| *led.entry(partition.last().leader).or_default() += 1);
-    led
+state.partitions.totals().leaders().clone()
 }
 
 /// Returns the least loaded node other than `leader`, breaking ties in ring order, and updates `led`. Keeps `leader` if
@@ -182,24 +183,41 @@ fn write_quorum(replica_count: usize) -> usize {
 
 /// Returns the replicas that a new segment with this leader would get, or none if it could not be placed.
 pub(crate) fn next_replicas(state: &State, leases: &Leases, replication_factor: u32, leader: NodeId) -> Vec<Replica> {
-    let (live, _) = candidates(state, &leases.live, &leases.full, replication_factor);
-    place(state, &live, replication_factor, leader).map(|placement| placement.replicas).unwrap_or_default()
+    let placer = Placer::new(state, &leases.live, &leases.full, replication_factor);
+    placer.place(leader).map(|placement| placement.replicas).unwrap_or_default()
 }
 
-/// Builds a replica set from `leader` and the live nodes that follow it in the [`ring`], up to the replication factor.
-/// Fails if they are fewer than the write quorum.
-fn place(state: &State, live: &LiveNodes, replication_factor: u32, leader: NodeId) -> Result<Placement, Rejection> {
-    let replica_count = replica_count(state, replication_factor);
-    let write_quorum = write_quorum(replica_count);
-    let replicas = ring::replicas(state, live, leader, replica_count);
-    match live.get(&leader) {
-        Some(leader_incarnation) if replicas.len() >= write_quorum => Ok(Placement {
-            leader,
-            leader_incarnation: *leader_incarnation,
-            replicas,
-            write_quorum: write_quorum as u32,
-        }),
-        _ => Err(Rejection::TooFewNodes { needed: write_quorum, live: replicas.len() }),
+/// Places the segments of one replication factor. A command may have a thousand, so they share the ring.
+struct Placer<'a> {
+    state: &'a State,
+    /// The two results of [`candidates`].
+    live: LiveNodes,
+    leaders: BTreeSet<NodeId>,
+    ring: Ring,
+    replica_count: usize,
+}
+
+impl<'a> Placer<'a> {
+    fn new(state: &'a State, live: &LiveNodes, full: &BTreeSet<NodeId>, replication_factor: u32) -> Self {
+        let (live, leaders) = candidates(state, live, full, replication_factor);
+        let ring = Ring::new(state, &live);
+        Placer { state, live, leaders, ring, replica_count: replica_count(state, replication_factor) }
+    }
+
+    /// Builds a replica set from `leader` and the live nodes that follow it in the [`ring`], up to the replication
+    /// factor. Fails if they are fewer than the write quorum.
+    fn place(&self, leader: NodeId) -> Result<Placement, Rejection> {
+        let write_quorum = write_quorum(self.replica_count);
+        let replicas = self.ring.replicas(self.state, leader, self.replica_count);
+        match self.live.get(&leader) {
+            Some(leader_incarnation) if replicas.len() >= write_quorum => Ok(Placement {
+                leader,
+                leader_incarnation: *leader_incarnation,
+                replicas,
+                write_quorum: write_quorum as u32,
+            }),
+            _ => Err(Rejection::TooFewNodes { needed: write_quorum, live: replicas.len() }),
+        }
     }
 }
 

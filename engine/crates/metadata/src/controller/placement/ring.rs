@@ -3,29 +3,47 @@
 //! Racks alternate in the ring, so that every node follows equally many leaders. In id order, the walk would enter each
 //! rack at the same node, which would get most of that rack's replicas.
 
+use std::collections::BTreeMap;
+
 use walrus_common::types::NodeId;
 
 use super::LiveNodes;
 use crate::state::{Replica, State};
 
-/// Returns up to `count` replicas, starting with `leader`. Each is the next node in the ring whose rack has the fewest
-/// replicas so far, so a rack gets a second one only if too few racks are live.
-pub(super) fn replicas(state: &State, live: &LiveNodes, leader: NodeId, count: usize) -> Vec<Replica> {
-    let mut ring: Vec<NodeId> = live.keys().copied().filter(|node_id| state.nodes.contains_key(node_id)).collect();
-    ring.sort_by_cached_key(|node_id| {
-        let rack = || live.keys().filter(|other| state.share_rack(*node_id, **other));
-        (rack().position(|other| other == node_id), rack().next().copied())
-    });
-    let first = ring.iter().position(|node_id| *node_id == leader).unwrap_or(0);
-    ring.rotate_left(first);
-    let mut replicas = Vec::new();
-    while replicas.len() < count
-        && let Some(next) = (0..ring.len()).min_by_key(|at| state.replicas_in_rack_of(ring[*at], &replicas))
-    {
-        let node_id = ring.remove(next);
-        replicas.push(Replica { node_id, disk_id: state.nodes[&node_id].disk_id.clone() });
+/// The live nodes in ring order, each with the number of its rack. Racks are numbered from 0.
+pub(super) struct Ring(Vec<(NodeId, usize)>);
+
+impl Ring {
+    pub(super) fn new(state: &State, live: &LiveNodes) -> Self {
+        // The number and the size so far of each rack. A node without a rack is a rack of its own.
+        let mut racks = BTreeMap::new();
+        let mut ring = Vec::with_capacity(live.len());
+        for node_id in live.keys().copied().filter(|node_id| state.nodes.contains_key(node_id)) {
+            let next_rack = racks.len();
+            let (rack, size) = racks.entry(state.rack(node_id).ok_or(node_id)).or_insert((next_rack, 0));
+            ring.push((*size, *rack, node_id));
+            *size += 1;
+        }
+        ring.sort_unstable();
+        Ring(ring.into_iter().map(|(_, rack, node_id)| (node_id, rack)).collect())
     }
-    replicas
+
+    /// Returns up to `count` replicas, starting with `leader`. Each is the next node in the ring whose rack has the
+    /// fewest replicas so far, so a rack gets a second one only if too few racks are live.
+    pub(super) fn replicas(&self, state: &State, leader: NodeId, count: usize) -> Vec<Replica> {
+        let mut ring = self.0.clone();
+        ring.rotate_left(self.0.iter().position(|(node_id, _)| *node_id == leader).unwrap_or(0));
+        let mut in_rack = vec![0; ring.len()];
+        let mut replicas = Vec::new();
+        while replicas.len() < count
+            && let Some(next) = (0..ring.len()).min_by_key(|at| in_rack[ring[*at].1])
+        {
+            let (node_id, rack) = ring.remove(next);
+            in_rack[rack] += 1;
+            replicas.push(Replica { node_id, disk_id: state.nodes[&node_id].disk_id.clone() });
+        }
+        replicas
+    }
 }
 
 #[cfg(test)]
@@ -37,7 +55,8 @@ mod tests {
 
     fn chosen(racks: &[&str], live: &[u64], leader: u64, count: usize) -> Vec<u64> {
         let live = live.iter().map(|node_id| (NodeId(*node_id), 0)).collect();
-        let replicas = replicas(&cluster_in_racks(racks), &live, NodeId(leader), count);
+        let state = cluster_in_racks(racks);
+let replicas = Ring::new(&state, &live).replicas(&state, NodeId(leader), count);
         replicas.iter().map(|replica| replica.node_id.0).collect()
     }
 

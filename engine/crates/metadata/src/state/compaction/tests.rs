@@ -16,7 +16,7 @@ impl Fixture {
     fn new() -> Self {
         let mut state = cluster_in_racks(&["", "", ""]);
         state.apply(&create_topic("t", 3));
-        let partition = state.partitions.values_mut().next().expect("a partition");
+        let partition = state.named_mut("t");
         let segment = |number: u64| SegmentInfo {
             number,
             base_offset: Offset(10 * (number - 1)),

@@ -80,8 +80,7 @@ impl State {
 
     /// Returns true if the node is in the replica set of any segment.
     pub fn holds_segments(&self, node_id: NodeId) -> bool {
-        let mut sets = self.partitions.values().flat_map(|partition| partition.segments.replica_sets());
-        sets.any(|(example, _)| example.replicas.iter().any(|replica| replica.node_id == node_id))
+self.partitions.totals().replicas_on(node_id) > 0
     }
 
     /// Returns true if the node is leaving and no longer holds any replica.
@@ -109,6 +108,7 @@ impl State {
         self.declared_dead.remove(&node_id);
         self.generations.insert(node_id, info.generation);
         self.nodes.insert(node_id, info.clone());
+        self.partitions.record_change_of_all();
         // `force-new-cluster` may have removed the nodes that disagreed.
         self.settle_defaults();
         Outcome::Registered(info.generation)
@@ -122,6 +122,7 @@ impl State {
             return Outcome::Stale;
         }
         self.leaving.insert(node_id);
+        self.partitions.record_change_of_all();
         if lost {
             self.declared_dead.insert(node_id);
         }
@@ -134,6 +135,7 @@ impl State {
             return Outcome::Stale;
         }
         self.nodes.remove(&node_id);
+        self.partitions.record_change_of_all();
         self.settle_defaults();
         self.leaving.remove(&node_id);
         self.declared_dead.remove(&node_id);

@@ -55,7 +55,7 @@ pub struct ChainVersion {
 
 type Iter<'a> = Map<vec_deque::Iter<'a, Arc<SegmentInfo>>, fn(&Arc<SegmentInfo>) -> &SegmentInfo>;
 
-fn new_history() -> u64 {
+pub(super) fn new_history() -> u64 {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     NEXT.fetch_add(1, Ordering::Relaxed)
 }
