@@ -35,12 +35,13 @@ pub struct ReplicaStates {
 }
 
 /// Returns the reports of those `nodes` that respond within `timeout`.
-pub async fn reports(log: &Arc<Log>, nodes: BTreeSet<NodeId>, timeout: Duration) -> BTreeMap<NodeId, NodeReport> {
+pub async fn reports(log: &Arc<Log>, nodes: BTreeSet<NodeId>, request: &ReplicaRequest, timeout: Duration) -> BTreeMap<NodeId, NodeReport> {
     let mut requests = JoinSet::new();
     for node_id in nodes {
         let log = Arc::clone(log);
+        let request = request.clone();
         requests.spawn(async move {
-            match tokio::time::timeout(timeout, call(&log, node_id, ReplicaRequest::Report, &Bytes::new())).await {
+            match tokio::time::timeout(timeout, call(&log, node_id, request, &Bytes::new())).await {
                 Ok(Ok((ReplicaResponse::Report(report), _))) => Some((node_id, report)),
                 _ => None,
             }
@@ -55,7 +56,7 @@ impl ReplicaStates {
         let mut nodes: BTreeSet<NodeId> = log.context.metadata.view(|state| state.nodes.keys().copied().collect());
         nodes.retain(|node_id| !skipped.contains(node_id));
         nodes.insert(log.context.config.node_id);
-        let reports = reports(log, nodes, log.context.scaled(REPORT_TIMEOUT)).await;
+        let reports = reports(log, nodes, &ReplicaRequest::Report, log.context.scaled(REPORT_TIMEOUT)).await;
         log.context.metadata.view(|state| Self::new(state, reports))
     }
 

@@ -5,6 +5,8 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock, Weak};
 
 use serde::{Deserialize, Serialize};
+use parking_lot::Mutex;
+use walrus_metadata::state::PartitionIndex;
 use walrus_common::records::kafka::{Decision, Producer};
 use walrus_common::types::PartitionId;
 use walrus_metadata::state::SegmentAt;
@@ -90,13 +92,15 @@ pub struct Transactions {
     pub(super) indexes: IndexCache,
     /// Keeps a partition with many producers from rolling over constantly where the shares are small.
     pub(super) spare_entries: Arc<MemoryBudget>,
+    /// The transactional partitions that this node leads. Lock order: the metadata first.
+    pub(super) led: Mutex<PartitionIndex>,
 }
 
 impl Transactions {
     pub(super) fn new() -> Self {
         let indexes = IndexCache::default();
         let spare_entries = Arc::new(MemoryBudget::new(0, SPARE_ENTRIES * ENTRY_BYTES));
-        Transactions { verifier: OnceLock::new(), offset_markers: OnceLock::new(), indexes, spare_entries }
+        Transactions { verifier: OnceLock::new(), offset_markers: OnceLock::new(), indexes, spare_entries, led: Mutex::default() }
     }
 
     pub(super) fn offset_markers(&self) -> Option<Arc<dyn OffsetMarkers>> {

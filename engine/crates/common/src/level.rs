@@ -11,6 +11,7 @@
 //! | 2 | Release 0.2.0: users, ACLs, quotas; the console's requests to other nodes; hidden cluster id |
 //! | | Partition limit; transactions; log compaction; the consumer groups of KIP-848 |
 //! | 3 | Not released yet: the order of a user's credentials |
+//! | | Brief reports for the balancer |
 //! | | Index limits, which keep the gap after a possible loss small |
 //! | | The requests that find the pending offsets of lost transactions |
 //! | | Cluster-wide defaults for topic settings |
@@ -50,6 +51,8 @@ impl Level {
     pub const CONSUMER_GROUPS: Level = Level(2);
     /// The metadata records which of a user's two credentials is the older one.
     pub const NEWEST_PASSWORD: Level = Level(3);
+    /// The balancer asks for reports that leave out the idle partitions.
+    pub const BRIEF_REPORTS: Level = Level(3);
     /// Index limits in fence entries, and in the fence responses and seals that are derived from them.
     pub const INDEX_LIMITS: Level = Level(3);
     /// Nodes ask each other for pending offsets and unfinished transactions when an operator accepts a loss.

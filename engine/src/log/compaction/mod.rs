@@ -35,7 +35,7 @@ use walrus_common::platform::clock::now_ms;
 use walrus_common::token_bucket::TokenBucket;
 use walrus_common::types::{Offset, PartitionId};
 use walrus_common::wall_clock::WallClock;
-use walrus_metadata::state::{Compaction, PartitionInfo};
+use walrus_metadata::state::{Compaction, PartitionIndex, PartitionInfo};
 
 use super::Log;
 use super::partition::Partition;
@@ -52,6 +52,8 @@ pub struct Cleaner {
     counts: Mutex<Counts>,
     /// The disk space that records could use at the last check.
     available_bytes: AtomicU64,
+    /// The partitions that [`Cleaner::dirty_bytes`] counts. Lock order: the metadata first.
+    dirty: Mutex<PartitionIndex>,
 }
 
 /// What a node's cleaner has done since it started.
@@ -81,7 +83,7 @@ impl Cleaner {
     /// Creates the cleaner. It does nothing until [`Cleaner::run`].
     pub fn new(log: Arc<Log>) -> Self {
         let throttle = TokenBucket::background(log.context.config.compaction_bytes_per_second);
-        Cleaner { log, throttle, counts: Mutex::default(), available_bytes: AtomicU64::new(u64::MAX) }
+        Cleaner { log, throttle, counts: Mutex::default(), available_bytes: AtomicU64::new(u64::MAX), dirty: Mutex::default() }
     }
 
     /// Returns the counters.
@@ -92,8 +94,14 @@ impl Cleaner {
     /// Returns the size of the sealed segments that no pass has covered, in the compacted partitions that this node
     /// leads.
     pub fn dirty_bytes(&self) -> u64 {
-        let dirty_bytes = |partition: &Arc<Partition>| self.with_led(partition, |info, _| plan::dirty_bytes(info));
-        self.log.partitions.all().iter().filter_map(dirty_bytes).sum()
+        self.log.context.metadata.view(|state| {
+            let is_dirty = |info: &PartitionInfo| {
+                info.last().leader == self.log.context.config.node_id
+                    && state.topic_of(info).config.compaction(state.level).is_some()
+                    && plan::dirty_bytes(info) > 0
+            };
+            self.dirty.lock().filter(state, is_dirty).map(plan::dirty_bytes).sum()
+        })
     }
 
     /// Runs passes until the broker stops, which interrupts the current one.

@@ -75,6 +75,12 @@ pub enum ReplicaRequest {
         /// The sender's applied metadata index. The receiver catches up to it first.
         index: u64,
     },
+    /// Requests a [`NodeReport`] with one of its two lists. Needs `Level::BRIEF_REPORTS`.
+    BriefReport {
+        /// If true, the report has the led partitions that were written since the last such request, which only the
+        /// Raft leader sends. Otherwise it has the lagging ones.
+        load: bool,
+    },
     /// Requests a [`NodeReport`].
     Report,
     /// Asks the Raft leader for the progress of the Raft group.

@@ -24,7 +24,7 @@ use walrus_store::Certainty;
 use walrus_store::{BatchError, Segment, SegmentSpec, StoreError};
 
 use self::messages::{FenceReply, NOT_OPEN_YET, ReplicaRequest, ReplicaResponse};
-use self::report::report;
+use self::report::{brief_report, report};
 use super::read::for_peers::serve_records;
 use super::replication::messages::Spec;
 use super::replication::quorum::FenceResult;
@@ -115,6 +115,7 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
             let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.wait_applied(index)).await;
             return (compaction::sync(log, spec.into(), count).await, Bytes::new());
         }
+        ReplicaRequest::BriefReport { load } => return (ReplicaResponse::Report(brief_report(log, load)), Bytes::new()),
         ReplicaRequest::Report => return (ReplicaResponse::Report(report(log)), Bytes::new()),
         ReplicaRequest::Quorum => return (ReplicaResponse::Quorum(log.context.metadata.quorum_status()), Bytes::new()),
         ReplicaRequest::HandOver { handovers } => {
@@ -134,6 +135,7 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
         | ReplicaRequest::Records { .. }
         | ReplicaRequest::Summary { .. }
         | ReplicaRequest::Sync { .. }
+        | ReplicaRequest::BriefReport { .. }
         | ReplicaRequest::Report
         | ReplicaRequest::HandOver { .. }
         | ReplicaRequest::Quorum => Ok((ReplicaResponse::Pong, Bytes::new())),

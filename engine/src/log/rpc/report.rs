@@ -8,24 +8,42 @@ use walrus_store::Segment;
 use super::messages::{LedPartition, NodeReport};
 use crate::log::Log;
 use crate::log::partition::Partition;
+use crate::log::partition::activity::Watcher;
 use crate::log::partition::transactions::try_last_stable_offset;
 
-/// Returns this node's report.
-pub fn report(log: &Log) -> NodeReport {
-    let describe = |partition: &Arc<Partition>| {
+/// Describes those of the `partitions` that this node leads.
+pub fn led(log: &Log, partitions: impl IntoIterator<Item = Arc<Partition>>) -> Vec<LedPartition> {
+    let describe = |partition: Arc<Partition>| {
         let uid = partition.segment_uid();
         let lagging = log.led.get(uid).map(|(segment, leading)| leading.lagging(&segment)).unwrap_or_default();
         let average = |open: Segment| segment_spec::record_bytes(open.size_bytes()).checked_div(open.local_end());
         let record_bytes = partition.led_segment().and_then(average).unwrap_or(0);
         let high_watermark = partition.offsets().high_watermark;
-        let stable = partition.is_transactional().then(|| try_last_stable_offset(partition)).flatten();
+        let stable = partition.is_transactional().then(|| try_last_stable_offset(&partition)).flatten();
         let last_stable_offset = stable.map(|stable| stable.min(high_watermark));
         LedPartition { uid, high_watermark, last_stable_offset, record_bytes, lagging }
     };
-    NodeReport {
+    partitions.into_iter().filter(|partition| partition.is_led_here()).map(describe).collect()
+}
+
+/// Returns this node's report.
+pub fn report(log: &Log) -> NodeReport {
+    NodeReport { led: led(log, log.partitions.all()), ..brief_report(log, false) }
+}
+
+/// See [`super::messages::ReplicaRequest::BriefReport`].
+pub fn brief_report(log: &Log, load: bool) -> NodeReport {
+    let mut report = NodeReport {
         incarnation_id: log.context.metadata.incarnation_id(),
         is_stopping: log.context.shutdown.is_leaving(),
-        lagging: log.context.metadata.view(|state| log.catching_up.lagging_partitions(state, &log.replicas.me)),
-        led: log.partitions.all().iter().filter(|partition| partition.is_led_here()).map(describe).collect(),
+        ..NodeReport::default()
+    };
+    if load {
+        // If this report is lost, a partition's next one makes up for it, because high watermarks are cumulative.
+        let written = log.partitions.activities().take(Watcher::Load);
+        report.led = led(log, written.into_iter().filter_map(|id| log.partitions.by_id(id)));
+    } else {
+        report.lagging = log.context.metadata.view(|state| log.catching_up.lagging_partitions(state, &log.replicas.me));
     }
+    report
 }

@@ -20,6 +20,7 @@ use walrus_common::platform::clock::now_ms;
 pub use walrus_common::records::kafka::{Decision, Producer};
 use walrus_common::types::{Offset, PartitionId};
 use walrus_metadata::MetadataError;
+use walrus_metadata::state::PartitionInfo;
 
 pub use self::markers::{MARKERS_MAX, MarkerTarget, abort_orphan, marker_target, write_markers};
 use super::Log;
@@ -114,7 +115,11 @@ pub struct Unstable {
 /// Measures how far `read_committed` consumers are held back.
 pub fn unstable(log: &Log) -> Unstable {
     let mut total = Unstable::default();
-    for partition in log.partitions.all().iter().filter(|it| it.is_transactional() && it.is_led_here()) {
+    let is_led = |info: &PartitionInfo| info.transactions.is_some() && info.last().leader == log.context.config.node_id;
+    let led: Vec<_> = log.context.metadata.view(|state| {
+        log.transactions.led.lock().filter(state, is_led).filter_map(|info| log.partitions.by_id(info.id)).collect()
+    });
+    for partition in led.iter().filter(|it| it.is_transactional() && it.is_led_here()) {
         let high_watermark = partition.offsets().readable_end;
         if let Some(stable) = try_last_stable_offset(partition).filter(|stable| *stable < high_watermark) {
             total.records += high_watermark.since(stable);

@@ -1,6 +1,7 @@
 //! Estimates each partition's write rate from the high watermarks that its leaders report.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
 
 use tokio::time::Instant;
 use walrus_common::types::{Offset, PartitionId};
@@ -15,14 +16,18 @@ const BUSY_FROM: u64 = 16 << 10;
 /// It becomes idle again below this rate. With a single threshold, a partition near it would be balanced by load and by
 /// number in turn.
 const IDLE_BELOW: u64 = BUSY_FROM / 4;
+/// An idle partition is forgotten after this time without a report. The first report only sets the starting point, so
+/// forgetting it at once would hide a load that comes in bursts.
+const FORGET_AFTER: Duration = Duration::from_millis(10 * WINDOW_MS);
 
-/// The write rates of all partitions.
+/// The write rates of the partitions that were written recently.
 #[derive(Default)]
 pub(super) struct Loads(HashMap<PartitionId, Rate>);
 
 struct Rate {
     high_watermark: Offset,
     at: Instant,
+reported_at: Instant,
     /// The last known average size of a record.
     record_bytes: u64,
     bytes_per_second: u64,
@@ -30,9 +35,8 @@ struct Rate {
 }
 
 impl Loads {
-    /// Takes in the leaders' reports, and forgets deleted partitions.
+    /// Takes in the leaders' reports, which may leave out the partitions that were not written.
     pub(super) fn observe<'a>(&mut self, state: &State, reports: impl Iterator<Item = &'a LedPartition>, now: Instant) {
-        self.0.retain(|id, _| state.partition_by_id(*id).is_some());
         for led in reports {
             let Some(partition) = state.partition_by_id(led.uid.partition_id) else { continue };
             let rate = self.0.entry(partition.id).or_insert_with(|| Rate::new(led.high_watermark, now));
@@ -41,7 +45,17 @@ impl Loads {
             let records = partition.records_between(rate.high_watermark, high_watermark);
             rate.high_watermark = high_watermark;
             rate.add(records, led.record_bytes, now);
+            rate.reported_at = now;
         }
+        self.0.retain(|id, rate| {
+            rate.add(0, 0, now);
+            (rate.is_busy || now - rate.reported_at < FORGET_AFTER) && state.partition_by_id(*id).is_some()
+        });
+    }
+
+    /// Returns the rates of the partitions that are not idle.
+    pub(super) fn busy(&self) -> BTreeMap<PartitionId, u64> {
+        self.0.iter().filter(|(_, rate)| rate.is_busy).map(|(id, rate)| (*id, rate.bytes_per_second)).collect()
     }
 
     /// Returns a partition's rate in bytes per second, or 0 if it is idle.
@@ -52,7 +66,7 @@ impl Loads {
 
 impl Rate {
     fn new(high_watermark: Offset, at: Instant) -> Self {
-        Rate { high_watermark, at, record_bytes: 0, bytes_per_second: 0, is_busy: false }
+        Rate { high_watermark, at, reported_at: at, record_bytes: 0, bytes_per_second: 0, is_busy: false }
     }
 
     fn add(&mut self, records: u64, record_bytes: u64, now: Instant) {
@@ -70,7 +84,7 @@ impl Rate {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
+    use walrus_metadata::state::fixtures;
 
     use super::*;
 
@@ -79,6 +93,23 @@ mod tests {
         for _ in 0..120 {
             rate.add(5 * bytes_per_second / 1000, 1000, rate.at + Duration::from_secs(5));
         }
+    }
+
+    #[test]
+    fn a_partition_that_is_no_longer_reported_becomes_idle_and_is_forgotten() {
+        let mut state = State::default();
+        state.apply(&fixtures::create_topic("t", 1));
+        let mut rate = Rate::new(Offset(0), Instant::now());
+        write(&mut rate, 1_000_000);
+        let start = rate.at;
+        let mut loads = Loads(HashMap::from([(state.named("t").id, Rate { reported_at: start, ..rate })]));
+        let observe = |round: u32| {
+            loads.observe(&state, std::iter::empty(), start + Duration::from_secs(5) * round);
+            (loads.busy().len(), loads.0.len())
+        };
+        let mut busy_and_known: Vec<_> = (1..=120).map(observe).collect();
+        busy_and_known.dedup();
+        assert_eq!(busy_and_known, [(1, 1), (0, 1), (0, 0)]);
     }
 
     #[test]

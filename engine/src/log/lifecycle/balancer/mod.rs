@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  Raft leader                                    leader of a partition
-//!   │── Report, to every usable node ────────────▶│ high watermarks, from which the load follows
+//!   │── Report, to every usable node ────────────▶│ high watermarks of the written partitions
 //!   │   plan, once the nodes have been stable     │
 //!   │── HandOver ────────────────────────────────▶│ an ordinary rollover that names the next leader
 //! ```
@@ -12,17 +12,18 @@
 mod load;
 pub mod pacing;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
+use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 use walrus_metadata::balance::{Handover, Leases, plan_handovers};
 
 use self::load::Loads;
-use self::pacing::{Backoff, Stability};
+use self::pacing::{Backoff, Basis, Stability};
 use super::rollover;
 use crate::log::rpc::call;
 use crate::log::rpc::messages::{NodeReport, ReplicaRequest, ReplicaResponse};
@@ -31,7 +32,7 @@ use crate::log::{Log, in_sync};
 /// Maximum number of handovers per request. Their writers all wait until the last of the new segments is open.
 const HANDOVERS_MAX: usize = 50;
 /// Timeout for the nodes' reports. It is generous, because a missing report restarts the wait for a stable cluster.
-pub const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The state that the Raft leader keeps between rounds.
 #[derive(Default)]
@@ -41,6 +42,8 @@ struct Balancer {
     backoff: Backoff,
     /// A whole plan has been carried out since the nodes last changed.
     has_caught_up: bool,
+    /// What the last plan was based on and when it was made, if it had nothing to do.
+    balanced: Option<(Basis, Instant)>,
 }
 
 /// Plans whenever this node is the Raft leader, and carries out requests, until the broker stops.
@@ -75,6 +78,13 @@ fn warn_of_critical_rack(log: &Log, known: &mut Option<String>) {
     *known = critical;
 }
 
+/// Sends a [`ReplicaRequest::BriefReport`] to the nodes, or asks for full reports if the feature level is too low.
+pub async fn brief_reports(log: &Arc<Log>, nodes: BTreeSet<NodeId>, load: bool) -> BTreeMap<NodeId, NodeReport> {
+    let is_supported = log.context.metadata.level() >= Level::BRIEF_REPORTS;
+    let request = if is_supported { ReplicaRequest::BriefReport { load } } else { ReplicaRequest::Report };
+    in_sync::reports(log, nodes, &request, REPORT_TIMEOUT).await
+}
+
 /// Returns `nodes` if the same processes have reported and none of them is stopping.
 pub fn all_running(
     nodes: BTreeMap<NodeId, u64>,
@@ -89,25 +99,33 @@ pub fn all_running(
 impl Balancer {
     async fn round(&mut self, log: &Arc<Log>, leases: &Leases) {
         let nodes = log.context.metadata.view(|state| leases.usable(state));
-        let reports = in_sync::reports(log, nodes.keys().copied().collect(), REPORT_TIMEOUT).await;
+        let reports = brief_reports(log, nodes.keys().copied().collect(), true).await;
         let (now, interval) = (Instant::now(), pacing::interval(&log.context.config));
         log.context
             .metadata
             .view(|state| self.loads.observe(state, reports.values().flat_map(|report| &report.led), now));
-        if self.stability.observe(all_running(nodes, &reports), now)
+        if self.stability.observe(all_running(nodes.clone(), &reports), now)
             < Duration::from_millis(log.context.config.balance_delay_ms)
         {
             (self.backoff, self.has_caught_up) = (Backoff::default(), false);
+self.balanced = None;
             return;
         }
         if !self.backoff.is_over(interval, now) {
             return;
+        }
+        let basis = log.context.metadata.view(|state| Basis::new(state, nodes, self.loads.busy()));
+        match &self.balanced {
+            Some((known, _)) if *known == basis => return log.balance.update(|progress| progress.balanced_checks += 1),
+            Some((_, at)) if now - *at < basis.pause(interval) => return,
+            _ => {}
         }
         let plan = log
             .context
             .metadata
             .view(|state| plan_handovers(state, leases, |id| self.loads.of(id), !self.has_caught_up));
         let partitions: usize = plan.handovers.values().map(Vec::len).sum();
+self.balanced = (partitions == 0).then_some((basis, now));
         if partitions > 0 {
             tracing::info!(partitions, "rolling over segments to balance the cluster");
         } else {

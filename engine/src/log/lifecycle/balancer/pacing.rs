@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use walrus_common::types::NodeId;
+use walrus_common::types::{NodeId, PartitionId};
+use walrus_metadata::state::{PartitionsVersion, State};
 
 use crate::config::Config;
 
@@ -12,10 +13,32 @@ use crate::config::Config;
 const INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// Longest pause between two plans, in intervals.
 const PAUSE_MAX: u32 = 128;
+/// Planning visits every partition, so a balanced cluster waits one interval for each multiple of this number.
+const PARTITIONS_PER_INTERVAL: usize = 10_000;
 
 /// Returns the interval between two checks of the cluster.
 pub fn interval(config: &Config) -> Duration {
     (Duration::from_millis(config.balance_delay_ms) / 4).min(INTERVAL_MAX)
+}
+
+/// The inputs of a plan. While they are unchanged, a cluster that was balanced still is.
+#[derive(PartialEq, Eq)]
+pub(super) struct Basis {
+    version: PartitionsVersion,
+    partitions: usize,
+    usable_nodes: BTreeMap<NodeId, u64>,
+    loads: BTreeMap<PartitionId, u64>,
+}
+
+impl Basis {
+    pub(super) fn new(state: &State, usable_nodes: BTreeMap<NodeId, u64>, loads: BTreeMap<PartitionId, u64>) -> Self {
+        Basis { version: state.partitions.version(), partitions: state.partitions.len(), usable_nodes, loads }
+    }
+
+    /// Returns the pause after a plan that had nothing to do.
+    pub(super) fn pause(&self, interval: Duration) -> Duration {
+        interval * (self.partitions / PARTITIONS_PER_INTERVAL) as u32
+    }
 }
 
 /// Tracks for how long the same processes have been running.

@@ -25,8 +25,8 @@ use super::limits::Limits;
 use super::transfer::{open, pull_next};
 use super::{Job, Kind, adopt, complete, discard};
 use crate::log::lifecycle::balancer::pacing::{self, Stability};
-use crate::log::lifecycle::balancer::{REPORT_TIMEOUT, all_running};
-use crate::log::{Log, in_sync};
+use crate::log::lifecycle::balancer::{all_running, brief_reports};
+use crate::log::Log;
 
 /// No further fetch starts after this time, until repair has had a round.
 const SLICE: Duration = Duration::from_secs(1);
@@ -152,7 +152,7 @@ impl Mover {
             .view(|state| state.nodes.iter().map(|(id, node)| (*id, node.incarnation_id)).collect());
         // Repair must not keep waiting for the timeouts of a node that has failed.
         let asked = nodes.keys().copied().filter(|node_id| !log.liveness.failed_recently(*node_id)).collect();
-        let reports = in_sync::reports(log, asked, REPORT_TIMEOUT).await;
+        let reports = brief_reports(log, asked, false).await;
         let running = all_running(nodes, &reports);
         if running.is_none() {
             self.report_obstacle("a node is down");

@@ -47,10 +47,16 @@ impl<K: Ord + Debug> PartitionIndex<K> {
     }
 
     fn update(&mut self, state: &State, key: &impl Fn(&PartitionInfo) -> Option<K>) {
-        for id in state.partitions.changed_since(&mut self.seen, self.groups.values().flatten()) {
-            for group in self.groups.values_mut() {
-                group.remove(&id);
+        let changed = state.partitions.changed_since(&mut self.seen, self.groups.values().flatten());
+        for group in self.groups.values_mut() {
+            // Iterate over the smaller side, or a change of all partitions would cost their number for each group.
+            if changed.len() < group.len() {
+                changed.iter().for_each(|id| _ = group.remove(id));
+            } else {
+                group.retain(|id| changed.binary_search(id).is_err());
             }
+        }
+        for id in changed {
             if let Some(key) = state.partition_by_id(id).and_then(key) {
                 self.groups.entry(key).or_default().insert(id);
             }
