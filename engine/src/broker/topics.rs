@@ -55,7 +55,7 @@ pub async fn register_for(
 pub async fn register(broker: &Broker, name: &str, settings: TopicSettings) -> Result<bool, BrokerError> {
     reject_reserved(name)?;
     // The internal topic always gets its own settings, because its partition count determines each group's coordinator.
-    let settings = if name == GROUPS.name { GROUPS.settings(&broker.context.config) } else { settings };
+    let settings = if name == GROUPS.name { GROUPS.settings(&broker.context) } else { settings };
     if broker.log.partitions().get(name).is_some() {
         broker.log.catch_up().await?;
         if broker.log.partitions().get(name).is_some() {
@@ -101,7 +101,7 @@ pub async fn create(
     broker.log.catch_up().await?;
     let defaults = broker.setting_defaults();
     let requested = settings::alter(defaults.new_topic(settings), changes, &defaults)?;
-    let config = if name == GROUPS.name { config_of(node, GROUPS.settings(node)) } else { requested };
+    let config = if name == GROUPS.name { config_of(node, GROUPS.settings(&broker.context)) } else { requested };
     let exists = || BrokerError::new(ErrorKind::TopicExists, format!("topic {name} already exists"));
     if broker.log.partitions().get(name).is_some() {
         return Err(exists());
@@ -120,7 +120,7 @@ pub async fn create(
 
 /// Creates the transaction coordinators' internal topic, unless it exists. Clients cannot create it themselves.
 pub async fn create_transaction_log(broker: &Broker) -> Result<(), BrokerError> {
-    let config = config_of(&broker.context.config, TRANSACTIONS.settings(&broker.context.config));
+    let config = config_of(&broker.context.config, TRANSACTIONS.settings(&broker.context));
     propose_creation(broker, TRANSACTIONS.name, config).await.map(drop)
 }
 

@@ -14,6 +14,7 @@
 //! | | Brief reports for the balancer |
 //! | | Index limits, which keep the gap after a possible loss small |
 //! | | The requests that find the pending offsets of lost transactions |
+//! | | Five replicas of the internal topics, instead of one on every node |
 //! | | Cluster-wide defaults for topic settings |
 //! | | Forwarded Kafka batches |
 //! | | Segment files that were another segment's before |
@@ -57,6 +58,8 @@ impl Level {
     pub const INDEX_LIMITS: Level = Level(3);
     /// Nodes ask each other for pending offsets and unfinished transactions when an operator accepts a loss.
     pub const ORPHANED_OFFSETS: Level = Level(3);
+    /// The internal topics have five replicas. Earlier releases would raise that to the number of nodes again.
+    pub const INTERNAL_REPLICAS: Level = Level(3);
     /// The metadata can hold defaults for topic settings.
     pub const TOPIC_DEFAULTS: Level = Level(3);
     /// A forwarded write can hold the Kafka batch of a producer with `acks=0`.

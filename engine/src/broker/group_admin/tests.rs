@@ -28,7 +28,7 @@ fn seeking_to_the_end_fails_while_the_partition_has_no_leader() {
 
     let broker = Arc::clone(nodes[0].broker());
     nodes[0].runtime.block_on(async {
-        topics::register(&broker, GROUPS.name, GROUPS.settings(&broker.context.config)).await.expect("is registered");
+        topics::register(&broker, GROUPS.name, GROUPS.settings(&broker.context)).await.expect("is registered");
         let internal = broker.groups.partition_of("g").expect("is there");
         let set = BrokerRequest::SetPosition { topic: &internal.name, group: "g", partition_id, offset: Offset(2) };
         broker.handle(set, CONTEXT).await.expect("is stored");
@@ -70,7 +70,7 @@ impl TestCoordinator {
         let node = Running::start(1, dir, &[]);
         node.client().register("t", TopicSettings::default()).expect("is registered");
         let partition_id = node.context().metadata.view(|state| state.named("t").id);
-        let register = topics::register(node.broker(), GROUPS.name, GROUPS.settings(&node.context().config));
+        let register = topics::register(node.broker(), GROUPS.name, GROUPS.settings(node.context()));
         let _is_there_already = node.runtime.block_on(register);
         TestCoordinator { node, partition_id }
     }

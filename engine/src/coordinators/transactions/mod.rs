@@ -177,6 +177,7 @@ impl Coordinators {
                 tokio::time::sleep(Duration::from_millis(self.shared.context.config.monitor_check_ms)).await;
                 // A stall must be timed from its start, also if no client reads the metrics.
                 unstable(&self.shared.log);
+                TRANSACTIONS.update_replicas(&self.shared.log).await;
             }
         };
         tokio::select! {

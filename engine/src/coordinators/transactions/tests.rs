@@ -128,7 +128,7 @@ fn accepting_a_loss_drops_only_the_offsets_that_no_marker_will_end() {
     let nodes = Running::start_cluster(&[dirs[0].path(), dirs[1].path()]);
     let first = &nodes[0];
     first.client().register("t", TopicSettings::default()).expect("is registered");
-    let offsets = topics::register(first.broker(), GROUPS.name, GROUPS.settings(&first.context().config));
+    let offsets = topics::register(first.broker(), GROUPS.name, GROUPS.settings(first.context()));
     first.runtime.block_on(offsets).expect("is created");
     coordinator(first);
     let ids = ["lost", "running"];

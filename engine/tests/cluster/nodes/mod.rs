@@ -5,6 +5,7 @@ mod clean_restart;
 mod coordinators_killed;
 mod followers_killed;
 mod full_stop;
+mod internal_topics;
 mod leader_killed;
 mod one_node;
 mod paused_leader;

@@ -40,7 +40,7 @@ fn client_host(address: Option<IpAddr>) -> String {
 /// Creates `__consumer_offsets` on first use.
 pub(super) async fn create_offsets_topic(broker: &Broker) -> Result<(), Code> {
     if broker.log.partitions().get(GROUPS.name).is_none() {
-        let made = topics::register(broker, GROUPS.name, GROUPS.settings(&broker.context.config)).await;
+        let made = topics::register(broker, GROUPS.name, GROUPS.settings(&broker.context)).await;
         if made.is_err_and(|rejection| rejection.kind != ErrorKind::TopicExists) {
             return Err(Code::CoordinatorNotAvailable);
         }
