@@ -91,7 +91,7 @@ CLUSTER = python3 scripts/cluster.py --walrus $(TARGET)/release/walrus $(if $(PO
   test-slow test-sim test-tla lint cluster-test test-upgrade test-kafka-clients test-secure-clients test-exactly-once \
   test-migration test-examples test-deploy test-drivers test-harness sim sim-bugs trace-check tlc tlc-small tlc-deep \
   tlc-mutants fuzz mutants power-cuts power-cuts-reused power-cuts-control test-file-systems soak needs-root bench-all \
-  probe bench-baseline bench-micro measure harness publish
+  probe bench-baseline cluster-scale bench-micro measure harness publish
 
 ##@ Build
 
@@ -110,7 +110,7 @@ dist: build ## Build a tarball and a Debian package in target/dist (needs Linux)
 
 clean: ## Remove build outputs and unpublished benchmark results
 	$(PLAIN) clean
-	find results -mindepth 1 -maxdepth 1 ! -name reference ! -name machines ! -name README.md ! -name index.html -exec rm -rf {} +
+	find results -mindepth 1 -maxdepth 1 ! -name reference ! -name scale ! -name machines ! -name README.md ! -name index.html -exec rm -rf {} +
 
 ##@ Local cluster
 
@@ -307,6 +307,15 @@ bench-baseline: build ## Compare the broker with revision REV in nine interleave
 	$(PLAIN) build --profile measure -p walrus-harness --no-default-features --features kafka
 	cp $(TARGET)/release/walrus $(TARGET)/measure/harness $(TARGET)/baseline/
 	$(TARGET)/baseline/harness run --yes --baseline $(BASELINE)/target/release/walrus $(if $(OUT),--out $(OUT))
+
+SCALE := $(TARGET)/scale
+cluster-scale: ## Chart the costs of up to 45 nodes and 100,000 partitions, or ONLY=nodes (needs Linux, Python, Java, Maven)
+	$(PLAIN) build --profile measure -p walrus-engine --bin walrus -p walrus-harness --bin harness --no-default-features
+	python3 -m venv $(SCALE)/python
+	$(SCALE)/python/bin/pip install -q -r scripts/cluster_scale/requirements.txt
+	$(if $(call chosen,kafka),-scripts/download.sh kafka)
+	$(SCALE)/python/bin/python scripts/cluster_scale --walrus $(TARGET)/measure/walrus --harness $(TARGET)/measure/harness \
+	  $(if $(ONLY),--only $(ONLY)) $(if $(SYSTEMS),--systems $(SYSTEMS)) $(if $(OUT),--out $(OUT)) $(if $(BENCH_DIR),--bench-dir $(BENCH_DIR))
 
 bench-micro: ## Run the engine's micro-benchmarks
 	$(PLAIN) bench -p walrus-engine

@@ -9,6 +9,7 @@
 
 mod bars;
 mod canvas;
+pub mod growth;
 mod palette;
 mod plots;
 #[cfg(feature = "png")]

@@ -109,12 +109,17 @@ fn strip_chart(area: &Area<'_>, strip: &Strip, frame: &Frame, axis: u32) -> Draw
     Ok(())
 }
 
-fn percentiles(area: &Area<'_>, series: &[Series]) -> Drawn {
+/// Returns the range of a logarithmic axis that shows the values of all `series`.
+pub(super) fn whole_decades(series: &[Series]) -> std::ops::Range<f64> {
     // Ending at powers of ten gives the axis at least two labels. The margin keeps rounding from dropping either.
     let decades = || series.iter().flat_map(|line| &line.points).map(|point| point.1.log10());
     let low = decades().fold(f64::MAX, f64::min).floor();
     let high = decades().fold(low + 1.0, f64::max).ceil();
-    let latencies = (0.999 * 10f64.powf(low)..1.001 * 10f64.powf(high)).log_scale();
+    0.999 * 10f64.powf(low)..1.001 * 10f64.powf(high)
+}
+
+fn percentiles(area: &Area<'_>, series: &[Series]) -> Drawn {
+    let latencies = whole_decades(series).log_scale();
     let tail = (50.0..99.9).log_scale().zero_point(100.0).with_key_points(vec![50.0, 90.0, 99.0, 99.9]);
     let mut rest = area.clone();
     let mut chart = ChartBuilder::on(&take(&mut rest, CURVES + AXIS))

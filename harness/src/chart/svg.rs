@@ -7,9 +7,9 @@ use super::{Figure, Plot, Tone, bars, plots, style_sheet};
 use crate::results::measure::Footnotes;
 
 /// The layout of a standalone image in pixels.
-const WIDTH: u32 = 960;
-const MARGIN: u32 = 24;
-const TITLE: u32 = 28;
+pub(super) const WIDTH: u32 = 960;
+pub(super) const MARGIN: u32 = 24;
+pub(super) const TITLE: u32 = 28;
 const LINE: u32 = 19;
 const SPACE: u32 = 8;
 /// The number of characters in a line of a footnote, which fit the image in a wide font too.
@@ -40,10 +40,15 @@ pub fn image(figure: &Figure) -> String {
         take(&mut rest, SPACE);
         paragraph(&mut rest, footer.iter().map(String::as_str), 12)
     });
+    standalone(&figure.title, height, &drawing)
+}
+
+/// Wraps a drawing of the usual width in an image that follows the viewer's colour scheme.
+pub(super) fn standalone(title: &str, height: u32, drawing: &str) -> String {
     let svg = html! {
         svg xmlns="http://www.w3.org/2000/svg" width=(WIDTH) height=(height)
             viewBox={ "0 0 " (WIDTH) " " (height) } role="img" {
-            title { (figure.title) }
+            title { (title) }
             style { (PreEscaped(style_sheet())) }
             (PreEscaped(drawing))
         }

@@ -14,6 +14,7 @@ mod machines;
 mod page;
 mod provenance;
 pub mod published;
+pub mod scale;
 mod scorecard;
 mod survival;
 mod text;
