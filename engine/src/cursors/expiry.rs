@@ -35,11 +35,11 @@ pub async fn run(log: Arc<Log>) {
 async fn check_periodically(log: &Arc<Log>) {
     let retention_ms = log.context().config.group_retention_ms;
     let (mut unused, mut clock) = (HashSet::new(), WallClock::default());
-let mut schedule = Schedule::new(Watcher::CursorExpiry);
+    let mut schedule = Schedule::new(Watcher::CursorExpiry);
     loop {
         tokio::time::sleep(Duration::from_millis(log.context().config.monitor_check_ms)).await;
         clock.observe(now_ms(), Instant::now());
-let due = schedule.due(log, now_ms(), |partition, at_ms| has_work(log, partition, at_ms));
+        let due = schedule.due(log, now_ms(), |partition, at_ms| has_work(log, partition, at_ms));
         // Distrust a clock that has just jumped: it could stay wrong for both checks that expire a group.
         let now_ms = clock.trusted(retention_ms).filter(|_| retention_ms > 0);
         let mut still_unused = HashSet::new();

@@ -162,7 +162,7 @@ async fn take_turn(
             };
             let Some(found): Option<Records> = found? else {
                 position.at.used_ms = now_ms();
-partition.activity().notify(Watcher::CursorExpiry);
+                partition.activity().notify(Watcher::CursorExpiry);
                 return Ok(Turn::Nothing { may_be_new: position.at.offset == Offset::default() });
             };
             position.at.offset = found.first_offset();
@@ -256,7 +256,7 @@ pub async fn seek(node: &NodeCursors, partition: &Arc<Partition>, group: &str, t
         }
     }
     *position = Position::at(CursorInfo { offset, generation: generation + 1, used_ms: now_ms() });
-partition.activity().notify(Watcher::CursorExpiry);
+    partition.activity().notify(Watcher::CursorExpiry);
     Ok(())
 }
 

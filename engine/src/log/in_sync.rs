@@ -35,7 +35,12 @@ pub struct ReplicaStates {
 }
 
 /// Returns the reports of those `nodes` that respond within `timeout`.
-pub async fn reports(log: &Arc<Log>, nodes: BTreeSet<NodeId>, request: &ReplicaRequest, timeout: Duration) -> BTreeMap<NodeId, NodeReport> {
+pub async fn reports(
+    log: &Arc<Log>,
+    nodes: BTreeSet<NodeId>,
+    request: &ReplicaRequest,
+    timeout: Duration,
+) -> BTreeMap<NodeId, NodeReport> {
     let mut requests = JoinSet::new();
     for node_id in nodes {
         let log = Arc::clone(log);

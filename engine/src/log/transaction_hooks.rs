@@ -4,11 +4,11 @@
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock, Weak};
 
-use serde::{Deserialize, Serialize};
 use parking_lot::Mutex;
-use walrus_metadata::state::PartitionIndex;
+use serde::{Deserialize, Serialize};
 use walrus_common::records::kafka::{Decision, Producer};
 use walrus_common::types::PartitionId;
+use walrus_metadata::state::PartitionIndex;
 use walrus_metadata::state::SegmentAt;
 
 use super::Log;
@@ -100,7 +100,13 @@ impl Transactions {
     pub(super) fn new() -> Self {
         let indexes = IndexCache::default();
         let spare_entries = Arc::new(MemoryBudget::new(0, SPARE_ENTRIES * ENTRY_BYTES));
-        Transactions { verifier: OnceLock::new(), offset_markers: OnceLock::new(), indexes, spare_entries, led: Mutex::default() }
+        Transactions {
+            verifier: OnceLock::new(),
+            offset_markers: OnceLock::new(),
+            indexes,
+            spare_entries,
+            led: Mutex::default(),
+        }
     }
 
     pub(super) fn offset_markers(&self) -> Option<Arc<dyn OffsetMarkers>> {

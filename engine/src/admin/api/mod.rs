@@ -110,9 +110,9 @@ impl Api {
         let mut next = Some(PartitionId(0));
         while let Some(first) = next {
             next = self.broker.context.metadata.view(|state| {
-                let mut rest = state.partitions.range(first..);
-                rest.by_ref().take(LOCKED_PARTITIONS_MAX).for_each(|(_, info)| visit(state, info));
-                rest.next().map(|(id, _)| *id)
+                let mut rest = state.partitions.starting_at(first);
+                rest.by_ref().take(LOCKED_PARTITIONS_MAX).for_each(|info| visit(state, info));
+                rest.next().map(|info| info.id)
             });
         }
     }

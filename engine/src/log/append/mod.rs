@@ -337,7 +337,7 @@ fn append_to(
     };
     match appended {
         Ok(appended) => {
-partition.activity().record_write();
+            partition.activity().record_write();
             partition.produced.add(appended.count, payload.bytes(appended.count));
             if appended.full {
                 rollover::start(log, partition, segment, None);

@@ -83,7 +83,13 @@ impl Cleaner {
     /// Creates the cleaner. It does nothing until [`Cleaner::run`].
     pub fn new(log: Arc<Log>) -> Self {
         let throttle = TokenBucket::background(log.context.config.compaction_bytes_per_second);
-        Cleaner { log, throttle, counts: Mutex::default(), available_bytes: AtomicU64::new(u64::MAX), dirty: Mutex::default() }
+        Cleaner {
+            log,
+            throttle,
+            counts: Mutex::default(),
+            available_bytes: AtomicU64::new(u64::MAX),
+            dirty: Mutex::default(),
+        }
     }
 
     /// Returns the counters.
@@ -125,7 +131,8 @@ impl Cleaner {
                 schedule.wake_all();
             }
             clock.observe(now_ms(), Instant::now());
-            let due = schedule.due(&self.log, now_ms(), |partition, at_ms| self.has_work(partition, at_ms, assumed_bytes));
+            let due =
+                schedule.due(&self.log, now_ms(), |partition, at_ms| self.has_work(partition, at_ms, assumed_bytes));
             self.roll_over_urgent(&due).await;
             let passes = self.counts().passes;
             retries.retain(|id, _| self.log.partitions.by_id(*id).is_some());

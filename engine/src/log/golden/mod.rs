@@ -9,7 +9,11 @@ use walrus_metadata::state::SegmentAt;
 
 #[test]
 fn calls() {
-    golden::check::<ReplicaRequest>(concat!(include_str!("level1/calls.json"), include_str!("level2/calls.json"), include_str!("level3/brief_report.json")));
+    golden::check::<ReplicaRequest>(concat!(
+        include_str!("level1/calls.json"),
+        include_str!("level2/calls.json"),
+        include_str!("level3/brief_report.json")
+    ));
 }
 
 #[test]

@@ -12,7 +12,9 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 use walrus_common::types::PartitionId;
-use walrus_metadata::state::{Command, CompactionState, CompactionStep, Incarnation, Outcome, PartitionIndex, PartitionInfo};
+use walrus_metadata::state::{
+    Command, CompactionState, CompactionStep, Incarnation, Outcome, PartitionIndex, PartitionInfo,
+};
 
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
@@ -92,15 +94,15 @@ impl Drop for ClaimUse {
 /// nodes.
 pub async fn run(log: Arc<Log>) {
     let releasing = async {
-let mut claimed = PartitionIndex::default();
+        let mut claimed = PartitionIndex::default();
         loop {
             tokio::time::sleep(RELEASE_INTERVAL).await;
             let me = incarnation(&log);
-            let is_mine =
-                |info: &PartitionInfo| info.compaction.claim.as_ref().is_some_and(|claim| claim.holder == me);
-            let claims: Vec<(PartitionId, u64)> = log.context.metadata.view(|state| {
-                claimed.filter(state, is_mine).map(|info| (info.id, info.compaction.steps)).collect()
-            });
+            let is_mine = |info: &PartitionInfo| info.compaction.claim.as_ref().is_some_and(|claim| claim.holder == me);
+            let claims: Vec<(PartitionId, u64)> = log
+                .context
+                .metadata
+                .view(|state| claimed.filter(state, is_mine).map(|info| (info.id, info.compaction.steps)).collect());
             for (id, steps) in claims {
                 if log.partitions.by_id(id).is_some_and(|partition| partition.claim_uses.load(Ordering::Acquire) == 0) {
                     // The next round retries.

@@ -21,7 +21,9 @@ use parking_lot::Mutex;
 use walrus_common::platform::exec;
 use walrus_common::types::{NodeId, PartitionId, SegmentUid};
 use walrus_metadata::state::segment_spec::segment_spec;
-use walrus_metadata::state::{ChainVersion, PartitionInfo, PartitionsVersion, Phase, SegmentAt, SegmentInfo, State, TopicConfig};
+use walrus_metadata::state::{
+    ChainVersion, PartitionInfo, PartitionsVersion, Phase, SegmentAt, SegmentInfo, State, TopicConfig,
+};
 use walrus_store::{Segment, SegmentSpec};
 
 use super::recovery::Recovery;
@@ -300,7 +302,7 @@ fn prepare(log: &Log, owned: &Owned, partition: &Arc<Partition>, info: Partition
         (log.store.create(spec), None)
     } else {
         let needed = reconfigure::commit_quorum(&partition.config(), last);
-let activity = partition.activity().clone();
+        let activity = partition.activity().clone();
         let leading = LedSegment::new(at, last.replicas.clone(), needed, others, log.context.lease.clone(), activity);
         let leading = Arc::new(leading);
         (log.store.create_observed(spec, Arc::<LedSegment>::clone(&leading)), Some(leading))

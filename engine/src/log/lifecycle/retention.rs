@@ -35,7 +35,7 @@ pub async fn run(log: Arc<Log>) {
 
 async fn check_periodically(log: &Arc<Log>) {
     let mut clock = WallClock::default();
-let mut schedule = Schedule::new(Watcher::Retention);
+    let mut schedule = Schedule::new(Watcher::Retention);
     loop {
         tokio::time::sleep(Duration::from_millis(log.context.config.monitor_check_ms)).await;
         clock.observe(now_ms(), Instant::now());

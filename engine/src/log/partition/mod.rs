@@ -86,7 +86,7 @@ impl Partition {
             claim_uses: AtomicU32::new(0),
             produced: Traffic::default(),
             consumed: Traffic::default(),
-activity: activities.register(info.id),
+            activity: activities.register(info.id),
             chain: RwLock::new(Chain {
                 segments: VecDeque::from([entry]),
                 log_start_offset: info.first_offset(),

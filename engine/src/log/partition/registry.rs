@@ -14,7 +14,7 @@ use super::activity::Activities;
 #[derive(Default)]
 pub struct PartitionRegistry {
     index: RwLock<Index>,
-activities: Activities,
+    activities: Activities,
 }
 
 #[derive(Default)]
@@ -74,7 +74,7 @@ impl PartitionRegistry {
 
     /// Removes a deleted partition. A newer partition with the same name stays.
     pub fn remove(&self, partition: &Partition) {
-partition.activity.close();
+        partition.activity.close();
         let mut index = self.index.write();
         index.by_id.remove(&partition.id);
         if index.by_name.get(&partition.name).is_some_and(|found| found.id == partition.id) {

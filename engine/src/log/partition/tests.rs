@@ -6,7 +6,11 @@ use super::*;
 
 /// Returns a partition with id 1 and one open segment, which no node has started to lead.
 pub fn partition_named(name: &str) -> Arc<Partition> {
-    Arc::new(Partition::new(&PartitionInfo { topic: name.into(), ..fixtures::partition() }, &fixtures::topic_config(3), &Activities::default()))
+    Arc::new(Partition::new(
+        &PartitionInfo { topic: name.into(), ..fixtures::partition() },
+        &fixtures::topic_config(3),
+        &Activities::default(),
+    ))
 }
 
 fn next(number: u64, base_offset: u64, sealed_count: Option<u64>) -> SegmentEntry {

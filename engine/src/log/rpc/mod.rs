@@ -115,7 +115,9 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
             let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.wait_applied(index)).await;
             return (compaction::sync(log, spec.into(), count).await, Bytes::new());
         }
-        ReplicaRequest::BriefReport { load } => return (ReplicaResponse::Report(brief_report(log, load)), Bytes::new()),
+        ReplicaRequest::BriefReport { load } => {
+            return (ReplicaResponse::Report(brief_report(log, load)), Bytes::new());
+        }
         ReplicaRequest::Report => return (ReplicaResponse::Report(report(log)), Bytes::new()),
         ReplicaRequest::Quorum => return (ReplicaResponse::Quorum(log.context.metadata.quorum_status()), Bytes::new()),
         ReplicaRequest::HandOver { handovers } => {

@@ -63,8 +63,8 @@ async fn check(raft_node: &RaftNode, detector: &mut Detector) {
     let lost: BTreeSet<NodeId> = raft_node.view.read(|state| state.nodes.keys().copied().filter(is_expired).collect());
     let live = granter.live(now);
     let full: BTreeSet<NodeId> = granter.full().into_iter().filter(|node_id| live.contains_key(node_id)).collect();
-let nodes = Nodes { lost: lost.clone(), live, full };
-let Actions { seals, releases, full_leaders } = raft_node.view.read(|state| detector.actions(state, nodes));
+    let nodes = Nodes { lost: lost.clone(), live, full };
+    let Actions { seals, releases, full_leaders } = raft_node.view.read(|state| detector.actions(state, nodes));
     // A node with a full disk may serve its partitions' high watermarks while it has a lease, so let that expire first.
     granter.withhold(full_leaders);
     if seals.is_empty() {
@@ -193,7 +193,9 @@ impl Nodes {
         let last = partition.last();
         let is_orphaned = match last.phase {
             Phase::Open => self.is_gone(state, last.leader, last.leader_incarnation),
-            Phase::Sealing { recoverer, recoverer_incarnation } => self.is_gone(state, recoverer, recoverer_incarnation),
+            Phase::Sealing { recoverer, recoverer_incarnation } => {
+                self.is_gone(state, recoverer, recoverer_incarnation)
+            }
             Phase::Sealed { .. } => false,
         };
         let at = SegmentAt { uid: SegmentUid { partition_id: partition.id, number: last.number }, epoch: last.epoch };

@@ -22,7 +22,7 @@ impl State {
         let outcome = self.check_level(level);
         if matches!(outcome, Outcome::Applied(_)) {
             self.level = level;
-        self.partitions.record_change_of_all();
+            self.partitions.record_change_of_all();
         }
         outcome
     }

@@ -50,7 +50,7 @@ impl MatchVersion {
     }
 
     fn of(state: &State, access: u64) -> Self {
-        let highest_id = state.partitions.last_key_value().map_or(0, |(id, _)| id.0);
+        let highest_id = state.partitions.keys().next_back().map_or(0, |id| id.0);
         MatchVersion { partitions: PartitionsVersion { count: state.partitions.len() as u64, highest_id }, access }
     }
 }

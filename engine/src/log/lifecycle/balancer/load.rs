@@ -27,7 +27,7 @@ pub(super) struct Loads(HashMap<PartitionId, Rate>);
 struct Rate {
     high_watermark: Offset,
     at: Instant,
-reported_at: Instant,
+    reported_at: Instant,
     /// The last known average size of a record.
     record_bytes: u64,
     bytes_per_second: u64,

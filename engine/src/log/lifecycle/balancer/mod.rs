@@ -108,7 +108,7 @@ impl Balancer {
             < Duration::from_millis(log.context.config.balance_delay_ms)
         {
             (self.backoff, self.has_caught_up) = (Backoff::default(), false);
-self.balanced = None;
+            self.balanced = None;
             return;
         }
         if !self.backoff.is_over(interval, now) {
@@ -125,7 +125,7 @@ self.balanced = None;
             .metadata
             .view(|state| plan_handovers(state, leases, |id| self.loads.of(id), !self.has_caught_up));
         let partitions: usize = plan.handovers.values().map(Vec::len).sum();
-self.balanced = (partitions == 0).then_some((basis, now));
+        self.balanced = (partitions == 0).then_some((basis, now));
         if partitions > 0 {
             tracing::info!(partitions, "rolling over segments to balance the cluster");
         } else {

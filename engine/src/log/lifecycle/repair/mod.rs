@@ -30,9 +30,7 @@ use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::exec;
 use walrus_common::types::{NodeId, PartitionId, SegmentUid};
-use walrus_metadata::state::{
-    Command, Outcome, PartitionIndex, PartitionInfo, Phase, Replica, SegmentInfo, State,
-};
+use walrus_metadata::state::{Command, Outcome, PartitionIndex, PartitionInfo, Phase, Replica, SegmentInfo, State};
 use walrus_store::{Segment, StoreError};
 
 use self::limits::Limits;

@@ -24,9 +24,9 @@ use walrus_metadata::state::State;
 use super::limits::Limits;
 use super::transfer::{open, pull_next};
 use super::{Job, Kind, adopt, complete, discard};
+use crate::log::Log;
 use crate::log::lifecycle::balancer::pacing::{self, Stability};
 use crate::log::lifecycle::balancer::{all_running, brief_reports};
-use crate::log::Log;
 
 /// No further fetch starts after this time, until repair has had a round.
 const SLICE: Duration = Duration::from_secs(1);

@@ -32,7 +32,8 @@ impl Pending {
     ) {
         self.update(state);
         let mut healthy = Vec::new();
-        for (id, number) in self.numbers.iter().flat_map(|(id, numbers)| numbers.iter().map(move |number| (id, number))) {
+        for (id, number) in self.numbers.iter().flat_map(|(id, numbers)| numbers.iter().map(move |number| (id, number)))
+        {
             let partition = &state.partitions[id];
             match partition.segments.by_number(*number).map_or(Some(true), |info| is_healthy(partition, info)) {
                 Some(true) => healthy.push((*id, *number)),

@@ -50,7 +50,7 @@ pub async fn run(log: Arc<Log>) {
 async fn watch_commits(log: &Arc<Log>) {
     let stopping = log.context.shutdown.stopping();
     tokio::pin!(stopping);
-let mut watched = BTreeSet::new();
+    let mut watched = BTreeSet::new();
     loop {
         tokio::select! {
             () = tokio::time::sleep(INTERVAL) => {}
@@ -175,8 +175,8 @@ impl ReplicaSetMonitor {
     fn failed(&mut self, log: &Log) -> Vec<Arc<Partition>> {
         self.renewed_at.retain(|_, at| at.elapsed() < FAILED_PAUSE);
         let mut due = Vec::new();
-let has_failed = |_: &Segment, leading: &LedSegment| leading.failed_for().is_some();
-let failed = find_segments(log, Watcher::FailedReplicas, &mut self.with_failed_replica, has_failed);
+        let has_failed = |_: &Segment, leading: &LedSegment| leading.failed_for().is_some();
+        let failed = find_segments(log, Watcher::FailedReplicas, &mut self.with_failed_replica, has_failed);
         for (_, leading) in failed.into_iter().filter(|(_, leading)| over(leading.failed_for(), REPLACE_AFTER)) {
             let uid = leading.at.uid;
             let partition = log

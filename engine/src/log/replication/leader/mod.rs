@@ -42,7 +42,7 @@ pub struct LedSegment {
     /// Number of replicas that must store a record before it is committed.
     pub needed: usize,
     lease: Lease,
-activity: Activity,
+    activity: Activity,
     /// The followers' queues, in the order of `Progress::followers`.
     queues: Vec<Arc<ReplicaQueue>>,
     progress: Mutex<Progress>,
@@ -146,7 +146,7 @@ impl LedSegment {
         needed: usize,
         queues: Vec<Arc<ReplicaQueue>>,
         lease: Lease,
-activity: Activity,
+        activity: Activity,
     ) -> Self {
         let fresh = |_: &_| ReplicaProgress {
             stored: 0,
@@ -224,7 +224,7 @@ activity: Activity,
             let follower = &mut self.progress.lock().followers[index];
             follower.state = FollowerState::Unavailable;
             follower.failed_since.get_or_insert_with(Instant::now);
-self.activity.notify(Watcher::FailedReplicas);
+            self.activity.notify(Watcher::FailedReplicas);
         }
     }
 

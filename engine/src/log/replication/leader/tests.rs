@@ -23,8 +23,9 @@ fn led(durability: Durability, needed: usize, last_node: u64) -> Fixture {
     let uid = SegmentUid { partition_id: PartitionId(1), number: 1 };
     let spec = SegmentSpec { uid, epoch: Epoch(1), durability, segment_entries: 1000, segment_bytes: 1 << 20 };
     let queues = (2..=last_node).map(|node| Arc::new(ReplicaQueue::new(NodeId(node), 64 << 20))).collect();
-let activity = Activities::default().register(uid.partition_id);
-    let leading = LedSegment::new(SegmentAt { uid, epoch: Epoch(1) }, Vec::new(), needed, queues, Lease::endless(), activity);
+    let activity = Activities::default().register(uid.partition_id);
+    let leading =
+        LedSegment::new(SegmentAt { uid, epoch: Epoch(1) }, Vec::new(), needed, queues, Lease::endless(), activity);
     let leading = Arc::new(leading);
     let segment = store.create_observed(spec, Arc::<LedSegment>::clone(&leading));
     Fixture { _dir: dir, disk, _store: store, segment, leading }

@@ -54,17 +54,19 @@ pub(crate) fn fill_in(
                 return Err(Rejection::TooFewNodes { needed: write_quorum(replica_count(state, replicas)), live: 0 });
             }
             let added = partitions.saturating_sub(topic.config.partitions) as usize;
-            let in_turn = assign_round_robin(led.get_or_insert_with(|| leader_counts(state)), &placer.leaders, turn, added);
+            let in_turn =
+                assign_round_robin(led.get_or_insert_with(|| leader_counts(state)), &placer.leaders, turn, added);
             *placements = in_turn.map(|leader| placer.place(leader)).collect::<Result<_, _>>()?;
         }
         Command::SealAndOpen { closings, .. } => {
             let is_alone = closings.len() == 1;
-let mut placers = BTreeMap::new();
+            let mut placers = BTreeMap::new();
             for closing in closings {
                 let Some(partition) = partition_of(state, closing.segment)? else { continue };
                 let config = &state.topic_of(partition).config;
-                let placer = placers.entry(config.replicas).or_insert_with(|| Placer::new(state, live, full, config.replicas));
-let leaders = &placer.leaders;
+                let placer =
+                    placers.entry(config.replicas).or_insert_with(|| Placer::new(state, live, full, config.replicas));
+                let leaders = &placer.leaders;
                 let last = partition.last();
                 // A leader that is stopping, has failed or is stuck must not lead the next segment.
                 let may_stay = !closing.hands_over && last.phase == Phase::Open;
@@ -114,7 +116,7 @@ fn assign_round_robin(
 }
 
 fn leader_counts(state: &State) -> LeaderCounts {
-state.partitions.totals().leaders().clone()
+    state.partitions.totals().leaders().clone()
 }
 
 /// Returns the least loaded node other than `leader`, breaking ties in ring order, and updates `led`. Keeps `leader` if

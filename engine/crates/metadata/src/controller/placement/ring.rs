@@ -56,7 +56,7 @@ mod tests {
     fn chosen(racks: &[&str], live: &[u64], leader: u64, count: usize) -> Vec<u64> {
         let live = live.iter().map(|node_id| (NodeId(*node_id), 0)).collect();
         let state = cluster_in_racks(racks);
-let replicas = Ring::new(&state, &live).replicas(&state, NodeId(leader), count);
+        let replicas = Ring::new(&state, &live).replicas(&state, NodeId(leader), count);
         replicas.iter().map(|replica| replica.node_id.0).collect()
     }
 

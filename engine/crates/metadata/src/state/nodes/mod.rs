@@ -80,7 +80,7 @@ impl State {
 
     /// Returns true if the node is in the replica set of any segment.
     pub fn holds_segments(&self, node_id: NodeId) -> bool {
-self.partitions.totals().replicas_on(node_id) > 0
+        self.partitions.totals().replicas_on(node_id) > 0
     }
 
     /// Returns true if the node is leaving and no longer holds any replica.

@@ -70,12 +70,17 @@ impl Partitions {
         self.by_id.get(id).map(Arc::as_ref)
     }
 
-    pub fn keys(&self) -> impl Iterator<Item = &PartitionId> {
+    pub fn keys(&self) -> impl DoubleEndedIterator<Item = &PartitionId> {
         self.by_id.keys()
     }
 
     pub fn values(&self) -> impl Iterator<Item = &PartitionInfo> + Clone {
         self.by_id.values().map(Arc::as_ref)
+    }
+
+    /// Iterates over the partitions whose ids are at least `first`.
+    pub fn starting_at(&self, first: PartitionId) -> impl Iterator<Item = &PartitionInfo> {
+        self.by_id.range(first..).map(|(_, partition)| partition.as_ref())
     }
 
     /// Returns the sums over all partitions.

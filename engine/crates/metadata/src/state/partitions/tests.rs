@@ -1,5 +1,3 @@
-
-
 use proptest::prelude::*;
 use walrus_common::types::Offset;
 
