@@ -134,8 +134,9 @@ impl Nodes {
         request: Request,
     ) -> BTreeMap<NodeId, Response> {
         let me = self.broker.context.config.node_id;
+        let unreachable = self.broker.context.metadata.unreachable_nodes();
         let mut requests = JoinSet::new();
-        for node in nodes.into_iter().filter(|node| *node == me || self.can_ask_others()) {
+        for node in nodes.into_iter().filter(|node| *node == me || (self.can_ask_others() && !unreachable.contains(node))) {
             let broker = Arc::clone(&self.broker);
             let request = request.clone();
             requests.spawn(async move {

@@ -1,4 +1,6 @@
 //! Detects unreachable nodes, so that clients are not directed to them.
+//!
+//! Lease grants list them. Below [`Level::LIVENESS`] they do not, so this node pings all others.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,6 +10,7 @@ use bytes::Bytes;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
+use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 
 use crate::log::Log;
@@ -26,9 +29,13 @@ pub struct UnreachableNodes {
 }
 
 impl UnreachableNodes {
-    /// Returns the members that do not respond to a ping. Without a lease the set is empty, because this node may be
+    /// Returns the members that are unreachable. Without a lease the set is empty, because this node may be
     /// the one that is cut off.
     pub async fn check(&self, log: &Arc<Log>) -> Arc<BTreeSet<NodeId>> {
+        let metadata = &log.context().metadata;
+        if metadata.level() >= Level::LIVENESS {
+            return Arc::new(metadata.unreachable_nodes());
+        }
         // The lock is held during the pings, so that concurrent callers share one result.
         let mut last = self.last.lock().await;
         if let Some((at, unreachable)) = &*last

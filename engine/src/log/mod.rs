@@ -32,7 +32,7 @@ use tokio::sync::watch;
 use walrus_common::histogram::Histogram;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
-use walrus_common::types::SegmentUid;
+use walrus_common::types::{NodeId, SegmentUid};
 use walrus_metadata::state::{Phase, Replica, State};
 use walrus_security::Stream;
 use walrus_store::Store;
@@ -160,6 +160,11 @@ impl Log {
 
     pub fn balance_progress(&self) -> balance::Progress {
         self.balance.progress()
+    }
+
+    /// Returns true if a request to this node would probably time out, so that other replicas should be tried first.
+    fn is_unresponsive(&self, node_id: NodeId) -> bool {
+        self.liveness.failed_recently(node_id) || self.context.metadata.unreachable_nodes().contains(&node_id)
     }
 
     /// Returns this node and its data directory, as replica sets name them.

@@ -38,6 +38,7 @@ use crate::controller::proposals::{self, Proposal, Proposals};
 use crate::controller::{decommission, failure_detector, membership, voters};
 use crate::identity::{Identity, MISMATCH, Origin};
 use crate::lease::granter::{self, Granter};
+use crate::lease::liveness::Liveness;
 use crate::lease::holder::{self, Holder};
 use crate::lease::{DEFAULT_LENGTH, self_check};
 use crate::raft::election::Election;
@@ -358,6 +359,7 @@ async fn start_raft(
         view,
         holder: Holder::new(Arc::clone(&setup.clock), setup.timeouts.lease, Arc::clone(&setup.health)),
         granter: Granter::default(),
+        liveness: Liveness::default(),
         election: Election::default(),
         read_index,
         proposals,

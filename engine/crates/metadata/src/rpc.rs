@@ -15,7 +15,7 @@ use walrus_peer::control::{CallError, Control};
 
 use crate::MetadataError;
 use crate::raft::types::{RaftId, TypeConfig};
-use crate::state::{Command, NodeInfo, Outcome};
+use crate::state::{Command, Incarnation, NodeInfo, Outcome};
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -68,12 +68,15 @@ pub(crate) enum Reply {
 }
 
 /// A granted lease.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Grant {
     /// The lease takes effect once this index is applied.
     pub(crate) index: u64,
     pub(crate) length_ms: u32,
+    /// See [`crate::lease::liveness`]. Empty below [`Level::LIVENESS`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) unreachable: Vec<Incarnation>,
 }
 
 /// The reply to a successful join.

@@ -39,7 +39,7 @@ const LOCKED_PARTITIONS_MAX: usize = 256;
 const AGE_MIN: Duration = Duration::from_millis(250);
 const AGE_PER_PARTITION: Duration = Duration::from_micros(500);
 const AGE_MAX: Duration = Duration::from_secs(15);
-/// Time between the pings that detect lost nodes for the list of events.
+/// Time between the checks that detect lost nodes for the list of events.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) struct Api {

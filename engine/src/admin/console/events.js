@@ -14,7 +14,7 @@ function describe(event) {
     node_restarted: ["good", "node", `Node ${node} restarted${event.new_disk ? " with an empty disk" : ""}`],
     node_leaving: ["warning", "node", `Node ${node} is being decommissioned`],
     node_removed: ["neutral", "node", `Node ${node} was removed`],
-    node_unreachable: ["critical", "node", `Node ${node} stopped responding to this node`],
+    node_unreachable: ["critical", "node", `Node ${node} stopped responding`],
     node_reachable: ["good", "node", `Node ${node} responds again`],
     level_raised: ["c0", "upgrade", `The feature level was raised to ${event.level}`],
     topic_created: ["neutral", "topic", `Created ${topics}`],

@@ -124,7 +124,7 @@ impl Replicas {
     pub(super) fn new(log: &Arc<Log>, spec: SegmentSpec, replicas: &[Replica], quorum: usize) -> Self {
         let mut nodes: Vec<NodeId> = replicas.iter().map(|replica| replica.node_id).collect();
         // Otherwise every file would wait for the timeout of an unreachable node.
-        let responds = |node_id: &NodeId| !log.liveness.failed_recently(*node_id);
+        let responds = |node_id: &NodeId| !log.is_unresponsive(*node_id);
         if nodes.iter().copied().filter(responds).count() >= quorum {
             nodes.retain(responds);
         }

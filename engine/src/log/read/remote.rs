@@ -87,7 +87,7 @@ async fn read_sealed(
     let fetch = ReplicaRequest::Records { partition_id: partition.id, limits, index, swaps };
     let mut to_ask = replicas.to_vec();
     // This node comes last. It can help only if the replica has just moved here.
-    to_ask.sort_by_key(|node_id| (*node_id == log.context.config.node_id, log.liveness.failed_recently(*node_id)));
+    to_ask.sort_by_cached_key(|node_id| (*node_id == log.context.config.node_id, log.is_unresponsive(*node_id)));
     // The second pass retries the slow nodes without the short timeout.
     for timeout in [FIRST_READ_TIMEOUT, Duration::MAX] {
         for node_id in std::mem::take(&mut to_ask) {
@@ -144,7 +144,7 @@ pub async fn summary_anywhere(
     // A slow node is worth waiting for only if the records would have to come from such a node too.
     for may_wait in [false, true] {
         for node_id in replicas_of(log, uid).into_iter().filter(|node_id| *node_id != log.context.config.node_id) {
-            if best.end() == count || if may_wait { has_source } else { log.liveness.failed_recently(node_id) } {
+            if best.end() == count || if may_wait { has_source } else { log.is_unresponsive(node_id) } {
                 continue;
             }
             let (nothing, timeout) = (Bytes::new(), if may_wait { Duration::MAX } else { FIRST_READ_TIMEOUT });

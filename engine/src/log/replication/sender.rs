@@ -22,7 +22,9 @@ use crate::shutdown::Shutdown;
 /// leader.
 const COMMIT_DELAY: Duration = Duration::from_millis(50);
 /// Idle time after which the follower is pinged.
-pub const PING_AFTER: Duration = Duration::from_millis(500);
+pub const PING_AFTER: Duration = Duration::from_secs(2);
+/// Minimum interval between checks of whether the follower's data directory was replaced.
+const GENERATION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Idle time after which the sender reconnects. After a network partition, TCP can take minutes to retransmit.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 const _: () = assert!(PING_AFTER.as_millis() < IDLE_TIMEOUT.as_millis());
@@ -96,7 +98,7 @@ impl Sender {
         let mut asking_due = None;
         let mut checked_at = Instant::now();
         loop {
-            if checked_at.elapsed() >= PING_AFTER {
+            if checked_at.elapsed() >= GENERATION_CHECK_INTERVAL {
                 checked_at = Instant::now();
                 if self.peers.generation(node_id) > generation {
                     // The node has rejoined with a new data directory.

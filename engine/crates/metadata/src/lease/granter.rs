@@ -11,13 +11,14 @@ use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::platform::clock::Instant;
 use walrus_common::types::NodeId;
 
+use super::pacing::Pacing;
 use super::{DEFAULT_LENGTH, from_ms, to_ms, waited};
 use crate::balance::Leases;
 use crate::controller::placement::LiveNodes;
 use crate::controller::proposals;
 use crate::raft::RaftNode;
 use crate::rpc::{Grant, Rejection};
-use crate::state::{Command, Outcome, State};
+use crate::state::{Command, Incarnation, Outcome, State};
 
 /// Time within which a newly admitted node gets its first lease, even with a slow disk.
 const FIRST_LEASE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -32,6 +33,7 @@ pub(crate) struct Granter {
     leading: Mutex<Option<Leading>>,
     /// Wakes [`adjust_lease_limit`].
     granted: Notify,
+    pacing: Pacing,
 }
 
 #[derive(Default)]
@@ -241,13 +243,17 @@ impl RaftNode {
         if !self.view.read(|state| state.is_current(node_id, incarnation_id)) {
             return Err(Rejection::NotRegistered);
         }
+        self.liveness.record_request(Incarnation { node_id, incarnation_id }, from_ms(length_ms), self.clock.now());
+        self.granter.pacing.wait(self.view.read(|state| state.nodes.len())).await;
         self.read_index.confirm().await?;
         self.granter.update(node_id, |node| node.is_full = full);
         let length = self.granter.grant(node_id, incarnation_id, from_ms(length_ms), self.clock.now());
         let length_ms = to_ms(length.ok_or(Rejection::NotLeader)?);
+        let term = self.granter.term().ok_or(Rejection::NotLeader)?;
+        let unreachable = self.view.read(|state| self.liveness.list(state, term, self.clock.now()));
         // Read the index after granting. Any earlier `BeginSeal` for this node is in the log by now, or the grant would
         // have been rejected.
-        Ok(Grant { index: self.log.last_index(), length_ms })
+        Ok(Grant { index: self.log.last_index(), length_ms, unreachable })
     }
 }
 

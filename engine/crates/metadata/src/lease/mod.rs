@@ -22,6 +22,8 @@ pub(crate) mod granter;
 pub(crate) mod holder;
 #[cfg(test)]
 mod isolation_tests;
+pub(crate) mod liveness;
+mod pacing;
 mod renewal;
 pub(crate) mod self_check;
 #[cfg(test)]

@@ -35,6 +35,7 @@ use self::types::{Raft, RaftId, node_of, raft_id};
 use crate::controller::proposals::Proposals;
 use crate::lease::granter::Granter;
 use crate::lease::holder::Holder;
+use crate::lease::liveness::Liveness;
 use crate::rpc::{Reply, Request};
 use crate::state::NodeInfo;
 use crate::{Timeouts, rpc};
@@ -59,6 +60,7 @@ pub(crate) struct RaftNode {
     pub(crate) view: Arc<View>,
     pub(crate) holder: Holder,
     pub(crate) granter: Granter,
+    pub(crate) liveness: Liveness,
     pub(crate) election: Election,
     pub(crate) read_index: ReadIndex,
     pub(crate) proposals: Proposals,

@@ -105,7 +105,7 @@ async fn fetch(log: &Arc<Log>, partition: &Partition, info: &SegmentInfo, from: 
     let mut sources: Vec<_> =
         info.replicas.iter().filter(|replica| replica.node_id != log.context.config.node_id).collect();
     // Otherwise every fetch would wait for the timeout of an unreachable node.
-    sources.sort_by_cached_key(|replica| log.liveness.failed_recently(replica.node_id));
+    sources.sort_by_cached_key(|replica| log.is_unresponsive(replica.node_id));
     for replica in sources {
         let read = ReplicaRequest::Read { spec, from, max_bytes: FETCH_BYTES };
         if let Ok((ReplicaResponse::Batches { end_index, .. }, bytes)) =
