@@ -89,6 +89,7 @@ pub struct Broker {
     partition_limit: PartitionLimit,
     /// The last reports of all nodes on their replicas.
     replica_states: replica_states::Cache,
+    degraded: status::DegradedPartitions,
     /// Maximum number of client connections: `--max-connections`, or less if the file descriptor limit requires it.
     pub connections_max: usize,
     /// Memory for requests.
@@ -195,6 +196,7 @@ impl Broker {
             unreachable: UnreachableNodes::default(),
             partition_limit: PartitionLimit::new(&context),
             replica_states: replica_states::Cache::default(),
+            degraded: status::DegradedPartitions::default(),
             security,
             connections_max,
             buffers,

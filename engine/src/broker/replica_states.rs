@@ -1,82 +1,157 @@
-//! Caches the nodes' reports on their replicas, so that many clients cause one round of requests.
+//! Caches the nodes' reports on their replicas, so that many clients cause one request to each node that they need.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Mutex;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
 use tokio::time::Instant;
+use walrus_common::level::Level;
+use walrus_common::types::NodeId;
+use walrus_metadata::state::State;
 
 use super::Broker;
-use crate::log::in_sync::ReplicaStates;
+use crate::log::in_sync::{ReplicaStates, holders, lag_report};
+use crate::log::rpc::messages::LagReport;
 
-/// Maximum age of the reports behind [`Broker::recent_replica_states`].
+/// Maximum age of the reports behind [`Broker::recent_replica_lag`].
 const MAX_AGE: Duration = Duration::from_secs(1);
+
+/// A node's lag report, or `None` if it did not respond.
+type Reply = Option<Arc<LagReport>>;
 
 /// The last reports.
 #[derive(Default)]
-pub(super) struct Cache(Mutex<Option<Entry>>);
+pub(super) struct Cache {
+    full: Cached<Arc<ReplicaStates>>,
+    /// Each node has its own lock, so that a slow one delays only the callers that need it.
+    lag: Mutex<BTreeMap<NodeId, Arc<Cached<Reply>>>>,
+}
 
-struct Entry {
-    requested_at: Instant,
-    /// Without a lease, no other node was asked. Such an entry must not be used once the lease has returned.
-    had_lease: bool,
-    states: Arc<ReplicaStates>,
+/// A response, and when it was requested.
+#[derive(Default)]
+struct Cached<T>(tokio::sync::Mutex<Option<(Instant, T)>>);
+
+impl<T: Clone> Cached<T> {
+    /// Returns a response that was requested less than `max_age` before this call.
+    async fn get(&self, max_age: Duration, request: impl Future<Output = T>) -> T {
+        let called_at = Instant::now();
+        let mut cached = self.0.lock().await;
+        if let Some((_, response)) = cached.as_ref().filter(|(requested_at, _)| *requested_at + max_age > called_at) {
+            return response.clone();
+        }
+        let requested_at = Instant::now();
+        let response = request.await;
+        *cached = Some((requested_at, response.clone()));
+        response
+    }
 }
 
 impl Broker {
-    /// Returns reports that were requested after this call began.
+    /// Returns the ISR and the offsets of all partitions, from reports that were requested after this call began.
     pub async fn replica_states(&self) -> Arc<ReplicaStates> {
-        self.replica_states_within(Duration::ZERO).await
+        let collect = async { Arc::new(ReplicaStates::collect(&self.log, &self.skipped_nodes().await).await) };
+        self.replica_states.full.get(Duration::ZERO, collect).await
     }
 
-    /// Returns reports that may be a second old.
-    pub async fn recent_replica_states(&self) -> Arc<ReplicaStates> {
-        self.replica_states_within(MAX_AGE).await
+    /// Returns the lag reports of `nodes`, requested after this call began.
+    pub async fn replica_lag(&self, nodes: impl Fn(&State) -> BTreeSet<NodeId>) -> ReplicaStates {
+        ReplicaStates::from_lag_reports(responses(self.lag_reports(Duration::ZERO, nodes).await))
     }
 
-    async fn replica_states_within(&self, max_age: Duration) -> Arc<ReplicaStates> {
-        let called_at = Instant::now();
-        let has_lease = self.context.lease.is_valid();
-        let unreachable = if has_lease {
-            self.unreachable.check(&self.log).await
-        } else {
-            // The other nodes are probably unreachable.
-            Arc::new(self.context.metadata.view(|state| state.nodes.keys().copied().collect()))
+    /// Returns the lag reports that determine the ISR in these topics. They may be a second old.
+    ///
+    /// Adds the nodes that did not respond to `unreachable`. Otherwise clients would be sent to a killed leader for a
+    /// whole lease, and be deep in their reconnect backoff when its successor is ready.
+    pub async fn recent_replica_lag(&self, topics: &[&str], unreachable: &mut BTreeSet<NodeId>) -> ReplicaStates {
+        let nodes = |state: &State| {
+            // `collect` would buffer and sort all the duplicates.
+            let mut nodes = BTreeSet::new();
+            nodes.extend(topics.iter().flat_map(|name| state.partitions_of(name)).flat_map(holders));
+            nodes
         };
-        let mut cached = self.replica_states.0.lock().await;
-        if let Some(entry) = &*cached
-            && entry.had_lease == has_lease
-            && entry.requested_at + max_age > called_at
-        {
-            return Arc::clone(&entry.states);
+        let reports = self.lag_reports(MAX_AGE, nodes).await;
+        // At lower levels the reports are large, so a healthy node may miss the timeout.
+        if self.context.metadata.level() >= Level::LIVENESS && self.context.lease.is_valid() {
+            unreachable.extend(reports.iter().filter(|(_, report)| report.is_none()).map(|(node_id, _)| *node_id));
         }
-        let requested_at = Instant::now();
-        let states = Arc::new(ReplicaStates::collect(&self.log, &unreachable).await);
-        *cached = Some(Entry { requested_at, had_lease: has_lease, states: Arc::clone(&states) });
-        states
+        ReplicaStates::from_lag_reports(responses(reports))
     }
+
+    async fn lag_reports(&self, max_age: Duration, nodes: impl Fn(&State) -> BTreeSet<NodeId>) -> Vec<(NodeId, Reply)> {
+        let mut handled = self.skipped_nodes().await;
+        let mut reports = Vec::new();
+        // A rollover during the requests may add a replica on another node, which would appear to be out of sync.
+        loop {
+            let missing: Vec<NodeId> = self.context.metadata.view(|state| {
+                let is_known = |id: &NodeId| state.nodes.contains_key(id) || *id == self.context.config.node_id;
+                nodes(state).into_iter().filter(|id| is_known(id) && handled.insert(*id)).collect()
+            });
+            if missing.is_empty() {
+                return reports;
+            }
+            let requests = missing.into_iter().map(|node_id| async move {
+                let cached = Arc::clone(self.replica_states.lag.lock().entry(node_id).or_default());
+                let request = async { lag_report(&self.log, node_id).await.map(Arc::new) };
+                (node_id, cached.get(max_age, request).await)
+            });
+            reports.extend(join_all(requests).await);
+        }
+    }
+
+    /// Returns the nodes that are not worth asking. Without a lease, all others are probably unreachable.
+    async fn skipped_nodes(&self) -> BTreeSet<NodeId> {
+        if self.context.lease.is_valid() {
+            return Arc::unwrap_or_clone(self.unreachable.check(&self.log).await);
+        }
+        let me = self.context.config.node_id;
+        self.context.metadata.view(|state| state.nodes.keys().copied().filter(|node_id| *node_id != me).collect())
+    }
+}
+
+fn responses(replies: Vec<(NodeId, Reply)>) -> BTreeMap<NodeId, Arc<LagReport>> {
+    replies.into_iter().filter_map(|(node_id, report)| Some((node_id, report?))).collect()
 }
 
 #[cfg(all(test, not(feature = "sim")))]
 mod tests {
+    use walrus_common::types::TopicSettings;
+
     use super::*;
+    use crate::broker::topics;
     use crate::node::test_nodes::{Running, eventually};
 
-    /// Clients retry Metadata requests most often during an outage, and each collection asks all nodes.
+    #[tokio::test(start_paused = true)]
+    async fn a_response_is_reused_only_within_its_maximum_age() {
+        let cached = Cached::default();
+        assert_eq!(cached.get(MAX_AGE, async { 1 }).await, 1);
+        assert_eq!(cached.get(MAX_AGE, async { 2 }).await, 1);
+        assert_eq!(cached.get(Duration::ZERO, async { 3 }).await, 3);
+        tokio::time::advance(MAX_AGE).await;
+        assert_eq!(cached.get(MAX_AGE, async { 4 }).await, 4);
+    }
+
     #[test]
-    fn reports_are_cached_without_a_lease_too() {
+    fn only_the_nodes_that_hold_a_topic_and_renew_their_leases_are_asked() {
         let dirs = [(); 3].map(|()| tempfile::tempdir().expect("temp dir"));
-        let mut nodes = Running::start_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
-        let node = nodes.remove(0);
-        let states = || node.runtime.block_on(node.broker().replica_states_within(Duration::from_hours(1)));
-        let with_lease = eventually("the reports are collected with a lease", || {
-            let states = states();
-            node.broker().replica_states.0.blocking_lock().as_ref()?.had_lease.then_some(states)
+        let nodes = Running::start_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
+        let runtime = &nodes[0].runtime;
+        let broker = nodes[0].broker();
+        let settings = TopicSettings { replicas: Some(1), ..TopicSettings::default() };
+        eventually("the topic is created", || runtime.block_on(topics::register(broker, "t", settings)).ok());
+        let asked = || std::mem::take(&mut *broker.replica_states.lag.lock()).into_keys().collect::<Vec<_>>();
+        eventually("only the replica is asked", || {
+            runtime.block_on(broker.recent_replica_lag(&["t"], &mut BTreeSet::new()));
+            asked() == [broker.context.metadata.view(|state| state.named("t").last().leader)]
         });
-        drop(nodes);
-        eventually("the lease expires", || (!node.context().lease.is_valid()).then_some(()));
-        let without_lease = states();
-        assert!(!Arc::ptr_eq(&with_lease, &without_lease));
-        assert!(Arc::ptr_eq(&without_lease, &states()));
+        let asked_of_all = || {
+            runtime.block_on(broker.replica_lag(|state| state.nodes.keys().copied().collect()));
+            asked()
+        };
+        let stall = nodes[2].stall_metadata();
+        eventually("node 3 is skipped", || asked_of_all() == [NodeId(1), NodeId(2)]);
+        drop(stall);
+        eventually("node 3 is asked again", || asked_of_all().len() == 3);
     }
 }

@@ -1,4 +1,4 @@
-//! Determines the in-sync replicas (ISR) and the high watermark of every partition from the reports of all nodes.
+//! Determines the in-sync replicas (ISR) and the high watermark of partitions from the reports of nodes.
 //!
 //! The metadata lists where replicas belong, not what they hold. Each node therefore reports the partitions in which it
 //! lacks data ([`crate::log::catch_up`]), and each leader reports the followers that lag in its open
@@ -13,12 +13,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::task::JoinSet;
+use walrus_common::level::Level;
 use walrus_common::types::{NodeId, Offset, PartitionId, SegmentUid};
-use walrus_metadata::state::{PartitionInfo, Replica, SegmentInfo, State};
+use walrus_metadata::state::{PartitionInfo, Phase, Replica, SegmentInfo, State};
 
 use super::Log;
 use super::rpc::call;
-use super::rpc::messages::{LedPartition, NodeReport, ReplicaRequest, ReplicaResponse};
+use super::rpc::messages::{LagReport, LedPartition, NodeReport, ReplicaRequest, ReplicaResponse};
 
 /// Timeout for a node's report. A node that misses it is in no ISR.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -26,12 +27,9 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The combined reports of the nodes that responded.
 #[derive(Debug, Default)]
 pub struct ReplicaStates {
-    /// Reports by node id. Their `led` entries have been moved to the field below.
-    nodes: BTreeMap<NodeId, NodeReport>,
-    /// By partition id.
+    nodes: BTreeMap<NodeId, Arc<LagReport>>,
+    /// Empty unless the reports come from [`ReplicaStates::collect`].
     led: HashMap<PartitionId, LedPartition>,
-    /// By partition id: the smallest number of healthy replicas that one of its sealed segments has.
-    weakest: HashMap<PartitionId, usize>,
 }
 
 /// Returns the reports of those `nodes` that respond within `timeout`.
@@ -55,49 +53,107 @@ pub async fn reports(
     requests.join_all().await.into_iter().flatten().collect()
 }
 
+/// Returns the lagging replicas that a node knows of, or `None` if it does not respond in time.
+pub async fn lag_report(log: &Arc<Log>, node_id: NodeId) -> Option<LagReport> {
+    match ask(log, node_id, ReplicaRequest::Lag).await? {
+        ReplicaResponse::Lag(report) => Some(report),
+        ReplicaResponse::Report(report) => Some(LagReport::from(&report)),
+        _ => None,
+    }
+}
+
+/// Returns a node's report on at least those of the `partitions` that it leads, or nothing if it does not respond.
+pub async fn led_partitions(log: &Arc<Log>, node_id: NodeId, partitions: Vec<PartitionId>) -> Vec<LedPartition> {
+    match ask(log, node_id, ReplicaRequest::Led { partitions }).await {
+        Some(ReplicaResponse::Led(led) | ReplicaResponse::Report(NodeReport { led, .. })) => led,
+        _ => Vec::new(),
+    }
+}
+
+/// Requests a part of a node's report, or all of it if the feature level has no such request.
+async fn ask(log: &Arc<Log>, node_id: NodeId, part: ReplicaRequest) -> Option<ReplicaResponse> {
+    let request = if log.context.metadata.level() >= Level::LIVENESS { part } else { ReplicaRequest::Report };
+    let timeout = log.context.scaled(REPORT_TIMEOUT);
+    Some(tokio::time::timeout(timeout, call(log, node_id, request, &Bytes::new())).await.ok()?.ok()?.0)
+}
+
+/// Returns the nodes whose reports determine the ISR of a partition. A node may occur several times.
+pub fn holders(partition: &PartitionInfo) -> impl Iterator<Item = NodeId> {
+    partition.segments.replica_sets().flat_map(|(example, _)| &example.replicas).map(|replica| replica.node_id)
+}
+
+/// Returns the nodes whose reports determine whether this node lags: itself, and the leaders that it follows.
+pub fn own_leaders(log: &Log, state: &State) -> BTreeSet<NodeId> {
+    let mut nodes = log.catching_up.leaders(state, &log.replicas.me);
+    nodes.insert(log.context.config.node_id);
+    nodes
+}
+
+/// Returns reports in which this node's is real, and the others know of no lag.
+#[cfg(feature = "sim")]
+pub fn local_states(log: &Log) -> ReplicaStates {
+    let healthy = |incarnation_id| Arc::new(LagReport { incarnation_id, ..LagReport::default() });
+    let mut nodes: BTreeMap<_, _> = log
+        .context
+        .metadata
+        .view(|state| state.nodes.iter().map(|(id, node)| (*id, healthy(node.incarnation_id))).collect());
+    nodes.insert(log.context.config.node_id, Arc::new(super::rpc::report::lag(log)));
+    ReplicaStates::from_lag_reports(nodes)
+}
+
 impl ReplicaStates {
+    /// Combines reports that have no offsets.
+    pub fn from_lag_reports(nodes: BTreeMap<NodeId, Arc<LagReport>>) -> Self {
+        ReplicaStates { nodes, led: HashMap::new() }
+    }
+
     /// Requests the reports of all nodes that are not in `skipped`.
     pub async fn collect(log: &Arc<Log>, skipped: &BTreeSet<NodeId>) -> Self {
         let mut nodes: BTreeSet<NodeId> = log.context.metadata.view(|state| state.nodes.keys().copied().collect());
         nodes.retain(|node_id| !skipped.contains(node_id));
         nodes.insert(log.context.config.node_id);
         let reports = reports(log, nodes, &ReplicaRequest::Report, log.context.scaled(REPORT_TIMEOUT)).await;
-        log.context.metadata.view(|state| Self::new(state, reports))
+        Self::new(reports)
     }
 
-    fn new(state: &State, mut nodes: BTreeMap<NodeId, NodeReport>) -> Self {
-        let mut led: Vec<LedPartition> = nodes.values_mut().flat_map(|report| report.led.drain(..)).collect();
+    fn new(reports: BTreeMap<NodeId, NodeReport>) -> Self {
+        let nodes = reports.iter().map(|(node_id, report)| (*node_id, Arc::new(report.into()))).collect();
+        let mut led: Vec<LedPartition> = reports.into_values().flat_map(|report| report.led).collect();
         // A deposed leader may still report. The report on the newest segment comes last and replaces it.
         led.sort_by_key(|partition| partition.uid);
         let led = led.into_iter().map(|partition| (partition.uid.partition_id, partition)).collect();
-        let mut states = ReplicaStates { nodes, led, weakest: HashMap::new() };
-        let weakest = |partition: &PartitionInfo| {
-            let healthy = |info: &SegmentInfo| {
-                let complete = info.replicas.iter().filter(|replica| !info.incomplete.contains(&replica.node_id));
-                complete.filter(|replica| states.is_healthy(state, partition, replica)).count()
-            };
-            let sealed = partition.segments.replica_sets().map(|(example, _)| example).filter(|info| info.is_sealed());
-            Some((partition.id, sealed.map(healthy).min()?))
+        ReplicaStates { nodes, led }
+    }
+
+    /// Returns the smallest number of healthy replicas that one of the partition's sealed segments has.
+    fn weakest(&self, state: &State, partition: &PartitionInfo) -> Option<usize> {
+        let healthy = |info: &SegmentInfo| {
+            let complete = info.replicas.iter().filter(|replica| !info.incomplete.contains(&replica.node_id));
+            complete.filter(|replica| self.is_healthy(state, partition, replica)).count()
         };
-        states.weakest = state.partitions.values().filter_map(weakest).collect();
-        states
+        let sealed = partition.segments.replica_sets().map(|(example, _)| example).filter(|info| info.is_sealed());
+        sealed.map(healthy).min()
+    }
+
+    /// Returns a node's report, unless it comes from another process than the registered one.
+    fn current_report(&self, state: &State, node_id: NodeId) -> Option<&LagReport> {
+        let report = self.nodes.get(&node_id)?;
+        (report.incarnation_id == state.nodes.get(&node_id)?.incarnation_id).then_some(report)
     }
 
     /// Returns whether the replica's disk exists and its current process reports no missing data in the partition.
     fn is_healthy(&self, state: &State, partition: &PartitionInfo, replica: &Replica) -> bool {
-        let incarnation_id = state.nodes.get(&replica.node_id).map(|node| node.incarnation_id);
-        let report = self.nodes.get(&replica.node_id).filter(|report| Some(report.incarnation_id) == incarnation_id);
+        let report = self.current_report(state, replica.node_id);
         state.exists(replica) && report.is_some_and(|report| !report.lagging.contains(&partition.id))
     }
 
-    /// Returns the followers that lag in an open segment, or `None` if its leader has not reported on it.
-    pub fn lagging_followers(&self, uid: SegmentUid) -> Option<&[NodeId]> {
-        self.led.get(&uid.partition_id).filter(|led| led.uid == uid).map(|led| led.lagging.as_slice())
-    }
-
     fn lags_in_open_segment(&self, partition: &PartitionInfo, node_id: NodeId) -> bool {
-        let uid = SegmentUid { partition_id: partition.id, number: partition.last().number };
-        self.lagging_followers(uid).is_some_and(|lagging| lagging.contains(&node_id))
+        let last = partition.last();
+        let uid = SegmentUid { partition_id: partition.id, number: last.number };
+        self.nodes.get(&last.leader).is_some_and(|report| {
+            let leads = last.phase == Phase::Open && last.leader_incarnation == report.incarnation_id;
+            leads && (report.disconnected.contains(&node_id) || report.followers.contains(&(node_id, uid)))
+        })
     }
 
     /// Returns the node ids of a partition's in-sync replicas.
@@ -105,7 +161,7 @@ impl ReplicaStates {
         let healthy = partition.last().replicas.iter().filter(|replica| self.is_healthy(state, partition, replica));
         let current =
             healthy.map(|replica| replica.node_id).filter(|node_id| !self.lags_in_open_segment(partition, *node_id));
-        current.take(self.weakest.get(&partition.id).copied().unwrap_or(usize::MAX)).collect()
+        current.take(self.weakest(state, partition).unwrap_or(usize::MAX)).collect()
     }
 
     /// Returns whether a partition has fewer in-sync replicas than it should have.
@@ -113,10 +169,29 @@ impl ReplicaStates {
         self.in_sync(state, partition).len() < state.target_replicas(&state.topic_of(partition).config)
     }
 
-    /// Returns the names of the partitions in which a node lacks data, by its own report or by the leader's.
-    pub fn lagging_partitions(&self, state: &State, node_id: NodeId) -> Vec<String> {
-        let lagging = state.partitions.values().filter(|partition| self.lags(state, partition, node_id));
-        lagging.map(PartitionInfo::name).collect()
+    /// Counts the partitions that have fewer in-sync replicas than they should. `degraded` must include those that have
+    /// too few complete replicas according to the metadata.
+    pub fn count_under_replicated(&self, state: &State, degraded: impl Iterator<Item = PartitionId>) -> usize {
+        let is_connected = |id: &NodeId| self.current_report(state, *id).is_some() && !self.is_disconnected(*id);
+        let candidates = state.nodes.keys().all(is_connected).then(|| self.mentioned().chain(degraded).collect());
+        select(state, candidates, |partition| self.is_under_replicated(state, partition)).len()
+    }
+
+    /// Returns the partitions in which a node lacks data, by its own report or by the leader's.
+    pub fn lagging_partitions<'a>(&self, state: &'a State, node_id: NodeId) -> Vec<&'a PartitionInfo> {
+        let candidates = (!self.is_disconnected(node_id)).then(|| self.mentioned().collect());
+        select(state, candidates, |partition| self.lags(state, partition, node_id))
+    }
+
+    fn is_disconnected(&self, node_id: NodeId) -> bool {
+        self.nodes.values().any(|report| report.disconnected.contains(&node_id))
+    }
+
+    /// Returns the partitions in which a report names a lagging replica.
+    fn mentioned(&self) -> impl Iterator<Item = PartitionId> {
+        self.nodes.values().flat_map(|report| {
+            report.lagging.iter().copied().chain(report.followers.iter().map(|(_, uid)| uid.partition_id))
+        })
     }
 
     /// Returns whether a node lacks data in a partition, by its own report or by the leader's.
@@ -149,6 +224,21 @@ impl ReplicaStates {
     }
 }
 
+/// Returns the partitions that pass `test`. If there is a set of `candidates`, no other partition can pass it.
+fn select(
+    state: &State,
+    candidates: Option<BTreeSet<PartitionId>>,
+    test: impl Fn(&&PartitionInfo) -> bool,
+) -> Vec<&PartitionInfo> {
+    let scan = state.partitions.values().filter(&test);
+    let Some(candidates) = candidates else { return scan.collect() };
+    let found: Vec<_> = candidates.into_iter().filter_map(|id| state.partition_by_id(id)).filter(&test).collect();
+    if state.partitions.are_checked() {
+        assert_eq!(found.len(), scan.count(), "the candidates lack a partition that a full scan finds");
+    }
+    found
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -160,7 +250,7 @@ mod tests {
             |node_id: &NodeId| (*node_id, NodeReport { incarnation_id: INCARNATION_ID, ..NodeReport::default() });
         let mut reports = state.nodes.keys().map(healthy).collect();
         change(&mut reports);
-        ReplicaStates::new(state, reports).in_sync(state, state.named("t")).iter().map(|node_id| node_id.0).collect()
+        ReplicaStates::new(reports).in_sync(state, state.named("t")).iter().map(|node_id| node_id.0).collect()
     }
 
     #[test]
@@ -182,6 +272,23 @@ mod tests {
             lagging: vec![NodeId(3)],
         };
         assert_eq!(in_sync(&state, |reports| reports.get_mut(&NodeId(1)).expect("exists").led.push(led)), [1, 2]);
+    }
+
+    #[test]
+    fn a_disconnected_follower_lags_only_in_the_segments_of_the_leader_that_reports_it() {
+        let state = cluster(4, &[1, 2, 3], &[1, 2, 3]);
+        let lagging_and_under_replicated = |reporter, follower| {
+            let report = |node_id: &NodeId| {
+                let disconnected = (node_id.0 == reporter).then_some(NodeId(follower)).into_iter().collect();
+                (*node_id, Arc::new(LagReport { incarnation_id: INCARNATION_ID, disconnected, ..LagReport::default() }))
+            };
+            let states = ReplicaStates::from_lag_reports(state.nodes.keys().map(report).collect());
+            let lagging = states.lagging_partitions(&state, NodeId(follower)).len();
+            (lagging, states.count_under_replicated(&state, std::iter::empty()))
+        };
+        assert_eq!(lagging_and_under_replicated(1, 3), (1, 1));
+        assert_eq!(lagging_and_under_replicated(2, 3), (0, 0));
+        assert_eq!(lagging_and_under_replicated(1, 4), (0, 0));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use walrus_metadata::state::segment_spec::{record_bytes, segment_spec};
 use walrus_metadata::state::{PartitionInfo, Phase, SegmentInfo, State};
 
 use crate::broker::Broker;
-use crate::broker::status::under_replicated_segments;
+use crate::broker::status::{self, under_replicated_segments};
 use crate::log::Log;
 use crate::log::partition::{AppendState, Partition};
 
@@ -36,6 +36,13 @@ impl Probe {
             broker.log.knows_high_watermark(partition) && matches!(partition.append_state(), AppendState::Open)
         };
         partitions.iter().filter(leads).map(|partition| (partition.id, partition.segment_uid().number)).collect()
+    }
+
+    /// Panics if an index behind the ISR, readiness or the metrics differs from a full scan.
+    pub fn check_status_indexes(&self) {
+        if let Some(broker) = self.0.upgrade() {
+            status::check_indexes(&broker);
+        }
     }
 
     /// Returns how often compaction has replaced segments, in all partitions.

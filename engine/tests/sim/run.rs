@@ -352,6 +352,10 @@ impl Run {
             *seen = now;
         }
         replicas::record_led(self.seen.iter().flat_map(|(_, open)| open.iter().copied()));
+        // A check also prunes the indexes, so changes must get the time to accumulate in them.
+        if self.sim.elapsed().as_millis().is_multiple_of(50) {
+            self.hosts.iter().filter_map(|host| host.probe()).for_each(|probe| probe.check_status_indexes());
+        }
         self.check_stalled_nodes_step_down()?;
         self.check_single_leader()
     }

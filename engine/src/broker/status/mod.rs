@@ -1,5 +1,6 @@
 //! Builds the responses to `STATE`, `METRICS` and `TOPICS`, and decides whether the node is ready.
 
+mod degraded;
 pub mod history;
 mod topic_metrics;
 mod types;
@@ -12,12 +13,14 @@ use walrus_client::protocol::metrics::{BalanceMetrics, BrokerMetrics, NodeShare}
 use walrus_common::types::{NodeId, Offset, SegmentUid};
 use walrus_metadata::state::{PartitionInfo, Phase, Replica, SegmentInfo, State};
 
+pub use self::degraded::DegradedPartitions;
+use self::degraded::Totals;
 pub use self::topic_metrics::{TopicMetrics, topic_metrics};
 pub use self::types::{NodeStatus, PartitionPhase, PartitionStatus, ReplicationMetrics};
 use super::Broker;
 use crate::access::{Operation, Resource, Session, topic_of};
 use crate::error::BrokerError;
-use crate::log::in_sync::ReplicaStates;
+use crate::log::in_sync::{ReplicaStates, own_leaders};
 use crate::log::partition::{AppendState, Partition, Route};
 
 /// Returns this node's view of a partition.
@@ -155,29 +158,7 @@ pub async fn topics(broker: &Broker, session: &Session) -> Vec<u8> {
 /// Returns the `METRICS` response.
 pub fn node(broker: &Broker) -> NodeStatus {
     let raft = broker.context.metadata.raft_metrics();
-    NodeStatus { raft, broker: broker_metrics(broker, &broker.context.metadata.view(Totals::of)) }
-}
-
-/// Cluster-wide totals from the metadata.
-struct Totals {
-    topics: usize,
-    partitions: usize,
-    segments: usize,
-    /// Segments with too few complete replicas. Replicas on lost disks or on leaving nodes do not count.
-    under_replicated: usize,
-    losses: u64,
-}
-
-impl Totals {
-    fn of(state: &State) -> Self {
-        Totals {
-            topics: state.topics.len(),
-            partitions: state.partitions.len(),
-            segments: state.partitions.values().map(|info| info.segments.len()).sum(),
-            under_replicated: state.partitions.values().map(|info| under_replicated_segments(state, info)).sum(),
-            losses: state.partitions.values().map(|info| info.losses).sum(),
-        }
-    }
+    NodeStatus { raft, broker: broker_metrics(broker, &broker.context.metadata.view(|state| broker.degraded.totals(state))) }
 }
 
 /// Counts the segments of a partition that have too few complete replicas.
@@ -219,10 +200,11 @@ pub async fn readiness_problem(broker: &Broker) -> Option<String> {
     if !broker.context.metadata.is_voter() {
         return Some("the node is not a Raft voter".to_owned());
     }
-    let states = broker.replica_states().await;
+    let states = broker.replica_lag(|state| own_leaders(&broker.log, state)).await;
     let catching_up = broker.context.metadata.view(|state| {
         let lagging = states.lagging_partitions(state, broker.context.config.node_id);
-        let (count, first) = (lagging.len(), lagging.first()?);
+        let count = lagging.len();
+        let first = lagging.first()?.name();
         // In secure mode, the answer goes to clients that have not logged in.
         let example = if broker.security.is_some() { String::new() } else { format!(", including `{first}`") };
         Some(format!("the node serves requests, but lacks records of {count} partition(s){example}"))
@@ -231,32 +213,28 @@ pub async fn readiness_problem(broker: &Broker) -> Option<String> {
     catching_up.or_else(|| not_ready(broker).map(str::to_owned))
 }
 
-/// Counts the partitions that have fewer in-sync replicas than they should.
-pub fn under_replicated_partitions(state: &State, states: &ReplicaStates) -> usize {
-    state.partitions.values().filter(|info| states.is_under_replicated(state, info)).count()
-}
-
 /// Asks the other nodes for the state of their replicas.
 pub async fn replication_metrics(broker: &Broker) -> ReplicationMetrics {
-    let unreachable = broker.unreachable.check(&broker.log).await;
-    let is_leaderless = |info: &&PartitionInfo| {
-        let last = info.last();
-        last.phase != Phase::Open || last.leader == NodeId::NONE || unreachable.contains(&last.leader)
-    };
-    let states = broker.replica_states().await;
-    let has_lease = broker.context.lease.is_valid();
-    broker.context.metadata.view(|state| ReplicationMetrics {
-        unreachable_nodes: unreachable.len() as u64,
-        leaderless_partitions: has_lease.then(|| state.partitions.values().filter(is_leaderless).count() as u64),
-        lagging_partitions: states.lagging_partitions(state, broker.context.config.node_id).len() as u64,
-        under_replicated_partitions: under_replicated_partitions(state, &states) as u64,
-    })
+    let me = broker.context.config.node_id;
+    let had_lease = broker.context.lease.is_valid();
+    let states = broker.replica_lag(|state| state.nodes.keys().copied().chain([me]).collect()).await;
+    let has_lease = had_lease && broker.context.lease.is_valid();
+    broker.context.metadata.view(|state| broker.degraded.replication_metrics(state, &states, me, has_lease))
 }
 
-/// Counts the partitions whose last segment this node leads.
-fn leader_partitions(broker: &Broker) -> usize {
-    let me = broker.context.config.node_id;
-    broker.context.metadata.view(|state| state.partitions.values().filter(|info| info.last().leader == me).count())
+/// Updates the indexes behind the ISR, readiness and the metrics. Each of them then compares itself with a full scan.
+#[cfg(feature = "sim")]
+pub fn check_indexes(broker: &Broker) {
+    let states = crate::log::in_sync::local_states(&broker.log);
+    broker.context.metadata.view(|state| {
+        own_leaders(&broker.log, state);
+        broker.degraded.replication_metrics(state, &states, broker.context.config.node_id, true);
+    });
+}
+
+/// Counts the partitions whose last segment a node leads.
+fn leader_partitions(state: &State, node_id: NodeId) -> u64 {
+    state.partitions.totals().leaders().get(&node_id).map_or(0, |count| *count as u64)
 }
 
 /// Returns the remaining lease time, or `None` if the lease does not expire, as in a single-node cluster.
@@ -271,7 +249,7 @@ fn balance_metrics(broker: &Broker) -> BalanceMetrics {
         let share = |node: &NodeId| NodeShare {
             node: *node,
             rack: state.rack(*node).map(str::to_owned),
-            leaders: state.partitions.values().filter(|info| info.last().leader == *node).count() as u64,
+            leaders: leader_partitions(state, *node),
             disk: balance.disks.get(node).copied().unwrap_or_default(),
         };
         BalanceMetrics {
@@ -301,7 +279,7 @@ fn broker_metrics(broker: &Broker, totals: &Totals) -> BrokerMetrics {
         ready: not_ready(broker).is_none(),
         lease_remaining_ms: lease_remaining_ms(broker),
         timeout_factor: broker.context.peers.backoff().factor().into(),
-        leader_partitions: leader_partitions(broker) as u64,
+        leader_partitions: broker.context.metadata.view(|state| leader_partitions(state, broker.context.config.node_id)),
         uptime_ms: counters.started.elapsed().as_millis() as u64,
         topics: totals.topics as u64,
         partitions: totals.partitions as u64,

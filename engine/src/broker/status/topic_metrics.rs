@@ -24,22 +24,23 @@ pub struct TopicMetrics {
 
 /// Returns the metrics of the [`TOPICS_MAX`] topics with the most traffic and data, and the number of other topics.
 pub fn topic_metrics(log: &Log) -> (Vec<(String, TopicMetrics)>, u64) {
-    let partitions = log.partitions().all();
+    let mut used = log.partitions().all();
+    used.retain(|partition| partition.produced.records() > 0 || partition.consumed.records() > 0);
     log.context().metadata.view(|state| {
-        let mut topics = BTreeMap::<&str, TopicMetrics>::new();
-        for partition in &partitions {
+        let mut topics: BTreeMap<_, _> = state.topics.keys().map(|name| (name.as_str(), TopicMetrics::default())).collect();
+        for partition in &used {
             let Some(info) = state.partition_by_id(partition.id) else { continue };
             let topic = topics.entry(&info.topic).or_default();
             topic.records_in += partition.produced.records();
             topic.bytes_in += partition.produced.bytes();
             topic.records_out += partition.consumed.records();
             topic.bytes_out += partition.consumed.bytes();
-            if info.last().leader == log.context().config.node_id {
-                // Look the segment up by number, because the chain may still end with one that is now sealed.
-                let open = partition.segment(info.last().uid(info.id));
-                topic.size_bytes +=
-                    info.segments.sealed_bytes() + record_bytes(open.as_ref().map_or(0, Segment::size_bytes));
-            }
+        }
+        for info in state.partitions.values().filter(|info| info.last().leader == log.context().config.node_id) {
+            // Look the segment up by number, because the chain may still end with one that is now sealed.
+            let open = log.partitions().by_id(info.id).and_then(|partition| partition.segment(info.last().uid(info.id)));
+            topics.entry(&info.topic).or_default().size_bytes +=
+                info.segments.sealed_bytes() + record_bytes(open.as_ref().map_or(0, Segment::size_bytes));
         }
         let mut topics = Vec::from_iter(topics);
         let omitted = topics.len().saturating_sub(TOPICS_MAX);

@@ -21,12 +21,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::Mutex;
 use walrus_common::types::{NodeId, PartitionId, SegmentUid};
-use walrus_metadata::state::{PartitionInfo, Phase, Replica, SegmentAt, SegmentInfo, State};
+use walrus_metadata::state::{PartitionIndex, PartitionInfo, Phase, Replica, SegmentAt, SegmentInfo, State};
 
-/// The numbers, by partition, of the segments that this node may have to hold and is not known to hold completely.
-/// `None` until the node has current metadata. Lock order: the metadata first.
+/// Lock order: the metadata first.
 #[derive(Debug, Default)]
-pub struct CatchUp(Mutex<Option<BTreeMap<PartitionId, BTreeSet<u64>>>>);
+pub struct CatchUp {
+    /// The numbers, by partition, of the segments that this node may have to hold and is not known to hold completely.
+    /// `None` until the node has current metadata.
+    backlog: Mutex<Option<BTreeMap<PartitionId, BTreeSet<u64>>>>,
+    /// The partitions in which the metadata shows that this node has missed records.
+    missed: Mutex<PartitionIndex>,
+    /// By leader: the partitions whose last segment has a replica on this node.
+    followed: Mutex<PartitionIndex<NodeId>>,
+}
 
 impl CatchUp {
     /// Fills the backlog. Must be called once, after the node has caught up with the metadata and before any repair.
@@ -41,27 +48,27 @@ impl CatchUp {
                 .filter(|info| !led_by_this_process(info) && concerns(state, partition, info, me));
             segments.insert(partition.id, due.map(|info| info.number).collect());
         }
-        let previous = self.0.lock().replace(segments);
+        let previous = self.backlog.lock().replace(segments);
         assert!(previous.is_none(), "the backlog is initialized once");
     }
 
     /// Records that the local replica of a segment is incomplete.
     pub fn insert(&self, uid: SegmentUid) {
-        if let Some(segments) = &mut *self.0.lock() {
+        if let Some(segments) = &mut *self.backlog.lock() {
             segments.entry(uid.partition_id).or_default().insert(uid.position());
         }
     }
 
     /// Records that nothing is left to fetch for a segment.
     pub fn remove(&self, uid: SegmentUid) {
-        if let Some(numbers) = self.0.lock().as_mut().and_then(|segments| segments.get_mut(&uid.partition_id)) {
+        if let Some(numbers) = self.backlog.lock().as_mut().and_then(|segments| segments.get_mut(&uid.partition_id)) {
             numbers.remove(&uid.position());
         }
     }
 
     /// Returns whether a segment is in the backlog.
     pub fn contains(&self, uid: SegmentUid) -> bool {
-        let backlog = self.0.lock();
+        let backlog = self.backlog.lock();
         let numbers = backlog.as_ref().and_then(|segments| segments.get(&uid.partition_id));
         numbers.is_some_and(|numbers| numbers.contains(&uid.position()))
     }
@@ -72,27 +79,32 @@ impl CatchUp {
         if state.nodes.len() <= 1 {
             return BTreeSet::new();
         }
-        let backlog = self.0.lock();
-        let lags = |partition: &&PartitionInfo| {
-            let mut sets = partition.segments.replica_sets().map(|(example, _)| example);
-            let Some(segments) = &*backlog else { return sets.any(|info| concerns(state, partition, info, me)) };
-            let has_missed = |info: &SegmentInfo| {
-                if info.replicas.contains(me) {
-                    info.incomplete.contains(&me.node_id)
-                } else {
-                    is_required(state, partition, info, me)
-                }
+        let backlog = self.backlog.lock();
+        let Some(segments) = &*backlog else {
+            let lags = |partition: &&PartitionInfo| {
+                partition.segments.replica_sets().any(|(info, _)| concerns(state, partition, info, me))
             };
-            let mut numbers = segments.get(&partition.id).into_iter().flatten();
-            numbers.any(|number| is_due(state, partition, *number, me)) || sets.any(has_missed)
+            return state.partitions.values().filter(lags).map(|partition| partition.id).collect();
         };
-        state.partitions.values().filter(lags).map(|partition| partition.id).collect()
+        let due = segments.iter().filter_map(|(id, numbers)| {
+            let partition = state.partition_by_id(*id)?;
+            numbers.iter().any(|number| is_due(state, partition, *number, me)).then_some(*id)
+        });
+        let mut missed = self.missed.lock();
+        let missed = missed.filter(state, |partition| has_missed(state, partition, me));
+        due.chain(missed.map(|partition| partition.id)).collect()
+    }
+
+    /// Returns the leaders of the last segments that have a replica on this node.
+    pub fn leaders(&self, state: &State, me: &Replica) -> BTreeSet<NodeId> {
+        let leader = |info: &PartitionInfo| info.last().replicas.contains(me).then_some(info.last().leader);
+        self.followed.lock().group(state, leader).keys().copied().collect()
     }
 
     /// Drops, up to the first one that is still due in each partition, the segments that are gone or no longer concern
     /// this node. Returns the open segments that remain, or `None` if the backlog is empty.
     pub(super) fn prune(&self, state: &State, me: &Replica) -> Option<Vec<SegmentAt>> {
-        let mut backlog = self.0.lock();
+        let mut backlog = self.backlog.lock();
         let mut open = Vec::new();
         let Some(segments) = &mut *backlog else { return Some(open) };
         segments.retain(|id, numbers| {
@@ -108,6 +120,17 @@ impl CatchUp {
         });
         (!segments.is_empty()).then_some(open)
     }
+}
+
+/// Returns whether the metadata lists one of this node's replicas as incomplete, or lacks one that it must provide.
+fn has_missed(state: &State, partition: &PartitionInfo, me: &Replica) -> bool {
+    partition.segments.replica_sets().any(|(info, _)| {
+        if info.replicas.contains(me) {
+            info.incomplete.contains(&me.node_id)
+        } else {
+            is_required(state, partition, info, me)
+        }
+    })
 }
 
 /// Returns whether a segment in the backlog still exists and concerns this node.

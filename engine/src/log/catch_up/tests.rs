@@ -94,7 +94,7 @@ fn a_segment_in_recovery_keeps_a_new_disk_lagging() {
 
 #[test]
 fn a_running_node_lags_when_it_has_missed_a_segment() {
-    let empty = || CatchUp(Mutex::new(Some(BTreeMap::new())));
+    let empty = || CatchUp { backlog: Mutex::new(Some(BTreeMap::new())), ..CatchUp::default() };
     assert!(lags(&empty(), &cluster(3, &[1, 2], &[1, 2, 3]), 3));
     let mut state = cluster(5, &[1, 2, 3], &[1, 2, 4]);
     segments(&mut state).edit(0, |first| first.incomplete = vec![NodeId(3)]);

@@ -1,13 +1,15 @@
 //! Updates the [backlog](crate::log::catch_up) from the reports of partition leaders, until this node is ready.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
+use walrus_common::types::{NodeId, SegmentUid};
 use walrus_metadata::state::SegmentAt;
 
 use crate::log::Log;
-use crate::log::in_sync::ReplicaStates;
+use crate::log::in_sync::led_partitions;
 
 /// Interval between updates while the backlog has entries.
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -38,13 +40,19 @@ pub async fn run(log: Arc<Log>) {
 async fn confirm(log: &Arc<Log>, mut open: Vec<SegmentAt>) {
     // Checked before the leaders are asked: until a leader has reconnected, it reports on the previous process.
     open.retain(|at| log.replicas.get(at.uid).is_some_and(|replica| replica.reports.is_connected(*at)));
-    if open.is_empty() {
-        return;
-    }
-    let states = ReplicaStates::collect(log, &BTreeSet::new()).await;
-    for at in open {
-        if states.lagging_followers(at.uid).is_some_and(|lagging| !lagging.contains(&log.context.config.node_id)) {
-            log.catching_up.remove(at.uid);
+    let mut by_leader = BTreeMap::<NodeId, BTreeSet<SegmentUid>>::new();
+    log.context.metadata.view(|state| {
+        for (uid, info) in open.iter().filter_map(|at| Some((at.uid, state.segment(at.uid)?))) {
+            by_leader.entry(info.leader).or_default().insert(uid);
         }
-    }
+    });
+    let requests = by_leader.into_iter().map(|(leader, segments)| async move {
+        // A lag report would be no evidence: it also omits a segment that the node has stopped leading.
+        for led in led_partitions(log, leader, segments.iter().map(|uid| uid.partition_id).collect()).await {
+            if segments.contains(&led.uid) && !led.lagging.contains(&log.context.config.node_id) {
+                log.catching_up.remove(led.uid);
+            }
+        }
+    });
+    join_all(requests).await;
 }

@@ -10,7 +10,7 @@
 //!
 //! With TLS the appending thread only wakes the sender task, so that it does not encrypt once per follower.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -51,6 +51,8 @@ pub struct ReplicaQueue {
     is_tls: AtomicBool,
     /// When the connection was lost, or `None` while connected.
     disconnected_since: Mutex<Option<Instant>>,
+    /// The segments in which the follower may lag. It outlasts the connection.
+    pub(super) may_lag: Mutex<BTreeSet<SegmentUid>>,
     pub(super) wake: Notify,
 }
 
@@ -131,6 +133,7 @@ impl ReplicaQueue {
             outgoing: Mutex::new(None),
             is_tls: AtomicBool::new(false),
             disconnected_since: Mutex::new(Some(Instant::now())),
+            may_lag: Mutex::default(),
             wake: Notify::new(),
         }
     }

@@ -87,6 +87,10 @@ pub enum ReplicaRequest {
     Quorum,
     /// Asks a leader to roll over segments, in order to balance the cluster.
     HandOver { handovers: Vec<Handover> },
+    /// Requests a [`LagReport`]. Needs `Level::LIVENESS`.
+    Lag,
+    /// Asks about those of these partitions that the node leads. Needs `Level::LIVENESS`.
+    Led { partitions: Vec<PartitionId> },
 }
 
 /// The fields of a [`crate::log::read::ReadRequest`] that a replica needs.
@@ -113,6 +117,30 @@ pub struct NodeReport {
     pub lagging: BTreeSet<PartitionId>,
     /// The partitions that the node leads.
     pub led: Vec<LedPartition>,
+}
+
+/// The part of a [`NodeReport`] that determines the ISR. It lists nothing while all replicas are in sync.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LagReport {
+    pub incarnation_id: u64,
+    /// Ids of the partitions in which the node lacks data.
+    pub lagging: BTreeSet<PartitionId>,
+    /// The followers that lag in all segments that the node leads.
+    pub disconnected: BTreeSet<NodeId>,
+    /// Other followers, each with a segment in which it lags.
+    pub followers: BTreeSet<(NodeId, SegmentUid)>,
+}
+
+impl From<&NodeReport> for LagReport {
+    fn from(report: &NodeReport) -> Self {
+        LagReport {
+            incarnation_id: report.incarnation_id,
+            lagging: report.lagging.clone(),
+            disconnected: BTreeSet::new(),
+            followers: report.led.iter().flat_map(|led| led.lagging.iter().map(|id| (*id, led.uid))).collect(),
+        }
+    }
 }
 
 /// A leader's report on one partition.
@@ -182,6 +210,10 @@ pub enum ReplicaResponse {
     Report(NodeReport),
     /// The response to [`ReplicaRequest::Quorum`], or `None` if the node is not the Raft leader.
     Quorum(Option<QuorumStatus>),
+    /// The response to [`ReplicaRequest::Lag`].
+    Lag(LagReport),
+    /// The response to [`ReplicaRequest::Led`].
+    Led(Vec<LedPartition>),
     /// The request failed.
     Failed { reason: String },
 }

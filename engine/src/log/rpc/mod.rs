@@ -3,7 +3,7 @@
 
 mod compaction;
 pub mod messages;
-mod report;
+pub(super) mod report;
 pub mod transactions;
 
 use std::io;
@@ -120,6 +120,11 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
         }
         ReplicaRequest::Report => return (ReplicaResponse::Report(report(log)), Bytes::new()),
         ReplicaRequest::Quorum => return (ReplicaResponse::Quorum(log.context.metadata.quorum_status()), Bytes::new()),
+        ReplicaRequest::Lag => return (ReplicaResponse::Lag(report::lag(log)), Bytes::new()),
+        ReplicaRequest::Led { partitions } => {
+            let partitions = partitions.into_iter().filter_map(|id| log.partitions.by_id(id));
+            return (ReplicaResponse::Led(report::led(log, partitions)), Bytes::new());
+        }
         ReplicaRequest::HandOver { handovers } => {
             let is_done = log.balance.request(handovers).await;
             return if is_done { (ReplicaResponse::Pong, Bytes::new()) } else { failed("cannot roll over now") };
@@ -140,6 +145,8 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
         | ReplicaRequest::BriefReport { .. }
         | ReplicaRequest::Report
         | ReplicaRequest::HandOver { .. }
+        | ReplicaRequest::Lag
+        | ReplicaRequest::Led { .. }
         | ReplicaRequest::Quorum => Ok((ReplicaResponse::Pong, Bytes::new())),
         // The caller is looking for a node that can store records. The Raft leader picks none without a lease.
         ReplicaRequest::Ping if !log.context.lease.is_valid() => Err(BatchError::from(StoreError::Closed)),

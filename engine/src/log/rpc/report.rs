@@ -5,11 +5,18 @@ use std::sync::Arc;
 use walrus_metadata::state::segment_spec;
 use walrus_store::Segment;
 
-use super::messages::{LedPartition, NodeReport};
+use super::messages::{LagReport, LedPartition, NodeReport};
 use crate::log::Log;
 use crate::log::partition::Partition;
 use crate::log::partition::activity::Watcher;
 use crate::log::partition::transactions::try_last_stable_offset;
+
+/// Lists the lagging replicas that this node knows of. Its cost does not depend on the idle partitions.
+pub fn lag(log: &Log) -> LagReport {
+    let (disconnected, followers) = log.led.lagging();
+    let lagging = log.context.metadata.view(|state| log.catching_up.lagging_partitions(state, &log.replicas.me));
+    LagReport { incarnation_id: log.context.metadata.incarnation_id(), lagging, disconnected, followers }
+}
 
 /// Describes those of the `partitions` that this node leads.
 pub fn led(log: &Log, partitions: impl IntoIterator<Item = Arc<Partition>>) -> Vec<LedPartition> {

@@ -52,8 +52,8 @@ pub async fn metadata(context: &RequestContext<'_>, request: MetadataRequest<'_>
     let wanted = topics.map(|topics| topics.iter().map(|topic| Wanted::new(topic, version)).collect()).transpose()?;
     let RequestContext { broker, session, .. } = context;
     let listener = &context.port.name;
-    let unreachable = broker.unreachable.for_listener(&broker.log, listener).await;
-    let mut topics = describe_all(broker, session, wanted, request.allow_auto_topic_creation, &unreachable).await;
+    let mut unreachable = broker.unreachable.for_listener(&broker.log, listener).await;
+    let mut topics = describe_all(broker, session, wanted, request.allow_auto_topic_creation, &mut unreachable).await;
     if request.include_topic_authorized_operations {
         for topic in topics.iter_mut().filter(|topic| topic.error_code != Code::TopicAuthorizationFailed) {
             if let Some(name) = &topic.name {
@@ -105,54 +105,58 @@ pub(super) fn cluster_operations(session: &Session, is_requested: bool) -> i32 {
     }
 }
 
-/// Describes the wanted topics, or all that the client may describe if `wanted` is `None`.
+/// Describes the wanted topics, or all that the client may describe if `wanted` is `None`. Adds their replicas
+/// that do not respond to `unreachable`.
 async fn describe_all(
     broker: &Arc<Broker>,
     session: &Session,
     wanted: Option<Vec<Wanted<'_>>>,
     may_create: bool,
-    unreachable: &BTreeSet<NodeId>,
+    unreachable: &mut BTreeSet<NodeId>,
 ) -> Vec<MetadataResponseTopic> {
-    let states = broker.recent_replica_states().await;
     let Some(mut wanted) = wanted else {
         let mut all: Vec<String> = broker.context.metadata.view(|state| state.topics.keys().cloned().collect());
         all.retain(|name| session.allows(Operation::Describe, Resource::Topic(name)));
+        let states = broker.recent_replica_lag(&all.iter().map(String::as_str).collect::<Vec<_>>(), unreachable).await;
         return all.iter().filter_map(|name| describe(broker, name, unreachable, &states)).collect();
     };
     // Repeating a large topic must not multiply the size of the response.
     let mut seen = HashSet::new();
     wanted.retain(|topic| seen.insert(*topic));
-    let mut described = Vec::with_capacity(wanted.len());
+    let mut names = Vec::with_capacity(wanted.len());
     let mut lookup = Lookup::default();
-    for topic in wanted {
-        described.push(match topic {
-            Wanted::Name(name) => {
-                let found = find_or_create(broker, session, &mut lookup, name, may_create).await;
-                let found = found
-                    .and_then(|name| describe(broker, name, unreachable, &states).ok_or(Code::UnknownTopicOrPartition));
-                found.unwrap_or_else(|error_code| MetadataResponseTopic {
-                    error_code,
-                    name: Some(name.echo().to_owned()),
-                    ..Default::default()
-                })
-            }
-            Wanted::Id(topic_id) => {
-                let found = match find_topic(broker, &mut lookup, topic_id).await {
-                    Ok(first) => session
-                        .require(Operation::Describe, Resource::Topic(&first.name))
-                        .map(|()| describe(broker, &first.name, unreachable, &states))
-                        .map_err(|rejection| code_of(rejection.kind)),
-                    Err(rejection) if rejection.kind == ErrorKind::UnknownTopic => Ok(None),
-                    Err(rejection) => Err(code_of(rejection.kind)),
-                };
-                // The name may belong to a newer topic by now.
-                let found =
-                    found.and_then(|topic| topic.filter(|it| it.topic_id == topic_id).ok_or(Code::UnknownTopicId));
-                found.unwrap_or_else(|error_code| MetadataResponseTopic { error_code, topic_id, ..Default::default() })
-            }
+    for topic in &wanted {
+        names.push(match *topic {
+            Wanted::Name(name) => find_or_create(broker, session, &mut lookup, name, may_create).await.map(Arc::from),
+            Wanted::Id(topic_id) => find_by_id(broker, session, &mut lookup, topic_id).await,
         });
     }
-    described
+    let found: Vec<&str> = names.iter().flatten().map(Arc::as_ref).collect();
+    let states = broker.recent_replica_lag(&found, unreachable).await;
+    let described = wanted.into_iter().zip(names).map(|(topic, name)| {
+        let found = name.map(|name| describe(broker, &name, unreachable, &states));
+        let failed = |error_code| MetadataResponseTopic { error_code, ..Default::default() };
+        match topic {
+            Wanted::Name(name) => found
+                .and_then(|topic| topic.ok_or(Code::UnknownTopicOrPartition))
+                .unwrap_or_else(|code| MetadataResponseTopic { name: Some(name.echo().to_owned()), ..failed(code) }),
+            // The name may belong to a newer topic by now.
+            Wanted::Id(topic_id) => found
+                .and_then(|topic| topic.filter(|it| it.topic_id == topic_id).ok_or(Code::UnknownTopicId))
+                .unwrap_or_else(|code| MetadataResponseTopic { topic_id, ..failed(code) }),
+        }
+    });
+    described.collect()
+}
+
+/// Checks that a topic with this id exists and that the client may describe it. Returns its name.
+async fn find_by_id(broker: &Broker, session: &Session, lookup: &mut Lookup, topic_id: Uuid) -> Result<Arc<str>, Code> {
+    let first = find_topic(broker, lookup, topic_id).await.map_err(|rejection| match rejection.kind {
+        ErrorKind::UnknownTopic => Code::UnknownTopicId,
+        kind => code_of(kind),
+    })?;
+    session.require(Operation::Describe, Resource::Topic(&first.name)).map_err(|rejection| code_of(rejection.kind))?;
+    Ok(Arc::clone(&first.name))
 }
 
 /// Checks that the client may describe a topic and that it exists. Creates it if the client, the broker and the ACLs

@@ -235,7 +235,10 @@ impl ReplicaSetMonitor {
     }
 
     /// Pings the spare nodes, and tracks since when each has been available.
-    async fn probe(&mut self, log: &Arc<Log>, nodes: HashSet<NodeId>) {
+    async fn probe(&mut self, log: &Arc<Log>, mut nodes: HashSet<NodeId>) {
+        // Each ping to a failed node would delay the replacement by its timeout.
+        let unreachable = log.context.metadata.unreachable_nodes();
+        nodes.retain(|node_id| !unreachable.contains(node_id));
         self.spare_since.retain(|node_id, _| nodes.contains(node_id));
         for node_id in nodes {
             match call(log, node_id, ReplicaRequest::Ping, &Bytes::new()).await {

@@ -10,6 +10,8 @@
 //! A *live* follower gets each batch as it is submitted. A follower that overflows its queue or reconnects catches up
 //! from the segment file, and then becomes live again.
 
+mod lag;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,12 +54,14 @@ pub struct LedSegment {
 #[derive(Default)]
 pub struct LedSegments {
     by_uid: Mutex<BTreeMap<SegmentUid, (Segment, Arc<LedSegment>)>>,
+    queues: lag::Queues,
 }
 
 impl LedSegments {
     /// Adds a newly opened segment.
     pub fn insert(&self, segment: &Segment, leading: &Arc<LedSegment>) {
         self.by_uid.lock().insert(leading.at.uid, (segment.clone(), Arc::clone(leading)));
+        self.queues.track(leading);
     }
 
     pub fn get(&self, uid: SegmentUid) -> Option<(Segment, Arc<LedSegment>)> {
@@ -66,7 +70,10 @@ impl LedSegments {
 
     /// Stops replicating a segment.
     pub fn remove(&self, uid: SegmentUid) {
-        self.by_uid.lock().remove(&uid);
+        let removed = self.by_uid.lock().remove(&uid);
+        if let Some((_, leading)) = removed {
+            leading.untrack();
+        }
     }
 
     /// Returns a partition's open segment, and the sealed ones whose followers are still catching up.
@@ -120,6 +127,7 @@ struct ReplicaProgress {
     complete_at: u64,
     /// When the follower reported that its replica has failed.
     failed_since: Option<Instant>,
+    tracking: lag::Tracking,
 }
 
 /// What to send next to a follower that is catching up.
@@ -156,6 +164,7 @@ impl LedSegment {
             suspect_token: 0,
             complete_at: 0,
             failed_since: None,
+            tracking: lag::Tracking::Off,
         };
         let progress = Progress {
             stored_here: 0,
@@ -183,6 +192,7 @@ impl LedSegment {
         let mut progress = self.progress.lock();
         if let Some(index) = self.index_of(node_id) {
             progress.followers[index].state = FollowerState::Unavailable;
+            self.may_lag(index, &mut progress.followers[index]);
             self.queues[index].push_message(&self.open_message(segment, None));
         }
     }
@@ -200,6 +210,7 @@ impl LedSegment {
         let follower = &mut progress.followers[index];
         (follower.next, follower.suspect_token, follower.complete_at, follower.failed_since) =
             (next, suspect_token, submitted, None);
+        self.may_lag(index, follower);
         // The follower may have lost records that it acknowledged earlier.
         follower.stored = follower.stored.min(next);
         follower.state = if next == submitted { FollowerState::Live } else { FollowerState::CatchingUp };
@@ -214,7 +225,9 @@ impl LedSegment {
     /// Stops sending to a follower until it reports a position again.
     pub fn pause_follower(&self, node_id: NodeId) {
         if let Some(index) = self.index_of(node_id) {
-            self.progress.lock().followers[index].state = FollowerState::Unavailable;
+            let follower = &mut self.progress.lock().followers[index];
+            follower.state = FollowerState::Unavailable;
+            self.may_lag(index, follower);
         }
     }
 
@@ -224,7 +237,8 @@ impl LedSegment {
             let follower = &mut self.progress.lock().followers[index];
             follower.state = FollowerState::Unavailable;
             follower.failed_since.get_or_insert_with(Instant::now);
-            self.activity.notify(Watcher::FailedReplicas);
+self.activity.notify(Watcher::FailedReplicas);
+            self.may_lag(index, follower);
         }
     }
 
@@ -362,19 +376,6 @@ impl LedSegment {
         followers.filter(|(follower, _)| is_short(follower)).map(|(_, queue)| queue.node_id()).collect()
     }
 
-    /// Returns the followers that are disconnected, lack records from before they last connected, or are far behind.
-    pub fn lagging(&self, segment: &Segment) -> Vec<NodeId> {
-        let record_bytes = (segment.size_bytes() / segment.local_end().max(1)).max(1);
-        let progress = self.progress.lock();
-        let required = progress.submitted.saturating_sub(SOON_BYTES / record_bytes);
-        let lags = |(follower, queue): &(&ReplicaProgress, &Arc<ReplicaQueue>)| {
-            follower.state == FollowerState::Unavailable
-                || queue.disconnected_for().is_some()
-                || follower.stored < required.max(follower.complete_at)
-        };
-        progress.followers.iter().zip(&self.queues).filter(lags).map(|(_, queue)| queue.node_id()).collect()
-    }
-
     /// Returns true if any follower lacks records below `count`.
     pub fn lacking(&self, count: u64) -> bool {
         self.progress.lock().followers.iter().any(|follower| follower.stored < count)
@@ -423,6 +424,7 @@ impl Observer for LedSegment {
         segment.trace_step(Step::Send { from: batch.base_index, to: batch.end_index() });
         let awaited = self.awaited(&progress);
         for (index, (follower, queue)) in progress.followers.iter_mut().zip(&self.queues).enumerate() {
+            self.may_lag(index, follower);
             if follower.state != FollowerState::Live {
                 continue;
             }

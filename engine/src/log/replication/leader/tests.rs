@@ -85,6 +85,41 @@ fn a_reconnected_follower_is_sent_the_high_watermark_of_an_idle_segment() {
     assert!(leading.queues[1].waiting.lock().commits.contains(&leading.at));
 }
 
+#[tokio::test]
+async fn a_report_visits_a_segment_only_while_its_follower_may_lag() {
+    let Fixture { segment, leading, .. } = &led(Durability::PageCache, 2, 2);
+    let follower = NodeId(2);
+    let queue = &leading.queues[0];
+    let all = LedSegments::default();
+    all.insert(segment, leading);
+    assert_eq!(all.lagging(), ([follower].into(), [].into()));
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    queue.connect(&Arc::new(tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap().into()));
+    let lagging_and_listed = || (all.lagging().1.len(), queue.may_lag.lock().len());
+    assert_eq!(lagging_and_listed(), (1, 1), "its position is unknown");
+    leading.position(follower, 0, 0);
+    assert_eq!(lagging_and_listed(), (0, 0));
+    segment.try_append(&[&b"x"[..]; 5], SplitPolicy::AllOrNone).unwrap();
+    segment.wait_local_end(5).await.unwrap();
+    assert_eq!(lagging_and_listed(), (0, 1), "it is only slightly behind");
+    let setbacks: [&dyn Fn(); 4] = [
+        &|| leading.pause_follower(follower),
+        &|| leading.failed(follower),
+        &|| leading.reconnected(segment, follower),
+        &|| leading.position(follower, 2, 0),
+    ];
+    for setback in setbacks {
+        leading.position(follower, 5, 0);
+        leading.stored(segment, follower, 5);
+        assert_eq!(lagging_and_listed(), (0, 0));
+        setback();
+        assert_eq!(lagging_and_listed(), (1, 1));
+    }
+    all.remove(leading.at.uid);
+    leading.failed(follower);
+    assert_eq!(lagging_and_listed(), (0, 0));
+}
+
 #[test]
 fn a_suspect_replica_is_cleared_while_appends_continue() {
     let Fixture { segment, leading, .. } = &led(Durability::PageCache, 2, 3);

@@ -1,0 +1,116 @@
+//! Finds the followers that lag in open segments, without visiting the idle segments.
+//!
+//! **Invariant:** a follower that is unavailable or lacks a submitted record is listed in its queue's `may_lag`. Every
+//! change that can cause this calls [`LedSegment::may_lag`]. Only a report removes a follower that has caught up, so a
+//! busy segment locks the list once per report, not once per batch.
+//!
+//! Lock order: a segment's progress, then the list.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use walrus_common::types::{NodeId, SegmentUid};
+use walrus_store::Segment;
+
+use super::{FollowerState, LedSegment, LedSegments, ReplicaProgress, SOON_BYTES};
+use crate::log::replication::queue::ReplicaQueue;
+
+/// Whether a segment is in the list of one follower.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Tracking {
+    /// The segment is not in [`LedSegments`], so nothing would remove it from the list.
+    Off,
+    Listed,
+    CaughtUp,
+}
+
+/// The queues of all nodes that have followed this one.
+#[derive(Default)]
+pub(super) struct Queues(Mutex<BTreeMap<NodeId, Arc<ReplicaQueue>>>);
+
+impl Queues {
+    pub(super) fn track(&self, leading: &LedSegment) {
+        self.0.lock().extend(leading.queues.iter().map(|queue| (queue.node_id(), Arc::clone(queue))));
+        for (follower, queue) in leading.progress.lock().followers.iter_mut().zip(&leading.queues) {
+            follower.tracking = Tracking::Listed;
+            queue.may_lag.lock().insert(leading.at.uid);
+        }
+    }
+}
+
+impl LedSegments {
+    /// Returns the disconnected followers, which lag in all their segments, and where each of the others lags.
+    pub fn lagging(&self) -> (BTreeSet<NodeId>, BTreeSet<(NodeId, SegmentUid)>) {
+        let mut disconnected = BTreeSet::new();
+        let mut lagging = BTreeSet::new();
+        let queues = self.queues.0.lock().clone();
+        for (node_id, queue) in queues {
+            if queue.disconnected_for().is_some() {
+                disconnected.insert(node_id);
+                continue;
+            }
+            let listed = queue.may_lag.lock().clone();
+            for (segment, leading) in listed.into_iter().filter_map(|uid| self.get(uid)) {
+                if !leading.unlist_if_caught_up(node_id) && leading.lagging(&segment).contains(&node_id) {
+                    lagging.insert((node_id, leading.at.uid));
+                }
+            }
+        }
+        // With real threads, the followers could advance between the two passes.
+        #[cfg(feature = "sim")]
+        for (segment, leading) in self.all() {
+            let followers = leading.queues.iter().map(|queue| queue.node_id());
+            let found = followers.filter(|id| disconnected.contains(id) || lagging.contains(&(*id, leading.at.uid)));
+            assert!(found.eq(leading.lagging(&segment)), "the lagging followers differ from a full scan: {leading:?}");
+        }
+        (disconnected, lagging)
+    }
+}
+
+impl LedSegment {
+    /// Returns the followers that are disconnected, lack records from before they last connected, or are far behind.
+    pub fn lagging(&self, segment: &Segment) -> Vec<NodeId> {
+        let record_bytes = (segment.size_bytes() / segment.local_end().max(1)).max(1);
+        let progress = self.progress.lock();
+        let required = progress.submitted.saturating_sub(SOON_BYTES / record_bytes);
+        let lags = |(follower, queue): &(&ReplicaProgress, &Arc<ReplicaQueue>)| {
+            follower.lacks(required) || queue.disconnected_for().is_some()
+        };
+        progress.followers.iter().zip(&self.queues).filter(lags).map(|(_, queue)| queue.node_id()).collect()
+    }
+
+    /// Makes the next report check the follower at `index`.
+    pub(super) fn may_lag(&self, index: usize, follower: &mut ReplicaProgress) {
+        if follower.tracking == Tracking::CaughtUp {
+            follower.tracking = Tracking::Listed;
+            self.queues[index].may_lag.lock().insert(self.at.uid);
+        }
+    }
+
+    pub(super) fn untrack(&self) {
+        for (follower, queue) in self.progress.lock().followers.iter_mut().zip(&self.queues) {
+            follower.tracking = Tracking::Off;
+            queue.may_lag.lock().remove(&self.at.uid);
+        }
+    }
+
+    /// Returns true if the follower is no longer listed.
+    fn unlist_if_caught_up(&self, node_id: NodeId) -> bool {
+        let index = self.index_of(node_id).expect("a segment is listed only in the queues of its followers");
+        let progress = &mut *self.progress.lock();
+        let follower = &mut progress.followers[index];
+        if follower.tracking == Tracking::Listed && !follower.lacks(progress.submitted) {
+            follower.tracking = Tracking::CaughtUp;
+            self.queues[index].may_lag.lock().remove(&self.at.uid);
+        }
+        follower.tracking != Tracking::Listed
+    }
+}
+
+impl ReplicaProgress {
+    /// Returns true unless the follower is known to hold `count` records, and all from before it last connected.
+    fn lacks(&self, count: u64) -> bool {
+        self.state == FollowerState::Unavailable || self.stored < count.max(self.complete_at)
+    }
+}
