@@ -91,7 +91,7 @@ CLUSTER = python3 scripts/cluster.py --walrus $(TARGET)/release/walrus $(if $(PO
   test-slow test-sim test-tla lint cluster-test test-upgrade test-kafka-clients test-secure-clients test-exactly-once \
   test-migration test-examples test-deploy test-drivers test-harness sim sim-bugs trace-check tlc tlc-small tlc-deep \
   tlc-mutants fuzz mutants power-cuts power-cuts-reused power-cuts-control test-file-systems soak needs-root bench-all \
-  probe bench-baseline cluster-scale bench-micro measure harness publish
+  power-cuts-trickle probe bench-baseline cluster-scale bench-micro measure harness publish
 
 ##@ Build
 
@@ -275,6 +275,9 @@ power-cuts: needs-root ## Cut the power of real clusters CUTS=20 times (SEED=1, 
 
 power-cuts-reused: needs-root ## Cut the power CUTS=20 times while expired files are overwritten (SEED=1; needs root)
 	CUTS=$(CUTS) SEED=$(SEED) $(SCENARIOS) --ignored --nocapture power_cuts::random_power_cuts_of_reused_files
+
+power-cuts-trickle: needs-root ## Cut the power CUTS=20 times while 1,200 partitions share fsyncs (SEED=1; needs root)
+	CUTS=$(CUTS) SEED=$(SEED) $(SCENARIOS) --ignored --nocapture power_cuts::random_power_cuts_of_trickling
 
 # This build loses data on purpose, so it gets its own directory and cannot be mistaken for the real broker.
 power-cuts-control: needs-root ## Show that the power-cut test detects a build that skips an fsync (needs root)

@@ -1,7 +1,7 @@
 //! A simulated disk: real files in memory, plus a record of what has been fsynced.
 //!
 //! A process crash loses nothing. A power failure loses a random subset of the unsynced pages of each segment file.
-//! Other files (metadata, fences, journal) are fsynced on every write, so their loss is not simulated.
+//! Other files (metadata, fences, journals) are fsynced on every write, so their loss is not simulated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -243,6 +243,9 @@ impl Disk for SimDisk {
                 trace::note(format!("n{}", self.node), format!("{name} reuses an expired file"));
                 state.flushed.insert(name.clone(), old);
             }
+        }
+        if position == 0 && name.starts_with("writeback-") {
+            trace::note(format!("n{}", self.node), format!("{name} gets its first round"));
         }
         if position >= DATA_START {
             state.written.insert(name.clone(), sim::elapsed());

@@ -17,6 +17,7 @@
 //! | | Five replicas of the internal topics, instead of one on every node |
 //! | | Cluster-wide defaults for topic settings |
 //! | | Unreachable nodes in lease grants; reports that list only lagging replicas |
+//! | | The writeback journal |
 //! | | Forwarded Kafka batches |
 //! | | Segment files that were another segment's before |
 //!
@@ -65,6 +66,8 @@ impl Level {
     pub const TOPIC_DEFAULTS: Level = Level(3);
     /// Lease grants list the unreachable nodes, and nodes can ask each other for less than a full report.
     pub const LIVENESS: Level = Level(3);
+    /// Page-cache records can be durable in the writeback journal only.
+    pub const WRITEBACK_JOURNAL: Level = Level(3);
     /// A forwarded write can hold the Kafka batch of a producer with `acks=0`.
     pub const FORWARDED_BATCHES: Level = Level(3);
     /// A segment file can have a reuse mark, and the bytes of an expired segment after it.

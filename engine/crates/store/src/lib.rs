@@ -23,6 +23,7 @@
 //! 8. A thread that appends or waits only copies into the page cache. The store's threads open and allocate files.
 //! 9. A page-cache replica never stores a record at or past the index limit in its durable fence entry.
 //! 10. The old bytes of a reused file never become records, after any crash. See `write::reuse`.
+//! 11. A batch that writeback has copied instead of fsyncing it stays in the writeback journal until it is fsynced.
 #![cfg_attr(feature = "sim", allow(dead_code, reason = "the simulation has no I/O threads to stop"))]
 
 mod backend;
@@ -60,6 +61,7 @@ pub use self::error::StoreError;
 use self::flush::background::Background;
 pub use self::flush::throttle::Role;
 use self::flush::throttle::WritebackThrottle;
+use self::flush::writeback_journal::WritebackJournal;
 use self::recovery::data_dir::Identity;
 use self::recovery::startup::{FlushedAtStart, Start, fsync_all};
 use self::replica::fences::Fences;
@@ -209,6 +211,7 @@ pub(crate) struct Shared {
     in_flight_writes: backend::sim::InFlightWrites,
     slow_writes: write::group_commit::SlowWrites,
     journal: write::journal::Journal,
+    writeback_journal: WritebackJournal,
     readers: segment::read::Readers,
     summary_budget: segment::summary::Budget,
     background: Background,
@@ -288,6 +291,7 @@ impl Store {
             in_flight_writes: backend::sim::InFlightWrites::default(),
             slow_writes: write::group_commit::SlowWrites::new(),
             journal: write::journal::Journal::new(config.data_dir.join("journal"), identity.journal_id()),
+            writeback_journal: WritebackJournal::new(&config.data_dir, identity.journal_id()),
             readers: segment::read::Readers::default(),
             summary_budget: segment::summary::Budget::new(config.summary_bytes),
             background,

@@ -337,9 +337,11 @@ fn open(log: &Arc<Log>, openings: Vec<Opening>) {
         tracing::error!(%error, "failed to open segments; requesting their recovery");
         return decline(log, openings.iter().map(Opening::at).collect());
     }
-    let mut opened = Vec::with_capacity(openings.len());
+    let mut busy = Vec::new();
     for Opening { partition, info, segment, leading } in openings {
-        opened.push(segment.clone());
+        if follows_full_segment(&info, &segment) {
+            busy.push(segment.clone());
+        }
         if let Some(leading) = leading {
             log.led.insert(&segment, &leading);
             leading.announce(&segment);
@@ -359,8 +361,17 @@ fn open(log: &Arc<Log>, openings: Vec<Opening>) {
             rollover::start(log, &partition, &segment, None);
         }
     }
-    // Create the files now, so that the first append does not have to wait.
-    exec::spawn_blocking(move || opened.iter().for_each(Segment::make_file_ahead));
+    // Create these files now, so that the next append does not have to wait. The other segments may stay empty.
+    exec::spawn_blocking(move || busy.iter().for_each(Segment::make_file_ahead));
+}
+
+/// Returns true if the segment before the open one has reached a limit.
+fn follows_full_segment(info: &PartitionInfo, open: &Segment) -> bool {
+    let spec = open.spec();
+    info.segments.by_number(info.last().number - 1).is_some_and(|previous| match previous.phase {
+        Phase::Sealed { count, bytes, .. } => count >= spec.segment_entries || bytes >= spec.segment_bytes,
+        _ => false,
+    })
 }
 
 /// Requests recovery of segments that this node cannot lead, so that another node can take over. The delay avoids a

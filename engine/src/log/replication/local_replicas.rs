@@ -84,6 +84,9 @@ impl LocalReplicas {
         if level >= Level::FILE_REUSE {
             self.store.enable_file_reuse();
         }
+        if level >= Level::WRITEBACK_JOURNAL {
+            self.store.enable_writeback_journal();
+        }
         self.record_ahead(self.store.record_replicas(segments, written)?);
         Ok(())
     }

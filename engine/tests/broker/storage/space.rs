@@ -1,6 +1,9 @@
 //! Files take little more space than their records need.
 
+use std::os::unix::fs::MetadataExt;
+
 use walrus_faults::{SmallDisk, or_skip};
+use walrus_testkit::eventually;
 use walrus_testkit::process::Broker;
 use walrus_testkit::text::RawClient;
 
@@ -23,11 +26,29 @@ fn records_can_use_the_space_that_idle_partitions_have_preallocated() {
     for topic in idle.iter().map(String::as_str).chain(["busy"]) {
         assert_eq!(client.call(format!("REGISTER {topic}")), "OK");
     }
-    assert!(idle.iter().all(|topic| put(&mut client, topic, 1)), "200 bytes fill the disk");
-    // The metadata takes about 10 MiB, the idle files 1.6 MiB and the reserve 3.2 MiB.
+    assert!(idle.iter().all(|topic| put(&mut client, topic, 16_000)), "3 MB fill the disk");
+    // The metadata takes about 10 MiB, the idle files 4 MiB and the reserve 3.2 MiB.
     let stored_mib = (0..64).take_while(|_| put(&mut client, "busy", MIB)).count();
-    assert!((44..=52).contains(&stored_mib), "{stored_mib} MiB were stored");
+    assert!((42..=50).contains(&stored_mib), "{stored_mib} MiB were stored");
     assert!(idle.iter().all(|topic| client.fetch_all(topic, 0).len() == 1));
+}
+
+#[test]
+fn an_empty_partition_has_no_file_and_one_byte_takes_a_few_blocks() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let broker = Broker::start_in(dir.path(), &[]);
+    let mut client = RawClient::connect(broker.address);
+    for topic in ["cached partitions=20", "synced partitions=20 durability=synced", "full segment_entries=1"] {
+        assert_eq!(client.call(format!("REGISTER {topic}")), "OK");
+    }
+    assert!(["cached/3", "synced/3", "full"].iter().all(|topic| put(&mut client, topic, 1)));
+    let allocated = eventually("the successor of the full segment gets its file", || {
+        let paths = std::fs::read_dir(dir.path().join("segments")).expect("exists").flatten().map(|file| file.path());
+        let segments = paths.filter(|path| path.extension().is_some_and(|extension| extension == "seg"));
+        let allocated: Vec<u64> = segments.map(|path| path.metadata().expect("exists").blocks() * 512).collect();
+        (allocated.len() >= 4).then_some(allocated)
+    });
+    assert!(allocated.len() == 4 && allocated.iter().all(|bytes| *bytes <= 64 << 10), "{allocated:?}");
 }
 
 /// Filling all of it would hold up that write for seconds on a slow disk, which would then count as stalled.

@@ -2,12 +2,14 @@
 //!
 //! `make power-cuts` generates clusters, topics and cut times from seeds until it has cut the power `CUTS` times.
 //! `SEED` sets the first seed, and `DURABILITY` selects one durability level. `make power-cuts-control` tests a build
-//! that omits one fsync. `make power-cuts-reused` cuts the power while expired files are overwritten.
+//! that omits one fsync. `make power-cuts-reused` cuts the power while expired files are overwritten, and
+//! `make power-cuts-trickle` while hundreds of partitions share their fsyncs.
 
 mod campaign;
 mod plan;
 mod reused_files;
 mod run;
+mod trickle;
 
 use plan::{Cut, Moment, Plan, Target};
 use walrus_common::types::Durability;
@@ -64,6 +66,20 @@ fn random_power_cuts_of_reused_files_lose_and_revive_nothing() {
             violations.len()
         );
         assert_eq!(violations, Vec::<String>::new());
+    }
+}
+
+#[test]
+#[ignore = "long: twenty power cuts by default; needs root"]
+fn random_power_cuts_of_trickling_partitions_lose_only_recent_records() {
+    let cuts: u64 = from_env("CUTS").unwrap_or(20);
+    let seed = from_env("SEED").unwrap_or(1);
+    for (nodes, cuts) in [(1, cuts - cuts / 3), (3, cuts / 3)] {
+        let Some(run::Report { acked, lost, false_reports, violations, .. }) = trickle::run(nodes, cuts, seed) else {
+            return;
+        };
+        println!("nodes {nodes}, cuts {cuts}, acknowledged records {acked}, lost {lost}");
+        assert_eq!((violations.first(), false_reports.first()), (None, None), "{} violations", violations.len());
     }
 }
 

@@ -11,7 +11,7 @@ use super::plan::{Cut, Moment, Plan, Target};
 use crate::support::load::Load;
 use crate::support::transactional_load::TransactionalLoad;
 
-/// Holds a node's two journals (72 MiB), the records of a run, and the 1 MiB that each of a hundred topics
+/// Holds a node's two journals (72 MiB), the records of a run, and up to 1 MiB that each of a hundred topics
 /// preallocates, twice during a rollover.
 pub const DISK: DiskSize = DiskSize::bytes(768 << 20);
 /// The topic that is written and read throughout the run.

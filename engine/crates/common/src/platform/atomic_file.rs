@@ -17,19 +17,28 @@ use std::path::{Path, PathBuf};
 
 /// Minimum size of a text file's spare: one block.
 const BLOCK_BYTES: u64 = 4096;
+/// A large file gets one fsync per this many bytes. A single fsync would hold up every other write to a slow disk for
+/// so long that the disk would count as stalled.
+const STEP_BYTES: usize = 1 << 20;
 
 /// Atomically and durably replaces the file at `path` with `content`. Then tries to reserve `capacity` bytes for the
 /// next version.
 pub fn replace(path: &Path, content: &[u8], capacity: u64) -> io::Result<()> {
-    write(path, content)?;
+    write(path, content, || {})?;
     install(path, capacity)
 }
 
 /// Writes and fsyncs the new version in the spare. This is the first half of [`replace`]; the old version stays
-/// current.
-pub fn write(path: &Path, content: &[u8]) -> io::Result<File> {
+/// current. Calls `progress` between the steps of a large file.
+pub fn write(path: &Path, content: &[u8], mut progress: impl FnMut()) -> io::Result<File> {
     let file = open(&path_of(path))?;
-    file.write_all_at(content, 0)?;
+    for (step, position) in content.chunks(STEP_BYTES).zip((0..).step_by(STEP_BYTES)) {
+        if position > 0 {
+            file.sync_data()?;
+            progress();
+        }
+        file.write_all_at(step, position)?;
+    }
     file.sync_all()?;
     Ok(file)
 }
@@ -127,6 +136,17 @@ mod tests {
             assert_eq!(found, serde_json::from_str::<serde_json::Value>(version).unwrap());
             assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "the file and its spare");
         }
+    }
+
+    #[test]
+    fn a_large_file_is_written_in_steps() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("name");
+        let content = b"abc".repeat(STEP_BYTES - 1);
+        let mut lengths = Vec::new();
+        write(&path, &content, || lengths.push(spare_bytes(&path) as usize)).unwrap();
+        assert_eq!(lengths, [STEP_BYTES, 2 * STEP_BYTES]);
+        assert!(fs::read(path_of(&path)).unwrap() == content);
     }
 
     #[test]

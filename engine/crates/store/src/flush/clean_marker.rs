@@ -8,7 +8,7 @@
 //! ```
 //! A partition pays for one small write when it goes idle and one when it becomes active again. A busy one pays
 //! nothing. An empty replica also gets a marker, with length 0, so that it is not mistaken for one that lost its
-//! records.
+//! records. A copy in the [writeback journal](super::writeback_journal) counts as an fsync here.
 //!
 //! One lock is held from the idle check until the marker is durable, so adding and removing a marker cannot be
 //! reordered.
@@ -207,7 +207,7 @@ pub(crate) fn flag_clean_if_empty(segment: &Inner) -> bool {
     is_empty && (state.flag_clean_if_idle() || state.is_clean())
 }
 
-/// Sets the `clean` flag and returns the length, if the segment is idle and fully fsynced. From then on the next write
+/// Sets the `clean` flag and returns the length, if the segment is idle and fully durable. From then on the next write
 /// removes the marker first.
 fn flag_clean_if_idle(segment: &Inner) -> Option<u64> {
     let mut state = segment.state();

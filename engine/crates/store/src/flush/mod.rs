@@ -6,3 +6,4 @@ pub(crate) mod eviction;
 pub(crate) mod footer;
 pub(crate) mod throttle;
 pub(crate) mod writeback;
+pub(crate) mod writeback_journal;

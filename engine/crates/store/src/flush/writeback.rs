@@ -13,6 +13,9 @@
 //! A step is not durable: it flushes neither the file's size nor the device's cache. Only the fsync advances the
 //! flushed mark. A step can, however, consume the kernel's only report of a lost page, so its error counts as a failed
 //! fsync. See `docs/decisions/010`.
+//!
+//! When a round has too many files for an fsync each, small portions go to the
+//! [writeback journal](super::writeback_journal) instead.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -25,6 +28,7 @@ use tokio::time::Instant;
 use walrus_common::types::Durability;
 
 use super::background::{self, each, fsync_or_fail};
+use super::writeback_journal::Round;
 use super::{eviction, footer};
 use crate::Shared;
 use crate::format::FlushedMark;
@@ -52,6 +56,8 @@ const FILES_PER_THREAD: usize = 16;
 const ROUNDS_PER_INTERVAL: u32 = 10;
 /// Rounds are spaced out so that they cost at most this many fsyncs per flush interval, as far as the interval allows.
 const FSYNCS_PER_INTERVAL: u32 = 500;
+/// A round with more files than this uses the writeback journal, because it cannot be spaced out any further.
+const UNSHARED_FILES_MAX: usize = if cfg!(any(test, feature = "sim")) { 1 } else { FSYNCS_PER_INTERVAL as usize };
 
 /// The segments that have data to write back. A dirty page-cache segment is in `waiting` or `due`, or is about to
 /// arrive from [`background::Background`].
@@ -63,6 +69,8 @@ pub(crate) struct Schedule {
     /// Sealed segments that get their footer once their backlog is written.
     sealed: Vec<Arc<Inner>>,
     round_began: Instant,
+    /// Number of segments that were due when the round began.
+    round_files: usize,
     interval_began: Instant,
     /// Since when the backlog has been at least [`BURST_BYTES`].
     burst_began: Option<Instant>,
@@ -80,6 +88,7 @@ impl Schedule {
             due: VecDeque::new(),
             sealed: Vec::new(),
             round_began: now,
+            round_files: 0,
             interval_began: now,
             burst_began: None,
             was_busy: false,
@@ -110,6 +119,7 @@ impl Schedule {
         if now >= self.next_round() {
             self.round_began = now;
             self.due.extend(self.waiting.drain(..));
+            self.round_files = self.due.len();
         }
         // An fsync of each quiet segment frees little and takes long. While writeback is urgent, the largest backlogs
         // therefore get at least every second turn.
@@ -117,11 +127,12 @@ impl Schedule {
         if self.served_largest {
             self.move_largest_to_front();
         }
-        self.take_turn(shared);
+        self.take_turn(shared, now);
         self.write_footers(shared);
+        let is_journal_on_time = shared.writeback_journal.release_some(now, fsync_copied);
         if shared.throttle.is_urgent() {
             now
-        } else if self.due.is_empty() && is_released {
+        } else if self.due.is_empty() && is_released && is_journal_on_time {
             self.next_round().min(self.interval_began + self.interval)
         } else {
             now.max(Instant::now()) + TURN_PAUSE
@@ -160,6 +171,7 @@ impl Schedule {
         dirty.extend(self.waiting.drain(..).chain(self.due.drain(..)).chain(shared.background.active()));
         dirty.retain(|segment| segment.state().take_dirty());
         each(&dirty, fsync_or_fail);
+        shared.writeback_journal.release_all(fsync_copied);
         footer::write_all(shared, &std::mem::take(&mut self.sealed));
     }
 
@@ -173,7 +185,7 @@ impl Schedule {
         }
     }
 
-    fn take_turn(&mut self, shared: &Shared) {
+    fn take_turn(&mut self, shared: &Shared, now: Instant) {
         let is_saturated = shared.throttle.is_urgent();
         let share = if is_saturated { URGENT_TURN_SHARE } else { TURN_SHARE };
         let turn_bytes = (shared.throttle.backlog_bytes() / share).clamp(TURN_BYTES_MIN, TURN_BYTES_MAX);
@@ -186,15 +198,16 @@ impl Schedule {
             left = left.saturating_sub(portion.bytes());
             portions.push(portion);
         }
+        if self.round_files > UNSHARED_FILES_MAX && shared.writeback_journal.has_space() {
+            copy_small(shared, &mut portions, now);
+        }
         if portions.is_empty() {
             return;
         }
         write_back(shared, &portions, (turn_bytes / 8).next_power_of_two().min(STEP_BYTES_MAX));
         // A file's data is not durable until its name is.
         background::sync_dir(shared);
-        each(&portions.chunks(FILES_PER_THREAD).collect::<Vec<_>>(), |some| {
-            some.iter().for_each(|portion| portion.fsync(is_saturated));
-        });
+        fsync_each(&portions, is_saturated);
         self.due.extend(portions.into_iter().filter(|portion| portion.is_partial).map(|portion| portion.segment));
     }
 
@@ -281,6 +294,31 @@ impl Portion {
         });
         segment.shared.throttle.release(segment, self.end.position);
     }
+}
+
+fn fsync_each(portions: &[Portion], is_saturated: bool) {
+    each(&portions.chunks(FILES_PER_THREAD).collect::<Vec<_>>(), |some| {
+        some.iter().for_each(|portion| portion.fsync(is_saturated));
+    });
+}
+
+/// Makes the small portions durable in the writeback journal, and leaves those that still need an fsync.
+fn copy_small(shared: &Shared, portions: &mut Vec<Portion>, now: Instant) {
+    let mut round = Round::default();
+    let mut small: Vec<Portion> =
+        portions.extract_if(.., |it| !it.is_partial && round.add(&it.segment, it.end)).collect();
+    if !small.is_empty() && !shared.writeback_journal.write(shared, &round, now) {
+        portions.append(&mut small);
+    }
+}
+
+/// Fsyncs the segments up to the end of their copies. A large backlog after that is left to its own turns.
+fn fsync_copied(segments: &[Arc<Inner>]) {
+    let portion = |segment: &Arc<Inner>| {
+        let end = segment.state().copied();
+        Portion { segment: Arc::clone(segment), start: end.position, end, is_partial: false }
+    };
+    fsync_each(&segments.iter().map(portion).collect::<Vec<_>>(), false);
 }
 
 /// Writes the portions to the device, a few steps at a time.

@@ -71,6 +71,9 @@
 //! │magic │ crc │ sequence │ length │ parts │ id │ │ partition │ number │ position │ length │ 0×4 │
 //! ```
 //!
+//! The **writeback journal** (`writeback-0` and `writeback-1`, see [`crate::flush::writeback_journal`]) has the same
+//! rounds, and needs feature level 3. A part with position 0 holds a file header instead of a batch.
+//!
 //! **Open segments** (`open-segments`, see [`crate::recovery::open_segments`]). Sizes are in bytes.
 //!
 //! ```text

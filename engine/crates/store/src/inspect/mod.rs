@@ -17,13 +17,14 @@ use walrus_common::types::{DirectoryStamp, Member, SegmentUid};
 pub use self::segment::{SegmentFile, SegmentScan};
 use crate::StoreError;
 use crate::disk::segment_files;
+use crate::flush::writeback_journal;
 use crate::format::{FenceEntry, RoundHeader};
 use crate::recovery::data_dir::{Identity, lock_unchanged};
 use crate::recovery::{consistency, salvage};
 use crate::replica::fences;
 use crate::write::journal;
 
-/// The journaled batches of one segment, by their position in its file.
+/// The journaled batches of one segment, by their position in its file. Position 0 is the file header.
 type Journaled = BTreeMap<u64, Vec<u8>>;
 
 /// Something in a file that is not as it was written.
@@ -82,10 +83,15 @@ impl StoppedStore {
         let lock = lock_unchanged(dir, is_exclusive)?;
         let shared_lock = lock.try_clone().map_err(|error| StoreError::io("locking the data directory", error))?;
         let identity = Identity::load(dir, &RealDisk, shared_lock);
-        let (journaled, journal_findings) = match &identity {
-            Ok(identity) => read_journal(&dir.join("journal"), identity),
-            Err(_) => Default::default(),
-        };
+        let mut journaled: BTreeMap<SegmentUid, Journaled> = BTreeMap::new();
+        let mut journal_findings = Vec::new();
+        if let Ok(identity) = &identity {
+            for name in std::iter::once("journal").chain(writeback_journal::FILE_NAMES) {
+                let (segments, findings) = read_journal(&dir.join(name), identity);
+                segments.into_iter().for_each(|(uid, parts)| journaled.entry(uid).or_default().extend(parts));
+                journal_findings.extend(findings);
+            }
+        }
         Ok(StoppedStore { dir: dir.to_owned(), identity, journaled, journal_findings, _lock: lock })
     }
 

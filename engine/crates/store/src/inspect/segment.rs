@@ -125,7 +125,10 @@ impl SegmentFile<'_> {
         if bytes.iter().any(|byte| *byte != 0) && bytes != mark.encode() {
             findings.push(Finding::damage(&self.path, "the flushed mark is corrupt").at(MARK_POSITION));
         }
-        let header = window.at(0, FileHeader::BYTES as u64)?.map_or(Err(FormatError::Short), FileHeader::decode);
+        let replayed = self.journaled.filter(|_| self.footer.is_none());
+        let copy = replayed.and_then(|parts| parts.get(&0)).map(Vec::as_slice);
+        let stored = window.at(0, FileHeader::BYTES as u64)?;
+        let header = copy.or(stored).map_or(Err(FormatError::Short), FileHeader::decode);
         let problem = match header {
             Ok(header) if header.uid == self.uid => None,
             Ok(header) => Some(format!("the file belongs to segment {}", header.uid)),

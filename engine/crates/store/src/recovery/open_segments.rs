@@ -82,6 +82,17 @@ impl OpenSegments {
         self.entries.lock().insert(segment.spec.uid, Entry::Live(Arc::downgrade(segment)));
     }
 
+    /// Returns true if `segment` is the handle that writes its file.
+    pub(crate) fn is_writer(&self, segment: &Inner) -> bool {
+        let entries = self.entries.lock();
+        matches!(entries.get(&segment.spec.uid), Some(Entry::Live(writer)) if std::ptr::eq(writer.as_ptr(), segment))
+    }
+
+    /// Returns true if a handle of this incarnation may have written to the file.
+    pub(super) fn has_writer(&self, uid: SegmentUid) -> bool {
+        matches!(self.entries.lock().get(&uid), Some(Entry::Live(_)))
+    }
+
     /// Forgets a file that has a footer, is deleted or needs a scan.
     pub(crate) fn forget(&self, uid: SegmentUid) {
         self.entries.lock().remove(&uid);

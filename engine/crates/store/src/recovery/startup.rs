@@ -12,6 +12,7 @@ use super::data_dir::Identity;
 use super::open_segments::OpenSegments;
 use super::{consistency, read_footer};
 use crate::disk::segment_files::Files;
+use crate::flush::writeback_journal;
 use crate::replica::fences;
 use crate::replica::fences::Fences;
 use crate::write::{journal, reuse};
@@ -67,7 +68,7 @@ impl Start {
             .map_err(|error| StoreError::io(format!("opening {}", path.display()), error))?;
         let journal_path = config.data_dir.join("journal");
         // Skip the journal after a clean shutdown. It is not needed, and its rarely written sectors may be unreadable.
-        let replayed = if identity.ended_cleanly() {
+        let mut replayed = if identity.ended_cleanly() {
             journal::Replayed::default()
         } else {
             journal::replay(&journal_path, identity.journal_id(), &files, &**disk)?
@@ -79,6 +80,8 @@ impl Start {
         let is_suspect = |uid| stored_fences.entries.get(&uid).is_some_and(|entry| entry.suspect);
         reuse::trim_at_startup(&files, &**disk, machine_crashed, is_suspect)
             .map_err(|error| StoreError::io(format!("truncating the reused files in {}", path.display()), error))?;
+        let copied = writeback_journal::replay(&config.data_dir, &identity, &files, &**disk)?;
+        replayed.segments.extend(copied.fsynced);
         let rebooted = identity.rebooted();
         // If the page cache survived, the segment files have every journaled batch and only need an fsync.
         let suspect = replayed.is_torn && (machine_crashed || fsync_all(&files, &**disk).is_err());
@@ -88,6 +91,7 @@ impl Start {
         let stamp = identity.stamp().now;
         let writes = Arc::clone(health.stall_detector(Durability::Synced));
         let fences = Fences::open(fences_path, stored_fences, stamp, identity.crashes(), Arc::clone(disk), writes)?;
+        fences.record(copied.failed, |entry| entry.suspect = true)?;
         if identity.journal_is_torn() {
             tracing::warn!("failed to read part of the journal; synced records may be lost");
             fences.mark_all_suspect()?;

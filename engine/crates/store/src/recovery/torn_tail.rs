@@ -28,6 +28,12 @@ pub(crate) fn reopen(
         length: recovered.count,
         epoch: entry.map_or(Epoch::NONE, |entry| entry.fence_epoch),
     });
+    let clean_length = entry.and_then(|entry| entry.clean_length);
+    if segment.sealed_count().is_none() && clean_length.is_some_and(|length| recovered.count < length) {
+        // Durable records are gone, for example with the writeback journal. The next append removes the marker, which
+        // is the only evidence of that.
+        shared.fences.record([spec.uid], |entry| entry.suspect = true)?;
+    }
     segment.inner().state().restore(entry);
     Ok((segment, recovered))
 }
@@ -62,8 +68,8 @@ pub(crate) fn recover(
     };
     let was_suspect = shared.is_suspect(spec.uid);
     if was_suspect {
-        shared.open_segments.forget(spec.uid);
         rewrite(&file, &*shared.disk).map_err(failed)?;
+        shared.open_segments.forget(spec.uid);
         shared.suspect_files.lock().remove(&spec.uid);
     }
     if let Some((footer, index)) = read_footer(&file, &*shared.disk, spec.uid).map_err(failed)? {
@@ -84,18 +90,20 @@ pub(crate) fn recover(
     }
     if scan.count == 0 {
         // Even the header may be torn, so let the first append recreate the file.
-        return Ok(open(empty(), Epoch::NONE, possible_loss(0)));
+        let mut state = empty();
+        state.record_torn_file();
+        return Ok(open(state, Epoch::NONE, possible_loss(0)));
     }
     if scan.header_corrupt {
         repair_header(shared, &spec, &file)?;
     }
     shared.files.truncate(spec.uid, scan.contents.data_end).map_err(failed)?;
     // A truncation must be fsynced, or the torn bytes could reappear after records that are appended later.
-    let on_device = shared.flushed.lock().has(spec.uid) && scan.torn_bytes == 0 && !scan.header_corrupt;
+    let is_unchanged = scan.torn_bytes == 0 && !scan.header_corrupt && !shared.open_segments.has_writer(spec.uid);
+    let on_device = is_unchanged && shared.flushed.lock().has(spec.uid);
     let may_be_short = possible_loss(scan.count) || scan.header_corrupt;
     let (segment, recovered) = open(State::recovered(scan.count, scan.contents), scan.epoch, may_be_short);
     *segment.inner().summarizer.lock() = summarizer;
-    shared.open_segments.track(segment.inner());
     // Make the recovered records durable before reporting them, so that another crash cannot take them back.
     if on_device {
         background::mark(segment.inner()).map_err(failed)?;
@@ -104,6 +112,8 @@ pub(crate) fn recover(
         shared.fences.record([spec.uid], |entry| entry.suspect = true)?;
         return Err(failed(error));
     }
+    // This must follow the fsync, because the writeback journal drops the copies of a handle that has been replaced.
+    shared.open_segments.track(segment.inner());
     Ok((segment, recovered))
 }
 

@@ -22,14 +22,14 @@ fn is_written_here(segment: &Segment, bytes: usize) -> bool {
 fn creating_allocating_and_reopening_a_file_are_left_to_the_stores_threads() {
     let (_dir, store, disk) = new_store();
     let [new, full, evicted] = [1, 2, 3].map(|partition| store.create(spec(partition, Durability::PageCache)));
-    [&full, &evicted].into_iter().for_each(|segment| append_durably(segment, 0..1));
+    [&full, &evicted].into_iter().for_each(|segment| append_durably(segment, 0..100));
     assert!(is_written_here(&evicted, 64 << 10), "the file is open and has space");
     let stall = disk.hang();
     assert!(!is_written_here(&new, 100) && !is_written_here(&full, 2 << 20));
     store.running.shared.files.close();
     assert!(!is_written_here(&evicted, 64 << 10));
     drop(stall);
-    for (segment, end) in [(new, 1), (full, 2), (evicted, 3)] {
+    for (segment, end) in [(new, 1), (full, 101), (evicted, 102)] {
         segment.wait_local_end_blocking(end).unwrap();
     }
 }

@@ -50,8 +50,8 @@ pub fn a_large_list_is_in_the_kernel_when_the_append_returns(config: StoreConfig
     let store = Store::open(config.clone()).unwrap();
     let segment = store.create(spec(1, Durability::PageCache));
     // The store's threads create the file and reserve its space.
-    append_durably(&segment, 0..1);
-    append_list(&segment, 1..200);
+    append_durably(&segment, 0..60);
+    append_list(&segment, 60..200);
     assert!(pressed || segment.local_end() == 200, "the list is written without a wait");
     segment.wait_local_end_blocking(200).unwrap();
     let synced = store.create(spec(2, Durability::Synced));

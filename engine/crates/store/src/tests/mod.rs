@@ -153,6 +153,7 @@ mod replicas;
 mod restarts;
 mod reuse;
 mod writeback;
+mod writeback_journal;
 use self::reuse::batches_of_any_size_overwrite_a_reused_file_in_whole_blocks;
 use self::{appends::*, files::*, lists::*, memory::*, power_loss::*, reads::*, replicas::*, restarts::*};
 

@@ -327,12 +327,25 @@ pub(crate) struct Replayed {
 
 /// Writes the batches of all valid rounds of journal `id` to their segments, in order, and fsyncs each segment once.
 pub(crate) fn replay(path: &Path, id: u64, files: &Files, disk: &dyn Disk) -> Result<Replayed, StoreError> {
-    let (bytes, is_complete) = match File::open(path).and_then(|file| salvage::read_with_holes(&file, disk)) {
-        Ok(read) => read,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Replayed::default()),
-        Err(error) => return Err(StoreError::io(format!("reading {}", path.display()), error)),
-    };
-    let segments: Vec<(SegmentUid, Vec<Part<'_>>)> = parts_by_segment(&bytes, id).into_iter().collect();
+    let (bytes, is_complete) = read(path, disk)?;
+    Ok(Replayed { segments: restore(parts_by_segment(&bytes, id), files, disk)?, is_torn: !is_complete })
+}
+
+/// Returns the contents of a file of rounds, which may be missing, and whether all of its pages were readable.
+pub(crate) fn read(path: &Path, disk: &dyn Disk) -> Result<(Vec<u8>, bool), StoreError> {
+    match File::open(path).and_then(|file| salvage::read_with_holes(&file, disk)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok((Vec::new(), true)),
+        read => read.map_err(|error| StoreError::io(format!("reading {}", path.display()), error)),
+    }
+}
+
+/// Writes parts to their segments and fsyncs those. Returns the segments that needed them.
+pub(crate) fn restore(
+    segments: BTreeMap<SegmentUid, Vec<Part<'_>>>,
+    files: &Files,
+    disk: &dyn Disk,
+) -> Result<HashSet<SegmentUid>, StoreError> {
+    let segments: Vec<(SegmentUid, Vec<Part<'_>>)> = segments.into_iter().collect();
     let results = Mutex::new(Vec::with_capacity(segments.len()));
     background::each(&segments, |(uid, parts)| {
         // Fail the startup: the error may be transient, and only the journal has these batches.
@@ -340,9 +353,7 @@ pub(crate) fn replay(path: &Path, id: u64, files: &Files, disk: &dyn Disk) -> Re
         let result = replay_segment(*uid, parts, files, disk).map_err(failed);
         results.lock().push(result.map(|written| written.then_some(*uid)));
     });
-    let results = results.into_inner();
-    let segments = results.into_iter().filter_map(Result::transpose).collect::<Result<_, _>>()?;
-    Ok(Replayed { segments, is_torn: !is_complete })
+    results.into_inner().into_iter().filter_map(Result::transpose).collect()
 }
 
 pub(crate) fn parts_by_segment(bytes: &[u8], id: u64) -> BTreeMap<SegmentUid, Vec<Part<'_>>> {

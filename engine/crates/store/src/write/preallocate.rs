@@ -14,8 +14,12 @@ use crate::format::{DATA_START, FileHeader};
 use crate::segment::Inner;
 use crate::segment::state::{OVERRUN_FROM_BYTES, State};
 
-/// Size of a segment's first reservation. Later ones double, up to [`RESERVE_MAX_BYTES`].
-const RESERVE_MIN_BYTES: u64 = 1024 * 1024;
+/// A small segment reserves this multiple of its data, within the next two bounds. Each reservation hands a write to
+/// another thread, so doubling from the start would slow a burst to a new partition.
+const SMALL_FACTOR: u64 = 4;
+const RESERVE_MIN_BYTES: u64 = 16 * 1024;
+const SMALL_RESERVE_MAX_BYTES: u64 = 1024 * 1024;
+/// Later reservations double, up to this size.
 const RESERVE_MAX_BYTES: u64 = 64 * 1024 * 1024;
 /// Limits each of those reservations to this fraction of the available space, so that hundreds of partitions can share
 /// a small disk.
@@ -48,7 +52,7 @@ pub(crate) fn prepare_file(segment: &Arc<Inner>, end: u64) -> io::Result<Arc<Fil
     }
     let filled_in = segment.state().begin_reservation();
     let available_bytes = shared.space.available_to(segment);
-    let next = next_reservation(reserved_end, segment.spec.segment_bytes, filled_in, available_bytes);
+    let next = next_reservation(reserved_end, end, segment.spec.segment_bytes, filled_in, available_bytes);
     let reserve = |target: u64, available_bytes: u64| -> io::Result<()> {
         if target - reserved_end > available_bytes {
             return Err(io::Error::from_raw_os_error(libc::ENOSPC));
@@ -67,13 +71,14 @@ pub(crate) fn prepare_file(segment: &Arc<Inner>, end: u64) -> io::Result<Arc<Fil
     Ok(file)
 }
 
-/// Returns the end of the next reservation for a segment of at most `limit` bytes. `filled_in` is the time it took to
-/// fill the previous one.
-fn next_reservation(reserved_end: u64, limit: u64, filled_in: Option<Duration>, available_bytes: u64) -> u64 {
+/// Returns the end of the next reservation for a write up to `end`, in a segment of at most `limit` bytes. `filled_in`
+/// is the time it took to fill the previous one.
+fn next_reservation(reserved_end: u64, end: u64, limit: u64, filled_in: Option<Duration>, available_bytes: u64) -> u64 {
     // Small segments stay small. Large ones overrun their limit until the rollover, and must not wait for space then.
     let overrun = if limit >= OVERRUN_FROM_BYTES { limit / 8 } else { 0 };
     let rest = limit.saturating_add(overrun).saturating_sub(reserved_end).max(overrun);
-    let step = reserved_end.next_power_of_two().clamp(RESERVE_MIN_BYTES, RESERVE_MAX_BYTES);
+    let step_min = (SMALL_FACTOR * (end - DATA_START)).clamp(RESERVE_MIN_BYTES, SMALL_RESERVE_MAX_BYTES);
+    let step = reserved_end.next_power_of_two().clamp(step_min.next_multiple_of(DATA_START), RESERVE_MAX_BYTES);
     let fills_fast = step == RESERVE_MAX_BYTES && filled_in.is_some_and(|time| time < FILLED_FAST);
     let takes_all = fills_fast && rest <= available_bytes / FAST_SHARE;
     reserved_end + if takes_all { rest } else { step.min(rest).min(available_bytes / STEP_SHARE) }
@@ -125,16 +130,34 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
+    fn reservations_follow_the_data_and_a_burst_needs_few_of_them() {
+        let ends_kib = |batch_bytes: u64| {
+            let next =
+                |end: &u64| (*end < MIB).then(|| next_reservation(*end, end + batch_bytes, 1 << 30, None, u64::MAX));
+            std::iter::successors(Some(DATA_START), next).skip(1).map(|end| end >> 10).collect::<Vec<_>>()
+        };
+        assert_eq!(ends_kib(100), [20, 88, 428, 1452]);
+        assert_eq!(ends_kib(256 << 10), [1028]);
+    }
+
+    #[test]
     fn a_segment_that_fills_fast_gets_all_its_space_if_there_is_plenty() {
         let next = |reserved_end, filled_in, free_bytes| {
-            next_reservation(reserved_end, 1024 * MIB, Some(Duration::from_secs(filled_in)), free_bytes)
+            next_reservation(
+                reserved_end,
+                reserved_end + 1,
+                1024 * MIB,
+                Some(Duration::from_secs(filled_in)),
+                free_bytes,
+            )
         };
         assert_eq!(next(64 * MIB, 1, 17_408 * MIB), 1152 * MIB);
         assert_eq!(next(64 * MIB, 1, 17_407 * MIB), 128 * MIB, "little is free");
         assert_eq!(next(64 * MIB, 2, u64::MAX), 128 * MIB, "it fills slowly");
         assert_eq!(next(16 * MIB, 0, u64::MAX), 32 * MIB, "the reservations are still growing");
         assert_eq!(next(1152 * MIB, 0, u64::MAX), 1280 * MIB, "the segment overruns its limit");
-        assert_eq!(next_reservation(2 * MIB, 3 * MIB, None, u64::MAX), 3 * MIB, "a small one is capped at its limit");
+        let capped = next_reservation(2 * MIB, 2 * MIB + 1, 3 * MIB, None, u64::MAX);
+        assert_eq!(capped, 3 * MIB, "a small one is capped at its limit");
         assert_eq!(next(32 * MIB, 2, 512 * MIB), 34 * MIB, "the disk is small");
     }
 }

@@ -73,7 +73,8 @@ impl FencesFile {
         if changed.is_empty() {
             return Ok(());
         }
-        let _io_guard = self.writes.begin();
+        let io_guard = self.writes.begin();
+        io_guard.declare_write(changed.len() * FenceEntry::BYTES);
         self.check()?;
         let bytes: Vec<u8> = changed.iter().flat_map(FenceEntry::encode).collect();
         self.append(&bytes).map_err(|error| StoreError::io(format!("writing {}", self.path.display()), error))?;
@@ -123,7 +124,7 @@ impl FencesFile {
             grown?;
         }
         bytes.resize(capacity as usize, 0);
-        let file = atomic_file::write(&self.path, &bytes)?;
+        let file = atomic_file::write(&self.path, &bytes, || self.writes.record_progress())?;
         (self.file, self.end, self.capacity) = (Some(file), end, capacity);
         // Until the rename is durable, a crash could leave either file.
         self.failed = true;

@@ -24,6 +24,11 @@ pub(super) struct DurabilityState {
     fsync_failed: bool,
     /// File position up to which the data has been fsynced.
     fsynced_position: u64,
+    /// The end of the last copy in the [writeback journal](crate::flush::writeback_journal). Each copy starts where the
+    /// durable data ends, so everything below this is durable.
+    copied: FlushedMark,
+    /// The first write truncates a torn file. Only an fsync keeps its bytes from coming back after a power failure.
+    replaces_torn_file: bool,
     /// The bytes just below the end of the data that have not been written back to the device.
     backlog_bytes: u64,
 }
@@ -58,6 +63,37 @@ impl State {
     /// Returns true if an fsync has covered all data, and none has failed.
     pub(crate) fn is_fsynced(&self) -> bool {
         !self.fsync_failed() && self.fsynced_position() >= self.data_end()
+    }
+
+    pub(crate) fn copied(&self) -> FlushedMark {
+        self.durability.copied
+    }
+
+    /// Returns true if some batches are durable only in the writeback journal.
+    pub(crate) fn relies_on_copy(&self) -> bool {
+        self.copied().position > self.fsynced_position()
+    }
+
+    /// Returns the position up to which the data is fsynced or copied.
+    fn durable_position(&self) -> u64 {
+        self.fsynced_position().max(self.copied().position)
+    }
+
+    /// Returns the end of the durable data, if a copy of the rest can stand in for an fsync. It cannot in a reused file,
+    /// which a power failure cuts at its flushed mark.
+    pub(crate) fn position_to_copy_from(&self) -> Option<u64> {
+        let may_be_torn = self.durability.replaces_torn_file && self.fsynced_position() == 0;
+        let needs_fsync = may_be_torn || self.is_reused() || self.has_ended() || self.fsync_failed();
+        (!needs_fsync).then(|| self.durable_position())
+    }
+
+    pub(crate) fn record_copy(&mut self, end: FlushedMark) {
+        self.durability.copied = end;
+    }
+
+    /// Records that recovery has found a file without a valid record.
+    pub(crate) fn record_torn_file(&mut self) {
+        self.durability.replaces_torn_file = true;
     }
 
     /// Records a write that adds `backlog_bytes` to the backlog. Returns true if the segment was not dirty before.
@@ -107,9 +143,9 @@ impl State {
         self.durability.fsync_failed = true;
     }
 
-    /// Sets the `clean` flag if the segment is idle and fully fsynced. Returns true if this call has set it.
+    /// Sets the `clean` flag if the segment is idle and fully durable. Returns true if this call has set it.
     pub(crate) fn flag_clean_if_idle(&mut self) -> bool {
-        let is_durable = self.is_fsynced() || self.next_index() == 0 && !self.fsync_failed();
+        let is_durable = !self.fsync_failed() && (self.durable_position() >= self.data_end() || self.next_index() == 0);
         let is_idle = self.is_drained() && !self.is_dirty() && !self.has_ended();
         is_durable && is_idle && !replace(&mut self.durability.clean, true)
     }
@@ -120,10 +156,10 @@ impl State {
     }
 
     pub(super) fn check_durability(&self, uid: SegmentUid, durability: Durability) {
-        let DurabilityState { dirty, clean, fsynced_position, backlog_bytes, .. } = self.durability;
+        let DurabilityState { dirty, clean, backlog_bytes, .. } = self.durability;
         assert!(!(clean && dirty), "segment {uid} was written while it had a clean marker");
         // The footer may have truncated data that was fsynced.
-        let is_written = fsynced_position <= self.data_end() || self.footer == FooterState::Written;
+        let is_written = self.durable_position() <= self.data_end() || self.footer == FooterState::Written;
         assert!(is_written, "invariant 6: segment {uid} counts unwritten bytes as fsynced");
         let backlog_max = if durability == Durability::PageCache { self.data_end() } else { 0 };
         assert!(backlog_bytes <= backlog_max, "invariant 7: segment {uid} has a backlog that cannot be written back");
