@@ -268,16 +268,19 @@ def why_unhealthy(node: Node, numbers: list[int]) -> str | None:
         return "does not answer on its admin port"
     if status["not_ready"]:
         return status["not_ready"]
-    voters = sorted(row["node_id"] for row in status["nodes"] if row["raft_role"] == "voter")
-    if voters != numbers:
-        return f"counts the voters {voters}, not {numbers} yet"
+    members = sorted(row["node_id"] for row in status["nodes"] if row["raft_role"])
+    if members != numbers:
+        return f"counts the members {members}, not {numbers} yet"
+    voters = sum(row["raft_role"] == "voter" for row in status["nodes"])
+    if voters < (3 if len(numbers) == 4 else min(len(numbers), 5)):
+        return f"counts only {voters} voters yet"
     # At feature level 1, a node knows only whether the others are reachable.
     unready = [row["node_id"] for row in status["nodes"] if not row["reachable"] or row["ready"] is False]
     return f"sees that node {unready[0]} is not ready" if unready else None
 
 
 def wait_healthy(cluster: Cluster, started: dict[Node, subprocess.Popen]) -> None:
-    """Waits until each node sees every node as a ready voter."""
+    """Waits until each node sees every node as ready, and enough voters."""
     nodes = cluster.nodes()
     numbers = [node.number for node in nodes]
     deadline = time.monotonic() + START_TIMEOUT_S

@@ -14,6 +14,9 @@
 (* a Raft id only while it has that id's log. Otherwise it rejoins as a learner with an id of the next  *)
 (* generation. One membership change removes the old id and promotes the new one.                       *)
 (*                                                                                                      *)
+(* With AnyVoters, the leader may promote any nodes that have caught up and demote any voters. The      *)
+(* others stay learners. Safety therefore does not depend on racks, leases or the number of voters.     *)
+(*                                                                                                      *)
 (* Abstractions. An election, a heartbeat that carries all entries, and a commit are one step each. A   *)
 (* node that is down or partitioned takes no steps. Every entry lists the voters from that entry on:    *)
 (* one set, or two during joint consensus, when both majorities are needed.                             *)
@@ -23,6 +26,7 @@ EXTENDS Integers, Sequences, FiniteSets, TLC
 CONSTANTS
     Node,           \* all nodes
     Outside,        \* those that join later
+    AnyVoters,      \* FALSE: every node is to vote, which keeps the model small
     MaxTerm,        \* bound on elections
     MaxEntries,     \* bound on the length of a log
     MaxLosses,      \* bound on lost logs
@@ -103,7 +107,7 @@ Commits(n) ==
     /\ UNCHANGED <<gen, log, term, leads, losses, leaving>>
 
 ----------------------------------------------------------------------------
-\* Membership changes (engine/crates/metadata/src/controller/voters.rs)
+\* Membership changes (engine/crates/metadata/src/controller/voters/)
 
 \* The target voters: every node that stays, under its current id once it has caught up, and under its old id until
 \* then.
@@ -112,11 +116,12 @@ TargetVoters(n) ==
     IN  {Me(m) : m \in {x \in Node \ leaving : Learned(x)}}
         \cup {id \in Voters(n)[1] : id[1] \notin leaving /\ ~Learned(id[1])}
 
+Choices(n) == IF AnyVoters THEN (SUBSET TargetVoters(n)) \ {{}} ELSE {TargetVoters(n)}
+
 \* Joint consensus: the leader changes the voters in two steps, and needs a majority of both sets in between.
 BeginsChange(n) ==
     /\ leads[n] /\ Len(Voters(n)) = 1 /\ IsPrefix(log[n], committed)
-    /\ TargetVoters(n) # Voters(n)[1]
-    /\ Appends(n, <<Voters(n)[1], TargetVoters(n)>>)
+    /\ \E chosen \in Choices(n) \ {Voters(n)[1]} : Appends(n, <<Voters(n)[1], chosen>>)
 
 EndsChange(n) ==
     /\ leads[n] /\ Len(Voters(n)) = 2 /\ IsPrefix(log[n], committed)
@@ -167,6 +172,12 @@ Grows == [][IsPrefix(committed, committed')]_vars
 \* A newly elected leader has every committed entry.
 LeaderComplete == [][\A n \in Node : (leads'[n] /\ ~leads[n]) => IsPrefix(committed, log[n])]_vars
 
+\* Forced recovery (`force-new-cluster --keep-nodes`) may stop the cluster in any state. Survivors, voters or not, adopt
+\* the log of one of them and start a new cluster, which is Init again. A survivor may have deleted replicas because of
+\* committed entries that it holds, so the log that it adopts must hold them too.
+MayAdopt(m, n) == log[n] # <<>> /\ MayVote(m, n)
+RecoveryComplete == \A m, n \in Node : (MayAdopt(m, n) /\ IsPrefix(committed, log[m])) => IsPrefix(committed, log[n])
+
 ----------------------------------------------------------------------------
 \* Deliberately false: TLC must violate each of these, which shows that the model reaches the case.
 
@@ -175,6 +186,10 @@ ReachComeback == ~(\E n \in Node : leads[n] /\ gen[n] > 0 /\ Len(committed) > 1)
 \* one leader begins a membership change and another completes it
 ReachTakenOver == ~(\E n \in Node : leads[n] /\ Len(committed) > 2 /\ Len(Last(committed).voters) = 1
                      /\ committed[Len(committed) - 1].term < Last(committed).term /\ Len(committed[Len(committed) - 1].voters) = 2)
+\* a learner has replaced a voter, which still believes that it votes
+ReachUnaware == ~(\E n \in Node, m \in Outside :
+                    /\ Len(Last(committed).voters) = 1 /\ Me(m) \in Last(committed).voters[1]
+                    /\ Me(n) \notin Last(committed).voters[1] /\ log[n] # <<>> /\ Me(n) \in Voters(n)[1])
 \* a node that has joined becomes a voter
 ReachJoined == ~(\E n \in Outside : \E m \in Node : leads[m] /\ Len(committed) > 2 /\ Me(n) \in Last(committed).voters[1])
 =============================================================================

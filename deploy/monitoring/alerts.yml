@@ -18,6 +18,14 @@ groups:
           summary: "{{ $value }} node(s) do not respond to the other nodes."
           runbook: docs/runbooks.md#a-node-is-down
 
+      - alert: WalrusVoterDown
+        expr: max by (job) (walrus_raft_voters) - sum by (job) (walrus_raft_is_voter * walrus_ready) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} Raft voter(s) are down and have not been replaced."
+          runbook: docs/runbooks.md#a-voter-is-down
+
       - alert: WalrusNodeNotReady
         expr: walrus_ready == 0
         for: 1m

@@ -85,13 +85,14 @@ impl Cluster {
 }
 
 impl Node {
-    /// Returns true if the node is ready and sees exactly `voters` voters.
-    fn is_healthy(&self, voters: usize) -> bool {
+    /// Returns true if the node is ready and sees enough voters for a cluster of `nodes`.
+    fn is_healthy(&self, nodes: usize) -> bool {
+        let voters = if nodes == 4 { 3 } else { nodes.min(5) };
         let Some(metrics) = self.ask(|client| Some(client.metrics().ok()?.to_owned())) else { return false };
         let configs = &metrics["membership_config"]["membership"]["configs"];
         metrics["walrus"]["ready"] == true
             && configs.as_array().is_some_and(|configs| configs.len() == 1)
-            && configs[0].as_array().is_some_and(|ids| ids.len() == voters)
+            && configs[0].as_array().is_some_and(|ids| ids.len() >= voters)
     }
 
     fn ask(&self, question: impl FnOnce(&mut Client) -> Option<String>) -> Option<serde_json::Value> {

@@ -376,6 +376,9 @@ fn raft(out: &mut Scrape, raft: &RaftMetrics) {
     out.gauge("walrus_raft_term", "Raft term", raft.current_term);
     out.gauge("walrus_raft_last_log_index", "Last index of the Raft log", raft.last_log_index);
     out.gauge("walrus_raft_last_applied_index", "Last applied Raft log index", raft.last_applied.map(|id| id.index));
+    let voters = || raft.membership_config.voter_ids();
+    out.gauge("walrus_raft_voters", "Nodes that vote in Raft", voters().count() as u64);
+    out.gauge("walrus_raft_is_voter", "1 if this node votes in Raft", u64::from(voters().any(|id| id == raft.id)));
     out.gauge("walrus_raft_is_leader", "1 on the Raft leader", u64::from(raft.current_leader == Some(raft.id)));
 }
 

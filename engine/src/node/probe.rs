@@ -7,6 +7,7 @@ use walrus_common::types::{NodeId, PartitionId};
 use walrus_metadata::sim::replicas::ReplicaSetChange;
 use walrus_metadata::state::segment_spec::{record_bytes, segment_spec};
 use walrus_metadata::state::{PartitionInfo, Phase, SegmentInfo, State};
+use walrus_metadata::{node_of, voter_seats};
 
 use crate::broker::Broker;
 use crate::broker::status::{self, under_replicated_segments};
@@ -73,11 +74,37 @@ impl Probe {
         self.0.upgrade().map_or(Duration::ZERO, |broker| broker.context.metadata.view(State::lease_limit))
     }
 
-    /// Returns the number of Raft voters, or 0 during a membership change.
-    pub fn voters(&self) -> usize {
-        let Some(broker) = self.0.upgrade() else { return 0 };
-        let membership = broker.context.metadata.raft_metrics().membership_config;
-        if let [one] = &membership.membership().get_joint_config()[..] { one.len() } else { 0 }
+    /// Returns true if this node counts `node_id` as a Raft voter.
+    pub fn is_voter(&self, node_id: NodeId) -> bool {
+        let Some(broker) = self.0.upgrade() else { return false };
+        broker.context.metadata.raft_metrics().membership_config.voter_ids().any(|id| node_of(id) == node_id)
+    }
+
+    /// Describes the voters, unless they have the right number and can survive the loss of any rack.
+    pub fn pending_voter_change(&self) -> Option<String> {
+        let Some(broker) = self.0.upgrade() else { return Some("it is not running".to_owned()) };
+        let metadata = &broker.context.metadata;
+        let group = metadata.raft_metrics().membership_config;
+        let configs = group.membership().get_joint_config();
+        let is_full = matches!(&configs[..], [one] if one.len() == voter_seats(metadata.level(), self.members()));
+        let is_final = is_full && metadata.has_final_role() && metadata.critical_rack().is_none();
+        (!is_final).then(|| format!("the voters are {configs:?}"))
+    }
+
+    /// Describes the voters if there are too many, or if one of them has been removed from the cluster.
+    pub fn invalid_voters(&self) -> Option<String> {
+        let broker = self.0.upgrade()?;
+        let metadata = &broker.context.metadata;
+        let raft = metadata.raft_metrics();
+        let group = &raft.membership_config;
+        // The state and the metrics are published separately, so either may be ahead.
+        let is_comparable = *group.log_id() <= raft.last_applied
+            && raft.last_applied?.index == *metadata.applied().borrow()
+            && self.members() > 0;
+        let configs = group.membership().get_joint_config();
+        let is_invalid = configs.iter().any(|voters| voters.len() > voter_seats(metadata.level(), usize::MAX))
+            || is_comparable && group.voter_ids().any(|id| !self.knows(node_of(id)));
+        is_invalid.then(|| format!("the voters {configs:?} are too many, or include a node that was removed"))
     }
 
     /// Returns the number of members in the node's metadata.

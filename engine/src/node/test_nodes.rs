@@ -55,7 +55,7 @@ impl Running {
         Running { node, runtime }
     }
 
-    /// Starts nodes 1, 2, ..., one per directory, and waits until all are Raft voters.
+    /// Starts nodes 1, 2, ..., one per directory, and waits until all have their roles in Raft.
     pub(crate) fn start_cluster(dirs: &[&Path]) -> Vec<Self> {
         Running::start_cluster_on(&vec![Platform::default(); dirs.len()], dirs)
     }
@@ -68,12 +68,13 @@ impl Running {
             let node = Running::start_on(platform.clone(), Levels::SUPPORTED, node_id, dir, &first);
             nodes.push(node);
         }
-        eventually("all nodes are voters", || {
+        eventually("the voters are complete", || {
             let voters = |running: &Running| {
                 let metrics = running.broker().context.metadata.raft_metrics();
                 metrics.membership_config.membership().get_joint_config().first().map_or(0, BTreeSet::len)
             };
-            nodes.iter().all(|running| voters(running) == dirs.len()).then_some(())
+            let seats = walrus_metadata::voter_seats(Levels::SUPPORTED.max, dirs.len());
+            nodes.iter().all(|running| voters(running) == seats).then_some(())
         });
         nodes
     }

@@ -240,6 +240,7 @@ fn the_cluster_commands_follow_a_failure_a_removal_and_a_lost_majority() {
     cli.ok("topic create t -p 8");
     (0..8).for_each(|index| drop(cli.ok(&format!("append t/{index} a b"))));
     wait_for(0, "healthy");
+    assert_eq!(cli.json("cluster status")["voters"], json!(cluster.voters(1)));
     cluster.node_mut(1).kill();
     wait_for(4, "node 1 is down");
     cli.fails("cluster rebalance --max-wait 1ms", 1, "node 1 is down");

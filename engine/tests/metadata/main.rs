@@ -8,3 +8,4 @@ mod identity;
 mod leases;
 mod levels;
 mod log;
+mod voters;

@@ -26,6 +26,8 @@ pub struct MetadataCluster {
     disks: BTreeMap<NodeId, u64>,
     /// The timeouts of nodes started from now on.
     pub timeouts: Timeouts,
+    /// The feature levels of nodes started from now on.
+    pub levels: Levels,
     // Declared last, so that it is released after everything else has been dropped.
     _serial_guard: SerialGuard,
 }
@@ -50,6 +52,7 @@ impl MetadataCluster {
             listeners: BTreeMap::new(),
             disks: BTreeMap::new(),
             timeouts,
+            levels: Levels::default(),
             _serial_guard: serial_guard,
         };
         cluster.start_node(NodeId(1), &[]);
@@ -86,7 +89,7 @@ impl MetadataCluster {
             client_listeners: BTreeMap::new(),
             seeds: Vec::new(),
             join: join.iter().map(|node_id| self.addresses[node_id].clone()).collect(),
-            levels: Levels::default(),
+            levels: self.levels,
             address_is_known: false,
             stamp: DirectoryStamp::default(),
             member: None,

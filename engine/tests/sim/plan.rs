@@ -11,13 +11,19 @@ use crate::faults::{FaultLimits, Rng};
 use crate::features::{Feature, Features};
 
 /// In some runs, the last node joins while faults are being injected.
-pub const NODES: u64 = 4;
+const NODES: u64 = 4;
+/// The size of a large cluster, which has five voters and two learners from the start.
+const LARGE_NODES: u64 = 7;
+/// One in this many seeds has a large cluster. They are slow.
+const LARGE_EVERY: u64 = 25;
 const TOPICS_MAX: u64 = 3;
 
 /// The parameters of a run, other than its faults.
 #[derive(Debug)]
 pub struct Plan {
     pub features: Features,
+    /// The number of nodes that run before the first fault.
+    pub first_nodes: u64,
     /// The durability and the records per segment of each topic.
     pub topics: Vec<(Durability, u64)>,
     /// The size limit of the topics' segments, if it is not the default.
@@ -40,10 +46,20 @@ pub struct Plan {
 
 impl Plan {
     pub fn of_seed(seed: u64) -> Self {
-        Plan::draw(&mut Rng::new(seed))
+        Plan::draw(seed, &mut Rng::new(seed))
     }
 
-    pub fn draw(rng: &mut Rng) -> Self {
+    pub fn is_large(&self) -> bool {
+        self.first_nodes == LARGE_NODES
+    }
+
+    /// Returns true if the specifications and their bounds describe the run.
+    pub fn is_specified(&self) -> bool {
+        self.features.is_specified() && !self.is_large()
+    }
+
+    pub fn draw(seed: u64, rng: &mut Rng) -> Self {
+        let is_large = seed % LARGE_EVERY == LARGE_EVERY - 1;
         let features = Features::draw(rng);
         let is_keyed = features.is_keyed();
         let is_compacted = features.has(Feature::Compaction);
@@ -54,7 +70,8 @@ impl Plan {
         let calm = if is_keyed { 1 + rng.below(3) as u32 } else { 1 };
         let blackouts = is_keyed && !all_synced && rng.below(3) == 0;
         let power = all_synced || blackouts || rng.below(4) == 0;
-        let limits = FaultLimits { power, blackouts, three_nodes: rng.below(4) == 0 && !replaces_disk, calm };
+        let three_nodes = rng.below(4) == 0 && !replaces_disk && !is_large;
+        let limits = FaultLimits { power, blackouts, three_nodes, calm };
         // The fourth node may never start, and then has no disk to replace.
         let fragile = NodeId(1 + rng.below(if replaces_disk { FOUNDERS } else { NODES }));
         let mut durability =
@@ -81,12 +98,14 @@ impl Plan {
             let (small, wrong) = (rng.below(18), rng.below(4));
             if clocks_in_bounds { 0.991 + small as f64 / 1000.0 } else { [0.25, 0.6, 1.0, 3.0][wrong as usize] }
         };
-        let rates = (0..NODES).map(|_| rate()).collect();
+        let first_nodes = if is_large { LARGE_NODES } else { FOUNDERS };
+        let rates = (0..NODES.max(first_nodes)).map(|_| rate()).collect();
         let has_idle_topic = count > 1 && rng.below(2) == 0 && !is_keyed;
         let away = (rng.below(3) == 0 && !is_keyed).then(|| 1 + rng.below(FOUNDERS));
         let disks_are_late = rng.below(2) == 0;
         Plan {
             features,
+            first_nodes,
             topics,
             segment_bytes,
             slowest,
@@ -129,6 +148,6 @@ impl Plan {
             Bug::DecommissionUnchecked | Bug::UnfetchedReplicaListed => !self.limits.power,
             _ => true,
         };
-        can_show && self.features == Features::of(needed.iter().copied())
+        can_show && !self.is_large() && self.features == Features::of(needed.iter().copied())
     }
 }

@@ -65,7 +65,7 @@ fn in_parallel(seeds: &[u64], bug: Option<&str>, steps: Option<&Path>, each: imp
 /// Runs `count` seeds and returns false if any fails. `steps` is the directory for protocol traces, which exist only
 /// for the seeds that the specifications describe.
 pub fn run_all(first: u64, count: u64, steps: Option<&Path>) -> bool {
-    let is_wanted = |seed: &u64| steps.is_none() || Plan::of_seed(*seed).features.is_specified();
+    let is_wanted = |seed: &u64| steps.is_none() || Plan::of_seed(*seed).is_specified();
     let seeds: Vec<u64> = (first..).filter(is_wanted).take(count as usize).collect();
     let began = Instant::now();
     let failed = Mutex::new(Vec::new());

@@ -18,6 +18,7 @@
 //! | | Cluster-wide defaults for topic settings |
 //! | | Unreachable nodes in lease grants; reports that list only lagging replicas |
 //! | | The writeback journal |
+//! | | At most five Raft voters
 //! | | Forwarded Kafka batches |
 //! | | Segment files that were another segment's before |
 //!
@@ -68,6 +69,8 @@ impl Level {
     pub const LIVENESS: Level = Level(3);
     /// Page-cache records can be durable in the writeback journal only.
     pub const WRITEBACK_JOURNAL: Level = Level(3);
+    /// At most five nodes vote. Earlier releases would promote the others again, and not report them as ready.
+    pub const LIMITED_VOTERS: Level = Level(3);
     /// A forwarded write can hold the Kafka batch of a producer with `acks=0`.
     pub const FORWARDED_BATCHES: Level = Level(3);
     /// A segment file can have a reuse mark, and the bytes of an expired segment after it.

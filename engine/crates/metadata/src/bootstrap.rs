@@ -35,7 +35,7 @@ use walrus_security::tls::Tls;
 use walrus_store::Health;
 
 use crate::controller::proposals::{self, Proposal, Proposals};
-use crate::controller::{decommission, failure_detector, membership, voters};
+use crate::controller::{failure_detector, membership, voters};
 use crate::identity::{Identity, MISMATCH, Origin};
 use crate::lease::granter::{self, Granter};
 use crate::lease::liveness::Liveness;
@@ -396,7 +396,6 @@ fn spawn_tasks(
     tokio::spawn(granter::adjust_lease_limit(Arc::clone(raft_node)));
     tokio::spawn(overload::watch_pauses(Arc::clone(raft_node)));
     tokio::spawn(failure_detector::run(Arc::clone(raft_node)));
-    tokio::spawn(decommission::run(Arc::clone(raft_node)));
     tokio::spawn(Arc::clone(raft_node).serve(incoming));
     tokio::spawn(read_index::serve_catch_ups(Arc::clone(raft_node)));
     tokio::spawn(holder::run(Arc::clone(raft_node)));

@@ -49,6 +49,8 @@ use walrus_peer::{Claim, PeerListener, Peers};
 use self::balance::Leases;
 use self::bootstrap::Started;
 pub use self::bootstrap::{Setup, Timeouts};
+use self::controller::voters;
+pub use self::controller::voters::voter_seats;
 pub use self::error::MetadataError;
 use self::events::Events;
 use self::identity::Identity;
@@ -170,12 +172,17 @@ impl Metadata {
         self.raft_node.leads().then(|| self.raft_node.leases(self.raft_node.clock.now()))
     }
 
-    /// Returns whether this node votes. A node with a new disk does so only once its previous identity no longer counts
-    /// for any Raft quorum.
-    pub fn is_voter(&self) -> bool {
-        let metrics = self.raft_node.raft.metrics();
-        let metrics = metrics.borrow();
-        metrics.membership_config.membership().get_joint_config().iter().all(|voters| voters.contains(&metrics.id))
+    /// Returns true if this node votes, or is a learner whose vote is not needed. For a node with a new disk, that
+    /// requires that its previous identity no longer counts for any Raft quorum.
+    pub fn has_final_role(&self) -> bool {
+        let group = Arc::clone(&self.raft_node.raft.metrics().borrow().membership_config);
+        self.view(|state| voters::has_final_role(state, group.membership(), self.raft_node.raft_id()))
+    }
+
+    /// Returns a rack whose loss would leave Raft without a majority.
+    pub fn critical_rack(&self) -> Option<String> {
+        let voters = self.raft_node.voters();
+        self.view(|state| voters::critical_rack(state, &voters).map(str::to_owned))
     }
 
     /// Waits until everything committed before the call is applied locally. Concurrent callers share one `ReadIndex`

@@ -58,7 +58,7 @@ async fn a_survivor_forms_a_cluster_that_another_node_joins_and_takes_over() {
         let (first, _listener) = start(root.path(), 1, Vec::new()).await;
         let (second, _listener) = start(root.path(), 2, vec![first.peer_address()]).await;
         assert!(second.member().cluster_id == cluster_id && second.view(|state| state.topics.contains_key("t")));
-        while !second.is_voter() || second.leases().is_none() {
+        while !second.has_final_role() || second.leases().is_none() {
             first.transfer_leadership().await;
             tokio::time::sleep(Duration::from_millis(10)).await;
         }

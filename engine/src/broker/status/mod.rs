@@ -197,8 +197,8 @@ pub async fn readiness_problem(broker: &Broker) -> Option<String> {
     if let Some(reason) = not_ready(broker) {
         return Some(reason.to_owned());
     }
-    if !broker.context.metadata.is_voter() {
-        return Some("the node is not a Raft voter".to_owned());
+    if !broker.context.metadata.has_final_role() {
+        return Some("the node is waiting for a change of the Raft voters".to_owned());
     }
     let states = broker.replica_lag(|state| own_leaders(&broker.log, state)).await;
     let catching_up = broker.context.metadata.view(|state| {

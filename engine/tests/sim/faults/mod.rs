@@ -381,7 +381,7 @@ impl Faults {
         let a = self.victim().name();
         let ends: Vec<String> = self.known().iter().map(|host| host.name()).filter(|name| *name != a).collect();
         let index = self.rng.below(ends.len() as u64 * 4 + 1) as usize;
-        let b = ends.get(index % 4).cloned().unwrap_or_else(|| ends[index % ends.len()].clone());
+        let b = ends.get(index % ends.len().max(4)).cloned().unwrap_or_else(|| ends[index % ends.len()].clone());
         if index == ends.len() * 4 { (a, CLIENTS.to_owned()) } else { (a, b) }
     }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::types::{Member, NodeId};
 use walrus_peer::handshake::{Purpose, fingerprint};
@@ -75,9 +75,21 @@ pub(crate) async fn ask_to_join(
 
 /// Exchanges addresses with the nodes at `addresses` until this node has a lease. Every address in the metadata may
 /// have changed since the last start.
+///
+/// If that takes long, it also contacts the other members, one per round. A learner starts no election, so a leader that
+/// was elected in its absence would otherwise never learn its new address.
 pub(crate) async fn introduce(raft_node: Arc<RaftNode>, addresses: Vec<String>) {
+    let began = Instant::now();
+    let mut members: Vec<String> = Vec::new();
     while !raft_node.holder.lease().is_valid() {
-        for address in &addresses {
+        if members.is_empty() && began.elapsed() > raft_node.timeouts.election {
+            members = raft_node.view.read(|state| {
+                let others = state.nodes.iter().filter(|(node_id, _)| **node_id != raft_node.node_id);
+                others.map(|(_, node)| node.peer_address.clone()).filter(|it| !addresses.contains(it)).collect()
+            });
+        }
+        let member = members.pop();
+        for address in addresses.iter().chain(&member) {
             if let Ok((_, answer)) = raft_node.peers.connect_to(address, NodeId::NONE, Purpose::Control).await
                 && answer.node_id != raft_node.node_id
             {

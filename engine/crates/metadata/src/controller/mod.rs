@@ -4,7 +4,7 @@
 //! fences the segments of failed nodes, [`membership`] admits and registers nodes, [`voters`] decides which of them
 //! vote, and [`decommission`] removes leaving nodes. The Raft leader also [grants leases](crate::lease::granter).
 
-pub(crate) mod decommission;
+mod decommission;
 pub(crate) mod failure_detector;
 pub(crate) mod membership;
 mod partition_limit;

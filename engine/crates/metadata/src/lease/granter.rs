@@ -161,6 +161,12 @@ impl Granter {
         now >= leading.floor && leading.nodes.get(&node_id).is_none_or(|node| now >= node.not_before)
     }
 
+    /// Returns how long the node has had no lease during this leadership.
+    pub(crate) fn time_without_lease(&self, node_id: NodeId, now: Instant) -> Duration {
+        let Some(leading) = self.leading() else { return Duration::ZERO };
+        now.since(leading.nodes.get(&node_id).map_or(leading.entered, |node| node.not_before.max(leading.entered)))
+    }
+
     /// Reserves a node id for a joining incarnation. Returns false if another incarnation was just admitted under that
     /// id and has not had time to get a lease.
     pub(crate) fn admit(&self, node_id: NodeId, incarnation_id: u64, now: Instant) -> bool {

@@ -1,10 +1,11 @@
-//! This node's part in elections, including leadership transfer. A leader that is shutting down or has a failing disk
-//! gets a successor elected first, to minimize the interruption of leases and proposals.
+//! This node's part in elections, including leadership transfer. A leader that is shutting down, has a failing disk or
+//! is to lose its vote gets a successor elected first, to minimize the interruption of leases and proposals.
 //!
 //! Followers reject candidates for half the election timeout after they last heard from a leader (leader
 //! stickiness). The leader therefore stops its heartbeats, waits for that period, and then asks the best follower to
 //! start an election. A lease lasts at least twice as long as that wait.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -29,6 +30,9 @@ pub(crate) struct Election {
     resigned: AtomicBool,
     /// True during shutdown, which makes `resigned` permanent. Lease requests report it.
     stopping: AtomicBool,
+    /// True during [`RaftNode::transfer_leadership_to`]. The self-check would otherwise resume the heartbeats of this
+    /// healthy node, and the voters would reject its successor.
+    transferring: AtomicBool,
     /// The highest term in which this node has followed another one or voted for it.
     term_heard: AtomicU64,
     /// The other node that this one has most recently voted for.
@@ -78,12 +82,27 @@ impl RaftNode {
     pub(crate) async fn transfer_leadership(&self) {
         self.election.begin_stopping();
         if self.step_down().await {
-            // Stay to vote. Asking a second successor meanwhile would depose the first one if it is merely slow.
-            let other = |leader: Option<RaftId>| leader.is_some_and(|leader| leader != self.raft_id());
-            let mut metrics = self.raft.server_metrics();
-            let elected = metrics.wait_for(|metrics| other(metrics.current_leader));
-            let _ = timeout(ELECTION_TIMEOUT + self.log.election_timer().time(), elected).await;
+            self.wait_for_successor().await;
         }
+    }
+
+    /// Tries to make one of `wanted` the leader. If that fails, the self-check lets this node resume.
+    pub(crate) async fn transfer_leadership_to(&self, wanted: &BTreeSet<RaftId>) {
+        self.election.transferring.store(true, Ordering::Release);
+        let mut successors = self.stop_leading().await;
+        successors.sort_by_key(|id| !wanted.contains(id));
+        if self.ask_to_campaign(successors).await {
+            self.wait_for_successor().await;
+        }
+        self.election.transferring.store(false, Ordering::Release);
+    }
+
+    /// Stays to vote. Asking a second successor meanwhile would depose the first one if it is merely slow.
+    async fn wait_for_successor(&self) {
+        let other = |leader: Option<RaftId>| leader.is_some_and(|leader| leader != self.raft_id());
+        let mut metrics = self.raft.server_metrics();
+        let elected = metrics.wait_for(|metrics| other(metrics.current_leader));
+        let _ = timeout(ELECTION_TIMEOUT + self.log.election_timer().time(), elected).await;
     }
 
     /// Transfers leadership, if this node is the leader, and stays passive until [`RaftNode::resume_leading`].
@@ -91,7 +110,12 @@ impl RaftNode {
     /// The local Raft core may be blocked on a stalled disk and never see the election's result. This therefore returns
     /// true once one follower has accepted the request. If that election fails, the others' timeouts start another.
     pub(crate) async fn step_down(&self) -> bool {
-        for successor in self.stop_leading().await {
+        self.ask_to_campaign(self.stop_leading().await).await
+    }
+
+    /// Asks the `successors` in turn to start an election, and returns true once one has accepted.
+    async fn ask_to_campaign(&self, successors: Vec<RaftId>) -> bool {
+        for successor in successors {
             let asked =
                 timeout(REQUEST_TIMEOUT, self.call(node_of(successor), Request::Elect { target: successor })).await;
             if matches!(asked, Ok(Ok(_))) {
@@ -101,9 +125,10 @@ impl RaftNode {
         false
     }
 
-    /// Allows this node to act as leader again, unless it is shutting down.
+    /// Allows this node to act as leader again, unless it is shutting down or transferring leadership.
     pub(crate) fn resume_leading(&self) {
-        if !self.election.is_stopping() && self.election.resigned.swap(false, Ordering::AcqRel) {
+        let stays_passive = self.election.is_stopping() || self.election.transferring.load(Ordering::Acquire);
+        if !stays_passive && self.election.resigned.swap(false, Ordering::AcqRel) {
             self.raft.runtime_config().heartbeat(true);
         }
     }

@@ -223,20 +223,20 @@ impl Cluster {
         self.nodes.iter().map(|node| (node.id, node.client_address())).collect()
     }
 
-    /// Waits until every running node is ready, knows a Raft leader and sees all members as voters.
+    /// Waits until every running node is ready, knows a Raft leader and sees all members and enough voters.
     pub fn wait_healthy(&mut self) {
-        let voters = self.ids();
+        let members = self.ids();
         for id in self.running() {
             let mut last = None;
             let healthy = poll_until_timeout(|| {
                 self.nodes.iter_mut().for_each(Node::assert_alive);
                 last = self.node(id).metrics();
                 let metrics = last.as_ref()?;
-                (is_ready(metrics) && voters_of(metrics) == voters).then_some(())
+                (is_ready(metrics) && is_complete(metrics, &members)).then_some(())
             });
             assert!(
                 healthy.is_some(),
-                "node {id} never became part of a healthy cluster of {voters:?}; its metrics are {last:?}"
+                "node {id} never became part of a healthy cluster of {members:?}; its metrics are {last:?}"
             );
         }
         self.allow_anonymous();
@@ -398,6 +398,19 @@ pub fn is_transient(error: &ClientError) -> bool {
 
 fn is_ready(metrics: &Value) -> bool {
     metrics["walrus"]["ready"] == true && metrics["current_leader"].is_u64()
+}
+
+/// Returns true if the Raft group includes all `members`, and the right number of them and no other nodes vote.
+fn is_complete(metrics: &Value, members: &[u64]) -> bool {
+    let seats = match members.len() {
+        all if metrics["walrus"]["feature_level"].as_u64() < Some(3) => all,
+        4 => 3,
+        all => all.min(5),
+    };
+    let Some(group) = metrics["membership_config"]["membership"]["nodes"].as_object() else { return false };
+    let group: Vec<u64> = group.keys().filter_map(|id| Some(id.parse::<u64>().ok()? & NODE_ID_MASK)).collect();
+    let voters = voters_of(metrics);
+    voters.len() == seats && voters.iter().all(|id| members.contains(id)) && members.iter().all(|id| group.contains(id))
 }
 
 /// Returns the node ids of the voters, or nothing during a membership change.

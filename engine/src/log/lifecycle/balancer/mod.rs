@@ -67,11 +67,11 @@ pub async fn run(log: Arc<Log>) {
 }
 
 fn warn_of_critical_rack(log: &Log, known: &mut Option<String>) {
-    let critical = log.context.metadata.view(|state| state.critical_rack().map(str::to_owned));
+    let critical = log.context.metadata.critical_rack();
     if let Some(rack) = critical.as_ref().filter(|_| critical != *known) {
         tracing::warn!(
             rack,
-            "the cluster cannot survive the loss of this rack, because the other nodes are no majority; \
+            "the cluster cannot survive the loss of this rack, because the other voters are no majority; \
              spread the nodes evenly over at least three racks"
         );
     }

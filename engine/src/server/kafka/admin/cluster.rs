@@ -73,7 +73,7 @@ pub async fn describe_quorum<'a>(
     }
     let limit = Duration::from_millis(broker.context.config.request_timeout_ms);
     let Ok(status) = timeout(limit, ask_raft_leader(broker)).await else {
-        let text = "no Raft leader responded; check that a majority of the nodes runs";
+        let text = "no Raft leader responded; check that a majority of the voters runs";
         return request.reject((Code::RequestTimedOut, text.to_owned()));
     };
     broker.context.metadata.view(|state| describe(state, &status))

@@ -1,5 +1,6 @@
 //! `cluster status`: judges the cluster's health, and gives the reasons.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 
 use serde::Serialize;
@@ -50,6 +51,8 @@ struct Status {
     notes: Vec<String>,
     level: Level,
     raft_leader: Option<NodeId>,
+    /// The nodes that vote in Raft. The cluster needs a majority of them.
+    voters: BTreeSet<NodeId>,
     topics: u64,
     partitions: u64,
     /// Empty if the cluster has no majority.
@@ -92,6 +95,7 @@ impl Status {
             notes: Vec::new(),
             level: membership.as_ref().map_or(Level(own.broker.feature_level as u32), |it| it.level),
             raft_leader: own.raft.current_leader.map(node_of).filter(|_| membership.is_some()),
+            voters: own.raft.membership_config.voter_ids().map(node_of).collect(),
             topics: own.broker.topics,
             partitions: own.broker.partitions,
             nodes: Vec::new(),
@@ -100,8 +104,8 @@ impl Status {
             status.check_nodes(session, &membership.nodes, &own)?;
             status.check_partitions(&Partitions::load(session)?);
         } else {
-            let (node, voters) =
-                (node_of(own.raft.id), table::list(own.raft.membership_config.voter_ids().map(node_of)));
+            let node = node_of(own.raft.id);
+            let voters = table::list(status.voters.iter().copied());
             let problem = format!(
                 "node {node} cannot reach a majority of the voters ({voters}); start the nodes that are down, and \
                  check the network between them"
@@ -193,6 +197,7 @@ impl Status {
         let mut table =
             Table::new(&[">NODE", "ADDRESS", "RACK", "STATE", ">LEADERS", ">STORED", ">FREE", "VERSION", "LEVELS", ""]);
         for node in &self.nodes {
+            let role = if self.voters.contains(&node.id) { "voter" } else { "" };
             table.row(&[
                 node.id.to_string(),
                 or_dash(node.address.as_ref()),
@@ -203,7 +208,7 @@ impl Status {
                 or_dash(node.free_bytes.map(show_size)),
                 or_dash(node.version.as_ref()),
                 format!("{}-{}", node.min_level, node.max_level),
-                if self.raft_leader == Some(node.id) { "Raft leader" } else { "" }.into(),
+                if self.raft_leader == Some(node.id) { "voter, Raft leader" } else { role }.into(),
             ]);
         }
         writeln!(out)?;

@@ -1,5 +1,7 @@
 //! Runs one seed, from bootstrapping the cluster to the final check.
 
+mod voters;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -24,7 +26,7 @@ use crate::faults::{Faults, Rng};
 use crate::features::Feature;
 use crate::groups::{Group, Protocol};
 use crate::load::{self, IDEMPOTENT_PRODUCER, Shared, Topic};
-use crate::plan::{NODES, Plan};
+use crate::plan::Plan;
 use crate::transactions::{self, Clients};
 
 const TICK: Duration = Duration::from_millis(2);
@@ -130,14 +132,14 @@ struct Run {
 impl Run {
     fn new(seed: u64, root: &Path) -> Self {
         let mut rng = Rng::new(seed);
-        let plan = Plan::draw(&mut rng);
+        let plan = Plan::draw(seed, &mut rng);
         trace::note("plan", format!("{plan:?}"));
         let mut sim = network(seed, TICK, plan.slowest);
-        let hosts: Vec<Rc<Host>> = (1..=NODES).map(|id| Host::new(id, &plan, root.to_owned())).collect();
-        for host in hosts.iter().filter(|host| host.id <= NodeId(FOUNDERS)) {
+        let hosts: Vec<Rc<Host>> = (1..=plan.rates.len() as u64).map(|id| Host::new(id, &plan, root.to_owned())).collect();
+        for host in hosts.iter().filter(|host| host.id <= NodeId(plan.first_nodes)) {
             host.add_to(&mut sim);
         }
-        let shared = Rc::new(Shared::new(&plan, FOUNDERS));
+        let shared = Rc::new(Shared::new(&plan, plan.first_nodes));
         let keyed = plan.features.is_keyed().then(|| Rc::new(transactions::clients(&shared)));
         let groups = [(Feature::ClassicGroup, Protocol::Classic), (Feature::ConsumerGroup, Protocol::Consumer)];
         let groups = groups.into_iter().filter(|(feature, _)| plan.features.has(*feature));
@@ -167,6 +169,9 @@ impl Run {
             self.finish_decommission()?;
             self.wait_for_nodes("every partition is fully replicated under load", Probe::pending_repair)?;
         }
+        if self.plan.is_large() {
+            self.replace_voter()?;
+        }
         self.shared.stop.set(true);
         let stopped_at = load::now();
         self.wait_for(PROGRESS_TIMEOUT, "the groups have settled", |run| {
@@ -180,6 +185,7 @@ impl Run {
         self.wait_for_nodes("compaction and retention have finished", Probe::pending_cleanup)?;
         self.wait_for_nodes("every partition is fully replicated", Probe::pending_repair)?;
         self.wait_for_nodes("every node has its files", Probe::missing_file)?;
+        self.wait_for_nodes("the voters are complete", Probe::pending_voter_change)?;
         self.verdict(shows_history)
     }
 
@@ -255,11 +261,6 @@ impl Run {
             None => topic.history.borrow().acked(),
         };
         busy.map(acked).collect()
-    }
-
-    fn are_one_cluster(&self) -> bool {
-        let members = |host: &Rc<Host>| host.probe().map_or(0, |probe| probe.members().min(probe.voters()));
-        self.hosts.iter().filter(|host| host.has_started()).all(|host| members(host) as u64 == FOUNDERS)
     }
 
     /// Crashes one of three nodes, so that new segments have two replicas that are both needed for writes. Then
@@ -357,6 +358,7 @@ impl Run {
             self.hosts.iter().filter_map(|host| host.probe()).for_each(|probe| probe.check_status_indexes());
         }
         self.check_stalled_nodes_step_down()?;
+        self.check_voters()?;
         self.check_single_leader()
     }
 
