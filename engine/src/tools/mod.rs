@@ -13,7 +13,8 @@ use std::process::ExitCode;
 
 use clap::Subcommand;
 use serde_json::json;
-use walrus_metadata::MetadataError;
+use walrus_common::types::NodeId;
+use walrus_metadata::{MetadataError, PlanError};
 use walrus_store::StoreError;
 use walrus_store::inspect::StoppedStore;
 
@@ -52,17 +53,24 @@ pub enum Tool {
         #[arg(long)]
         json: bool,
     },
-    /// Form a new cluster from one stopped node, after the majority is permanently lost.
+    /// Form a new cluster from stopped nodes, after a majority of the voters is permanently lost.
     ///
-    /// The new cluster keeps the topics, and the records that this node holds. All other records are lost, and the
-    /// other nodes can join only with empty data directories. Shows what may be missing and asks before it changes
-    /// anything.
+    /// Without --plan, the new cluster keeps the topics, and the records that this node holds. All other records are
+    /// lost, and the other nodes can join only with empty data directories. Shows what may be missing and asks before
+    /// it changes anything.
     #[command(
         after_help = "Exit codes: 0 success, 1 failed or cancelled, 2 usage error, 4 the data directory is in use."
     )]
     ForceNewCluster {
         /// The data directory of the surviving node.
         dir: PathBuf,
+        /// Write a plan that keeps these nodes and their records, and change nothing else. Use the survivor with the
+        /// newest metadata.
+        #[arg(long, value_name = "ID,...", value_delimiter = ',', requires = "plan")]
+        keep_nodes: Vec<NodeId>,
+        /// The file that --keep-nodes writes. Without that flag, this node adopts the plan in the file.
+        #[arg(long, value_name = "FILE")]
+        plan: Option<PathBuf>,
         /// The node's security directory, with which the tool checks that no other node is running in secure mode.
         #[arg(long, value_name = "DIR")]
         security_dir: Option<PathBuf>,
@@ -101,6 +109,8 @@ enum ToolError {
     #[error(transparent)]
     Metadata(#[from] MetadataError),
     #[error(transparent)]
+    Plan(#[from] PlanError),
+    #[error(transparent)]
     Io(#[from] io::Error),
     #[error("{0}")]
     Rejected(String),
@@ -113,9 +123,12 @@ impl Tool {
         let (result, json) = match *self {
             Tool::Verify { ref dir, json } => (verify::run(out, dir, json), json),
             Tool::Dump { ref path, records, json } => (dump::run(out, path, records, json), json),
-            Tool::ForceNewCluster { ref dir, ref security_dir, dry_run, yes, json } => {
+            Tool::ForceNewCluster { ref dir, ref keep_nodes, ref plan, ref security_dir, dry_run, yes, json } => {
                 let options = force_new_cluster::Options { security_dir: security_dir.as_deref(), dry_run, yes, json };
-                (force_new_cluster::run(out, dir, options), json)
+                match plan {
+Some(plan) => (force_new_cluster::keep_nodes::run(out, dir, plan, keep_nodes, options), json),
+None => (force_new_cluster::run(out, dir, options), json),
+}
             }
         };
         let flushed = out.flush();

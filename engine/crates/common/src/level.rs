@@ -19,6 +19,7 @@
 //! | | Unreachable nodes in lease grants; reports that list only lagging replicas |
 //! | | The writeback journal |
 //! | | At most five Raft voters
+//! | | At most five Raft voters; a forced recovery that keeps several nodes
 //! | | Forwarded Kafka batches |
 //! | | Segment files that were another segment's before |
 //!
@@ -71,6 +72,8 @@ impl Level {
     pub const WRITEBACK_JOURNAL: Level = Level(3);
     /// At most five nodes vote. Earlier releases would promote the others again, and not report them as ready.
     pub const LIMITED_VOTERS: Level = Level(3);
+    /// A forced recovery can keep several nodes, and marks the partitions that must skip ahead.
+    pub const KEPT_NODES: Level = Level(3);
     /// A forwarded write can hold the Kafka batch of a producer with `acks=0`.
     pub const FORWARDED_BATCHES: Level = Level(3);
     /// A segment file can have a reuse mark, and the bytes of an expired segment after it.

@@ -56,7 +56,7 @@ use self::events::Events;
 use self::identity::Identity;
 use self::lease::Lease;
 use self::lease::holder::Holder;
-pub use self::offline::StoppedMetadata;
+pub use self::offline::{PlanError, RecoveryPlan, StoppedMetadata};
 pub use self::quorum::{QuorumMember, QuorumStatus};
 use self::raft::RaftNode;
 pub use self::raft::types::{RaftMetrics, node_of};

@@ -25,10 +25,19 @@ impl Runbook {
 
     /// Runs the next command with `path` in place of the data directory or of `FILE`, and types `input`.
     pub fn next_step(&mut self, path: &Path, input: &str) -> Ended {
+        self.next_step_on(&[path], &[], input).remove(0)
+    }
+
+    /// Like [`Runbook::next_step`], once for each path, and with `values` in place of further words.
+    pub fn next_step_on(&mut self, paths: &[&Path], values: &[(&str, &str)], input: &str) -> Vec<Ended> {
         let words = self.0.pop_front().expect("the runbook has another command").split(' ');
-        let path = path.to_str().expect("the path is UTF-8");
-        let words: Vec<&str> = words.map(|word| if [DATA_DIR, "FILE"].contains(&word) { path } else { word }).collect();
-        run(Command::new(binary()).args(words), input)
+        let run_on = |path: &&Path| {
+            let path = path.to_str().expect("the path is UTF-8");
+            let values = [values, &[(DATA_DIR, path), ("FILE", path)]].concat();
+            let fill = |word| values.iter().find(|(name, _)| *name == word).map_or(word, |(_, value)| *value);
+            run(Command::new(binary()).args(words.clone().map(fill)), input)
+        };
+        paths.iter().map(run_on).collect()
     }
 
     /// Asserts that the test has run every command.

@@ -1,4 +1,4 @@
-//! After the majority is lost, `walrus force-new-cluster` forms a new cluster from a survivor.
+//! After the majority is lost, `walrus force-new-cluster` forms a new cluster from the survivors.
 
 use std::fs;
 use std::path::Path;
@@ -14,7 +14,7 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::{Request, StrBytes};
 use walrus_testkit::cluster::Cluster;
-use walrus_testkit::eventually;
+use walrus_testkit::{eventually, poll_until_timeout};
 use walrus_testkit::frames::name;
 use walrus_testkit::runbook::{Runbook, contents, tool};
 
@@ -48,11 +48,15 @@ fn put(cluster: &Cluster, id: u64, value: &str) {
 
 /// Returns the offset and value of each record.
 fn records(cluster: &Cluster, id: u64) -> Vec<(u64, String)> {
+    records_of(cluster, id, "t")
+}
+
+fn records_of(cluster: &Cluster, id: u64, topic: &str) -> Vec<(u64, String)> {
     let (mut client, mut all) = (cluster.client(id), Vec::<(u64, String)>::new());
     loop {
         let from = all.last().map_or(0, |(offset, _)| offset + 1);
         let more: Vec<_> = eventually("the records are readable", || {
-            let fetched = client.fetch("t", from, 100, 1 << 20, Duration::ZERO).ok()?;
+            let fetched = client.fetch(topic, from, 100, 1 << 20, Duration::ZERO).ok()?;
             let values = fetched.records.iter().map(|value| String::from_utf8_lossy(value).into_owned());
             Some((fetched.first_offset()..).zip(values).collect())
         });
@@ -142,6 +146,77 @@ fn the_runbook_restores_a_full_cluster_from_one_survivor() {
     fs::write(path, identity.to_string()).expect("is written");
     cluster.node_mut(3).start(&[]);
     assert!(!cluster.node_mut(3).wait_for_exit().success());
+}
+
+#[test]
+fn the_runbook_keeps_the_records_of_all_survivors_when_the_voters_are_lost() {
+    let mut cluster = Cluster::start_open(7, &["--balance-delay-ms", "1h"]);
+    let topics: Vec<String> = (0..7).map(|number| format!("t{number}")).collect();
+    let put_all = |cluster: &Cluster, id, value: &str| {
+        let mut client = cluster.client(id);
+        for topic in &topics {
+            eventually("the record is stored", || client.put(topic, value.as_bytes()).is_ok());
+        }
+    };
+    let read_all = |cluster: &Cluster, id| Vec::from_iter(topics.iter().map(|topic| records_of(cluster, id, topic)));
+    // With four replicas, every segment has one on a survivor, and no survivor has all segments.
+    topics.iter().for_each(|topic| cluster.register(topic, &["segment_entries=4", "acks=all", "replicas=4"]));
+    (0..6).for_each(|number| put_all(&cluster, 1, &number.to_string()));
+    cluster.wait_fully_replicated(1);
+    let before = read_all(&cluster, 1);
+    let voters = eventually("the voters are stable", || Some(cluster.voters(1)).filter(|voters| voters.len() == 5));
+    let (lost, kept): (Vec<u64>, Vec<u64>) = (1..=7).partition(|id| voters[..3].contains(id));
+    cluster.node_mut(kept[0]).kill();
+    cluster.register_at(kept[1], "newer", &[]);
+    kill_all(&mut cluster);
+
+    let dirs: Vec<_> = kept.iter().map(|id| cluster.node(*id).data_dir()).collect();
+    let dirs: Vec<&Path> = dirs.iter().map(AsRef::as_ref).collect();
+    let ids = Vec::from_iter(kept.iter().map(u64::to_string)).join(",");
+    let [outdated, plan] = ["outdated", "plan"].map(|name| dirs[0].with_extension(name).display().to_string());
+    let refusal = |plan: &str, dir: &Path| tool(&["force-new-cluster", "--yes", "--plan", plan], dir).with_code(1).stderr;
+    let _ = tool(&["force-new-cluster", "--keep-nodes", &ids, "--plan", &outdated], dirs[0]).with_code(0);
+    assert!(refusal(&outdated, dirs[1]).contains("newer metadata than the plan"));
+    fs::write(&outdated, "torn file").expect("is written");
+    assert!(refusal(&outdated, dirs[1]).contains("damaged"));
+
+    let mut runbook = Runbook::named("The voters are lost, but several nodes survive");
+    let values = [("4,5,6,7", ids.as_str()), ("PLAN", plan.as_str())];
+    let mut step = |dirs: &[&Path], input| {
+        Vec::from_iter(runbook.next_step_on(dirs, &values, input).into_iter().map(|ended| ended.with_code(0)))
+    };
+    let reports: Vec<_> = step(&dirs, "").iter().map(|ended| ended.json_lines().remove(0)).collect();
+    let age = |index: &usize| ["metadata_term", "metadata_index"].map(|field| reports[*index][field].as_u64());
+    let newest = (0..dirs.len()).max_by_key(age).expect("there are survivors");
+    step(&[dirs[newest]], "");
+    step(&dirs, "");
+    step(&dirs[1..], "yes\n");
+    runbook.finish();
+    assert!(refusal(&plan, dirs[1]).contains("already adopted"));
+    assert!(refusal(&plan, &cluster.node(lost[0]).data_dir()).contains("not among the nodes to keep"));
+
+    // A survivor that was forgotten is stopped like a lost node that returns, but can still adopt the plan.
+    kept.iter().chain(&lost[..1]).for_each(|id| cluster.start_node(*id));
+    for id in [kept[0], lost[0]] {
+        assert!(!cluster.node_mut(id).wait_for_exit().success());
+    }
+    let _ = tool(&["force-new-cluster", "--yes", "--plan", &plan], dirs[0]).with_code(0);
+    cluster.start_node(kept[0]);
+
+    // Recovery waits for 30 s before it gives up on the replicas of a dead node.
+    let members = || Some(cluster.node(kept[0]).metrics()?["membership_config"]["membership"]["nodes"].as_object()?.len());
+    let are_removed = (0..4).any(|_| poll_until_timeout(|| members().filter(|count| *count == kept.len())).is_some());
+    assert!(are_removed, "the lost nodes are still members");
+    put_all(&cluster, kept[0], "new");
+    for (before, after) in before.iter().zip(read_all(&cluster, kept[0])) {
+        assert_eq!(after[..before.len()], before[..]);
+        assert!(after[before.len()].0 > 1 << 40, "offsets that the old cluster may have assigned are not used again");
+    }
+    for id in lost {
+        cluster.node_mut(id).wipe();
+        cluster.start_node(id);
+    }
+    cluster.wait_healthy();
 }
 
 /// Repeats a request on each running node until one responds with the error code 0.

@@ -7,6 +7,7 @@ use walrus_common::level::is_default;
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid, partition_name};
 
 use super::cursors::{CursorInfo, move_cursors};
+use super::survivor::SEGMENTS_SKIPPED;
 use super::{
     Closing, CompactionState, Incarnation, Loss, Outcome, Placement, SegmentAt, Segments, State, TransactionBounds,
 };
@@ -133,6 +134,9 @@ pub struct PartitionInfo {
     pub transactions: Option<TransactionBounds>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub compaction: CompactionState,
+    /// The last segment dates from before a forced recovery, and may have had successors that only lost nodes knew.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub skips_ahead: bool,
 }
 
 impl PartitionInfo {
@@ -182,7 +186,7 @@ impl State {
     pub(super) fn seal_and_open(&mut self, closing: &Closing, at_ms: u64) -> bool {
         let changed = self.commands;
         let Some(partition) = self.partition_by_id(closing.segment.uid.partition_id) else { return false };
-        let gap = closing.possible_loss.then(|| self.topic_of(partition).config.gap_end(closing));
+        let gap = (closing.possible_loss || partition.skips_ahead).then(|| self.topic_of(partition).config.gap_end(closing));
         let flush = self.topic_of(partition).config.flush;
         let Some(partition) = self.last_at(closing.segment) else { return false };
         partition.changed = changed;
@@ -201,6 +205,9 @@ impl State {
             partition.segments.push(last);
         }
         partition.segments.push(next);
+        if std::mem::take(&mut partition.skips_ahead) {
+            partition.skip_ahead(partition.last().number + SEGMENTS_SKIPPED);
+        }
         if let Some(stable_before) = closing.stable_before {
             partition.advance_stable(stable_before, tail);
         }

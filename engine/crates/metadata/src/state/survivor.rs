@@ -1,12 +1,15 @@
-//! Turns the metadata of a cluster that has lost its majority into that of a cluster of one surviving node.
+//! Turns the metadata of a cluster that has lost its majority into that of a cluster of surviving nodes.
 //!
 //! The survivor's metadata may be outdated, so the old cluster may have assigned offsets, segment numbers and partition
 //! ids that it does not list. Offsets and partition ids therefore continue far ahead, and no segment number of which
 //! the survivor's disk holds a trace is assigned again.
+//!
+//! A single survivor seals its segments offline. Several survivors cannot see each other's disks, so they leave that to
+//! the usual recovery, and skip a fixed range of segment numbers and epochs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use walrus_common::types::{NodeId, PartitionId, SegmentUid};
+use walrus_common::types::{Epoch, NodeId, PartitionId, SegmentUid};
 
 use super::{Closing, Loss, NodeInfo, PartitionInfo, Phase, Placement, Replica, SegmentAt, State};
 
@@ -15,6 +18,11 @@ use super::{Closing, Loss, NodeInfo, PartitionInfo, Phase, Placement, Replica, S
 const OFFSETS_SKIPPED: u64 = 1 << 40;
 /// Command numbers, and so partition ids, that are skipped. Committed offsets may name unknown partitions.
 const COMMANDS_SKIPPED: u64 = 1 << 32;
+/// Segment numbers that several survivors skip, out of 2³⁶. Each one took the old cluster a Raft entry that no survivor
+/// has received.
+pub(super) const SEGMENTS_SKIPPED: u64 = 1 << 24;
+/// Epochs and compaction steps that they skip, likewise.
+const STEPS_SKIPPED: u64 = 1 << 24;
 
 /// What a surviving node has on its disk.
 #[derive(Debug, Default)]
@@ -40,6 +48,27 @@ impl State {
     pub fn is_older_than(&self, uid: SegmentUid) -> bool {
         let partition = self.partition_by_id(uid.partition_id);
         partition.map_or(!self.has_assigned(uid.partition_id), |partition| uid.position() > partition.last().number)
+    }
+
+    /// Declares all nodes but the `kept` ones dead, and fences the last segment of every partition.
+    pub(crate) fn keep_nodes(&mut self, kept: &BTreeSet<NodeId>) {
+        self.declared_dead = self.nodes.keys().copied().filter(|node_id| !kept.contains(node_id)).collect();
+        self.leaving = self.declared_dead.clone();
+        self.commands += COMMANDS_SKIPPED;
+        let ids: Vec<PartitionId> = self.partitions.keys().copied().collect();
+        for id in ids {
+            let partition = self.partitions.get_mut(&id).expect("the id was just listed");
+            partition.skips_ahead = true;
+            partition.compaction.claim = None;
+            // The step names a pass's output, and a survivor may hold one that this state does not list.
+            partition.compaction.steps += STEPS_SKIPPED;
+            partition.segments.edit(partition.segments.len() - 1, |last| {
+                // A lost node may have fenced a survivor's replica with a later epoch, which would block the recovery.
+                last.epoch = Epoch(last.epoch.0 + STEPS_SKIPPED);
+                // The failure detector names a recoverer.
+                last.phase = Phase::Sealing { recoverer: NodeId::NONE, recoverer_incarnation: 0 };
+            });
+        }
     }
 
     /// Removes all nodes but `node_id`, and all records that it does not hold.
@@ -79,12 +108,8 @@ impl State {
             };
             assert!(self.seal_and_open(&closing, at_ms), "the closing names the last segment at its epoch");
             let partition = self.partitions.get_mut(&partition_id).expect("the id was just listed");
-            let mut open = partition.segments.pop().expect("a chain is never empty");
-            open.number = open.number.max(highest.get(&partition_id).map_or(0, |number| number + 1));
-            open.base_offset += OFFSETS_SKIPPED;
-            let tail = open.base_offset;
-            partition.segments.push(open);
-            partition.lost.last_mut().expect("a possible loss leaves a gap").next = tail;
+            partition.skip_ahead(highest.get(&partition_id).map_or(0, |number| number + 1));
+            let tail = partition.last().base_offset;
             missing.push(Loss { from, next: tail, exact: false });
             Remains { partition_id, records: partition.records_between(partition.first_offset(), tail), missing }
         };
@@ -93,6 +118,15 @@ impl State {
 }
 
 impl PartitionInfo {
+    /// Widens the gap before the segment that has just been opened, and raises its number to at least `number`.
+    pub(super) fn skip_ahead(&mut self, number: u64) {
+        let mut open = self.segments.pop().expect("a chain is never empty");
+        open.number = open.number.max(number);
+        open.base_offset += OFFSETS_SKIPPED;
+        self.lost.last_mut().expect("a possible loss leaves a gap").next = open.base_offset;
+        self.segments.push(open);
+    }
+
     /// Makes `replica` the only replica of each sealed segment, and cuts the segment to the records that it holds.
     /// Returns the resulting gaps.
     fn keep_sealed(&mut self, replica: &Replica, held: &Holdings) -> Vec<Loss> {
@@ -161,5 +195,24 @@ mod tests {
         let only_replica = [Replica { node_id: NodeId(2), disk_id: "d".into() }];
         assert!(partition.segments.iter().all(|segment| segment.replicas == only_replica));
         assert!(state.has_assigned(unknown.partition_id) && state.has_assigned(PartitionId(1_000_000)));
+    }
+
+    #[test]
+    fn several_survivors_skip_offsets_numbers_and_epochs_at_the_first_seal_only() {
+        let mut state = fixtures::cluster_in_racks(&[""; 4]);
+        state.apply(&fixtures::create_topic("t", 3));
+        state.keep_nodes(&[NodeId(2), NodeId(4)].into());
+        assert_eq!(state.declared_dead, [NodeId(1), NodeId(3)].into());
+        let mut seal = || {
+            let partition = state.named("t");
+            let at = SegmentAt { uid: partition.last().uid(partition.id), epoch: partition.last().epoch };
+            assert!(at.epoch > Epoch(STEPS_SKIPPED));
+            assert!(state.seal_and_open(&Closing::new(at, 5, 100), 0));
+            (state.named("t").last().number, state.named("t").last().base_offset)
+        };
+        let (number, next) = seal();
+        assert!(number > SEGMENTS_SKIPPED && next > Offset(OFFSETS_SKIPPED));
+        assert_eq!(seal(), (number + 1, next + 5));
+        assert_eq!(state.named("t").lost, [Loss { from: Offset(5), next, exact: false }]);
     }
 }

@@ -124,6 +124,7 @@ impl State {
                 log_start_offset: Offset::default(),
                 lost: Vec::new(),
                 losses: 0,
+                skips_ahead: false,
                 transactions: None,
                 compaction: super::CompactionState::default(),
                 changed: number,

@@ -44,9 +44,9 @@ impl StoredState {
         self.applied.index()
     }
 
-    /// Returns the term of the last applied entry, or 0.
-    pub(crate) fn last_term(&self) -> u64 {
-        self.applied.last.map_or(0, |id| id.leader_id.term)
+    /// Returns the id of the last applied entry.
+    pub(crate) fn last(&self) -> Option<LogId<RaftId>> {
+        self.applied.last
     }
 
     pub(crate) fn into_state(self) -> State {

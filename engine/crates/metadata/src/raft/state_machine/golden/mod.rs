@@ -82,6 +82,11 @@ fn transactional_and_compacted_partition() {
 }
 
 #[test]
+fn partition_after_a_forced_recovery() {
+    golden::check::<PartitionInfo>(include_str!("level3/forced_partition.json"));
+}
+
+#[test]
 fn a_snapshot_without_topic_records_is_converted() {
     let [old]: [serde_json::Value; 1] =
         serde_json::from_str(include_str!("level1/legacy_snapshot.json")).expect("is JSON");

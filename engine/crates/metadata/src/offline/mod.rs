@@ -7,6 +7,8 @@
 //!                                          (the commit point)             (also done by the next start)
 //! ```
 
+mod plan;
+
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::{fs, io};
@@ -22,13 +24,15 @@ use walrus_peer::handshake::fingerprint;
 use walrus_peer::{Local, NodeRecord, PeerError, Peers};
 use walrus_security::tls::Tls;
 
+pub use self::plan::{PlanError, RecoveryPlan};
 use crate::MetadataError;
+use crate::controller::voters;
 use crate::identity::{Identity, MISMATCH};
 use crate::lease::DEFAULT_LENGTH;
 use crate::raft::log::file;
 use crate::raft::log::stored::{self, StoredLog};
 use crate::raft::state_machine::stored::{StoredState, write_first_snapshot};
-use crate::raft::types::raft_id;
+use crate::raft::types::RaftId;
 use crate::state::{Holdings, NodeInfo, Remains, State};
 
 const IDENTITY: &str = "cluster.json";
@@ -48,6 +52,8 @@ pub struct StoppedMetadata {
     pub last_index: u64,
     /// The Raft log ends with an invalid record, as after a crash during a write.
     pub is_log_torn: bool,
+    /// Id of the last entry. It also orders the leaders of one term, of which openraft can have several.
+    last: Option<LogId<RaftId>>,
     dir: PathBuf,
     identity: Identity,
     stamp: Option<u64>,
@@ -74,7 +80,8 @@ impl StoppedMetadata {
         }
         stored.apply(log.entries).map_err(|error| vec![error.into()])?;
         Ok(Some(StoppedMetadata {
-            last_term: stored.last_term(),
+            last: stored.last(),
+            last_term: stored.last().map_or(0, |id| id.leader_id.term),
             last_index: stored.last_index(),
             state: stored.into_state(),
             is_log_torn: log.is_torn,
@@ -143,23 +150,28 @@ impl StoppedMetadata {
 
     /// Replaces the files with those of a new cluster that starts from [`Self::state`]. Returns its cluster id.
     pub fn write_new_cluster(self) -> Result<String, MetadataError> {
+        assert!(self.state.nodes.keys().eq([&self.node_id()]), "the new cluster consists of this node");
+        let cluster_id = random_u128().map_err(|error| MetadataError::io("generate a cluster id for", &self.dir, error))?;
+        self.replace(cluster_id)
+    }
+
+    fn replace(self, cluster_id: u128) -> Result<String, MetadataError> {
         let dir = self.dir.clone();
-        let cluster_id = self.commit()?;
+        let cluster_id = self.commit(cluster_id)?;
         complete_replacement(&dir)?;
         Ok(cluster_id)
     }
 
-    fn commit(self) -> Result<String, MetadataError> {
-        assert!(self.state.nodes.keys().eq([&self.node_id()]), "the new cluster consists of this node");
+    fn commit(self, cluster_id: u128) -> Result<String, MetadataError> {
         complete_replacement(&self.dir)?;
         let staged = self.dir.join(COMMITTED).with_extension("tmp");
         let failed = |error| MetadataError::io("write", &staged, error);
         // An earlier attempt may have been interrupted.
         ignore_missing(fs::remove_dir_all(&staged)).and_then(|()| fs::create_dir(&staged)).map_err(failed)?;
-        let identity = self.identity.successor(random_u128().map_err(failed)?);
+        let identity = self.identity.successor(cluster_id);
         let cluster_id = identity.member().cluster_id;
-        // The log starts purged, so that nodes that join receive the snapshot.
-        let voter = raft_id(identity.generation, identity.node_id);
+        // The log starts purged, so that nodes that join receive the snapshot. All survivors derive the same log id.
+        let voter = voters::first_membership(&self.state).voter_ids().min().expect("this node stays");
         let first = LogId::new(CommittedLeaderId::new(1, voter), self.last_index + 1);
         write_first_snapshot(&staged.join(SNAPSHOT), first, &cluster_id, self.state).map_err(failed)?;
         stored::write_purged(&staged.join(LOG), first)?;

@@ -1,8 +1,11 @@
-//! `walrus force-new-cluster`: makes a surviving node the only member of a new cluster.
+//! `walrus force-new-cluster`: makes a surviving node the only member of a new cluster. To keep several nodes, see
+//! [`keep_nodes`].
 //!
 //! Only the metadata is replaced, and nothing is written before the operator has confirmed. The new cluster has a new
 //! cluster id, so the old nodes cannot connect to it. An old node that reaches one of its nodes stops permanently, so
 //! that the old nodes do not go on serving as a second cluster.
+
+pub(super) mod keep_nodes;
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -59,35 +62,17 @@ struct PartitionReport {
 }
 
 pub(super) fn run(out: &mut impl Write, dir: &Path, options: Options<'_>) -> Result<Outcome, ToolError> {
-    let paths = options.security_dir.map(|dir| TlsPaths { dir: dir.to_owned(), listener: None, client_ca: None });
-    let tls = paths.map(Tls::load).transpose().map_err(|error| rejected(&error.to_string()))?;
     let store = open_store(dir, !options.dry_run)?;
     store.check_consistency()?;
     let record = store.record()?;
-    let no_metadata = || rejected("this node has no metadata that lists it as a member; use another surviving node");
-    let metadata = StoppedMetadata::read(&dir.join("metadata")).map_err(|mut errors| errors.swap_remove(0))?;
-    let mut metadata = metadata.ok_or_else(no_metadata)?;
+    let mut metadata = read_metadata(dir)?;
     metadata.check(record.stamp, record.member.as_ref())?;
     let (node_id, cluster_id) = (metadata.node_id(), metadata.cluster_id());
     let others = metadata.other_members();
     if others.is_empty() && metadata.state.nodes.contains_key(&node_id) {
         return Err(rejected(&format!("node {node_id} is already the only member of its cluster; start it as usual")));
     }
-    if !options.dry_run {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let running = runtime.block_on(metadata.running_member(tls)).map_err(|error| {
-            rejected(&format!(
-                "a node of this cluster may be running; nothing was changed. Stop all nodes first, and give this \
-                 command the same --security-dir as the node, if any. {error}"
-            ))
-        })?;
-        if let Some(running) = running {
-            return Err(rejected(&format!(
-                "node {running} of this cluster is running; nothing was changed. If a majority can run, start this \
-                 node as usual. Otherwise stop all nodes first"
-            )));
-        }
-    }
+    check_all_stopped(&metadata, options)?;
 
     let held = holdings(&store)?;
     let is_orphan = |uid: &SegmentUid| held.files[uid].0 > 0 && metadata.state.is_older_than(*uid);
@@ -128,6 +113,36 @@ pub(super) fn run(out: &mut impl Write, dir: &Path, options: Options<'_>) -> Res
         None => writeln!(out, "This was a dry run; nothing was changed.")?,
     }
     Ok(Outcome::Success)
+}
+
+fn read_metadata(dir: &Path) -> Result<StoppedMetadata, ToolError> {
+    StoppedMetadata::read(&dir.join("metadata")).map_err(|mut errors| errors.swap_remove(0))?.ok_or_else(no_metadata)
+}
+
+fn no_metadata() -> ToolError {
+    rejected("this node has no metadata that lists it as a member; use another surviving node")
+}
+
+/// Fails if another node of the old cluster may be running, except in a dry run.
+fn check_all_stopped(metadata: &StoppedMetadata, options: Options<'_>) -> Result<(), ToolError> {
+    let paths = options.security_dir.map(|dir| TlsPaths { dir: dir.to_owned(), listener: None, client_ca: None });
+    let tls = paths.map(Tls::load).transpose().map_err(|error| rejected(&error.to_string()))?;
+    if !options.dry_run {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let running = runtime.block_on(metadata.running_member(tls)).map_err(|error| {
+            rejected(&format!(
+                "a node of this cluster may be running; nothing was changed. Stop all nodes first, and give this \
+                 command the same --security-dir as the node, if any. {error}"
+            ))
+        })?;
+        if let Some(running) = running {
+            return Err(rejected(&format!(
+                "node {running} of this cluster is running; nothing was changed. If a majority can run, start this \
+                 node as usual. Otherwise stop all nodes first"
+            )));
+        }
+    }
+    Ok(())
 }
 
 fn rejected(reason: &str) -> ToolError {
