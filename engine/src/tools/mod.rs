@@ -126,9 +126,9 @@ impl Tool {
             Tool::ForceNewCluster { ref dir, ref keep_nodes, ref plan, ref security_dir, dry_run, yes, json } => {
                 let options = force_new_cluster::Options { security_dir: security_dir.as_deref(), dry_run, yes, json };
                 match plan {
-Some(plan) => (force_new_cluster::keep_nodes::run(out, dir, plan, keep_nodes, options), json),
-None => (force_new_cluster::run(out, dir, options), json),
-}
+                    Some(plan) => (force_new_cluster::keep_nodes::run(out, dir, plan, keep_nodes, options), json),
+                    None => (force_new_cluster::run(out, dir, options), json),
+                }
             }
         };
         let flushed = out.flush();

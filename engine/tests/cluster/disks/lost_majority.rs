@@ -14,9 +14,9 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::{Request, StrBytes};
 use walrus_testkit::cluster::Cluster;
-use walrus_testkit::{eventually, poll_until_timeout};
 use walrus_testkit::frames::name;
 use walrus_testkit::runbook::{Runbook, contents, tool};
+use walrus_testkit::{eventually, poll_until_timeout};
 
 use crate::support::kafka_client::{KafkaClient, call, connect};
 
@@ -174,7 +174,8 @@ fn the_runbook_keeps_the_records_of_all_survivors_when_the_voters_are_lost() {
     let dirs: Vec<&Path> = dirs.iter().map(AsRef::as_ref).collect();
     let ids = Vec::from_iter(kept.iter().map(u64::to_string)).join(",");
     let [outdated, plan] = ["outdated", "plan"].map(|name| dirs[0].with_extension(name).display().to_string());
-    let refusal = |plan: &str, dir: &Path| tool(&["force-new-cluster", "--yes", "--plan", plan], dir).with_code(1).stderr;
+    let refusal =
+        |plan: &str, dir: &Path| tool(&["force-new-cluster", "--yes", "--plan", plan], dir).with_code(1).stderr;
     let _ = tool(&["force-new-cluster", "--keep-nodes", &ids, "--plan", &outdated], dirs[0]).with_code(0);
     assert!(refusal(&outdated, dirs[1]).contains("newer metadata than the plan"));
     fs::write(&outdated, "torn file").expect("is written");
@@ -204,7 +205,8 @@ fn the_runbook_keeps_the_records_of_all_survivors_when_the_voters_are_lost() {
     cluster.start_node(kept[0]);
 
     // Recovery waits for 30 s before it gives up on the replicas of a dead node.
-    let members = || Some(cluster.node(kept[0]).metrics()?["membership_config"]["membership"]["nodes"].as_object()?.len());
+    let members =
+        || Some(cluster.node(kept[0]).metrics()?["membership_config"]["membership"]["nodes"].as_object()?.len());
     let are_removed = (0..4).any(|_| poll_until_timeout(|| members().filter(|count| *count == kept.len())).is_some());
     assert!(are_removed, "the lost nodes are still members");
     put_all(&cluster, kept[0], "new");

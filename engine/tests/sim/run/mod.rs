@@ -135,7 +135,8 @@ impl Run {
         let plan = Plan::draw(seed, &mut rng);
         trace::note("plan", format!("{plan:?}"));
         let mut sim = network(seed, TICK, plan.slowest);
-        let hosts: Vec<Rc<Host>> = (1..=plan.rates.len() as u64).map(|id| Host::new(id, &plan, root.to_owned())).collect();
+        let hosts: Vec<Rc<Host>> =
+            (1..=plan.rates.len() as u64).map(|id| Host::new(id, &plan, root.to_owned())).collect();
         for host in hosts.iter().filter(|host| host.id <= NodeId(plan.first_nodes)) {
             host.add_to(&mut sim);
         }

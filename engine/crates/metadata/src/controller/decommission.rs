@@ -20,9 +20,8 @@ pub(super) async fn remove_nodes(raft_node: &RaftNode) {
 /// a node as soon as it has been removed.
 fn removals(raft_node: &RaftNode) -> Vec<Command> {
     raft_node.view.read(|state| {
-        let free = state.nodes.iter().filter(|(node_id, _)| {
-            state.is_removable(**node_id) && !raft_node.may_vote(**node_id)
-        });
+        let free =
+            state.nodes.iter().filter(|(node_id, _)| state.is_removable(**node_id) && !raft_node.may_vote(**node_id));
         free.map(|(node_id, info)| Command::RemoveNode { node_id: *node_id, generation: info.generation }).collect()
     })
 }

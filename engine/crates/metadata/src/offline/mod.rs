@@ -151,7 +151,8 @@ impl StoppedMetadata {
     /// Replaces the files with those of a new cluster that starts from [`Self::state`]. Returns its cluster id.
     pub fn write_new_cluster(self) -> Result<String, MetadataError> {
         assert!(self.state.nodes.keys().eq([&self.node_id()]), "the new cluster consists of this node");
-        let cluster_id = random_u128().map_err(|error| MetadataError::io("generate a cluster id for", &self.dir, error))?;
+        let cluster_id =
+            random_u128().map_err(|error| MetadataError::io("generate a cluster id for", &self.dir, error))?;
         self.replace(cluster_id)
     }
 

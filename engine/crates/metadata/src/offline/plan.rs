@@ -28,7 +28,9 @@ use crate::state::State;
 pub enum PlanError {
     #[error("keeping several nodes needs feature level {}; run the command without --keep-nodes", Level::KEPT_NODES)]
     Level,
-    #[error("this node's metadata does not list node {0}; check the id, or make the plan on a node with newer metadata")]
+    #[error(
+        "this node's metadata does not list node {0}; check the id, or make the plan on a node with newer metadata"
+    )]
     UnknownNode(NodeId),
     #[error("node {0} with this data directory is not among the nodes to keep; check --keep-nodes")]
     NotKept(NodeId),
@@ -61,7 +63,8 @@ impl RecoveryPlan {
     /// Reads and verifies a file.
     pub fn read(path: &Path) -> Result<Self, PlanError> {
         let bytes = fs::read(path)?;
-        let (_, json) = bytes.split_first_chunk().filter(|(crc, json)| **crc == checksum(json)).ok_or(PlanError::Damaged)?;
+        let (_, json) =
+            bytes.split_first_chunk().filter(|(crc, json)| **crc == checksum(json)).ok_or(PlanError::Damaged)?;
         serde_json::from_slice(json).map_err(|_| PlanError::Damaged)
     }
 

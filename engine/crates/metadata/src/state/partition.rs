@@ -186,7 +186,8 @@ impl State {
     pub(super) fn seal_and_open(&mut self, closing: &Closing, at_ms: u64) -> bool {
         let changed = self.commands;
         let Some(partition) = self.partition_by_id(closing.segment.uid.partition_id) else { return false };
-        let gap = (closing.possible_loss || partition.skips_ahead).then(|| self.topic_of(partition).config.gap_end(closing));
+        let gap =
+            (closing.possible_loss || partition.skips_ahead).then(|| self.topic_of(partition).config.gap_end(closing));
         let flush = self.topic_of(partition).config.flush;
         let Some(partition) = self.last_at(closing.segment) else { return false };
         partition.changed = changed;

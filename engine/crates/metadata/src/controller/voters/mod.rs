@@ -68,7 +68,8 @@ pub(crate) fn has_final_role(state: &State, group: &Group, id: RaftId) -> bool {
             && voters.len() >= voter_seats(state.level, state.members())
             && voters.iter().all(|voter| node_of(*voter) != node_of(id))
     };
-    group.get_node(&id).is_some() && group.get_joint_config().iter().all(|voters| voters.contains(&id) || is_spare(voters))
+    group.get_node(&id).is_some()
+        && group.get_joint_config().iter().all(|voters| voters.contains(&id) || is_spare(voters))
 }
 
 impl RaftNode {
