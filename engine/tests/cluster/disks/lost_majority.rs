@@ -197,8 +197,10 @@ fn the_runbook_keeps_the_records_of_all_survivors_when_the_voters_are_lost() {
     assert!(refusal(&plan, &cluster.node(lost[0]).data_dir()).contains("not among the nodes to keep"));
 
     // A survivor that was forgotten is stopped like a lost node that returns, but can still adopt the plan.
-    kept.iter().chain(&lost[..1]).for_each(|id| cluster.start_node(*id));
+    // They run in turn, because the old leader would otherwise send the survivor entries that the plan lacks.
+    kept[1..].iter().for_each(|id| cluster.start_node(*id));
     for id in [kept[0], lost[0]] {
+        cluster.start_node(id);
         assert!(!cluster.node_mut(id).wait_for_exit().success());
     }
     let _ = tool(&["force-new-cluster", "--yes", "--plan", &plan], dirs[0]).with_code(0);

@@ -34,7 +34,10 @@ pub enum PlanError {
     UnknownNode(NodeId),
     #[error("node {0} with this data directory is not among the nodes to keep; check --keep-nodes")]
     NotKept(NodeId),
-    #[error("this node has newer metadata than the plan; make a new plan here, and use only that one")]
+    #[error(
+        "this node has newer metadata than the plan; make a new plan here for all nodes or, if the new cluster has \
+         already started, join it with an empty directory"
+    )]
     Outdated,
     #[error("this node has already adopted the plan; start it as usual")]
     Adopted,
