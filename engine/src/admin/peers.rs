@@ -136,7 +136,9 @@ impl Nodes {
         let me = self.broker.context.config.node_id;
         let unreachable = self.broker.context.metadata.unreachable_nodes();
         let mut requests = JoinSet::new();
-        for node in nodes.into_iter().filter(|node| *node == me || (self.can_ask_others() && !unreachable.contains(node))) {
+        for node in
+            nodes.into_iter().filter(|node| *node == me || (self.can_ask_others() && !unreachable.contains(node)))
+        {
             let broker = Arc::clone(&self.broker);
             let request = request.clone();
             requests.spawn(async move {

@@ -158,7 +158,10 @@ pub async fn topics(broker: &Broker, session: &Session) -> Vec<u8> {
 /// Returns the `METRICS` response.
 pub fn node(broker: &Broker) -> NodeStatus {
     let raft = broker.context.metadata.raft_metrics();
-    NodeStatus { raft, broker: broker_metrics(broker, &broker.context.metadata.view(|state| broker.degraded.totals(state))) }
+    NodeStatus {
+        raft,
+        broker: broker_metrics(broker, &broker.context.metadata.view(|state| broker.degraded.totals(state))),
+    }
 }
 
 /// Counts the segments of a partition that have too few complete replicas.
@@ -279,7 +282,10 @@ fn broker_metrics(broker: &Broker, totals: &Totals) -> BrokerMetrics {
         ready: not_ready(broker).is_none(),
         lease_remaining_ms: lease_remaining_ms(broker),
         timeout_factor: broker.context.peers.backoff().factor().into(),
-        leader_partitions: broker.context.metadata.view(|state| leader_partitions(state, broker.context.config.node_id)),
+        leader_partitions: broker
+            .context
+            .metadata
+            .view(|state| leader_partitions(state, broker.context.config.node_id)),
         uptime_ms: counters.started.elapsed().as_millis() as u64,
         topics: totals.topics as u64,
         partitions: totals.partitions as u64,

@@ -27,7 +27,8 @@ pub fn topic_metrics(log: &Log) -> (Vec<(String, TopicMetrics)>, u64) {
     let mut used = log.partitions().all();
     used.retain(|partition| partition.produced.records() > 0 || partition.consumed.records() > 0);
     log.context().metadata.view(|state| {
-        let mut topics: BTreeMap<_, _> = state.topics.keys().map(|name| (name.as_str(), TopicMetrics::default())).collect();
+        let mut topics: BTreeMap<_, _> =
+            state.topics.keys().map(|name| (name.as_str(), TopicMetrics::default())).collect();
         for partition in &used {
             let Some(info) = state.partition_by_id(partition.id) else { continue };
             let topic = topics.entry(&info.topic).or_default();
@@ -38,7 +39,8 @@ pub fn topic_metrics(log: &Log) -> (Vec<(String, TopicMetrics)>, u64) {
         }
         for info in state.partitions.values().filter(|info| info.last().leader == log.context().config.node_id) {
             // Look the segment up by number, because the chain may still end with one that is now sealed.
-            let open = log.partitions().by_id(info.id).and_then(|partition| partition.segment(info.last().uid(info.id)));
+            let open =
+                log.partitions().by_id(info.id).and_then(|partition| partition.segment(info.last().uid(info.id)));
             topics.entry(&info.topic).or_default().size_bytes +=
                 info.segments.sealed_bytes() + record_bytes(open.as_ref().map_or(0, Segment::size_bytes));
         }

@@ -9,14 +9,20 @@ use walrus_metadata::state::SegmentAt;
 
 #[test]
 fn calls() {
-    golden::check::<ReplicaRequest>(concat!(include_str!("level1/calls.json"), include_str!("level2/calls.json"), include_str!("level3/lag_calls.json"), include_str!("level3/brief_report.json")));
+    golden::check::<ReplicaRequest>(concat!(
+        include_str!("level1/calls.json"),
+        include_str!("level2/calls.json"),
+        include_str!("level3/lag_calls.json"),
+        include_str!("level3/brief_report.json")
+    ));
 }
 
 #[test]
 fn call_replies() {
     golden::check::<ReplicaResponse>(concat!(
         include_str!("level1/call_replies.json"),
-        include_str!("level2/call_replies.json"), include_str!("level3/lag_replies.json"),
+        include_str!("level2/call_replies.json"),
+        include_str!("level3/lag_replies.json"),
         include_str!("level3/index_limits.json")
     ));
 }

@@ -237,7 +237,7 @@ impl LedSegment {
             let follower = &mut self.progress.lock().followers[index];
             follower.state = FollowerState::Unavailable;
             follower.failed_since.get_or_insert_with(Instant::now);
-self.activity.notify(Watcher::FailedReplicas);
+            self.activity.notify(Watcher::FailedReplicas);
             self.may_lag(index, follower);
         }
     }

@@ -45,7 +45,11 @@ fn rpc_requests() {
 fn rpc_replies() {
     // Outcomes have their own fixture, and fatal errors belong to openraft.
     golden::check_except::<Reply>(
-        concat!(include_str!("level1/replies.json"), include_str!("level2/replies.json"), include_str!("level3/grant.json")),
+        concat!(
+            include_str!("level1/replies.json"),
+            include_str!("level2/replies.json"),
+            include_str!("level3/grant.json")
+        ),
         &["Applied", "Panicked"],
     );
 }
