@@ -40,8 +40,8 @@ pub(crate) struct OpenSegments {
 enum Entry {
     /// The previous incarnation left the file like this, and no handle has opened it for writing since.
     Saved(Arc<Saved>),
-    /// This handle's state describes the file.
-    Live(Weak<Inner>),
+    /// This handle writes the file. Its state describes the file, unless a read has found corruption.
+    Live { writer: Weak<Inner>, needs_scan: bool },
 }
 
 /// A segment file that is fsynced and ends with its last batch.
@@ -79,21 +79,33 @@ impl OpenSegments {
 
     /// Records that `segment` is now the handle that writes its file.
     pub(crate) fn track(&self, segment: &Arc<Inner>) {
-        self.entries.lock().insert(segment.spec.uid, Entry::Live(Arc::downgrade(segment)));
+        let entry = Entry::Live { writer: Arc::downgrade(segment), needs_scan: false };
+        self.entries.lock().insert(segment.spec.uid, entry);
     }
 
     /// Returns true if `segment` is the handle that writes its file.
     pub(crate) fn is_writer(&self, segment: &Inner) -> bool {
         let entries = self.entries.lock();
-        matches!(entries.get(&segment.spec.uid), Some(Entry::Live(writer)) if std::ptr::eq(writer.as_ptr(), segment))
+        let entry = entries.get(&segment.spec.uid);
+        matches!(entry, Some(Entry::Live { writer, .. }) if std::ptr::eq(writer.as_ptr(), segment))
     }
 
     /// Returns true if a handle of this incarnation may have written to the file.
     pub(super) fn has_writer(&self, uid: SegmentUid) -> bool {
-        matches!(self.entries.lock().get(&uid), Some(Entry::Live(_)))
+        matches!(self.entries.lock().get(&uid), Some(Entry::Live { .. }))
     }
 
-    /// Forgets a file that has a footer, is deleted or needs a scan.
+    /// Makes the next open scan the file. It keeps its writer, which the writeback journal may still have to fsync.
+    pub(crate) fn require_scan(&self, uid: SegmentUid) {
+        let mut entries = self.entries.lock();
+        if let Some(Entry::Live { needs_scan, .. }) = entries.get_mut(&uid) {
+            *needs_scan = true;
+        } else {
+            entries.remove(&uid);
+        }
+    }
+
+    /// Forgets a file. It must be fsynced or about to be deleted, because the writeback journal drops its copies.
     pub(crate) fn forget(&self, uid: SegmentUid) {
         self.entries.lock().remove(&uid);
     }
@@ -128,7 +140,8 @@ impl OpenSegments {
         let entries = std::mem::take(&mut *self.entries.lock());
         let saved = entries.into_iter().filter_map(|(uid, entry)| match entry {
             Entry::Saved(saved) => Some((uid, saved)),
-            Entry::Live(segment) => Some((uid, Arc::new(describe(shared, &*segment.upgrade()?)?))),
+            Entry::Live { needs_scan: true, .. } => None,
+            Entry::Live { writer, .. } => Some((uid, Arc::new(describe(shared, &*writer.upgrade()?)?))),
         });
         if let Err(error) = fs::write(&self.path, encode(saved, journal_id)) {
             tracing::warn!(path = %self.path.display(), %error, "failed to write a file; the next start will be slower");

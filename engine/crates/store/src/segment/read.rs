@@ -139,7 +139,7 @@ fn check_batch(segment: &Inner, bytes: &Bytes, cut: &Cut) -> Result<(BatchHeader
 
 fn corrupt(segment: &Inner, first_index: u64, end_index: u64, reason: &str) -> StoreError {
     segment.shared.files.loans.distrust(segment.spec.uid);
-    segment.shared.open_segments.forget(segment.spec.uid);
+    segment.shared.open_segments.require_scan(segment.spec.uid);
     StoreError::Corrupt { uid: segment.spec.uid, first_index, end_index, reason: reason.into() }
 }
 

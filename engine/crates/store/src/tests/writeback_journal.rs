@@ -188,6 +188,15 @@ fn a_file_that_is_reused_or_has_lost_a_page_is_not_copied() {
 }
 
 #[test]
+fn a_segment_is_still_fsynced_after_a_read_has_found_corruption() {
+    let mut fixture = Fixture::new(2);
+    fixture.trickle();
+    segment_file(&fixture.store, cached(1).uid).write_all_at(&[0xff; 8], DATA_START).unwrap();
+    assert!(matches!(fixture.segments[0].read(0, 1, 1), Err(StoreError::Corrupt { .. })));
+    assert_eq!([fixture.pass(STAGE_TIME), fixture.pass(STAGE_TIME)], [0, 2]);
+}
+
+#[test]
 fn the_truncation_of_a_torn_file_is_fsynced() {
     let mut fixture = Fixture::new(2);
     fixture.append();
