@@ -296,7 +296,7 @@ pub(crate) struct Replayed {
     pub(crate) failed: BTreeSet<SegmentUid>,
 }
 
-/// Writes the previous incarnation's copies to their segments, and deletes its files.
+/// Writes the previous incarnation's copies to their segments.
 ///
 /// A round or file that is lost needs no record here. After a power failure, a replica without a clean marker is
 /// suspect anyway, and one that is shorter than its marker becomes suspect when it is opened.
@@ -324,8 +324,14 @@ pub(crate) fn replay(dir: &Path, identity: &Identity, files: &Files, disk: &dyn 
         });
         replayed.into_inner()
     };
-    paths.iter().for_each(|path| remove(path));
     Ok(replayed)
+}
+
+/// Deletes the previous incarnation's files. The segments whose [`replay`] has failed must be durably suspect by now.
+pub(crate) fn remove_replayed(dir: &Path) {
+    for name in FILE_NAMES {
+        remove(&dir.join(name));
+    }
 }
 
 /// Fsyncs a file whose page cache has survived. Writes its copies first, in case a failed fsync has dropped them.

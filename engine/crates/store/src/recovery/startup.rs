@@ -92,6 +92,7 @@ impl Start {
         let writes = Arc::clone(health.stall_detector(Durability::Synced));
         let fences = Fences::open(fences_path, stored_fences, stamp, identity.crashes(), Arc::clone(disk), writes)?;
         fences.record(copied.failed, |entry| entry.suspect = true)?;
+        writeback_journal::remove_replayed(&config.data_dir);
         if identity.journal_is_torn() {
             tracing::warn!("failed to read part of the journal; synced records may be lost");
             fences.mark_all_suspect()?;
