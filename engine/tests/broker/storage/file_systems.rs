@@ -26,12 +26,13 @@ fn sealed_segments_keep_no_preallocated_space() {
     assert_eq!(client.call("REGISTER t segment_entries=1"), "OK");
     let before = used_bytes(&machine);
     // The footer rewrites the last block. Only a record with more blocks than that keeps an extent in use.
-    let request = format!("PUT t {}", "x".repeat(10_000));
+    // Each of these records reserves about 1 MB.
+    let request = format!("PUT t {}", "x".repeat(250_000));
     (0..50).for_each(|_| assert_eq!(client.call(&request), "OK"));
     broker.process.signal(libc::SIGTERM);
     assert!(broker.process.wait().success());
     let grown = used_bytes(&machine).saturating_sub(before);
-    assert!(grown < 8 << 20, "50 small segments take {grown} bytes");
+    assert!(grown < 20 << 20, "50 small segments take {grown} bytes");
 }
 
 #[test]
