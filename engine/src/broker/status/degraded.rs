@@ -34,17 +34,18 @@ impl DegradedPartitions {
         }
     }
 
-    /// Returns the metrics of node `me`. If it has a lease, a node without a report counts as unreachable.
+    /// Returns the metrics of node `me`. No node counts as unreachable unless `me` has a lease.
     pub fn replication_metrics(
         &self,
         state: &State,
         states: &ReplicaStates,
         me: NodeId,
         has_lease: bool,
+        is_unreachable: impl Fn(NodeId) -> bool,
     ) -> ReplicationMetrics {
         let degraded = self.list(state);
         let unreachable: Vec<NodeId> =
-            state.nodes.keys().copied().filter(|node_id| has_lease && !states.has_report(*node_id)).collect();
+            state.nodes.keys().copied().filter(|node_id| has_lease && is_unreachable(*node_id)).collect();
         let on_unreachable: u64 = unreachable.iter().map(|node_id| leader_partitions(state, *node_id)).sum();
         let others = degraded.iter().filter(|info| !has_leader(info) && !unreachable.contains(&info.last().leader));
         let under_replicated = states.count_under_replicated(state, degraded.iter().map(|info| info.id));

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde_json::{Value, json};
 use walrus_client::protocol::metrics::{BalanceMetrics, BrokerMetrics, NodeShare};
+use walrus_common::level::Level;
 use walrus_common::types::{NodeId, Offset, SegmentUid};
 use walrus_metadata::state::{PartitionInfo, Phase, Replica, SegmentInfo, State};
 
@@ -220,9 +221,13 @@ pub async fn readiness_problem(broker: &Broker) -> Option<String> {
 pub async fn replication_metrics(broker: &Broker) -> ReplicationMetrics {
     let me = broker.context.config.node_id;
     let had_lease = broker.context.lease.is_valid();
+    // At lower levels the reports are large, so a healthy node may miss the timeout. Only its ping counts then.
+    let are_reports_small = broker.context.metadata.level() >= Level::LIVENESS;
+    let unreachable = broker.unreachable.check(&broker.log).await;
     let states = broker.replica_lag(|state| state.nodes.keys().copied().chain([me]).collect()).await;
     let has_lease = had_lease && broker.context.lease.is_valid();
-    broker.context.metadata.view(|state| broker.degraded.replication_metrics(state, &states, me, has_lease))
+    let is_down = |id: NodeId| !states.has_report(id) && (are_reports_small || unreachable.contains(&id));
+    broker.context.metadata.view(|state| broker.degraded.replication_metrics(state, &states, me, has_lease, is_down))
 }
 
 /// Updates the indexes behind the ISR, readiness and the metrics. Each of them then compares itself with a full scan.
@@ -231,7 +236,7 @@ pub fn check_indexes(broker: &Broker) {
     let states = crate::log::in_sync::local_states(&broker.log);
     broker.context.metadata.view(|state| {
         own_leaders(&broker.log, state);
-        broker.degraded.replication_metrics(state, &states, broker.context.config.node_id, true);
+        broker.degraded.replication_metrics(state, &states, broker.context.config.node_id, true, |_| false);
     });
 }
 
