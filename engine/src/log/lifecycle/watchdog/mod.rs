@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use tokio::time::Instant;
 use walrus_common::types::{NodeId, PartitionId};
 use walrus_metadata::state::{PartitionIndex, PartitionInfo, Replica, State};
@@ -40,11 +41,37 @@ const SPARE_AFTER: Duration = Duration::from_millis(500);
 const REPLACE_PAUSE: Duration = Duration::from_secs(30);
 /// Minimum interval between rollovers caused by a failed replica, whose disk may never recover.
 const FAILED_PAUSE: Duration = Duration::from_mins(10);
+/// Interval between requests to a node that does not respond.
+const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Runs both checks until the broker stops.
+/// Runs the checks until the broker stops.
 pub async fn run(log: Arc<Log>) {
     // Run them concurrently, because the replica check waits for other nodes.
-    tokio::join!(watch_commits(&log), watch_replica_sets(&log));
+    tokio::join!(watch_commits(&log), watch_replica_sets(&log), watch_outages(&log));
+}
+
+/// Keeps calling the nodes that do not respond, because failed calls measure the length of an outage. Otherwise
+/// `decommission --lost` would wait for the full time even if the node has been down for hours.
+async fn watch_outages(log: &Arc<Log>) {
+    let rounds = async {
+        let nothing = Bytes::new();
+        loop {
+            tokio::time::sleep(OUTAGE_CHECK_INTERVAL).await;
+            let nodes: Vec<NodeId> = log.context.metadata.view(|state| state.nodes.keys().copied().collect());
+            let mut calls = Vec::new();
+            for node_id in nodes {
+                if log.is_unresponsive(node_id) {
+                    // An isolated node still has its records, but would not answer a ping.
+                    calls.push(call(log, node_id, ReplicaRequest::Quorum, &nothing));
+                }
+            }
+            join_all(calls).await;
+        }
+    };
+    tokio::select! {
+        () = rounds => {}
+        () = log.context.shutdown.stopping() => {}
+    }
 }
 
 async fn watch_commits(log: &Arc<Log>) {
