@@ -18,8 +18,7 @@
 //! | | Cluster-wide defaults for topic settings |
 //! | | Unreachable nodes in lease grants; reports that list only lagging replicas |
 //! | | The writeback journal |
-//! | | At most five Raft voters
-//! | | At most five Raft voters; a forced recovery that keeps several nodes
+//! | | At most five Raft voters; a forced recovery that keeps several nodes |
 //! | | Forwarded Kafka batches |
 //! | | Segment files that were another segment's before |
 //!

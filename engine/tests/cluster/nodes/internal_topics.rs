@@ -30,8 +30,10 @@ fn an_upgrade_leaves_five_replicas_and_every_committed_offset() {
         cluster.node(id).wait_ready();
     }
     eventually("every node is still a replica", || replica_counts(&cluster) == Some([6].into()));
+    assert_eq!(store_version(&cluster), 4, "a downgrade is still possible");
     eventually("the level is raised", || cluster.client(1).cluster_upgrade(None).map(drop).ok());
     eventually("five nodes are replicas", || replica_counts(&cluster) == Some([5].into()));
+    eventually("earlier releases are locked out", || store_version(&cluster) == 5);
 
     for id in [5, 6] {
         cluster.node_mut(id).kill();
@@ -41,6 +43,11 @@ fn an_upgrade_leaves_five_replicas_and_every_committed_offset() {
         (groups.iter().filter(|group| group["offset"] == 1).count() == GROUPS).then_some(())
     });
     commit_all(&cluster, 2);
+}
+
+fn store_version(cluster: &Cluster) -> Value {
+    let record = std::fs::read(cluster.node(1).data_dir().join("store.json")).expect("is readable");
+    serde_json::from_slice::<Value>(&record).expect("is JSON")["format_version"].take()
 }
 
 fn commit_all(cluster: &Cluster, offset: i64) {

@@ -103,7 +103,9 @@ pub use self::journal::{PartHeader, RoundHeader};
 pub use self::segment::{BatchHeader, FileHeader, FlushedMark, Footer, ReuseMark};
 
 /// Newest data directory version that can be opened.
-pub const STORE_VERSION: u32 = STORE_VERSION_LEVEL_1;
+pub const STORE_VERSION: u32 = STORE_VERSION_LEVEL_3;
+/// The version of a data directory that may have reused files or a writeback journal.
+pub const STORE_VERSION_LEVEL_3: u32 = 5;
 /// The data directory version that covers all formats of feature level 1, and that a new directory starts with. A later
 /// format gets a higher version, which its writer sets with [`crate::Store::raise_version`].
 pub const STORE_VERSION_LEVEL_1: u32 = 4;

@@ -190,7 +190,7 @@ pub fn a_second_process_and_an_unsupported_version_are_rejected(config: StoreCon
     let path = config.data_dir.join("store.json");
     let text = std::fs::read_to_string(&path).unwrap();
     std::fs::write(&path, text.replace("\"format_version\": 4", "\"format_version\": 1")).unwrap();
-    assert!(matches!(Store::open(config), Err(StoreError::Version { found: 1, wanted: 4, .. })));
+    assert!(matches!(Store::open(config), Err(StoreError::Version { found: 1, wanted: 5, .. })));
 }
 
 pub fn everything_pending_is_written_before_the_store_stops(config: StoreConfig) {

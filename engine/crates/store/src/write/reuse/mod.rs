@@ -1,5 +1,5 @@
 //! Reused files: a busy partition's next segment overwrites an [expired] file instead of allocating new blocks, which
-//! doubles the speed of a saturated disk. See `docs/decisions/022`.
+//! speeds up a saturated disk. See `docs/decisions/022`.
 //!
 //! ```text
 //! │ header page │ batches, fsynced │ batches, in the page cache │ old bytes … │
