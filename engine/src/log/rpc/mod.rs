@@ -86,7 +86,7 @@ pub fn declared_dead(log: &Log) -> Vec<NodeId> {
 /// Serves the requests of one connection.
 pub async fn serve(log: &Arc<Log>, stream: Stream) -> io::Result<()> {
     let respond = |call, batches| async move {
-        if matches!(call, ReplicaRequest::Ping) && log.context.lease.is_isolated() {
+        if matches!(call, ReplicaRequest::Ping | ReplicaRequest::Lag) && log.context.lease.is_isolated() {
             // This node rejects clients. Without a reply, the caller leaves it out of the brokers that it lists.
             return None;
         }
