@@ -36,7 +36,8 @@ pub enum WriteOutcome {
 impl Peer {
     /// Connects to `node` as the given incarnation of the fake peer.
     pub fn connect(cluster: &Cluster, node: u64, incarnation: u64, purpose: Purpose) -> Self {
-        let mut stream = cluster.node(node).connect_peer().unwrap();
+        // A node that is starting binds its client port first.
+        let mut stream = walrus_testkit::eventually("the peer port is open", || cluster.node(node).connect_peer().ok());
         let hello =
             Hello { purpose: DATA, cluster_id: cluster.node(node).cluster_id(), incarnation, ..Hello::default() };
         assert_eq!(hello.send(&mut stream).unwrap().0, WELCOME);
