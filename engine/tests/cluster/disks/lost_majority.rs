@@ -158,7 +158,8 @@ fn the_runbook_keeps_the_records_of_all_survivors_when_the_voters_are_lost() {
             eventually("the record is stored", || client.put(topic, value.as_bytes()).is_ok());
         }
     };
-    let read_all = |cluster: &Cluster, id| Vec::from_iter(topics.iter().map(|topic| records_of(cluster, id, topic)));
+    let read_all =
+        |cluster: &Cluster, id| topics.iter().map(|topic| records_of(cluster, id, topic)).collect::<Vec<_>>();
     // With four replicas, every segment has one on a survivor, and no survivor has all segments.
     topics.iter().for_each(|topic| cluster.register(topic, &["segment_entries=4", "acks=all", "replicas=4"]));
     (0..6).for_each(|number| put_all(&cluster, 1, &number.to_string()));
@@ -172,7 +173,7 @@ fn the_runbook_keeps_the_records_of_all_survivors_when_the_voters_are_lost() {
 
     let dirs: Vec<_> = kept.iter().map(|id| cluster.node(*id).data_dir()).collect();
     let dirs: Vec<&Path> = dirs.iter().map(AsRef::as_ref).collect();
-    let ids = Vec::from_iter(kept.iter().map(u64::to_string)).join(",");
+    let ids = kept.iter().map(u64::to_string).collect::<Vec<_>>().join(",");
     let [outdated, plan] = ["outdated", "plan"].map(|name| dirs[0].with_extension(name).display().to_string());
     let refusal =
         |plan: &str, dir: &Path| tool(&["force-new-cluster", "--yes", "--plan", plan], dir).with_code(1).stderr;
@@ -184,7 +185,7 @@ fn the_runbook_keeps_the_records_of_all_survivors_when_the_voters_are_lost() {
     let mut runbook = Runbook::named("The voters are lost, but several nodes survive");
     let values = [("4,5,6,7", ids.as_str()), ("PLAN", plan.as_str())];
     let mut step = |dirs: &[&Path], input| {
-        Vec::from_iter(runbook.next_step_on(dirs, &values, input).into_iter().map(|ended| ended.with_code(0)))
+        runbook.next_step_on(dirs, &values, input).into_iter().map(|ended| ended.with_code(0)).collect::<Vec<_>>()
     };
     let reports: Vec<_> = step(&dirs, "").iter().map(|ended| ended.json_lines().remove(0)).collect();
     let age = |index: &usize| ["metadata_term", "metadata_index"].map(|field| reports[*index][field].as_u64());
