@@ -96,10 +96,10 @@ impl Session {
         }
     }
 
-    /// Returns the user's current limit in bytes per second.
+    /// Returns the user's current limit, in the unit of its kind.
     fn quota(&self, kind: QuotaKind) -> Option<NonZeroU64> {
         let login = self.login.as_ref()?;
-        login.access.borrow().quotas.rate(login.principal.name(), kind)
+        login.access.borrow().quotas.limit(login.principal.name(), kind)
     }
 
     /// Completes when the client's user has been deleted. The caller must then close the connection.

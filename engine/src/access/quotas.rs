@@ -25,7 +25,7 @@ const BURST: Duration = Duration::from_secs(1);
 pub struct Buckets {
     table: Mutex<Table>,
     /// The sum of all pauses in microseconds, by [`QuotaKind`].
-    delayed_micros: [AtomicU64; 2],
+    delayed_micros: [AtomicU64; QuotaKind::RATES.len()],
 }
 
 #[derive(Debug, Default)]
@@ -69,7 +69,7 @@ pub struct Meter {
     /// The [`Session::version`] for which the limits were loaded.
     version: u64,
     /// By [`QuotaKind`].
-    limits: [Option<Limit>; 2],
+    limits: [Option<Limit>; QuotaKind::RATES.len()],
 }
 
 #[derive(Debug)]
@@ -81,7 +81,7 @@ struct Limit {
 
 impl Meter {
     pub fn new(session: &Session, buckets: &Buckets) -> Self {
-        let mut meter = Meter { version: 0, limits: [None, None] };
+        let mut meter = Meter { version: 0, limits: QuotaKind::RATES.map(|_| None) };
         meter.refresh(session, buckets);
         meter
     }
@@ -98,7 +98,7 @@ impl Meter {
     fn load(&mut self, session: &Session, buckets: &Buckets) {
         self.version = session.version();
         let now = Instant::now();
-        for kind in QuotaKind::ALL {
+        for kind in QuotaKind::RATES {
             let old = self.limits[kind as usize].take();
             self.limits[kind as usize] = buckets.find(session, kind, now).map(|bucket| {
                 let unchanged = old.filter(|old| Arc::ptr_eq(&old.bucket, &bucket));

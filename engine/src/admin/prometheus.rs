@@ -220,7 +220,7 @@ fn access(out: &mut Scrape, buckets: &Buckets) {
     out.counter("walrus_logins_total", "Successful logins", totals.logins);
     out.counter("walrus_login_failures_total", "Failed logins and TLS handshakes", totals.failed_logins);
     out.counter("walrus_denials_total", "Operations that the ACLs denied", totals.denials);
-    let delays = QuotaKind::ALL.map(|kind| (vec![("quota", kind.name().to_owned())], buckets.delayed(kind)));
+    let delays = QuotaKind::RATES.map(|kind| (vec![("quota", kind.name().to_owned())], buckets.delayed(kind)));
     let delays = delays.into_iter().map(|(labels, delay)| (labels, ConstCounter::new(delay.as_secs_f64())));
     out.series("walrus_quota_delay_seconds_total", "Sum of the pauses that quotas imposed on connections", delays);
 }

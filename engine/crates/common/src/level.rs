@@ -21,6 +21,7 @@
 //! | | At most five Raft voters; a forced recovery that keeps several nodes |
 //! | | Forwarded Kafka batches |
 //! | | Segment files that were another segment's before |
+//! | | Owners of topics, groups and transactional ids; quotas on what a user holds |
 //!
 //! CONTRIBUTING.md describes how to put a feature behind a level.
 
@@ -77,6 +78,8 @@ impl Level {
     pub const FORWARDED_BATCHES: Level = Level(3);
     /// A segment file can have a reuse mark, and the bytes of an expired segment after it.
     pub const FILE_REUSE: Level = Level(3);
+    /// Stored state names the user that it counts against, and quotas can limit what a user holds.
+    pub const OWNERS: Level = Level(3);
 }
 
 impl Default for Level {

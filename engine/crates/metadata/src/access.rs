@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use walrus_common::level::Level;
 use walrus_security::Secret;
 use walrus_security::access::{AccessSnapshot, Change, ChangeError};
 
@@ -21,14 +20,16 @@ impl Metadata {
     }
 
     /// Validates and applies changes in order, and returns one result for each once [`Metadata::access`] shows them on
-    /// this node. Fails with `LevelTooLow` below [`Level::ACCESS`]. After another error, some may have been applied.
+    /// this node. Fails with `LevelTooLow` below [`Change::needs`]. After another error, some may have been applied.
     pub async fn change_access(&self, changes: &[Change]) -> Result<Vec<Result<(), ChangeError>>, MetadataError> {
-        if self.level() < Level::ACCESS {
+        if let Some((needed, feature)) = changes.iter().map(Change::needs).max()
+            && self.level() < needed
+        {
             // Another node may have raised the level just now.
             self.catch_up().await?;
-        }
-        if self.level() < Level::ACCESS {
-            return Err(MetadataError::LevelTooLow { feature: "users, ACLs and quotas", needed: Level::ACCESS });
+            if self.level() < needed {
+                return Err(MetadataError::LevelTooLow { feature, needed });
+            }
         }
         let mut results: Vec<_> = changes.iter().map(|change| change.validate().map_err(ChangeError::from)).collect();
         let mut valid: Vec<_> = changes.iter().zip(&mut results).filter(|(_, result)| result.is_ok()).collect();

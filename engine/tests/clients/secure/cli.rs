@@ -165,11 +165,13 @@ fn users_acls_and_quotas_are_created_listed_and_deleted() {
     cli.admin("quota set --user alice --produce 1MiB --consume 2000");
     cli.admin("quota set --default --consume 5000");
     cli.admin("quota delete --user alice --consume");
-    let quotas = json!([
-        { "user": null, "producer_byte_rate": null, "consumer_byte_rate": 5000 },
-        { "user": "alice", "producer_byte_rate": 1 << 20, "consumer_byte_rate": null },
-    ]);
-    assert_eq!(cli.admin("quota list"), quotas);
+    cli.admin("quota set --user alice --partitions 7");
+    cli.admin("quota set --user bob --storage 1GiB --groups 3");
+    cli.admin("quota delete --user bob");
+    let quotas = cli.admin("quota list");
+    let keys = ["user", "producer_byte_rate", "consumer_byte_rate", "max_partitions"];
+    let rows: Vec<_> = quotas.as_array().expect("is a list").iter().map(|row| keys.map(|key| &row[key])).collect();
+    assert_eq!(json!(rows), json!([[null, null, 5000, null], ["alice", 1 << 20, null, 7]]));
 
     cli.admin("user delete alice");
     assert_eq!(cli.admin("user list"), json!([]));

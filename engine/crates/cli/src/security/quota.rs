@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use clap::{ArgGroup, Subcommand};
+use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Args, Command, FromArgMatches, Subcommand};
 use kafka_protocol::messages::alter_client_quotas_request::{EntityData, EntryData, OpData};
 use kafka_protocol::messages::{AlterClientQuotasRequest, DescribeClientQuotasRequest};
 use serde_json::{Value, json};
-use walrus_security::quota::QuotaKind;
+use walrus_security::quota::{QuotaKind, Unit};
 
 use super::bare_name;
 use crate::failure::Failure;
 use crate::kafka::{Cluster, KafkaError, To, check, text};
-use crate::output::table::{Table, or_dash};
+use crate::output::table::Table;
 use crate::session::Session;
 use crate::units::{self, show_size};
 
@@ -19,32 +19,23 @@ use crate::units::{self, show_size};
 pub(crate) enum QuotaCommand {
     /// List the quotas
     List,
-    /// Limit the bytes per second that a user may send to or receive from each node
-    #[command(group = ArgGroup::new("rate").required(true).multiple(true))]
+    /// Limit how fast a user may work, or how much it may hold
     Set {
         #[command(flatten)]
         owner: Owner,
-        /// Bytes per second for producing, such as 10MiB
-        #[arg(long, value_name = "SIZE", value_parser = rate, group = "rate")]
-        produce: Option<u64>,
-        /// Bytes per second for consuming
-        #[arg(long, value_name = "SIZE", value_parser = rate, group = "rate")]
-        consume: Option<u64>,
+        #[command(flatten)]
+        limits: Flags<true>,
     },
-    /// Remove both limits of a user, or one of them
+    /// Remove all limits of a user, or those that are named
     Delete {
         #[command(flatten)]
         owner: Owner,
-        /// Remove the limit for producing
-        #[arg(long)]
-        produce: bool,
-        /// Remove the limit for consuming
-        #[arg(long)]
-        consume: bool,
+        #[command(flatten)]
+        limits: Flags<false>,
     },
 }
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
 pub(crate) struct Owner {
     /// The user whose quota this is
@@ -55,31 +46,72 @@ pub(crate) struct Owner {
     default: bool,
 }
 
-fn rate(text: &str) -> Result<u64, String> {
-    match units::size(text.trim_end_matches("/s"))? {
-        0 => Err("expected at least one byte per second; `quota delete` removes a limit".into()),
-        bytes => Ok(bytes),
+/// One flag for each [`QuotaKind`]. Holds those that were given, with their values if `SETS`.
+#[derive(Debug)]
+pub(crate) struct Flags<const SETS: bool>(Vec<(QuotaKind, Option<u64>)>);
+
+impl<const SETS: bool> Args for Flags<SETS> {
+    fn augment_args(command: Command) -> Command {
+        let flags = QuotaKind::ALL.map(QuotaKind::key).map(|key| {
+            let flag = Arg::new(key.name).long(key.flag).help(key.help).group("limit");
+            if SETS {
+                let value_name = if key.unit == Unit::Count { "N" } else { "SIZE" };
+                flag.action(ArgAction::Set).value_name(value_name).value_parser(move |text: &str| parse(key.unit, text))
+            } else {
+                flag.action(ArgAction::SetTrue)
+            }
+        });
+        command.group(ArgGroup::new("limit").required(SETS).multiple(true)).args(flags)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
     }
 }
 
-/// Bytes per second by kind.
-type Rates = BTreeMap<QuotaKind, u64>;
+impl<const SETS: bool> FromArgMatches for Flags<SETS> {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let given = QuotaKind::ALL.into_iter().filter_map(|kind| {
+            if SETS {
+                matches.get_one::<u64>(kind.name()).map(|limit| (kind, Some(*limit)))
+            } else {
+                matches.get_flag(kind.name()).then_some((kind, None))
+            }
+        });
+        Ok(Flags(given.collect()))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+fn parse(unit: Unit, text: &str) -> Result<u64, String> {
+    let limit = match unit {
+        Unit::BytesPerSecond => units::size(text.trim_end_matches("/s"))?,
+        Unit::Bytes => units::size(text)?,
+        Unit::Count => text.parse().map_err(|_| "expected a whole number".to_owned())?,
+    };
+    if limit == 0 { Err("expected at least 1; `quota delete` removes a limit".into()) } else { Ok(limit) }
+}
+
+type Limits = BTreeMap<QuotaKind, u64>;
 
 impl QuotaCommand {
     pub(crate) fn run(&self, session: &Session) -> Result<(), Failure> {
         let mut cluster = Cluster::connect(&session.config)?;
-        let (owner, changes): (_, Vec<_>) = match self {
+        let (owner, mut changes) = match self {
             QuotaCommand::List => return list(&mut cluster, session),
-            QuotaCommand::Set { owner, produce, consume } => {
-                let rates = [(QuotaKind::Produce, *produce), (QuotaKind::Consume, *consume)];
-                (owner, rates.into_iter().filter(|(_, rate)| rate.is_some()).collect())
-            }
-            QuotaCommand::Delete { owner, produce, consume } => {
-                let kinds = [(QuotaKind::Produce, *produce || !consume), (QuotaKind::Consume, *consume || !produce)];
-                (owner, kinds.into_iter().filter_map(|(kind, is_chosen)| is_chosen.then_some((kind, None))).collect())
-            }
+            QuotaCommand::Set { owner, limits } => (owner, limits.0.clone()),
+            QuotaCommand::Delete { owner, limits } => (owner, limits.0.clone()),
         };
         let user = owner.user.as_deref().map(bare_name);
+        if changes.is_empty() {
+            // Name only the limits that exist. A cluster at a lower feature level would reject some of the others.
+            let existing = cluster.retry(load)?.remove(&user.map(str::to_owned)).unwrap_or_default();
+            changes = existing.into_keys().map(|kind| (kind, None)).collect();
+        }
         let operation = |&(kind, rate): &(QuotaKind, Option<u64>)| {
             OpData::default()
                 .with_key(text(kind.name()))
@@ -97,21 +129,29 @@ impl QuotaCommand {
         let (mut fields, mut shown) = (json!({ "user": user }), Vec::new());
         for (kind, rate) in changes {
             fields[kind.name()] = rate.into();
-            shown
-                .push(rate.map_or_else(|| format!("no {}", kind.name()), |it| format!("{}={}", kind.name(), show(it))));
+            shown.push(
+                rate.map_or_else(|| format!("no {}", kind.name()), |it| format!("{}={}", kind.name(), show(kind, it))),
+            );
+        }
+        if shown.is_empty() {
+            shown.push("no limits".into());
         }
         let owner = user.map_or_else(|| "the default quota".into(), |user| format!("`{user}`"));
         Ok(session.output.done(fields, &format!("{owner} has {}", shown.join(", ")))?)
     }
 }
 
-fn show(rate: u64) -> String {
-    format!("{}/s", show_size(rate))
+fn show(kind: QuotaKind, value: u64) -> String {
+    match kind.key().unit {
+        Unit::BytesPerSecond => format!("{}/s", show_size(value)),
+        Unit::Bytes => show_size(value),
+        Unit::Count => value.to_string(),
+    }
 }
 
 /// Returns the quotas by user. The default one has no name.
-#[expect(clippy::cast_sign_loss, reason = "a rate is positive")]
-fn load(cluster: &mut Cluster) -> Result<BTreeMap<Option<String>, Rates>, KafkaError> {
+#[expect(clippy::cast_sign_loss, reason = "a limit is positive")]
+fn load(cluster: &mut Cluster) -> Result<BTreeMap<Option<String>, Limits>, KafkaError> {
     let response = cluster.call(To::Any, &DescribeClientQuotasRequest::default())?;
     check(response.error_code, response.error_message.as_deref())?;
     let quotas = response.entries.iter().flatten().map(|entry| {
@@ -136,10 +176,12 @@ fn list(cluster: &mut Cluster, session: &Session) -> Result<(), Failure> {
         session.output.note("no quotas yet; `quota set` sets one");
         return Ok(());
     }
-    let mut table = Table::new(&["USER", ">PRODUCE", ">CONSUME"]);
-    for (user, rates) in quotas {
-        let cell = |kind| or_dash(rates.get(&kind).copied().map(show));
-        table.row(&[user.unwrap_or_else(|| "(default)".into()), cell(QuotaKind::Produce), cell(QuotaKind::Consume)]);
+    let mut table = Table::new(&["USER", "QUOTA", ">LIMIT"]);
+    for (user, limits) in quotas {
+        let user = user.unwrap_or_else(|| "(default)".into());
+        for (kind, limit) in limits {
+            table.row(&[user.clone(), kind.key().flag.to_owned(), show(kind, limit)]);
+        }
     }
     Ok(table.print(&session.output)?)
 }

@@ -44,7 +44,7 @@ pub enum Change {
     CreateAcl(Acl),
     /// Deletes an ACL, which must exist.
     DeleteAcl(Acl),
-    /// Sets a limit in bytes per second, or removes it. `user` is `None` for the default.
+    /// Sets a limit in the unit of its kind, or removes it. `user` is `None` for the default.
     SetQuota { user: Option<String>, kind: QuotaKind, rate: Option<NonZeroU64> },
 }
 
@@ -72,6 +72,16 @@ impl Change {
                 user.as_deref().is_none_or(is_name),
                 "the user of a quota must have 1 to 1024 bytes and no control characters",
             ),
+        }
+    }
+
+    /// Returns the feature level that the change needs, and the name of the feature.
+    pub fn needs(&self) -> (Level, &'static str) {
+        match self {
+            Change::SetQuota { kind, .. } if kind.key().level > Level::ACCESS => {
+                (kind.key().level, "quotas other than the byte rates of users")
+            }
+            _ => (Level::ACCESS, "users, ACLs and quotas"),
         }
     }
 

@@ -111,12 +111,14 @@ fn parse<'a>(alteration: &QuotaAlteration<'a>, seen: &mut BTreeSet<(Option<&'a s
     };
     let mut changes = Vec::new();
     for operation in &alteration.ops {
-        let kind = QuotaKind::from_name(operation.key)
-            .ok_or_else(|| invalid("this quota is not supported; use producer_byte_rate or consumer_byte_rate"))?;
+        let kind = QuotaKind::from_name(operation.key).ok_or_else(|| {
+            let known = QuotaKind::ALL.map(QuotaKind::name).join(", ");
+            invalid(&format!("this quota is not supported; use one of {known}"))
+        })?;
         if !seen.insert((user, kind)) {
             return Err((Code::InvalidRequest, format!("the request names {} twice for this user", kind.name())));
         }
-        let rate = if operation.remove { None } else { Some(parse_rate(operation.value)?) };
+        let rate = if operation.remove { None } else { Some(parse_limit(operation.value)?) };
         let change = Change::SetQuota { user: user.map(str::to_owned), kind, rate };
         change.validate().map_err(|error| invalid(&error))?;
         changes.push(change);
@@ -124,8 +126,8 @@ fn parse<'a>(alteration: &QuotaAlteration<'a>, seen: &mut BTreeSet<(Option<&'a s
     Ok(changes)
 }
 
-fn parse_rate(value: f64) -> Result<NonZeroU64, ApiError> {
+fn parse_limit(value: f64) -> Result<NonZeroU64, ApiError> {
     let is_valid = value.fract() == 0.0 && value <= i64::MAX as f64;
     let rate = NonZeroU64::new(value as u64).filter(|_| is_valid);
-    rate.ok_or_else(|| invalid("a quota must be a whole number of bytes per second, from 1 to 2^63"))
+    rate.ok_or_else(|| invalid("a quota must be a whole number from 1 to 2^63"))
 }
