@@ -191,6 +191,7 @@ test-secure-clients: ## Run four Kafka clients and Kafka's tools against a secur
 	rm -rf $(SECURE_CLIENTS)/jars
 	mvn -q -B -f interop/secure_clients/pom.xml dependency:copy-dependencies -DoutputDirectory=$(SECURE_CLIENTS)/jars
 	$(SECURE_CLIENTS)/python/bin/python interop/secure_clients/run.py --walrus $(TARGET)/debug/walrus --jars $(SECURE_CLIENTS)/jars
+	$(SECURE_CLIENTS)/python/bin/python interop/secure_clients/turn_on.py --walrus $(TARGET)/debug/walrus --jars $(SECURE_CLIENTS)/jars
 
 EXACTLY_ONCE := $(TARGET)/exactly-once
 test-exactly-once: ## Run Streams, Connect and Flink while nodes are killed, or ONLY=flink (needs Python, Java, Maven)

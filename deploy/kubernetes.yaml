@@ -17,6 +17,26 @@ spec:
     - {name: peer, port: 6000}
     - {name: admin, port: 8091}
 ---
+# Only nodes may reach the peer port. Add the port of any further listener to the second rule.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: walrus
+  labels:
+    app.kubernetes.io/name: walrus
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: walrus
+  policyTypes: [Ingress]
+  ingress:
+    - ports: [{port: 6000}]
+      from:
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/name: walrus
+    - ports: [{port: 9091}, {port: 8091}]
+---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

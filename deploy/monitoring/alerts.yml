@@ -183,6 +183,14 @@ groups:
 
   - name: walrus-security
     rules:
+      - alert: WalrusSecurityHalfOpen
+        expr: max by (job) (walrus_security_half_open) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "A node still runs with --migrate-security, so anyone who can connect controls the cluster."
+          runbook: docs/security.md#switch-an-existing-cluster
+
       - alert: WalrusCertificateExpiring
         expr: walrus_certificate_expiry_seconds < 14 * 86400
         labels: {severity: warning}

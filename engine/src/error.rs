@@ -171,7 +171,9 @@ impl From<MetadataError> for BrokerError {
         let kind = match &error {
             MetadataError::Stopped | MetadataError::NoLeader | MetadataError::TooFewNodes { .. } => ErrorKind::NotReady,
             MetadataError::Unknown => ErrorKind::Timeout,
-            MetadataError::LevelTooLow { .. } | MetadataError::TooManyPartitions { .. } => ErrorKind::BadRequest,
+            MetadataError::LevelTooLow { .. } | MetadataError::HalfOpen | MetadataError::TooManyPartitions { .. } => {
+                ErrorKind::BadRequest
+            }
             MetadataError::Full => ErrorKind::DiskFull,
             _ => ErrorKind::Internal,
         };

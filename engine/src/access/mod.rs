@@ -4,6 +4,7 @@
 //! that another node has forwarded carries no principal.
 
 pub mod audit;
+mod dry_run;
 pub mod quotas;
 
 use std::net::IpAddr;
@@ -50,6 +51,11 @@ impl Session {
     /// Returns the session of a client in open mode, which is allowed everything.
     pub fn open() -> Self {
         Session { login: None, rules: Rules::ALLOW_ALL }
+    }
+
+    /// Returns a session from which all topics and groups are hidden.
+    pub fn without_permissions() -> Self {
+        Session { rules: Rules::DENY_ALL, ..Session::open() }
     }
 
     /// Returns the session of a client that has logged in from `host`.
@@ -126,7 +132,13 @@ impl Session {
     /// Fails with `Forbidden` and audits the denial unless the operation is allowed.
     #[inline]
     pub fn require(&self, operation: Operation, resource: Resource<'_>) -> Result<(), BrokerError> {
-        if self.allows(operation, resource) { Ok(()) } else { Err(self.deny(operation, resource)) }
+        if !self.allows(operation, resource) {
+            return Err(self.deny(operation, resource));
+        }
+        if self.rules.would_deny(operation, resource) {
+            dry_run::log_denial(self, operation, resource);
+        }
+        Ok(())
     }
 
     /// Returns true if the operation is allowed on at least one possible resource of the type.
@@ -146,7 +158,10 @@ impl Session {
 
     /// Like [`Session::require`], for [`Session::may_create`].
     pub fn require_create(&self, topic: &str) -> Result<(), BrokerError> {
-        if self.may_create(topic) { Ok(()) } else { Err(self.deny(Operation::Create, Resource::Topic(topic))) }
+        if self.allows(Operation::Create, Resource::Cluster) {
+            return Ok(());
+        }
+        self.require(Operation::Create, Resource::Topic(topic))
     }
 
     #[cold]

@@ -4,7 +4,8 @@
 //! check or a failed login is answered from that slot and ends the connection. The first request that may read the
 //! cluster's data exchanges the slot for a seat, and only a connection with a seat is kept alive.
 //!
-//! In secure mode the port is paced, and its connections run on the login thread.
+//! In secure mode the port is paced, and its connections run on the login thread. A half-open node also takes
+//! plain HTTP, so that health checks and monitoring can be moved at leisure.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -24,10 +25,12 @@ use walrus_common::platform::fd_limit;
 use walrus_common::platform::net::{self, DetachedStream, TcpListener, TcpStream};
 use walrus_security::Stream;
 use walrus_security::login_slots::{LoginSlot, LoginSlots, SLOTS};
-use walrus_security::tls::Tls;
+use walrus_security::tls::{HANDSHAKE_BYTE, Tls};
 
 use super::{Admin, Reply, respond_while_starting, with_header};
 use crate::access::audit;
+use crate::broker::Security;
+use crate::config::Config;
 
 /// Maximum number of connections with a seat. The requests of further ones wait for as long as their slot lasts.
 const SEATS: usize = 64;
@@ -40,10 +43,24 @@ const HEAD_BYTES_MAX: usize = 16 << 10;
 /// Delay after a failed `accept`. The usual cause is a lack of file descriptors, so an immediate retry would fail too.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
+/// How the port uses TLS in secure mode.
+#[derive(Clone)]
+pub struct Https {
+    tls: Tls,
+    is_optional: bool,
+}
+
+impl Https {
+    /// Returns `None` in open mode.
+    pub fn of(security: Option<&Security>, config: &Config) -> Option<Self> {
+        security.map(|security| Https { tls: security.tls.clone(), is_optional: config.migrate_security })
+    }
+}
+
 /// The other end of one connection.
 pub(super) struct Client {
     pub host: IpAddr,
-    slots: LoginSlots,
+    pub is_tls: bool,
     seats: Arc<Semaphore>,
     seat: SetOnce<OwnedSemaphorePermit>,
 }
@@ -54,7 +71,6 @@ impl Client {
         if !self.seat.initialized() {
             let seat = Arc::clone(&self.seats).acquire_owned().await.expect("the semaphore is never closed");
             self.seat.set(seat).expect("a connection handles one request at a time");
-            self.slots.refund();
         }
     }
 }
@@ -62,25 +78,22 @@ impl Client {
 /// Serves connections until it is dropped, which ends them. `admin` is `None` while the node is starting.
 pub(super) async fn accept(
     listener: &TcpListener,
-    tls: Option<&Tls>,
+    https: Option<&Https>,
     login_runtime: &Handle,
     admin: Option<&Arc<Admin>>,
 ) -> Infallible {
-    let slots = LoginSlots::new(fd_limit::for_port_strangers(fd_limit::limit()).min(SLOTS), tls.is_some());
+    let slots = LoginSlots::new(fd_limit::for_port_strangers(fd_limit::limit()).min(SLOTS));
     let (seats, mut connections) = (Arc::new(Semaphore::new(SEATS)), JoinSet::new());
     loop {
         match listener.accept().await {
             Ok((socket, address)) => {
                 let Ok(socket) = net::detach(socket) else { continue };
-                let slot = slots.acquire().await;
+                let host = address.ip().to_canonical();
+                let acquired = slots.acquire(host).await;
+                let Ok(slot) = acquired.inspect_err(|lost| audit::login_failed(None, host, lost)) else { continue };
                 while connections.try_join_next().is_some() {}
-                let client = Client {
-                    host: address.ip().to_canonical(),
-                    slots: slots.clone(),
-                    seats: Arc::clone(&seats),
-                    seat: SetOnce::new(),
-                };
-                connections.spawn_on(supervise(socket, slot, client, tls.cloned(), admin.cloned()), login_runtime);
+                let client = Client { host, is_tls: false, seats: Arc::clone(&seats), seat: SetOnce::new() };
+                connections.spawn_on(supervise(socket, slot, client, https.cloned(), admin.cloned()), login_runtime);
             }
             Err(error) => {
                 tracing::warn!(%error, "failed to accept an admin connection");
@@ -93,27 +106,26 @@ pub(super) async fn accept(
 async fn supervise(
     socket: DetachedStream,
     slot: LoginSlot,
-    client: Client,
-    tls: Option<Tls>,
+    mut client: Client,
+    https: Option<Https>,
     admin: Option<Arc<Admin>>,
 ) {
     let Ok(socket) = net::attach(socket) else { return };
-    let mut served = pin!(serve(socket, &client, tls.as_ref(), admin.as_ref()));
+    let Ok(Some(stream)) = slot.run(secure(socket, client.host, &slot, https.as_ref())).await else { return };
+    client.is_tls = stream.is_tls();
+    let mut served = pin!(serve(stream, &client, admin.as_ref()));
     tokio::select! {
         biased;
-        _ = client.seat.wait() => drop(slot),
+        _ = client.seat.wait() => slot.refund(),
         _ = slot.lost() => return,
         _ = &mut served => return,
     }
+    drop(slot);
     let _ = tokio::time::timeout(CONNECTION_TIMEOUT, served).await;
 }
 
 /// Errors need no handling: hyper has responded to a bad request, or the client is gone.
-async fn serve(socket: TcpStream, client: &Client, tls: Option<&Tls>, admin: Option<&Arc<Admin>>) -> Option<()> {
-    let stream = match tls {
-        Some(tls) => secure(socket, client.host, tls).await?,
-        None => socket.into(),
-    };
+async fn serve(stream: Stream, client: &Client, admin: Option<&Arc<Admin>>) -> Option<()> {
     let handler = service_fn(move |request| async move { Ok::<_, Infallible>(respond(request, client, admin).await) });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_BYTES_MAX);
@@ -122,12 +134,16 @@ async fn serve(socket: TcpStream, client: &Client, tls: Option<&Tls>, admin: Opt
     http.serve_connection(TokioIo::new(stream), handler).await.ok()
 }
 
-async fn secure(socket: TcpStream, host: IpAddr, tls: &Tls) -> Option<Stream> {
-    socket.readable().await.ok()?;
-    // Health checks connect and close without a word, which is not worth a log line.
-    let has_spoken = net::has_received(&socket, 1);
-    let secured = tls.accept_client(socket).await;
-    if has_spoken && let Err(error) = &secured {
+async fn secure(socket: TcpStream, host: IpAddr, slot: &LoginSlot, https: Option<&Https>) -> Option<Stream> {
+    let Some(https) = https else { return Some(socket.into()) };
+    // Health checks connect and close without a word, which is worth neither a turn nor a log line.
+    let first = net::peek_byte(&socket).await?;
+    if first != HANDSHAKE_BYTE && https.is_optional {
+        return Some(socket.into());
+    }
+    slot.wait_for_turn().await;
+    let secured = https.tls.accept_client(socket).await;
+    if let Err(error) = &secured {
         audit::login_failed(None, host, format_args!("the TLS handshake on the admin port failed: {error}"));
     }
     secured.ok()

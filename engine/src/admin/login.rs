@@ -31,7 +31,7 @@ impl Admin {
         if let Some(principal) = self.passwords.find(&user, &password, &access) {
             return Ok(Session::new(metadata, principal, host));
         }
-        match security.logins.check_password(&user, password.clone(), &access).await {
+        match security.logins.for_client(host).check_password(&user, password.clone(), &access).await {
             Ok(principal) => {
                 self.passwords.insert(&principal, &password, &access);
                 audit::login(&principal, host, "HTTP Basic");

@@ -36,10 +36,10 @@ use walrus_client::protocol::metrics::DAMAGE_NOTICE;
 use walrus_common::platform::net;
 use walrus_common::platform::net::TcpListener;
 use walrus_security::PasswordCache;
-use walrus_security::tls::Tls;
 
 use self::api::Api;
 use self::connection::Client;
+pub use self::connection::Https;
 use self::routes::{Failure, Route};
 use crate::access::{Operation, Resource, Session, topic_of};
 use crate::broker::{Broker, status};
@@ -54,8 +54,8 @@ pub async fn listen(address: &str) -> io::Result<(TcpListener, SocketAddr)> {
 }
 
 /// Serves `/healthz` during start-up, which may take long, and returns 503 for all other paths.
-pub async fn serve_while_starting(listener: &TcpListener, tls: Option<&Tls>, login_runtime: &Handle) -> Infallible {
-    connection::accept(listener, tls, login_runtime, None).await
+pub async fn serve_while_starting(listener: &TcpListener, https: Option<&Https>, login_runtime: &Handle) -> Infallible {
+    connection::accept(listener, https, login_runtime, None).await
 }
 
 fn respond_while_starting(request: &Request<Incoming>) -> Reply {
@@ -71,9 +71,9 @@ pub async fn run(listener: TcpListener, broker: Arc<Broker>, login_runtime: Hand
     let is_loopback = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
     let (api, passwords) = (Api::new(Arc::clone(&broker)), PasswordCache::default());
     let admin = Arc::new(Admin { broker, api, passwords, is_loopback, request_runtime: Handle::current() });
-    let tls = admin.broker.security.as_ref().map(|security| &security.tls);
+    let https = Https::of(admin.broker.security.as_ref(), &admin.broker.context.config);
     tokio::select! {
-        never = connection::accept(&listener, tls, &login_runtime, Some(&admin)) => match never {},
+        never = connection::accept(&listener, https.as_ref(), &login_runtime, Some(&admin)) => match never {},
         never = admin.api.watch_nodes() => match never {},
         () = admin.broker.context.shutdown.stopped() => {}
     }
@@ -135,14 +135,19 @@ impl Admin {
 
     /// Identifies the sender of `request`, and checks that it may use the route that the request names.
     async fn authorize(&self, request: &Request<Incoming>, client: &Client) -> Result<(Session, Route), Failure> {
-        let session = self.log_in(request.headers(), client.host).await?;
+        let session =
+            if client.is_tls { self.log_in(request.headers(), client.host).await? } else { self.without_login()? };
         let require = |operation: Operation, resource: Resource<'_>| {
             let allowed = session.require(operation, resource);
             allowed.map_err(|denial| Failure(StatusCode::FORBIDDEN, denial.text.to_string()))
         };
         require(Operation::Describe, Resource::Cluster)?;
         let route = Route::parse(request.uri())?;
-        if self.broker.security.is_none() && self.needs_own_name(&route) && !names_this_machine(request) {
+        if !client.is_tls && self.needs_own_name(&route) && !names_this_machine(request) {
+            if matches!(route, Route::Metrics) {
+                // Prometheus may use any name for this machine, so it still gets the series without topics and groups.
+                return Ok((Session::without_permissions(), route));
+            }
             let reason = "this path is not served under this host name; use localhost or the IP address, and make a \
                           proxy send `Host: localhost`";
             return Err(Failure(StatusCode::FORBIDDEN, reason.to_owned()));
@@ -165,13 +170,25 @@ impl Admin {
         Ok((session, route))
     }
 
+    /// Returns the session of a request over plain HTTP, whose credentials are never looked at.
+    fn without_login(&self) -> Result<Session, Failure> {
+        let metadata = &self.broker.context.metadata;
+        // Until it has caught up, a half-open node may not know that the cluster has become secure.
+        if self.broker.security.is_none()
+            || (metadata.caught_up().is_some() && metadata.access().borrow().is_half_open())
+        {
+            return Ok(Session::open());
+        }
+        let reason = "this node does not know that the cluster is still half open; retry, or use HTTPS";
+        Err(Failure(StatusCode::SERVICE_UNAVAILABLE, reason.to_owned()))
+    }
+
     /// Returns true if, without logins, the route must be guarded against DNS rebinding: a web page can point its own
     /// host name at any address that the browser reaches.
     fn needs_own_name(&self, route: &Route) -> bool {
         match route {
             // A container listens on 0.0.0.0 even if its port is published on loopback.
             Route::Records { .. } | Route::Record { .. } => true,
-            Route::Metrics => false,
             _ => self.is_loopback,
         }
     }

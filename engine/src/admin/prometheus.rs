@@ -161,6 +161,7 @@ fn node(out: &mut Scrape, broker: &BrokerMetrics) {
     // The encoder appends `_info`.
     out.0.register("walrus_build", "Always 1; the labels give the version and the I/O backend", build);
     out.gauge("walrus_ready", "1 if the node is ready to serve requests", u64::from(broker.ready));
+    out.gauge("walrus_security_half_open", "1 while security is being turned on", u64::from(broker.half_open));
     out.gauge("walrus_feature_level", "The cluster's feature level", broker.feature_level);
     out.gauge("walrus_feature_level_max", "Highest feature level that this node supports", broker.feature_level_max);
     out.seconds("walrus_lease_remaining_seconds", "Time until this node's lease expires", broker.lease_remaining_ms);

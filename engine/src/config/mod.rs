@@ -23,6 +23,7 @@ pub use walrus_client::protocol::CLIENT_FRAME_BYTES_MAX;
 use walrus_common::level::Levels;
 use walrus_common::types::{Durability, NodeId};
 use walrus_metadata::Timeouts;
+use walrus_security::tls::ClientPrincipal;
 use walrus_store::StoreConfig;
 
 pub use self::address::{Auth, ListenerConfig};
@@ -155,12 +156,19 @@ pub struct Config {
     /// Allow ports beyond loopback without secure mode. Anyone who can connect then has full control of the cluster.
     #[arg(long, help_heading = SECURITY)]
     pub insecure: bool,
+    /// Also serve the nodes and clients of open mode, while secure mode is turned on with rolling restarts. Anyone who
+    /// can connect keeps full control until no node has this flag.
+    #[arg(long, help_heading = SECURITY)]
+    pub migrate_security: bool,
     /// PEM certificate chain that the listeners and the admin port present in place of `node.pem`.
     #[arg(long, value_name = "FILE", help_heading = SECURITY)]
     pub tls_cert: Option<PathBuf>,
     /// PEM private key of --tls-cert.
     #[arg(long, value_name = "FILE", help_heading = SECURITY)]
     pub tls_key: Option<PathBuf>,
+    /// The part of a client's certificate that names its user: `subject` (the default), `cn`, `uri` or `dns`.
+    #[arg(long, value_name = "PART", help_heading = SECURITY)]
+    pub client_principal: Option<ClientPrincipal>,
     /// PEM certificates of the CAs that listeners with `auth=cert` trust.
     #[arg(long, value_name = "FILE", help_heading = SECURITY)]
     pub client_ca: Option<PathBuf>,
@@ -325,8 +333,10 @@ impl Default for Config {
             disable_admin: false,
             security_dir: None,
             insecure: false,
+            migrate_security: false,
             tls_cert: None,
             tls_key: None,
+            client_principal: None,
             client_ca: None,
             auto_create: false,
             kafka_auto_create: true,

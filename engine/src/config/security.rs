@@ -26,6 +26,7 @@ impl Config {
         let no_ca = "auth=cert needs the CA that issues the clients' certificates; add --client-ca";
         require(!checks_clients || self.client_ca.is_some(), "--listener", no_ca)?;
         let unused = "has no effect; add the option auth=cert to a --listener, or remove this setting";
+        require(checks_clients || self.client_principal.is_none(), "--client-principal", unused)?;
         require(checks_clients || self.client_ca.is_none(), "--client-ca", unused)
     }
 
@@ -35,6 +36,8 @@ impl Config {
         {
             require(path.is_none(), flag, NEEDS_SECURE_MODE)?;
         }
+        require(self.client_principal.is_none(), "--client-principal", NEEDS_SECURE_MODE)?;
+        require(!self.migrate_security, "--migrate-security", NEEDS_SECURE_MODE)?;
         let has_options = self.listeners.iter().any(|listener| listener.plaintext || listener.auth.is_some());
         let unused = "the options plaintext and auth have no effect in open mode; add --security-dir, or remove them";
         require(!has_options, "--listener", unused)?;
@@ -103,6 +106,9 @@ mod tests {
             ("--client-ca c", "--client-ca"),
             ("--listener a=localhost:1,plaintext", "--listener"),
             ("--listener a=localhost:1,auth=sasl --insecure", "--listener"),
+            ("--migrate-security", "--migrate-security"),
+            ("--client-principal uri", "--client-principal"),
+            ("--security-dir d --client-principal uri", "--client-principal"),
             ("--security-dir d --insecure", "--insecure"),
             ("--security-dir d --tls-cert c", "--tls-cert"),
             ("--security-dir d --tls-key k", "--tls-key"),

@@ -39,7 +39,9 @@ async fn watch(tls: &Tls) {
                 next_warning = Instant::now();
             }
             Ok(Ok(false)) => {}
-            Ok(Err(error)) => tracing::error!(%error, "failed to reload the certificates; the old ones stay in use"),
+            Ok(Err(error)) => {
+                tracing::error!(%error, "failed to reload the certificates; the old ones of these files stay in use")
+            }
             Err(_) => return,
         }
     }

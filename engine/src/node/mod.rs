@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
+use walrus_client::protocol::metrics::HALF_OPEN_NOTICE;
 use walrus_common::address::host_port;
 use walrus_common::platform::net::DetachedListener;
 use walrus_common::platform::{Platform, exec, fd_limit, net};
@@ -134,7 +135,7 @@ impl Node {
         let peer_listener = bind_peers(&config).await?;
         // Last, because its default gives way to the other ports.
         let admin = listeners::bind_admin(&config).await?;
-        let tls = security.as_ref().map(|security| security.tls.clone());
+        let tls = admin::Https::of(security.as_ref(), &config);
         let starting = async {
             match &admin {
                 Some((listener, _)) => admin::serve_while_starting(listener, tls.as_ref(), &login_runtime).await,
@@ -150,6 +151,9 @@ impl Node {
         let verifier = Arc::downgrade(&broker.transactions);
         broker.log.set_coordinators(verifier, offset_markers);
         log_limits(&broker);
+        if broker.context.config.migrate_security {
+            tracing::warn!("the cluster {HALF_OPEN_NOTICE}");
+        }
         listeners::log(&broker.context.config, &listeners, &broker.context.metadata.peer_address());
         broker.context.metadata.track_request_threads(Handle::current());
         let supervisor = Supervisor::default();
@@ -242,12 +246,14 @@ impl Node {
     }
 
     /// Completes when the node cannot continue and must be stopped. The cluster is at a feature level that it does not
-    /// support, or has declared its disk lost, or Raft has stopped ([`MetadataError::Raft`]), which a restart fixes.
+    /// support, forbids its security mode or has declared its disk lost. Or Raft has stopped
+    /// ([`MetadataError::Raft`]), which a restart fixes.
     pub async fn failed(&self) -> MetadataError {
         tokio::select! {
             biased;
             error = self.broker.context.metadata.unsupported_level() => error,
             error = self.broker.context.metadata.claimed() => error,
+            error = self.broker.context.metadata.forbidden_security_mode() => error,
             error = self.broker.context.metadata.raft_stopped() => error,
         }
     }
@@ -384,6 +390,7 @@ async fn open(
         listener: peer_listener,
         listener_runtime,
         tls: security.as_ref().map(|security| security.tls.clone()),
+        migrates_security: config.migrate_security,
         client_address: listeners[0].advertised.clone(),
         client_listeners: listeners::named_addresses(&config, listeners),
         seeds: config.seeds.clone(),

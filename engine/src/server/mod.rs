@@ -86,11 +86,15 @@ pub async fn run(listeners: Vec<Listener>, broker: Arc<Broker>, login_runtime: H
     }
 }
 
-/// Hands the connections of one listener to [`run`]. While it waits for a slot, further ones stay in the kernel's queue.
+/// Hands the connections of one listener to [`run`]. Those that get no slot are closed.
 async fn accept(listener: TcpListener, port: Arc<Port>, accepted: mpsc::Sender<(TcpStream, LoginSlot, Arc<Port>)>) {
     while let Ok(place) = accepted.reserve().await {
         match listener.accept().await {
-            Ok((socket, _)) => place.send((socket, port.wait_for_slot().await, Arc::clone(&port))),
+            Ok((socket, from)) => {
+                if let Some(slot) = port.take_slot(from.ip().to_canonical()).await {
+                    place.send((socket, slot, Arc::clone(&port)));
+                }
+            }
             Err(error) => {
                 tracing::warn!(%error, listener = %port.name, "failed to accept a connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;

@@ -166,6 +166,11 @@ fn records_are_not_served_to_a_site_that_resolves_to_loopback() {
         let hosts = ["example.com:80", "127.0.0.1:80", "[::1]:80"];
         assert_eq!(hosts.map(|host| code("/api/records?topic=t", host)), [403, 200, 200], "{bound}");
         assert_eq!(["/metrics", "/healthz", "/readyz"].map(|path| code(path, "node1:8091")), [200; 3], "{bound}");
+        let names_topic =
+            |host| http(admin, &format!("GET /metrics HTTP/1.0\r\nhost: {host}\r\n\r\n")).2.contains(r#"topic="t""#);
+        assert_eq!(broker.client().call("PUT t x"), "OK");
+        eventually("the metrics name the topic", || names_topic("localhost"));
+        assert_eq!(names_topic("example.com"), bound != "127.0.0.1", "{bound}");
     }
 }
 

@@ -85,6 +85,7 @@ impl MetadataCluster {
             listener: Some(listener),
             listener_runtime: LISTENER_RUNTIME.handle().clone(),
             tls: None,
+            migrates_security: false,
             client_address: format!("client {node_id}"),
             client_listeners: BTreeMap::new(),
             seeds: Vec::new(),

@@ -18,6 +18,7 @@
 //! | | Cluster-wide defaults for topic settings |
 //! | | Unreachable nodes in lease grants; reports that list only lagging replicas |
 //! | | The writeback journal |
+//! | | The nodes' security modes |
 //! | | At most five Raft voters; a forced recovery that keeps several nodes |
 //! | | Forwarded Kafka batches |
 //! | | Segment files that were another segment's before |
@@ -70,6 +71,8 @@ impl Level {
     pub const LIVENESS: Level = Level(3);
     /// Page-cache records can be durable in the writeback journal only.
     pub const WRITEBACK_JOURNAL: Level = Level(3);
+    /// The metadata records each node's security mode, and that the cluster has become secure.
+    pub const SECURITY_MODES: Level = Level(3);
     /// At most five nodes vote. Earlier releases would promote the others again, and not report them as ready.
     pub const LIMITED_VOTERS: Level = Level(3);
     /// A forced recovery can keep several nodes, and marks the partitions that must skip ahead.

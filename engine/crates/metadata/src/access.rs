@@ -20,7 +20,8 @@ impl Metadata {
     }
 
     /// Validates and applies changes in order, and returns one result for each once [`Metadata::access`] shows them on
-    /// this node. Fails with `LevelTooLow` below [`Change::needs`]. After another error, some may have been applied.
+    /// this node. Fails with `LevelTooLow` below [`Change::needs`], and with `HalfOpen` if a change sets credentials
+    /// too early. After another error, some may have been applied.
     pub async fn change_access(&self, changes: &[Change]) -> Result<Vec<Result<(), ChangeError>>, MetadataError> {
         if let Some((needed, feature)) = changes.iter().map(Change::needs).max()
             && self.level() < needed
@@ -30,6 +31,9 @@ impl Metadata {
             if self.level() < needed {
                 return Err(MetadataError::LevelTooLow { feature, needed });
             }
+        }
+        if changes.iter().any(|change| matches!(change, Change::SetCredentials { .. })) && self.is_half_open() {
+            return Err(MetadataError::HalfOpen);
         }
         let mut results: Vec<_> = changes.iter().map(|change| change.validate().map_err(ChangeError::from)).collect();
         let mut valid: Vec<_> = changes.iter().zip(&mut results).filter(|(_, result)| result.is_ok()).collect();

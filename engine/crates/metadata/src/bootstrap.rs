@@ -48,8 +48,8 @@ use crate::raft::read_index::{self, ReadIndex};
 use crate::raft::state_machine::StateMachine;
 use crate::raft::types::{Raft, raft_id};
 use crate::raft::{RaftNode, election_watch, fast_election, overload, snapshots};
-use crate::state::NodeInfo;
-use crate::{MetadataError, identity, offline, seeds};
+use crate::state::{NodeInfo, SecurityMode};
+use crate::{MetadataError, identity, offline, security, seeds};
 
 /// Raft heartbeat interval.
 const HEARTBEAT_MS: u64 = 50;
@@ -117,6 +117,8 @@ pub struct Setup {
     pub listener_runtime: Handle,
     /// The certificates for all connections between nodes. `None` in open mode.
     pub tls: Option<Tls>,
+    /// True if a node with `tls` also serves the nodes and clients of open mode.
+    pub migrates_security: bool,
     /// Address advertised to other nodes.
     pub peer_address: String,
     /// Address advertised to the clients of the first listener.
@@ -137,6 +139,16 @@ pub struct Setup {
     /// The last cluster membership of the data directory, as recorded by the store.
     pub member: Option<Member>,
     pub timeouts: Timeouts,
+}
+
+impl Setup {
+    fn security_mode(&self) -> SecurityMode {
+        match &self.tls {
+            None => SecurityMode::Open,
+            Some(_) if self.migrates_security => SecurityMode::HalfOpen,
+            Some(_) => SecurityMode::Secure,
+        }
+    }
 }
 
 /// What the Raft thread hands to [`crate::Metadata`] once it is running.
@@ -232,6 +244,10 @@ async fn start(mut setup: Setup, files: Files, accepting: &mut JoinSet<()>) -> R
         };
         Peers::new(Arc::clone(&local), Arc::new(known), Backoff::new(setup.timeouts.lease))
     };
+    if setup.security_mode() == SecurityMode::HalfOpen {
+        peers.set_half_open(true);
+        view.allow_half_open();
+    }
     let configured = [setup.seeds.as_slice(), &setup.join].concat();
     let (acceptor, incoming, listener, foreign) = Acceptor::new(peers.clone(), configured.clone());
     let is_alone = setup.listener.is_none();
@@ -264,6 +280,8 @@ async fn start(mut setup: Setup, files: Files, accepting: &mut JoinSet<()>) -> R
     let _ = files.machine.belongs_to(&identity.member().cluster_id);
     let is_founder = matches!(identity.origin, Origin::Founding | Origin::Founder);
     let (raft_node, queue) = start_raft(&setup, files, identity, peers, info).await?;
+    // Raft has applied the committed entries of its log by now, and no request has been served yet.
+    raft_node.check_security_mode()?;
     spawn_tasks(&raft_node, queue, incoming, configured);
     Ok(Started { raft_node, listener, foreign, is_founder })
 }
@@ -350,6 +368,7 @@ async fn start_raft(
         node_id: setup.node_id,
         cluster_id: identity.cluster_id(),
         info,
+        security_mode: setup.security_mode(),
         timeouts: setup.timeouts,
         clock: Arc::clone(&setup.clock),
         peers,
@@ -401,6 +420,7 @@ fn spawn_tasks(
     tokio::spawn(holder::run(Arc::clone(raft_node)));
     tokio::spawn(self_check::watch_stalls(Arc::clone(raft_node)));
     tokio::spawn(membership::register(Arc::clone(raft_node)));
+    tokio::spawn(security::report(Arc::clone(raft_node)));
     tokio::spawn(voters::reconcile(Arc::clone(raft_node)));
     tokio::spawn(election_watch::run(Arc::clone(raft_node)));
     tokio::spawn(fast_election::run(Arc::clone(raft_node)));

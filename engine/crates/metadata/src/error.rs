@@ -46,6 +46,18 @@ pub enum MetadataError {
         feature: &'static str,
         needed: Level,
     },
+    /// The node's flags would open a cluster that has become secure.
+    #[error(
+        "this cluster is in secure mode, which cannot be turned off; start the node with --security-dir and without \
+         --migrate-security"
+    )]
+    MustBeSecure,
+    /// Credentials cannot be stored yet. Nothing has changed.
+    #[error(
+        "passwords cannot be set while the cluster is half open, because anyone could read their hashes; first restart \
+         every node without --migrate-security"
+    )]
+    HalfOpen,
     /// The Raft log is full and cannot be purged until a snapshot has been written.
     #[error("the metadata log is full and cannot be purged until a snapshot is written; check the free disk space")]
     Full,

@@ -32,6 +32,7 @@ mod offline;
 mod quorum;
 mod raft;
 mod rpc;
+mod security;
 mod seeds;
 #[cfg(feature = "sim")]
 pub mod sim;

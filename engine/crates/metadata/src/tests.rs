@@ -25,6 +25,7 @@ async fn start(root: &Path, node_id: u64, join: Vec<String>) -> (Metadata, PeerL
         listener: Some(listener),
         listener_runtime: Handle::current(),
         tls: None,
+        migrates_security: false,
         client_address: String::new(),
         client_listeners: BTreeMap::new(),
         seeds: Vec::new(),

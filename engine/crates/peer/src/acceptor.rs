@@ -20,8 +20,7 @@ use walrus_common::level::Level;
 use walrus_common::platform::fd_limit;
 use walrus_common::platform::net::{TcpListener, TcpStream};
 use walrus_common::types::NodeId;
-use walrus_security::Stream;
-use walrus_security::login_slots::{LoginSlots, SLOTS};
+use walrus_security::login_slots::{LoginSlot, LoginSlots, SLOTS};
 use walrus_security::tls::DetachedStream;
 
 use crate::compatibility::PeerLevels;
@@ -49,6 +48,14 @@ pub struct Claim {
     pub member: String,
     /// True if the member has a node certificate, or its address is configured. Otherwise it may be a stranger.
     pub is_trusted: bool,
+}
+
+/// The sender of a hello.
+#[derive(Clone, Copy)]
+struct Caller {
+    from: SocketAddr,
+    /// True if it has presented a node certificate.
+    is_node: bool,
 }
 
 /// Yields the data connections that other nodes open.
@@ -85,6 +92,8 @@ pub struct Acceptor {
     served: Served,
     shares: Shares,
     slots: LoginSlots,
+    /// The slots and the pace of the hosts of nodes, which strangers cannot use however many addresses they have.
+    node_slots: LoginSlots,
     requests: mpsc::Sender<Incoming>,
     data: mpsc::Sender<(Hello, DetachedStream, Share)>,
     /// The latest confirmed claim. An untrusted one never replaces a trusted one.
@@ -108,14 +117,15 @@ impl Acceptor {
         let descriptors = fd_limit::for_peers(fd_limit::limit());
         let control_max = (descriptors / 4).clamp(CONTROL_MIN, CONTROL_MAX);
         let slots = fd_limit::for_port_strangers(fd_limit::limit()).min(SLOTS);
-        let slots = LoginSlots::new(slots, peers.local.tls.is_some());
+        let for_nodes = if peers.local.tls.is_some() { slots / 2 } else { 0 };
         let acceptor = Acceptor {
             peers,
             control_runtime: Handle::current(),
             configured,
             served: Served::new(control_max),
             shares: Shares::new(descriptors.saturating_sub(control_max).max(DATA_MIN)),
-            slots,
+            slots: LoginSlots::new(slots - for_nodes),
+            node_slots: LoginSlots::new(for_nodes.max(CONTROL_MIN)),
             requests,
             data,
             claims,
@@ -139,10 +149,13 @@ impl Acceptor {
                     continue;
                 }
             };
-            let (slot, this) = (this.slots.acquire().await, Arc::clone(&this));
+            let slots = if this.peers.transport.is_node_host(from.ip()) { &this.node_slots } else { &this.slots };
+            let acquired = slots.acquire(from.ip()).await;
+            let Ok(slot) = acquired.inspect_err(|lost| this.log_rejection(from, &lost.to_string())) else { continue };
+            let this = Arc::clone(&this);
             while handshakes.try_join_next().is_some() {}
             handshakes.spawn(async move {
-                match slot.run(this.handle_connection(socket, from)).await {
+                match slot.run(this.handle_connection(socket, from, &slot)).await {
                     Ok(Ok(())) => {}
                     Ok(Err(error)) => this.log_failure(from, &error),
                     Err(lost) => this.log_rejection(from, &lost.to_string()),
@@ -166,12 +179,8 @@ impl Acceptor {
         }
     }
 
-    async fn handle_connection(&self, socket: TcpStream, from: SocketAddr) -> io::Result<()> {
-        let mut stream = match &self.peers.local.tls {
-            Some(tls) => tls.accept_peer(socket).await?,
-            None => Stream::from(socket),
-        };
-        self.slots.refund();
+    async fn handle_connection(&self, socket: TcpStream, from: SocketAddr, slot: &LoginSlot) -> io::Result<()> {
+        let mut stream = self.peers.transport.accept(socket, slot).await?;
         let hello = handshake::receive(&mut stream).await?;
         let reply = self.reply_to(&hello);
         let is_data = hello.purpose == Purpose::Data && reply.verdict == Verdict::Welcome;
@@ -183,8 +192,9 @@ impl Acceptor {
         let share = is_data.then(|| self.shares.take(from.ip()).ok_or_else(too_many)).transpose()?;
         handshake::answer(&mut stream, &reply).await?;
         if reply.verdict != Verdict::Welcome {
+            let caller = Caller { from, is_node: stream.is_tls() };
             drop(stream);
-            self.check_refused(hello, &reply, from).await;
+            self.check_refused(hello, &reply, caller).await;
             return Ok(());
         }
         if hello.purpose == Purpose::Join {
@@ -235,7 +245,7 @@ impl Acceptor {
     }
 
     /// Finds out whether a refused hello means that this node is the one at fault.
-    async fn check_refused(&self, hello: Hello, reply: &HelloReply, from: SocketAddr) {
+    async fn check_refused(&self, hello: Hello, reply: &HelloReply, caller: Caller) {
         if reply.verdict == Verdict::Incompatible {
             self.problems.incompatible(hello.from, &hello.address, reply.levels, hello.levels);
         }
@@ -247,19 +257,19 @@ impl Acceptor {
                 let _ = self.peers.connect(hello.from, Purpose::Control).await;
             }
             Verdict::OtherCluster if hello.membership.cluster_id != 0 && hello.to == reply.node_id => {
-                self.check_claim(&hello, reply.membership.cluster_id != 0, from).await;
+                self.check_claim(&hello, reply.membership.cluster_id != 0, caller).await;
             }
             _ => {}
         }
     }
 
     /// Reports that another cluster lists this node, if the sender of `hello` confirms it.
-    async fn check_claim(&self, hello: &Hello, has_cluster: bool, from: SocketAddr) {
+    async fn check_claim(&self, hello: &Hello, has_cluster: bool, Caller { from, is_node }: Caller) {
         if !self.peers.confirms(&hello.address, hello).await {
             let reason = "it names another cluster, but no node of that cluster answers at its address";
             return self.log_rejection(from, reason);
         }
-        let mut claim = Claim { member: hello.address.clone(), is_trusted: self.peers.local.tls.is_some() };
+        let mut claim = Claim { member: hello.address.clone(), is_trusted: is_node };
         // An empty node has nothing to stop, and little time before it founds a cluster.
         if has_cluster && !claim.is_trusted {
             for address in &self.configured {

@@ -25,6 +25,7 @@ pub mod rpc;
 mod served;
 pub mod service;
 mod shares;
+mod transport;
 
 use parking_lot::Mutex;
 use walrus_common::level::{Level, LevelTracker};
@@ -39,13 +40,13 @@ use self::compatibility::PeerLevels;
 use self::handshake::{Hello, HelloReply, Membership, Purpose, Verdict};
 use self::problems::Problems;
 use self::shares::Share;
+use self::transport::Transport;
 
 /// Timeout for establishing a TCP connection to one address. It does not cover the lookup of a name.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for the reply to a hello.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for the TLS handshake and the reply to a hello. A port with TLS limits its accept rate, so 1,000 queued
-/// connections mean a wait of 2 seconds.
+/// Timeout for the TLS handshake and the reply to a hello. The handshake may have to wait for its turn.
 const HANDSHAKE_TIMEOUT_TLS: Duration = Duration::from_secs(5);
 /// The message that a node logs when its node id has been taken over by another data directory.
 pub const REPLACED: &str = "another data directory has replaced this one in the cluster; \
@@ -148,11 +149,13 @@ pub struct Peers {
     /// The address of a node that has reported this node's cluster as one of its former clusters.
     superseded_by: watch::Sender<Option<String>>,
     problems: Arc<Problems>,
+    transport: Arc<Transport>,
 }
 
 impl Peers {
     pub fn new(local: Arc<Local>, lookup: Arc<NodeLookup>, backoff: Backoff) -> Self {
         Peers {
+            transport: Arc::new(Transport::new(local.tls.clone())),
             local,
             lookup,
             learned: Arc::default(),
@@ -161,6 +164,11 @@ impl Peers {
             problems: Arc::default(),
             superseded_by: watch::Sender::new(None),
         }
+    }
+
+    /// Chooses whether a node in secure mode also talks to nodes in open mode. Existing connections are not affected.
+    pub fn set_half_open(&self, is_half_open: bool) {
+        self.transport.set_half_open(is_half_open);
     }
 
     /// Returns the ids of the clusters that this node's cluster has replaced.
@@ -356,10 +364,7 @@ impl Peers {
         let connected = net::connect(address, self.backoff.scale(CONNECT_TIMEOUT)).await;
         let socket = connected.map_err(|error| unreachable(error.to_string()))?;
         let greeted = async {
-            let mut stream = match &self.local.tls {
-                Some(tls) => tls.connect_peer(socket).await?,
-                None => Stream::from(socket),
-            };
+            let mut stream = self.transport.open(socket, address, self.backoff.scale(CONNECT_TIMEOUT)).await?;
             handshake::greet(&mut stream, hello).await.map(|answer| (stream, answer))
         };
         let timeout = if self.local.tls.is_some() { HANDSHAKE_TIMEOUT_TLS } else { HANDSHAKE_TIMEOUT };

@@ -55,5 +55,9 @@ fn require(condition: bool, problem: &str) -> Result<(), SecurityError> {
 #[doc(hidden)]
 #[cfg(feature = "generate")]
 pub fn certificate_subject(der: &[u8]) -> Option<String> {
-    crypto::Details::parse(der).map(|details| details.subject)
+    let details = crypto::Details::parse(der)?;
+    for part in [tls::ClientPrincipal::CommonName, tls::ClientPrincipal::Uri, tls::ClientPrincipal::Dns] {
+        assert_ne!(details.client_name(part).as_deref(), Ok(Principal::ADMIN), "a certificate names the superuser");
+    }
+    Some(details.subject)
 }

@@ -4,8 +4,8 @@
 
 use std::io::{self, IoSlice, Write};
 
-use crate::tls::files::{KeyPairFiles, NodeFiles, PemFile};
-use crate::tls::{Expiry, Role};
+use crate::tls::files::{KeyPairFiles, NodeFiles, Part, PemFile};
+use crate::tls::{ClientPrincipal, Expiry, Role};
 use crate::{Credential, Password, Scram, Secret, SecurityError};
 
 fn unavailable<T>() -> Result<T, SecurityError> {
@@ -81,7 +81,7 @@ uninhabited!(NodeConfigs {
 });
 
 impl NodeConfigs {
-    pub(crate) fn new(_: &NodeFiles) -> Result<Self, SecurityError> {
+    pub(crate) fn new(_: &NodeFiles, _: &[Part]) -> Result<Self, SecurityError> {
         unavailable()
     }
 }
@@ -109,5 +109,5 @@ uninhabited!(Session {
     fn flush(&mut Self, &mut dyn Write) -> io::Result<()>;
     fn close(&mut Self) -> ();
     fn check_peer_is_node(&Self) -> io::Result<()>;
-    fn peer_subject(&Self) -> io::Result<String>;
+    fn peer_name(&Self, ClientPrincipal) -> io::Result<String>;
 });

@@ -36,7 +36,7 @@ impl Principal {
         &self.name
     }
 
-    /// Returns true for the superuser. No certificate yields its name, because every subject contains `=`.
+    /// Returns true for the superuser. A certificate that would yield its name is rejected.
     pub fn is_admin(&self) -> bool {
         self.name() == Self::ADMIN
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use walrus_client::protocol::metrics::DAMAGE_NOTICE;
+use walrus_client::protocol::metrics::{DAMAGE_NOTICE, HALF_OPEN_NOTICE};
 use walrus_common::types::NodeId;
 use walrus_metadata::state::{NodeInfo, PartitionInfo, Phase, State};
 use walrus_metadata::{RaftMetrics, node_of};
@@ -51,6 +51,10 @@ impl Api {
                 self.broker.log.balance_progress().disks.get(id).map_or(0, |disk| disk.incoming_bytes).into();
             row
         };
+        let mut problems = problems(snapshot, context.config.node_id, not_ready);
+        if context.metadata.is_half_open() {
+            problems.push(json!({ "severity": "warning", "text": format!("The cluster {HALF_OPEN_NOTICE}") }));
+        }
         let visible = || snapshot.topics.iter().filter(|(name, _)| is_listed(session, name)).map(|(_, topic)| topic);
         json!({
             "node_id": context.config.node_id,
@@ -59,7 +63,7 @@ impl Api {
             "feature_level": context.metadata.level(),
             "needs_upgrade": known.len() > 1 && !self.nodes.can_ask_others(),
             "not_ready": not_ready,
-            "problems": problems(snapshot, context.config.node_id, not_ready),
+            "problems": problems,
             "raft": {
                 "leader": raft.current_leader.map(node_of),
                 "term": raft.current_term,

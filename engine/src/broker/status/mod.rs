@@ -272,6 +272,11 @@ fn balance_metrics(broker: &Broker) -> BalanceMetrics {
     })
 }
 
+fn expired_certificates(broker: &Broker) -> Vec<String> {
+    let expiries = broker.security.iter().flat_map(|security| security.tls.expiries());
+    expiries.filter(|expiry| expiry.not_after.elapsed().is_ok()).map(|expiry| expiry.name.to_owned()).collect()
+}
+
 fn broker_metrics(broker: &Broker, totals: &Totals) -> BrokerMetrics {
     let counters = &broker.counters;
     let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -285,6 +290,8 @@ fn broker_metrics(broker: &Broker, totals: &Totals) -> BrokerMetrics {
         writeback_backlog_bytes: broker.log.store().backlog_bytes(),
         disk_write_blocked: broker.log.store().health().write_error().is_some(),
         ready: not_ready(broker).is_none(),
+        half_open: broker.context.metadata.is_half_open(),
+        expired_certificates: expired_certificates(broker),
         lease_remaining_ms: lease_remaining_ms(broker),
         timeout_factor: broker.context.peers.backoff().factor().into(),
         leader_partitions: broker

@@ -90,15 +90,17 @@ async fn identify(
 ) -> Option<(DetachedStream, Identity, LoginSlot)> {
     let security = port.broker.security.as_ref().expect("the login thread exists only in secure mode");
     let identified = async {
-        let (stream, principal) = secure(net::attach(socket).ok()?, host, &port, security).await?;
+        port.check_connection_rate(host).await?;
+        let (stream, principal) = secure(net::attach(socket).ok()?, host, &slot, &port, security).await?;
         if let Some(principal) = principal {
             return Some((stream, Identity::Given(principal)));
         }
         let mut client = PendingClient::new(stream, host, &port);
         let protocol = client.detect().await?;
+        let logins = security.logins.for_client(host);
         let admission = match protocol {
-            Protocol::Kafka => kafka::log_in(&mut client, &security.logins).await,
-            Protocol::Text | Protocol::Lines => text::log_in(&mut client, protocol, &security.logins).await,
+            Protocol::Kafka => kafka::log_in(&mut client, &logins).await,
+            Protocol::Text | Protocol::Lines => text::log_in(&mut client, protocol, &logins).await,
         }?;
         Some((client.stream, Identity::Proven { admission, protocol, bytes: client.bytes }))
     };
@@ -113,29 +115,34 @@ async fn identify(
         }
         identified = identified => identified?,
     };
+    slot.refund();
     Some((stream.detach().ok()?, identity, slot))
 }
 
-/// Does the TLS handshake, if the listener has one. Returns the principal unless the client must log in.
+/// Waits for the client's turn and does the TLS handshake, if any. Returns the principal unless the client must log in.
 async fn secure(
     socket: TcpStream,
     host: IpAddr,
+    slot: &LoginSlot,
     port: &Port,
     security: &Security,
 ) -> Option<(Stream, Option<Principal>)> {
     let anonymous = (port.auth == Auth::Anonymous).then(Principal::anonymous);
+    if !port.is_plaintext || anonymous.is_none() {
+        // Health checks connect and close without a word, which is worth neither a turn nor a log line.
+        net::peek_byte(&socket).await?;
+        slot.wait_for_turn().await;
+    }
     if port.is_plaintext {
         return Some((socket.into(), anonymous));
     }
-    socket.readable().await.ok()?;
-    // Health checks connect and close without a word, which is not worth a log line.
-    let has_spoken = net::has_received(&socket, 1);
     let secured: io::Result<_> = if port.auth == Auth::Certificate {
-        security.tls.accept_certified_client(socket).await.map(|(stream, principal)| (stream, Some(principal)))
+        let part = port.broker.context.config.client_principal.unwrap_or_default();
+        security.tls.accept_certified_client(socket, part).await.map(|(stream, principal)| (stream, Some(principal)))
     } else {
         security.tls.accept_client(socket).await.map(|stream| (stream, anonymous))
     };
-    if has_spoken && let Err(error) = &secured {
+    if let Err(error) = &secured {
         audit::login_failed(None, host, format_args!("the TLS handshake on listener {} failed: {error}", port.name));
     }
     secured.ok()
@@ -151,7 +158,8 @@ async fn admit_without_password(
     let is_certified = port.auth == Auth::Certificate;
     let admit = || port.admit(principal.clone(), host, if is_certified { "certificate" } else { "none" });
     // A client with a certificate is admitted at once, so that it cannot be evicted before its first request.
-    let early = is_certified.then(admit);
+    let early =
+        principal.as_ref().filter(|_| is_certified).map(|it| port.check_certified(it, host).and_then(|()| admit()));
     let slot = (!matches!(early, Some(Ok(_)))).then_some(slot);
     let admitted = async {
         let protocol = client.wait_for_first_request().await?;

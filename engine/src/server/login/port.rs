@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use tokio::runtime::{Builder, Handle, Runtime};
 use walrus_common::platform::fd_limit;
 use walrus_security::Principal;
-use walrus_security::login_slots::{LoginSlot, LoginSlots, SLOTS};
+use walrus_security::login_slots::{ConnectionRates, LoginSlot, LoginSlots, SLOTS};
 
 use crate::access::{Session, audit};
 use crate::broker::Broker;
@@ -53,6 +53,8 @@ pub struct Port {
     /// `None` in open mode.
     pub(super) thread: Option<Handle>,
     slots: LoginSlots,
+    /// Shared by all listeners.
+    rates: Arc<ConnectionRates>,
 }
 
 /// The permission to become a normal connection.
@@ -87,8 +89,9 @@ impl Port {
         let thread = broker.security.is_some().then_some(login_runtime);
         let spare = fd_limit::for_client_strangers(fd_limit::limit());
         // In open mode a client may connect long before it sends, so pending clients also use the free connections.
-        let shared = LoginSlots::new(broker.connections_max.saturating_add(spare.min(SLOTS)), false);
+        let shared = LoginSlots::new(broker.connections_max.saturating_add(spare.min(SLOTS)));
         let own = (spare / listeners.len()).clamp(1, SLOTS);
+        let rates = Arc::<ConnectionRates>::default();
         let port = |listener: &Listener| {
             let is_plaintext = thread.is_none() || listener.plaintext;
             Arc::new(Port {
@@ -98,15 +101,43 @@ impl Port {
                 is_plaintext,
                 auth: listener.auth.unwrap_or(Auth::Sasl),
                 thread: thread.cloned(),
-                slots: if thread.is_some() { LoginSlots::new(own, true) } else { shared.clone() },
+                slots: if thread.is_some() { LoginSlots::new(own) } else { shared.clone() },
+                rates: Arc::clone(&rates),
             })
         };
         listeners.iter().map(port).collect()
     }
 
-    /// Waits until a connection that was just accepted may begin its login phase.
-    pub async fn wait_for_slot(&self) -> LoginSlot {
-        self.slots.acquire().await
+    /// Returns the slot of a connection that was just accepted, or `None` if it must be closed.
+    pub async fn take_slot(&self, host: IpAddr) -> Option<LoginSlot> {
+        self.slots.acquire(host).await.inspect_err(|lost| audit::login_failed(None, host, lost)).ok()
+    }
+
+    /// Waits for the quota of a new connection's address, if it has one. Returns `None` if it must be closed.
+    pub(super) async fn check_connection_rate(&self, host: IpAddr) -> Option<()> {
+        let rate = self.broker.context.metadata.access().borrow().quotas.connection_rate(host);
+        if let Some(rate) = rate
+            && !self.rates.admit(host, rate).await
+        {
+            let reason = "the address exceeds its connection_creation_rate; reuse connections, or raise the quota";
+            audit::login_failed(None, host, reason);
+            return None;
+        }
+        Some(())
+    }
+
+    /// Fails if a certificate names a password user, whose ACLs it would otherwise get.
+    pub(super) fn check_certified(&self, principal: &Principal, host: IpAddr) -> Result<(), BrokerError> {
+        let metadata = &self.broker.context.metadata;
+        if metadata.caught_up().is_none() {
+            return Err(not_caught_up(Some(principal.name()), host));
+        }
+        if metadata.access().borrow().users.contains_key(principal.name()) {
+            let text = "the certificate has the name of a password user; delete that user, or issue another name";
+            audit::login_failed(Some(principal.name()), host, text);
+            return Err(BrokerError::new(ErrorKind::Unauthenticated, text));
+        }
+        Ok(())
     }
 
     /// Admits a client as `principal`, which is `None` in open mode. `mechanism` says how it was identified. Fails with
@@ -131,7 +162,6 @@ impl Port {
         }
         let seat = Seat { broker: Arc::clone(broker), slot: None };
         let Some(principal) = principal else { return Ok(Admission { session: Session::open(), seat }) };
-        self.slots.refund();
         audit::login(&principal, host, mechanism);
         Ok(Admission { session: Session::new(&broker.context.metadata, principal, host), seat })
     }

@@ -13,7 +13,8 @@ use walrus_testkit::process::Broker;
 use walrus_testkit::secure::{ADMIN_PASSWORD, SecurityFiles};
 use walrus_testkit::text::{RawClient, frame, parse_fetched};
 
-use super::wire::Wire;
+use super::manage::Node;
+use super::wire::{Wire, listener};
 
 #[test]
 fn a_client_certificate_names_the_user_unless_it_is_foreign_or_expired() {
@@ -36,6 +37,27 @@ fn a_client_certificate_names_the_user_unless_it_is_foreign_or_expired() {
         assert!(connect(own).0.read(&mut [0]).is_err(), "{reason}");
         broker.logged(reason);
     }
+}
+
+#[test]
+fn a_common_name_is_the_user_unless_it_belongs_to_a_password() {
+    let issuer = SecurityFiles::generate();
+    let client_ca = format!("--client-ca={}", issuer.ca_file().display());
+    let mut node = Node::start(&[
+        "--listener=a=127.0.0.1:0",
+        "--listener=b=127.0.0.1:0,auth=cert",
+        "--client-principal=cn",
+        &client_ca,
+    ]);
+    node.add_user("bob");
+    let connect = |name: &str| {
+        let tls = ClientTls::load(&node.files.ca_file(), Some(&issuer.client_certificate(name))).expect("is usable");
+        Wire::tls(listener(&node.broker, "b"), &tls)
+    };
+    assert!(connect("alice").text("REGISTER t").starts_with("ERR Forbidden User:alice "));
+    assert!(connect("bob").text("PING").contains("the name of a password user"));
+    connect("admin").expect_closed();
+    node.broker.logged("reserved names");
 }
 
 #[test]

@@ -11,7 +11,7 @@ use walrus_testkit::runbook::tool;
 use walrus_testkit::secure::SecurityFiles;
 use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
-use super::wait_logged;
+use super::{cluster_status, wait_logged};
 use crate::support::hello::{Hello, WELCOME};
 use crate::support::under_load::UnderLoad;
 
@@ -79,6 +79,22 @@ fn nodes_with_different_modes_or_cas_both_log_the_remedy() {
         wait_logged(cluster.node(id), logged);
         wait_logged(cluster.node(id), "Start all nodes with --security-dir");
     }
+}
+
+#[test]
+fn the_cluster_status_names_an_expired_certificate() {
+    let cluster = Cluster::start_secure(2, &[]);
+    let paths = node_pair(cluster.security(), 2);
+    let mut not_after = SystemTime::now();
+    eventually("the status names the certificate", || {
+        // A node loads only a valid certificate, and a slow one may miss this one.
+        if not_after.elapsed().is_ok() && !cluster.node(2).log().contains("expires soon") {
+            not_after = SystemTime::now() + Duration::from_secs(4);
+            let issued = cluster.security().authority.issue_node("brief", &[], valid_for(1).start..not_after);
+            issued.and_then(|issued| issued.write(&paths)).expect("is issued");
+        }
+        cluster_status(cluster.node(1)).contains("node.pem of node 2 or its issuer has expired")
+    });
 }
 
 #[test]

@@ -1,11 +1,13 @@
-//! In open mode anyone can reach the peer port. Handshakes and idle connections must still do no harm.
+//! Anyone may reach the ports. Handshakes and idle connections must still do no harm.
 
 use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 
+use socket2::{Domain, Socket, Type};
 use walrus_common::level::Level;
 use walrus_common::platform::fd_limit;
-use walrus_testkit::cluster::Cluster;
+use walrus_testkit::WAIT_TIMEOUT;
+use walrus_testkit::cluster::{Cluster, client_config};
 
 use super::wait_logged;
 use crate::support::hello::{CONTROL, DATA, Hello, JOIN, WELCOME};
@@ -57,6 +59,30 @@ fn idle_connections_do_not_keep_a_node_from_joining() {
     cluster.start_node(2);
     cluster.wait_healthy();
     assert_eq!(idle[0].read(&mut [0]).expect("the oldest one was closed"), 0);
+}
+
+#[test]
+fn a_flood_from_one_address_evicts_only_its_own_connections_on_every_port() {
+    fd_limit::raise_limit();
+    if fd_limit::limit() < 8192 {
+        return walrus_testkit::skipped("the open file limit is below 8192");
+    }
+    let cluster = Cluster::start_secure(1, &[]);
+    let node = cluster.node(1);
+    for address in [node.peer_address(), node.admin_address(), client_config(&node.client_address()).addr] {
+        let target: SocketAddr = address.parse().expect("an address");
+        let connect = |host: u8| {
+            let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
+            socket.bind(&SocketAddr::from(([127, 0, 0, host], 0)).into()).expect("binds");
+            socket.connect(&target.into()).expect("connects");
+            socket.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout can be set");
+            TcpStream::from(socket)
+        };
+        let oldest = connect(2);
+        let mut flood: Vec<TcpStream> = (0..1100).map(|_| connect(3)).collect();
+        assert_eq!(flood[0].read(&mut [0]).expect("is evicted"), 0, "{address}");
+        cluster.security().client_tls().connect("localhost", oldest).expect(&address);
+    }
 }
 
 #[test]

@@ -10,6 +10,10 @@ use walrus_common::types::{DiskUsage, NodeId};
 pub const DAMAGE_NOTICE: &str = "has a transaction coordinator that has lost records and stopped; start any node that \
                                  may still have them, or run `walrus-cli cluster accept-transaction-loss`";
 
+/// What health checks say about a [half-open](BrokerMetrics::half_open) cluster, after "the cluster".
+pub const HALF_OPEN_NOTICE: &str = "is STILL OPEN to anyone who can connect; to finish turning security on, restart \
+                                    every node without --migrate-security";
+
 /// The metrics that a node knows without asking another. Its `admin/prometheus.rs` has a help text for each.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -24,6 +28,10 @@ pub struct BrokerMetrics {
     #[serde(rename = "disk_refuses")]
     pub disk_write_blocked: bool,
     pub ready: bool,
+    /// Whether any node of the cluster has `--migrate-security`.
+    pub half_open: bool,
+    /// The node's certificates that have expired, or whose issuer has: `ca`, `node`, `listener` or `client_ca`.
+    pub expired_certificates: Vec<String>,
     /// `None` if the lease does not expire, as in a single-node cluster.
     #[serde(rename = "lease_left_ms")]
     pub lease_remaining_ms: Option<u64>,

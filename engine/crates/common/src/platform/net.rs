@@ -13,7 +13,7 @@ use std::os::fd::AsFd;
 #[cfg(not(feature = "sim"))]
 pub use real::{
     DetachedListener, DetachedStream, attach, attach_listener, bind, bind_detached, connect, detach, has_peer_closed,
-    has_received, read_into, reset_on_close, shutdown_write,
+    has_received, peek_byte, read_into, reset_on_close, shutdown_write,
 };
 #[cfg(not(feature = "sim"))]
 pub use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -23,7 +23,8 @@ pub use tokio::net::{TcpListener, TcpStream};
 #[cfg(feature = "sim")]
 pub use crate::sim::net::{
     DetachedListener, DetachedStream, OwnedReadHalf, OwnedWriteHalf, TcpListener, TcpStream, attach, attach_listener,
-    bind, bind_detached, connect, detach, has_peer_closed, has_received, read_into, reset_on_close, shutdown_write,
+    bind, bind_detached, connect, detach, has_peer_closed, has_received, peek_byte, read_into, reset_on_close,
+    shutdown_write,
 };
 
 /// A congestion control algorithm without pacing that every kernel offers to unprivileged users.
@@ -238,6 +239,13 @@ mod real {
         // A read makes the kernel announce the larger window at once.
         let _ = SockRef::from(stream).peek(&mut [std::mem::MaybeUninit::uninit()]);
         false
+    }
+
+    /// Waits for the next byte, and leaves it unread. Returns `None` if the connection ends first.
+    pub async fn peek_byte(stream: &TcpStream) -> Option<u8> {
+        let mut byte = [0];
+        let count = stream.peek(&mut byte).await.ok()?;
+        (count == 1).then_some(byte[0])
     }
 
     /// Returns true if the other side is known to have ended its output, even if some of that is still unread.

@@ -64,6 +64,11 @@ pub fn has_peer_closed(_stream: &TcpStream) -> bool {
     false
 }
 
+/// Returns `None`: only secure mode needs this, and the simulation runs in open mode.
+pub fn peek_byte(_stream: &TcpStream) -> impl Future<Output = Option<u8>> {
+    std::future::ready(None)
+}
+
 /// Does nothing: simulated clients treat a reset and an orderly close alike.
 pub fn reset_on_close(_stream: &TcpStream) {}
 

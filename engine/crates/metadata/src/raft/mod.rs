@@ -37,7 +37,7 @@ use crate::lease::granter::Granter;
 use crate::lease::holder::Holder;
 use crate::lease::liveness::Liveness;
 use crate::rpc::{Reply, Request};
-use crate::state::NodeInfo;
+use crate::state::{NodeInfo, SecurityMode};
 use crate::{Timeouts, rpc};
 
 /// Delay before repeating a request that no Raft leader has accepted.
@@ -51,6 +51,7 @@ pub(crate) struct RaftNode {
     pub(crate) cluster_id: u128,
     /// The registration of this incarnation.
     pub(crate) info: NodeInfo,
+    pub(crate) security_mode: SecurityMode,
     pub(crate) timeouts: Timeouts,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) peers: Peers,

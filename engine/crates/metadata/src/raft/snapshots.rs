@@ -21,7 +21,7 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
             // Fails only if Raft has stopped.
             let _ = raft_node.raft.trigger().purge_log(upto).await;
         }
-        if (raft_node.log.wants_snapshot() || raft_node.view.snapshot_failed() || raft_node.view.has_unsaved_level())
+        if (raft_node.log.wants_snapshot() || raft_node.view.snapshot_failed() || raft_node.view.needs_snapshot())
             && raft_node.view.applied_index() > index
         {
             let _ = raft_node.raft.trigger().snapshot().await;

@@ -8,7 +8,7 @@ use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
 use walrus_security::Secret;
 use walrus_security::access::Change;
 
-use super::{CompactionStep, CursorInfo, Incarnation, NodeInfo, Replica, SettingValues, TopicConfig};
+use super::{CompactionStep, CursorInfo, Incarnation, NodeInfo, Replica, SecurityMode, SettingValues, TopicConfig};
 
 /// Identifies a segment at an epoch. A command that names an outdated epoch is stale.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -137,6 +137,8 @@ pub enum Command {
     /// Registers a node. A restarted node presents its current generation and disk id. A new node, or one with an empty
     /// data directory, must present the next generation.
     RegisterNode { node_id: NodeId, info: NodeInfo },
+    /// Records a node's security mode. Proposed only by that node, from `Level::SECURITY_MODES` on.
+    ReportSecurity { by: Incarnation, mode: SecurityMode },
     /// Starts decommissioning a node, which then gets no new segments. Stale if `generation` is outdated.
     LeaveNode {
         node_id: NodeId,

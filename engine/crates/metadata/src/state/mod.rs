@@ -23,6 +23,7 @@ mod partition;
 mod partitions;
 mod racks;
 pub mod seal_times;
+mod security;
 pub mod segment_spec;
 mod segments;
 mod survivor;
@@ -47,6 +48,7 @@ pub use self::nodes::{DEFAULT_LISTENER, NodeInfo};
 use self::partition::open_segment;
 pub use self::partition::{PartitionInfo, Phase, Replica, SegmentInfo};
 pub use self::partitions::{PartitionIndex, Partitions, PartitionsVersion, Totals};
+pub use self::security::{SecurityMode, SecurityModes};
 pub use self::segments::{ChainVersion, Segments};
 pub use self::survivor::{Holdings, Remains};
 pub use self::topics::TopicInfo;
@@ -86,6 +88,8 @@ pub struct State {
     pub declared_dead: BTreeSet<NodeId>,
     /// Latest generation of every node id ever registered, including removed nodes.
     pub(crate) generations: BTreeMap<NodeId, u64>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub security: SecurityModes,
     /// Topics by name.
     pub topics: BTreeMap<String, TopicInfo>,
     /// The partitions of all topics.
@@ -114,6 +118,7 @@ impl State {
             Command::RegisterNode { node_id, info } => self.register_node(*node_id, info),
             Command::LeaveNode { node_id, generation, lost } => self.leave_node(*node_id, *generation, *lost),
             Command::RemoveNode { node_id, generation } => self.remove_node(*node_id, *generation),
+            Command::ReportSecurity { by, mode } => self.report_security(*by, *mode),
             Command::SetLevel { level } => self.set_level(*level),
             Command::CreateTopic { name, config, placement, others, at_ms } => {
                 self.create_topic(name, config, placement, others, *at_ms)

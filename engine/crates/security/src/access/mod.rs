@@ -176,11 +176,23 @@ pub struct AccessSnapshot {
     access: Access,
     /// Compiled on first use, which keeps that work off the Raft thread.
     index: OnceLock<Index>,
+    is_half_open: bool,
 }
 
 impl AccessSnapshot {
     pub fn new(access: Access) -> Self {
-        AccessSnapshot { access, index: OnceLock::new() }
+        AccessSnapshot { access, index: OnceLock::new(), is_half_open: false }
+    }
+
+    /// Sets [`AccessSnapshot::is_half_open`].
+    #[must_use]
+    pub fn with_half_open(self, is_half_open: bool) -> Self {
+        AccessSnapshot { is_half_open, ..self }
+    }
+
+    /// Returns true if this node still serves the clients of open mode. The ACLs of `ANONYMOUS` are then a dry run.
+    pub fn is_half_open(&self) -> bool {
+        self.is_half_open
     }
 
     /// Returns what `principal` may do from `host`.
@@ -190,7 +202,8 @@ impl AccessSnapshot {
         } else if self.has_deleted(principal) {
             Rules::DENY_ALL
         } else {
-            self.index.get_or_init(|| Index::new(&self.acls)).rules(principal, host)
+            let is_dry_run = self.is_half_open && principal.name() == Principal::ANONYMOUS;
+            self.index.get_or_init(|| Index::new(&self.acls)).rules(principal, host).with_dry_run(is_dry_run)
         }
     }
 }

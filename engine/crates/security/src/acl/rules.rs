@@ -117,7 +117,7 @@ impl Index {
     pub(crate) fn rules(&self, principal: &Principal, host: IpAddr) -> Rules {
         let (name, host) = (principal.name(), Some(host.to_canonical()));
         let keys = [(name, host), (name, None), (WILDCARD, host), (WILDCARD, None)];
-        Rules { allows_all: false, tables: keys.map(|(name, host)| self.0.get(&(name.to_owned(), host)).cloned()) }
+        Rules { tables: keys.map(|(name, host)| self.0.get(&(name.to_owned(), host)).cloned()), ..Rules::DENY_ALL }
     }
 }
 
@@ -125,17 +125,34 @@ impl Index {
 #[derive(Debug, Clone)]
 pub struct Rules {
     allows_all: bool,
+    /// The ACLs are evaluated, but enforced only for changes to the cluster.
+    is_dry_run: bool,
     tables: [Option<Arc<Table>>; 4],
 }
 
 impl Rules {
     /// The rules of the superuser, and of every client in open mode.
-    pub const ALLOW_ALL: Rules = Rules { allows_all: true, tables: [const { None }; 4] };
+    pub const ALLOW_ALL: Rules = Rules { allows_all: true, is_dry_run: false, tables: [const { None }; 4] };
     /// The rules of a user that has been deleted.
-    pub const DENY_ALL: Rules = Rules { allows_all: false, tables: [const { None }; 4] };
+    pub const DENY_ALL: Rules = Rules { allows_all: false, is_dry_run: false, tables: [const { None }; 4] };
 
     pub fn allows(&self, operation: Operation, resource: Resource<'_>) -> bool {
-        self.allows_all || self.verdicts(resource).permits(operation)
+        self.needs_no_acl(operation, resource.resource_type()) || self.verdicts(resource).permits(operation)
+    }
+
+    pub(crate) fn with_dry_run(self, is_dry_run: bool) -> Self {
+        Rules { is_dry_run, ..self }
+    }
+
+    /// Returns true if this is a dry run, and the ACLs alone would deny the operation.
+    #[inline]
+    pub fn would_deny(&self, operation: Operation, resource: Resource<'_>) -> bool {
+        self.is_dry_run && !self.verdicts(resource).permits(operation)
+    }
+
+    fn needs_no_acl(&self, operation: Operation, resource_type: ResourceType) -> bool {
+        let only_describes = matches!(operation, Operation::Describe | Operation::DescribeConfigs);
+        self.allows_all || (self.is_dry_run && (resource_type != ResourceType::Cluster || only_describes))
     }
 
     /// Returns true if the operation is allowed on at least one possible resource of the type.
@@ -147,14 +164,19 @@ impl Rules {
                 && (patterns.literals.keys().any(|name| for_name(name).permits(operation))
                     || patterns.prefixes.keys().any(|prefix| for_prefix(prefix).permits(operation)))
         };
-        self.allows_all || for_prefix("").permits(operation) || self.patterns(resource_type).any(has_permitted_pattern)
+        self.needs_no_acl(operation, resource_type)
+            || for_prefix("").permits(operation)
+            || self.patterns(resource_type).any(has_permitted_pattern)
     }
 
     /// Returns the allowed operations as Kafka's `authorized_operations` bit field.
     pub fn authorized_operations(&self, resource: Resource<'_>) -> i32 {
         let verdicts = self.verdicts(resource);
         let operations = resource.resource_type().operations().iter().copied();
-        operations.filter(|operation| self.allows_all || verdicts.permits(*operation)).map(bit).sum::<u16>().into()
+        let is_allowed = |operation: &Operation| {
+            self.needs_no_acl(*operation, resource.resource_type()) || verdicts.permits(*operation)
+        };
+        operations.filter(is_allowed).map(bit).sum::<u16>().into()
     }
 
     fn verdicts(&self, resource: Resource<'_>) -> Verdicts {

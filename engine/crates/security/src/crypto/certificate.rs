@@ -7,16 +7,20 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use x509_cert::Certificate;
 use x509_cert::attr::AttributeTypeAndValue;
-use x509_cert::der::asn1::OctetString;
+use x509_cert::der::asn1::{Any, OctetString};
 use x509_cert::der::{Decode, Encode, Tag, Tagged};
-use x509_cert::ext::pkix::{AuthorityKeyIdentifier, SubjectKeyIdentifier};
+use x509_cert::ext::pkix::name::GeneralName;
+use x509_cert::ext::pkix::{AuthorityKeyIdentifier, SubjectAltName, SubjectKeyIdentifier};
 use x509_cert::name::Name;
 
-use crate::SecurityError;
+use crate::acl::is_name;
+use crate::tls::ClientPrincipal;
+use crate::{Principal, SecurityError};
 
+const COMMON_NAME: &str = "2.5.4.3";
 /// The attribute types that RFC 2253 has names for.
 const KEYWORDS: [(&str, &str); 9] = [
-    ("2.5.4.3", "CN"),
+    (COMMON_NAME, "CN"),
     ("2.5.4.6", "C"),
     ("2.5.4.7", "L"),
     ("2.5.4.8", "ST"),
@@ -41,6 +45,7 @@ pub(crate) struct Details {
     pub(crate) subject: String,
     pub(crate) not_before: SystemTime,
     pub(crate) not_after: SystemTime,
+    alternative_names: Vec<GeneralName>,
     own: Identity,
     issuer: Identity,
 }
@@ -63,7 +68,9 @@ impl Details {
         let validity = signed.validity();
         let own_key = signed.get_extension::<SubjectKeyIdentifier>().ok().flatten();
         let issuer_key = signed.get_extension::<AuthorityKeyIdentifier>().ok().flatten();
+        let alternatives = signed.get_extension::<SubjectAltName>().ok().flatten();
         Some(Details {
+            alternative_names: alternatives.map_or_else(Vec::new, |(_, names)| names.0),
             own: Identity { name: signed.subject().clone(), key_id: own_key.map(|(_, id)| id.0) },
             issuer: Identity {
                 name: signed.issuer().clone(),
@@ -73,6 +80,33 @@ impl Details {
             not_before: validity.not_before.to_system_time(),
             not_after: validity.not_after.to_system_time(),
         })
+    }
+
+    /// Returns the name of a client with this certificate, or the problem, phrased to follow "the certificate".
+    pub(crate) fn client_name(&self, part: ClientPrincipal) -> Result<String, &'static str> {
+        let mut alternatives = self.alternative_names.iter().filter_map(|name| match (part, name) {
+            (ClientPrincipal::Uri, GeneralName::UniformResourceIdentifier(uri)) => Some(uri.as_str().to_owned()),
+            (ClientPrincipal::Dns, GeneralName::DnsName(name)) => Some(name.as_str().to_ascii_lowercase()),
+            _ => None,
+        });
+        let name = match part {
+            ClientPrincipal::Subject => {
+                return self.subject.contains('=').then(|| self.subject.clone()).ok_or("has no subject");
+            }
+            ClientPrincipal::CommonName => self.common_name().ok_or("must have exactly one common name")?,
+            // SPIFFE's X509-SVID specification requires that a certificate with several is rejected.
+            ClientPrincipal::Uri => only(alternatives).ok_or("must have exactly one URI")?,
+            ClientPrincipal::Dns => alternatives.next().ok_or("has no DNS name")?,
+        };
+        if [Principal::ADMIN, Principal::ANONYMOUS, "*"].contains(&name.as_str()) {
+            return Err("has one of the reserved names admin, ANONYMOUS and *");
+        }
+        if is_name(&name) { Ok(name) } else { Err("must have a name of 1 to 1024 bytes without control characters") }
+    }
+
+    fn common_name(&self) -> Option<String> {
+        let named = self.own.name.iter().filter(|attribute| attribute.oid.to_string() == COMMON_NAME);
+        text_of(&only(named)?.value).map(str::to_owned)
     }
 
     /// Returns when the longest-lived chain from this certificate through `intermediates` stops being valid. A chain
@@ -93,11 +127,20 @@ impl Details {
     }
 }
 
+fn only<T>(mut items: impl Iterator<Item = T>) -> Option<T> {
+    let first = items.next()?;
+    items.next().is_none().then_some(first)
+}
+
+fn text_of(value: &Any) -> Option<&str> {
+    let is_text = matches!(value.tag(), Tag::Utf8String | Tag::PrintableString | Tag::Ia5String | Tag::TeletexString);
+    str::from_utf8(value.value()).ok().filter(|_| is_text)
+}
+
 fn format_attribute(AttributeTypeAndValue { oid, value }: &AttributeTypeAndValue) -> Option<String> {
     let oid = oid.to_string();
     let keyword = KEYWORDS.iter().find(|(known, _)| *known == oid).map(|(_, keyword)| *keyword);
-    let is_text = matches!(value.tag(), Tag::Utf8String | Tag::PrintableString | Tag::Ia5String | Tag::TeletexString);
-    if let (Some(keyword), true, Ok(text)) = (keyword, is_text, str::from_utf8(value.value())) {
+    if let Some((keyword, text)) = keyword.zip(text_of(value)) {
         return Some(format!("{keyword}={}", escape(text)));
     }
     let hex: String = value.to_der().ok()?.iter().map(|byte| format!("{byte:02x}")).collect();

@@ -18,7 +18,7 @@ use rustls::{ALL_VERSIONS, ClientConnection, RootCertStore, ServerConfig, Server
 use super::certificate::{Details, parse_certificates};
 use super::session::{Session, explain, node_name};
 use crate::SecurityError;
-use crate::tls::files::{KeyPairFiles, NodeFiles, PemFile};
+use crate::tls::files::{KeyPairFiles, NodeFiles, Part, PemFile};
 use crate::tls::{Expiry, Role};
 
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(aws_lc_rs::default_provider()));
@@ -33,10 +33,17 @@ pub(crate) struct NodeConfigs {
 }
 
 impl NodeConfigs {
-    pub(crate) fn new(files: &NodeFiles) -> Result<Self, SecurityError> {
+    /// Only the `changed` parts must be valid now. The others are in use already, and one that has expired since must
+    /// not prevent the renewal of another.
+    pub(crate) fn new(files: &NodeFiles, changed: &[Part]) -> Result<Self, SecurityError> {
         let (roots, node) = (roots(&files.ca)?, certified_key(&files.node)?);
         let peers = client_verifier(Arc::clone(&roots));
-        check_node_certificate(files, &node.cert, Arc::clone(&roots), &*peers)?;
+        if changed.contains(&Part::Node) {
+            check_node_certificate(files, &node.cert, Arc::clone(&roots), &*peers)?;
+        }
+        if let Some(pair) = files.listener.as_ref().filter(|_| changed.contains(&Part::Listener)) {
+            check_validity(&pair.certificate)?;
+        }
         let listener = files.listener.as_ref().map_or_else(|| Ok(Arc::clone(&node)), certified_key)?;
         let clients = files.client_ca.as_ref().map(self::roots).transpose()?.map(client_verifier);
 
@@ -166,11 +173,9 @@ fn details(file: &PemFile) -> Result<Vec<Details>, SecurityError> {
     all.ok_or_else(|| file.error("holds a malformed certificate; issue it again"))
 }
 
-/// Returns when a certificate or one of its issuers expires. Fails if the certificate itself is not valid now.
-fn chain_expiry(name: &'static str, pair: &KeyPairFiles, roots: &[Details]) -> Result<Expiry, SecurityError> {
-    let file = &pair.certificate;
-    let chain = details(file)?;
-    let (leaf, intermediates) = chain.split_first().expect("there is a certificate");
+/// Fails unless the first certificate of a file is valid now.
+fn check_validity(file: &PemFile) -> Result<(), SecurityError> {
+    let leaf = details(file)?.swap_remove(0);
     let now = SystemTime::now();
     if now < leaf.not_before {
         return Err(file.error("is not valid yet; check this machine's clock"));
@@ -178,6 +183,13 @@ fn chain_expiry(name: &'static str, pair: &KeyPairFiles, roots: &[Details]) -> R
     if now > leaf.not_after {
         return Err(file.error("has expired; renew it, or check this machine's clock"));
     }
+    Ok(())
+}
+
+/// Returns when a certificate or one of its issuers expires.
+fn chain_expiry(name: &'static str, pair: &KeyPairFiles, roots: &[Details]) -> Result<Expiry, SecurityError> {
+    let chain = details(&pair.certificate)?;
+    let (leaf, intermediates) = chain.split_first().expect("there is a certificate");
     Ok(Expiry { name, not_after: leaf.chain_not_after(&intermediates.iter().collect::<Vec<_>>(), roots) })
 }
 

@@ -12,7 +12,7 @@ use rustls::server::ParsedCertificate;
 use rustls::{AlertDescription, CertificateError, Connection, Error, InvalidMessage};
 
 use super::certificate::Details;
-use crate::tls::NODE_NAME;
+use crate::tls::{ClientPrincipal, NODE_NAME, NotTls};
 
 const READ_BYTES_MIN: usize = 4 << 10;
 const READ_BYTES_MAX: usize = 128 << 10;
@@ -176,11 +176,11 @@ impl Session {
         parsed.and_then(|leaf| rustls::client::verify_server_name(&leaf, &node_name())).map_err(|error| failure(&error))
     }
 
-    /// Returns the subject of the peer's verified certificate.
-    pub(crate) fn peer_subject(&self) -> io::Result<String> {
+    /// Returns the client's name in the peer's verified certificate.
+    pub(crate) fn peer_name(&self, part: ClientPrincipal) -> io::Result<String> {
         let details = self.connection.peer_certificates().and_then(|chain| Details::parse(chain.first()?));
-        details.map(|details| details.subject).filter(|subject| subject.contains('=')).ok_or_else(|| {
-            let text = "the certificate's subject is empty or malformed; issue one with a subject such as CN=alice";
+        details.ok_or("is malformed").and_then(|details| details.client_name(part)).map_err(|problem| {
+            let text = format!("the certificate {problem}; issue another one, or change --client-principal");
             io::Error::new(io::ErrorKind::InvalidData, text)
         })
     }
@@ -195,7 +195,12 @@ impl Read for NoInput {
 }
 
 fn failure(error: &Error) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, explain(error))
+    match error {
+        Error::InvalidMessage(InvalidMessage::InvalidContentType | InvalidMessage::UnknownProtocolVersion) => {
+            io::Error::new(io::ErrorKind::InvalidData, NotTls)
+        }
+        _ => io::Error::new(io::ErrorKind::InvalidData, explain(error)),
+    }
 }
 
 /// Describes a TLS error and its remedy.
@@ -203,9 +208,6 @@ pub(super) fn explain(error: &Error) -> String {
     use AlertDescription as Alert;
     let text = match error {
         Error::InvalidCertificate(error) => return explain_certificate(error),
-        Error::InvalidMessage(InvalidMessage::InvalidContentType | InvalidMessage::UnknownProtocolVersion) => {
-            "the other side does not use TLS; enable TLS on both sides or on neither"
-        }
         // Java and librdkafka withhold a certificate unless the server names its CA.
         Error::NoCertificatesPresented => {
             "the other side sent no certificate; configure it with one from a trusted CA, and with its key"

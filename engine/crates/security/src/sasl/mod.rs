@@ -6,15 +6,17 @@
 #[cfg(test)]
 mod tests;
 
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::sync::Semaphore;
+use tokio::sync::{Mutex as Queue, OwnedSemaphorePermit, Semaphore};
 use walrus_common::platform::exec;
 
 use crate::access::Access;
 use crate::crypto::{self, ClientExchange, ServerExchange};
+use crate::login_slots::{ByAddress, source_of};
 use crate::tls::ADMIN_PASSWORD_FILE;
 use crate::{Credential, Password, Principal, Scram, Secret, SecurityError};
 
@@ -80,7 +82,32 @@ fn failed(user: &str, reason: &'static str) -> LoginError {
 #[derive(Debug, Clone)]
 pub struct Logins {
     admin: Arc<[Credential]>,
-    checks: Arc<Semaphore>,
+    checks: Checks,
+}
+
+/// Limits the concurrent password checks, and serves the clients' addresses in turn.
+#[derive(Debug, Clone)]
+struct Checks {
+    free: Arc<Semaphore>,
+    queues: Arc<ByAddress<Queue<()>>>,
+    /// Selects the queue of this clone.
+    source: IpAddr,
+}
+
+impl Checks {
+    fn new() -> Self {
+        Checks {
+            free: Arc::new(Semaphore::new(CHECKS_MAX)),
+            queues: Arc::default(),
+            source: Ipv4Addr::UNSPECIFIED.into(),
+        }
+    }
+
+    async fn acquire(&self) -> OwnedSemaphorePermit {
+        // Only the head of each queue waits for the semaphore, so a check waits for one check per other source.
+        let _head = self.queues.get(self.source).lock_owned().await;
+        Arc::clone(&self.free).acquire_owned().await.expect("the semaphore is never closed")
+    }
 }
 
 /// The credentials that a login is checked against, and what a match would prove.
@@ -108,12 +135,20 @@ impl Logins {
 
     pub fn new(admin_password: &Password) -> Result<Self, SecurityError> {
         let admin = Scram::ALL.into_iter().map(|scram| Credential::from_password(scram, admin_password));
-        Ok(Logins { admin: admin.collect::<Result<_, _>>()?, checks: Arc::new(Semaphore::new(CHECKS_MAX)) })
+        Ok(Logins { admin: admin.collect::<Result<_, _>>()?, checks: Checks::new() })
     }
 
     /// Starts the server's side of a SASL exchange.
     pub fn start(&self, mechanism: Mechanism) -> SaslServer {
         SaslServer { logins: self.clone(), state: State::Started(mechanism) }
+    }
+
+    /// Returns a clone whose password checks wait in the queue of `host`, and not behind those of other addresses.
+    #[must_use]
+    pub fn for_client(&self, host: IpAddr) -> Self {
+        let mut logins = self.clone();
+        logins.checks.source = source_of(host);
+        logins
     }
 
     /// Checks a password on the blocking pool, against the credentials of the user's newest password.
@@ -126,7 +161,7 @@ impl Logins {
         // Both credentials of `admin` come from one password, so the cheaper one decides.
         let candidate = self.candidate(user, (user == Principal::ADMIN).then_some(Scram::Sha256), access);
         // The permit moves to the pool, because the work continues there if the connection is dropped.
-        let permit = Arc::clone(&self.checks).acquire_owned().await.expect("the semaphore is never closed");
+        let permit = self.checks.acquire().await;
         let checked = exec::spawn_blocking(move || {
             let began = Instant::now();
             let is_proven = candidate.credentials.iter().any(|credential| credential.matches(&password));

@@ -92,6 +92,21 @@ async fn an_authorization_id_must_be_the_user() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn password_checks_serve_the_addresses_in_turn() {
+    let (logins, _) = setup(&Scram::ALL);
+    let check = |host: u8| {
+        let logins = logins.for_client([10, 0, 0, host].into());
+        tokio::spawn(async move {
+            let _permit = logins.checks.acquire().await;
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        })
+    };
+    let flood: Vec<_> = (0..100).map(|_| check(1)).collect();
+    check(2).await.unwrap();
+    assert!(flood.iter().filter(|check| check.is_finished()).count() <= 2 * CHECKS_MAX);
+}
+
 /// The example of RFC 7677, with the keys computed by Python's `hashlib`.
 #[test]
 fn a_salted_password_yields_the_standard_keys() {

@@ -6,7 +6,7 @@ use super::{CA_FILE, KeyPairPaths, NODE_CERTIFICATE_FILE, NODE_KEY_FILE, TlsPath
 use crate::secret::read_file;
 use crate::{Secret, SecurityError};
 
-#[derive(PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub(crate) struct PemFile {
     pub(crate) path: PathBuf,
     pub(crate) contents: Secret,
@@ -24,7 +24,7 @@ impl PemFile {
     }
 }
 
-#[derive(PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub(crate) struct KeyPairFiles {
     pub(crate) certificate: PemFile,
     pub(crate) key: PemFile,
@@ -37,7 +37,7 @@ impl KeyPairFiles {
     }
 }
 
-#[derive(PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub(crate) struct NodeFiles {
     pub(crate) ca: PemFile,
     pub(crate) node: KeyPairFiles,
@@ -45,14 +45,38 @@ pub(crate) struct NodeFiles {
     pub(crate) client_ca: Option<PemFile>,
 }
 
+/// Files that are replaced together, and independently of the others.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Part {
+    /// The node's pair, and the CA that must have issued it.
+    Node,
+    Listener,
+    ClientCa,
+}
+
+impl Part {
+    pub(super) const ALL: [Part; 3] = [Part::Node, Part::Listener, Part::ClientCa];
+}
+
 impl NodeFiles {
-    pub(super) fn read(TlsPaths { dir, listener, client_ca }: &TlsPaths) -> Result<Self, SecurityError> {
-        let node = KeyPairPaths { certificate: dir.join(NODE_CERTIFICATE_FILE), key: dir.join(NODE_KEY_FILE) };
-        Ok(NodeFiles {
-            ca: PemFile::read(&dir.join(CA_FILE))?,
-            node: KeyPairFiles::read(&node)?,
-            listener: listener.as_ref().map(KeyPairFiles::read).transpose()?,
-            client_ca: client_ca.as_deref().map(PemFile::read).transpose()?,
-        })
+    pub(super) fn read(paths: &TlsPaths) -> Result<Self, SecurityError> {
+        let (ca, node) = read_directory(&paths.dir)?;
+        let files = NodeFiles { ca, node, listener: None, client_ca: None };
+        files.with_current(Part::Listener, paths)?.with_current(Part::ClientCa, paths)
     }
+
+    /// Replaces one part with what its files hold now.
+    pub(super) fn with_current(mut self, part: Part, paths: &TlsPaths) -> Result<Self, SecurityError> {
+        match part {
+            Part::Node => (self.ca, self.node) = read_directory(&paths.dir)?,
+            Part::Listener => self.listener = paths.listener.as_ref().map(KeyPairFiles::read).transpose()?,
+            Part::ClientCa => self.client_ca = paths.client_ca.as_deref().map(PemFile::read).transpose()?,
+        }
+        Ok(self)
+    }
+}
+
+fn read_directory(dir: &Path) -> Result<(PemFile, KeyPairFiles), SecurityError> {
+    let node = KeyPairPaths { certificate: dir.join(NODE_CERTIFICATE_FILE), key: dir.join(NODE_KEY_FILE) };
+    Ok((PemFile::read(&dir.join(CA_FILE))?, KeyPairFiles::read(&node)?))
 }

@@ -5,6 +5,7 @@
 //! Handshakes have no timeout of their own.
 
 mod client;
+mod client_principal;
 pub(crate) mod files;
 mod split;
 mod stream;
@@ -20,7 +21,8 @@ use parking_lot::Mutex;
 use walrus_common::platform::net::TcpStream;
 
 pub use self::client::{ClientStream, ClientTls};
-use self::files::NodeFiles;
+pub use self::client_principal::ClientPrincipal;
+use self::files::{NodeFiles, Part};
 pub use self::split::{ReadHalf, WriteHalf};
 pub use self::stream::{DetachedStream, Stream};
 use crate::crypto::{self, NodeConfigs, Session};
@@ -36,6 +38,13 @@ pub const NODE_CERTIFICATE_FILE: &str = "node.pem";
 pub const NODE_KEY_FILE: &str = "node.key";
 /// The file of a security directory that holds the superuser's password.
 pub const ADMIN_PASSWORD_FILE: &str = "admin.password";
+/// The first byte that a TLS client sends. Neither HTTP nor the peer protocol begins with it.
+pub const HANDSHAKE_BYTE: u8 = 22;
+
+/// The cause of a failed handshake in which the other side sent something other than TLS.
+#[derive(Debug, thiserror::Error)]
+#[error("the other side does not use TLS; enable TLS on both sides or on neither")]
+pub struct NotTls;
 
 /// The PEM files of a certificate chain and its private key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -101,27 +110,40 @@ impl Tls {
     pub fn load(paths: TlsPaths) -> Result<Self, SecurityError> {
         crypto::check_available()?;
         let files = NodeFiles::read(&paths)?;
-        let configs = Mutex::new(Arc::new(NodeConfigs::new(&files)?));
+        let configs = Mutex::new(Arc::new(NodeConfigs::new(&files, &Part::ALL)?));
         Ok(Tls(Arc::new(Shared { paths, configs, loaded: Mutex::new(Loaded { files, reported: None }) })))
     }
 
     /// Reads the files again, which blocks. Returns true if they have changed and new handshakes now use them.
     ///
-    /// After an error the old certificates stay in use. The same error is returned only once in a row, so that the
-    /// caller can poll and log every error.
+    /// The security directory, the listeners' pair and the clients' CA are loaded independently, and one that fails
+    /// keeps its old certificates. The same error is returned only once in a row, so that the caller can poll and log
+    /// every error. If another part has changed, the error is left to the next call.
     pub fn reload(&self) -> Result<bool, SecurityError> {
         let mut loaded = self.0.loaded.lock();
-        let result = NodeFiles::read(&self.0.paths).and_then(|files| {
-            let has_changed = files != loaded.files;
-            if has_changed {
-                let configs = Arc::new(NodeConfigs::new(&files)?);
-                *self.0.configs.lock() = configs;
-                loaded.files = files;
-            }
-            Ok(has_changed)
-        });
-        let before = std::mem::replace(&mut loaded.reported, result.clone().err());
-        if before.is_some() && before == loaded.reported { Ok(false) } else { result }
+        let results = Part::ALL.map(|part| self.reload_part(part, &mut loaded.files));
+        if results.contains(&Ok(true)) {
+            loaded.reported = None;
+            return Ok(true);
+        }
+        let problems: Vec<String> = results.into_iter().filter_map(Result::err).map(|error| error.0).collect();
+        let error = (!problems.is_empty()).then(|| SecurityError(problems.join(". ")));
+        let before = std::mem::replace(&mut loaded.reported, error.clone());
+        match error {
+            Some(error) if before.as_ref() != Some(&error) => Err(error),
+            _ => Ok(false),
+        }
+    }
+
+    fn reload_part(&self, part: Part, in_use: &mut NodeFiles) -> Result<bool, SecurityError> {
+        let files = in_use.clone().with_current(part, &self.0.paths)?;
+        if files == *in_use {
+            return Ok(false);
+        }
+        let configs = Arc::new(NodeConfigs::new(&files, &[part])?);
+        *self.0.configs.lock() = configs;
+        *in_use = files;
+        Ok(true)
     }
 
     /// Returns when the certificates in use expire.
@@ -149,10 +171,14 @@ impl Tls {
     }
 
     /// Secures a connection from a client that must present a certificate from [`TlsPaths::client_ca`]. The principal's
-    /// name is the certificate's subject in the form of RFC 2253, such as `CN=alice,O=Example`.
-    pub async fn accept_certified_client(&self, socket: TcpStream) -> io::Result<(Stream, Principal)> {
+    /// name is `part` of the certificate. Fails if that is missing, ambiguous or reserved.
+    pub async fn accept_certified_client(
+        &self,
+        socket: TcpStream,
+        part: ClientPrincipal,
+    ) -> io::Result<(Stream, Principal)> {
         let session = self.handshake(Role::CertificateListener, &socket).await?;
-        let principal = Principal::new(&session.lock().peer_subject()?, None);
+        let principal = Principal::new(&session.lock().peer_name(part)?, None);
         Ok((Stream::secure(socket, session), principal))
     }
 

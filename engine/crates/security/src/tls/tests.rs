@@ -179,7 +179,7 @@ async fn a_client_checks_the_host_and_its_certificate_names_the_principal() {
     let tls = site.load().unwrap();
     let ca = Authority::load(&site.write("authority", site.ca.own())).unwrap();
     let (socket, client) = dial(site.client(ca.issue_client("alice", valid_for(1)).ok()), "127.0.0.1").await;
-    let (mut stream, principal) = tls.accept_certified_client(socket).await.unwrap();
+    let (mut stream, principal) = tls.accept_certified_client(socket, ClientPrincipal::Subject).await.unwrap();
     assert_eq!(principal.to_string(), "User:CN=alice");
     assert_eq!(stream.read_u32().await.unwrap().to_be_bytes(), *b"ping");
     stream.send(b"pong").await.unwrap();
@@ -187,7 +187,7 @@ async fn a_client_checks_the_host_and_its_certificate_names_the_principal() {
     assert_eq!(client.await.unwrap().unwrap(), "pong");
 
     let (socket, _client) = dial(site.client(None), "localhost").await;
-    assert_fails(tls.accept_certified_client(socket).await, "sent no certificate");
+    assert_fails(tls.accept_certified_client(socket, ClientPrincipal::Subject).await, "sent no certificate");
     let (socket, _client) = dial(site.client(None), "localhost").await;
     assert!(tls.accept_client(socket).await.unwrap().is_tls());
     let (socket, client) = dial(site.client(None), "example.com").await;
@@ -276,4 +276,65 @@ fn a_certificate_expires_with_the_first_issuer_of_the_chain_in_use() {
         let hours = node.not_after.duration_since(SystemTime::now()).unwrap().as_secs().div_ceil(3600);
         assert_eq!((node.name, hours), ("node", 24 * expected));
     }
+}
+
+#[tokio::test]
+async fn a_client_is_named_by_the_chosen_part_of_its_certificate() {
+    use ClientPrincipal::{CommonName, Dns, Subject, Uri};
+    const ID: &str = "spiffe://example.org/billing";
+    let site = Site::new();
+    let (ca_pem, ca) = authority("clients", 10, None);
+    fs::write(site.path(CA_FILE), ca_pem + &site.ca.own().certificate).unwrap();
+    let tls = site.load().unwrap();
+    let uri = |text: &str| rcgen::SanType::URI(text.try_into().unwrap());
+    let dns = |text: &str| rcgen::SanType::DnsName(text.try_into().unwrap());
+    for (part, common_name, alternatives, expected) in [
+        (Uri, None, vec![dns("a"), uri(ID)], Ok(ID)),
+        (Dns, None, vec![uri(ID), dns("A.example"), dns("b")], Ok("a.example")),
+        (CommonName, Some("a, b"), vec![], Ok("a, b")),
+        (Subject, None, vec![uri(ID)], Err("has no subject")),
+        (Uri, None, vec![uri(ID), uri("spiffe://example.org/other")], Err("exactly one URI")),
+        (Dns, Some("alice"), vec![], Err("has no DNS name")),
+        (CommonName, Some("a\nb"), vec![], Err("control characters")),
+        (CommonName, Some("admin"), vec![], Err("reserved")),
+        (Dns, None, vec![dns("Admin")], Err("reserved")),
+        (Uri, None, vec![uri("ANONYMOUS")], Err("reserved")),
+    ] {
+        let mut params = params(1);
+        params.subject_alt_names = alternatives;
+        params.distinguished_name = rcgen::DistinguishedName::new();
+        if let Some(name) = common_name {
+            params.distinguished_name.push(rcgen::DnType::CommonName, name);
+        }
+        let key = rcgen::KeyPair::generate().unwrap();
+        let certificate = params.signed_by(&key, &ca).unwrap().pem();
+        let own = Issued { certificate, key: crate::Secret::new(key.serialize_pem()) };
+        let (socket, _client) = dial(site.client(Some(own)), "localhost").await;
+        let accepted = tls.accept_certified_client(socket, part).await;
+        match expected {
+            Ok(name) => assert_eq!(accepted.unwrap().1.name(), name),
+            Err(problem) => assert_fails(accepted, problem),
+        }
+    }
+}
+
+#[test]
+fn an_expired_or_missing_listener_certificate_does_not_block_the_renewal_of_the_node() {
+    let site = Site::new();
+    let listener = site.write("listener", &site.ca.issue_node("l", &[], valid_for(1)).unwrap());
+    let tls = Tls::load(TlsPaths { dir: site.dir.path().into(), listener: Some(listener), client_ca: None }).unwrap();
+    let renew_node = |days| {
+        let before = tls.expiries()[1].not_after;
+        site.install(&site.ca.issue_node("n", &[], valid_for(days)).unwrap());
+        assert_eq!(tls.reload(), Ok(true));
+        assert!(tls.expiries()[1].not_after > before);
+    };
+    site.write("listener", &site.ca.issue_node("l", &[], expired()).unwrap());
+    renew_node(2);
+    assert_fails(tls.reload(), "has expired");
+    // As if it had expired while it was in use.
+    tls.0.loaded.lock().files = NodeFiles::read(&tls.0.paths).unwrap();
+    renew_node(3);
+    fs::remove_file(site.path("listener")).unwrap();
+    renew_node(4);
 }

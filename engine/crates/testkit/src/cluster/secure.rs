@@ -88,7 +88,7 @@ impl Node {
         let flags: &[&str] = match &self.security_dir {
             Some(dir) => &[
                 &format!("--security-dir={}", dir.display()),
-                &format!("--listener=plain={address},plaintext,auth=none"),
+                &format!("--listener=default={address},plaintext,auth=none"),
                 &format!("--listener=secure={}:{SECURE_PORT}", self.host),
             ],
             None => &["--client-host", &self.host, "--client-port", address.rsplit_once(':').expect("a port").1],

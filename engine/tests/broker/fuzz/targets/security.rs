@@ -7,7 +7,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 use walrus_security::access::Access;
 use walrus_security::sasl::{Logins, Mechanism};
-use walrus_security::tls::{Tls, TlsPaths};
+use walrus_security::tls::{ClientPrincipal, Tls, TlsPaths};
 use walrus_security::{Password, Scram, Stream, certificate_subject};
 use walrus_testkit::secure::{ADMIN_PASSWORD, SecurityFiles};
 
@@ -88,7 +88,7 @@ pub fn tls_handshake() -> Target {
             near.shutdown().await?;
             let accepted = match port % 3 {
                 0 => tls.accept_client(far).await,
-                1 => tls.accept_certified_client(far).await.map(|(stream, _)| stream),
+                1 => tls.accept_certified_client(far, ClientPrincipal::Subject).await.map(|(stream, _)| stream),
                 _ => tls.accept_peer(far).await,
             };
             assert!(accepted.is_err(), "the handshake is complete");

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 
 use serde::Serialize;
 use walrus_client::protocol::ErrorCode;
-use walrus_client::protocol::metrics::{BrokerMetrics, DAMAGE_NOTICE};
+use walrus_client::protocol::metrics::{BrokerMetrics, DAMAGE_NOTICE, HALF_OPEN_NOTICE};
 use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 use walrus_metadata::node_of;
@@ -100,11 +100,16 @@ impl Status {
             partitions: own.broker.partitions,
             nodes: Vec::new(),
         };
+        // Not a problem, because the rolling restart that ends it waits for a healthy cluster after each node.
+        if own.broker.half_open {
+            status.notes.push(format!("the cluster {HALF_OPEN_NOTICE}"));
+        }
         if let Some(membership) = membership {
             status.check_nodes(session, &membership.nodes, &own)?;
             status.check_partitions(&Partitions::load(session)?);
         } else {
             let node = node_of(own.raft.id);
+            status.check_certificates(node, &own.broker);
             let voters = table::list(status.voters.iter().copied());
             let problem = format!(
                 "node {node} cannot reach a majority of the voters ({voters}); start the nodes that are down, and \
@@ -130,6 +135,9 @@ impl Status {
         for member in members {
             let id = member.node_id;
             let (endpoint, metrics) = (endpoints.get(&id), all.get(&id).map(|status| &status.broker));
+            if let Some(metrics) = metrics {
+                self.check_certificates(id, metrics);
+            }
             let problem = node_problem(endpoint, metrics);
             if let Some((_, text)) = problem {
                 self.report(Health::Degraded, format!("node {id} {text}"));
@@ -158,6 +166,18 @@ impl Status {
             self.notes.push(format!("all nodes support level {level}; `cluster upgrade` enables its features"));
         }
         Ok(())
+    }
+
+    fn check_certificates(&mut self, id: NodeId, metrics: &BrokerMetrics) {
+        for name in &metrics.expired_certificates {
+            let file = match name.as_str() {
+                "listener" => "--tls-cert".to_owned(),
+                "client_ca" => "--client-ca".to_owned(),
+                _ => format!("{name}.pem"),
+            };
+            let problem = format!("{file} of node {id} or its issuer has expired, so new connections fail; renew it");
+            self.report(Health::Degraded, problem);
+        }
     }
 
     fn check_partitions(&mut self, partitions: &Partitions) {
@@ -225,7 +245,10 @@ pub(super) fn node_problem(
         None if endpoint.is_some_and(|endpoint| endpoint.is_down) => {
             Some(("down", "is down; start it, or remove it with `cluster decommission`"))
         }
-        None => Some(("unreachable", "does not respond to this client; check the node and its advertised address")),
+        None => Some((
+            "unreachable",
+            "does not respond to this client; check the node, its advertised address and its certificate",
+        )),
         Some(metrics) if !metrics.ready => Some(("not-ready", "is not ready; its /readyz gives the reason")),
         Some(metrics) if metrics.disk_write_blocked => Some(("disk-full", "cannot write to its disk; free some space")),
         Some(metrics) if metrics.unreadable_replicas > 0 => {

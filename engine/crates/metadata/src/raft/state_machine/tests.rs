@@ -240,9 +240,9 @@ async fn nothing_is_applied_or_saved_beyond_an_unsupported_level() {
 
     let mut new = open("1-2").expect("opens");
     new.apply(entries).await.expect("applies");
-    assert!(new.view.has_unsaved_level());
+    assert!(new.view.needs_snapshot());
     let Snapshot { meta, snapshot } = new.build_snapshot().await.expect("builds");
-    assert!(!new.view.has_unsaved_level());
+    assert!(!new.view.needs_snapshot());
     old.install_snapshot(&meta, snapshot).await.expect_err("is too new");
     assert!(matches!(open("1"), Err(MetadataError::Level(UnsupportedLevel { level: Level(2), .. }))));
     assert_eq!(open("2-3").expect("opens").view.level.applied(), Level(2));

@@ -60,11 +60,13 @@ pub(crate) struct View {
     snapshot_failed: AtomicBool,
     /// Follows the level of the applied state.
     pub(crate) level: Arc<LevelTracker>,
-    /// The applied index at which this process last saw the level rise, or 0.
+    /// The applied index at which this process last saw the level rise or secure mode become final, or 0.
     raised_index: AtomicU64,
     pub(crate) events: Events,
     /// Follows [`State::access`].
     access: watch::Sender<Arc<AccessSnapshot>>,
+    /// True if this node has `--migrate-security`.
+    allows_half_open: AtomicBool,
 }
 
 impl View {
@@ -80,6 +82,7 @@ impl View {
             level,
             raised_index: AtomicU64::new(0),
             events: Events::default(),
+            allows_half_open: AtomicBool::new(false),
         }
     }
 
@@ -114,6 +117,20 @@ impl View {
         self.access.subscribe()
     }
 
+    /// Makes the access rules those of a half-open node, until secure mode is final.
+    pub(crate) fn allow_half_open(&self) {
+        self.allows_half_open.store(true, Ordering::Relaxed);
+        self.read(|state| self.publish_access(state));
+    }
+
+    fn publish_access(&self, state: &State) {
+        let is_half_open = self.allows_half_open.load(Ordering::Relaxed) && !state.security.is_final();
+        let published = Arc::clone(&self.access.borrow());
+        if state.access.version != published.version || is_half_open != published.is_half_open() {
+            self.access.send_replace(Arc::new(AccessSnapshot::new(state.access.clone()).with_half_open(is_half_open)));
+        }
+    }
+
     /// Returns the last index covered by a durable snapshot. The log may be purged up to it.
     pub(crate) fn snapshot_index(&self) -> u64 {
         *self.snapshot_index.borrow()
@@ -131,7 +148,10 @@ impl View {
 
     /// Returns true if no durable snapshot has the current feature level. An older release can read the level from any
     /// snapshot, whereas it may fail to decode the log.
-    pub(crate) fn has_unsaved_level(&self) -> bool {
+    ///
+    /// The same goes for a final secure mode. The commit index is saved only with the next entry, so the node of an
+    /// idle cluster could otherwise restart in open mode without applying that.
+    pub(crate) fn needs_snapshot(&self) -> bool {
         self.snapshot_index() < self.raised_index.load(Ordering::Acquire)
     }
 
@@ -151,15 +171,14 @@ impl View {
 
     pub(super) fn change<R>(&self, change: impl FnOnce(&mut Applied) -> R) -> R {
         let mut applied = self.applied.write();
+        let was_final = applied.state.security.is_final();
         let result = change(&mut applied);
         let index = applied.index();
-        if applied.state.level != self.level.applied() {
+        if applied.state.level != self.level.applied() || applied.state.security.is_final() != was_final {
             self.level.set_applied(applied.state.level);
             self.raised_index.store(index, Ordering::Release);
         }
-        if applied.state.access.version != self.access.borrow().version {
-            self.access.send_replace(Arc::new(AccessSnapshot::new(applied.state.access.clone())));
-        }
+        self.publish_access(&applied.state);
         // Publish under the lock, so that the index never runs ahead of the readable state.
         self.index.send_replace(index);
         result

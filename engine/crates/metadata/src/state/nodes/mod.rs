@@ -111,6 +111,7 @@ impl State {
         self.partitions.record_change_of_all();
         // `force-new-cluster` may have removed the nodes that disagreed.
         self.settle_defaults();
+        self.finalize_security();
         Outcome::Registered(info.generation)
     }
 
@@ -136,6 +137,7 @@ impl State {
         }
         self.nodes.remove(&node_id);
         self.partitions.record_change_of_all();
+        self.finalize_security();
         self.settle_defaults();
         self.leaving.remove(&node_id);
         self.declared_dead.remove(&node_id);

@@ -14,6 +14,7 @@ fn commands() {
     golden::check::<Command>(concat!(
         include_str!("level1/commands.json"),
         include_str!("level2/commands.json"),
+        include_str!("level3/security_commands.json"),
         include_str!("level3/index_limits.json"),
         include_str!("level3/defaults_commands.json"),
     ));
@@ -77,6 +78,12 @@ fn user_with_a_superseded_credential() {
 fn topic_defaults_in_a_snapshot() {
     // The fixture of the commands has all variants of the enums in a topic's config.
     golden::check_except::<State>(include_str!("level3/defaults_state.json"), &["balance", "synced", "all"]);
+}
+
+#[test]
+fn security_modes_in_a_snapshot() {
+    // The fixture of the commands has all modes.
+    golden::check_except::<State>(include_str!("level3/security_state.json"), &["Secure"]);
 }
 
 #[test]
