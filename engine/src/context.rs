@@ -9,6 +9,7 @@ use walrus_peer::service::Services;
 
 use crate::config::Config;
 use crate::connection_number::ConnectionCounter;
+use crate::owners::Owners;
 use crate::shutdown::Shutdown;
 
 /// The node-wide values and handles. None is replaced while the node runs, and each guards its own state.
@@ -16,6 +17,7 @@ pub struct Context {
     pub config: Config,
     /// The Raft-replicated metadata: partitions, their segments and cursors.
     pub metadata: Metadata,
+    pub owners: Owners,
     /// This node may acknowledge writes only while the lease is valid.
     pub lease: Lease,
     /// Connections to other nodes.
@@ -31,6 +33,7 @@ impl Context {
     pub fn new(config: Config, metadata: Metadata) -> Self {
         Context {
             config,
+            owners: Owners::new(metadata.clone()),
             lease: metadata.lease(),
             peers: metadata.peers(),
             services: Services::new(metadata.peers()),

@@ -14,6 +14,7 @@
 pub mod access;
 pub mod admin;
 pub mod broker;
+pub mod budget;
 pub mod config;
 pub mod connection_number;
 pub mod context;
@@ -25,6 +26,7 @@ pub mod logging;
 pub mod memory;
 pub mod metrics;
 pub mod node;
+pub mod owners;
 pub mod server;
 pub mod shutdown;
 pub mod tools;

@@ -4,7 +4,7 @@
 //! of a partition are in [`crate::log::partition::traffic`], and those of fsyncs in the store.
 
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use walrus_common::histogram::Histogram;
@@ -14,8 +14,6 @@ use walrus_common::histogram::Histogram;
 pub struct Counters {
     /// When the process started to serve.
     pub started: Instant,
-    /// Client connections that are currently open.
-    pub connections: AtomicUsize,
     /// Client connections rejected because of the connection limit.
     pub connections_rejected: AtomicU64,
     /// Records that this node has accepted as a partition leader.
@@ -46,7 +44,6 @@ impl Default for Counters {
     fn default() -> Self {
         Counters {
             started: Instant::now(),
-            connections: AtomicUsize::new(0),
             connections_rejected: AtomicU64::new(0),
             records_in: AtomicU64::new(0),
             bytes_in: AtomicU64::new(0),

@@ -242,7 +242,8 @@ def kafka_configs_agrees_with_walrus_cli(cluster: Cluster) -> None:
     configs("--alter", "--entity-name", "bob", "--add-config", f"SCRAM-SHA-512=[password={bob.password}]")
     configs("--alter", "--entity-name", "bob", "--add-config", "producer_byte_rate=1048576")
     assert {"user": "bob", "mechanisms": ["SCRAM-SHA-512"]} in cluster.as_admin("user", "list")
-    assert cluster.as_admin("quota", "list") == [{"user": "bob", "producer_byte_rate": 1 << 20, "consumer_byte_rate": None}]
+    listed = [{key: value for key, value in row.items() if value} for row in cluster.as_admin("quota", "list")]
+    assert listed == [{"user": "bob", "producer_byte_rate": 1 << 20}]
     cluster.allow("bob")
     works(cluster, clients.librdkafka, bob)
 

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use walrus_security::Principal;
 
+use super::line_limit::LineLimit;
 use super::{Operation, Resource, Session};
 use crate::error::{BrokerError, ErrorKind};
 
@@ -20,9 +21,8 @@ use crate::error::{BrokerError, ErrorKind};
 const TEXT_CHARS_MAX: usize = 255;
 /// The same for a description that contains such text. The longest valid ACL fits.
 const DESCRIPTION_CHARS_MAX: usize = 2200;
-/// Maximum number of events per [`WINDOW`] for each of the two kinds of failure. They have separate limits, so that
-/// unauthenticated clients cannot hide the denials of a user.
-const FAILURES_MAX: u32 = 50;
+/// The period of a [`LineLimit`]. Each of the two kinds of failure has its own, so that unauthenticated clients cannot
+/// hide the denials of a user.
 const WINDOW: Duration = Duration::from_secs(1);
 
 static LOGINS: AtomicU64 = AtomicU64::new(0);
@@ -54,25 +54,27 @@ struct FailureState {
     total: u64,
     window_end: Option<Instant>,
     /// Events logged in the current window.
-    logged: u32,
+    logged: LineLimit,
     /// Events left out since the last report.
     omitted: u64,
 }
 
 impl Failures {
     const fn new(what: &'static str) -> Self {
-        Failures { what, state: Mutex::new(FailureState { total: 0, window_end: None, logged: 0, omitted: 0 }) }
+        Failures {
+            what,
+            state: Mutex::new(FailureState { total: 0, window_end: None, logged: LineLimit::new(), omitted: 0 }),
+        }
     }
 
     /// Counts a failure. Returns false if it must not be logged; a report of its number then follows.
-    fn count(&'static self) -> bool {
+    fn count(&'static self, user: Option<&str>, host: IpAddr) -> bool {
         let (mut state, now) = (self.state.lock(), Instant::now());
         state.total += 1;
         if state.window_end.is_none_or(|end| end <= now) {
-            (state.window_end, state.logged) = (Some(now + WINDOW), 0);
+            (state.window_end, state.logged) = (Some(now + WINDOW), LineLimit::new());
         }
-        if state.logged < FAILURES_MAX {
-            state.logged += 1;
+        if state.logged.admit(user, host) {
             return true;
         }
         state.omitted += 1;
@@ -98,7 +100,7 @@ impl Drop for Report {
     fn drop(&mut self) {
         let omitted = std::mem::take(&mut self.0.state.lock().omitted);
         let what = self.0.what;
-        tracing::warn!(target: "audit", omitted, "left {what} out of the log, beyond {FAILURES_MAX} per second");
+        tracing::warn!(target: "audit", omitted, "left {what} out of the log, because there were too many");
     }
 }
 
@@ -111,7 +113,8 @@ pub fn login(principal: &Principal, host: IpAddr, mechanism: &str) {
 /// Records a failed login or TLS handshake. `user` is the name that the client claimed, if it got that far. `reason`
 /// tells the operator what to do, and must not contain a secret.
 pub fn login_failed(user: Option<&str>, host: IpAddr, reason: impl Display) {
-    if !FAILED_LOGINS.count() {
+    // A client can claim any name, so only its address counts.
+    if !FAILED_LOGINS.count(None, host) {
         return;
     }
     let (user, reason) = (user.map(clip), describe(reason));
@@ -121,7 +124,7 @@ pub fn login_failed(user: Option<&str>, host: IpAddr, reason: impl Display) {
 /// Records a denial, with the command that would allow the operation.
 pub fn denied(session: &Session, operation: Operation, resource: Resource<'_>) {
     let (Some(principal), Some(host)) = (session.principal(), session.host()) else { return };
-    if !DENIALS.count() {
+    if !DENIALS.count(Some(principal.name()), host) {
         return;
     }
     let target = match resource {

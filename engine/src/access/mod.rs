@@ -5,6 +5,7 @@
 
 pub mod audit;
 mod dry_run;
+mod line_limit;
 pub mod quotas;
 
 use std::net::IpAddr;
@@ -67,6 +68,11 @@ impl Session {
     /// Returns the client's principal, or `None` in open mode.
     pub fn principal(&self) -> Option<&Principal> {
         self.login.as_ref().map(|login| &login.principal)
+    }
+
+    /// Returns the user that shared budgets are charged to, or `None` for `admin` and in open mode.
+    pub fn owner(&self) -> Option<&str> {
+        self.principal()?.owner()
     }
 
     /// Returns the client's address, or `None` in open mode.

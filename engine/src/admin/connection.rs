@@ -19,7 +19,7 @@ use hyper::service::service_fn;
 use hyper::{Request, header};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SetOnce};
+use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
 use walrus_common::platform::fd_limit;
 use walrus_common::platform::net::{self, DetachedStream, TcpListener, TcpStream};
@@ -30,10 +30,13 @@ use walrus_security::tls::{HANDSHAKE_BYTE, Tls};
 use super::{Admin, Reply, respond_while_starting, with_header};
 use crate::access::audit;
 use crate::broker::Security;
+use crate::budget::{Budget, Reservation};
 use crate::config::Config;
 
 /// Maximum number of connections with a seat. The requests of further ones wait for as long as their slot lasts.
 const SEATS: usize = 64;
+/// Delay before a connection asks for a seat again.
+const SEAT_PAUSE: Duration = Duration::from_millis(50);
 /// Timeout for receiving a request's headers, and therefore also the idle timeout.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum lifetime of a connection, which bounds clients that never read their response.
@@ -61,16 +64,18 @@ impl Https {
 pub(super) struct Client {
     pub host: IpAddr,
     pub is_tls: bool,
-    seats: Arc<Semaphore>,
-    seat: SetOnce<OwnedSemaphorePermit>,
+    seats: Arc<Budget>,
+    seat: SetOnce<Reservation>,
 }
 
 impl Client {
-    /// Waits for a seat, unless the connection has one.
-    pub(super) async fn take_seat(&self) {
-        if !self.seat.initialized() {
-            let seat = Arc::clone(&self.seats).acquire_owned().await.expect("the semaphore is never closed");
-            self.seat.set(seat).expect("a connection handles one request at a time");
+    /// Waits for a seat within the share of `user`, unless the connection has one.
+    pub(super) async fn take_seat(&self, user: Option<&str>) {
+        while !self.seat.initialized() {
+            match self.seats.share(user).try_reserve(1) {
+                Some(seat) => assert!(self.seat.set(seat).is_ok(), "a connection handles one request at a time"),
+                None => tokio::time::sleep(SEAT_PAUSE).await,
+            }
         }
     }
 }
@@ -83,7 +88,7 @@ pub(super) async fn accept(
     admin: Option<&Arc<Admin>>,
 ) -> Infallible {
     let slots = LoginSlots::new(fd_limit::for_port_strangers(fd_limit::limit()).min(SLOTS));
-    let (seats, mut connections) = (Arc::new(Semaphore::new(SEATS)), JoinSet::new());
+    let (seats, mut connections) = (Arc::new(Budget::new(SEATS)), JoinSet::new());
     loop {
         match listener.accept().await {
             Ok((socket, address)) => {

@@ -104,7 +104,7 @@ impl Admin {
             _ => {
                 async {
                     let (session, route) = self.authorize(request, client).await?;
-                    client.take_seat().await;
+                    client.take_seat(session.owner()).await;
                     // A set, because dropping it ends the task.
                     let (this, mut task) = (Arc::clone(self), JoinSet::new());
                     task.spawn_on(async move { this.respond(route, &session).await }, &self.request_runtime);

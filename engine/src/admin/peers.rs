@@ -181,7 +181,7 @@ fn summary(broker: &Broker) -> NodeSummary {
         applied,
         lease_left_ms: status::lease_remaining_ms(broker),
         uptime_ms: counters.started.elapsed().as_millis() as u64,
-        connections: counters.connections.load(Ordering::Relaxed) as u64,
+        connections: broker.connections.used() as u64,
         records_in: counters.records_in.load(Ordering::Relaxed),
         bytes_in: counters.bytes_in.load(Ordering::Relaxed),
         bytes_out: counters.bytes_out.load(Ordering::Relaxed),

@@ -204,6 +204,11 @@ fn connections(out: &mut Scrape, broker: &BrokerMetrics) {
     out.gauge("walrus_connections_max", "Maximum number of client connections", broker.connections_max);
     out.counter("walrus_connections_refused_total", "Connections rejected at the limit", broker.connections_refused);
     out.counter("walrus_connection_timeouts_total", "Client connections that timed out", broker.connection_timeouts);
+    let usage = broker
+        .users
+        .iter()
+        .map(|row| (vec![("user", row.user.clone()), ("resource", row.resource.clone())], ConstGauge::new(row.used)));
+    out.series("walrus_user_usage", "What each `user` holds of each shared `resource`, in secure mode", usage);
 }
 
 fn certificates(out: &mut Scrape, broker: &Broker) {

@@ -8,12 +8,14 @@
 //!                            └─▶ forward ──▶ server::peers on the leader ──▶ its log::append
 //! ```
 
+mod budgets;
 mod fetch;
 pub mod forward;
 #[cfg(test)]
 mod golden;
 mod group_admin;
 mod level;
+pub mod owner;
 mod partition_limit;
 mod partitions;
 pub mod reassign;
@@ -32,11 +34,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use walrus_common::platform::fd_limit;
 use walrus_common::types::{NodeId, Offset, split_partition};
 
+pub use self::budgets::ConnectionMemory;
 pub use self::fetch::FetchReport;
 use self::forward::generations::Senders;
 use self::forward::messages::BrokerRequest;
@@ -47,6 +49,8 @@ use self::status::PartitionStatus;
 use self::status::history::History;
 use self::unreachable::UnreachableNodes;
 use crate::access::quotas::Buckets;
+use crate::budget::turns::Turns;
+use crate::budget::{Budget, PerUser};
 use crate::context::Context;
 use crate::coordinators::groups::Coordinators;
 use crate::coordinators::transactions;
@@ -58,7 +62,6 @@ use crate::log::Log;
 use crate::log::compaction::Cleaner;
 use crate::log::partition::{Partition, Route};
 use crate::log::read::{ReadRequest, Reader, Records};
-use crate::memory::MemoryBudget;
 use crate::metrics::Counters;
 
 /// Delay before a retry when there is no metadata change to wait for.
@@ -90,16 +93,11 @@ pub struct Broker {
     /// The last reports of all nodes on their replicas.
     replica_states: replica_states::Cache,
     degraded: status::DegradedPartitions,
-    /// Maximum number of client connections: `--max-connections`, or less if the file descriptor limit requires it.
-    pub connections_max: usize,
-    /// Memory for requests.
-    pub buffers: Arc<MemoryBudget>,
-    /// Memory for replies. It is a separate budget, so that clients that do not read cannot block incoming requests.
-    pub replies: Arc<MemoryBudget>,
-    /// Memory for large Kafka requests while they are handled, in bytes.
-    pub large_requests: Arc<Semaphore>,
-    /// Memory for the partitions that Kafka connections keep between their fetches.
-    pub fetch_state: Arc<MemoryBudget>,
+    /// The open client connections. The limit is `--max-connections`, or less if the file descriptor limit requires it.
+    pub connections: Arc<Budget>,
+    pub memory: ConnectionMemory,
+    /// Each user's turns at reading and decompressing.
+    pub turns: PerUser<Turns>,
     /// What each user has used of its quotas.
     pub buckets: Buckets,
     pub counters: Counters,
@@ -179,11 +177,7 @@ impl Broker {
     /// Creates the broker. It starts no tasks.
     pub fn new(log: Log, security: Option<Security>) -> Self {
         let context = Arc::clone(log.context());
-        let budget = |bytes| Arc::new(MemoryBudget::new(context.config.read_buffer_bytes, bytes));
-        let request_memory_bytes = context.config.request_memory_bytes;
-        let (buffers, replies, read_ahead) =
-            (budget(request_memory_bytes), budget(request_memory_bytes), budget(request_memory_bytes / 4));
-        let fetch_state = budget(request_memory_bytes);
+        let read_ahead = Arc::new(Budget::new(context.config.request_memory_bytes / 4));
         let connections_max = context.config.max_connections.min(fd_limit::for_clients(fd_limit::limit()));
         let log = Arc::new(log);
         Broker {
@@ -198,11 +192,9 @@ impl Broker {
             replica_states: replica_states::Cache::default(),
             degraded: status::DegradedPartitions::default(),
             security,
-            connections_max,
-            buffers,
-            replies,
-            large_requests: Arc::new(Semaphore::new(request_memory_bytes.min(Semaphore::MAX_PERMITS))),
-            fetch_state,
+            connections: Arc::new(Budget::new(connections_max)),
+            memory: ConnectionMemory::new(&context.config),
+            turns: PerUser::default(),
             buckets: Buckets::default(),
             counters: Counters::default(),
             history: History::default(),

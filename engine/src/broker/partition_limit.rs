@@ -1,51 +1,77 @@
-//! Enforces `--max-partitions`: every node holds the metadata of every partition in memory.
+//! Enforces `--max-partitions` and each user's share of it. Every node holds all partitions' metadata in memory.
 //!
 //! The node that receives a request checks it against its metadata and its own requests in flight, which also serves
 //! requests that only validate. The Raft leader catches requests that race through different nodes. At feature level 1
 //! it does not, and they can exceed the limit by at most [`PARTITIONS_MAX`] per node.
 
+use std::sync::Arc;
+
 use tokio::sync::{Semaphore, SemaphorePermit};
 use walrus_common::types::PARTITIONS_MAX;
 use walrus_metadata::MetadataError;
+use walrus_security::quota::QuotaKind;
 
+use crate::budget::{Budget, Reservation, may_grow};
 use crate::context::Context;
 use crate::coordinators::internal_topic::{GROUPS, TRANSACTIONS};
-use crate::error::BrokerError;
+use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
 
 /// Counts the partitions that this node is creating.
 pub(super) struct PartitionLimit {
     in_flight: Semaphore,
+    /// The same partitions by owner.
+    by_owner: Arc<Budget>,
 }
 
 impl PartitionLimit {
     pub(super) fn new(context: &Context) -> Self {
         context.metadata.limit_partitions(context.config.max_partitions, &[GROUPS.name, TRANSACTIONS.name]);
-        PartitionLimit { in_flight: Semaphore::new(PARTITIONS_MAX as usize) }
+        PartitionLimit {
+            in_flight: Semaphore::new(PARTITIONS_MAX as usize),
+            by_owner: Arc::new(Budget::new(PARTITIONS_MAX as usize)),
+        }
     }
 
-    /// Reserves capacity for `count` new partitions. The caller holds the permit until they are in the metadata.
-    pub(super) async fn reserve(&self, log: &Log, count: u32) -> Result<SemaphorePermit<'_>, BrokerError> {
+    /// Reserves capacity for `count` new partitions. The caller holds the result until they are in the metadata.
+    pub(super) async fn reserve(
+        &self,
+        log: &Log,
+        owner: Option<&str>,
+        count: u32,
+    ) -> Result<(SemaphorePermit<'_>, Reservation), BrokerError> {
         assert!(count <= PARTITIONS_MAX, "the caller checks the size of a topic");
         let permit = self.in_flight.acquire_many(count).await.expect("the semaphore is never closed");
-        self.check(log, 0).await?;
-        Ok(permit)
+        let owned = self.by_owner.share(owner).force_reserve(count as usize);
+        self.check(log, owner, 0).await?;
+        Ok((permit, owned))
     }
 
     /// Checks that `count` partitions fit in addition to the existing and reserved ones.
-    pub(super) async fn check(&self, log: &Log, count: u32) -> Result<(), BrokerError> {
-        let limit = log.context().config.max_partitions;
-        let fits = || {
-            let in_flight = PARTITIONS_MAX as usize - self.in_flight.available_permits();
-            count as usize + in_flight + log.context().metadata.view(|state| state.partitions.len()) <= limit
-        };
-        if !fits() {
-            // A topic may just have been deleted through another node.
-            log.catch_up().await?;
-            if !fits() {
-                return Err(MetadataError::TooManyPartitions { limit }.into());
-            }
+    pub(super) async fn check(&self, log: &Log, owner: Option<&str>, count: u32) -> Result<(), BrokerError> {
+        if self.check_locally(log.context(), owner, count as usize).is_ok() {
+            return Ok(());
         }
-        Ok(())
+        // A topic may just have been deleted through another node.
+        log.catch_up().await?;
+        self.check_locally(log.context(), owner, count as usize)
+    }
+
+    fn check_locally(&self, context: &Context, owner: Option<&str>, count: usize) -> Result<(), BrokerError> {
+        let limit = context.config.max_partitions;
+        let in_flight = PARTITIONS_MAX as usize - self.in_flight.available_permits();
+        let total = count + in_flight + context.metadata.view(|state| state.partitions.len());
+        let left = limit.checked_sub(total).ok_or(MetadataError::TooManyPartitions { limit })?;
+        let Some(name) = owner else { return Ok(()) };
+        let held = context.owners.held(name).partitions;
+        let growth = count + self.by_owner.share(owner).held();
+        if may_grow(held, growth, left + growth, context.owners.quota(owner, QuotaKind::Partitions)) {
+            return Ok(());
+        }
+        let text = format!(
+            "the topic's owner has {held} partitions and may not have {growth} more; delete topics, or ask an \
+             administrator to raise the quota max_partitions"
+        );
+        Err(BrokerError::new(ErrorKind::PolicyViolation, text))
     }
 }

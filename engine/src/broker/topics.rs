@@ -43,7 +43,7 @@ pub async fn register_for(
         }
     }
     session.require_create(topic.name())?;
-    let registered = register(broker, name, settings).await;
+    let registered = register_as(broker, session.owner(), name, settings).await;
     if registered != Ok(false) {
         audit::outcome(session, "created a topic", name, &registered);
     }
@@ -53,6 +53,15 @@ pub async fn register_for(
 /// Creates a topic and returns true, or checks that the existing one has the given settings. `Ok` guarantees that the
 /// topic exists, so a topic found in the local metadata is confirmed by catching up first.
 pub async fn register(broker: &Broker, name: &str, settings: TopicSettings) -> Result<bool, BrokerError> {
+    register_as(broker, None, name, settings).await
+}
+
+async fn register_as(
+    broker: &Broker,
+    user: Option<&str>,
+    name: &str,
+    settings: TopicSettings,
+) -> Result<bool, BrokerError> {
     reject_reserved(name)?;
     // The internal topic always gets its own settings, because its partition count determines each group's coordinator.
     let settings = if name == GROUPS.name { GROUPS.settings(&broker.context) } else { settings };
@@ -81,7 +90,7 @@ pub async fn register(broker: &Broker, name: &str, settings: TopicSettings) -> R
     let config = if name == GROUPS.name {
         config_of(&broker.context.config, settings)
     } else {
-        broker.setting_defaults().new_topic(settings)
+        TopicConfig { owner: broker.context.owners.to_store(user), ..broker.setting_defaults().new_topic(settings) }
     };
     let is_new = propose_creation(broker, name, config).await?;
     if is_new { Ok(true) } else { check_settings(broker, name, settings).map(|()| false) }
@@ -91,6 +100,7 @@ pub async fn register(broker: &Broker, name: &str, settings: TopicSettings) -> R
 /// exists. Returns the config that the topic has or would have.
 pub async fn create(
     broker: &Broker,
+    user: Option<&str>,
     name: &str,
     settings: TopicSettings,
     changes: &[Change<'_>],
@@ -101,13 +111,16 @@ pub async fn create(
     broker.log.catch_up().await?;
     let defaults = broker.setting_defaults();
     let requested = settings::alter(defaults.new_topic(settings), changes, &defaults)?;
+    let requested = TopicConfig { owner: broker.context.owners.to_store(user), ..requested };
     let config = if name == GROUPS.name { config_of(node, GROUPS.settings(&broker.context)) } else { requested };
     let exists = || BrokerError::new(ErrorKind::TopicExists, format!("topic {name} already exists"));
     if broker.log.partitions().get(name).is_some() {
         return Err(exists());
     }
     if validate_only {
-        check_partition_limit(broker, name, config.partitions).await?;
+        if name != GROUPS.name {
+            broker.partition_limit.check(&broker.log, config.owner.as_deref(), config.partitions).await?;
+        }
     } else if !propose_creation(broker, name, config.clone()).await? {
         // A proposal can arrive twice, so a topic with these very settings may be this request's own.
         let is_same = |state: &State| state.topics.get(name).is_some_and(|topic| topic.config == config);
@@ -132,8 +145,11 @@ fn reject_reserved(name: &str) -> Result<(), BrokerError> {
 async fn propose_creation(broker: &Broker, name: &str, config: TopicConfig) -> Result<bool, BrokerError> {
     // Consumer groups and transactions must work in a cluster that is at its limit.
     let is_exempt = is_internal(name);
-    let _reserved =
-        if is_exempt { None } else { Some(broker.partition_limit.reserve(&broker.log, config.partitions).await?) };
+    let _reserved = if is_exempt {
+        None
+    } else {
+        Some(broker.partition_limit.reserve(&broker.log, config.owner.as_deref(), config.partitions).await?)
+    };
     let (placement, others) = (Placement::default(), Vec::new());
     let command = Command::CreateTopic { name: name.to_owned(), config, placement, others, at_ms: now_ms() };
     let outcome = broker.context.metadata.propose(command).await?;
@@ -142,9 +158,10 @@ async fn propose_creation(broker: &Broker, name: &str, config: TopicConfig) -> R
     Ok(matches!(outcome, Outcome::Created(_)))
 }
 
-/// Checks that `--max-partitions` allows `count` new partitions of this topic, without creating them.
+/// Checks that the limits allow `count` more partitions of an existing topic, without creating them.
 pub async fn check_partition_limit(broker: &Broker, name: &str, count: u32) -> Result<(), BrokerError> {
-    if name == GROUPS.name { Ok(()) } else { broker.partition_limit.check(&broker.log, count).await }
+    let owner = broker.log.partitions().get(name).and_then(|topic| topic.config().owner.clone());
+    broker.partition_limit.check(&broker.log, owner.as_deref(), count).await
 }
 
 /// Builds a topic's config from `settings`, with this node's defaults for the missing values, but not the cluster's.
@@ -157,6 +174,7 @@ pub(super) fn config_of(node: &Config, settings: TopicSettings) -> TopicConfig {
         replicas: settings.replicas.unwrap_or(REPLICAS_DEFAULT),
         durability: settings.durability.unwrap_or(node.default_durability),
         acks: settings.acks.unwrap_or_default(),
+        owner: None,
         segment_entries: settings.segment_entries.unwrap_or(node.segment_entries),
         segment_bytes: settings.segment_bytes.unwrap_or(node.segment_bytes),
         retention_bytes: settings.retention_bytes,
@@ -208,7 +226,8 @@ pub async fn add_partitions(broker: &Broker, name: &str, partitions: u32) -> Res
             format!("{name} has {existing} partitions; the new count must be higher, and at most {PARTITIONS_MAX}");
         return Err(BrokerError::new(ErrorKind::BadRequest, text));
     }
-    let _reserved = broker.partition_limit.reserve(&broker.log, partitions - existing).await?;
+    let _reserved =
+        broker.partition_limit.reserve(&broker.log, topic.config().owner.as_deref(), partitions - existing).await?;
     let (name, placements, at_ms) = (name.to_owned(), Vec::new(), now_ms());
     propose_and_apply(broker, Command::AddPartitions { name, id: topic.id, partitions, placements, at_ms }).await
 }
@@ -237,7 +256,7 @@ pub async fn configure(
         .metadata
         .view(|state| state.topics.get(name).map(|topic| (topic.id, Some(topic.configured), topic.config.clone())));
     let (id, configured, current) = found.ok_or_else(|| BrokerError::unknown_topic(name))?;
-    let config = settings::alter(current.clone(), changes, &broker.setting_defaults())?;
+    let config = super::owner::alter(broker, current.clone(), changes)?;
     if validate_only {
         return Ok(());
     }

@@ -324,7 +324,7 @@ fn deliver(
     }
     let (offset, record) = (position.at.offset, position.take_ahead());
     if fresh {
-        position.ahead.keep(&node.read_ahead);
+        position.ahead.keep(&node.read_ahead.share(partition.config().owner.as_deref()));
     }
     node.committer.record_move(partition, position);
     // `record` is always `Some`, because the buffer was not empty.

@@ -17,28 +17,28 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use walrus_common::platform::clock::now_ms;
-use walrus_common::types::Offset;
+use walrus_common::types::{Offset, split_partition};
 use walrus_metadata::state::{CursorInfo, PartitionInfo};
 
 use self::checkpoint::Committer;
+use crate::budget::{Budget, may_grow};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
 use crate::log::partition::Partition;
 use crate::log::partition::activity::Watcher;
 use crate::log::partition::cursors::{Cursor, Cursors, SHARED_GROUP};
-use crate::memory::MemoryBudget;
 
 /// The state that all cursors on a node share.
 pub struct NodeCursors {
     pub log: Arc<Log>,
     pub committer: Committer,
     /// Memory for records that cursors have read ahead.
-    pub read_ahead: Arc<MemoryBudget>,
+    pub read_ahead: Arc<Budget>,
 }
 
 impl NodeCursors {
     /// Creates the shared state. No task runs yet.
-    pub fn new(log: Arc<Log>, read_ahead: Arc<MemoryBudget>) -> Self {
+    pub fn new(log: Arc<Log>, read_ahead: Arc<Budget>) -> Self {
         NodeCursors { log, committer: Committer::default(), read_ahead }
     }
 
@@ -54,10 +54,29 @@ impl NodeCursors {
             let text = format!("the cluster is limited to {limit} cursors; use DELETE-GROUP, or raise --max-cursors");
             return Err(BrokerError::new(ErrorKind::Overloaded, text));
         }
+        if group != SHARED_GROUP && !self.is_within_share(partition, count, limit - count) {
+            let text = "this topic or its owner has its share of the cursors; use DELETE-GROUP, or raise --max-cursors";
+            return Err(BrokerError::new(ErrorKind::Overloaded, text));
+        }
         let cursor = cursors.get(&self.log.context().metadata, partition.id, group)?;
         // If the request fails before it moves the cursor, only expiry removes it from memory.
         partition.activity().notify(Watcher::CursorExpiry);
         Ok(cursor)
+    }
+
+    /// Returns true if the partition may have another cursor, while the cluster has `count` and room for `free` more.
+    /// A forwarded request names no user, so cursors count against the topic's owner, or else against the topic.
+    fn is_within_share(&self, partition: &Partition, count: usize, free: usize) -> bool {
+        let context = self.log.context();
+        if context.config.security_dir.is_none() || may_grow(count, 1, free, None) {
+            return true;
+        }
+        let topic = split_partition(&partition.name).0;
+        let held: usize = match &partition.config().owner {
+            Some(owner) => context.owners.held(owner).cursors,
+            None => context.metadata.view(|state| state.partitions_of(topic).map(|info| info.cursors.len()).sum()),
+        };
+        may_grow(held, 1, free, None)
     }
 }
 

@@ -15,7 +15,7 @@ use super::Log;
 use super::partition::Partition;
 use super::partition::index_cache::IndexCache;
 use super::partition::transactions::{ENTRY_BYTES, TransactionNumber};
-use crate::memory::MemoryBudget;
+use crate::budget::Budget;
 
 /// Number of index entries that the open segments of one leader may use beyond their shares.
 const SPARE_ENTRIES: usize = 1 << 18;
@@ -91,7 +91,7 @@ pub struct Transactions {
     offset_markers: OnceLock<Weak<dyn OffsetMarkers>>,
     pub(super) indexes: IndexCache,
     /// Keeps a partition with many producers from rolling over constantly where the shares are small.
-    pub(super) spare_entries: Arc<MemoryBudget>,
+    pub(super) spare_entries: Arc<Budget>,
     /// The transactional partitions that this node leads. Lock order: the metadata first.
     pub(super) led: Mutex<PartitionIndex>,
 }
@@ -99,7 +99,7 @@ pub struct Transactions {
 impl Transactions {
     pub(super) fn new() -> Self {
         let indexes = IndexCache::default();
-        let spare_entries = Arc::new(MemoryBudget::new(0, SPARE_ENTRIES * ENTRY_BYTES));
+        let spare_entries = Arc::new(Budget::new(SPARE_ENTRIES * ENTRY_BYTES));
         Transactions {
             verifier: OnceLock::new(),
             offset_markers: OnceLock::new(),

@@ -14,6 +14,8 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use walrus_common::records::kafka::{Decoder, DecoderLimits};
 
+use crate::budget::turns::{self, Queue};
+
 /// Maximum memory of all decoders, as documented in `docs/operating.md`.
 pub const BUDGET_BYTES: usize = 144 << 20;
 
@@ -47,6 +49,7 @@ impl Decoders {
         let limits = std::mem::take(permit).decoder.limits();
         assert_ne!(limits, DecoderLimits::MAX, "there is no larger decoder");
         let semaphore = if limits == SMALL { &self.large } else { &self.small };
+        permit.turn = turns::take(Queue::Decoders).await;
         // The semaphores are never closed.
         permit.slot = Arc::clone(semaphore).acquire_owned().await.ok();
         if limits == SMALL {
@@ -64,6 +67,7 @@ pub struct DecoderPermit {
     decoder: Decoder,
     /// Where a small decoder is returned to.
     idle: Option<Arc<Mutex<Vec<Decoder>>>>,
+    turn: Option<OwnedSemaphorePermit>,
     /// Declared last, so that it is released after the decoder's memory.
     slot: Option<OwnedSemaphorePermit>,
 }

@@ -1,4 +1,4 @@
-//! Memory budgets shared by all connections, and a pool of reusable read buffers.
+//! The buffers into which connections read their requests.
 
 pub mod decompression;
 
@@ -8,119 +8,99 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 
+use crate::budget::{Budget, Reservation};
+
 /// Size of new read buffers while memory is scarce. Many clients may each hold a buffer with a small request that
 /// waits, for example for a leader, and the broker must still be able to read from the others.
 const SCARCE_BUFFER_BYTES: usize = 16 << 10;
 /// Maximum number of read buffers kept for reuse.
 const FREE_BUFFERS_MAX: usize = 64;
 
-/// A limit on the total size of reservations and buffers.
-pub struct MemoryBudget {
+/// Hands out reusable buffers within a budget, or within one user's share of it.
+pub struct ReadBuffers {
+    budget: Arc<Budget>,
+    pool: Arc<Pool>,
+}
+
+struct Pool {
     read_bytes: usize,
-    limit_bytes: usize,
-    used_bytes: AtomicUsize,
-    /// Size of the one buffer that may exceed the limit, or 0. See [`MemoryBudget::try_take_overdraft`].
+    /// Size of the one buffer that may exceed the limit, or 0. See [`ReadBuffers::try_take_overdraft`].
     overdraft_bytes: AtomicUsize,
     free: Mutex<Vec<Vec<u8>>>,
 }
 
-impl MemoryBudget {
-    /// Creates a budget of `limit_bytes` whose read buffers normally have `read_bytes` each.
+impl ReadBuffers {
+    /// Creates a budget of `limit_bytes` whose buffers normally have `read_bytes` each.
     pub fn new(read_bytes: usize, limit_bytes: usize) -> Self {
-        let (used_bytes, overdraft_bytes) = (AtomicUsize::new(0), AtomicUsize::new(0));
-        MemoryBudget { read_bytes, limit_bytes, used_bytes, overdraft_bytes, free: Mutex::new(Vec::new()) }
+        let pool = Pool { read_bytes, overdraft_bytes: AtomicUsize::new(0), free: Mutex::default() };
+        ReadBuffers { budget: Arc::new(Budget::new(limit_bytes)), pool: Arc::new(pool) }
     }
 
-    pub fn limit_bytes(&self) -> usize {
-        self.limit_bytes
+    /// See [`Budget::share`].
+    #[must_use]
+    pub fn share(&self, user: Option<&str>) -> Self {
+        ReadBuffers { budget: self.budget.share(user), pool: Arc::clone(&self.pool) }
+    }
+
+    pub fn budget(&self) -> &Arc<Budget> {
+        &self.budget
     }
 
     /// Returns the bytes in use, including the overdraft.
     pub fn used_bytes(&self) -> usize {
-        self.used_bytes.load(Ordering::Relaxed) + self.overdraft_bytes.load(Ordering::Relaxed)
+        self.budget.used() + self.overdraft_bytes()
     }
 
-    /// Returns true if more than half of the budget is in use.
-    pub fn is_scarce(&self) -> bool {
-        self.used_bytes() > self.limit_bytes / 2
+    fn overdraft_bytes(&self) -> usize {
+        self.pool.overdraft_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns true while the buffer of [`MemoryBudget::try_take_overdraft`] is taken.
+    /// Returns true while the buffer of [`ReadBuffers::try_take_overdraft`] is taken.
     pub fn is_overdrawn(&self) -> bool {
-        self.overdraft_bytes.load(Ordering::Relaxed) > 0
+        self.overdraft_bytes() > 0
     }
 
-    /// Returns true if `bytes` more leave half of the budget free. Memory that is held during a wait for a client or
-    /// for a partition leader must pass this test, so that the other half stays available to requests that make
-    /// progress.
+    /// See [`Budget::is_scarce`].
+    pub fn is_scarce(&self) -> bool {
+        self.budget.is_scarce() || !self.has_spare(0)
+    }
+
+    /// See [`Budget::has_spare`]. The overdraft does not count against a user, because another one may have taken it.
     pub fn has_spare(&self, bytes: usize) -> bool {
-        self.used_bytes() + bytes <= self.limit_bytes / 2
-    }
-
-    /// Reserves `bytes`. Returns `None` if that would exceed the limit.
-    pub fn try_reserve(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
-        let taken = self.used_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |used| {
-            let used = used + bytes;
-            (used <= self.limit_bytes).then_some(used)
-        });
-        taken.ok().map(|_| Reservation { budget: Arc::clone(self), bytes, is_overdraft: false })
-    }
-
-    /// Reserves `bytes` even if that exceeds the limit, for state that already exists and cannot be rejected.
-    pub fn force_reserve(self: &Arc<Self>, bytes: usize) -> Reservation {
-        self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
-        Reservation { budget: Arc::clone(self), bytes, is_overdraft: false }
+        self.budget.has_spare(bytes + if self.budget.user().is_some() { 0 } else { self.overdraft_bytes() })
     }
 
     /// Returns a read buffer of at least `min_bytes`, if the budget allows it.
-    pub fn try_take(self: &Arc<Self>, min_bytes: usize) -> Option<Buffer> {
-        let usual = if self.is_scarce() { self.read_bytes.min(SCARCE_BUFFER_BYTES) } else { self.read_bytes };
+    pub fn try_take(&self, min_bytes: usize) -> Option<Buffer> {
+        let read_bytes = self.pool.read_bytes;
+        let usual = if self.is_scarce() { read_bytes.min(SCARCE_BUFFER_BYTES) } else { read_bytes };
         self.try_take_exact(min_bytes.max(usual))
     }
 
     /// Returns a buffer of exactly `length` bytes, if the budget allows it.
-    pub fn try_take_exact(self: &Arc<Self>, length: usize) -> Option<Buffer> {
-        let reservation = self.try_reserve(length)?;
-        let reused = if length == self.read_bytes { self.free.lock().pop() } else { None };
+    pub fn try_take_exact(&self, length: usize) -> Option<Buffer> {
+        let reservation = Some(self.budget.try_reserve_message(length)?);
+        let reused = if length == self.pool.read_bytes { self.pool.free.lock().pop() } else { None };
         // Only new buffers are zeroed. A reused one still holds old data, which reads overwrite.
-        Some(Buffer { bytes: reused.unwrap_or_else(|| vec![0; length]), reservation })
+        Some(Buffer { bytes: reused.unwrap_or_else(|| vec![0; length]), pool: Arc::clone(&self.pool), reservation })
     }
 
     /// Returns a buffer of `bytes` (above 0) outside the budget, or `None` if another such buffer exists.
     ///
     /// This prevents a deadlock: connections with partial frames release their memory only when the frame is complete,
     /// and the rest of the budget may be too small for any of them.
-    pub fn try_take_overdraft(self: &Arc<Self>, bytes: usize) -> Option<Buffer> {
-        self.overdraft_bytes.compare_exchange(0, bytes, Ordering::Relaxed, Ordering::Relaxed).ok()?;
-        let reservation = Reservation { budget: Arc::clone(self), bytes, is_overdraft: true };
-        Some(Buffer { bytes: vec![0; bytes], reservation })
+    pub fn try_take_overdraft(&self, bytes: usize) -> Option<Buffer> {
+        self.pool.overdraft_bytes.compare_exchange(0, bytes, Ordering::Relaxed, Ordering::Relaxed).ok()?;
+        Some(Buffer { bytes: vec![0; bytes], pool: Arc::clone(&self.pool), reservation: None })
     }
 }
 
-/// A share of a [`MemoryBudget`], released on drop.
-pub struct Reservation {
-    budget: Arc<MemoryBudget>,
-    bytes: usize,
-    is_overdraft: bool,
-}
-
-impl Reservation {
-    pub fn bytes(&self) -> usize {
-        self.bytes
-    }
-}
-
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        let counted = if self.is_overdraft { &self.budget.overdraft_bytes } else { &self.budget.used_bytes };
-        counted.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
-}
-
-/// A fixed-length buffer that counts against a [`MemoryBudget`].
+/// A fixed-length buffer from [`ReadBuffers`].
 pub struct Buffer {
     bytes: Vec<u8>,
-    reservation: Reservation,
+    pool: Arc<Pool>,
+    /// `None` for the overdraft.
+    reservation: Option<Reservation>,
 }
 
 impl Deref for Buffer {
@@ -139,9 +119,11 @@ impl DerefMut for Buffer {
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        let budget = &self.reservation.budget;
-        if self.bytes.len() == budget.read_bytes {
-            let mut free = budget.free.lock();
+        if self.reservation.is_none() {
+            self.pool.overdraft_bytes.store(0, Ordering::Relaxed);
+        }
+        if self.bytes.len() == self.pool.read_bytes {
+            let mut free = self.pool.free.lock();
             if free.len() < FREE_BUFFERS_MAX {
                 free.push(std::mem::take(&mut self.bytes));
             }
@@ -155,7 +137,7 @@ mod tests {
 
     #[test]
     fn buffers_are_small_while_memory_is_scarce() {
-        let budget = Arc::new(MemoryBudget::new(256 << 10, 1 << 20));
+        let budget = ReadBuffers::new(256 << 10, 1 << 20);
         let taken: Vec<Buffer> = (0..5).map(|_| budget.try_take(1).expect("fits")).collect();
         let lengths: Vec<usize> = taken.iter().map(|buffer| buffer.len() >> 10).collect();
         assert_eq!(lengths, [256, 256, 256, 16, 16]);
@@ -164,20 +146,20 @@ mod tests {
 
     #[test]
     fn the_budget_is_never_exceeded_and_is_released_on_drop() {
-        let budget = Arc::new(MemoryBudget::new(100, 250));
+        let budget = ReadBuffers::new(100, 250);
         let first = budget.try_take(1).expect("fits");
         let second = budget.try_take(150).expect("fits exactly");
         assert_eq!((first.len(), second.len(), budget.used_bytes()), (100, 150, 250));
         assert!(budget.try_take(1).is_none());
         drop(second);
-        assert!(budget.try_reserve(150).is_some());
+        assert!(budget.try_take(150).is_some());
         drop(first);
         assert_eq!(budget.used_bytes(), 0);
     }
 
     #[test]
     fn only_one_overdraft_buffer_exists_at_a_time() {
-        let budget = Arc::new(MemoryBudget::new(100, 250));
+        let budget = ReadBuffers::new(100, 250);
         let within = budget.try_take(250).expect("fits");
         let overdraft = budget.try_take_overdraft(300).expect("no other overdraft exists");
         assert!(budget.try_take_overdraft(1).is_none());

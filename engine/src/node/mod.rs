@@ -41,7 +41,7 @@ use walrus_store::{Store, StoreError};
 pub use self::process::run;
 use self::supervisor::Supervisor;
 use crate::broker::settings::defaults;
-use crate::broker::{Broker, Security, status};
+use crate::broker::{Broker, Security, owner, status};
 use crate::config::{Config, ConfigError};
 use crate::context::Context;
 use crate::cursors::checkpoint::{Committer, commit_moved};
@@ -166,6 +166,7 @@ impl Node {
             supervisor.spawn(balancer::run(Arc::clone(&broker.log))),
             supervisor.spawn(readiness::run(Arc::clone(&broker.log))),
             supervisor.spawn(certificates::run(Arc::clone(&broker))),
+            supervisor.spawn(owner::watch_storage(Arc::clone(&broker))),
             supervisor.spawn(status::history::run(Arc::clone(&broker))),
             supervisor.spawn(peers::run(data_connections, Arc::clone(&broker))),
         ];
@@ -330,7 +331,7 @@ impl Node {
 
 /// Logs the connection limit, as a warning if the file descriptor limit keeps it below `--max-connections`.
 fn log_limits(broker: &Broker) {
-    let (descriptors, connections_max) = (fd_limit::limit(), broker.connections_max);
+    let (descriptors, connections_max) = (fd_limit::limit(), broker.connections.limit());
     if connections_max < broker.context.config.max_connections {
         tracing::warn!(
             descriptors,

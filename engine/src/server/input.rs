@@ -10,13 +10,13 @@
 //! Invariant: buffers of frames that are still arriving grow only within half of the budget. Beyond that a frame stays
 //! in the kernel's receive buffer until it is complete, so slow senders cannot take the memory that other requests
 //! need. A connection's first request grows only within a quarter, which leaves the other quarter to known clients.
+//! The same holds for all requests of one user.
 
 use std::io;
-use std::sync::Arc;
 
 use walrus_security::Stream;
 
-use crate::memory::{Buffer, MemoryBudget};
+use crate::memory::{Buffer, ReadBuffers};
 
 /// Maximum size of leftover input that is copied to the stash so that the read buffer can be released.
 const STASH_BYTES_MAX: usize = 16 << 10;
@@ -90,7 +90,7 @@ impl Input {
     pub fn fill(
         &mut self,
         stream: &Stream,
-        buffers: &Arc<MemoryBudget>,
+        buffers: &ReadBuffers,
         missing: usize,
         may_pause: bool,
     ) -> io::Result<Filled> {
@@ -146,7 +146,7 @@ impl Input {
     ///
     /// The buffer of a large frame grows as the frame arrives, so a declared length alone reserves no memory. The
     /// exception is the single overdraft buffer.
-    fn ensure_capacity(&mut self, stream: &Stream, buffers: &Arc<MemoryBudget>, missing: usize) -> bool {
+    fn ensure_capacity(&mut self, stream: &Stream, buffers: &ReadBuffers, missing: usize) -> bool {
         if self.start == self.end && self.is_for_one_frame {
             // The frame has been handled, and other connections may be waiting for this memory.
             self.release_memory();
@@ -156,7 +156,8 @@ impl Input {
         if self.buffer.is_none() || rest + wanted > length {
             let bytes = (2 * length.max(rest)).min(rest + missing).max(rest + wanted);
             let is_small = rest == 0 || !self.needs_buffer(missing);
-            let kept_free = if self.is_at_first_request { buffers.limit_bytes() / 4 } else { 0 };
+            let is_unknown = self.is_at_first_request && buffers.budget().user().is_none();
+            let kept_free = if is_unknown { buffers.budget().limit() / 4 } else { 0 };
             if (is_small || buffers.has_spare(bytes + kept_free)) && self.move_to(buffers.try_take(bytes), false) {
                 return true;
             }

@@ -39,6 +39,7 @@ use self::detect_protocol::Protocol;
 pub use self::login::LoginThread;
 use self::login::Port;
 use crate::broker::Broker;
+use crate::budget::turns::{self, Turns};
 use crate::config::Auth;
 
 /// How long connections may take to send their pending replies during shutdown.
@@ -112,11 +113,15 @@ async fn serve(socket: TcpStream, slot: LoginSlot, port: Arc<Port>) {
         admitted = Box::pin(login::admit(socket, slot, Arc::clone(&port))) => admitted,
     };
     let Some(admitted) = admitted else { return };
+    let user_turns = admitted.session.owner().map(|user| port.broker.turns.get(user, Turns::default));
     // Errors that matter were logged where they occurred.
     let _ = match admitted.protocol {
         protocol @ (Protocol::Text | Protocol::Lines) => {
-            text::Connection::new(Channel::new(admitted)).with_lines(protocol == Protocol::Lines).run().await
+            let uses_lines = protocol == Protocol::Lines;
+            turns::scope(user_turns, text::Connection::new(Channel::new(admitted)).with_lines(uses_lines).run()).await
         }
-        Protocol::Kafka => Box::pin(kafka::Connection::new(Channel::new(admitted), number).run()).await,
+        Protocol::Kafka => {
+            turns::scope(user_turns, Box::pin(kafka::Connection::new(Channel::new(admitted), number).run())).await
+        }
     };
 }

@@ -2,7 +2,6 @@
 //! from the buffers of their read, or with `sendfile` from their files.
 
 use std::io::{self, IoSlice};
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use tokio::time::Instant;
@@ -10,7 +9,8 @@ use walrus_common::platform::net::{set_cork, try_send_file};
 use walrus_security::Stream;
 use walrus_store::{OpenLoan, RecordBytes};
 
-use crate::memory::{MemoryBudget, Reservation};
+use crate::broker::ConnectionMemory;
+use crate::budget::Reservation;
 
 /// Number of unsent bytes at which the connection stops reading requests.
 const FULL_BYTES: usize = 256 << 10;
@@ -43,6 +43,8 @@ pub struct Output {
     accepted_bytes: usize,
     /// The reservation for a large reply, or for small replies that the client is not reading.
     memory: Option<Reservation>,
+    /// The reservation for a large response that had none when the socket blocked.
+    unread: Option<Reservation>,
     /// When the socket blocked. Cleared once the client has accepted [`PROGRESS_BYTES_MIN`] or all of the output.
     blocked_since: Option<Instant>,
     /// Bytes sent since `blocked_since`.
@@ -128,19 +130,19 @@ impl Output {
         self.memory = None;
     }
 
-    /// Sends as much as the socket accepts. Ready when all is sent. Output that stays blocked is charged to `budget`.
+    /// Sends as much as the socket accepts. Ready when all is sent. Output that stays blocked is charged to `shares`.
     pub fn poll_send(
         &mut self,
         stream: &Stream,
         cx: &mut Context<'_>,
-        budget: &Arc<MemoryBudget>,
+        shares: &ConnectionMemory,
     ) -> Poll<io::Result<()>> {
         if self.records[self.next_record..].iter().all(|piece| piece.in_memory().is_some()) {
-            return self.poll_send_all(stream, cx, budget);
+            return self.poll_send_all(stream, cx, shares);
         }
         // Each range is a system call of its own, and would otherwise end with a partial packet.
         set_cork(stream.socket(), true)?;
-        let sent = self.poll_send_all(stream, cx, budget);
+        let sent = self.poll_send_all(stream, cx, shares);
         set_cork(stream.socket(), false)?;
         sent
     }
@@ -149,7 +151,7 @@ impl Output {
         &mut self,
         stream: &Stream,
         cx: &mut Context<'_>,
-        budget: &Arc<MemoryBudget>,
+        shares: &ConnectionMemory,
     ) -> Poll<io::Result<()>> {
         let mut open = OpenLoan::default();
         while !self.is_empty() {
@@ -172,14 +174,7 @@ impl Output {
                         self.blocked_since = Some(Instant::now());
                         self.progress_bytes = 0;
                     }
-                    let is_large = self.unsent_bytes() >= UNCOUNTED_BYTES || !self.records.is_empty();
-                    if self.memory.is_none() && (is_large || self.is_unflushed) {
-                        // Without a reservation the connection stops reading requests earlier.
-                        let bytes = self.unsent_bytes().max(BLOCKED_BYTES);
-                        if bytes > FULL_BYTES || budget.has_spare(bytes) {
-                            self.memory = budget.try_reserve(bytes);
-                        }
-                    }
+                    self.charge_blocked(shares)?;
                     ready!(stream.poll_write_ready(cx))?;
                 }
                 Err(error) => return Poll::Ready(Err(error)),
@@ -187,6 +182,37 @@ impl Output {
         }
         self.reset();
         Poll::Ready(Ok(()))
+    }
+
+    /// Accounts for output that the client is not reading. Fails if its user has no memory left for a large response,
+    /// which can be freed only by closing the connection.
+    fn charge_blocked(&mut self, shares: &ConnectionMemory) -> io::Result<()> {
+        let unsent = self.unsent_bytes();
+        if self.start > unsent.max(FULL_BYTES) {
+            // A client that never quite catches up would otherwise keep all that it has read in this buffer.
+            self.small = self.small[self.start..].to_vec();
+            self.start = 0;
+        }
+        // A response of any size must be possible.
+        let bytes = unsent.min(shares.unread.limit() / 2);
+        let is_covered = self.memory.iter().chain(&self.unread).any(|memory| memory.amount() >= bytes);
+        if unsent > FULL_BYTES && !is_covered {
+            self.unread = None;
+            self.unread = shares.unread.try_reserve_message(bytes);
+            if let Some(user) = shares.unread.user().filter(|_| self.unread.is_none()) {
+                tracing::info!(?user, bytes, "closing a connection, because its user has too many unread responses");
+                return Err(io::ErrorKind::OutOfMemory.into());
+            }
+        }
+        let is_large = unsent >= UNCOUNTED_BYTES || !self.records.is_empty();
+        if self.memory.is_none() && unsent <= FULL_BYTES && (is_large || self.is_unflushed) {
+            // Without a reservation the connection stops reading requests earlier.
+            let bytes = unsent.max(BLOCKED_BYTES);
+            if shares.replies.has_spare(bytes) {
+                self.memory = shares.replies.try_reserve(bytes);
+            }
+        }
+        Ok(())
     }
 
     /// Frees the buffer while the connection is idle.
@@ -240,6 +266,7 @@ impl Output {
     fn reset(&mut self) {
         self.blocked_since = None;
         self.memory = None;
+        self.unread = None;
         self.start = 0;
         self.small.clear();
         if self.small.capacity() > KEPT_BYTES_MAX {

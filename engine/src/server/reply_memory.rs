@@ -1,8 +1,9 @@
 //! Accounts for the memory of one reply until it is sent.
 
-use crate::broker::Broker;
+use std::sync::Arc;
+
+use crate::budget::{Budget, Reservation};
 use crate::error::{BrokerError, ErrorKind};
-use crate::memory::Reservation;
 
 /// Replies up to this size need no reservation.
 pub(crate) const SMALL_BYTES: usize = 64 << 10;
@@ -16,14 +17,14 @@ pub(super) struct ReplyMemory {
 impl ReplyMemory {
     /// Returns the size of the largest reply that this memory covers.
     pub(super) fn reply_bytes_max(&self) -> usize {
-        self.reserved.as_ref().map_or(SMALL_BYTES, |reserved| reserved.bytes().max(SMALL_BYTES))
+        self.reserved.as_ref().map_or(SMALL_BYTES, |reserved| reserved.amount().max(SMALL_BYTES))
     }
 
     /// Ensures that a reply of `bytes` is covered. On `Overloaded`, the previous reservation is released too.
-    pub(super) fn grow(&mut self, broker: &Broker, bytes: usize) -> Result<(), BrokerError> {
+    pub(super) fn grow(&mut self, replies: &Arc<Budget>, bytes: usize) -> Result<(), BrokerError> {
         if bytes > self.reply_bytes_max() {
             self.reserved = None;
-            self.reserved = broker.replies.try_reserve(bytes);
+            self.reserved = replies.try_reserve_message(bytes);
             if self.reserved.is_none() {
                 return Err(BrokerError::new(ErrorKind::Overloaded, "too many replies are waiting for their clients"));
             }

@@ -23,8 +23,8 @@ use walrus_store::{FileRange, RecordBytes};
 use super::connection::{Channel, Close, PendingResponses};
 use super::reply_memory::ReplyMemory;
 use crate::broker::Broker;
+use crate::budget::Reservation;
 use crate::log::read::ReadRequest;
-use crate::memory::Reservation;
 
 /// How long a blocked reply keeps each MiB while memory is scarce. It is several times what reading again costs.
 const GRACE_PER_MIB: Duration = Duration::from_millis(5);
@@ -178,7 +178,7 @@ impl<O: PendingResponses> Channel<O> {
             let loaded = parts.iter().take_while(|part| !part.is_released());
             self.output.push_records(loaded.flat_map(Part::unsent).collect());
             let reservation = std::mem::take(&mut memory).into_reservation();
-            let reserved_bytes = reservation.as_ref().map(Reservation::bytes);
+            let reserved_bytes = reservation.as_ref().map(Reservation::amount);
             self.output.hold(reservation);
             match reserved_bytes {
                 Some(bytes) if self.send_until_blocked(bytes).await? => self.output.withdraw_records(),
@@ -207,7 +207,7 @@ impl<O: PendingResponses> Channel<O> {
                 return sent.map(|()| false);
             }
             let blocked = self.output.blocked_since().map_or(Duration::ZERO, |since| since.elapsed());
-            if blocked >= grace && self.broker.replies.is_scarce()
+            if blocked >= grace && self.memory.replies.is_scarce()
                 || blocked >= BLOCKED_TIMEOUT && self.allows_slow_reader
             {
                 return Ok(true);

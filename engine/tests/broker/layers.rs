@@ -38,11 +38,13 @@ const ENGINE: &[&str] = &[
     "log/replication",
     "log/partition",
     "context",
+    "owners",
     "connection_number",
     "error",
     "shutdown",
     "config",
     "memory",
+    "budget",
     "logging",
 ];
 

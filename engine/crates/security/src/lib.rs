@@ -27,6 +27,7 @@ mod principal;
 pub mod quota;
 pub mod sasl;
 mod secret;
+pub mod share;
 pub mod tls;
 
 pub use self::credential::{Credential, Scram};

@@ -36,6 +36,11 @@ impl Principal {
         &self.name
     }
 
+    /// Returns the name that shared budgets are charged to, or `None` for the superuser, who is exempt.
+    pub fn owner(&self) -> Option<&str> {
+        (!self.is_admin()).then(|| self.name())
+    }
+
     /// Returns true for the superuser. A certificate that would yield its name is rejected.
     pub fn is_admin(&self) -> bool {
         self.name() == Self::ADMIN

@@ -53,9 +53,9 @@ quota_kinds! {
     Produce: "producer_byte_rate", "produce", BytesPerSecond, ACCESS, "Bytes per second for producing to each node";
     Consume: "consumer_byte_rate", "consume", BytesPerSecond, ACCESS, "Bytes per second for consuming from each node";
     Connections: "max_connections", "connections", Count, OWNERS, "Connections to each node";
-    GroupMembers: "max_group_members", "group-members", Count, OWNERS, "Members of consumer groups";
-    Groups: "max_groups", "groups", Count, OWNERS, "Consumer groups";
-    TransactionalIds: "max_transactional_ids", "transactional-ids", Count, OWNERS, "Transactional ids";
+    GroupMembers: "max_group_members", "group-members", Count, OWNERS, "Members of consumer groups on each node";
+    Groups: "max_groups", "groups", Count, OWNERS, "Consumer groups on each node";
+    TransactionalIds: "max_transactional_ids", "transactional-ids", Count, OWNERS, "Transactional ids on each node";
     Partitions: "max_partitions", "partitions", Count, OWNERS, "Partitions of the user's topics";
     StorageBytes: "max_storage_bytes", "storage", Bytes, OWNERS, "Bytes in the user's topics, not counting replication";
 }

@@ -180,7 +180,7 @@ impl Broker {
     ) -> Result<(), CursorError> {
         let committed = Committed { offset: offset.0 as i64, metadata: String::new() };
         let coordinator = self.groups.for_partition(internal);
-        coordinator.commit(group, None, &[(partition_id, committed)]).await.map_err(cursor_error)
+        coordinator.commit(group, None, &[(partition_id, committed)], None).await.map_err(cursor_error)
     }
 
     /// Returns the lag per topic of the groups that this node coordinates, from local state only. Keeps the

@@ -16,12 +16,12 @@ use super::messages::{Description, JoinRequest, Joined};
 use super::pending::{PendingOffsets, Verifying};
 use super::records::{Event, TopicPartition};
 use super::state::{State, tombstones};
+use crate::budget::{Budget, Ledger};
 use crate::context::Context;
 use crate::coordinators::internal_topic::{CHECKPOINT_AFTER_BYTES, GROUPS};
 use crate::coordinators::state_log::StateLog;
 use crate::log::Log;
 use crate::log::partition::Partition;
-use crate::memory::MemoryBudget;
 
 /// Maximum number of groups that are cleaned up with one append.
 const CLEANUP_BATCH: usize = 32;
@@ -33,12 +33,12 @@ pub struct Coordinator {
     pub(super) partition: Arc<Partition>,
     pub(super) verifying: Verifying,
     /// The memory budget shared by the members of all groups on this node.
-    memory: Arc<MemoryBudget>,
+    memory: Arc<Budget>,
     pub(super) state: Arc<StateLog<State>>,
 }
 
 impl Coordinator {
-    pub(super) fn new(log: Arc<Log>, partition: Arc<Partition>, memory: Arc<MemoryBudget>) -> Self {
+    pub(super) fn new(log: Arc<Log>, partition: Arc<Partition>, memory: Arc<Budget>, owned: Arc<Budget>) -> Self {
         let context = Arc::clone(log.context());
         let empty = {
             let context = Arc::clone(&context);
@@ -47,22 +47,28 @@ impl Coordinator {
                 let session = Duration::from_millis(context.config.group_consumer_session_timeout_ms);
                 let shared =
                     Shared { memory: Arc::clone(&memory), session, first_connection: context.connections.upcoming() };
-                State::new(shared, GROUPS.share_of(context.config.group_state_bytes))
+                State::new(shared, GROUPS.share_of(context.config.group_state_bytes), Ledger::new(Arc::clone(&owned)))
             }
         };
         let state = Arc::new(StateLog::new(Arc::clone(&log), Arc::clone(&partition), CHECKPOINT_AFTER_BYTES, empty));
         Coordinator { context, log, partition, verifying: Verifying::default(), memory, state }
     }
 
-    /// Handles `JoinGroup`. Returns once the join phase of the rebalance has ended.
-    pub async fn join(&self, name: &str, request: &JoinRequest) -> Result<Joined, GroupError> {
+    /// Handles `JoinGroup` from `user`. Returns once the join phase of the rebalance has ended.
+    pub async fn join(&self, name: &str, request: &JoinRequest, user: Option<&str>) -> Result<Joined, GroupError> {
         request.validate(&self.context.config)?;
         let joined = self.state.with(|state, now| {
-            if !state.has_capacity(name, &[]) {
+            if !self.may_grow(state, name, user, 0) {
                 return Err(GroupError::TooManyMembers);
             }
+            let restarts =
+                state.group(name, now).is_ok_and(|it| it.classic.has_instance(request.instance_id.as_deref()));
+            if request.member_id.is_empty() && !restarts {
+                self.check_new_member(state, user)?;
+            }
+            state.adopt(name, user);
             let initial_delay = Duration::from_millis(self.context.config.group_initial_rebalance_delay_ms);
-            state.group_or_new(name.to_owned()).join(name, request, initial_delay, &self.memory, now)
+            state.group_or_new(name.to_owned()).join(name, request, initial_delay, &self.memory.share(user), now)
         });
         let (member_id, before) = joined.await?;
         if request.member_id.is_empty() && before.is_none() {
@@ -98,7 +104,7 @@ impl Coordinator {
                 group.check_assignment(assignments, &self.memory)?;
                 let assigned =
                     Event::Assigned { group: name.to_owned(), assignment: group.assignment(Some(assignments)) };
-                Ok((vec![assigned], ()))
+                Ok((self.with_owner(state, name, None, vec![assigned]), ()))
             })
             .await?;
         self.wait_for(name, member_id, |group| group.partitions(member_id, instance_id, generation)).await

@@ -4,7 +4,7 @@
 //! the first to retry after the last member has left switches the group.
 
 use std::cell::LazyCell;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use super::classic::ClassicGroup;
 use super::consumer::ConsumerGroup;
 use super::records::{Assignment, StoredOffset, TopicPartition};
 use super::{CONSUMER_PROTOCOL_TYPE, GroupError, GroupType, JoinRequest, new_member_id};
-use crate::memory::MemoryBudget;
+use crate::budget::Budget;
 
 /// A consumer counts as waiting for this long after its last attempt. Clients retry within a few seconds.
 const WAITING_TIMEOUT: Duration = Duration::from_secs(15);
@@ -33,6 +33,10 @@ pub(super) struct Group {
     /// Present if the group uses the consumer protocol.
     pub(super) consumer: Option<Box<ConsumerGroup>>,
     pub(super) offsets: HashMap<TopicPartition, StoredOffset>,
+    /// The user who is charged for the group and its offsets.
+    pub(super) owner: Option<Arc<str>>,
+    /// True if the log has the owner.
+    pub(super) is_owner_stored: bool,
     /// The last consumer that was turned away because it uses the other protocol.
     waiting: Option<Waiting>,
 }
@@ -47,9 +51,17 @@ impl Group {
     }
 
     /// Switches to the classic protocol, and applies an assignment from the log.
-    pub(super) fn assign(&mut self, assignment: Assignment, budget: &Arc<MemoryBudget>, now: Instant) {
+    pub(super) fn assign(&mut self, assignment: Assignment, budget: &Arc<Budget>, now: Instant) {
         self.consumer = None;
-        self.classic.assign(assignment, budget, now);
+        self.classic.assign(assignment, &budget.share(self.owner.as_deref()), now);
+    }
+
+    /// Removes the classic members of these users, and ends the sessions of their other members.
+    pub(super) fn evict_users(&mut self, users: &BTreeSet<String>, now: Instant) {
+        self.classic.evict_users(users, now);
+        if let Some(consumer) = &mut self.consumer {
+            consumer.expire_users(users, now);
+        }
     }
 
     /// Like [`ClassicGroup::join`]. The first member switches the group to the classic protocol.
@@ -58,7 +70,7 @@ impl Group {
         name: &str,
         request: &JoinRequest,
         initial_delay: Duration,
-        budget: &Arc<MemoryBudget>,
+        budget: &Arc<Budget>,
         now: Instant,
     ) -> Result<(String, Option<i32>), GroupError> {
         self.classic.tick(now);

@@ -17,6 +17,7 @@ mod golden;
 mod group;
 mod messages;
 mod offsets;
+mod owners;
 mod pending;
 mod records;
 mod state;
@@ -38,12 +39,12 @@ pub use self::coordinator::Coordinator;
 pub use self::messages::{Description, GroupType, JoinRequest, Joined, MemberDescription};
 pub use self::records::{Assignor, Committed, PartitionRef};
 use super::internal_topic::GROUPS;
+use crate::budget::Budget;
 use crate::context::Context;
 use crate::coordinators::state_log::NotLeader;
 use crate::log::Log;
 use crate::log::partition::{Partition, Route};
 use crate::log::transactions::VerifyError;
-use crate::memory::MemoryBudget;
 
 /// Maximum size of the members of one group, whatever `--group-member-bytes` allows. The log stores them in one batch.
 const GROUP_MEMBERS_BYTES_MAX: usize = 64 << 20;
@@ -60,9 +61,10 @@ pub fn new_member_id(client_id: &str) -> String {
 
 /// Checks that a group whose members hold `held` bytes of the budget may take `growth` more. It must leave at least as
 /// much free as it then holds. Otherwise one runaway application would keep the consumers of all others from joining.
-fn check_capacity(budget: &MemoryBudget, held: usize, growth: usize) -> Result<(), GroupError> {
-    let free = budget.limit_bytes().saturating_sub(budget.used_bytes() + growth);
-    let fits = growth == 0 || held + growth <= free.min(GROUP_MEMBERS_BYTES_MAX);
+/// The same applies to the user whose share `budget` is.
+fn check_capacity(budget: &Budget, held: usize, growth: usize) -> Result<(), GroupError> {
+    let free = budget.limit().saturating_sub(budget.used() + growth);
+    let fits = growth == 0 || held + growth <= free.min(GROUP_MEMBERS_BYTES_MAX) && budget.fits(growth);
     if fits { Ok(()) } else { Err(GroupError::TooManyMembers) }
 }
 
@@ -136,15 +138,17 @@ pub struct Positions {
 pub struct Coordinators {
     context: Arc<Context>,
     log: Arc<Log>,
-    memory: Arc<MemoryBudget>,
+    memory: Arc<Budget>,
+    owned: Arc<Budget>,
     by_partition_id: Mutex<HashMap<PartitionId, Arc<Coordinator>>>,
 }
 
 impl Coordinators {
     pub fn new(log: Arc<Log>) -> Self {
         let context = Arc::clone(log.context());
-        let memory = Arc::new(MemoryBudget::new(0, context.config.group_member_bytes));
-        Coordinators { context, log, memory, by_partition_id: Mutex::default() }
+        let memory = Arc::new(Budget::new(context.config.group_member_bytes));
+        let owned = Arc::new(Budget::new(context.config.group_state_bytes));
+        Coordinators { context, log, memory, owned, by_partition_id: Mutex::default() }
     }
 
     /// Returns the internal partition that a group hashes to.
@@ -188,13 +192,24 @@ impl Coordinators {
 
     /// Returns the memory charged for members.
     pub fn member_bytes(&self) -> usize {
-        self.memory.used_bytes()
+        self.memory.used()
+    }
+
+    /// Returns the memory and the number of the members that each user has on this node.
+    pub fn member_budget(&self) -> &Arc<Budget> {
+        &self.memory
+    }
+
+    /// Returns the memory and the number of the groups that each user has on this node.
+    pub fn owned(&self) -> &Arc<Budget> {
+        &self.owned
     }
 
     /// Runs periodic maintenance on all coordinators until the broker stops.
     pub async fn run(self: Arc<Self>) {
         tokio::select! {
             () = self.maintain_all() => {}
+            () = self.evict_deleted_users() => {}
             () = self.context.shutdown.stopping() => {}
         }
     }
@@ -220,7 +235,14 @@ impl Coordinators {
 
     /// Returns the coordinator of an internal partition. See [`Coordinators::of`].
     pub fn for_partition(&self, partition: &Arc<Partition>) -> Arc<Coordinator> {
-        let new = || Arc::new(Coordinator::new(Arc::clone(&self.log), Arc::clone(partition), Arc::clone(&self.memory)));
+        let new = || {
+            Arc::new(Coordinator::new(
+                Arc::clone(&self.log),
+                Arc::clone(partition),
+                Arc::clone(&self.memory),
+                Arc::clone(&self.owned),
+            ))
+        };
         Arc::clone(self.by_partition_id.lock().entry(partition.id).or_insert_with(new))
     }
 }
@@ -231,7 +253,7 @@ mod tests {
 
     #[test]
     fn a_group_grows_only_while_it_holds_no_more_than_is_free() {
-        let budget = Arc::new(MemoryBudget::new(0, 100));
+        let budget = Arc::new(Budget::new(100));
         let _all_groups = budget.force_reserve(40);
         let fits = |(held, growth)| check_capacity(&budget, held, growth).is_ok();
         assert_eq!([(40, 10), (40, 11), (0, 30), (0, 31)].map(fits), [true, false, true, false]);
@@ -241,7 +263,7 @@ mod tests {
 
     #[test]
     fn a_large_budget_does_not_let_a_group_outgrow_a_batch() {
-        let budget = MemoryBudget::new(0, 1 << 30);
+        let budget = Budget::new(1 << 30);
         let fits = |growth| check_capacity(&budget, GROUP_MEMBERS_BYTES_MAX - 1, growth).is_ok();
         assert_eq!([1, 2].map(fits), [true, false]);
     }

@@ -14,12 +14,13 @@ use super::{GroupError, Positions};
 
 impl Coordinator {
     /// Handles `OffsetCommit`. `offsets` are keyed by partition id. `member` is the member id, instance id and
-    /// generation; it may be `None` only if the group has no members.
+    /// generation; it may be `None` only if the group has no members. A group without an owner becomes that of `user`.
     pub async fn commit(
         &self,
         name: &str,
         member: Option<(&str, Option<&str>, i32)>,
         offsets: &[(PartitionId, Committed)],
+        user: Option<&str>,
     ) -> Result<(), GroupError> {
         let time_ms = now_ms();
         let stored = offsets.iter().map(|(id, committed)| (*id, StoredOffset::new(*id, committed.clone(), time_ms)));
@@ -31,7 +32,7 @@ impl Coordinator {
                     (None, Ok(group)) if !group.has_no_members() => return Err(GroupError::UnknownMember),
                     (None, _) => {}
                 }
-                if !state.has_capacity(name, &offsets) {
+                if !self.may_grow(state, name, user, state.growth(name, &offsets)) {
                     return Err(GroupError::TooManyOffsets);
                 }
                 let known = state.groups.get(name).map(|group| &group.offsets);
@@ -41,7 +42,8 @@ impl Coordinator {
                         || known.is_some_and(|known| known.contains_key(partition))
                 });
                 let event = |(partition, offset)| Event::Offset { group: name.to_owned(), partition, offset };
-                Ok((changes.cloned().map(event).collect(), ()))
+                let events = changes.cloned().map(event).collect();
+                Ok((self.with_owner(state, name, user, events), ()))
             })
             .await
     }

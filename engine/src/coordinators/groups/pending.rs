@@ -64,8 +64,13 @@ impl PendingOffsets {
 
     /// Removes a group's lists, and updates the memory that is charged in `bytes`.
     pub(super) fn remove_group(&mut self, group: &str, bytes: &mut usize) {
-        let lists = self.0.remove(group).unwrap_or_default();
-        *bytes -= lists.iter().map(|(partition, list)| list_bytes(group, partition, list)).sum::<usize>();
+        *bytes -= self.bytes_of(group);
+        self.0.remove(group);
+    }
+
+    /// Returns the memory that is charged for a group's lists.
+    pub(super) fn bytes_of(&self, group: &str) -> usize {
+        self.0.get(group).into_iter().flatten().map(|(partition, list)| list_bytes(group, partition, list)).sum()
     }
 
     /// Panics if the lists are inconsistent. Returns the memory that must be charged for them.
@@ -154,6 +159,7 @@ impl Coordinator {
         member: Option<(&str, Option<&str>, i32)>,
         (transactional_id, producer): (&str, Producer),
         offsets: &[(PartitionId, Committed)],
+        user: Option<&str>,
     ) -> Result<(), GroupError> {
         let (segment, write) = (self.partition.last_at(), self.verifying.begin(producer.id));
         let partitions = vec![self.partition.id];
@@ -186,7 +192,10 @@ impl Coordinator {
                     growth += list_bytes(name, partition, &list).saturating_sub(list_bytes(name, partition, before));
                     events.push(pending(name, partition, list));
                 }
-                if state.can_grow(name, growth) { Ok((events, ())) } else { Err(GroupError::TooManyOffsets) }
+                if !self.may_grow(state, name, user, growth) {
+                    return Err(GroupError::TooManyOffsets);
+                }
+                Ok((self.with_owner(state, name, user, events), ()))
             })
             .await
     }

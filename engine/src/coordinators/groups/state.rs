@@ -15,6 +15,7 @@ use super::group::Group;
 use super::pending::PendingOffsets;
 use super::records::{Event, LegacyEvent, StoredOffset, TopicPartition};
 use super::{GroupError, Positions};
+use crate::budget::{Ledger, may_grow};
 use crate::coordinators::state_log::StateMachine;
 
 /// Memory charged for a group, not counting its name, members and committed offsets.
@@ -31,6 +32,8 @@ pub(super) struct State {
     /// Memory charged for the groups and their committed and pending offsets.
     pub(super) bytes: usize,
     bytes_max: usize,
+    /// The part of `bytes` that each owner is charged for.
+    pub(super) owners: Ledger,
 }
 
 /// Each record repeats the group's name. Charging for it limits the size of an append to that of the budget.
@@ -56,25 +59,51 @@ pub(super) fn tombstones<'a>(group: &str, partitions: impl IntoIterator<Item = &
 
 impl State {
     /// Creates a state without groups.
-    pub(super) fn new(shared: Shared, bytes_max: usize) -> Self {
-        State { shared, groups: HashMap::new(), pending: PendingOffsets::default(), bytes: 0, bytes_max }
+    pub(super) fn new(shared: Shared, bytes_max: usize, owners: Ledger) -> Self {
+        State { shared, groups: HashMap::new(), pending: PendingOffsets::default(), bytes: 0, bytes_max, owners }
     }
 
-    /// Returns whether the budget allows this group to exist and to commit these offsets. A request that needs no
-    /// additional memory is always allowed.
-    pub(super) fn has_capacity(&self, name: &str, offsets: &[(TopicPartition, Option<StoredOffset>)]) -> bool {
+    /// Returns the additional memory that committing these offsets needs.
+    pub(super) fn growth(&self, name: &str, offsets: &[(TopicPartition, Option<StoredOffset>)]) -> usize {
         let group = self.groups.get(name);
         let growth = |(partition, offset): &(TopicPartition, Option<StoredOffset>)| {
             let replaced = offset_bytes(name, partition, group.and_then(|group| group.offsets.get(partition)));
             offset_bytes(name, partition, offset.as_ref()).saturating_sub(replaced)
         };
-        self.can_grow(name, offsets.iter().map(growth).sum())
+        offsets.iter().map(growth).sum()
     }
 
-    /// Returns whether the budget allows this group to exist and to use `bytes` more.
-    pub(super) fn can_grow(&self, name: &str, bytes: usize) -> bool {
-        let bytes = bytes + if self.groups.contains_key(name) { 0 } else { GROUP_BYTES + name.len() };
-        bytes == 0 || self.bytes + bytes <= self.bytes_max
+    /// Returns whether the budget allows this group to exist and to use `bytes` more. `user` stands in for a missing
+    /// owner. A request that needs no additional memory is always allowed.
+    pub(super) fn can_grow(&self, name: &str, user: Option<&str>, bytes: usize) -> bool {
+        let group = self.groups.get(name);
+        let bytes = bytes + if group.is_some() { 0 } else { GROUP_BYTES + name.len() };
+        let free = self.bytes_max.saturating_sub(self.bytes);
+        let owner = group.and_then(|group| group.owner.as_deref()).or(user);
+        owner.map_or(bytes <= free, |owner| may_grow(self.owners.held(owner), bytes, free, None))
+    }
+
+    /// Gives a group to `user` in memory, unless it has an owner. Creates the group if needed.
+    pub(super) fn adopt(&mut self, name: &str, user: Option<&str>) {
+        if self.groups.get(name).is_none_or(|group| group.owner.is_none()) {
+            self.set_owner(name, user);
+        }
+    }
+
+    /// Moves the charge for a group to another owner.
+    fn set_owner(&mut self, name: &str, owner: Option<&str>) {
+        if self.groups.get(name).and_then(|group| group.owner.as_deref()) == owner {
+            return;
+        }
+        let previous = std::mem::replace(&mut self.group_or_new(name.to_owned()).owner, owner.map(Arc::from));
+        let bytes = self.bytes_of(name);
+        self.owners.subtract(previous.as_deref(), bytes, 1);
+        self.owners.add(owner, bytes, 1);
+    }
+
+    /// Returns the memory charged for an existing group and its committed and pending offsets.
+    fn bytes_of(&self, name: &str) -> usize {
+        group_bytes(name, &self.groups[name]) + self.pending.bytes_of(name)
     }
 
     /// Returns the group with this name, and creates it if needed.
@@ -142,7 +171,15 @@ impl StateMachine for State {
     }
 
     fn apply(&mut self, event: Event, now: Instant) {
+        match &event {
+            Event::Owner { group, owner } => self.set_owner(group, Some(owner)),
+            Event::Deleted { group } => self.set_owner(group, None),
+            _ => {}
+        }
+        let owner = self.groups.get(event.group()).and_then(|group| group.owner.clone());
+        let bytes_before = self.bytes;
         match event {
+            Event::Owner { group, .. } => self.group_or_new(group).is_owner_stored = true,
             Event::Offset { group, partition, offset } => {
                 self.pending.set(&group, &partition, Vec::new(), &mut self.bytes);
                 if let Some(known) = self.groups.get_mut(&group) {
@@ -182,6 +219,8 @@ impl StateMachine for State {
                 }
             }
         }
+        self.owners.add(owner.as_deref(), self.bytes.saturating_sub(bytes_before), 0);
+        self.owners.subtract(owner.as_deref(), bytes_before.saturating_sub(self.bytes), 0);
     }
 
     fn keys(&self) -> Vec<String> {
@@ -189,7 +228,11 @@ impl StateMachine for State {
     }
 
     fn event_count(&self) -> u64 {
-        let count = |group: &Group| 1 + group.offsets.len() + group.consumer.as_ref().map_or(0, |it| it.member_count());
+        let count = |group: &Group| {
+            1 + usize::from(group.is_owner_stored)
+                + group.offsets.len()
+                + group.consumer.as_ref().map_or(0, |it| it.member_count())
+        };
         self.groups.values().map(count).sum::<usize>() as u64 + self.pending.event_count()
     }
 
@@ -200,7 +243,10 @@ impl StateMachine for State {
             partition: partition.clone(),
             offset: Some(offset.clone()),
         };
-        let mut events: Vec<Event> = group.offsets.iter().map(event).collect();
+        // The owner comes first, because the members of a classic group are charged to it.
+        let owner = group.owner.iter().filter(|_| group.is_owner_stored);
+        let owner = owner.map(|owner| Event::Owner { group: name.to_owned(), owner: owner.to_string() });
+        let mut events: Vec<Event> = owner.chain(group.offsets.iter().map(event)).collect();
         events.extend(self.pending.events_of(name));
         if let Some(consumer) = &group.consumer {
             events.extend(consumer.events(name));
@@ -212,7 +258,7 @@ impl StateMachine for State {
     }
 
     fn bytes(&self) -> usize {
-        self.bytes + self.shared.memory.used_bytes()
+        self.bytes + self.shared.memory.used()
     }
 
     fn check(&self) {
@@ -226,11 +272,13 @@ impl StateMachine for State {
             }
         }
         assert_eq!(self.bytes, bytes);
+        let owned = self.groups.iter().filter_map(|(name, group)| Some((group.owner.as_deref()?, self.bytes_of(name))));
+        self.owners.check(owned);
     }
 
     fn check_event(&self, event: &Event) {
         match event {
-            Event::Offset { .. } | Event::Pending { .. } => {}
+            Event::Offset { .. } | Event::Pending { .. } | Event::Owner { .. } => {}
             Event::Assigned { group, .. } => assert!(self.consumer(group).is_none(), "{group} is not a classic group"),
             Event::Member { group, id, member } => {
                 self.consumer(group).expect("the epochs come first").check_member(id, member.as_deref());
@@ -253,15 +301,42 @@ mod tests {
     use walrus_common::types::PartitionId;
 
     use super::*;
+    use crate::budget::Budget;
     use crate::coordinators::groups::{Committed, JoinRequest};
-    use crate::memory::MemoryBudget;
+
+    #[test]
+    fn an_owner_is_charged_for_its_offsets_also_after_a_checkpoint_and_until_the_group_is_deleted() {
+        let now = Instant::now();
+        let (session, first_connection) = Default::default();
+        let shared = Shared { memory: Arc::new(Budget::new(1 << 20)), session, first_connection };
+        let [mut here, mut next] = [(); 2].map(|()| State::new(shared.clone(), 20_000, Ledger::default()));
+        let commit = |index| Event::Offset {
+            group: "g".to_owned(),
+            partition: TopicPartition { topic: "t".to_owned(), index },
+            offset: StoredOffset::new(PartitionId(1), Committed { offset: 1, metadata: "m".repeat(4000) }, 100),
+        };
+        here.apply(commit(0), now);
+        here.apply(Event::Owner { group: "g".to_owned(), owner: "a".to_owned() }, now);
+        here.apply(commit(1), now);
+        here.events_of("g", now).into_iter().for_each(|event| next.apply(event, now));
+        for mut state in [here, next] {
+            state.check();
+            let fits = [("g", "a", 0), ("g", "b", 1000), ("new", "a", 0), ("new", "b", 1000)];
+            assert_eq!(
+                fits.map(|(name, user, bytes)| state.can_grow(name, Some(user), bytes)),
+                [true, false, false, true]
+            );
+            state.apply(Event::Deleted { group: "g".to_owned() }, now);
+            assert_eq!((state.bytes, state.owners.held("a")), (0, 0));
+        }
+    }
 
     #[test]
     fn a_checkpoint_during_a_rebalance_does_not_make_the_group_look_abandoned() {
-        let (budget, now) = (Arc::new(MemoryBudget::new(0, 1 << 20)), Instant::now());
+        let (budget, now) = (Arc::new(Budget::new(1 << 20)), Instant::now());
         let (session, first_connection) = Default::default();
         let shared = Shared { memory: Arc::clone(&budget), session, first_connection };
-        let [mut here, mut next] = [(); 2].map(|()| State::new(shared.clone(), 1 << 20));
+        let [mut here, mut next] = [(); 2].map(|()| State::new(shared.clone(), 1 << 20, Ledger::default()));
         let partition = TopicPartition { topic: "t".to_owned(), index: 0 };
         let offset = StoredOffset::new(PartitionId(1), Committed { offset: 1, metadata: String::new() }, 100);
         here.apply(Event::Offset { group: "g".to_owned(), partition, offset }, now);

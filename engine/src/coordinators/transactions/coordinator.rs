@@ -11,10 +11,12 @@ use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::platform::clock::now_ms;
 use walrus_common::types::PartitionId;
 use walrus_metadata::state::Phase as SegmentPhase;
+use walrus_security::quota::QuotaKind;
 
 use super::record::{Participants, Phase, Record};
 use super::state::{Connections, Event, State};
 use super::{Shared, TransactionError};
+use crate::budget::Ledger;
 use crate::connection_number::ConnectionNumber;
 use crate::coordinators::internal_topic::{CHECKPOINT_AFTER_BYTES, TRANSACTIONS};
 use crate::coordinators::state_log::StateLog;
@@ -42,7 +44,15 @@ impl Coordinator {
         let empty = {
             let context = Arc::clone(&shared.context);
             let has_work = Arc::clone(&has_work);
-            move || State::new(bytes_max, context.connections.upcoming(), Arc::clone(&has_work))
+            let owned = Arc::clone(&shared.owned);
+            move || {
+                State::new(
+                    bytes_max,
+                    Ledger::new(Arc::clone(&owned)),
+                    context.connections.upcoming(),
+                    Arc::clone(&has_work),
+                )
+            }
         };
         let state = Arc::new(StateLog::new(log, Arc::clone(&partition), CHECKPOINT_AFTER_BYTES, empty));
         Coordinator { shared, partition, state, has_work }
@@ -54,23 +64,32 @@ impl Coordinator {
     }
 
     /// Handles `InitProducerId`: aborts the ongoing transaction, and fences all other instances. `claimed` is the
-    /// caller's identity so far. `spare_id` is a random producer id, in case a new one is needed.
+    /// caller's identity so far. `spare_id` is a random producer id, in case a new one is needed. An id without an
+    /// owner becomes that of `user`.
     pub async fn init(
         &self,
         id: &str,
         claimed: Option<Producer>,
         timeout_ms: i32,
         spare_id: i64,
+        user: Option<&str>,
     ) -> Result<Producer, TransactionError> {
         assert!(!id.is_empty(), "the caller rejects an empty id");
         let allowed = 1..=self.shared.context.config.transaction_max_timeout_ms;
         let timeout_ms = u32::try_from(timeout_ms).ok().filter(|timeout_ms| allowed.contains(&u64::from(*timeout_ms)));
         let timeout_ms = timeout_ms.ok_or(TransactionError::InvalidTimeout)?;
         let deadline = self.deadline();
+        let owner = self.shared.context.owners.to_store(user);
+        let quota = self.shared.context.owners.quota(user, QuotaKind::TransactionalIds);
         loop {
-            let record = self.change(id, deadline, |state| match state.by_id.get(id) {
-                Some(known) => known.record.init(claimed, timeout_ms, spare_id, now_ms()).map(Some),
-                None => Ok(Some(Record::new(spare_id, timeout_ms, now_ms()))),
+            let record = self.change(id, deadline, |state| {
+                let mut record = match state.by_id.get(id) {
+                    Some(known) => known.record.init(claimed, timeout_ms, spare_id, now_ms())?,
+                    None if state.owners.is_below(user, quota) => Record::new(spare_id, timeout_ms, now_ms()),
+                    None => return Err(TransactionError::Full),
+                };
+                record.owner = record.owner.or_else(|| owner.clone());
+                Ok(Some(record))
             });
             let record = record.await?.expect("the step always returns a record");
             if record.phase == Phase::Empty {

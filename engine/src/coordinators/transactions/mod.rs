@@ -36,6 +36,7 @@ pub use self::coordinator::Coordinator;
 use self::peers::{Verified, Verify};
 pub use self::record::{Phase, Record};
 use super::internal_topic::TRANSACTIONS;
+use crate::budget::Budget;
 use crate::context::Context;
 use crate::coordinators::state_log::NotLeader;
 use crate::log::Log;
@@ -61,7 +62,7 @@ pub enum TransactionError {
     Concurrent,
     /// A participant is being recovered, so it is not yet known whether it has lost records.
     Recovering,
-    /// There is no memory for another id or participant.
+    /// There is no memory for another id or participant, or its owner has reached its limit.
     Full,
     /// The `EndTxn` may be a delayed one. The caller must close the connection, so that a live client retries.
     OldConnection,
@@ -111,6 +112,7 @@ struct Shared {
     log: Arc<Log>,
     markers: Arc<Batcher<WriteMarkers>>,
     counters: Counters,
+    owned: Arc<Budget>,
 }
 
 /// This node's coordinators, one per internal partition. There are none until a client first uses a transaction.
@@ -125,7 +127,8 @@ impl Coordinators {
         let markers = Batcher::new(WriteMarkers(Arc::clone(&log)));
         let context = Arc::clone(log.context());
         let verifications = Batcher::new(Verify(Arc::clone(&context)));
-        let shared = Arc::new(Shared { context, log, markers, counters: Counters::default() });
+        let owned = Arc::new(Budget::new(context.config.transaction_state_bytes));
+        let shared = Arc::new(Shared { context, log, markers, owned, counters: Counters::default() });
         Coordinators { shared, verifications, by_partition: OnceLock::new() }
     }
 
@@ -150,6 +153,11 @@ impl Coordinators {
 
     pub fn counters(&self) -> &Counters {
         &self.shared.counters
+    }
+
+    /// Returns the memory and the number of the ids that each user has on this node.
+    pub fn owned(&self) -> &Arc<Budget> {
+        &self.shared.owned
     }
 
     /// Sums up the state in memory, which may be stale.

@@ -25,7 +25,7 @@ fn begin(node: &Running) -> (Producer, PartitionId, ConnectionNumber) {
     node.client().register("t", settings).expect("is registered");
     let (coordinator, partition) = (coordinator(node), node.log().partitions().get("t").expect("exists").id);
     let connection = node.broker().context.connections.accept();
-    let producer = node.runtime.block_on(coordinator.init(ID, None, 600_000, 7)).expect("is initialized");
+    let producer = node.runtime.block_on(coordinator.init(ID, None, 600_000, 7, None)).expect("is initialized");
     node.runtime.block_on(coordinator.add(ID, producer, &[partition], connection)).expect("is added");
     (producer, partition, connection)
 }
@@ -59,7 +59,7 @@ fn a_commit_becomes_an_abort_if_a_participant_has_lost_records() {
             let committed = coordinator.end(ID, producer, Decision::Commit, connection).await;
             assert_eq!(committed, Err(TransactionError::Fenced));
         }
-        assert_eq!(coordinator.init(ID, Some(producer), 1000, 8).await, Ok(Producer { id: 7, epoch: 1 }));
+        assert_eq!(coordinator.init(ID, Some(producer), 1000, 8, None).await, Ok(Producer { id: 7, epoch: 1 }));
     });
 }
 
@@ -106,13 +106,13 @@ fn leave_offset_pending(nodes: &[Running], id: &str) {
     let producer_id = crc_fast::crc32_iscsi(id.as_bytes()).into();
     let producer = on_any(nodes, async |node| {
         let coordinator = node.broker().transactions.of(id).ok()?;
-        let producer = coordinator.init(id, None, 600_000, producer_id).await.ok()?;
+        let producer = coordinator.init(id, None, 600_000, producer_id, None).await.ok()?;
         coordinator.add(id, producer, &[group], node.context().connections.accept()).await.ok()?;
         Some(producer)
     });
     let offsets = [(topic, Committed { offset: 1, metadata: String::new() })];
     on_any(nodes, async |node| {
-        node.broker().groups.of(id).ok()?.commit_in_transaction(id, None, (id, producer), &offsets).await.ok()
+        node.broker().groups.of(id).ok()?.commit_in_transaction(id, None, (id, producer), &offsets, None).await.ok()
     });
 }
 

@@ -307,6 +307,10 @@ fn append_to(
     if segment.is_throttled(Role::Leader) {
         return Err(Blocked::BackPressure(BackPressure::Writeback));
     }
+    // A transaction must be able to end.
+    if log.context.owners.is_any_full() && !matches!(payload, Payload::Batch { batch, .. } if batch.is_control()) {
+        log.context.owners.check_storage(partition.config().owner.as_deref())?;
+    }
     if rules.requires_keys && !matches!(payload, Payload::Batch { batch, .. } if batch.contents.has_keys) {
         rules::reject_keyless(log, !matches!(payload, Payload::Batch { .. }))?;
     }

@@ -4,7 +4,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::num::NonZeroU64;
 
 /// Stands for a name on this node. It is never stored or sent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NameHash(NonZeroU64);
 
 /// Hashes names with a random key, so that a client cannot find a name that collides with another client's.

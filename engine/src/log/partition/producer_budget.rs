@@ -3,9 +3,11 @@
 //! *Invariant:* when [`ProducerBudget::charge`] returns, the producers charged so far fit the budget.
 //!
 //! A global LRU list would put a node-wide lock on every batch. Instead, a new producer only increments a counter. The
-//! caller that exceeds the budget scans all tables and evicts the least recently used quarter, so the cost per new
-//! producer is constant when amortized.
+//! caller that exceeds the budget scans all tables and evicts a quarter, so the cost per new producer is constant when
+//! amortized. It takes the least recently used producers of the users who have the most. Producers whose user is
+//! unknown count as those of one user.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
@@ -56,15 +58,21 @@ impl ProducerBudget {
             return;
         }
         let partitions = partitions.all();
-        let mut used = Vec::with_capacity(charged);
-        partitions.iter().for_each(|partition| used.extend(partition.producers().last_used()));
-        if let Some(last_evicted) = used.len().checked_sub(self.producers_max / 4 * 3 + 1) {
-            let (cutoff, now) = (*used.select_nth_unstable(last_evicted).1, Instant::now());
-            partitions.iter().for_each(|partition| partition.producers().evict(cutoff));
+        let mut by_user = BTreeMap::<_, Vec<Instant>>::new();
+        for partition in &partitions {
+            partition.producers().last_used().for_each(|(user, used)| by_user.entry(user).or_default().push(used));
+        }
+        let kept = kept_per_user(by_user.values().map(Vec::len).collect(), self.producers_max / 4 * 3);
+        let now = Instant::now();
+        let mut cutoffs = BTreeMap::new();
+        for (user, mut used) in by_user {
+            let Some(last_evicted) = used.len().checked_sub(kept + 1) else { continue };
+            let cutoff = *used.select_nth_unstable(last_evicted).1;
+            cutoffs.insert(user, cutoff);
             let recent = used.iter().filter(|used| **used <= cutoff && now < **used + RETRY_WINDOW);
             self.evicted.fetch_add(recent.count() as u64, Ordering::Relaxed);
         }
-        drop(used);
+        partitions.iter().for_each(|partition| partition.producers().evict(&cutoffs));
         if charged >= RELEASE_PRODUCERS_MIN {
             // The allocator has an arena per thread, and each would otherwise grow to the size of all tables.
             release_free_pages();
@@ -76,7 +84,33 @@ impl ProducerBudget {
     }
 }
 
+/// Returns how many producers a user may keep, so that users who have `counts` keep at most `total` together.
+fn kept_per_user(mut counts: Vec<usize>, mut total: usize) -> usize {
+    counts.sort_unstable();
+    for (index, count) in counts.iter().enumerate() {
+        let equal_share = total / (counts.len() - index);
+        if *count > equal_share {
+            return equal_share;
+        }
+        total -= count;
+    }
+    counts.last().copied().unwrap_or(0)
+}
+
 /// Returns the memory that the producer tables of all partitions use.
 pub fn used_bytes(partitions: &PartitionRegistry) -> usize {
     partitions.all().iter().map(|partition| partition.producers().count()).sum::<usize>() * PRODUCER_BYTES
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_users_with_the_most_producers_lose_any() {
+        assert_eq!(kept_per_user(vec![100], 75), 75);
+        assert_eq!(kept_per_user(vec![90, 10], 75), 65);
+        assert_eq!(kept_per_user(vec![50, 5, 45], 75), 35);
+        assert_eq!(kept_per_user(vec![30, 20], 75), 30);
+    }
 }

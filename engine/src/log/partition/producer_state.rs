@@ -240,9 +240,9 @@ impl Producers {
         self.by_id.len()
     }
 
-    /// Returns the time of each producer's last batch.
-    pub fn last_used(&self) -> impl Iterator<Item = Instant> {
-        self.by_id.values().map(|producer| producer.used)
+    /// Returns the user and the time of each producer's last batch.
+    pub fn last_used(&self) -> impl Iterator<Item = (Option<NameHash>, Instant)> {
+        self.by_id.values().map(|producer| (producer.user, producer.used))
     }
 
     /// Returns each producer with the last sequence number and the time of its last batch.
@@ -259,9 +259,9 @@ impl Producers {
         active.flat_map(|producer| producer.batches()).map(|batch| batch.offset)
     }
 
-    /// Removes the producers that have not written after `cutoff`.
-    pub fn evict(&mut self, cutoff: Instant) {
-        self.by_id.retain(|_, producer| producer.used > cutoff);
+    /// Removes the producers that have not written after the cutoff of their user, if it has one.
+    pub fn evict(&mut self, cutoffs: &BTreeMap<Option<NameHash>, Instant>) {
+        self.by_id.retain(|_, producer| cutoffs.get(&producer.user).is_none_or(|cutoff| producer.used > *cutoff));
     }
 }
 

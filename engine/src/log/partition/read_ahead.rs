@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 
-use crate::memory::{MemoryBudget, Reservation};
+use crate::budget::{Budget, Reservation};
 
 /// Buffered records, starting at a cursor's offset.
 #[derive(Default)]
@@ -46,7 +46,7 @@ impl ReadAhead {
     }
 
     /// Charges the remaining records to the budget, or drops them if they do not fit.
-    pub fn keep(&mut self, memory: &Arc<MemoryBudget>) {
+    pub fn keep(&mut self, memory: &Arc<Budget>) {
         if !self.is_empty() {
             let bytes = self.pieces.iter().map(Bytes::len).sum();
             self.memory = memory.try_reserve(bytes);
@@ -63,14 +63,14 @@ mod tests {
 
     #[test]
     fn records_that_exceed_the_budget_are_dropped() {
-        let memory = Arc::new(MemoryBudget::new(0, 15));
+        let memory = Arc::new(Budget::new(15));
         let two = || ReadAhead::new(vec![Bytes::from_static(b"\x01\0\0\0a\x01\0\0\0b")]);
         let (mut first, mut second) = (two(), two());
         first.keep(&memory);
         second.keep(&memory);
         assert!(second.is_empty());
         assert_eq!((first.next_bytes(), first.take().as_deref()), (1, Some(&b"a"[..])));
-        assert_eq!((memory.used_bytes(), first.take().as_deref()), (10, Some(&b"b"[..])));
-        assert_eq!(memory.used_bytes(), 0, "an empty buffer releases its memory");
+        assert_eq!((memory.used(), first.take().as_deref()), (10, Some(&b"b"[..])));
+        assert_eq!(memory.used(), 0, "an empty buffer releases its memory");
     }
 }

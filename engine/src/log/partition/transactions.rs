@@ -25,7 +25,7 @@ use walrus_store::TransactionIndex;
 
 use super::name_hash::NameHash;
 use super::{Chain, Partition};
-use crate::memory::{MemoryBudget, Reservation};
+use crate::budget::{Budget, Reservation};
 
 /// Memory for an entry of an open segment's transaction index, with its part of [`Writes`].
 pub const ENTRY_BYTES: usize = 100;
@@ -156,7 +156,7 @@ impl Writes {
     }
 
     /// Returns true if there is memory for more entries. Borrows from `spare` once `share` entries are used.
-    pub fn has_room(&mut self, share: usize, spare: &Arc<MemoryBudget>) -> bool {
+    pub fn has_room(&mut self, share: usize, spare: &Arc<Budget>) -> bool {
         let is_within = |writes: &Writes| writes.entries() < share + writes.loans.len() * ENTRIES_PER_LOAN;
         if !is_within(self) {
             self.loans.extend(spare.try_reserve(ENTRIES_PER_LOAN * ENTRY_BYTES));
@@ -243,7 +243,7 @@ mod tests {
 
     #[test]
     fn only_producers_and_aborts_use_up_a_segment() {
-        let spare = Arc::new(MemoryBudget::new(0, ENTRIES_PER_LOAN * ENTRY_BYTES));
+        let spare = Arc::new(Budget::new(ENTRIES_PER_LOAN * ENTRY_BYTES));
         let mut writes = Writes { open: Some(BTreeMap::new()), ..Writes::default() };
         let id = NameHasher::default().hash("x");
         let mut fits = |decision, number| {
@@ -251,9 +251,9 @@ mod tests {
             writes.record_marker(7, Some(TransactionNumber(number)), decision);
             writes.has_room(10, &spare)
         };
-        assert!((0..1000).all(|number| fits(Decision::Commit, number)) && spare.used_bytes() == 0);
+        assert!((0..1000).all(|number| fits(Decision::Commit, number)) && spare.used() == 0);
         assert_eq!((1000..2000).take_while(|number| fits(Decision::Abort, *number)).count(), 7 + ENTRIES_PER_LOAN);
         writes.advance_to(1);
-        assert_eq!(spare.used_bytes(), 0);
+        assert_eq!(spare.used(), 0);
     }
 }

@@ -11,6 +11,7 @@ use walrus_store::Summary;
 
 use super::local::SourceError;
 use super::{ReadRequest, Records};
+use crate::budget::turns::{self, Queue};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
 use crate::log::partition::Partition;
@@ -80,7 +81,8 @@ async fn read_sealed(
     replicas: &[NodeId],
     request: ReadRequest,
 ) -> Result<Option<Records>, SourceError> {
-    let _turn = log.reads.remote.acquire().await;
+    let _turn = turns::take(Queue::RemoteReads).await;
+    let _slot = log.reads.remote.acquire().await;
     let index = *log.context.metadata.applied().borrow();
     let ReadRequest { offset, max_records, max_bytes, reply_bytes_max, format, .. } = request;
     let limits = Limits { offset, max_records, max_bytes, reply_bytes_max, format };

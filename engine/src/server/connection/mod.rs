@@ -28,7 +28,7 @@ use super::output::Output;
 use super::reply_memory::ReplyMemory;
 use crate::access::Session;
 use crate::access::quotas::Meter;
-use crate::broker::Broker;
+use crate::broker::{Broker, ConnectionMemory};
 use crate::error::BrokerError;
 use crate::log::append::Blocked;
 use crate::log::partition::Partition;
@@ -102,6 +102,8 @@ pub(super) struct Channel<O> {
     pub(super) broker: Arc<Broker>,
     pub(super) session: Session,
     pub(super) meter: Meter,
+    /// The user's share of the node's memory.
+    pub(super) memory: ConnectionMemory,
     input: Input,
     pub(super) output: Output,
     pub(super) pending_responses: O,
@@ -129,6 +131,7 @@ impl<O: PendingResponses> Channel<O> {
             stream,
             _seat: seat,
             port,
+            memory: broker.memory.share(session.owner()),
             meter: Meter::new(&session, &broker.buckets),
             session,
             input: Input::of(bytes),
@@ -175,7 +178,7 @@ impl<O: PendingResponses> Channel<O> {
             if !poll_fn(|cx| self.poll_readable(cx, stopping.as_mut(), read_first)).await? {
                 return Ok(Event::End(End::Stop));
             }
-            match self.input.fill(&self.stream, &self.broker.buffers, self.missing, self.meter.is_limited())? {
+            match self.input.fill(&self.stream, &self.memory.buffers, self.missing, self.meter.is_limited())? {
                 Filled::Data { bytes } => {
                     self.broker.counters.bytes_in.fetch_add(bytes as u64, Ordering::Relaxed);
                     self.bytes_since_yield += bytes;
@@ -256,7 +259,7 @@ impl<O: PendingResponses> Channel<O> {
     fn poll_replies(&mut self, cx: &mut Context<'_>) -> Result<(), Close> {
         // The result is irrelevant: either way, all possible replies are written and the task will be woken.
         let _ = self.pending_responses.poll_responses(cx, &self.broker, &mut self.output.small);
-        if let Poll::Ready(sent) = self.output.poll_send(&self.stream, cx, &self.broker.replies) {
+        if let Poll::Ready(sent) = self.output.poll_send(&self.stream, cx, &self.memory) {
             sent?;
         }
         let sent_bytes = self.output.take_sent();
@@ -343,11 +346,19 @@ impl<O: PendingResponses> Channel<O> {
     ) -> Result<Result<(), BrokerError>, Close> {
         // A request that waits for memory must not hold any that others wait for.
         *memory = ReplyMemory::default();
+        self.retry_for_memory(|shares| memory.grow(&shares.replies, bytes)).await
+    }
+
+    /// Repeats `attempt` until it succeeds. Returns its last error after the request timeout or on shutdown.
+    pub(super) async fn retry_for_memory<T, E>(
+        &mut self,
+        mut attempt: impl FnMut(&ConnectionMemory) -> Result<T, E>,
+    ) -> Result<Result<T, E>, Close> {
         let deadline = Instant::now() + Duration::from_millis(self.broker.context.config.request_timeout_ms);
         loop {
-            let grown = memory.grow(&self.broker, bytes);
-            if grown.is_ok() || Instant::now() >= deadline || self.broker.context.shutdown.is_stopping() {
-                return Ok(grown);
+            let result = attempt(&self.memory);
+            if result.is_ok() || Instant::now() >= deadline || self.broker.context.shutdown.is_stopping() {
+                return Ok(result);
             }
             self.send_while(Box::pin(tokio::time::sleep(MEMORY_PAUSE))).await?;
         }

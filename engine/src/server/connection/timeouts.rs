@@ -45,7 +45,7 @@ impl<O: PendingResponses> Channel<O> {
     fn has_stalled(&self) -> bool {
         let timeout = Duration::from_millis(self.broker.context.config.frame_timeout_ms);
         let overdue = self.frame.and_then(|frame| frame.overdue_bytes(timeout, self.input.bytes().len()));
-        self.broker.buffers.is_overdrawn()
+        self.memory.buffers.is_overdrawn()
             && overdue.is_some_and(|bytes| !self.stream.has_received(bytes.min(self.missing)))
     }
 
@@ -54,7 +54,7 @@ impl<O: PendingResponses> Channel<O> {
         let frame = Duration::from_millis(self.broker.context.config.frame_timeout_ms);
         let idle = Duration::from_millis(self.broker.context.config.idle_timeout_ms);
         let unsent = self.output.blocked_since().map(|since| {
-            if self.allows_slow_reader && !self.broker.replies.is_scarce() {
+            if self.allows_slow_reader && !self.memory.replies.is_scarce() && !self.memory.unread.is_scarce() {
                 // Check again after one frame timeout, because memory may have become scarce by then.
                 (Instant::now() + frame).min(since + idle)
             } else {

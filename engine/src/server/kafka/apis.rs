@@ -16,6 +16,7 @@ use super::authorize::ClusterPermission::{OnCluster, OnSecureCluster};
 use super::authorize::NoClusterPermission::{Login, PerResource};
 use super::groups::{admin, classic, consumer, offsets};
 use super::handler::{self, RequestContext, Running};
+use super::messages::records::FetchRequest;
 use super::produce::init_producer_id;
 use super::request::Request;
 #[cfg(test)]
@@ -61,6 +62,15 @@ macro_rules! apis {
             match request.header.api {
                 $($(Api::$api => handler::start($requirement, $handler, context, request),)?)*
                 api => unreachable!("{api:?} has no handler, so the connection must serve it"),
+            }
+        }
+
+        /// Returns the number of array elements in a request other than `Produce`.
+        pub(super) fn count_elements(request: Request<'_>) -> Result<usize, Malformed> {
+            match request.header.api {
+                $($(Api::$api => handler::count_elements($handler, request),)?)*
+                Api::Fetch => request.count_elements::<FetchRequest<'_>>(),
+                _ => Ok(0),
             }
         }
 

@@ -165,7 +165,8 @@ impl Connection {
                 input.consume(end);
             } else {
                 // The request may wait a long time, so copy it and release the read buffer.
-                let _memory = self.reserve_request(bytes.len()).await?;
+                let request = request.with_limits(&self.channel.broker.context.config, end);
+                let _memory = self.reserve_request(request, bytes.len()).await?;
                 let is_fetch = request.header.api == Api::Fetch;
                 let bytes = bytes.to_vec();
                 input.consume(end);
@@ -235,6 +236,9 @@ impl Connection {
     /// Serves any request but `Produce`.
     async fn dispatch(&mut self, request: Request<'_>) -> Result<(), Close> {
         self.watch_for_stalled_producer(request.header);
+        if request.header.api != Api::Fetch {
+            self.wait_for_readers().await?;
+        }
         if request.header.api != Api::Versions {
             self.pass_gate().await?;
         }

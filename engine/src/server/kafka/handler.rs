@@ -78,3 +78,11 @@ where
     }
     Ok(Box::pin(handler(context, request).map(move |outcome| outcome.into_result().map(boxed))))
 }
+
+/// Returns the number of array elements in a request of the type that the handler takes.
+pub(super) fn count_elements<'a, R: Decode<'a>, F>(
+    _handler: impl FnOnce(&'a RequestContext<'a>, R) -> F,
+    request: Request<'a>,
+) -> Result<usize, Malformed> {
+    request.count_elements::<R>()
+}

@@ -197,6 +197,7 @@ fn code_of(kind: ErrorKind) -> Code {
         code @ (Code::UnknownTopicOrPartition
         | Code::InvalidTopic
         | Code::InvalidRequest
+        | Code::PolicyViolation
         | Code::TopicAuthorizationFailed) => code,
         _ => Code::LeaderNotAvailable,
     }

@@ -95,6 +95,11 @@ impl<'a> Request<'a> {
         self
     }
 
+    /// Returns the number of array elements in the body.
+    pub(super) fn count_elements<T: Decode<'a>>(self) -> Result<usize, Malformed> {
+        self.body.count_elements::<T>()
+    }
+
     /// Decodes the body. Trailing bytes are ignored, as in Kafka; librdkafka sends some after a `Metadata` request.
     pub(super) fn decode<T: Decode<'a>>(mut self) -> Result<T, Malformed> {
         self.body.read()

@@ -3,21 +3,24 @@
 //! Such a request is copied out of the read buffer, because it may wait a long time. Large copies have a budget of
 //! their own. If they used that of the read buffers, a few waiting fetches could keep every producer from being read.
 
-use std::sync::Arc;
-use std::time::Duration;
-
-use tokio::sync::OwnedSemaphorePermit;
-
+use super::apis;
 use super::connection::Connection;
+use super::request::Request;
 use super::wire::ELEMENTS_ALLOWED;
+use crate::broker::ConnectionMemory;
+use crate::budget::Reservation;
 use crate::config::Config;
 use crate::error::{BrokerError, ErrorKind};
 use crate::server::connection::Close;
 
-/// Requests up to this size are always allowed, and need no reservation.
+/// Requests up to this size are always allowed. Those of `admin` and of open mode need no reservation.
 const SMALL_BYTES: usize = 1 << 20;
 /// Memory that a large request reserves for each of its bytes: for the copy, and for what is parsed from it.
 const MEMORY_PER_BYTE: usize = 2;
+/// Memory that a user's request reserves for each array element: for its decoded form and its part of the response.
+pub(super) const MEMORY_PER_ELEMENT: usize = 256;
+/// Memory that a user's request may take without a reservation, so that heartbeats and commits never wait.
+pub(super) const UNRESERVED_BYTES: usize = 64 << 10;
 /// Array elements that a request may have for each partition, such as a topic, a partition, replicas or config names.
 const ELEMENTS_PER_PARTITION: usize = 16;
 
@@ -36,21 +39,47 @@ pub(super) fn elements_max(config: &Config, bytes: usize) -> usize {
 impl Connection {
     /// Reserves the memory for a request of `bytes`, which the caller holds until it has responded. Waits for up to the
     /// request timeout.
-    pub(super) async fn reserve_request(&mut self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>, Close> {
-        if bytes <= SMALL_BYTES {
+    pub(super) async fn reserve_request(
+        &mut self,
+        request: Request<'_>,
+        bytes: usize,
+    ) -> Result<Option<Reservation>, Close> {
+        let requests = &self.channel.memory.requests;
+        let needed = if requests.user().is_none() {
+            if bytes > SMALL_BYTES { MEMORY_PER_BYTE * bytes } else { 0 }
+        } else if bytes * (MEMORY_PER_BYTE + MEMORY_PER_ELEMENT) <= UNRESERVED_BYTES {
+            // Each element takes at least one byte, so there is no need to count them.
+            0
+        } else {
+            // The request is decoded twice, because its arrays must not stay in memory during the wait.
+            let elements = apis::count_elements(request)?;
+            (MEMORY_PER_BYTE * bytes + MEMORY_PER_ELEMENT * elements).saturating_sub(UNRESERVED_BYTES)
+        };
+        if needed == 0 {
             return Ok(None);
         }
-        let broker = &self.channel.broker;
-        let timeout = Duration::from_millis(broker.context.config.request_timeout_ms);
-        let permits = u32::try_from(MEMORY_PER_BYTE * bytes).unwrap_or(u32::MAX);
-        let acquiring = Arc::clone(&broker.large_requests).acquire_many_owned(permits);
-        let acquired = self.channel.send_while(Box::pin(tokio::time::timeout(timeout, acquiring))).await?;
-        let Ok(Ok(permit)) = acquired else {
+        // Every valid request must be possible.
+        let needed = needed.min(requests.limit() / 2);
+        let reserving = self.channel.retry_for_memory(|shares| shares.requests.try_reserve_message(needed).ok_or(()));
+        Box::pin(reserving).await?.map(Some).map_err(|()| {
             let text = "too many large requests are in progress; raise --request-memory-bytes";
-            return Err(Close::Rejected(BrokerError::new(ErrorKind::Overloaded, text)));
-        };
-        Ok(Some(permit))
+            Close::Rejected(BrokerError::new(ErrorKind::Overloaded, text))
+        })
     }
+
+    /// Waits for up to the request timeout while the user has many unread responses. If the next one were large, it
+    /// might not fit, and the connection would be closed.
+    pub(super) async fn wait_for_readers(&mut self) -> Result<(), Close> {
+        if has_few_unread(&self.channel.memory).is_err() {
+            // Afterwards the request is served anyway, because most responses are small.
+            let _ = self.channel.retry_for_memory(has_few_unread).await?;
+        }
+        Ok(())
+    }
+}
+
+fn has_few_unread(shares: &ConnectionMemory) -> Result<(), ()> {
+    if shares.unread.held() <= shares.unread.limit() / 4 { Ok(()) } else { Err(()) }
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use walrus_security::login_slots::{ConnectionRates, LoginSlot, LoginSlots, SLOTS
 
 use crate::access::{Session, audit};
 use crate::broker::Broker;
+use crate::budget::Reservation;
 use crate::config::Auth;
 use crate::error::{BrokerError, ErrorKind};
 use crate::server::Listener;
@@ -65,7 +66,7 @@ pub struct Admission {
 
 /// One connection's share of `--max-connections`, released on drop.
 pub struct Seat {
-    broker: Arc<Broker>,
+    _connection: Reservation,
     slot: Option<LoginSlot>,
 }
 
@@ -77,19 +78,13 @@ impl Seat {
     }
 }
 
-impl Drop for Seat {
-    fn drop(&mut self) {
-        self.broker.counters.connections.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
 impl Port {
     /// Returns the port of each listener. `login_runtime` is used only in secure mode.
     pub fn of_all(listeners: &[Listener], broker: &Arc<Broker>, login_runtime: &Handle) -> Vec<Arc<Port>> {
         let thread = broker.security.is_some().then_some(login_runtime);
         let spare = fd_limit::for_client_strangers(fd_limit::limit());
         // In open mode a client may connect long before it sends, so pending clients also use the free connections.
-        let shared = LoginSlots::new(broker.connections_max.saturating_add(spare.min(SLOTS)));
+        let shared = LoginSlots::new(broker.connections.limit().saturating_add(spare.min(SLOTS)));
         let own = (spare / listeners.len()).clamp(1, SLOTS);
         let rates = Arc::<ConnectionRates>::default();
         let port = |listener: &Listener| {
@@ -155,12 +150,16 @@ impl Port {
         {
             return Err(not_caught_up(Some(principal.name()), host));
         }
-        let take = |count: usize| (count < broker.connections_max).then_some(count + 1);
-        if broker.counters.connections.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_err() {
+        let owner = principal.as_ref().and_then(Principal::owner);
+        let Some(connection) = broker.reserve_connection(owner) else {
             broker.counters.connections_rejected.fetch_add(1, Ordering::Relaxed);
+            if owner.is_some() {
+                let reason = "the user has too many connections; raise its max_connections, or --max-connections";
+                audit::login_failed(owner, host, reason);
+            }
             return Err(BrokerError::new(ErrorKind::Overloaded, "too many connections"));
-        }
-        let seat = Seat { broker: Arc::clone(broker), slot: None };
+        };
+        let seat = Seat { _connection: connection, slot: None };
         let Some(principal) = principal else { return Ok(Admission { session: Session::open(), seat }) };
         audit::login(&principal, host, mechanism);
         Ok(Admission { session: Session::new(&broker.context.metadata, principal, host), seat })

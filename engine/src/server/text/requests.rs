@@ -211,8 +211,8 @@ impl Connection {
         let announced_bytes = (announced_bytes as usize).min(self.channel.broker.context.config.max_frame_bytes);
         // Reserving ahead lets another node send a full reply. It is optional, because the request may have to wait for
         // a leader; a request that waits for data reserves nothing.
-        if !waits && self.channel.broker.replies.has_spare(announced_bytes) {
-            let _ = memory.grow(&self.channel.broker, announced_bytes);
+        if !waits && self.channel.memory.replies.has_spare(announced_bytes) {
+            let _ = memory.grow(&self.channel.memory.replies, announced_bytes);
         }
         loop {
             let (broker, mut session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
@@ -234,7 +234,7 @@ impl Connection {
                 _ => return Ok(response),
             };
             if !matches!(response, Ok(BrokerResponse::TooLarge { .. }))
-                && memory.grow(&self.channel.broker, bytes).is_ok()
+                && memory.grow(&self.channel.memory.replies, bytes).is_ok()
             {
                 return Ok(response);
             }

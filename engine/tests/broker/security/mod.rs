@@ -2,6 +2,7 @@
 
 mod admin_port;
 mod authorization;
+mod budgets;
 mod login;
 mod manage;
 mod modes;

@@ -173,6 +173,11 @@ fn users_acls_and_quotas_are_created_listed_and_deleted() {
     let rows: Vec<_> = quotas.as_array().expect("is a list").iter().map(|row| keys.map(|key| &row[key])).collect();
     assert_eq!(json!(rows), json!([[null, null, 5000, null], ["alice", 1 << 20, null, 7]]));
 
+    cli.admin("topic create owned --partitions 2");
+    cli.admin("topic alter owned --owner alice");
+    let held = json!({ "user": "alice", "resource": "partitions", "used": 2, "node": null });
+    assert!(cli.admin("quota usage").as_array().expect("is a list").contains(&held));
+
     cli.admin("user delete alice");
     assert_eq!(cli.admin("user list"), json!([]));
 }

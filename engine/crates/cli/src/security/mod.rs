@@ -11,7 +11,7 @@ use walrus_security::SecurityError;
 use crate::failure::Failure;
 
 /// Returns a user's name without the `User:` that Kafka's tools put before it.
-fn bare_name(user: &str) -> &str {
+pub(crate) fn bare_name(user: &str) -> &str {
     user.strip_prefix("User:").unwrap_or(user)
 }
 

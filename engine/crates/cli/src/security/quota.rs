@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use walrus_security::quota::{QuotaKind, Unit};
 
 use super::bare_name;
+use crate::admin::cluster::usage;
 use crate::failure::Failure;
 use crate::kafka::{Cluster, KafkaError, To, check, text};
 use crate::output::table::Table;
@@ -19,6 +20,8 @@ use crate::units::{self, show_size};
 pub(crate) enum QuotaCommand {
     /// List the quotas
     List,
+    /// Show what each user holds, in the cluster or on the node where it holds the most
+    Usage,
     /// Limit how fast a user may work, or how much it may hold
     Set {
         #[command(flatten)]
@@ -103,6 +106,7 @@ impl QuotaCommand {
         let mut cluster = Cluster::connect(&session.config)?;
         let (owner, mut changes) = match self {
             QuotaCommand::List => return list(&mut cluster, session),
+            QuotaCommand::Usage => return usage::show(&mut cluster, session),
             QuotaCommand::Set { owner, limits } => (owner, limits.0.clone()),
             QuotaCommand::Delete { owner, limits } => (owner, limits.0.clone()),
         };

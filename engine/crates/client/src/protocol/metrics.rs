@@ -66,6 +66,9 @@ pub struct BrokerMetrics {
     pub connection_timeouts: u64,
     /// The Kafka consumer groups that the node coordinates.
     pub consumers: Vec<GroupLag>,
+    /// What each user holds. Empty in open mode.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub users: Vec<UserUsage>,
     pub records_in: u64,
     pub bytes_in: u64,
     pub bytes_out: u64,
@@ -74,6 +77,16 @@ pub struct BrokerMetrics {
     /// The same for fetch requests, without the time spent waiting for new records.
     pub fetch_latency: HistogramSnapshot,
     pub balance: BalanceMetrics,
+}
+
+/// How much of a shared resource one user holds.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct UserUsage {
+    pub user: String,
+    /// `partitions`, `storage` and `cursors` are those of the cluster, and all others those of the node.
+    pub resource: String,
+    /// In bytes for `storage` and for names that end in `-bytes`, and otherwise a count.
+    pub used: u64,
 }
 
 /// How even the cluster is, and what this node has done about it.

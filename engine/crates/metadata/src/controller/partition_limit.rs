@@ -4,11 +4,14 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use parking_lot::Mutex;
 use walrus_common::level::Level;
+use walrus_security::quota::QuotaKind;
+use walrus_security::share::may_grow;
 
 use crate::Metadata;
 use crate::rpc::Rejection;
-use crate::state::{Command, State};
+use crate::state::{Command, OwnerIndex, State};
 
 /// Used only on the Raft thread, apart from setting the limit.
 #[derive(Debug, Default)]
@@ -17,6 +20,7 @@ pub(super) struct PartitionLimit {
     limit: OnceLock<(usize, &'static [&'static str])>,
     /// The partitions of the proposals that are not applied yet.
     reserved: AtomicUsize,
+    owners: Mutex<OwnerIndex>,
 }
 
 impl PartitionLimit {
@@ -25,18 +29,28 @@ impl PartitionLimit {
         let Some(&(limit, exempt)) = self.limit.get().filter(|_| state.level >= Level::PARTITION_LIMIT) else {
             return Ok(0);
         };
-        let added = match command {
+        let (added, owner) = match command {
             Command::CreateTopic { name, config, .. }
                 if !exempt.contains(&name.as_str()) && !state.topics.contains_key(name) =>
             {
-                config.partitions
+                (config.partitions, config.owner.as_deref())
             }
-            Command::AddPartitions { name, partitions, .. } => {
-                state.topics.get(name).map_or(0, |topic| partitions.saturating_sub(topic.config.partitions))
-            }
-            _ => 0,
-        } as usize;
-        if added > 0 && state.partitions.len() + self.reserved.load(Ordering::Relaxed) + added > limit {
+            Command::AddPartitions { name, partitions, .. } => state.topics.get(name).map_or((0, None), |topic| {
+                (partitions.saturating_sub(topic.config.partitions), topic.config.owner.as_deref())
+            }),
+            _ => return Ok(0),
+        };
+        let added = added as usize;
+        let reserved = self.reserved.load(Ordering::Relaxed);
+        let free = limit.saturating_sub(state.partitions.len() + reserved);
+        let fits = owner.map_or(added <= free, |owner| {
+            let quota = state.access.quotas.limit(owner, QuotaKind::Partitions);
+            // The proposals in flight may be this owner's, so its default share must cover them. A small quota would
+            // then fail whenever another user creates a topic.
+            let in_flight = if quota.is_none() { reserved } else { 0 };
+            may_grow(self.owners.lock().held(state, owner).partitions + in_flight, added, free, quota)
+        });
+        if !fits {
             return Err(Rejection::TooManyPartitions(limit));
         }
         self.reserved.fetch_add(added, Ordering::Relaxed);

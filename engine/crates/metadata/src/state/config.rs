@@ -16,6 +16,9 @@ use super::SettingValues;
 /// The key in [`TopicConfig::overrides`] that marks the segment size as the user's choice.
 pub const SEGMENT_BYTES: &str = "segment.bytes";
 
+/// The name under which `IncrementalAlterConfigs` changes [`TopicConfig::owner`].
+pub const OWNER: &str = "walrus.owner";
+
 /// Retention deletes whole segments. Unless a topic chooses their size and age, it has at least this many.
 const SEGMENTS_KEPT_MIN: u64 = 8;
 /// Compaction never reaches the open segment. Unless a topic chooses an age, that rolls over after a week, as in Kafka.
@@ -44,6 +47,9 @@ pub struct TopicConfig {
     /// How many replicas an acknowledgement waits for.
     #[serde(default)]
     pub acks: AckPolicy,
+    /// The user whose limits the topic counts against. It grants no access. Needs [`Level::OWNERS`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
     /// Number of records at which a segment rolls over.
     pub segment_entries: u64,
     /// Size in bytes, including batch headers, at which a segment rolls over. See

@@ -15,6 +15,7 @@ pub fn topic_config(replicas: u32) -> TopicConfig {
         replicas,
         durability: Durability::PageCache,
         acks: AckPolicy::Quorum,
+        owner: None,
         segment_entries: 10,
         segment_bytes: 1000,
         retention_bytes: None,

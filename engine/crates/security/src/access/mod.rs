@@ -67,6 +67,10 @@ impl Change {
             Change::SetCredentials { user, credentials } => check_user_name(user).and(check_count(credentials.len())),
             Change::DeleteCredentials { user, scrams } => check_user_name(user).and(check_count(scrams.len())),
             Change::CreateAcl(acl) | Change::DeleteAcl(acl) => acl.validate(),
+            Change::SetQuota { user: Some(user), kind, rate: Some(_) } if user == Principal::ADMIN => require(
+                !kind.name().starts_with("max_"),
+                "admin is exempt from the limits on what a user holds; give the application a user of its own",
+            ),
             // A quota may also name the subject of a certificate, `admin` or `ANONYMOUS`.
             Change::SetQuota { user, .. } => require(
                 user.as_deref().is_none_or(is_name),

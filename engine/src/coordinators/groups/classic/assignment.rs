@@ -10,9 +10,9 @@ use walrus_common::platform::clock::now_ms;
 
 use super::member::{Member, member_bytes};
 use super::{ClassicGroup, Phase};
+use crate::budget::Budget;
 use crate::coordinators::groups::records::{Assigned, Assignment};
 use crate::coordinators::groups::{GroupError, check_capacity};
-use crate::memory::MemoryBudget;
 
 impl ClassicGroup {
     /// Returns true if the group is waiting for this member, its leader, to send the assignment.
@@ -54,16 +54,19 @@ impl ClassicGroup {
     pub(crate) fn check_assignment(
         &self,
         assignments: &HashMap<String, Vec<u8>>,
-        budget: &Arc<MemoryBudget>,
+        budget: &Arc<Budget>,
     ) -> Result<(), GroupError> {
         let mut bytes: usize = 0;
         let mut held = 0;
         for (id, member) in self.members.iter() {
             bytes += member_bytes(&member.client_id, member.instance_id.as_deref(), &member.protocols);
             bytes += assignments.get(id).map_or(0, Vec::len);
-            held += member.memory.bytes();
+            held += member.memory.amount();
         }
-        check_capacity(budget, self.members.bytes(), bytes.saturating_sub(held))
+        let growth = bytes.saturating_sub(held);
+        // The leader decides whose members grow, so each of their users must have room for all of it.
+        let shares = self.members.iter().map(|(_, member)| member.memory.budget());
+        shares.chain([budget]).try_for_each(|share| check_capacity(share, self.members.bytes(), growth))
     }
 
     /// Returns the members with the assignments that the leader sent, or with their current ones.
@@ -104,8 +107,9 @@ impl ClassicGroup {
         Assignment { generation, protocol_type, time_ms: now_ms(), ..Assignment::default() }
     }
 
-    /// Applies an assignment from the log. The sessions of members that were unknown here start now.
-    pub(crate) fn assign(&mut self, assignment: Assignment, budget: &Arc<MemoryBudget>, now: Instant) {
+    /// Applies an assignment from the log. The sessions of members that were unknown here start now. Those that
+    /// have not joined here are charged to `budget`.
+    pub(crate) fn assign(&mut self, assignment: Assignment, budget: &Arc<Budget>, now: Instant) {
         if assignment.members.is_empty() && matches!(self.phase, Phase::Joining { .. } | Phase::Syncing) {
             // A placeholder is meant only for the next coordinator.
             return;
@@ -123,6 +127,7 @@ impl ClassicGroup {
             let sync_by = known.as_ref().and_then(|known| known.sync_by).filter(|_| id != leader);
             let joined_here = known.filter(|known| known.has_joined_here);
             let has_joined_here = joined_here.is_some();
+            let share = Arc::clone(joined_here.as_ref().map_or(budget, |known| known.memory.budget()));
             let protocols = joined_here.map_or_else(|| vec![(protocol.clone(), metadata)], |known| known.protocols);
             let bytes = member_bytes(&client_id, instance_id.as_deref(), &protocols) + partitions.len();
             let member = Member {
@@ -137,7 +142,7 @@ impl ClassicGroup {
                 waiter: None,
                 sync_by,
                 has_joined_here,
-                memory: budget.force_reserve(bytes),
+                memory: share.force_reserve_item(bytes),
             };
             self.members.insert(id, member);
         }

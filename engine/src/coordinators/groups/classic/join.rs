@@ -8,8 +8,8 @@ use tokio::time::Instant;
 
 use super::member::{Member, member_bytes};
 use super::{ClassicGroup, Phase};
+use crate::budget::Budget;
 use crate::coordinators::groups::{GroupError, JoinRequest, Joined, MEMBER_BYTES, check_capacity};
-use crate::memory::MemoryBudget;
 
 /// A pending member id expires after the session timeout, but at most after this time.
 const PENDING_ID_TIMEOUT: Duration = Duration::from_mins(5);
@@ -30,7 +30,7 @@ impl ClassicGroup {
         &mut self,
         request: &JoinRequest,
         initial_delay: Duration,
-        budget: &Arc<MemoryBudget>,
+        budget: &Arc<Budget>,
         new_id: impl FnOnce() -> String,
         now: Instant,
     ) -> Result<(String, Option<i32>), GroupError> {
@@ -39,7 +39,7 @@ impl ClassicGroup {
         }
         let id = self.identify(request, budget, new_id, now)?;
         let (held, assigned) =
-            self.members.get(&id).map_or((0, 0), |known| (known.memory.bytes(), known.partitions.len()));
+            self.members.get(&id).map_or((0, 0), |known| (known.memory.amount(), known.partitions.len()));
         let bytes = member_bytes(&request.client_id, request.instance_id.as_deref(), &request.protocols) + assigned;
         // An existing member keeps its reservation, so it can rejoin while the budget is full.
         check_capacity(budget, self.members.bytes(), bytes.saturating_sub(held))?;
@@ -58,7 +58,7 @@ impl ClassicGroup {
             seen: now,
             waiter: None,
             has_joined_here: true,
-            memory: budget.force_reserve(bytes.max(held)),
+            memory: budget.force_reserve_item(bytes.max(held)),
         };
         self.members.insert(id.clone(), member);
         self.is_occupied = true;
@@ -83,7 +83,7 @@ impl ClassicGroup {
     fn identify(
         &mut self,
         request: &JoinRequest,
-        budget: &Arc<MemoryBudget>,
+        budget: &Arc<Budget>,
         new_id: impl FnOnce() -> String,
         now: Instant,
     ) -> Result<String, GroupError> {
@@ -104,7 +104,7 @@ impl ClassicGroup {
             (Some(before), id) if before != id => Err(GroupError::Fenced),
             (None, "") if request.needs_id && request.instance_id.is_none() => {
                 check_capacity(budget, self.members.bytes(), MEMBER_BYTES)?;
-                let memory = budget.force_reserve(MEMBER_BYTES);
+                let memory = budget.force_reserve_item(MEMBER_BYTES);
                 let id = new_id();
                 self.members.add_pending(id.clone(), now + request.session.min(PENDING_ID_TIMEOUT), memory);
                 Err(GroupError::MemberIdRequired(id))

@@ -7,8 +7,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::budget::Reservation;
 use crate::coordinators::groups::MEMBER_BYTES;
-use crate::memory::Reservation;
 
 /// Memory charged for each protocol that a member lists, not counting its name and metadata.
 const PROTOCOL_BYTES: usize = 96;

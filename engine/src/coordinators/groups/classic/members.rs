@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use tokio::time::Instant;
 
 use super::member::Member;
+use crate::budget::Reservation;
 use crate::coordinators::groups::MEMBER_BYTES;
-use crate::memory::Reservation;
 
 /// The members of a group, and the member ids that were handed out but not used yet.
 #[derive(Default)]
@@ -81,7 +81,7 @@ impl Members {
         for name in member.protocol_names() {
             *self.supporters.entry(name.to_owned()).or_default() += 1;
         }
-        self.member_bytes += member.memory.bytes();
+        self.member_bytes += member.memory.amount();
         let replaced = self.by_id.insert(id, Box::new(member));
         assert!(replaced.is_none(), "a member must be removed before it is replaced");
     }
@@ -100,7 +100,7 @@ impl Members {
                 _ => drop(self.supporters.remove(name)),
             }
         }
-        self.member_bytes -= member.memory.bytes();
+        self.member_bytes -= member.memory.amount();
         // A group outlives its members, and is not charged for their memory.
         self.by_instance.shrink_to(2 * self.by_instance.len());
         self.supporters.shrink_to(2 * self.supporters.len());
@@ -156,6 +156,12 @@ impl Members {
         self.pending.insert(id, (expiry, memory));
     }
 
+    /// Removes the pending member ids whose memory passes `test`.
+    pub(super) fn remove_pending_if(&mut self, test: impl Fn(&Reservation) -> bool) {
+        self.pending.retain(|_, (_, memory)| !test(memory));
+        self.pending_expiries.retain(|(_, id)| self.pending.contains_key(id));
+    }
+
     /// Returns true if this is the id of a member or a pending member id.
     pub(super) fn knows(&self, id: &str) -> bool {
         self.by_id.contains_key(id) || self.pending.contains_key(id)
@@ -172,7 +178,7 @@ impl Members {
             *supporters.entry(name.to_owned()).or_default() += 1;
         }
         assert_eq!(self.supporters, supporters);
-        assert_eq!(self.member_bytes, self.by_id.values().map(|member| member.memory.bytes()).sum::<usize>());
+        assert_eq!(self.member_bytes, self.by_id.values().map(|member| member.memory.amount()).sum::<usize>());
         let expiries = self.pending.iter().map(|(id, (expiry, _))| (*expiry, id.clone()));
         assert_eq!(self.pending_expiries, expiries.collect());
     }

@@ -101,6 +101,11 @@ impl ClassicGroup {
         self.members.len()
     }
 
+    /// Returns true if a static member has this instance id.
+    pub(super) fn has_instance(&self, instance_id: Option<&str>) -> bool {
+        self.members.id_of(instance_id).is_some()
+    }
+
     pub(super) fn has_pending_ids(&self) -> bool {
         self.members.has_pending_ids()
     }

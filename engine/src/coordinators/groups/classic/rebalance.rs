@@ -1,12 +1,13 @@
 //! Moves a group through the phases of a rebalance as deadlines pass and members leave.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::member::Member;
 use super::{ClassicGroup, Phase};
+use crate::budget::Reservation;
 
 impl ClassicGroup {
     /// Evicts expired members, and ends the join phase if it is due.
@@ -94,6 +95,17 @@ impl ClassicGroup {
             }
         }
         votes.into_iter().max_by_key(|(_, votes)| *votes).map(|(name, _)| name.clone())
+    }
+
+    /// Removes the members and pending member ids that are known to belong to these users.
+    pub(crate) fn evict_users(&mut self, users: &BTreeSet<String>, now: Instant) {
+        let is_theirs = |memory: &Reservation| memory.budget().user().is_some_and(|user| users.contains(user));
+        self.members.remove_pending_if(is_theirs);
+        let theirs = self.members.iter().filter(|(_, member)| member.has_joined_here && is_theirs(&member.memory));
+        let ids: Vec<String> = theirs.map(|(id, _)| id.clone()).collect();
+        for id in ids {
+            self.leave(&id, None, now);
+        }
     }
 
     /// Removes a member. Returns false if it does not exist.

@@ -7,10 +7,10 @@ use std::time::Duration;
 use walrus_common::types::PartitionId;
 
 use super::*;
+use crate::budget::Budget;
 use crate::coordinators::groups::group::Group;
 use crate::coordinators::groups::records::{Assignment, StoredOffset, TopicPartition};
 use crate::coordinators::groups::{Committed, JoinRequest, Joined, MEMBER_BYTES};
-use crate::memory::MemoryBudget;
 
 const INITIAL_REBALANCE_DELAY: Duration = Duration::from_millis(300);
 const SESSION: Duration = Duration::from_secs(10);
@@ -32,13 +32,13 @@ fn join_request(id: &str, instance_id: Option<&str>, metadata: &str) -> JoinRequ
 /// A group with a manual clock.
 struct Fixture {
     group: ClassicGroup,
-    budget: Arc<MemoryBudget>,
+    budget: Arc<Budget>,
     now: Instant,
 }
 
 impl Fixture {
     fn new() -> Self {
-        Fixture { group: ClassicGroup::default(), budget: Arc::new(MemoryBudget::new(0, 1 << 20)), now: Instant::now() }
+        Fixture { group: ClassicGroup::default(), budget: Arc::new(Budget::new(1 << 20)), now: Instant::now() }
     }
 
     /// Joins a member that has already obtained its id.
@@ -240,21 +240,21 @@ fn a_rebalance_ends_even_if_no_member_rejoins() {
 #[test]
 fn pending_member_ids_count_against_the_budget_until_the_session_timeout() {
     let mut fixture = Fixture::new();
-    fixture.budget = Arc::new(MemoryBudget::new(0, 10_000));
+    fixture.budget = Arc::new(Budget::new(10_000));
     let request = JoinRequest { member_id: String::new(), ..join_request("", None, "topics") };
     let join = |fixture: &mut Fixture, id: u32| {
         fixture.group.join(&request, INITIAL_REBALANCE_DELAY, &fixture.budget, || id.to_string(), fixture.now)
     };
     assert!((0..1000).any(|id| join(&mut fixture, id) == Err(GroupError::TooManyMembers)));
-    assert_eq!(fixture.budget.used_bytes(), 4 * MEMBER_BYTES, "half of the budget stays free");
+    assert_eq!(fixture.budget.used(), 4 * MEMBER_BYTES, "half of the budget stays free");
     fixture.after(SESSION);
-    assert_eq!(fixture.budget.used_bytes(), 0);
+    assert_eq!(fixture.budget.used(), 0);
 }
 
 #[test]
 fn a_group_knows_how_much_of_the_budget_it_holds() {
     let mut fixture = joined_pair();
-    let held_and_used = |fixture: &Fixture| (fixture.group.members.bytes(), fixture.budget.used_bytes());
+    let held_and_used = |fixture: &Fixture| (fixture.group.members.bytes(), fixture.budget.used());
     fixture.sync();
     fixture.join_with_metadata("a", None, "more topics");
     let (held, used) = held_and_used(&fixture);
@@ -273,7 +273,7 @@ fn assignments_and_members_loaded_from_the_log_count_against_the_budget() {
     let mut successor = Fixture::new();
     for coordinator in [&mut fixture, &mut successor] {
         coordinator.group.assign(assignment.clone(), &coordinator.budget, coordinator.now);
-        assert!(coordinator.budget.used_bytes() > 600_000);
+        assert!(coordinator.budget.used() > 600_000);
         assert_eq!(coordinator.group.check_assignment(&given(600_000), &coordinator.budget), Ok(()), "it is replaced");
     }
 }

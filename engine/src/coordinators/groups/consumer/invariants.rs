@@ -22,7 +22,7 @@ impl ConsumerGroup {
             held(&member.stored).for_each(|partition| *holders.entry(*partition).or_default() += 1);
         }
         assert_eq!(self.holders, holders);
-        assert_eq!(self.member_bytes, self.members.values().map(|member| member.memory.bytes()).sum::<usize>());
+        assert_eq!(self.member_bytes, self.members.values().map(|member| member.memory.amount()).sum::<usize>());
         let subscriptions = self.subscriptions.check(self.members.values().map(|member| &member.stored.subscription));
         assert_eq!(self.record_bytes, self.member_bytes + subscriptions);
     }

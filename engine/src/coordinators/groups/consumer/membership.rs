@@ -114,6 +114,16 @@ impl ConsumerGroup {
         self.deadlines.first().is_some_and(|(deadline, _)| *deadline <= now)
     }
 
+    /// Ends the sessions of these users' members.
+    pub(crate) fn expire_users(&mut self, users: &BTreeSet<String>, now: Instant) {
+        let theirs =
+            self.members.iter().filter(|(_, it)| it.stored.owner.as_ref().is_some_and(|user| users.contains(user)));
+        let ids: Vec<String> = theirs.map(|(id, _)| id.clone()).collect();
+        for id in ids {
+            self.update_session(&id, |session| session.expires = now);
+        }
+    }
+
     /// Returns the events that evict the expired members.
     pub(crate) fn evict(&self, name: &str, now: Instant) -> Vec<Event> {
         let expired = self.deadlines.iter().take_while(|(deadline, _)| *deadline <= now).map(|(_, id)| id);
@@ -163,6 +173,7 @@ fn update(member: &mut StoredMember, request: &Heartbeat, matches: Option<&Match
     if request.epoch == JOIN_EPOCH {
         (member.instance_id, member.rack_id) = (request.instance_id.clone(), None);
         (member.client_id, member.address) = (request.client_id.clone(), request.address);
+        member.owner.clone_from(&request.owner);
         member.subscription = Arc::default();
     }
     member.rack_id = request.rack_id.clone().or(member.rack_id.take());

@@ -40,8 +40,8 @@ pub use self::requests::{Heartbeat, HeartbeatReply};
 use self::subscriptions::{Subscriptions, record_bytes};
 use super::records::{Event, GroupEpochs, PartitionRef, StoredMember};
 use super::{GROUP_MEMBERS_BYTES_MAX, GroupError, MEMBER_BYTES, check_capacity};
+use crate::budget::{Budget, Reservation};
 use crate::connection_number::ConnectionNumber;
-use crate::memory::{MemoryBudget, Reservation};
 
 /// The member epoch of a heartbeat that joins the group.
 pub const JOIN_EPOCH: i32 = 0;
@@ -57,7 +57,7 @@ const PARTITION_BYTES: usize = 128;
 #[derive(Clone)]
 pub(super) struct Shared {
     /// The memory budget of the members of all groups on this node.
-    pub(super) memory: Arc<MemoryBudget>,
+    pub(super) memory: Arc<Budget>,
     /// A member is evicted after this long without a heartbeat.
     pub(super) session: Duration,
     /// The first connection that was accepted after the coordinator began to load its groups.
@@ -150,8 +150,9 @@ impl ConsumerGroup {
 
     /// Adds or replaces a member. The session of a member that was unknown here starts now.
     pub(super) fn set_member(&mut self, id: String, mut stored: StoredMember, shared: &Shared, now: Instant) {
+        let share = shared.memory.share(stored.owner.as_deref());
         // Add before removing, so that an unchanged subscription keeps its copy and its entries in the index.
-        stored.subscription = self.subscriptions.add(stored.subscription, &shared.memory);
+        stored.subscription = self.subscriptions.add(stored.subscription, &share);
         let before = self.remove_member(&id);
         let new = Session {
             expires: now + shared.session,
@@ -172,9 +173,9 @@ impl ConsumerGroup {
         self.deadlines.insert((session.deadline(), id.clone()));
         self.by_instance.extend(stored.instance_id.clone().map(|instance_id| (instance_id, id.clone())));
         held(&stored).for_each(|partition| *self.holders.entry(*partition).or_default() += 1);
-        let memory = shared.memory.force_reserve(member_bytes(&id, &stored));
-        self.member_bytes += memory.bytes();
-        self.record_bytes += memory.bytes() + record_bytes(&stored.subscription);
+        let memory = share.force_reserve_item(member_bytes(&id, &stored));
+        self.member_bytes += memory.amount();
+        self.record_bytes += memory.amount() + record_bytes(&stored.subscription);
         self.members.insert(id, Box::new(Member { stored, session, memory }));
     }
 
@@ -192,8 +193,8 @@ impl ConsumerGroup {
         }
         held(&stored).for_each(|partition| decrement(&mut self.holders, partition));
         self.subscriptions.remove(&stored.subscription);
-        self.member_bytes -= memory.bytes();
-        self.record_bytes -= memory.bytes() + record_bytes(&stored.subscription);
+        self.member_bytes -= memory.amount();
+        self.record_bytes -= memory.amount() + record_bytes(&stored.subscription);
         Some((stored, session))
     }
 
@@ -212,14 +213,16 @@ impl ConsumerGroup {
             memory += member_bytes(id, next);
             records += member_bytes(id, next) + record_bytes(&next.subscription);
             if let Some(known) = known {
-                memory -= known.memory.bytes();
-                records -= known.memory.bytes() + record_bytes(&known.stored.subscription);
+                memory -= known.memory.amount();
+                records -= known.memory.amount() + record_bytes(&known.stored.subscription);
             }
         }
         if records > self.record_bytes.max(GROUP_MEMBERS_BYTES_MAX) {
             return Err(GroupError::TooManyMembers);
         }
-        check_capacity(&shared.memory, self.bytes(), memory.saturating_sub(self.bytes()))
+        let growth = memory.saturating_sub(self.bytes());
+        let mut shares = changes.iter().map(|change| shared.memory.share(change.next.owner.as_deref()));
+        shares.try_for_each(|share| check_capacity(&share, self.bytes(), growth))
     }
 
     /// Changes the session of an existing member.
@@ -263,8 +266,8 @@ fn held(member: &StoredMember) -> impl Iterator<Item = &PartitionRef> {
 
 /// Estimates the memory of a member, including its entries in the indexes, but not its subscription.
 fn member_bytes(id: &str, member: &StoredMember) -> usize {
-    let StoredMember { instance_id, rack_id, client_id, .. } = member;
-    let optional: usize = instance_id.iter().chain(rack_id).map(String::len).sum();
+    let StoredMember { instance_id, rack_id, client_id, owner, .. } = member;
+    let optional: usize = instance_id.iter().chain(rack_id).chain(owner).map(String::len).sum();
     let partitions = member.target.len().max(member.assigned.len() + member.revoking.len());
     let strings = 3 * id.len() + 2 * optional + client_id.len();
     2 * MEMBER_BYTES + strings + partitions * PARTITION_BYTES

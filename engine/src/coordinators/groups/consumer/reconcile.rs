@@ -47,7 +47,10 @@ impl ConsumerGroup {
         }
         let targeted: usize = self.members.values().map(|member| member.stored.target.len()).sum();
         let growth = (partitions.count as usize).saturating_sub(targeted) * PARTITION_BYTES;
-        if let Err(error) = check_capacity(&shared.memory, self.bytes(), growth) {
+        // The partitions may go to the members of any user.
+        let mut shares = self.members.values().map(|member| member.memory.budget()).chain([&shared.memory]);
+        let checked = shares.try_for_each(|share| check_capacity(share, self.bytes(), growth));
+        if let Err(error) = checked {
             tracing::warn!(group = ?name, "failed to assign partitions for lack of memory; raise --group-member-bytes");
             self.assigned_at = Some(now);
             return Err(error);

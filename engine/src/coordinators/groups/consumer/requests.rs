@@ -29,6 +29,8 @@ pub struct Heartbeat {
     pub client_id: String,
     pub address: Option<IpAddr>,
     pub identity: Identity,
+    /// The user who is charged for the member.
+    pub owner: Option<String>,
     /// The connection on which the request arrived.
     pub connection: ConnectionNumber,
     /// How long the member may take to revoke partitions.
@@ -59,7 +61,18 @@ impl Coordinator {
     pub async fn consumer_heartbeat(&self, name: &str, request: &Heartbeat) -> Result<HeartbeatReply, GroupError> {
         let matches = self.match_new_pattern(name, request).await?;
         let is_new = loop {
-            let admitted = self.state.change(|state, now| state.admit(name, (request, matches.as_ref()), self, now));
+            let admitted = self.state.change(|state, now| {
+                let user = request.owner.as_deref();
+                if request.epoch == JOIN_EPOCH && !self.may_grow(state, name, user, 0) {
+                    return Err(GroupError::TooManyMembers);
+                }
+                let (events, is_new) = state.admit(name, (request, matches.as_ref()), self, now)?;
+                let replaces = events.iter().any(|event| matches!(event, Event::Member { member: None, .. }));
+                if is_new == Some(true) && !replaces {
+                    self.check_new_member(state, user)?;
+                }
+                Ok((self.with_owner(state, name, user, events), is_new))
+            });
             let admitted = admitted.await;
             if admitted == Err(GroupError::OtherProtocol) {
                 tokio::time::sleep(OTHER_PROTOCOL_DELAY).await;
@@ -180,9 +193,6 @@ impl State {
             && request.epoch == JOIN_EPOCH
         {
             group.admit_protocol(name, GroupType::Consumer, CONSUMER_PROTOCOL_TYPE, now)?;
-        }
-        if request.epoch == JOIN_EPOCH && !self.can_grow(name, 0) {
-            return Err(GroupError::TooManyMembers);
         }
         let mut empty = ConsumerGroup::default();
         let group = self.groups.get_mut(name).and_then(|group| group.consumer.as_deref_mut()).unwrap_or(&mut empty);

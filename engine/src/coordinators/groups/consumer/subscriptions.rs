@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::decrement;
+use crate::budget::{Budget, Reservation};
 use crate::coordinators::groups::records::Subscription;
-use crate::memory::{MemoryBudget, Reservation};
 
 /// Memory charged for a subscription, not counting its topics and its pattern.
 const SUBSCRIPTION_BYTES: usize = 256;
@@ -29,13 +29,13 @@ struct Usage {
 
 impl Subscriptions {
     /// Counts a member that has this subscription, and returns the copy that the member must keep instead.
-    pub(super) fn add(&mut self, subscription: Arc<Subscription>, budget: &Arc<MemoryBudget>) -> Arc<Subscription> {
+    pub(super) fn add(&mut self, subscription: Arc<Subscription>, budget: &Arc<Budget>) -> Arc<Subscription> {
         let entry = self.copies.entry(subscription);
         let copy = Arc::clone(entry.key());
         let usage = entry.or_insert_with(|| {
             copy.topics().for_each(|topic| *self.topics.entry(topic.clone()).or_default() += 1);
             let memory = budget.force_reserve(copy_bytes(&copy));
-            self.bytes += memory.bytes();
+            self.bytes += memory.amount();
             Usage { members: 0, memory }
         });
         usage.members += 1;
@@ -47,7 +47,7 @@ impl Subscriptions {
         let usage = self.copies.get_mut(subscription).expect("each member's subscription was added");
         usage.members -= 1;
         if usage.members == 0 {
-            self.bytes -= usage.memory.bytes();
+            self.bytes -= usage.memory.amount();
             self.copies.remove(subscription);
             subscription.topics().for_each(|topic| decrement(&mut self.topics, topic));
         }

@@ -4,6 +4,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
+use crate::budget::Ledger;
 use crate::coordinators::groups::records::Subscription;
 use crate::coordinators::groups::state::State;
 use crate::coordinators::state_log::StateMachine;
@@ -42,8 +43,8 @@ struct World {
 }
 
 fn empty_state(first_connection: u64) -> State {
-    let (memory, first_connection) = (Arc::new(MemoryBudget::new(0, 1 << 20)), ConnectionNumber(first_connection));
-    State::new(Shared { memory, session: Duration::from_hours(1), first_connection }, 1 << 20)
+    let (memory, first_connection) = (Arc::new(Budget::new(1 << 20)), ConnectionNumber(first_connection));
+    State::new(Shared { memory, session: Duration::from_hours(1), first_connection }, 1 << 20, Ledger::default())
 }
 
 impl World {
@@ -195,7 +196,7 @@ fn members_are_limited_by_memory_and_release_it() {
     assert_eq!(world.handle(&join(admitted)), Err(GroupError::TooManyMembers));
     let evicted = world.state.consumer(GROUP).unwrap().evict(GROUP, world.now + Duration::from_hours(2));
     world.store((evicted, ()));
-    assert_eq!(world.state.shared.memory.used_bytes(), 0);
+    assert_eq!(world.state.shared.memory.used(), 0);
     let group = world.state.consumer(GROUP).unwrap();
     assert_eq!((group.bytes(), group.record_bytes, group.subscribed_topics().count()), (0, 0, 0));
 }
@@ -214,7 +215,7 @@ fn a_changed_subscription_needs_memory_unless_it_replaces_the_last_use_of_anothe
         group.set_member(id.to_owned(), subscriber('t', 200_000), &shared, Instant::now());
     }
     assert!(Arc::ptr_eq(&group.members["a"].stored.subscription, &group.members["b"].stored.subscription));
-    assert_eq!(group.bytes(), shared.memory.used_bytes());
+    assert_eq!(group.bytes(), shared.memory.used());
     let change = |id: &'static str| Change { known: Some(&*group.members[id]), id, next: subscriber('u', 200_000) };
     assert_eq!(group.check_changes(&[change("a")], &shared), Err(GroupError::TooManyMembers));
     assert_eq!(group.check_changes(&[change("a"), change("b")], &shared), Ok(()));
@@ -222,7 +223,7 @@ fn a_changed_subscription_needs_memory_unless_it_replaces_the_last_use_of_anothe
 
 #[test]
 fn a_shared_subscription_counts_for_each_member_against_the_size_of_a_batch() {
-    let shared = Shared { memory: Arc::new(MemoryBudget::new(0, 1 << 30)), ..empty_state(0).shared };
+    let shared = Shared { memory: Arc::new(Budget::new(1 << 30)), ..empty_state(0).shared };
     let member = subscriber('t', 1 << 20);
     let mut group = ConsumerGroup::default();
     let admitted = (0..100).take_while(|number| {
@@ -234,4 +235,17 @@ fn a_shared_subscription_counts_for_each_member_against_the_size_of_a_batch() {
     assert_eq!(admitted.count(), 63);
     let unchanged = Change { known: Some(&*group.members["0"]), id: "0", next: member };
     assert_eq!(group.check_changes(&[unchanged], &shared), Ok(()));
+}
+
+#[test]
+fn a_member_counts_against_its_user_and_expires_with_it() {
+    let mut world = World::new();
+    let join = |user: &str| Heartbeat { member_id: user.into(), owner: Some(user.into()), ..World::new().request(0) };
+    let _in_other_groups = world.state.shared.memory.share(Some("a")).force_reserve(1 << 19);
+    assert_eq!(["a", "b", "c"].map(|user| world.handle(&join(user)).is_ok()), [false, true, true]);
+    let (group, _) = world.state.consumer_mut(GROUP).unwrap();
+    group.expire_users(&["b".to_owned()].into(), world.now);
+    let evicted = group.evict(GROUP, world.now);
+    world.store((evicted, ()));
+    assert_eq!(["b", "c"].map(|user| world.state.shared.memory.share(Some(user)).items()), [0, 1]);
 }

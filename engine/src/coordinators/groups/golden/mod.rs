@@ -17,5 +17,5 @@ fn positions() {
 #[test]
 fn consumer_groups() {
     golden::check::<GroupEpochs>(include_str!("level2/epochs.json"));
-    golden::check::<StoredMember>(include_str!("level2/members.json"));
+    golden::check::<StoredMember>(concat!(include_str!("level2/members.json"), include_str!("level3/members.json")));
 }

@@ -7,6 +7,7 @@
 //! | pending offsets | version 2000: group, topic, partition | Walrus's own, or null once there are none |
 //! | member (KIP-848) | version 2001: group, member id | Walrus's own, or null once it is gone |
 //! | epochs (KIP-848) | version 2002: group | Walrus's own |
+//! | owner | version 2003: group | Walrus's own |
 //!
 //! These are the last versions without tagged fields, which the most tools can read. Tools skip keys that they do not
 //! know, so they see the offset of a transaction only once it has committed.
@@ -27,6 +28,7 @@ const GROUP_KEY: i16 = 2;
 const PENDING_KEY: i16 = 2000;
 const MEMBER_KEY: i16 = 2001;
 const EPOCHS_KEY: i16 = 2002;
+const OWNER_KEY: i16 = 2003;
 const VALUE_VERSION: i16 = 3;
 const NO_LEADER_EPOCH: i32 = -1;
 /// The record header that holds [`StoredOffset::partition_id`], for which Kafka's value has no field.
@@ -41,6 +43,7 @@ impl Event {
             Event::Pending { group, .. } => (PENDING_KEY, group),
             Event::Member { group, .. } => (MEMBER_KEY, group),
             Event::Epochs { group, .. } => (EPOCHS_KEY, group),
+            Event::Owner { group, .. } => (OWNER_KEY, group),
             Event::Assigned { group, .. } | Event::Deleted { group } => (GROUP_KEY, group),
         };
         key.put_i16(kind);
@@ -64,6 +67,7 @@ impl Event {
                 member.as_ref().map(encode_json)
             }
             Event::Epochs { epochs, .. } => Some(encode_json(epochs)),
+            Event::Owner { owner, .. } => Some(encode_json(owner)),
             Event::Deleted { .. } => None,
         };
         Entry { key: Some(key), value, headers }
@@ -92,6 +96,7 @@ impl Event {
                 Some(Event::Member { group, id: string(key)?, member })
             }
             (EPOCHS_KEY, Some(value)) => Some(Event::Epochs { group, epochs: serde_json::from_slice(value).ok()? }),
+            (OWNER_KEY, Some(value)) => Some(Event::Owner { group, owner: serde_json::from_slice(value).ok()? }),
             (GROUP_KEY, Some(value)) => Some(Event::Assigned { group, assignment: decode_assignment(value)? }),
             (GROUP_KEY, None) => Some(Event::Deleted { group }),
             _ => None,
@@ -272,6 +277,7 @@ mod tests {
             (Event::Offset { group: group(), partition: partition(), offset: None }, offset_key, None),
             (Event::Assigned { group: group(), assignment }, group_key, Some(group_value)),
             (Event::Deleted { group: group() }, group_key, None),
+            (Event::Owner { group: group(), owner: "a".into() }, &b"\x07\xd3\0\x01g"[..], Some(&b"\0\x03\"a\""[..])),
         ] {
             let entry = event.encode();
             assert_eq!((entry.key.as_deref(), entry.value.as_deref()), (Some(key), value));

@@ -30,8 +30,25 @@ pub(super) enum Event {
     Member { group: String, id: String, member: Option<Box<StoredMember>> },
     /// The epochs of a group that uses the consumer protocol have changed. Needs `Level::CONSUMER_GROUPS`.
     Epochs { group: String, epochs: GroupEpochs },
+    /// The group counts against this user until it is deleted. Needs `Level::OWNERS`.
+    Owner { group: String, owner: String },
     /// The group was deleted.
     Deleted { group: String },
+}
+
+impl Event {
+    /// Returns the name of the group that has changed.
+    pub(super) fn group(&self) -> &str {
+        match self {
+            Event::Offset { group, .. }
+            | Event::Pending { group, .. }
+            | Event::Assigned { group, .. }
+            | Event::Member { group, .. }
+            | Event::Epochs { group, .. }
+            | Event::Owner { group, .. }
+            | Event::Deleted { group } => group,
+        }
+    }
 }
 
 /// A partition as Kafka names it.

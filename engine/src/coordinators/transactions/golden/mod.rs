@@ -10,7 +10,7 @@ use super::record::Record;
 
 #[test]
 fn records() {
-    golden::check::<Record>(include_str!("level2/records.json"));
+    golden::check::<Record>(concat!(include_str!("level2/records.json"), include_str!("level3/records.json")));
     golden::check::<Vec<Range<Offset>>>(r#"[[{"start": 1, "end": 2}]]"#);
 }
 

@@ -54,6 +54,9 @@ pub struct Record {
     pub started_ms: u64,
     /// When the producer last called `InitProducerId` or began a transaction.
     pub used_ms: u64,
+    /// The first user who initialized the id, whose limits it counts against. Needs `Level::OWNERS`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
 }
 
 impl Record {
@@ -67,6 +70,7 @@ impl Record {
             phase: Phase::Empty,
             participants: Participants::new(),
             started_ms: 0,
+            owner: None,
             used_ms: now_ms,
         }
     }
@@ -116,7 +120,7 @@ impl Record {
             Phase::Ongoing => {
                 // A participant keeps its first count of losses.
                 let participants = added.iter().chain(&self.participants).map(|(id, losses)| (*id, *losses)).collect();
-                Ok(Some(Record { participants, ..*self }))
+                Ok(Some(Record { participants, owner: self.owner.clone(), ..*self }))
             }
             Phase::Empty | Phase::Completed(_) => Ok(Some(Record {
                 previous: None,
@@ -125,6 +129,7 @@ impl Record {
                 participants: added.clone(),
                 started_ms: now_ms,
                 used_ms: now_ms,
+                owner: self.owner.clone(),
                 ..*self
             })),
         }
@@ -167,7 +172,12 @@ impl Record {
     /// Returns the record after all markers are committed.
     pub(super) fn complete(&self) -> Record {
         let marker = self.marker().expect("only a decided transaction has markers");
-        Record { phase: Phase::Completed(marker.decision), participants: Participants::new(), ..*self }
+        Record {
+            phase: Phase::Completed(marker.decision),
+            participants: Participants::new(),
+            owner: self.owner.clone(),
+            ..*self
+        }
     }
 
     /// Returns the transaction to which the producer's writes to a partition belong.

@@ -87,7 +87,8 @@ impl StateMachine for State {
             Some(last) if last.end == offsets.start => last.end = offsets.end,
             _ => skipped.push(offsets),
         }
-        let empty = State::new(self.bytes_max, self.first_connection, Arc::clone(&self.has_work));
+        let empty =
+            State::new(self.bytes_max, self.owners.emptied(), self.first_connection, Arc::clone(&self.has_work));
         *self = State { skipped, is_damaged: true, ..empty };
     }
 
@@ -115,6 +116,8 @@ impl StateMachine for State {
         }
         assert!(self.decided.iter().all(|id| self.by_id[id].record.marker().is_some()));
         assert_eq!(self.bytes, self.by_id.iter().map(|(id, known)| bytes_of(id, &known.record)).sum::<usize>());
+        let records = self.by_id.iter().map(|(id, known)| (id, &known.record));
+        self.owners.check(records.filter_map(|(id, record)| Some((record.owner.as_deref()?, bytes_of(id, record)))));
     }
 
     fn check_event(&self, event: &Event) {

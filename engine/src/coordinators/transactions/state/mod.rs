@@ -20,6 +20,7 @@ use walrus_common::wall_clock::WallClock;
 pub(super) use self::events::Event;
 use super::record::{Phase, Record};
 use super::{Statistics, TransactionError};
+use crate::budget::{Ledger, may_grow};
 use crate::connection_number::ConnectionNumber;
 
 /// Memory charged for a transactional id, not counting its name and participants.
@@ -80,6 +81,7 @@ pub(super) struct State {
     first_connection: ConnectionNumber,
     bytes: usize,
     bytes_max: usize,
+    pub(super) owners: Ledger,
     skipped: Vec<Range<Offset>>,
     accepted: Vec<Range<Offset>>,
     is_damaged: bool,
@@ -91,7 +93,12 @@ fn bytes_of(id: &str, record: &Record) -> usize {
 }
 
 impl State {
-    pub(super) fn new(bytes_max: usize, first_connection: ConnectionNumber, has_work: Arc<Notify>) -> Self {
+    pub(super) fn new(
+        bytes_max: usize,
+        owners: Ledger,
+        first_connection: ConnectionNumber,
+        has_work: Arc<Notify>,
+    ) -> Self {
         State {
             by_id: BTreeMap::new(),
             deadlines: BTreeSet::new(),
@@ -102,6 +109,7 @@ impl State {
             first_connection,
             bytes: 0,
             bytes_max,
+            owners,
             skipped: Vec::new(),
             accepted: Vec::new(),
             is_damaged: false,
@@ -127,7 +135,12 @@ impl State {
         let known = self.by_id.get(id).map(|known| bytes_of(id, &known.record));
         let limit = if known.is_some() { self.bytes_max } else { self.bytes_max / 8 * 7 };
         let growth = bytes_of(id, record).saturating_sub(known.unwrap_or(0));
-        if growth == 0 || self.bytes + growth <= limit { Ok(()) } else { Err(TransactionError::Full) }
+        let free = limit.saturating_sub(self.bytes);
+        let fits = record
+            .owner
+            .as_deref()
+            .map_or(growth <= free, |owner| may_grow(self.owners.held(owner), growth, free, None));
+        if fits { Ok(()) } else { Err(TransactionError::Full) }
     }
 
     /// Returns a receiver that is closed when the decided transaction is completed, or when the state is dropped.
@@ -193,16 +206,27 @@ impl State {
     pub(super) fn clean_up(&self, now_ms: Option<u64>, count: usize) -> Vec<Event> {
         let idle_ms = |record: &Record| now_ms.map_or(0, |now_ms| now_ms.saturating_sub(record.used_ms));
         let mut excess = self.bytes.saturating_sub(self.bytes_max / 4 * 3);
-        let retention_ms = if excess > 0 { RETENTION_MS_MIN } else { RETENTION_MS };
+        // An owner runs short at three quarters of its share, long before the whole budget does.
+        let free = self.bytes_max.saturating_sub(self.bytes);
+        let excess_of = |record: &Record| {
+            let held = record.owner.as_deref().map_or(0, |owner| self.owners.held(owner));
+            held.saturating_sub((held + free) / 8 * 3)
+        };
+        let is_short = excess > 0;
+        let retention_ms =
+            |record: &Record| if is_short || excess_of(record) > 0 { RETENTION_MS_MIN } else { RETENTION_MS };
         let records = self.by_id.iter().map(|(id, known)| (id, &known.record));
         // The idle time counts from the start of the last transaction, and Flink repeats its commit after an outage. If
         // the id were gone by then, Flink could not tell that the commit had succeeded.
-        let is_old = |record: &Record| idle_ms(record) > retention_ms.max(2 * u64::from(record.timeout_ms));
+        let is_old = |record: &Record| idle_ms(record) > retention_ms(record).max(2 * u64::from(record.timeout_ms));
         let mut old: Vec<_> = records.filter(|(_, record)| record.is_idle() && is_old(record)).collect();
         old.sort_by_key(|(_, record)| record.used_ms);
-        let expired = old.into_iter().take_while(|(id, record)| {
-            let is_expired = excess > 0 || idle_ms(record) > RETENTION_MS;
+        let mut excess_by_owner = BTreeMap::new();
+        let expired = old.into_iter().filter(|&(id, record)| {
+            let own_excess = excess_by_owner.entry(record.owner.as_deref()).or_insert_with(|| excess_of(record));
+            let is_expired = excess > 0 || *own_excess > 0 || idle_ms(record) > RETENTION_MS;
             excess = excess.saturating_sub(bytes_of(id, record));
+            *own_excess = own_excess.saturating_sub(bytes_of(id, record));
             is_expired
         });
         let unrecorded = self.by_id.iter().filter(|(_, known)| known.is_unrecorded);
@@ -222,6 +246,7 @@ impl State {
     fn remove(&mut self, id: &str) -> Option<Transaction> {
         let (id, removed) = self.by_id.remove_entry(id)?;
         self.bytes -= bytes_of(&id, &removed.record);
+        self.owners.subtract(removed.record.owner.as_deref(), bytes_of(&id, &removed.record), 1);
         self.decided.remove(&id);
         if let Some(deadline) = removed.deadline {
             self.inherited.remove(&(removed.record.timeout_ms, id.clone()));
@@ -255,6 +280,7 @@ impl State {
             self.has_work.notify_one();
         }
         self.bytes += bytes_of(&id, &record);
+        self.owners.add(record.owner.as_deref(), bytes_of(&id, &record), 1);
         let transaction =
             Transaction { record, connections, is_committed: false, is_unrecorded: false, deadline, completion };
         self.by_id.entry(id).or_insert(transaction)

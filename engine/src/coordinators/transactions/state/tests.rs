@@ -8,7 +8,7 @@ use crate::coordinators::transactions::record::Participants;
 use crate::log::transactions::Decision;
 
 fn state(bytes_max: usize) -> State {
-    State::new(bytes_max, ConnectionNumber(10), Arc::default())
+    State::new(bytes_max, Ledger::default(), ConnectionNumber(10), Arc::default())
 }
 
 fn set(state: &mut State, id: &str, record: &Record, now: Instant) {
@@ -139,4 +139,19 @@ fn accepting_a_loss_covers_no_loss_that_is_found_later() {
         assert_eq!(state.check_intact().is_ok(), is_usable);
         assert_eq!((state.keys(), state.set_timer()), (vec!["after".to_owned(), String::new()], None));
     }
+}
+
+#[test]
+fn an_owner_at_its_share_leaves_room_for_others_and_loses_only_its_own_idle_ids() {
+    let mut state = state(16 * (ID_BYTES + 2));
+    let record = |owner: &str, used_ms| Record { owner: Some(owner.to_owned()), ..Record::new(7, 2000, used_ms) };
+    for (id, used_ms) in ["a", "b", "c", "d", "e", "f", "g"].into_iter().zip(1..) {
+        assert_eq!(state.check_capacity(id, &record("flink", used_ms)), Ok(()));
+        set(&mut state, id, &record("flink", used_ms), Instant::now());
+    }
+    assert_eq!(state.check_capacity("h", &record("flink", 0)), Err(TransactionError::Full));
+    assert_eq!(state.check_capacity("h", &record("other", 0)), Ok(()));
+    set(&mut state, "h", &record("other", 0), Instant::now());
+    state.check();
+    assert_eq!(state.clean_up(Some(RETENTION_MS), 10), ["a", "b"].map(|id| Event::Set(id.to_owned(), None)));
 }

@@ -13,6 +13,7 @@ use walrus_store::{ReadBatch, Segment, StoreError};
 
 use super::budget::ReadBudget;
 use super::request::{ReadError, ReadRequest, Reader, Records};
+use crate::budget::turns::{self, Queue};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::{Chain, Offsets, Partition, Route, SegmentEntry};
 use crate::memory::decompression::DecoderPermit;
@@ -100,8 +101,9 @@ pub(super) async fn read(
         request.reader != Reader::Internal && (entry.sealed_count.is_some() || lag_bytes > BACKFILL_LAG_BYTES);
     drop(entry);
     let access = if request.zero_copy { Access::ZeroCopy } else { Access::Blocking };
+    let turn = turns::take(Queue::LocalReads).await;
     let backfill = if is_backfill { budget.backfills.acquire().await.ok() } else { None };
-    let mut slot = Some((backfill, budget.local.acquire().await.ok()));
+    let mut slot = Some((turn, backfill, budget.local.acquire().await.ok()));
     let mut permit = DecoderPermit::default();
     loop {
         let partition = Arc::clone(partition);

@@ -3,10 +3,10 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use walrus_metadata::state::TopicConfig;
+use walrus_metadata::state::{OWNER, TopicConfig};
 
 use crate::access::Operation::{AlterConfigs, DescribeConfigs};
-use crate::access::{Session, audit};
+use crate::access::{Resource, Session, audit};
 use crate::broker::settings::{self, Change, Entry, Kind, Operation, Source, Value};
 use crate::broker::{Broker, topics};
 use crate::server::connection::Close;
@@ -175,6 +175,10 @@ async fn alter_one(
         return Err((Code::InvalidRequest, text.into()));
     }
     let name = resource_name.topic(session, AlterConfigs)?;
+    if changes.iter().any(|change| change.name == OWNER) {
+        // The same permission as for quotas. Otherwise a user could evade its own, or use up another's.
+        session.require(AlterConfigs, Resource::Cluster).map_err(|rejection| api_error(&rejection))?;
+    }
     if replaces {
         settings::reset_others(&mut changes);
     }

@@ -147,7 +147,7 @@ async fn create(
         wanted.check_replicas(broker, name, replicas).await?;
     }
     let changes: Vec<Change<'_>> = wanted.configs.iter().map(|it| Change::set(it.name, it.value)).collect();
-    let created = topics::create(broker, name, settings, &changes, validate_only).await;
+    let created = topics::create(broker, session.owner(), name, settings, &changes, validate_only).await;
     if !validate_only {
         audit::outcome(session, "created a topic", name, &created);
     }

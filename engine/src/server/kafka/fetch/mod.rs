@@ -37,6 +37,7 @@ use super::produce::PendingProduces;
 use super::request::Request;
 use crate::access::quotas::QuotaKind;
 use crate::broker::Broker;
+use crate::budget::Budget;
 use crate::server::connection::{Channel, Close};
 use crate::server::reply_memory::ReplyMemory;
 
@@ -55,7 +56,7 @@ impl Connection {
         let broker = Arc::clone(&self.channel.broker);
         let has_topic_ids = request.header.version >= TOPIC_ID_VERSION;
         let kept = self.kept_fetch.get_or_insert_default();
-        let scope = match kept.begin(&sent, has_topic_ids, &broker.fetch_state) {
+        let scope = match kept.begin(&sent, has_topic_ids, &self.channel.memory.fetch_state) {
             Ok(scope) => scope,
             Err(error_code) => {
                 self.respond(request.header, &FetchResponse { error_code, ..Default::default() });
@@ -96,6 +97,8 @@ struct Fetch<'a> {
     max_bytes: usize,
     isolation: Isolation,
     zero_copy: bool,
+    /// The user's share of the reply memory.
+    replies: Arc<Budget>,
     /// Covers the records that were read. A request reserves none while it waits for records.
     memory: ReplyMemory,
     /// The time spent waiting for records.
@@ -126,6 +129,7 @@ impl<'a> Fetch<'a> {
             max_bytes,
             isolation: Isolation::from(request.isolation_level),
             zero_copy: channel.can_send_files(),
+            replies: Arc::clone(&channel.memory.replies),
             memory: ReplyMemory::default(),
             waited: Duration::ZERO,
         }
@@ -165,7 +169,7 @@ impl<'a> Fetch<'a> {
                 let since = Instant::now();
                 channel.send_while(Box::pin(self.state.wait(self.broker, self.deadline))).await?;
                 self.waited += since.elapsed();
-            } else if self.memory.grow(self.broker, bytes).is_ok() {
+            } else if self.memory.grow(&self.replies, bytes).is_ok() {
                 return Ok(found);
             } else {
                 drop(found);
@@ -207,19 +211,20 @@ impl<'a> Fetch<'a> {
             let mut found = self.read_entry(slot, has_capacity.then_some(bytes_left), leader_wait).await;
             // A client that cannot receive more than it asked for would repeat the same fetch forever.
             let exceeds = bytes > 0 && bytes + found.bytes() > self.max_bytes;
-            if !found.records.is_empty() && (exceeds || self.memory.grow(broker, bytes + found.bytes()).is_err()) {
+            if !found.records.is_empty() && (exceeds || self.memory.grow(&self.replies, bytes + found.bytes()).is_err())
+            {
                 has_capacity = false;
                 // If these are the first records, the caller waits for memory. Otherwise leave them for the next fetch.
                 if bytes > 0 {
                     // A failed `grow` has released the reservation for the earlier records.
-                    let _ = self.memory.grow(broker, bytes);
+                    let _ = self.memory.grow(&self.replies, bytes);
                     found = self.read_entry(slot, None, leader_wait).await;
                 }
             }
             bytes += found.bytes();
             bytes_left = bytes_left.saturating_sub(found.bytes());
             has_capacity &= bytes_left > 0 || found.records.is_empty();
-            has_capacity &= bytes < SCARCE_REPLY_BYTES || !broker.replies.is_scarce();
+            has_capacity &= bytes < SCARCE_REPLY_BYTES || !self.replies.is_scarce();
             all.push((slot, found));
         }
         all

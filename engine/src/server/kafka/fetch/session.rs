@@ -10,7 +10,7 @@ use walrus_common::platform::random;
 
 use super::entry::Slot;
 use super::state::FetchState;
-use crate::memory::MemoryBudget;
+use crate::budget::Budget;
 use crate::server::kafka::errors::Code;
 use crate::server::kafka::messages::records::FetchRequest;
 
@@ -55,7 +55,7 @@ impl KeptFetch {
         &mut self,
         request: &FetchRequest<'_>,
         has_topic_ids: bool,
-        budget: &Arc<MemoryBudget>,
+        budget: &Arc<Budget>,
     ) -> Result<Scope, Code> {
         if matches!(request.session_epoch, INITIAL_EPOCH | FINAL_EPOCH) {
             let listed = self.state.replace(request);

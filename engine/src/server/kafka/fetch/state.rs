@@ -16,10 +16,10 @@ use super::entry::{Entry, Slot, Topic, Waits};
 use super::read::{PartitionData, Position};
 use crate::access::{Operation, Resource, Session};
 use crate::broker::Broker;
+use crate::budget::{Budget, Reservation};
 use crate::log::Log;
 use crate::log::partition::Partition;
 use crate::log::read::{Isolation, LeadershipVersion};
-use crate::memory::{MemoryBudget, Reservation};
 use crate::server::kafka::authorize::Guarded;
 use crate::server::kafka::messages::records::FetchRequest;
 use crate::server::kafka::wire::Uuid;
@@ -252,10 +252,10 @@ impl FetchState {
     }
 
     /// Charges the state to `budget`. Returns false if it does not fit, and must not outlast the request.
-    pub(super) fn reserve(&mut self, budget: &Arc<MemoryBudget>) -> bool {
+    pub(super) fn reserve(&mut self, budget: &Arc<Budget>) -> bool {
         // Free slots count too, because the tables do not shrink.
         let bytes = self.slots.len() * ENTRY_BYTES + self.name_bytes;
-        if self.memory.as_ref().is_none_or(|memory| memory.bytes() != bytes) {
+        if self.memory.as_ref().is_none_or(|memory| memory.amount() != bytes) {
             self.memory = None;
             self.memory = budget.try_reserve(bytes);
         }

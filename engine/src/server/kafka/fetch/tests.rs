@@ -41,6 +41,7 @@ fn read_partitions(node: &Running, state: &mut FetchState) -> Vec<(i32, Code)> {
         max_bytes: 1000,
         isolation: Isolation::ReadUncommitted,
         zero_copy: false,
+        replies: node.broker().memory.replies.share(None),
         memory: ReplyMemory::default(),
         waited: Duration::ZERO,
     };

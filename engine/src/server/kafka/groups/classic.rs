@@ -34,7 +34,7 @@ pub async fn join_group<'a>(context: &RequestContext<'_>, request: JoinGroupRequ
     let joined = match coordinator(context, request.group_id, Operation::Read) {
         Ok((coordinator, group)) => {
             tracing::debug!(?group, member = ?request.member_id, reason = ?request.reason, "a member is joining");
-            let joined = coordinator.join(group, &joining).await;
+            let joined = coordinator.join(group, &joining, context.session.owner()).await;
             check_member_again(context, request.group_id).and(joined)
         }
         Err(error) => Err(error),

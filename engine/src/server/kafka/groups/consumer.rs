@@ -93,6 +93,7 @@ fn check_heartbeat<'a>(
         client_id: client_id.to_owned(),
         address: context.client_address,
         identity: login.map_or(Identity::Open, |(principal, host)| Identity::Login(principal, host)),
+        owner: context.broker.context.owners.to_store(context.session.owner()),
         connection: context.connection,
         rebalance_ms: u64::try_from(sent.rebalance_timeout_ms).ok(),
         topics,

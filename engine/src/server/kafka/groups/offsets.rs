@@ -50,7 +50,7 @@ pub async fn offset_commit<'a>(
     let member =
         (generation >= 0 || !member_id.is_empty()).then_some((member_id, request.group_instance_id, generation));
     let done = match coordinator {
-        Ok((coordinator, group)) => coordinator.commit(group, member, &offsets).await,
+        Ok((coordinator, group)) => coordinator.commit(group, member, &offsets, context.session.owner()).await,
         Err(error) => Err(error),
     };
     let done = if context.version < 9 { done.map_err(without_member_epochs) } else { done };
@@ -88,7 +88,7 @@ pub async fn txn_offset_commit<'a>(
             (generation >= 0 || !member_id.is_empty()).then_some((member_id, request.group_instance_id, generation));
         let producer = Producer { id: request.producer_id, epoch: request.producer_epoch };
         let done = coordinator
-            .commit_in_transaction(group, member, (transactional_id, producer), &offsets)
+            .commit_in_transaction(group, member, (transactional_id, producer), &offsets, context.session.owner())
             .await
             .map_err(without_member_epochs);
         record_outcome(&mut topics, code(&done));

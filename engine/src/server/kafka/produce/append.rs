@@ -189,7 +189,8 @@ impl Connection {
     async fn wait_for_rollover(&mut self, partition: &Partition) -> Waited {
         let broker = &self.channel.broker;
         // See `leader_wait`. A waiting request also holds its buffer, which other clients may need.
-        let delays_others = matches!(self.produced_to, ProducedPartitions::Several) || broker.buffers.is_scarce();
+        let delays_others =
+            matches!(self.produced_to, ProducedPartitions::Several) || self.channel.memory.buffers.is_scarce();
         if delays_others && broker.log.is_recovering(partition) {
             return Ok(Some(Code::NotLeaderOrFollower));
         }
@@ -209,7 +210,8 @@ impl Connection {
         }
         tracing::debug!(partition, %rejection, "rejected a record batch");
         let mut rejected = PartitionAppend::rejected(index, rejection.kind.into());
-        if matches!(rejection.kind, ErrorKind::InvalidRecord | ErrorKind::InvalidTimestamp) {
+        if matches!(rejection.kind, ErrorKind::InvalidRecord | ErrorKind::InvalidTimestamp | ErrorKind::PolicyViolation)
+        {
             rejected.message = Some(Arc::clone(&rejection.text));
         }
         rejected

@@ -40,7 +40,8 @@ async fn init_transactional(
 ) -> Result<Producer, Code> {
     let (coordinator, id) = transaction_coordinator(context, id, Operation::Write)?;
     let claimed = Producer { id: request.producer_id, epoch: request.producer_epoch };
-    Ok(coordinator.init(id, (claimed.id >= 0).then_some(claimed), request.transaction_timeout_ms, new_id).await?)
+    let claimed = (claimed.id >= 0).then_some(claimed);
+    Ok(coordinator.init(id, claimed, request.transaction_timeout_ms, new_id, context.session.owner()).await?)
 }
 
 fn check_idempotent(session: &Session) -> Result<(), Code> {

@@ -25,6 +25,7 @@ use super::connection::Connection;
 use super::errors::Code;
 use super::messages::records::{PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceResponse};
 use super::request::{Header, Request};
+use super::request_size::{MEMORY_PER_ELEMENT, UNRESERVED_BYTES};
 use crate::access::Operation;
 use crate::access::quotas::QuotaKind;
 use crate::broker::Broker;
@@ -35,14 +36,19 @@ use crate::log::append::Accepted;
 use crate::log::partition::Partition;
 use crate::metrics::Counters;
 use crate::server::connection::{Close, PendingResponses};
+use crate::server::reply_memory::ReplyMemory;
 
 /// Maximum number of pending requests per connection.
 const REQUESTS_MAX: usize = 1024;
+/// Maximum memory of those that have no reservation.
+const UNRESERVED_BYTES_MAX: usize = 1 << 20;
 
 /// The queue of a connection's pending `Produce` responses.
 #[derive(Default)]
 pub(in crate::server) struct PendingProduces {
     queue: VecDeque<Reply>,
+    /// The sum over `queue`.
+    unreserved_bytes: usize,
     /// When an accepted batch last failed. Idempotent batches are rejected for [`FAILURE_WINDOW`] afterwards, so that
     /// they cannot overtake its retry.
     failed_at: Option<Instant>,
@@ -59,6 +65,15 @@ struct Reply {
     partitions: Vec<PartitionAppend>,
     /// Number of leading partitions that have completed.
     completed: usize,
+    _memory: ReplyMemory,
+    /// The memory of a user's reply that is too small for a reservation.
+    unreserved_bytes: usize,
+}
+
+/// Estimates the memory of a request's [`Reply`].
+fn reply_bytes(request: &ProduceRequest<'_>) -> usize {
+    let topics = request.topic_data.iter();
+    topics.map(|topic| topic.name.echo().len() + MEMORY_PER_ELEMENT * (1 + topic.partition_data.len())).sum()
 }
 
 /// The state of one partition's batch.
@@ -107,7 +122,20 @@ impl PartitionAppend {
 impl Connection {
     /// Appends the batches of one request of `bytes` and queues its response.
     pub(super) async fn produce(&mut self, request: Request<'_>, bytes: usize) -> Result<(), Close> {
-        let ProduceRequest { transactional_id, acks, topic_data, .. } = request.decode()?;
+        let mut sent: ProduceRequest<'_> = request.decode()?;
+        let mut memory = ReplyMemory::default();
+        let mut unreserved_bytes = if self.channel.memory.replies.user().is_some() { reply_bytes(&sent) } else { 0 };
+        if unreserved_bytes > UNRESERVED_BYTES {
+            // The arrays must not stay in memory during the wait.
+            drop(sent);
+            let needed = std::mem::take(&mut unreserved_bytes).min(self.channel.memory.replies.limit() / 2);
+            if memory.grow(&self.channel.memory.replies, needed).is_err() {
+                Box::pin(self.channel.wait_for_memory(&mut memory, needed)).await?.map_err(Close::Rejected)?;
+                self.channel.pending_responses.restart_failure_window();
+            }
+            sent = request.decode()?;
+        }
+        let ProduceRequest { transactional_id, acks, topic_data, .. } = sent;
         if acks != 0 && self.redirect == Redirect::Signalled {
             return Ok(());
         }
@@ -174,6 +202,8 @@ impl Connection {
             topics,
             partitions,
             completed: 0,
+            _memory: memory,
+            unreserved_bytes,
         });
         Ok(())
     }
@@ -198,6 +228,7 @@ impl PendingProduces {
                 accepted.segment.start_writing();
             }
         }
+        self.unreserved_bytes += reply.unreserved_bytes;
         self.queue.push_back(reply);
     }
 }
@@ -208,7 +239,7 @@ impl PendingResponses for PendingProduces {
     }
 
     fn is_full(&self) -> bool {
-        self.queue.len() >= REQUESTS_MAX
+        self.queue.len() >= REQUESTS_MAX || self.unreserved_bytes >= UNRESERVED_BYTES_MAX
     }
 
     fn poll_responses(&mut self, cx: &mut Context<'_>, broker: &Broker, out: &mut Vec<u8>) -> Poll<()> {
@@ -229,6 +260,7 @@ impl PendingResponses for PendingProduces {
                 reply.put(&broker.counters, out);
             }
             broker.counters.kafka.produce.observe(reply.started.elapsed());
+            self.unreserved_bytes -= reply.unreserved_bytes;
             self.queue.pop_front();
         }
         Poll::Ready(())

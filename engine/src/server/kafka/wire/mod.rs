@@ -70,6 +70,13 @@ impl<'a> Reader<'a> {
         self.elements_left = count;
     }
 
+    /// Returns the number of array elements in the `T` that comes next.
+    pub(super) fn count_elements<T: Decode<'a>>(mut self) -> Result<usize, Malformed> {
+        let allowed = self.elements_left;
+        self.read::<T>()?;
+        Ok(allowed - self.elements_left)
+    }
+
     pub(super) fn read<T: Decode<'a>>(&mut self) -> Result<T, Malformed> {
         T::decode(self)
     }

@@ -2,6 +2,7 @@
 
 mod nodes;
 mod status;
+pub(crate) mod usage;
 mod wait;
 
 use std::time::Duration;

@@ -7,11 +7,13 @@ use kafka_protocol::messages::create_topics_request::{CreatableTopic, CreatableT
 use kafka_protocol::messages::create_topics_response::CreatableTopicResult;
 use kafka_protocol::messages::{CreatePartitionsRequest, CreateTopicsRequest};
 use serde_json::json;
+use walrus_metadata::state::OWNER;
 
 use super::settings::{self, Changes, Durability, FLUSH, Setting, SettingArgs, Settings};
 use crate::admin::{count, did_you_mean};
 use crate::failure::Failure;
 use crate::kafka::{Cluster, KafkaError, To, check, text, topic_name};
+use crate::security::bare_name;
 use crate::session::Session;
 
 #[derive(Debug, clap::Args)]
@@ -43,6 +45,17 @@ pub(crate) struct AlterArgs {
     /// Restore the default of a setting; may be repeated
     #[arg(long, value_name = "KEY")]
     reset: Vec<String>,
+    /// The user whose limits the topic counts against; `admin` has none
+    #[arg(long, value_name = "USER")]
+    owner: Option<String>,
+}
+
+impl AlterArgs {
+    fn changes(&self) -> Result<Changes, Failure> {
+        let mut changes = self.settings.changes(&self.reset)?;
+        changes.extend(self.owner.as_deref().map(|user| (OWNER.to_owned(), Some(bare_name(user).to_owned()))));
+        Ok(changes)
+    }
 }
 
 pub(super) fn create(session: &mut Session, args: &CreateArgs) -> Result<(), Failure> {
@@ -106,7 +119,7 @@ fn settings_of(topic: &CreatableTopicResult) -> Settings {
 }
 
 pub(super) fn alter(session: &mut Session, args: &AlterArgs) -> Result<(), Failure> {
-    let (topic, changes) = (args.topic.as_str(), args.settings.changes(&args.reset)?);
+    let (topic, changes) = (args.topic.as_str(), args.changes()?);
     if changes.is_empty() && args.partitions.is_none() {
         return Err(Failure::Usage("nothing to change; give a flag such as --retention 7d or --partitions 12".into()));
     }
@@ -119,7 +132,7 @@ pub(super) fn alter(session: &mut Session, args: &AlterArgs) -> Result<(), Failu
     }
     // The broker accepts the reset of an unknown setting, which would hide a typo.
     let before = settings::load_one(&mut cluster, topic)?;
-    if let Some(unknown) = changes.keys().find(|name| !before.contains_key(*name)) {
+    if let Some(unknown) = changes.keys().find(|name| *name != OWNER && !before.contains_key(*name)) {
         let hint = did_you_mean(unknown, before.keys().map(String::as_str));
         return Err(Failure::Usage(format!(
             "there is no setting `{unknown}`; {hint}`topic describe {topic} --all` lists the settings"

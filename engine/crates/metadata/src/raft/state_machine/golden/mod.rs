@@ -15,6 +15,7 @@ fn commands() {
         include_str!("level1/commands.json"),
         include_str!("level2/commands.json"),
         include_str!("level3/security_commands.json"),
+        include_str!("level3/owners.json"),
         include_str!("level3/index_limits.json"),
         include_str!("level3/defaults_commands.json"),
     ));

@@ -1,0 +1,57 @@
+//! Tests of shares, ledgers and turns.
+
+use std::iter;
+use std::num::NonZeroU64;
+
+use futures_util::FutureExt;
+
+use super::turns::{Queue, Turns};
+use super::*;
+
+#[test]
+fn each_user_gets_half_of_what_the_others_have_left() {
+    let budget = Arc::new(Budget::new(64));
+    let fill = |user| iter::from_fn(|| budget.share(user).try_reserve(1)).collect::<Vec<_>>();
+    let taken = [Some("a"), Some("b"), Some("a"), None].map(fill);
+    assert_eq!(taken.each_ref().map(Vec::len), [32, 16, 0, 16]);
+    drop(taken);
+    assert_eq!((budget.used(), budget.shares().len()), (0, 0));
+}
+
+#[test]
+fn a_single_message_may_exceed_the_share() {
+    let budget = Arc::new(Budget::new(100));
+    let _others = budget.force_reserve(10);
+    let share = budget.share(Some("a"));
+    assert!(share.try_reserve(50).is_none());
+    let _message = share.try_reserve_message(50).expect("the user holds nothing else");
+    assert!(share.try_reserve_message(1).is_none());
+}
+
+#[test]
+fn the_slow_clients_of_one_user_leave_spare_memory_to_the_others() {
+    let budget = Arc::new(Budget::new(100));
+    let shares = ["slow", "other"].map(|user| budget.share(Some(user)));
+    let _held = shares[0].force_reserve(26);
+    assert_eq!(shares.map(|share| (share.is_scarce(), share.has_spare(10))), [(true, false), (false, true)]);
+}
+
+#[test]
+fn a_quota_counts_the_items_of_all_ledgers_that_exist() {
+    let mut first = Ledger::default();
+    let mut second = first.emptied();
+    first.add(Some("a"), 10, 1);
+    second.add(Some("a"), 20, 1);
+    assert_eq!((first.held("a"), first.is_below(Some("a"), NonZeroU64::new(2))), (10, false));
+    drop(second);
+    assert!(first.is_below(Some("a"), NonZeroU64::new(2)));
+}
+
+#[test]
+fn a_user_without_a_turn_delays_only_itself() {
+    let take = |user: Option<Arc<Turns>>| turns::scope(user, turns::take(Queue::Decoders)).now_or_never();
+    let busy = Arc::new(Turns::default());
+    let held: Vec<_> = iter::from_fn(|| take(Some(Arc::clone(&busy)))).take(100).collect();
+    assert_eq!(held.len(), 8);
+    assert!(take(Some(Arc::default())).is_some() && take(None).is_some());
+}

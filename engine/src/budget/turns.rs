@@ -1,0 +1,45 @@
+//! Keeps one user from filling the queues for reads and decoders.
+//!
+//! Those are held briefly and granted in order, so the danger is a long queue: a user with 10,000 connections would put
+//! 10,000 jobs ahead of everyone else's. A job therefore first waits for one of its user's turns.
+//!
+//! The turns belong to the connection's task, so that the read path does not have to know who is reading.
+
+use std::sync::Arc;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+tokio::task_local! {
+    static CURRENT: Option<Arc<Turns>>;
+}
+
+/// A queue of the node.
+#[derive(Debug, Clone, Copy)]
+pub enum Queue {
+    LocalReads,
+    RemoteReads,
+    Decoders,
+}
+
+/// The turns of one user, by [`Queue`].
+pub struct Turns([Arc<Semaphore>; 3]);
+
+impl Default for Turns {
+    /// Allows half of the node's reads. It allows all small decoders, because fewer would leave cores idle.
+    fn default() -> Self {
+        Turns([32, 32, 8].map(|turns| Arc::new(Semaphore::new(turns))))
+    }
+}
+
+/// Runs `work` on behalf of the user who has these turns.
+pub fn scope<F: Future>(turns: Option<Arc<Turns>>, work: F) -> impl Future<Output = F::Output> {
+    CURRENT.scope(turns, work)
+}
+
+/// Waits until the current user may join `queue`. Hold the result until the job is done. Work without a user never
+/// waits.
+pub async fn take(queue: Queue) -> Option<OwnedSemaphorePermit> {
+    let turns = CURRENT.try_with(|turns| turns.as_ref().map(|turns| Arc::clone(&turns.0[queue as usize]))).ok()??;
+    // The semaphores are never closed.
+    turns.acquire_owned().await.ok()
+}
