@@ -91,7 +91,7 @@ CLUSTER = python3 scripts/cluster.py --walrus $(TARGET)/release/walrus $(if $(PO
   test-slow test-sim test-tla lint cluster-test test-upgrade test-kafka-clients test-secure-clients test-exactly-once \
   test-migration test-examples test-deploy test-drivers test-harness sim sim-bugs trace-check tlc tlc-small tlc-deep \
   tlc-mutants fuzz mutants power-cuts power-cuts-reused power-cuts-control test-file-systems soak needs-root bench-all \
-  power-cuts-trickle probe bench-baseline cluster-scale bench-micro measure harness publish
+  test-oauth power-cuts-trickle probe bench-baseline cluster-scale bench-micro measure harness publish
 
 ##@ Build
 
@@ -192,6 +192,16 @@ test-secure-clients: ## Run four Kafka clients and Kafka's tools against a secur
 	mvn -q -B -f interop/secure_clients/pom.xml dependency:copy-dependencies -DoutputDirectory=$(SECURE_CLIENTS)/jars
 	$(SECURE_CLIENTS)/python/bin/python interop/secure_clients/run.py --walrus $(TARGET)/debug/walrus --jars $(SECURE_CLIENTS)/jars
 	$(SECURE_CLIENTS)/python/bin/python interop/secure_clients/turn_on.py --walrus $(TARGET)/debug/walrus --jars $(SECURE_CLIENTS)/jars
+
+OAUTH := $(abspath $(TARGET))/oauth
+test-oauth: ## Log in with tokens from Keycloak and Kubernetes (needs Python, Java, Maven, Go, OpenSSL, micromamba)
+	$(PLAIN) build --bin walrus --bin walrus-cli
+	python3 -m venv $(OAUTH)/python
+	$(OAUTH)/python/bin/pip install -q -r interop/secure_clients/requirements.txt
+	rm -rf $(OAUTH)/jars
+	mvn -q -B -f interop/secure_clients/pom.xml dependency:copy-dependencies -DoutputDirectory=$(OAUTH)/jars
+	go build -C interop/oauth/franz -o $(OAUTH)/franz
+	$(OAUTH)/python/bin/python interop/oauth/run.py --walrus $(TARGET)/debug/walrus --downloads $(OAUTH)
 
 EXACTLY_ONCE := $(TARGET)/exactly-once
 test-exactly-once: ## Run Streams, Connect and Flink while nodes are killed, or ONLY=flink (needs Python, Java, Maven)

@@ -205,6 +205,14 @@ groups:
           summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires within 2 days."
           runbook: docs/runbooks.md#a-certificate-expires
 
+      - alert: WalrusIssuerKeysStale
+        expr: walrus_oauth_keys_age_seconds > 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} fails to fetch the keys of the issuer {{ $labels.issuer }}."
+          runbook: docs/runbooks.md#signing-keys-are-stale
+
       - alert: WalrusLoginsFailing
         expr: sum by (job) (rate(walrus_login_failures_total[5m])) > 0.05
         for: 10m

@@ -5,6 +5,7 @@
 
 pub mod audit;
 mod dry_run;
+mod failed_login;
 mod line_limit;
 pub mod quotas;
 
@@ -19,6 +20,7 @@ use walrus_security::access::AccessSnapshot;
 use walrus_security::acl::Rules;
 pub use walrus_security::acl::{Operation, Resource, ResourceType};
 
+pub use self::failed_login::reject_login;
 use self::quotas::QuotaKind;
 use crate::error::{BrokerError, ErrorKind};
 

@@ -40,6 +40,7 @@ use walrus_security::PasswordCache;
 use self::api::Api;
 use self::connection::Client;
 pub use self::connection::Https;
+use self::login::AuditedTokens;
 use self::routes::{Failure, Route};
 use crate::access::{Operation, Resource, Session, topic_of};
 use crate::broker::{Broker, status};
@@ -70,7 +71,8 @@ fn respond_while_starting(request: &Request<Incoming>) -> Reply {
 pub async fn run(listener: TcpListener, broker: Arc<Broker>, login_runtime: Handle) {
     let is_loopback = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
     let (api, passwords) = (Api::new(Arc::clone(&broker)), PasswordCache::default());
-    let admin = Arc::new(Admin { broker, api, passwords, is_loopback, request_runtime: Handle::current() });
+    let tokens = AuditedTokens::default();
+    let admin = Arc::new(Admin { broker, api, passwords, tokens, is_loopback, request_runtime: Handle::current() });
     let https = Https::of(admin.broker.security.as_ref(), &admin.broker.context.config);
     tokio::select! {
         never = connection::accept(&listener, https.as_ref(), &login_runtime, Some(&admin)) => match never {},
@@ -83,6 +85,7 @@ struct Admin {
     broker: Arc<Broker>,
     api: Api,
     passwords: PasswordCache,
+    tokens: AuditedTokens,
     /// True if only this machine can connect.
     is_loopback: bool,
     /// Builds the responses, which may take long and would delay logins.

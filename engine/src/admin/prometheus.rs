@@ -14,7 +14,7 @@ use prometheus_client::metrics::{MetricType, TypedMetric};
 use prometheus_client::registry::{Metric, Registry};
 use walrus_client::protocol::metrics::{BalanceMetrics, BrokerMetrics, GroupLag};
 use walrus_common::histogram::{Histogram, HistogramSnapshot};
-use walrus_common::platform::exec;
+use walrus_common::platform::{clock, exec};
 use walrus_common::types::NodeId;
 use walrus_metadata::{RaftMetrics, node_of};
 
@@ -219,6 +219,12 @@ fn certificates(out: &mut Scrape, broker: &Broker) {
         (vec![("certificate", expiry.name.to_owned())], ConstGauge::new(left.as_secs()))
     });
     out.series("walrus_certificate_expiry_seconds", "Time until a certificate of secure mode expires", rows);
+    let issuers = broker.security.as_ref().map(|security| security.logins.issuers()).unwrap_or_default();
+    let rows = broker.context.config.oauth_issuers.iter().zip(issuers).map(|(settings, issuer)| {
+        let age_ms = clock::now_ms().saturating_sub(issuer.fetched_at_ms().unwrap_or(0));
+        (vec![("issuer", settings.name.clone())], ConstGauge::new(age_ms / 1000))
+    });
+    out.series("walrus_oauth_keys_age_seconds", "Time since an issuer's keys were fetched, or else since 1970", rows);
 }
 
 fn access(out: &mut Scrape, buckets: &Buckets) {

@@ -3,6 +3,7 @@
 use walrus_security::SecurityError;
 use walrus_security::sasl::Logins;
 use walrus_security::tls::{KeyPairPaths, Tls, TlsPaths};
+use walrus_security::token::Issuer;
 
 use crate::config::Config;
 
@@ -20,6 +21,7 @@ impl Security {
         let listener = config.tls_cert.clone().zip(config.tls_key.clone());
         let listener = listener.map(|(certificate, key)| KeyPairPaths { certificate, key });
         let tls = Tls::load(TlsPaths { dir: dir.clone(), listener, client_ca: config.client_ca.clone() })?;
-        Ok(Some(Security { tls, logins: Logins::load(dir)? }))
+        let issuers = config.oauth_issuers.iter().map(|issuer| Issuer::new(issuer.rules.clone()));
+        Ok(Some(Security { tls, logins: Logins::load(dir)?.with_issuers(issuers) }))
     }
 }

@@ -10,13 +10,14 @@ const PREFIX: &str = "WALRUS_";
 /// The variable that names the configuration file.
 pub(super) const CONFIG: &str = "WALRUS_CONFIG";
 /// The variables of `walrus-cli` and of the fixtures in `examples/`, which a broker often inherits.
-const OF_OTHER_PROGRAMS: [&str; 7] = [
+const OF_OTHER_PROGRAMS: [&str; 8] = [
     "WALRUS_ADDR",
     "WALRUS_BIN",
     "WALRUS_CLI_PASSWORD_FILE",
     "WALRUS_CLI_TLS_CA",
     "WALRUS_CLI_TLS_CERT",
     "WALRUS_CLI_TLS_KEY",
+    "WALRUS_CLI_TOKEN_FILE",
     "WALRUS_CLI_USER",
 ];
 /// The prefixes of the variables that tests use.

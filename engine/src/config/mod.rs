@@ -10,6 +10,7 @@ mod environment;
 mod file;
 mod load;
 mod memory;
+mod oauth_issuer;
 mod security;
 mod setting;
 mod topic_default;
@@ -29,6 +30,7 @@ use walrus_store::StoreConfig;
 pub use self::address::{Auth, ListenerConfig};
 pub use self::command::{CHECK_CONFIG, command};
 pub use self::load::{LoadError, Loaded, load};
+pub use self::oauth_issuer::{KeySource, OauthIssuer, parse_provider_url};
 pub use self::topic_default::TopicDefault;
 pub use self::validate::ConfigError;
 
@@ -172,6 +174,15 @@ pub struct Config {
     /// PEM certificates of the CAs that listeners with `auth=cert` trust.
     #[arg(long, value_name = "FILE", help_heading = SECURITY)]
     pub client_ca: Option<PathBuf>,
+    /// Accept the OAuth tokens of this issuer; may be repeated. The options are `audience=AUDIENCE` (required),
+    /// `claim=CLAIM` and `prefix=TEXT` for the user's name, and `jwks=URL` or `jwks=FILE`, `ca=FILE` and
+    /// `token-file=FILE` for the issuer's keys.
+    #[arg(long = "oauth-issuer", value_name = "NAME=URL,OPTION...", help_heading = SECURITY)]
+    pub oauth_issuers: Vec<OauthIssuer>,
+    /// Time after which a connection must log in again with its password or a token. Without it, only the expiry of a
+    /// token or a certificate ends a session.
+    #[arg(long, value_name = "MS", help_heading = SECURITY)]
+    pub max_session_ms: Option<u64>,
 
     /// Create an unknown topic when a `PUT` or `APPEND` writes to it.
     #[arg(long, help_heading = TOPICS)]
@@ -338,6 +349,8 @@ impl Default for Config {
             tls_key: None,
             client_principal: None,
             client_ca: None,
+            oauth_issuers: Vec::new(),
+            max_session_ms: None,
             auto_create: false,
             kafka_auto_create: true,
             kafka_partitions: 1,

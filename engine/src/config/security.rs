@@ -3,15 +3,46 @@
 use std::net::ToSocketAddrs;
 
 use walrus_common::address::host_port;
+use walrus_security::tls::ClientPrincipal;
 
 use super::validate::require;
-use super::{Auth, Config, ConfigError};
+use super::{Auth, Config, ConfigError, KeySource};
 
 const NEEDS_SECURE_MODE: &str = "has no effect in open mode; add --security-dir, or remove this setting";
 
 impl Config {
     pub(super) fn validate_security(&self) -> Result<(), ConfigError> {
+        self.validate_sessions()?;
         if self.security_dir.is_some() { self.validate_secure_mode() } else { self.validate_open_mode() }
+    }
+
+    fn validate_sessions(&self) -> Result<(), ConfigError> {
+        let has_logins = self.client_listeners().iter().any(|it| it.auth.is_none_or(|auth| auth == Auth::Sasl));
+        let unused = "has no effect, because no listener uses auth=sasl; remove it";
+        if let Some(ms) = self.max_session_ms {
+            require(self.security_dir.is_some(), "--max-session-ms", NEEDS_SECURE_MODE)?;
+            require(has_logins, "--max-session-ms", unused)?;
+            require(ms >= 1000, "--max-session-ms", "must be at least 1s; remove it for sessions without a limit")?;
+        }
+        let flag = "--oauth-issuer";
+        for (position, issuer) in self.oauth_issuers.iter().enumerate() {
+            require(self.security_dir.is_some(), flag, NEEDS_SECURE_MODE)?;
+            require(has_logins || !self.disable_admin, flag, unused)?;
+            let mut earlier = self.oauth_issuers[..position].iter();
+            let is_new = earlier.all(|other| other.name != issuer.name && other.rules.issuer != issuer.rules.issuer);
+            require(is_new, flag, "two issuers have the same name or URL; give each once")?;
+            let uses_subjects = matches!(self.client_principal, None | Some(ClientPrincipal::Subject));
+            let clash = "without a prefix, a token could name the user of a certificate; set prefix=";
+            require(uses_subjects || !issuer.rules.prefix.is_empty(), flag, clash)?;
+            let key_file = if let KeySource::File(path) = &issuer.keys { Some(path) } else { None };
+            for path in issuer.ca.iter().chain(&issuer.token_file).chain(key_file) {
+                if let Err(error) = std::fs::File::open(path) {
+                    let problem = format!("cannot read {}: {error}; check the path", path.display());
+                    return Err(ConfigError { flag, problem });
+                }
+            }
+        }
+        Ok(())
     }
 
     fn validate_secure_mode(&self) -> Result<(), ConfigError> {
@@ -109,6 +140,11 @@ mod tests {
             ("--migrate-security", "--migrate-security"),
             ("--client-principal uri", "--client-principal"),
             ("--security-dir d --client-principal uri", "--client-principal"),
+            ("--oauth-issuer a=https://h,audience=w", "--oauth-issuer"),
+            ("--security-dir d --oauth-issuer a=https://h,audience=w,ca=missing", "--oauth-issuer"),
+            ("--security-dir d --oauth-issuer a=https://h,audience=w,prefix= --client-principal cn", "--oauth-issuer"),
+            ("--max-session-ms 1000", "--max-session-ms"),
+            ("--security-dir d --max-session-ms 1000 --listener a=h:1,auth=none", "--max-session-ms"),
             ("--security-dir d --insecure", "--insecure"),
             ("--security-dir d --tls-cert c", "--tls-cert"),
             ("--security-dir d --tls-key k", "--tls-key"),

@@ -12,6 +12,7 @@ mod listeners;
 #[cfg(feature = "sim")]
 pub mod probe;
 mod process;
+mod signing_keys;
 mod supervisor;
 mod systemd;
 #[cfg(all(test, not(feature = "sim")))]
@@ -167,6 +168,7 @@ impl Node {
             supervisor.spawn(readiness::run(Arc::clone(&broker.log))),
             supervisor.spawn(certificates::run(Arc::clone(&broker))),
             supervisor.spawn(owner::watch_storage(Arc::clone(&broker))),
+            supervisor.spawn(signing_keys::run(Arc::clone(&broker))),
             supervisor.spawn(status::history::run(Arc::clone(&broker))),
             supervisor.spawn(peers::run(data_connections, Arc::clone(&broker))),
         ];

@@ -15,7 +15,7 @@ use crate::verbs::BulkError;
 pub(crate) const ADD_TLS: &str = "; add --tls-ca with the cluster's ca.pem";
 pub(crate) const DROP_TLS: &str = ", or remove --tls-ca";
 pub(crate) const CHECK_TLS: &str = " (see --tls-ca, --tls-cert and --tls-key)";
-pub(crate) const CHECK_LOGIN: &str = "; check --user and --password-file";
+pub(crate) const CHECK_LOGIN: &str = "; check --user and --password-file, or --token-file";
 pub(crate) const ADD_ACL: &str = "; an administrator can grant the permission with `walrus-cli acl add`";
 
 /// Why a command failed.

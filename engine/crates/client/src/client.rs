@@ -296,7 +296,7 @@ impl Client {
         self.used_at = Instant::now();
         self.reply_bytes = PREFIX_BYTES + body_bytes;
         let body = &self.input.filled()[PREFIX_BYTES..self.reply_bytes];
-        self.connection = (fully_written && !self.config.should_fail_over(body)).then_some(connection);
+        self.connection = (fully_written && !self.config.should_reconnect(body)).then_some(connection);
         Ok(body)
     }
 

@@ -2,6 +2,7 @@
 
 use std::io::{self, IoSlice, Read, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use socket2::{Domain, Protocol, Socket, Type};
@@ -10,11 +11,13 @@ use walrus_common::records::PREFIX_BYTES;
 use walrus_security::tls::{ClientStream, ClientTls};
 
 use crate::error::ClientError;
-use crate::login::Login;
+use crate::login::{Credentials, Login};
 use crate::protocol::frame::Frames;
 use crate::protocol::{ErrorCode, Reply, Request, Retry};
 use crate::read_buffer::ReadBuffer;
+use crate::renewal::Renewal;
 use crate::socket::{Interest, wait_until_ready};
+use crate::token::TokenSource;
 
 /// Maximum size of a reply. The buffer grows only as bytes arrive.
 const MAX_REPLY_BYTES: usize = 1 << 30;
@@ -36,6 +39,9 @@ pub struct ClientConfig {
     pub tls: Option<ClientTls>,
     /// The user as whom each connection logs in. Default: no login.
     pub login: Option<Login>,
+    /// Supplies OAuth tokens, in place of `login`. They are sent only over TLS or to a loopback address. If the source
+    /// fails, so does connecting, with [`ClientError::Connect`]. Default: none.
+    pub token: Option<TokenSource>,
 }
 
 impl Default for ClientConfig {
@@ -53,6 +59,7 @@ impl ClientConfig {
             request_timeout: Duration::from_secs(30),
             tls: None,
             login: None,
+            token: None,
         }
     }
 
@@ -60,10 +67,13 @@ impl ClientConfig {
         self.addr.contains(',')
     }
 
-    /// Returns true if another node may do better than the one that sent this reply.
-    pub(crate) fn should_fail_over(&self, reply: &[u8]) -> bool {
-        self.has_several_nodes()
-            && matches!(Reply::parse(reply), Ok(Reply::Err { code: ErrorCode::NotReady | ErrorCode::Timeout, .. }))
+    /// Returns true if the broker closes the connection after this reply, or if another node may do better.
+    pub(crate) fn should_reconnect(&self, reply: &[u8]) -> bool {
+        match Reply::parse(reply) {
+            Ok(Reply::Err { code: ErrorCode::Unauthenticated, .. }) => true,
+            Ok(Reply::Err { code: ErrorCode::NotReady | ErrorCode::Timeout, .. }) => self.has_several_nodes(),
+            _ => false,
+        }
     }
 }
 
@@ -80,6 +90,8 @@ pub(crate) struct Connection {
     pub(crate) addr: String,
     /// The node's position in [`ClientConfig::addr`].
     pub(crate) index: usize,
+    /// `None` if the session has no end.
+    renewal: Option<Arc<Renewal>>,
 }
 
 impl Connection {
@@ -135,9 +147,9 @@ impl Connection {
             None => socket.into(),
         };
         stream.socket().set_nodelay(true).and_then(|()| stream.socket().set_nonblocking(true)).map_err(failed)?;
-        let mut connection = Connection { stream, addr: addr.into(), index };
-        if let Some(login) = &config.login {
-            login.send(&mut connection, config.connect_timeout)?;
+        let mut connection = Connection { stream, addr: addr.into(), index, renewal: None };
+        if let Some(credentials) = Credentials::of(config)? {
+            connection.renewal = credentials.log_in(&mut connection, config.connect_timeout)?.map(Arc::new);
         }
         Ok(connection)
     }
@@ -145,7 +157,7 @@ impl Connection {
     /// Returns a second handle to the same socket.
     pub(crate) fn try_clone(&self) -> Result<Self, ClientError> {
         let stream = self.stream.try_clone().map_err(|source| self.io(source))?;
-        Ok(Connection { stream, addr: self.addr.clone(), index: self.index })
+        Ok(Connection { stream, addr: self.addr.clone(), index: self.index, renewal: self.renewal.clone() })
     }
 
     /// Writes without blocking and returns the number of bytes written, which is 0 if the socket is full.
@@ -195,7 +207,8 @@ impl Connection {
         wait_until_ready(self.stream.socket(), interest, timeout).map_err(|source| self.io(source))
     }
 
-    /// Writes all of `pieces`, reading into `replies` meanwhile so that client and broker cannot deadlock.
+    /// Writes all of `pieces`, reading into `replies` meanwhile so that client and broker cannot deadlock. They
+    /// must be whole requests, because a login that is due is written before them.
     ///
     /// Returns false, instead of an error, if the broker closed the connection after sending a reply. That reply may
     /// explain why, so the caller should read it.
@@ -205,7 +218,12 @@ impl Connection {
         mut replies: Option<&mut ReadBuffer>,
         timeout: Duration,
     ) -> Result<bool, ClientError> {
-        let written = self.try_write_all(pieces, replies.as_deref_mut(), timeout);
+        let renewal = self.renewal.as_deref().filter(|_| pieces.iter().any(|piece| !piece.is_empty()));
+        let logged_in = match renewal.and_then(Renewal::due_login) {
+            Some(login) => self.try_write_all(&mut [IoSlice::new(login.expose())], replies.as_deref_mut(), timeout),
+            None => Ok(()),
+        };
+        let written = logged_in.and_then(|()| self.try_write_all(pieces, replies.as_deref_mut(), timeout));
         if let (Err(ClientError::Closed { .. }), Some(replies)) = (&written, replies) {
             while self.try_read(replies).is_ok_and(|more| more) {}
             if !replies.filled().is_empty() {
@@ -250,6 +268,11 @@ impl Connection {
         loop {
             let mut frames = Frames::new(buffer.filled(), MAX_REPLY_BYTES);
             match frames.next() {
+                Some(Ok(body)) if self.accept_renewal(body) => {
+                    let frame_bytes = PREFIX_BYTES + body.len();
+                    buffer.consume(frame_bytes);
+                    continue;
+                }
                 Some(Ok(body)) => return Ok(body.len()),
                 Some(Err(error)) => return Err(self.not_walrus(error.to_string())),
                 None => buffer.expect(frames.missing()),
@@ -261,6 +284,12 @@ impl Connection {
                 return Err(self.timed_out(timeout));
             }
         }
+    }
+
+    /// Returns true if `reply` confirms a login that [`Connection::write_all`] has added, and must be skipped.
+    #[inline]
+    pub(crate) fn accept_renewal(&self, reply: &[u8]) -> bool {
+        self.renewal.as_ref().is_some_and(|renewal| renewal.accept(reply))
     }
 
     /// Returns true if the broker has closed this idle connection or sent unsolicited bytes.

@@ -45,8 +45,8 @@ pub enum ClientError {
         /// The broker's address.
         addr: String,
     },
-    /// The password was not sent, because the connection is neither encrypted nor on loopback.
-    #[error("the password was not sent to {addr}, because a login beyond loopback needs TLS")]
+    /// The password or token was not sent, because the connection is neither encrypted nor on loopback.
+    #[error("the password or token was not sent to {addr}, because a login beyond loopback needs TLS")]
     PasswordNeedsTls {
         /// The broker's address.
         addr: String,

@@ -35,8 +35,9 @@
 //!
 //! # Secure mode
 //!
-//! Set [`ClientConfig::tls`], which needs the feature `tls`, and [`ClientConfig::login`]. They apply to every
-//! connection, including those that replace a lost one.
+//! Set [`ClientConfig::tls`], which needs the feature `tls`, and [`ClientConfig::login`] or [`ClientConfig::token`].
+//! They apply to every connection, including those that replace a lost one. If the broker limits a session, the client
+//! logs in again in time.
 //!
 //! ```no_run
 //! use walrus_client::{Client, ClientConfig, ClientTls, Login, Password};
@@ -64,13 +65,15 @@ pub mod protocol;
 mod read_buffer;
 mod reader;
 mod record_batch;
+mod renewal;
 mod socket;
+mod token;
 
 pub use walrus_common::level::Level;
 pub use walrus_common::records::Records;
 pub use walrus_common::types::{AckPolicy, Durability, NodeId, Rotation, SeekTo, TopicSettings};
 pub use walrus_security::tls::{ClientTls, KeyPairPaths};
-pub use walrus_security::{Password, SecurityError};
+pub use walrus_security::{Password, Secret, SecurityError};
 
 pub use self::client::Client;
 pub use self::connection::ClientConfig;
@@ -81,6 +84,7 @@ pub use self::protocol::reply::{Appended, Fetched};
 pub use self::protocol::{ErrorCode, Retry};
 pub use self::reader::{Reader, ReaderConfig};
 pub use self::record_batch::RecordBatch;
+pub use self::token::TokenSource;
 
 #[cfg(test)]
 mod tests;

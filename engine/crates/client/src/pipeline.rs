@@ -308,6 +308,9 @@ impl Receiver {
         for body in frames.by_ref() {
             let body = body
                 .map_err(|error| self.connection.explain(&self.input, self.connection.not_walrus(error.to_string())))?;
+            if self.connection.accept_renewal(body) {
+                continue;
+            }
             replies += 1;
             if body.starts_with(b"OK") {
                 run += 1;

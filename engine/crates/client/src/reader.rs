@@ -113,7 +113,7 @@ impl Reader {
         self.borrowed_bytes = PREFIX_BYTES + body_bytes;
         let Reader { client, config, topic, connection, out, input, in_flight, .. } = self;
         let body = &input.filled()[PREFIX_BYTES..PREFIX_BYTES + body_bytes];
-        if client.should_fail_over(body) {
+        if client.should_reconnect(body) {
             // The next call reconnects.
             let _ = connection.stream.socket().shutdown(Shutdown::Both);
         }

@@ -6,7 +6,7 @@
 //! |---|---|
 //! | It takes one of a bounded number of slots until it has logged in | [`login_slots`] |
 //! | It completes a TLS handshake and becomes a [`Stream`] | [`tls`] |
-//! | It logs in and gets a [`Principal`] | [`sasl`] |
+//! | It logs in and gets a [`Principal`] | [`sasl`], [`token`] |
 //! | Its requests are checked against the principal's rules | [`acl`] |
 //! | Its bytes are charged to the principal's quota | [`quota`] |
 //!
@@ -29,6 +29,7 @@ pub mod sasl;
 mod secret;
 pub mod share;
 pub mod tls;
+pub mod token;
 
 pub use self::credential::{Credential, Scram};
 pub use self::password_cache::PasswordCache;

@@ -6,6 +6,7 @@ use std::io::{self, IoSlice, Write};
 
 use crate::tls::files::{KeyPairFiles, NodeFiles, Part, PemFile};
 use crate::tls::{ClientPrincipal, Expiry, Role};
+use crate::token::{Defect, TokenRules};
 use crate::{Credential, Password, Scram, Secret, SecurityError};
 
 fn unavailable<T>() -> Result<T, SecurityError> {
@@ -17,6 +18,10 @@ pub(crate) fn check_available() -> Result<(), SecurityError> {
 }
 
 pub(crate) fn plain_names(_: &[u8]) -> Option<(String, String)> {
+    None
+}
+
+pub(crate) fn claimed_signer(_: &[u8]) -> Option<(String, Option<String>)> {
     None
 }
 
@@ -52,6 +57,16 @@ impl Hash {
 
     pub(crate) fn is_equal(_: &Secret, _: &Secret) -> bool {
         false
+    }
+}
+
+uninhabited!(PublicKey {
+    fn verify(&Self, &[u8], &TokenRules) -> Result<serde_json::Value, Defect>;
+});
+
+impl PublicKey {
+    pub(crate) fn parse(_: &serde_json::Value) -> Option<Self> {
+        None
     }
 }
 
@@ -107,6 +122,7 @@ uninhabited!(Session {
     fn write(&mut Self, &[IoSlice<'_>], &mut dyn Write) -> io::Result<usize>;
     fn has_unsent(&Self) -> bool;
     fn flush(&mut Self, &mut dyn Write) -> io::Result<()>;
+    fn peer_expires_at_ms(&Self) -> u64;
     fn close(&mut Self) -> ();
     fn check_peer_is_node(&Self) -> io::Result<()>;
     fn peer_name(&Self, ClientPrincipal) -> io::Result<String>;

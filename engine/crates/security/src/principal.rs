@@ -1,6 +1,7 @@
 //! The identity of a client, and the rules for user names.
 
 use std::fmt;
+use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 use crate::{SecurityError, require};
@@ -10,11 +11,27 @@ pub(crate) const PREFIX: &str = "User:";
 const NAME_BYTES_MAX: usize = 255;
 
 /// The identity under which a client acts. It is displayed as in an ACL: `User:alice`.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone)]
 pub struct Principal {
     name: Arc<str>,
     /// The id of the user in the metadata, if the principal is one.
     pub(crate) user_id: Option<u64>,
+    /// Not part of the identity: two tokens of one user yield equal principals.
+    expires_at_ms: Option<u64>,
+}
+
+impl PartialEq for Principal {
+    fn eq(&self, other: &Self) -> bool {
+        self.name == other.name && self.user_id == other.user_id
+    }
+}
+
+impl Eq for Principal {}
+
+impl Hash for Principal {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        (&self.name, self.user_id).hash(state);
+    }
 }
 
 impl Principal {
@@ -24,7 +41,16 @@ impl Principal {
     pub const ANONYMOUS: &str = "ANONYMOUS";
 
     pub(crate) fn new(name: &str, user_id: Option<u64>) -> Self {
-        Principal { name: name.into(), user_id }
+        Principal { name: name.into(), user_id, expires_at_ms: None }
+    }
+
+    pub(crate) fn expiring_at(self, ms: u64) -> Self {
+        Principal { expires_at_ms: Some(ms), ..self }
+    }
+
+    /// Returns when the token or certificate that proved this identity expires, in milliseconds since the Unix epoch.
+    pub fn expires_at_ms(&self) -> Option<u64> {
+        self.expires_at_ms
     }
 
     pub fn anonymous() -> Self {

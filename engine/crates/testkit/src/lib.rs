@@ -11,6 +11,7 @@ pub mod frames;
 pub mod history;
 pub mod idempotent;
 pub mod keyed;
+pub mod oauth;
 pub mod process;
 pub mod route;
 pub mod runbook;

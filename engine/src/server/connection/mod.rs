@@ -23,7 +23,7 @@ use walrus_security::Stream;
 
 use self::frame_timer::FrameTimer;
 use super::input::{Filled, Input};
-use super::login::{Admitted, Port, Seat};
+use super::login::{Admitted, Lifetime, Port, Seat};
 use super::output::Output;
 use super::reply_memory::ReplyMemory;
 use crate::access::Session;
@@ -97,6 +97,8 @@ pub(super) trait PendingResponses: Default {
 pub(super) struct Channel<O> {
     pub(super) stream: Stream,
     _seat: Seat,
+    /// `None` if the session has no end.
+    pub(super) lifetime: Option<Box<Lifetime>>,
     /// The listener that accepted the connection.
     pub(super) port: Arc<Port>,
     pub(super) broker: Arc<Broker>,
@@ -130,6 +132,7 @@ impl<O: PendingResponses> Channel<O> {
         Channel {
             stream,
             _seat: seat,
+            lifetime: Lifetime::begin(&port, &session).map(Box::new),
             port,
             memory: broker.memory.share(session.owner()),
             meter: Meter::new(&session, &broker.buckets),
@@ -152,6 +155,11 @@ impl<O: PendingResponses> Channel<O> {
     /// Returns the client's IP address, or `None` if it has disconnected.
     pub(super) fn client_address(&self) -> Option<IpAddr> {
         self.stream.peer_addr().ok().map(|address| address.ip().to_canonical())
+    }
+
+    /// Returns the session's lifetime if another login can extend it.
+    pub(super) fn renewable_lifetime(&self) -> Option<&Lifetime> {
+        self.lifetime.as_deref().filter(|lifetime| lifetime.is_renewable())
     }
 
     /// Returns true if records can be sent from their files. TLS has to encrypt them first.

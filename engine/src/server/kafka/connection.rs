@@ -17,9 +17,10 @@ use super::produce::PendingProduces;
 use super::produce::forward::Redirect;
 use super::produce::order::{LeaderDeadline, PendingRetries};
 use super::produce::validation::Validator;
+use super::reauthentication::Exchange;
 use super::request::{Header, Request};
 use super::wire::Encode;
-use super::{frame_bytes, frame_bytes_max, request_size, sasl};
+use super::{frame_bytes, frame_bytes_max, request_size};
 use crate::access::quotas::QuotaKind;
 use crate::connection_number::ConnectionNumber;
 use crate::error::{BrokerError, ErrorKind};
@@ -47,6 +48,8 @@ pub(in crate::server) struct Connection {
     pub(super) validator: Validator,
     /// `None` until the first `Fetch`.
     pub(super) kept_fetch: Option<Box<KeptFetch>>,
+    /// `None` unless the client is logging in again.
+    pub(super) exchange: Option<Box<Exchange>>,
     stage: Stage,
 }
 
@@ -74,6 +77,7 @@ impl Connection {
             redirect: Redirect::default(),
             validator: Validator::default(),
             kept_fetch: None,
+            exchange: None,
             stage: Stage::New,
         }
     }
@@ -148,6 +152,7 @@ impl Connection {
             any = true;
             let bytes = &input.bytes()[PREFIX_BYTES..end];
             let request = Request::parse(bytes)?;
+            self.check_lifetime(request.header.api)?;
             if request.header.api != Api::Versions {
                 self.stage = match self.stage {
                     Stage::New => Stage::FirstRequests,
@@ -245,10 +250,7 @@ impl Connection {
         self.channel.session.refresh();
         match request.header.api {
             Api::Fetch => return self.fetch(request).await,
-            Api::SaslHandshake | Api::SaslAuthenticate => {
-                self.respond(request.header, &*sasl::after_login(request.header.api));
-                return Ok(());
-            }
+            Api::SaslHandshake | Api::SaslAuthenticate => return Box::pin(self.reauthenticate(request)).await,
             _ => {}
         }
         let context = RequestContext {

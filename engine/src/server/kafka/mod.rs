@@ -26,6 +26,7 @@ mod lookup;
 mod messages;
 mod metadata;
 mod produce;
+mod reauthentication;
 mod request;
 mod request_size;
 mod sasl;

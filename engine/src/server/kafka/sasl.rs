@@ -1,5 +1,7 @@
 //! The login of the Kafka protocol: `ApiVersions`, `SaslHandshake`, and then one or two `SaslAuthenticate`.
 
+use std::time::Duration;
+
 use tokio::time::Instant;
 use walrus_security::sasl::{Logins, Mechanism, Step};
 
@@ -13,7 +15,10 @@ use super::request::{Header, Request};
 use super::wire::Encode;
 use crate::error::ErrorKind;
 use crate::server::detect_protocol::Protocol;
-use crate::server::login::{Admission, Attempt, PendingClient};
+use crate::server::login::{Admission, Attempt, PendingClient, Port};
+
+pub(super) const OUT_OF_ORDER: &str =
+    "the SASL requests are out of order; send one SaslHandshake, and then SaslAuthenticate";
 
 /// Serves the client until it has logged in. Returns `None` if the connection has ended instead.
 pub(in crate::server) async fn log_in(client: &mut PendingClient<'_>, logins: &Logins) -> Option<Admission> {
@@ -42,7 +47,8 @@ pub(in crate::server) async fn log_in(client: &mut PendingClient<'_>, logins: &L
                 Err(rejection) => return client.reject(Protocol::Kafka, &rejection).await,
             },
         };
-        let frame = encode(client, header, &SaslAuthenticateResponse { auth_bytes: &reply, ..Default::default() });
+        let lifetime = admission.as_ref().and_then(|admission| admission.lifetime(client.port));
+        let frame = encode(client, header, &success(&reply, lifetime));
         client.send(&frame).await?;
         if admission.is_some() {
             return admission;
@@ -71,29 +77,37 @@ async fn negotiate(client: &mut PendingClient<'_>) -> Option<Mechanism> {
 
 async fn handshake(client: &mut PendingClient<'_>, request: Request<'_>) -> Option<Mechanism> {
     let SaslHandshakeRequest { mechanism } = request.decode().ok()?;
-    let is_confidential = client.port.is_confidential;
-    let is_offered = |mechanism: &Mechanism| is_confidential || *mechanism != Mechanism::Plain;
-    let chosen = match Mechanism::from_name(mechanism) {
-        _ if request.header.version == 0 => {
-            Err((Code::UnsupportedVersion, "the client uses SaslHandshake version 0; configure it to use version 1"))
-        }
-        Some(mechanism) if is_offered(&mechanism) => Ok(mechanism),
-        Some(_) => Err((Code::UnsupportedSaslMechanism, "PLAIN needs TLS or a loopback listener; use SCRAM, or TLS")),
-        None => Err((
-            Code::UnsupportedSaslMechanism,
-            "the client's SASL mechanism is not supported; use SCRAM-SHA-256, SCRAM-SHA-512 or PLAIN",
-        )),
-    };
-    let error_code = chosen.err().map_or(Code::None, |(code, _)| code);
-    let mechanisms = Mechanism::ALL.into_iter().filter(is_offered).map(Mechanism::name).collect();
-    let frame = encode(client, request.header, &SaslHandshakeResponse { error_code, mechanisms });
+    let (response, chosen) = choose(client.port, request.header.version, mechanism);
+    let frame = encode(client, request.header, &response);
     match chosen {
         Ok(mechanism) => client.send(&frame).await.map(|()| mechanism),
-        Err((_, reason)) => {
+        Err(reason) => {
             client.log_failure(reason);
             client.close_with(&frame).await
         }
     }
+}
+
+/// Returns the response to a handshake, and the mechanism or the reason for the operator.
+pub(super) fn choose(
+    port: &Port,
+    version: i16,
+    name: &str,
+) -> (SaslHandshakeResponse<'static>, Result<Mechanism, &'static str>) {
+    let chosen = match Mechanism::from_name(name) {
+        _ if version == 0 => Err("the client uses SaslHandshake version 0; configure it to use version 1"),
+        Some(mechanism) if port.offers(mechanism) => Ok(mechanism),
+        Some(Mechanism::OauthBearer) => Err("OAUTHBEARER needs --oauth-issuer, and TLS or a loopback listener"),
+        Some(_) => Err("PLAIN needs TLS or a loopback listener; use SCRAM, or TLS"),
+        None => Err("the client's SASL mechanism is not supported; use SCRAM, PLAIN or OAUTHBEARER"),
+    };
+    let error_code = match chosen {
+        Ok(_) => Code::None,
+        Err(_) if version == 0 => Code::UnsupportedVersion,
+        Err(_) => Code::UnsupportedSaslMechanism,
+    };
+    let mechanisms = Mechanism::ALL.into_iter().filter(|it| port.offers(*it)).map(Mechanism::name).collect();
+    (SaslHandshakeResponse { error_code, mechanisms }, chosen)
 }
 
 /// Ends the connection after a request that does not belong at this point of the login.
@@ -101,9 +115,8 @@ async fn reject<T>(client: &mut PendingClient<'_>, header: Header) -> Option<T> 
     if !matches!(header.api, Api::SaslHandshake | Api::SaslAuthenticate) {
         return client.demand_login(Protocol::Kafka).await;
     }
-    let text = "the SASL requests are out of order; send one SaslHandshake, and then SaslAuthenticate";
-    client.log_failure(text);
-    let frame = encode(client, header, &*illegal_state(header.api, text));
+    client.log_failure(OUT_OF_ORDER);
+    let frame = encode(client, header, &*illegal_state(header.api, OUT_OF_ORDER));
     client.close_with(&frame).await
 }
 
@@ -113,19 +126,19 @@ fn encode(client: &PendingClient<'_>, header: Header, response: &dyn Encode) -> 
     frame
 }
 
-fn failure(error_code: Code, text: &str) -> SaslAuthenticateResponse<'_> {
+pub(super) fn success(auth_bytes: &[u8], lifetime: Option<Duration>) -> SaslAuthenticateResponse<'_> {
+    let session_lifetime_ms = lifetime.map_or(0, |lifetime| lifetime.as_millis() as i64);
+    SaslAuthenticateResponse { auth_bytes, session_lifetime_ms, ..Default::default() }
+}
+
+pub(super) fn failure(error_code: Code, text: &str) -> SaslAuthenticateResponse<'_> {
     SaslAuthenticateResponse { error_code, error_message: Some(text), ..Default::default() }
 }
 
-fn illegal_state(api: Api, text: &'static str) -> Box<dyn Encode> {
+pub(super) fn illegal_state(api: Api, text: &'static str) -> Box<dyn Encode> {
     if api == Api::SaslHandshake {
         Box::new(SaslHandshakeResponse { error_code: Code::IllegalSaslState, mechanisms: Vec::new() })
     } else {
         Box::new(failure(Code::IllegalSaslState, text))
     }
-}
-
-/// Returns the response to a SASL request outside the login phase. The connection keeps its principal.
-pub(super) fn after_login(api: Api) -> Box<dyn Encode> {
-    illegal_state(api, "this connection has already logged in, or its listener does not use SASL")
 }

@@ -12,6 +12,7 @@
 //! The wait for a first request has the usual idle and frame timeouts, because clients may connect long before they
 //! send. A request that exceeds the buffer counts as arrived once it has filled it.
 
+mod lifetime;
 mod pending_client;
 mod port;
 mod text;
@@ -28,9 +29,11 @@ use walrus_security::login_slots::{LoginSlot, SlotLost};
 use walrus_security::tls::DetachedStream;
 use walrus_security::{Principal, Stream};
 
+pub(super) use self::lifetime::Lifetime;
 pub(super) use self::pending_client::{Attempt, PendingClient};
 pub use self::port::LoginThread;
 pub(super) use self::port::{Admission, Port, Seat};
+pub(super) use self::text::Credentials;
 use super::detect_protocol::Protocol;
 use super::kafka;
 use crate::access::{Session, audit};

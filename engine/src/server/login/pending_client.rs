@@ -7,21 +7,22 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 use walrus_common::platform::net::reset_on_close;
 use walrus_common::records::PREFIX_BYTES;
 use walrus_security::access::AccessSnapshot;
-use walrus_security::sasl::{FAILURE_DELAY, FAILURE_TEXT, LoginError};
+use walrus_security::sasl::{LoginError, Mechanism};
+use walrus_security::token::LOGIN_BYTES_MAX;
 use walrus_security::{Principal, Stream};
 
 use super::port::{Admission, Port, not_caught_up};
-use crate::access::audit;
+use crate::access::{audit, reject_login};
 use crate::error::{BrokerError, ErrorKind};
 use crate::server::connection::close_gracefully;
 use crate::server::detect_protocol::{Protocol, classify, is_tls};
 use crate::server::{kafka, text};
 
-/// Maximum size of the buffer, and so of a request before the login.
+/// Maximum size of the buffer, and so of a request before the login, unless the listener takes tokens.
 const BUFFER_BYTES: usize = 16 << 10;
 /// Maximum size of one read. The buffer grows only as bytes arrive.
 const READ_BYTES: usize = 4 << 10;
@@ -62,6 +63,10 @@ impl<'a> PendingClient<'a> {
         PendingClient { port, host, stream, bytes: Vec::new(), since: Instant::now(), requests: 0 }
     }
 
+    fn buffer_bytes(&self) -> usize {
+        if self.port.offers(Mechanism::OauthBearer) { LOGIN_BYTES_MAX } else { BUFFER_BYTES }
+    }
+
     /// Reads more input. Returns `None` at its end.
     async fn read(&mut self) -> Option<()> {
         loop {
@@ -79,7 +84,7 @@ impl<'a> PendingClient<'a> {
     }
 
     fn try_read(&mut self) -> io::Result<usize> {
-        let room = READ_BYTES.min(BUFFER_BYTES - self.bytes.len());
+        let room = READ_BYTES.min(self.buffer_bytes() - self.bytes.len());
         assert!(room > 0, "a full buffer ends the wait for a request");
         let mut chunk = [0; READ_BYTES];
         let bytes = self.stream.try_read(&mut chunk[..room])?;
@@ -144,7 +149,7 @@ impl<'a> PendingClient<'a> {
                     self.bytes.drain(..end);
                     return Some(body);
                 }
-                end if end.unwrap_or(self.bytes.len() + 1) > BUFFER_BYTES => break,
+                end if end.unwrap_or(self.bytes.len() + 1) > self.buffer_bytes() => break,
                 _ => self.read().await?,
             }
         }
@@ -188,7 +193,7 @@ impl<'a> PendingClient<'a> {
         self.close_with(&text::lone_reply(Err(rejection), protocol == Protocol::Lines)).await
     }
 
-    /// Admits the client if its password was right. `received` is when its last message arrived. Only the error
+    /// Admits the client if its login was valid. `received` is when its last message arrived. Only the error
     /// `Unauthenticated` is final; the client should retry after any other.
     pub async fn conclude(
         &self,
@@ -204,11 +209,7 @@ impl<'a> PendingClient<'a> {
         }
         match checked {
             Ok(principal) => self.port.admit(Some(principal), self.host, mechanism),
-            Err(error) => {
-                audit::login_failed(error.user.as_deref(), self.host, error.reason);
-                sleep_until(received + FAILURE_DELAY).await;
-                Err(BrokerError::new(ErrorKind::Unauthenticated, FAILURE_TEXT))
-            }
+            Err(error) => Err(reject_login(&error, self.host, received).await),
         }
     }
 }

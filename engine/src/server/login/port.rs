@@ -12,6 +12,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use walrus_common::platform::fd_limit;
 use walrus_security::Principal;
 use walrus_security::login_slots::{ConnectionRates, LoginSlot, LoginSlots, SLOTS};
+use walrus_security::sasl::Mechanism;
 
 use crate::access::{Session, audit};
 use crate::broker::Broker;
@@ -121,18 +122,31 @@ impl Port {
         Some(())
     }
 
-    /// Fails if a certificate names a password user, whose ACLs it would otherwise get.
+    /// Fails if a certificate names a password user or an issuer's user, whose ACLs it would otherwise get.
     pub(super) fn check_certified(&self, principal: &Principal, host: IpAddr) -> Result<(), BrokerError> {
         let metadata = &self.broker.context.metadata;
         if metadata.caught_up().is_none() {
             return Err(not_caught_up(Some(principal.name()), host));
         }
-        if metadata.access().borrow().users.contains_key(principal.name()) {
-            let text = "the certificate has the name of a password user; delete that user, or issue another name";
-            audit::login_failed(Some(principal.name()), host, text);
-            return Err(BrokerError::new(ErrorKind::Unauthenticated, text));
+        let mut prefixes = self.broker.context.config.oauth_issuers.iter().map(|issuer| issuer.rules.prefix.as_str());
+        let text = if metadata.access().borrow().users.contains_key(principal.name()) {
+            "the certificate has the name of a password user; delete that user, or issue another name"
+        } else if prefixes.any(|prefix| !prefix.is_empty() && principal.name().starts_with(prefix)) {
+            "the certificate's name begins with the prefix of an --oauth-issuer; issue another name"
+        } else {
+            return Ok(());
+        };
+        audit::login_failed(Some(principal.name()), host, text);
+        Err(BrokerError::new(ErrorKind::Unauthenticated, text))
+    }
+
+    /// Returns true if the clients of a listener with logins may use `mechanism`.
+    pub fn offers(&self, mechanism: Mechanism) -> bool {
+        match mechanism {
+            Mechanism::Scram(_) => true,
+            Mechanism::Plain => self.is_confidential,
+            Mechanism::OauthBearer => self.is_confidential && !self.broker.context.config.oauth_issuers.is_empty(),
         }
-        Ok(())
     }
 
     /// Admits a client as `principal`, which is `None` in open mode. `mechanism` says how it was identified. Fails with

@@ -15,6 +15,7 @@ use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::cursors::SHARED_GROUP;
 use crate::server::connection::{Channel, Close, End, Event};
 use crate::server::input::Input;
+use crate::server::login::Credentials;
 use crate::server::reply_memory::SMALL_BYTES;
 
 /// What follows the `PUT`s at the front of the input.
@@ -24,6 +25,7 @@ pub(super) enum Next<'a> {
         missing: usize,
     },
     Request(Request<'a>),
+    Login(Credentials<'a>),
     BadRequest(BrokerError),
     BadFrame(BrokerError),
 }
@@ -110,7 +112,10 @@ impl Connection {
             let bytes = input.bytes();
             let (consumed, next) =
                 if self.uses_lines() { self.collect_lines(bytes) } else { self.collect_writes(bytes) };
-            any |= consumed > 0;
+            if consumed > 0 {
+                self.check_lifetime(&next)?;
+                any = true;
+            }
             if !self.writes.is_empty() || matches!(next, Next::Request(Request::Append { .. })) {
                 self.channel.charge(QuotaKind::Produce, consumed);
             }
@@ -153,6 +158,7 @@ impl Connection {
                     }
                 }
                 Next::Request(request) => self.handle_request(request).await?,
+                Next::Login(credentials) => Box::pin(self.reauthenticate(credentials)).await?,
                 Next::BadRequest(rejection) => {
                     self.channel.pending_responses.push_rejection(Started::now(None), rejection);
                 }
@@ -190,7 +196,7 @@ impl Connection {
                 Ok(request) => return (frames.consumed(), Next::Request(request)),
                 Err(error) => {
                     let rejection = BrokerError::new(ErrorKind::BadRequest, error.to_string());
-                    return (frames.consumed(), Next::BadRequest(rejection));
+                    return (frames.consumed(), self.parse_login(body).unwrap_or(Next::BadRequest(rejection)));
                 }
             }
         }

@@ -1,5 +1,7 @@
 //! Maps broker errors to the text protocol's error codes. The codes are stable, because clients act on them.
 
+use std::time::Duration;
+
 use walrus_client::protocol::{ErrorCode, reply};
 
 use super::lines::frames_to_lines;
@@ -10,11 +12,12 @@ pub(super) fn put_error(out: &mut Vec<u8>, rejection: &BrokerError) {
     reply::put_err(out, code(rejection.kind), &rejection.text);
 }
 
-/// Returns the `OK` or `ERR` reply to a client in the login phase.
-pub(in crate::server) fn lone_reply(outcome: Result<(), &BrokerError>, uses_lines: bool) -> Vec<u8> {
+/// Returns the `OK` or `ERR` reply to a client that is logging in. An `OK` may announce the length of the session.
+pub(in crate::server) fn lone_reply(outcome: Result<Option<Duration>, &BrokerError>, uses_lines: bool) -> Vec<u8> {
     let mut out = Vec::new();
     match outcome {
-        Ok(()) => reply::put_ok(&mut out),
+        Ok(None) => reply::put_ok(&mut out),
+        Ok(Some(lifetime)) => reply::put_session(&mut out, lifetime),
         Err(rejection) => put_error(&mut out, rejection),
     }
     if uses_lines {

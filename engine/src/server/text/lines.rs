@@ -49,7 +49,7 @@ impl Connection {
                     self.writes.add(log.partitions(), topic, end - payload.len()..end);
                 }
                 Ok(request) => return (consumed, Next::Request(request)),
-                Err(error) => return (consumed, reject(line, &error)),
+                Err(error) => return (consumed, self.parse_login(line).unwrap_or_else(|| reject(line, &error))),
             }
         }
     }

@@ -14,6 +14,7 @@ mod lines;
 mod metrics;
 mod pending_acks;
 mod put_batch;
+mod reauthentication;
 mod requests;
 
 pub(super) use self::connection::Connection;

@@ -6,6 +6,7 @@ use std::net::{SocketAddr, TcpStream};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use walrus_security::acl::{Operation, Resource};
 use walrus_testkit::eventually;
+use walrus_testkit::oauth::Provider;
 use walrus_testkit::secure::ADMIN_PASSWORD;
 
 use super::manage::{Node, PASSWORD, alter_users, deletion, upsertion};
@@ -13,8 +14,12 @@ use super::wire::Wire;
 use crate::support::TestBroker;
 
 fn start() -> (Node, SocketAddr) {
+    start_with(&[])
+}
+
+fn start_with(flags: &[&str]) -> (Node, SocketAddr) {
     const PREFIX: &str = "console: https://";
-    let node = Node::start(&["--admin-port", "0"]);
+    let node = Node::start(&[&["--admin-port", "0"], flags].concat());
     let log = &node.broker.startup_log;
     let line = if log.contains(PREFIX) { log.clone() } else { node.broker.logged(PREFIX) };
     let address = line.split_once(PREFIX).and_then(|(_, rest)| rest.split('/').next()?.parse().ok());
@@ -29,7 +34,10 @@ fn connect(node: &Node, address: SocketAddr) -> Wire {
 fn get(wire: &mut Wire, path: &str, login: Option<(&str, &str)>) -> (u16, String) {
     let header =
         |(user, password)| format!("authorization: Basic {}\r\n", BASE64_STANDARD.encode(format!("{user}:{password}")));
-    let login = login.map(header).unwrap_or_default();
+    get_with_header(wire, path, &login.map(header).unwrap_or_default())
+}
+
+fn get_with_header(wire: &mut Wire, path: &str, login: &str) -> (u16, String) {
     wire.send(format!("GET {path} HTTP/1.1\r\nhost: localhost\r\n{login}\r\n").as_bytes());
     let mut reader = BufReader::new(&mut wire.0);
     let lines = reader.by_ref().lines().map(|line| line.expect("a line"));
@@ -56,6 +64,25 @@ fn only_the_health_checks_need_no_login() {
     for line in ["walrus_logins_total 3", "walrus_login_failures_total 1", "walrus_denials_total 5"] {
         assert!(metrics.contains(&format!("\n{line}\n")), "{line}");
     }
+}
+
+#[test]
+fn every_request_may_carry_a_token() {
+    let provider = Provider::start();
+    let (mut node, address) = start_with(&[&provider.flag()]);
+    node.allow("sso:alice", Operation::Describe, Resource::Cluster);
+    let token = provider.token("alice", 3600.0);
+    let mut wire = eventually("a browser logs in", || {
+        let mut wire = connect(&node, address);
+        (get(&mut wire, "/", Some(("", &token))).0 == 200).then_some(wire)
+    });
+    let mut scrape =
+        |token: &str| get_with_header(&mut wire, "/metrics", &format!("authorization: Bearer {token}\r\n"));
+    let metrics = scrape(&token).1;
+    assert!(metrics.contains("\nwalrus_logins_total 2\n"), "admin and the token count once each");
+    assert!(metrics.contains("walrus_oauth_keys_age_seconds{issuer=\"sso\"}"));
+    assert_eq!(scrape(&provider.token("bob", 3600.0)).0, 403);
+    assert_eq!(scrape(&provider.token("alice", -1.0)).0, 401);
 }
 
 #[test]

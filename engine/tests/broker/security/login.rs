@@ -19,7 +19,7 @@ fn start(flags: &[&str]) -> (SecurityFiles, Broker) {
 }
 
 /// Runs a SCRAM exchange as `admin`, and returns the error code of its last response.
-fn scram(wire: &mut Wire, scram: Scram, password: &str) -> i16 {
+pub fn scram(wire: &mut Wire, scram: Scram, password: &str) -> i16 {
     assert_eq!(wire.handshake(scram.name()).error_code, 0);
     let (mut client, first) = ScramClient::start(scram, "admin", &Password::new(password)).expect("starts");
     let challenge = wire.authenticate(first).auth_bytes;

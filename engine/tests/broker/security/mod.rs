@@ -6,6 +6,7 @@ mod budgets;
 mod login;
 mod manage;
 mod modes;
+mod oauth;
 mod peer_port;
 mod quotas;
 mod strangers;

@@ -12,13 +12,13 @@ const ADMIN: &str = "--tls-ca walrus-certs/ca.pem --user admin --password-file w
 const ALICE: &str = "--tls-ca walrus-certs/ca.pem --user alice --password-file one";
 
 /// Runs `walrus-cli` in a directory that has a CA, a node's certificate, and the password files `one` and `two`.
-struct Cli {
-    broker: Option<Broker>,
+pub struct Cli {
+    pub broker: Option<Broker>,
     dir: TempDir,
 }
 
 impl Cli {
-    fn new() -> Self {
+    pub fn new() -> Self {
         let cli = Cli { broker: None, dir: tempfile::tempdir().expect("a temporary directory") };
         cli.run("cert ca");
         cli.run("cert node n1 --host 127.0.0.1 --host localhost");
@@ -28,13 +28,13 @@ impl Cli {
         cli
     }
 
-    fn start(mut self, flags: &[&str]) -> Self {
+    pub fn start(mut self, flags: &[&str]) -> Self {
         let dir = self.path("walrus-certs/nodes/n1");
         self.broker = Some(Broker::start_with(&[&["--security-dir", &dir], flags].concat()));
         self
     }
 
-    fn path(&self, name: &str) -> String {
+    pub fn path(&self, name: &str) -> String {
         self.dir.path().join(name).display().to_string()
     }
 
@@ -47,19 +47,19 @@ impl Cli {
     }
 
     #[track_caller]
-    fn run(&self, arguments: &str) -> String {
+    pub fn run(&self, arguments: &str) -> String {
         let output = self.output(arguments, "");
         assert!(output.status.success(), "{arguments}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).expect("text")
     }
 
     #[track_caller]
-    fn admin(&self, arguments: &str) -> Value {
+    pub fn admin(&self, arguments: &str) -> Value {
         serde_json::from_str(&self.run(&format!("{ADMIN} --json {arguments}"))).expect("JSON")
     }
 
     #[track_caller]
-    fn fails(&self, arguments: &str, text: &str) {
+    pub fn fails(&self, arguments: &str, text: &str) {
         let output = self.output(arguments, "");
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(matches!(output.status.code(), Some(1 | 2)) && stderr.contains(text), "{arguments}: {stderr}");

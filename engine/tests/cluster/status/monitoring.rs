@@ -117,11 +117,9 @@ fn dashboard_queries() -> Vec<String> {
 /// Returns the metrics that the rules name. A rule with a misspelled one would be valid, and never fire.
 fn metrics_in_rules() -> BTreeSet<String> {
     let words = RULES.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
-    // Only secure mode has certificates.
-    words
-        .filter(|word| word.starts_with("walrus_") && *word != "walrus_certificate_expiry_seconds")
-        .map(str::to_owned)
-        .collect()
+    // Only secure mode has certificates and issuers.
+    let secure_only = ["walrus_certificate_expiry_seconds", "walrus_oauth_keys_age_seconds"];
+    words.filter(|word| word.starts_with("walrus_") && !secure_only.contains(word)).map(str::to_owned).collect()
 }
 
 /// Runs `promtool` on `input`, and asserts that it has no complaint.

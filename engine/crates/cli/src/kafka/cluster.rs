@@ -234,16 +234,19 @@ impl Cluster {
                 self.connections.insert(addr.into(), connection);
                 Ok(response)
             }
-            // The node may have closed the idle connection, or restarted.
+            // The node may have closed the idle connection, ended its session, or restarted.
             Err(KafkaError::Connection { error, .. }) if was_idle && error.kind() != std::io::ErrorKind::TimedOut => {
                 self.call_addr(addr, request)
             }
             Err(KafkaError::Connection { error, .. })
                 if error.kind() != std::io::ErrorKind::TimedOut
                     && self.config.login.is_none()
+                    && self.config.token.is_none()
                     && Connection::expects_login(addr, &self.config) =>
             {
-                Err(KafkaError::Security(format!("{addr} requires a login; add --user and --password-file")))
+                Err(KafkaError::Security(format!(
+                    "{addr} requires a login; add --user and --password-file, or --token-file"
+                )))
             }
             Err(error) => Err(error),
         }

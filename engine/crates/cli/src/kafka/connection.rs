@@ -11,10 +11,10 @@ use kafka_protocol::messages::{
     ApiKey, ApiVersionsRequest, RequestHeader, ResponseHeader, SaslAuthenticateRequest, SaslHandshakeRequest,
 };
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request, StrBytes};
-use walrus_client::{ClientConfig, Login};
+use walrus_client::{ClientConfig, Login, TokenSource};
 use walrus_security::sasl::ScramClient;
 use walrus_security::tls::ClientStream;
-use walrus_security::{Scram, SecurityError};
+use walrus_security::{Scram, SecurityError, token};
 
 use super::{KafkaError, check, text};
 use crate::failure::{ADD_TLS, CHECK_TLS};
@@ -75,6 +75,9 @@ impl Connection {
     /// Connects to `addr` and logs in. A user may have only one SCRAM mechanism, and the broker does not reveal which,
     /// so this tries `mechanisms` in order and leaves the one that worked first.
     pub(super) fn open(addr: &str, config: &ClientConfig, mechanisms: &mut [Scram; 2]) -> Result<Self, KafkaError> {
+        if let Some(source) = &config.token {
+            return Self::connect(addr, config)?.log_in_with_token(source, config);
+        }
         let Some(login) = &config.login else { return Self::connect(addr, config) };
         let attempt = |scram| Self::connect(addr, config)?.log_in(scram, login, config);
         match attempt(mechanisms[0]) {
@@ -111,6 +114,22 @@ impl Connection {
         let proof = client.answer(&send(first)?).map_err(failed)?;
         client.finish(&send(proof)?).map_err(failed)?;
         Ok(self)
+    }
+
+    /// Ignores the session's lifetime. The node closes an ended session without executing the request, which is then
+    /// repeated on a new connection.
+    fn log_in_with_token(mut self, source: &TokenSource, config: &ClientConfig) -> Result<Self, KafkaError> {
+        if !self.stream.is_confidential().unwrap_or(false) {
+            return Err(KafkaError::Security(format!("sending a token to {} needs TLS{ADD_TLS}", self.addr)));
+        }
+        if self.call(&SaslHandshakeRequest::default().with_mechanism(text("OAUTHBEARER")), config)?.error_code != 0 {
+            let remedy = "start it with --oauth-issuer, or remove --token-file";
+            return Err(KafkaError::Security(format!("{} does not accept tokens; {remedy}", self.addr)));
+        }
+        let current = source.fetch().map_err(|error| KafkaError::Security(error.to_string()))?;
+        let message = Bytes::copy_from_slice(token::sasl_message(current.expose()).expose());
+        let response = self.call(&SaslAuthenticateRequest::default().with_auth_bytes(message), config)?;
+        check(response.error_code, response.error_message.as_deref()).map(|()| self)
     }
 
     /// Connects to `addr` and asks for the node's API versions.

@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal};
 use std::path::PathBuf;
 
 use clap::{Arg, ArgMatches, Command};
-use walrus_client::{ClientConfig, ClientTls, KeyPairPaths, Login, Password};
+use walrus_client::{ClientConfig, ClientTls, KeyPairPaths, Login, Password, TokenSource};
 
 use crate::failure::Failure;
 
@@ -29,6 +29,9 @@ pub(crate) struct Credentials {
     /// File that holds the user's password. Without it, the password is asked for on the terminal.
     #[arg(long, global = true, env = "WALRUS_CLI_PASSWORD_FILE", value_name = "FILE", help_heading = "Secure mode")]
     password_file: Option<PathBuf>,
+    /// Log in with the OAuth token in this file, in place of a user. It is read again for each login.
+    #[arg(long, global = true, env = "WALRUS_CLI_TOKEN_FILE", value_name = "FILE", help_heading = "Secure mode")]
+    token_file: Option<PathBuf>,
 }
 
 /// Adds `--user` to each command below `parent` that has none. A global option would clash with those that have one.
@@ -63,6 +66,16 @@ impl Credentials {
             _ => return usage("--tls-cert and --tls-key belong together; give both"),
         };
         config.tls = self.tls_ca.as_deref().map(|ca| ClientTls::load(ca, own.as_ref())).transpose()?;
+        if let Some(path) = &self.token_file {
+            if self.user.is_some() || self.password_file.is_some() {
+                return usage(
+                    "--token-file replaces --user and --password-file; remove them, or unset their variables",
+                );
+            }
+            let source = TokenSource::file(path);
+            source.fetch().map_err(|error| Failure::Usage(format!("--token-file: {error}")))?;
+            config.token = Some(source);
+        }
         config.login = match (self.user.clone(), &self.password_file) {
             (None, None) => None,
             (None, Some(_)) => return usage("--password-file needs a user; add --user before the command"),

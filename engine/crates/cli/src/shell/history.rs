@@ -8,10 +8,11 @@ use reedline::{FileBackedHistory, History, HistoryItem, HistoryItemId, HistorySe
 /// Maximum number of lines in the history.
 const HISTORY_LINES: usize = 10_000;
 
-/// Returns true if the input holds an `AUTH` request, and with it a password. Pasted input can have several lines.
+/// Returns true if the input holds an `AUTH` or `AUTH-TOKEN` request. Pasted input can have several lines.
 pub(super) fn has_auth(input: &str) -> bool {
     let mut commands = input.lines().filter_map(|line| line.split_whitespace().next());
-    commands.any(|command| command.replace(['"', '\'', '\\'], "").eq_ignore_ascii_case("auth"))
+    commands
+        .any(|command| matches!(command.replace(['"', '\'', '\\'], "").to_lowercase().as_str(), "auth" | "auth-token"))
 }
 
 /// A history file. The editor's own filter knows only one prefix, and is case-sensitive.
@@ -77,7 +78,14 @@ mod tests {
     #[test]
     fn an_auth_line_is_never_saved() {
         let mut history = ShellHistory(FileBackedHistory::default());
-        for line in ["AUTH a secret", "  auth\ta secret", "'Auth' a \"secret", "ping\nAUTH a secret", "put auth 1"] {
+        for line in [
+            "AUTH a secret",
+            "AUTH-TOKEN secret",
+            "  auth\ta secret",
+            "'Auth' a \"secret",
+            "ping\nAUTH a secret",
+            "put auth 1",
+        ] {
             history.save(HistoryItem::from_command_line(line)).expect("it is in memory");
         }
         assert_eq!(history.count_all().expect("it is in memory"), 1);

@@ -143,7 +143,7 @@ impl ErrorCode {
             ErrorCode::Unauthenticated => (
                 "Unauthenticated",
                 Retry::FailsAgain,
-                "The client has not logged in, or `AUTH` has failed. Nothing was stored.",
+                "The client has not logged in, its login has failed or its session has ended. Nothing was stored.",
             ),
             ErrorCode::Forbidden => {
                 ("Forbidden", Retry::FailsAgain, "No ACL allows this user to make the request. Nothing was stored.")

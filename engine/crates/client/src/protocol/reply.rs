@@ -1,5 +1,7 @@
 //! Replies: `OK`, `OK <payload>`, `EMPTY`, `ERR <Code> <text>`, or bare JSON.
 
+use std::time::Duration;
+
 use bytes::BufMut;
 use walrus_common::records::{BadRecords, Records, put_prefix};
 use walrus_common::topic_settings::digits;
@@ -193,6 +195,17 @@ impl<'a> Fetched<'a> {
         let records = Records::parse(&payload[head_bytes + 1..])?;
         if records.len() == count { Ok(Fetched { next_offset, records }) } else { Err(NUMBERS) }
     }
+}
+
+/// Writes the reply to a login whose session ends after `lifetime`.
+pub fn put_session(out: &mut impl BufMut, lifetime: Duration) {
+    put_frame(out, format!("OK session {}", lifetime.as_millis()).as_bytes());
+}
+
+/// Returns the lifetime in a reply of [`put_session`], or `None` for any other reply.
+#[inline]
+pub fn parse_session(body: &[u8]) -> Option<Duration> {
+    digits(std::str::from_utf8(body.strip_prefix(b"OK session ")?).ok()?).map(Duration::from_millis)
 }
 
 fn two_numbers(text: &[u8]) -> Option<(u64, u64)> {

@@ -2,6 +2,7 @@
 
 mod certificate;
 mod config;
+mod jwt;
 mod sasl;
 mod session;
 
@@ -12,6 +13,7 @@ use aws_lc_rs::{constant_time, digest, hmac, pbkdf2};
 #[cfg(feature = "generate")]
 pub(crate) use self::certificate::{Details, parse_certificates};
 pub(crate) use self::config::{ClientConfig, NodeConfigs};
+pub(crate) use self::jwt::{PublicKey, claimed_signer};
 pub(crate) use self::sasl::{ClientExchange, ServerExchange, plain_names};
 pub(crate) use self::session::Session;
 use crate::{Scram, Secret, SecurityError};

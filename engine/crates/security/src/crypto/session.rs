@@ -184,6 +184,13 @@ impl Session {
             io::Error::new(io::ErrorKind::InvalidData, text)
         })
     }
+
+    /// Returns when the peer's certificate expires, in milliseconds since the Unix epoch, or 0 if there is none.
+    pub(crate) fn peer_expires_at_ms(&self) -> u64 {
+        let details = self.connection.peer_certificates().and_then(|chain| Details::parse(chain.first()?));
+        let since_epoch = details.and_then(|details| details.not_after.duration_since(std::time::UNIX_EPOCH).ok());
+        since_epoch.map_or(0, |time| time.as_millis() as u64)
+    }
 }
 
 struct NoInput;

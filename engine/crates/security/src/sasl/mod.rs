@@ -1,7 +1,7 @@
-//! Password logins: SCRAM-SHA-256, SCRAM-SHA-512 and PLAIN. This module does no I/O; the caller carries the messages.
+//! Logins with SCRAM, PLAIN and OAUTHBEARER. This module does no I/O; the caller carries the messages.
 //!
 //! An unknown user gets a decoy credential and then fails like a wrong password. To keep the two alike, the caller must
-//! answer every failure with [`FAILURE_TEXT`], [`FAILURE_DELAY`] after the message arrived, and close the connection.
+//! answer every failure as its [`Disclosure`] says, and close the connection.
 
 #[cfg(test)]
 mod tests;
@@ -18,11 +18,12 @@ use crate::access::Access;
 use crate::crypto::{self, ClientExchange, ServerExchange};
 use crate::login_slots::{ByAddress, source_of};
 use crate::tls::ADMIN_PASSWORD_FILE;
+use crate::token::{self, Defect, Issuer};
 use crate::{Credential, Password, Principal, Scram, Secret, SecurityError};
 
-/// All that a client learns about a failed login.
+/// All that a client learns about a failed login with a password.
 pub const FAILURE_TEXT: &str = "Authentication failed: invalid user name or password";
-/// The delay before a failed login is answered.
+/// The delay before such a login is answered.
 pub const FAILURE_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of passwords that are hashed at a time, so that unauthenticated clients cannot occupy every core.
 const CHECKS_MAX: usize = 2;
@@ -37,16 +38,19 @@ pub enum Mechanism {
     Scram(Scram),
     /// Sends the password itself, so offer it only over TLS or on loopback.
     Plain,
+    /// Sends a token, which needs the same protection.
+    OauthBearer,
 }
 
 impl Mechanism {
-    pub const ALL: [Mechanism; 3] =
-        [Mechanism::Scram(Scram::Sha256), Mechanism::Scram(Scram::Sha512), Mechanism::Plain];
+    pub const ALL: [Mechanism; 4] =
+        [Mechanism::Scram(Scram::Sha256), Mechanism::Scram(Scram::Sha512), Mechanism::Plain, Mechanism::OauthBearer];
 
     pub fn name(self) -> &'static str {
         match self {
             Mechanism::Scram(scram) => scram.name(),
             Mechanism::Plain => "PLAIN",
+            Mechanism::OauthBearer => "OAUTHBEARER",
         }
     }
 
@@ -55,17 +59,32 @@ impl Mechanism {
     }
 }
 
-/// Why a login failed. This is for the operator's log and must not reach the client.
+/// Why a login failed. This is for the operator's log.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct LoginError {
     /// The name that the client claimed, if it got that far. It may contain any character, so log it with `Debug`.
     pub user: Option<String>,
     pub reason: &'static str,
+    pub disclosure: Disclosure,
 }
 
-const MALFORMED: LoginError =
-    LoginError { user: None, reason: "the SASL message is malformed; check the client's SASL settings" };
+/// What a client may learn about its failed login.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Disclosure {
+    /// Only [`FAILURE_TEXT`], and only [`FAILURE_DELAY`] after its message arrived.
+    Nothing,
+    /// This text, at once. A token cannot be guessed, so a delay would protect nothing.
+    Text(&'static str),
+    /// The reason, and that it should retry.
+    Undecided,
+}
+
+const MALFORMED: LoginError = LoginError {
+    user: None,
+    reason: "the SASL message is malformed; check the client's SASL settings",
+    disclosure: Disclosure::Nothing,
+};
 const WRONG_PASSWORD: &str = "the password is wrong; correct it in the client";
 const UNKNOWN_USER: &str = "the user does not exist; create it with `walrus-cli user create`";
 const NO_CREDENTIAL: &str = "the user has no credential for this SCRAM mechanism; add one, or use the other mechanism";
@@ -75,12 +94,13 @@ const REPEATED_NONCE: &str =
     "the client repeated its SCRAM nonce, as librdkafka does up to 2.6.0; upgrade it, or use PLAIN over TLS";
 
 fn failed(user: &str, reason: &'static str) -> LoginError {
-    LoginError { user: Some(user.chars().take(CLAIMED_CHARS_MAX).collect()), reason }
+    LoginError { user: Some(user.chars().take(CLAIMED_CHARS_MAX).collect()), reason, disclosure: Disclosure::Nothing }
 }
 
 /// Checks the logins of one node. Clones share the limit on concurrent password checks.
 #[derive(Debug, Clone)]
 pub struct Logins {
+    issuers: Arc<[Issuer]>,
     admin: Arc<[Credential]>,
     checks: Checks,
 }
@@ -135,7 +155,7 @@ impl Logins {
 
     pub fn new(admin_password: &Password) -> Result<Self, SecurityError> {
         let admin = Scram::ALL.into_iter().map(|scram| Credential::from_password(scram, admin_password));
-        Ok(Logins { admin: admin.collect::<Result<_, _>>()?, checks: Checks::new() })
+        Ok(Logins { issuers: Arc::default(), admin: admin.collect::<Result<_, _>>()?, checks: Checks::new() })
     }
 
     /// Starts the server's side of a SASL exchange.
@@ -172,6 +192,22 @@ impl Logins {
             candidate.conclude(is_proven)
         });
         checked.await.unwrap_or_else(|_| Err(failed(user, "the node is stopping")))
+    }
+
+    /// Also accepts the tokens of these issuers.
+    #[must_use]
+    pub fn with_issuers(self, issuers: impl IntoIterator<Item = Issuer>) -> Self {
+        Logins { issuers: issuers.into_iter().collect(), ..self }
+    }
+
+    /// Returns the issuers, in the order in which they were given.
+    pub fn issuers(&self) -> &[Issuer] {
+        &self.issuers
+    }
+
+    /// Checks a token. If its key is unknown, this waits up to 3 s for the issuer's keys.
+    pub async fn check_token(&self, token: &[u8], access: &Access) -> Result<Principal, LoginError> {
+        token::verify(&self.issuers, token, access).await.map_err(LoginError::from)
     }
 
     /// Returns a user's credentials of the variant `scram`, or else those of the newest password.
@@ -230,6 +266,14 @@ impl SaslServer {
                 // The library would normalize the password, which the stored credential's was not.
                 let password = Password::new(message.rsplit(|byte| *byte == 0).next().ok_or(MALFORMED)?);
                 let principal = self.logins.check_password(&user, password, access).await?;
+                Ok(Step { reply: Vec::new(), principal: Some(principal) })
+            }
+            State::Started(Mechanism::OauthBearer) => {
+                let (authorization_id, token) = token::parse_sasl_message(message).ok_or(Defect::Malformed)?;
+                let principal = self.logins.check_token(token.as_bytes(), access).await?;
+                if !authorization_id.is_empty() && unescape(authorization_id).as_deref() != Some(principal.name()) {
+                    return Err(Defect::OtherIdentity.into());
+                }
                 Ok(Step { reply: Vec::new(), principal: Some(principal) })
             }
             State::Started(Mechanism::Scram(scram)) => {

@@ -47,7 +47,7 @@ async fn log_in(
 #[tokio::test]
 async fn every_mechanism_accepts_only_the_right_password() {
     let node = setup(&Scram::ALL);
-    for mechanism in Mechanism::ALL {
+    for mechanism in Scram::ALL.map(Mechanism::Scram).into_iter().chain([Mechanism::Plain]) {
         assert_eq!(log_in(&node, mechanism, USER, PASSWORD).await, Ok(Principal::new(USER, Some(7))));
         assert_eq!(log_in(&node, mechanism, USER, "root").await, Err(WRONG_PASSWORD));
         assert_eq!(log_in(&node, mechanism, "bob", PASSWORD).await, Err(UNKNOWN_USER));

@@ -8,9 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use walrus_common::platform::net;
 
-use super::KeyPairPaths;
 use super::files::{KeyPairFiles, PemFile};
+use super::{KeyPairPaths, Stream};
 use crate::SecurityError;
 use crate::crypto::{self, ClientConfig, Session};
 
@@ -37,6 +38,14 @@ impl ClientTls {
         socket.set_read_timeout(Some(timeout))?;
         socket.set_write_timeout(Some(timeout))?;
         self.connect(addr.rsplit_once(':').map_or(addr, |(host, _)| host).trim_matches(['[', ']']), socket)
+    }
+
+    /// Like [`ClientTls::connect`], for a node that is the client of another service. It has no timeout.
+    pub async fn connect_async(&self, host: &str, socket: net::TcpStream) -> io::Result<Stream> {
+        let session = Box::new(Mutex::new(self.0.session(host)?));
+        socket.set_nodelay(true)?;
+        super::stream::handshake(&socket, &session).await?;
+        Ok(Stream::secure(socket, session))
     }
 
     /// Completes the handshake on a blocking socket, whose timeouts apply. The server's certificate must include

@@ -179,6 +179,7 @@ impl Tls {
     ) -> io::Result<(Stream, Principal)> {
         let session = self.handshake(Role::CertificateListener, &socket).await?;
         let principal = Principal::new(&session.lock().peer_name(part)?, None);
+        let principal = principal.expiring_at(session.lock().peer_expires_at_ms());
         Ok((Stream::secure(socket, session), principal))
     }
 

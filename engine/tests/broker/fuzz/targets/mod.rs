@@ -5,6 +5,7 @@ mod formats;
 mod peer;
 mod ports;
 mod security;
+mod token;
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -31,6 +32,7 @@ pub const TARGETS: &[(&str, Start)] = &[
     ("text_requests", |_| Box::new(formats::text_requests)),
     ("tls_handshake", |_| security::tls_handshake()),
     ("tls_stream", |_| security::tls_stream()),
+    ("token", |_| token::start()),
 ];
 
 fn connect(address: SocketAddr, timeout: Duration) -> TcpStream {

@@ -55,10 +55,14 @@ fn start_node(files: &SecurityFiles, node_id: u64, join: Option<&TestBroker>) ->
 
 fn kafka_as(address: SocketAddr, user: &str, password: &str) -> Client {
     let mut client = Client::over(RawClient::connect(address));
+    log_in(&mut client, user, password);
+    client
+}
+
+fn log_in(client: &mut Client, user: &str, password: &str) {
     assert_eq!(client.call(&SaslHandshakeRequest::default().with_mechanism(text("PLAIN")), 1).error_code, 0);
     let login = SaslAuthenticateRequest::default().with_auth_bytes(format!("\0{user}\0{password}").into());
     assert_eq!(client.call(&login, 1).error_code, 0, "{user} logs in");
-    client
 }
 
 fn text_as(address: SocketAddr, user: &str, password: &str) -> RawClient {

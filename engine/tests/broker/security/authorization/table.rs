@@ -4,18 +4,23 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::io::{BufRead, BufReader, Read};
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use bytes::Bytes;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
-use kafka_protocol::messages::{ApiVersionsRequest, MetadataRequest, ResponseHeader};
+use kafka_protocol::messages::{ApiKey, ApiVersionsRequest, MetadataRequest, ResponseHeader};
 use kafka_protocol::protocol::{Decodable, HeaderVersion, Request};
 use walrus_client::protocol::Verb;
 use walrus_security::acl::Operation::All;
 use walrus_security::acl::Resource;
 use walrus_testkit::frames::{self, name};
+use walrus_testkit::oauth::Provider;
+use walrus_testkit::process::Broker;
+use walrus_testkit::secure::{ADMIN_PASSWORD, SecurityFiles};
 use walrus_testkit::text::{self, RawClient};
 
-use super::{Admin, Grant, PASSWORD, USER, error_codes, rows, start};
+use super::{Admin, Grant, LISTENER, PASSWORD, USER, error_codes, kafka_as, log_in, rows, start};
+use crate::kafka::client::Client;
 
 /// The "versions" of a text request.
 const FRAMED: i16 = 0;
@@ -303,6 +308,52 @@ fn no_request_is_served_before_the_login() {
         client.expect_closed();
     }
     assert_eq!(admin.text.call("TOPICS"), "[]");
+}
+
+#[test]
+#[ignore = "slow"]
+fn no_request_is_served_after_the_session_has_ended() {
+    let (_node, mut admin) = start();
+    let mut rows: Vec<Row> = offered_rows(&mut admin).into_iter().chain(rows::text()).collect();
+    let sasl = [ApiKey::SaslHandshake, ApiKey::SaslAuthenticate].map(|key| Kind::Kafka(key as i16));
+    rows.retain(|row| !sasl.contains(&row.kind));
+    let files = SecurityFiles::generate();
+    let provider = Provider::start();
+    let broker = Broker::start_secure(&files, &["--listener", LISTENER, "--max-session-ms=1s", &provider.flag()]);
+    let login = format!("AUTH-TOKEN {}", provider.token(USER, 3600.0));
+    let text_login = |client: &mut RawClient, version: i16| {
+        let request = if version == FRAMED { text::frame(login.as_bytes()) } else { format!("{login}\n").into_bytes() };
+        client.send_bytes(&request);
+        assert_eq!(receive_text(client, version).trim_end(), "OK session 1000");
+    };
+    let mut sessions = Vec::new();
+    for row in &rows {
+        if let Kind::Kafka(_) = row.kind {
+            sessions.push((row, *row.versions.end(), kafka_as(broker.address, "admin", ADMIN_PASSWORD)));
+            continue;
+        }
+        for version in row.versions.clone() {
+            let mut client = RawClient::connect(broker.address);
+            text_login(&mut client, version);
+            sessions.push((row, version, Client::over(client)));
+        }
+    }
+    // A second session begins before its reply is sent, so it has certainly ended a second later.
+    for (row, version, client) in &mut sessions {
+        match row.kind {
+            Kind::Kafka(_) => log_in(client, "admin", ADMIN_PASSWORD),
+            Kind::Text(_) => text_login(&mut client.raw, *version),
+        }
+    }
+    std::thread::sleep(Duration::from_secs(1));
+    let topic = MetadataRequestTopic::default();
+    for (row, version, mut client) in sessions {
+        client.raw.send_bytes(&(row.encode)(Context { version, topic: &topic }));
+        if let Kind::Text(verb) = row.kind {
+            assert_eq!(row.errors(&receive_text(&mut client.raw, version)), ["Unauthenticated"], "{verb:?}");
+        }
+        client.raw.expect_closed();
+    }
 }
 
 #[test]

@@ -1,0 +1,108 @@
+//! Ends a session when its token or certificate expires, or after `--max-session-ms`, unless the client logs in again
+//! on the same connection (KIP-368).
+//!
+//! No request starts on an ended session, other than that login. No timer closes the connection, because an idle Java
+//! client logs in again only before its next request.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until};
+use walrus_common::platform::clock;
+use walrus_security::Principal;
+use walrus_security::sasl::{LoginError, Logins};
+
+use super::port::{Admission, Port};
+use crate::access::{Session, audit, reject_login};
+use crate::config::Auth;
+use crate::error::{BrokerError, ErrorKind};
+
+/// Minimum time between two logins of a connection. It bounds their CPU time and their lines in the audit log.
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(250);
+/// Ten years. Clients convert the lifetime to nanoseconds, which must not overflow.
+const LIFETIME_MS_MAX: u64 = 10 * 365 * 86_400_000;
+
+/// Returns how long a session that begins now lasts, or `None` if it has no end.
+fn length_of(port: &Port, principal: &Principal) -> Option<Duration> {
+    let left_ms = principal.expires_at_ms().map(|end| end.saturating_sub(clock::now_ms()));
+    let limit_ms = port.broker.context.config.max_session_ms.filter(|_| port.auth == Auth::Sasl);
+    // To a Kafka client, 0 means that the session has no end.
+    left_ms.into_iter().chain(limit_ms).min().map(|ms| Duration::from_millis(ms.clamp(1, LIFETIME_MS_MAX)))
+}
+
+impl Admission {
+    /// Returns the length of the session to announce to the client, or `None` if it has no end.
+    pub fn lifetime(&self, port: &Port) -> Option<Duration> {
+        length_of(port, self.session.principal()?)
+    }
+}
+
+/// The time limit of one connection's session.
+#[derive(Clone)]
+pub struct Lifetime {
+    port: Arc<Port>,
+    principal: Principal,
+    host: IpAddr,
+    began_at: Instant,
+    length: Duration,
+}
+
+impl Lifetime {
+    /// Returns `None` if the session has no end.
+    pub fn begin(port: &Arc<Port>, session: &Session) -> Option<Self> {
+        let principal = session.principal()?;
+        Some(Lifetime {
+            length: length_of(port, principal)?,
+            port: Arc::clone(port),
+            principal: principal.clone(),
+            host: session.host()?,
+            began_at: Instant::now(),
+        })
+    }
+
+    pub fn length(&self) -> Duration {
+        self.length
+    }
+
+    /// Returns what checks this client's next login.
+    pub fn logins(&self) -> Logins {
+        self.port.broker.security.as_ref().expect("sessions end only in secure mode").logins.for_client(self.host)
+    }
+
+    /// Returns false for a client with a certificate, which has to connect again.
+    pub fn is_renewable(&self) -> bool {
+        self.port.auth == Auth::Sasl
+    }
+
+    /// Fails with `Unauthenticated` if the session has ended. The caller must then close the connection.
+    pub fn check(&self) -> Result<(), BrokerError> {
+        if self.began_at.elapsed() < self.length {
+            return Ok(());
+        }
+        let text = "the session has expired; log in again with current credentials";
+        Err(self.reject(text))
+    }
+
+    /// Returns the lifetime that follows another login, whose last message arrived at `received`. After an error the
+    /// caller must close the connection. Only `Unauthenticated` is final.
+    pub async fn renew(self, checked: Result<Principal, LoginError>, received: Instant) -> Result<Self, BrokerError> {
+        let principal = match checked {
+            Ok(principal) if principal == self.principal => principal,
+            // The connection's permissions, quotas and pending requests belong to its first user.
+            Ok(_) => return Err(self.reject("a connection cannot change its user; open a new one")),
+            Err(error) => return Err(reject_login(&error, self.host, received).await),
+        };
+        sleep_until(self.began_at + RENEWAL_INTERVAL).await;
+        audit::login(&principal, self.host, "re-authentication");
+        let length = length_of(&self.port, &principal).unwrap_or(self.length);
+        Ok(Lifetime { began_at: Instant::now(), length, ..self })
+    }
+
+    /// Tells the operator why the session does not continue, and returns the error for the client.
+    #[cold]
+    pub fn reject(&self, text: &'static str) -> BrokerError {
+        audit::login_failed(Some(self.principal.name()), self.host, text);
+        BrokerError::new(ErrorKind::Unauthenticated, text)
+    }
+}

@@ -1,0 +1,112 @@
+//! Which tokens are valid, and whom they name.
+
+use serde_json::{Value, json};
+use walrus_security::Password;
+use walrus_security::access::Access;
+use walrus_security::sasl::{Disclosure, Logins, Mechanism};
+use walrus_security::token::UNTRUSTED_TEXT;
+use walrus_testkit::oauth::{SigningKey, claims, issuer};
+
+use super::HOUR;
+
+/// The issuer `a` has the prefix `a:`, and `bare` has none.
+fn logins(of_a: &[Value], of_bare: &[Value]) -> Logins {
+    let issuers = [issuer("a", "a:", of_a), issuer("bare", "", of_bare)];
+    Logins::new(&Password::new("unused")).expect("a valid password").with_issuers(issuers)
+}
+
+/// Returns the principal, or what the client learns.
+async fn verdict(logins: &Logins, token: &str) -> String {
+    match logins.check_token(token.as_bytes(), &Access::default()).await.map_err(|error| error.disclosure) {
+        Ok(principal) => principal.to_string(),
+        Err(Disclosure::Text(text)) => text.to_owned(),
+        Err(other) => format!("{other:?}"),
+    }
+}
+
+fn with(mut object: Value, name: &str, value: Value) -> Value {
+    object[name] = value;
+    object.as_object_mut().expect("an object").retain(|_, value| !value.is_null());
+    object
+}
+
+#[tokio::test]
+async fn every_type_of_key_accepts_only_its_own_signatures() {
+    for generate in [SigningKey::ed25519, SigningKey::p256, SigningKey::rsa] {
+        let [key, other] = ["k", "k"].map(generate);
+        let logins = logins(&[json!({"kty": "future"}), key.jwk()], &[other.jwk()]);
+        assert_eq!(verdict(&logins, &key.token(&claims("a", "alice", HOUR))).await, "User:a:alice");
+        for token in [
+            other.token(&claims("a", "alice", HOUR)),
+            other.token(&claims("a", "alice", -HOUR)),
+            key.token(&claims("foreign", "alice", HOUR)),
+        ] {
+            assert_eq!(verdict(&logins, &token).await, UNTRUSTED_TEXT);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_key_is_used_only_for_its_purpose_and_algorithm() {
+    let key = SigningKey::rsa("k");
+    let token = key.token(&claims("a", "alice", HOUR));
+    // A skipped key is unknown, and nothing fetches the keys here.
+    for (name, value, expected) in [
+        ("alg", Value::Null, "User:a:alice"),
+        ("alg", json!("PS256"), UNTRUSTED_TEXT),
+        ("alg", json!("HS256"), "Undecided"),
+        ("kty", json!("oct"), "Undecided"),
+        ("use", json!("enc"), "Undecided"),
+        ("key_ops", json!(["encrypt"]), "Undecided"),
+    ] {
+        assert_eq!(verdict(&logins(&[with(key.jwk(), name, value)], &[]), &token).await, expected, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn a_signed_token_learns_which_claim_is_wrong() {
+    let key = SigningKey::ed25519("k");
+    let logins = logins(&[], &[key.jwk()]);
+    let in_seconds = |seconds: f64| claims("", "", seconds + 30.0)["exp"].clone();
+    for (name, value, expected) in [
+        ("exp", in_seconds(-2.0), "User:alice"),
+        ("exp", in_seconds(-30.01), "has expired"),
+        ("exp", json!(u64::MAX), "User:alice"),
+        ("exp", Value::Null, "missing"),
+        ("nbf", in_seconds(20.0), "User:alice"),
+        ("nbf", in_seconds(HOUR), "not valid yet"),
+        ("aud", json!(["other", "walrus"]), "User:alice"),
+        ("aud", json!("other"), "another audience"),
+        ("aud", Value::Null, "missing"),
+        ("sub", Value::Null, "lacks the claim"),
+        ("sub", json!(""), "lacks the claim"),
+        ("sub", json!("admin"), "reserved"),
+        ("sub", json!("ANONYMOUS"), "reserved"),
+        ("sub", json!("*"), "reserved"),
+        ("sub", json!("CN=alice"), "reserved"),
+        ("sub", json!("a:alice"), "another issuer"),
+    ] {
+        let claims = with(claims("bare", "alice", HOUR), name, value);
+        let verdict = verdict(&logins, &key.token(&claims)).await;
+        assert!(verdict.contains(expected), "{claims}: {verdict}");
+    }
+}
+
+#[tokio::test]
+async fn a_sasl_message_may_have_extensions_but_no_other_identity() {
+    let key = SigningKey::ed25519("k");
+    let logins = logins(&[key.jwk()], &[]);
+    let token = key.token(&claims("a", "alice", HOUR));
+    for (template, is_valid) in [
+        ("n,,^auth=Bearer $^^", true),
+        ("n,a=a:alice,^host=h^auth=bearer $^key=a,^^", true),
+        ("n,a=admin,^auth=Bearer $^^", false),
+        ("p=tls-unique,,^auth=Bearer $^^", false),
+        ("n,,^auth=Basic $^^", false),
+        ("n,,^auth=Bearer $", false),
+    ] {
+        let message = template.replace('^', "\x01").replace('$', &token);
+        let step = logins.start(Mechanism::OauthBearer).step(message.as_bytes(), &Access::default()).await;
+        assert_eq!(step.is_ok(), is_valid, "{template}");
+    }
+}

@@ -1,0 +1,152 @@
+#!/usr/bin/env python3
+"""Logs in to a cluster of three nodes with tokens from Keycloak and Kubernetes. Use `make test-oauth`."""
+
+import argparse
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+sys.path.append(str(HERE.parents[1] / "scripts"))
+
+import local_cluster
+from local_cluster import down, start_all, wait_healthy
+from providers import TOKEN_S, Keycloak, Kubernetes, request
+
+# A session includes the allowed clock skew.
+SESSION_S = TOKEN_S + 30
+RUN_S = 2 * SESSION_S + 10
+BILLING = "k8s:system:serviceaccount:default:billing"
+
+
+def run(*command, **options) -> subprocess.CompletedProcess:
+    return subprocess.run(list(map(str, command)), capture_output=True, text=True, timeout=RUN_S + 180, **options)
+
+
+def output(done: subprocess.CompletedProcess) -> str:
+    assert done.returncode == 0, f"{done.args} exited with {done.returncode}: {done.stdout}{done.stderr[-3000:]}"
+    return done.stdout
+
+
+class Cluster(local_cluster.Cluster):
+    def bootstrap(self, *issuers: str) -> None:
+        self.issuers = issuers
+        self.ca = self.security / "ca.pem"
+        wait_healthy(self, start_all(self, 3, secure=True))
+
+    def flags(self, node) -> list[str]:
+        return [*super().flags(node), *self.issuers, "--log=debug,openraft=warn"]
+
+    def as_admin(self, command: str) -> None:
+        output(run(self.cli, *command.split(), env=os.environ | self.admin_variables(self.nodes())))
+
+    def with_token(self, token: str, command: str) -> subprocess.CompletedProcess:
+        file = self.dir / "token"
+        file.write_text(token)
+        return run(self.cli, "--addr", self.addresses(), "--tls-ca", self.ca, "--token-file", file, *command.split())
+
+    def accepts(self, token: str) -> None:
+        """Uses the text protocol, Kafka's protocol and every node's admin port."""
+        output(self.with_token(token, "put shared hello"))
+        assert "hello" in output(self.with_token(token, "consume shared"))
+        for node in self.nodes():
+            metrics = request(f"{node.admin_url}/metrics", token=token, ca=self.ca)
+            ages = re.findall(r"^walrus_oauth_keys_age_seconds\S+ (\d+)", metrics, re.MULTILINE)
+            assert len(ages) == 2 and all(int(age) < 3600 for age in ages), ages
+
+    def rejects(self, token: str, reason: str) -> None:
+        for command in ("put shared hello", "consume shared"):
+            done = self.with_token(token, command)
+            assert done.returncode != 0 and reason in done.stderr, done
+
+    def logs(self) -> str:
+        return "".join(node.log.read_text() for node in self.nodes())
+
+
+def clients_outlive_tokens_and_keys(cluster: Cluster, keycloak: Keycloak, clients: dict[str, list]) -> None:
+    for name in clients:
+        cluster.as_admin(f"topic create {name}")
+        cluster.as_admin(f"acl add --user sso:{name} --producer --consumer --topic {name} --group {name}")
+    arguments = [cluster.addresses(), cluster.ca, keycloak.token_url, keycloak.secret, RUN_S]
+    with ThreadPoolExecutor(len(clients)) as pool:
+        runs = {name: pool.submit(run, *command, name, *arguments) for name, command in clients.items()}
+        time.sleep(SESSION_S)
+        header = keycloak.token("lasting").split(".")[0]
+        keycloak.rotate_key()
+        assert not keycloak.token("lasting").startswith(header), "Keycloak still signs with the old key"
+    for name, done in runs.items():
+        records = int(output(done.result()))
+        # The clients would hide a closed session by reconnecting.
+        lines = [line for line in cluster.logs().splitlines() if f'user="sso:{name}"' in line]
+        failures = [line for line in lines if "failed to log in" in line]
+        renewals = sum("re-authentication" in line for line in lines)
+        assert renewals >= 2 and not failures, f"{name}: {renewals} re-authentications, {failures}"
+        print(f"ok  {name}: {records} records in {RUN_S} s, no error, {renewals} re-authentications")
+
+
+def check(cluster: Cluster, keycloak: Keycloak, kubernetes: Kubernetes, clients: dict[str, list]) -> None:
+    cluster.bootstrap(keycloak.flag, kubernetes.flag)
+    cluster.as_admin("topic create shared")
+    for user in ("sso:lasting", BILLING):
+        cluster.as_admin(f"acl add --user {user} --operation all --topic shared")
+        cluster.as_admin(f"acl add --user {user} --operation describe --cluster")
+    old = keycloak.token("java")
+    clients_outlive_tokens_and_keys(cluster, keycloak, clients)
+
+    tokens = [keycloak.token("lasting"), kubernetes.token("billing", "walrus")]
+    for token in tokens:
+        cluster.accepts(token)
+    print("ok  tokens of both providers work on all ports")
+
+    cluster.rejects(old, "has expired")
+    cluster.rejects(keycloak.token("elsewhere"), "another audience")
+    cluster.rejects(kubernetes.token("billing"), "another audience")
+    cluster.rejects(keycloak.master_token(), "trusted issuer")
+    print("ok  expired and foreign tokens get their reason")
+
+    keycloak.stop()
+    kubernetes.stop()
+    down(cluster)
+    cluster.bootstrap(*cluster.issuers)
+    for token in tokens:
+        cluster.accepts(token)
+    print("ok  known keys work after a restart without the providers")
+
+    assert not re.search(r"eyJ[\w-]{20}", cluster.logs()), "a token is in a log"
+    print("ok  no token is logged")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--walrus", type=Path, required=True, help="the broker, with walrus-cli beside it")
+    parser.add_argument("--downloads", type=Path, required=True, help="holds jars/ and franz, and gets the providers")
+    parser.add_argument("--port-offset", type=int, default=760, help="added to every port, to avoid other clusters")
+    arguments = parser.parse_args()
+    # The developer's settings must reach neither the nodes nor walrus-cli.
+    for name in [name for name in os.environ if name.startswith("WALRUS_")]:
+        del os.environ[name]
+    downloads = arguments.downloads.resolve()
+    python = [sys.executable, HERE / "clients.py"]
+    clients = {"java": ["java", "-XX:TieredStopAtLevel=1", "-cp", f"{downloads}/jars/*", HERE / "JavaClient.java"],
+               "librdkafka": python, "kafka-python": python, "franz-go": [downloads / "franz"]}
+    work = Path(tempfile.mkdtemp(prefix="walrus-oauth-"))
+    print(f"After a failure, the logs stay in {work}.", flush=True)
+    cluster = Cluster(work / "cluster", arguments.port_offset, arguments.walrus.resolve())
+    with Keycloak(work) as keycloak, Kubernetes(work) as kubernetes:
+        keycloak.start(downloads, list(clients))
+        kubernetes.start(downloads)
+        try:
+            check(cluster, keycloak, kubernetes, clients)
+        finally:
+            down(cluster)
+    shutil.rmtree(work)
+
+
+if __name__ == "__main__":
+    main()
