@@ -1,7 +1,9 @@
 //! Shares the lines of the audit log, so that the failures of one user or address cannot hide those of another.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
+
+use walrus_security::login_slots::source_of;
 
 /// Lines for one user at one address, or for one address if the user is unknown.
 const PER_ADDRESS: usize = 50;
@@ -26,11 +28,7 @@ impl LineLimit {
 
     /// Counts a line and returns true, or returns false if it must be left out.
     pub(super) fn admit(&mut self, user: Option<&str>, host: IpAddr) -> bool {
-        // One IPv6 host usually has a whole /64.
-        let address = match host {
-            IpAddr::V4(_) => host,
-            IpAddr::V6(host) => Ipv6Addr::from_bits(host.to_bits() & (u128::MAX << 64)).into(),
-        };
+        let address = source_of(host);
         let name = user.unwrap_or_default();
         let of_user = self.by_user.get(name);
         let of_address = of_user.and_then(|lines| lines.get(&address)).copied().unwrap_or(0);
@@ -47,6 +45,8 @@ impl LineLimit {
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv6Addr;
+
     use super::*;
 
     #[test]

@@ -118,14 +118,23 @@ impl Budget {
 
     /// Returns true if `amount` more would fit in half of the budget. Memory that is held during a wait for a client or
     /// for a partition leader must pass this test, so that the other half stays available to requests that make
-    /// progress. Users share the first half by the same rule as the whole.
+    /// progress.
+    ///
+    /// For a user it must fit in half of its share instead. Otherwise one user who holds its whole share would leave
+    /// nothing spare for the others.
     pub fn has_spare(&self, amount: usize) -> bool {
-        (self.limit() / 2).checked_sub(self.used()).is_some_and(|free| self.allows(self.held(), amount, free))
+        let used = self.used() + amount;
+        if self.user.is_none() {
+            return used <= self.limit() / 2;
+        }
+        // A share is half of the sum of what the user holds and what is free.
+        let held = self.held() + amount;
+        held <= (held + self.limit().saturating_sub(used)) / 4
     }
 
-    /// Returns true if nothing is [spare](Budget::has_spare).
+    /// Returns true if more is in use than is [spare](Budget::has_spare).
     pub fn is_scarce(&self) -> bool {
-        self.used() + self.held() > self.limit() / 2
+        !self.has_spare(0)
     }
 
     fn allows(&self, held: usize, amount: usize, free: usize) -> bool {

@@ -32,7 +32,8 @@ fn a_single_message_may_exceed_the_share() {
 fn the_slow_clients_of_one_user_leave_spare_memory_to_the_others() {
     let budget = Arc::new(Budget::new(100));
     let shares = ["slow", "other"].map(|user| budget.share(Some(user)));
-    let _held = shares[0].force_reserve(26);
+    assert_eq!([25, 26].map(|bytes| shares[0].has_spare(bytes)), [true, false]);
+    let _held = shares[0].force_reserve(50);
     assert_eq!(shares.map(|share| (share.is_scarce(), share.has_spare(10))), [(true, false), (false, true)]);
 }
 

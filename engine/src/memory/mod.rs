@@ -62,7 +62,7 @@ impl ReadBuffers {
 
     /// See [`Budget::is_scarce`].
     pub fn is_scarce(&self) -> bool {
-        self.budget.is_scarce() || !self.has_spare(0)
+        !self.has_spare(0)
     }
 
     /// See [`Budget::has_spare`]. The overdraft does not count against a user, because another one may have taken it.

@@ -10,7 +10,7 @@
 //! Invariant: buffers of frames that are still arriving grow only within half of the budget. Beyond that a frame stays
 //! in the kernel's receive buffer until it is complete, so slow senders cannot take the memory that other requests
 //! need. A connection's first request grows only within a quarter, which leaves the other quarter to known clients.
-//! The same holds for all requests of one user.
+//! The frames of a user grow within half of that user's share instead.
 
 use std::io;
 

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 pub(super) const ADDRESSES_MAX: usize = 4096;
 
 /// Returns the address under which `host` gets its share. One IPv6 machine usually has a whole /64 (RFC 7934).
-pub(crate) fn source_of(host: IpAddr) -> IpAddr {
+pub fn source_of(host: IpAddr) -> IpAddr {
     match host.to_canonical() {
         IpAddr::V6(host) => Ipv6Addr::from_bits(host.to_bits() >> 64 << 64).into(),
         host @ IpAddr::V4(_) => host,

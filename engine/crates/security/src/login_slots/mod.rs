@@ -20,7 +20,8 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SetOnce};
 use tokio::time::{Instant, sleep_until, timeout};
 
-pub(crate) use self::by_address::{ByAddress, source_of};
+pub(crate) use self::by_address::ByAddress;
+pub use self::by_address::source_of;
 use self::holders::Holders;
 pub use self::pace::ConnectionRates;
 use self::pace::{Pace, Turn};
