@@ -243,7 +243,7 @@ def kafka_configs_agrees_with_walrus_cli(cluster: Cluster) -> None:
     configs("--alter", "--entity-name", "bob", "--add-config", "producer_byte_rate=1048576")
     assert {"user": "bob", "mechanisms": ["SCRAM-SHA-512"]} in cluster.as_admin("user", "list")
     listed = [{key: value for key, value in row.items() if value} for row in cluster.as_admin("quota", "list")]
-    assert listed == [{"user": "bob", "producer_byte_rate": 1 << 20}]
+    assert listed == [{"entity": ["user"], "user": "bob", "producer_byte_rate": 1 << 20}]
     cluster.allow("bob")
     works(cluster, clients.librdkafka, bob)
 
@@ -261,6 +261,20 @@ def kafka_configs_agrees_with_walrus_cli(cluster: Cluster) -> None:
     cluster.as_admin("quota", "delete", "--default")
     assert cluster.as_admin("quota", "list") == []
     fails(cluster, clients.librdkafka, bob, ERRORS["librdkafka"]["password"], 'user="bob"')
+
+
+def kafka_configs_manages_client_ids_and_addresses(cluster: Cluster) -> None:
+    def configs(*arguments):
+        return cluster.tool("org.apache.kafka.tools.ConfigCommand", *arguments)
+
+    # Both tools spell these entities alike, but for `--client`.
+    for entity, key, value in [("--user dave --client app", "request_percentage", 12.5),
+                               ("--ip 10.0.0.1", "connection_creation_rate", 9)]:
+        configs("--alter", *entity.split(), "--add-config", f"{key}={value}")
+        assert value in [row[key] for row in cluster.as_admin("quota", "list")]
+        assert f"{key}={value}" in (shown := configs("--describe", *entity.split())), shown
+        cluster.as_admin("quota", "delete", *entity.replace("--client", "--client-id").split())
+        assert not any(row[key] for row in cluster.as_admin("quota", "list"))
 
 
 def quotas_limit_librdkafka(cluster: Cluster) -> None:
@@ -323,6 +337,7 @@ def main() -> int:
     by_name = {"java": clients.Java(cluster.jars, work), "librdkafka": clients.librdkafka,
                "kafka-python": clients.kafka_python, "aiokafka": clients.aio_kafka}
     others = [kafka_acls_agrees_with_walrus_cli, kafka_configs_agrees_with_walrus_cli, quotas_limit_librdkafka,
+              kafka_configs_manages_client_ids_and_addresses,
               no_password_leaks]
     try:
         cluster.bootstrap()

@@ -19,6 +19,7 @@ use walrus_security::Principal;
 use walrus_security::access::AccessSnapshot;
 use walrus_security::acl::Rules;
 pub use walrus_security::acl::{Operation, Resource, ResourceType};
+use walrus_security::quota::ClientMatch;
 
 pub use self::failed_login::reject_login;
 use self::quotas::QuotaKind;
@@ -110,10 +111,10 @@ impl Session {
         }
     }
 
-    /// Returns the user's current limit, in the unit of its kind.
-    fn quota(&self, kind: QuotaKind) -> Option<NonZeroU64> {
+    /// Returns the current limit of the user's connections with this client id, in the unit of its kind.
+    fn quota(&self, client_id: &str, kind: QuotaKind) -> Option<(NonZeroU64, ClientMatch)> {
         let login = self.login.as_ref()?;
-        login.access.borrow().quotas.limit(login.principal.name(), kind)
+        login.access.borrow().quotas.client_limit(login.principal.name(), client_id, kind)
     }
 
     /// Completes when the client's user has been deleted. The caller must then close the connection.

@@ -15,6 +15,7 @@ pub mod forward;
 mod golden;
 mod group_admin;
 mod level;
+mod mutation_limits;
 pub mod owner;
 mod partition_limit;
 mod partitions;

@@ -17,6 +17,7 @@ use walrus_metadata::state::{
 };
 
 use super::Broker;
+use super::mutation_limits::cost_of_settings;
 use super::settings::{self, Change};
 use crate::access::{Operation, Session, audit, topic_of};
 use crate::config::Config;
@@ -43,6 +44,11 @@ pub async fn register_for(
         }
     }
     session.require_create(topic.name())?;
+    if let Err(rejection) = broker.check_segment_limits(session, settings) {
+        // Applications register their topics at every start, including those that an administrator has created.
+        broker.log.catch_up().await?;
+        return broker.log.partitions().get(name).ok_or(rejection).and_then(|_| check_settings(broker, name, settings));
+    }
     let registered = register_as(broker, session.owner(), name, settings).await;
     if registered != Ok(false) {
         audit::outcome(session, "created a topic", name, &registered);
@@ -145,6 +151,9 @@ fn reject_reserved(name: &str) -> Result<(), BrokerError> {
 async fn propose_creation(broker: &Broker, name: &str, config: TopicConfig) -> Result<bool, BrokerError> {
     // Consumer groups and transactions must work in a cluster that is at its limit.
     let is_exempt = is_internal(name);
+    if !is_exempt {
+        broker.admit_partitions(config.owner.as_deref(), config.partitions).await?;
+    }
     let _reserved = if is_exempt {
         None
     } else {
@@ -226,10 +235,11 @@ pub async fn add_partitions(broker: &Broker, name: &str, partitions: u32) -> Res
             format!("{name} has {existing} partitions; the new count must be higher, and at most {PARTITIONS_MAX}");
         return Err(BrokerError::new(ErrorKind::BadRequest, text));
     }
+    broker.admit_partitions(topic.config().owner.as_deref(), partitions - existing).await?;
     let _reserved =
         broker.partition_limit.reserve(&broker.log, topic.config().owner.as_deref(), partitions - existing).await?;
     let (name, placements, at_ms) = (name.to_owned(), Vec::new(), now_ms());
-    propose_and_apply(broker, Command::AddPartitions { name, id: topic.id, partitions, placements, at_ms }).await
+    propose_admitted(broker, Command::AddPartitions { name, id: topic.id, partitions, placements, at_ms }).await
 }
 
 /// Rejects a client's attempt to write to, change or delete an internal topic.
@@ -262,9 +272,10 @@ pub async fn configure(
     }
     // MirrorMaker and operators repeat unchanged settings periodically. A retry after a timeout must still wait below.
     if config != current {
+        broker.admit_mutations(cost_of_settings(&current, &config)).await;
         tracing::info!(topic = name, settings = ?config.overrides, "changing topic settings at a client's request");
         let changes = vec![ConfigChange::Replace(Box::new(config))];
-        propose_and_apply(broker, Command::ConfigureTopic { name: name.to_owned(), id, configured, changes }).await?;
+        propose_admitted(broker, Command::ConfigureTopic { name: name.to_owned(), id, configured, changes }).await?;
     }
     wait_until_in_effect(broker, Some(name)).await
 }
@@ -320,8 +331,15 @@ pub async fn delete_records(broker: &Broker, name: &str, upto: Option<Offset>) -
     Ok(log_start_offset.max(upto))
 }
 
-/// Proposes a metadata change and waits until this node's partitions reflect it.
+/// Proposes a metadata change and waits until this node's partitions reflect it. On a client's connection, it first
+/// waits for that client's `controller_mutation_rate`, so the caller must hold no lock or permit.
 pub(super) async fn propose_and_apply(broker: &Broker, command: Command) -> Result<(), BrokerError> {
+    broker.admit_mutations(1).await;
+    propose_admitted(broker, command).await
+}
+
+/// Like [`propose_and_apply`], for a change that the caller has charged to the client.
+async fn propose_admitted(broker: &Broker, command: Command) -> Result<(), BrokerError> {
     let outcome = broker.context.metadata.propose(command).await?;
     broker.log.wait_reconciled().await;
     if outcome == Outcome::Stale {
@@ -342,6 +360,7 @@ pub async fn delete(broker: &Arc<Broker>, name: &str) -> Result<(), BrokerError>
 /// Like [`delete`], but fails if the name belongs to a topic with another id.
 pub async fn delete_by_id(broker: &Arc<Broker>, name: &str, id: PartitionId) -> Result<(), BrokerError> {
     check_deletable(broker, name)?;
+    broker.admit_mutations_of(name).await;
     // Logged before the proposal, which may take effect even if this node never learns its outcome.
     tracing::info!(topic = name, "deleting a topic at a client's request");
     let command = Command::DeleteTopic { name: name.to_owned(), id };

@@ -11,6 +11,7 @@
 //! `stored_reply`.
 
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,6 +39,7 @@ use self::connection::Channel;
 use self::detect_protocol::Protocol;
 pub use self::login::LoginThread;
 use self::login::Port;
+use crate::access::quotas;
 use crate::broker::Broker;
 use crate::budget::turns::{self, Turns};
 use crate::config::Auth;
@@ -114,14 +116,15 @@ async fn serve(socket: TcpStream, slot: LoginSlot, port: Arc<Port>) {
     };
     let Some(admitted) = admitted else { return };
     let user_turns = admitted.session.owner().map(|user| port.broker.turns.get(user, Turns::default));
+    let session = admitted.session.clone();
+    let connection = pin!(async move {
+        match admitted.protocol {
+            protocol @ (Protocol::Text | Protocol::Lines) => {
+                text::Connection::new(Channel::new(admitted)).with_lines(protocol == Protocol::Lines).run().await
+            }
+            Protocol::Kafka => Box::pin(kafka::Connection::new(Channel::new(admitted), number).run()).await,
+        }
+    });
     // Errors that matter were logged where they occurred.
-    let _ = match admitted.protocol {
-        protocol @ (Protocol::Text | Protocol::Lines) => {
-            let uses_lines = protocol == Protocol::Lines;
-            turns::scope(user_turns, text::Connection::new(Channel::new(admitted)).with_lines(uses_lines).run()).await
-        }
-        Protocol::Kafka => {
-            turns::scope(user_turns, Box::pin(kafka::Connection::new(Channel::new(admitted), number).run())).await
-        }
-    };
+    let _ = turns::scope(user_turns, quotas::metered(session, connection)).await;
 }

@@ -27,6 +27,13 @@ impl<O: PendingResponses> Channel<O> {
         self.meter.charge(&self.broker.buckets, kind, bytes)
     }
 
+    /// Charges the time that the connection has run since the last call. Returns the pause in milliseconds.
+    #[inline]
+    pub(super) fn charge_time(&mut self) -> i32 {
+        self.meter.refresh(&self.session, &self.broker.buckets);
+        self.meter.charge_time(&self.broker.buckets)
+    }
+
     /// Sends replies until the pause is over, the quota changes or the broker shuts down.
     ///
     /// Fails after a frame timeout if the client has closed the connection, and drops its waiting requests: handling

@@ -23,6 +23,7 @@
 //! | | Forwarded Kafka batches |
 //! | | Segment files that were another segment's before |
 //! | | Owners of topics, groups and transactional ids; quotas on what a user holds |
+//! | | Quotas for client ids, addresses, request time and metadata changes |
 //!
 //! CONTRIBUTING.md describes how to put a feature behind a level.
 
@@ -81,6 +82,8 @@ impl Level {
     pub const FORWARDED_BATCHES: Level = Level(3);
     /// A segment file can have a reuse mark, and the bytes of an expired segment after it.
     pub const FILE_REUSE: Level = Level(3);
+    /// Quotas can name client ids and addresses, and limit request time, metadata changes and new connections.
+    pub const KAFKA_QUOTAS: Level = Level(3);
     /// Stored state names the user that it counts against, and quotas can limit what a user holds.
     pub const OWNERS: Level = Level(3);
 }

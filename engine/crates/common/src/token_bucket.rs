@@ -1,4 +1,4 @@
-//! Limits a rate of bytes, for the quotas of clients and for background work.
+//! Limits a rate, usually of bytes, for the quotas of clients and for background work.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -13,7 +13,7 @@ const BACKGROUND_BURST: Duration = Duration::from_millis(100);
 /// the bucket, which also forgives the debt that accrued at the old rate.
 #[derive(Debug)]
 pub struct TokenBucket {
-    bytes_per_second: u64,
+    tokens_per_second: u64,
     burst: Duration,
     origin: Instant,
     /// When the bucket is full again, in nanoseconds since `origin`.
@@ -22,9 +22,9 @@ pub struct TokenBucket {
 
 impl TokenBucket {
     /// Creates a full bucket, which saves up unused bandwidth for at most `burst`. Panics if the rate is 0.
-    pub fn new(bytes_per_second: u64, burst: Duration, now: Instant) -> Self {
-        assert!(bytes_per_second > 0, "the rate was validated");
-        TokenBucket { bytes_per_second, burst, origin: now, full_at_ns: AtomicU64::new(0) }
+    pub fn new(tokens_per_second: u64, burst: Duration, now: Instant) -> Self {
+        assert!(tokens_per_second > 0, "the rate was validated");
+        TokenBucket { tokens_per_second, burst, origin: now, full_at_ns: AtomicU64::new(0) }
     }
 
     /// Creates a bucket for background work.
@@ -32,8 +32,8 @@ impl TokenBucket {
         TokenBucket::new(bytes_per_second, BACKGROUND_BURST, Instant::now())
     }
 
-    pub fn bytes_per_second(&self) -> u64 {
-        self.bytes_per_second
+    pub fn tokens_per_second(&self) -> u64 {
+        self.tokens_per_second
     }
 
     /// Returns true if the bucket behaves like a new one.
@@ -41,10 +41,10 @@ impl TokenBucket {
         self.origin + Duration::from_nanos(self.full_at_ns.load(Ordering::Relaxed)) <= now
     }
 
-    /// Takes `bytes` from the bucket, and returns the time until it is out of debt. Charging 0 bytes only asks.
-    pub fn charge(&self, bytes: u64, now: Instant) -> Duration {
+    /// Takes `tokens` from the bucket, and returns the time until it is out of debt. Charging 0 only asks.
+    pub fn charge(&self, tokens: u64, now: Instant) -> Duration {
         let now_ns = now.saturating_duration_since(self.origin).as_nanos() as u64;
-        let cost_ns = (u128::from(bytes) * SECOND_NS).div_ceil(self.bytes_per_second.into());
+        let cost_ns = (u128::from(tokens) * SECOND_NS).div_ceil(self.tokens_per_second.into());
         let after = |before: u64| before.max(now_ns).saturating_add(cost_ns.try_into().unwrap_or(u64::MAX));
         let (Ok(before) | Err(before)) =
             self.full_at_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |before| Some(after(before)));

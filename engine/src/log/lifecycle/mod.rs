@@ -16,6 +16,7 @@ pub mod claim;
 pub mod data_loss;
 pub mod decommission;
 pub mod disk_full;
+mod early_rollovers;
 pub mod producer_replay;
 pub mod readiness;
 pub mod reconciler;

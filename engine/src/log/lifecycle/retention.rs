@@ -14,7 +14,7 @@ use walrus_metadata::state::segment_spec::record_bytes;
 use walrus_metadata::state::{Command, PartitionInfo, Phase, TopicInfo};
 use walrus_store::Segment;
 
-use super::rollover;
+use super::{early_rollovers, rollover};
 use crate::log::Log;
 use crate::log::partition::Partition;
 use crate::log::partition::activity::Watcher;
@@ -44,7 +44,7 @@ async fn check_periodically(log: &Arc<Log>) {
             has_aged(log, partition, &clock) || plan(log, partition, Some(&clock)).is_some()
         });
         let aged = due.iter().filter(|partition| has_aged(log, partition, &clock)).cloned().collect();
-        rollover::hand_over(log, aged).await;
+        rollover::hand_over(log, early_rollovers::admit(log, aged)).await;
         for partition in due {
             retain(log, &partition, Some(&clock)).await;
         }

@@ -18,7 +18,7 @@ use super::produce::forward::Redirect;
 use super::produce::order::{LeaderDeadline, PendingRetries};
 use super::produce::validation::Validator;
 use super::reauthentication::Exchange;
-use super::request::{Header, Request};
+use super::request::{Header, Request, peek_client_id};
 use super::wire::Encode;
 use super::{frame_bytes, frame_bytes_max, request_size};
 use crate::access::quotas::QuotaKind;
@@ -144,10 +144,7 @@ impl Connection {
     async fn handle_frames(&mut self, input: &mut Input) -> Result<bool, Close> {
         let mut any = false;
         loop {
-            if self.channel.must_pause(QuotaKind::Produce) && starts_with_produce(input.bytes()) {
-                Box::pin(self.channel.pause(QuotaKind::Produce, input)).await?;
-                self.channel.pending_responses.restart_failure_window();
-            }
+            self.wait_for_quotas(input).await?;
             let Some(end) = self.frame_end(input.bytes())? else { return Ok(any) };
             any = true;
             let bytes = &input.bytes()[PREFIX_BYTES..end];
@@ -183,8 +180,23 @@ impl Connection {
                 let request = Request::parse(&bytes)?.with_limits(&self.channel.broker.context.config, end);
                 Box::pin(self.dispatch(request)).await?;
             }
+            // This covers the encoding of the response, and the requests whose responses announce no pause.
+            self.channel.charge_time();
             self.channel.wait_for_capacity().await?;
         }
+    }
+
+    /// Pauses before the first request, which may be incomplete, while its client is over a quota.
+    async fn wait_for_quotas(&mut self, input: &mut Input) -> Result<(), Close> {
+        let Some(client_id) = peek_client_id(input.bytes()) else { return Ok(()) };
+        self.channel.meter.set_client_id(&self.channel.session, &self.channel.broker.buckets, client_id);
+        for kind in [QuotaKind::RequestTime, QuotaKind::Produce] {
+            if self.channel.must_pause(kind) && (kind != QuotaKind::Produce || starts_with_produce(input.bytes())) {
+                Box::pin(self.channel.pause(kind, input)).await?;
+                self.channel.pending_responses.restart_failure_window();
+            }
+        }
+        Ok(())
     }
 
     /// Returns the end of the first frame, or `None` if it is incomplete.
@@ -263,7 +275,8 @@ impl Connection {
             version: request.header.version,
             access: OnceLock::new(),
         };
-        let response = self.channel.send_while(apis::start(&context, request)?).await??;
+        let mut response = self.channel.send_while(apis::start(&context, request)?).await??;
+        response.throttle(self.channel.charge_time());
         self.respond(request.header, &*response);
         Ok(())
     }

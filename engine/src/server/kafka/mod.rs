@@ -6,8 +6,8 @@
 //!    └──── responses, in request order ◀── produce::PendingProduces ◀── high watermarks
 //! ```
 //! `apis` lists the APIs with their handlers, and `messages` declares their fields with the macro of `wire`. A
-//! handler turns a decoded request into a response, and looks at the version only where the semantics differ. Only
-//! `Produce` and `Fetch` have quotas, so `throttle_time_ms` is 0 in all other responses.
+//! handler turns a decoded request into a response, and looks at the version only where the semantics differ. The
+//! connection fills in `throttle_time_ms`.
 
 mod access;
 mod admin;

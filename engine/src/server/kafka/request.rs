@@ -1,6 +1,7 @@
 //! Parses the header of a request, and writes the header of its response.
 
 use walrus_common::records::PREFIX_BYTES;
+use walrus_security::quota::Entity;
 
 use super::apis::Api;
 use super::errors::Code;
@@ -59,6 +60,15 @@ impl Header {
             }
         }
     }
+}
+
+/// Returns the client id in a frame that may be incomplete, or `None` if it has not arrived. A null id is empty, and
+/// one that is too long for any quota to name is cut after the first excess byte.
+pub(super) fn peek_client_id(frame: &[u8]) -> Option<&[u8]> {
+    // The API key, the version and the correlation id come first.
+    let (length, rest) = frame.get(PREFIX_BYTES + 8..)?.split_first_chunk()?;
+    let length = usize::try_from(i16::from_be_bytes(*length)).unwrap_or(0);
+    rest.get(..length.min(Entity::CLIENT_ID_BYTES_MAX + 1))
 }
 
 /// A parsed request header and the unparsed body.

@@ -106,6 +106,12 @@ impl Connection {
         let mut any = false;
         loop {
             self.channel.session.refresh();
+            if any {
+                self.channel.charge_time();
+            }
+            if self.channel.must_pause(QuotaKind::RequestTime) && !input.bytes().is_empty() {
+                Box::pin(self.channel.pause(QuotaKind::RequestTime, input)).await?;
+            }
             if self.must_pause_writes(input.bytes()) {
                 Box::pin(self.channel.pause(QuotaKind::Produce, input)).await?;
             }
@@ -126,8 +132,8 @@ impl Connection {
                 Next::Incomplete { missing } => {
                     self.channel.missing = missing;
                     input.consume(consumed);
-                    if consumed > 0 && self.must_pause_writes(input.bytes()) {
-                        // Pause now, while the partial frame is still small.
+                    if consumed > 0 && self.channel.meter.is_limited() {
+                        // Any pause must begin now, while the partial frame is still small.
                         continue;
                     }
                     return Ok(any);

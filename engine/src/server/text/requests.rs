@@ -141,6 +141,10 @@ async fn dispatch(
         // The connection handles these itself.
         Request::Put { .. } | Request::Append { .. } | Request::Ping => return Ok(BrokerResponse::Done),
     };
+    if let BrokerRequest::Seek { topic, .. } | BrokerRequest::DeleteGroup { topic, .. } = broker_request {
+        // The leader proposes these, but only this node knows the client.
+        broker.admit_mutations_of(topic).await;
+    }
     broker.handle_with_report(broker_request, context, report).await
 }
 

@@ -137,6 +137,8 @@ fn a_topic_has_no_owner_below_level_3() {
 fn writes_stop_at_the_storage_quota_and_resume_after_a_deletion() {
     let mut node = start(&[]);
     node.set_quota(Some("greedy"), "max_storage_bytes", Some(100.0));
+    // Tiny segments need this.
+    node.allow("greedy", Operation::AlterConfigs, Resource::Cluster);
     for (user, topic) in [("greedy", "large segment_entries=1"), ("greedy", "small"), ("modest", "other")] {
         assert_eq!(node.text(user).text(&format!("REGISTER {topic}")), "OK");
     }

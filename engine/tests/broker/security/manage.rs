@@ -57,7 +57,11 @@ impl Node {
 
     /// Sets or removes the quota of a user, or the default.
     pub fn set_quota(&mut self, user: Option<&str>, key: &str, rate: Option<f64>) {
-        assert_eq!(alter_quota(&mut self.admin, quota("user", user, key, rate)), 0);
+        self.set_entity_quota(&[("user", user)], key, rate);
+    }
+
+    pub fn set_entity_quota(&mut self, parts: &[(&str, Option<&str>)], key: &str, rate: Option<f64>) {
+        assert_eq!(alter_quota(&mut self.admin, entity_quota(parts, key, rate)), 0);
     }
 }
 
@@ -113,9 +117,15 @@ fn all_acls() -> DescribeAclsRequest {
 }
 
 fn quota(entity_type: &str, name: Option<&str>, key: &str, rate: Option<f64>) -> AlterClientQuotasRequest {
-    let entity = EntityData::default().with_entity_type(text(entity_type)).with_entity_name(name.map(text));
+    entity_quota(&[(entity_type, name)], key, rate)
+}
+
+pub fn entity_quota(parts: &[(&str, Option<&str>)], key: &str, rate: Option<f64>) -> AlterClientQuotasRequest {
+    let entity = parts.iter().map(|&(entity_type, name)| {
+        EntityData::default().with_entity_type(text(entity_type)).with_entity_name(name.map(text))
+    });
     let operation = OpData::default().with_key(text(key)).with_value(rate.unwrap_or(0.0)).with_remove(rate.is_none());
-    let entry = EntryData::default().with_entity(vec![entity]).with_ops(vec![operation]);
+    let entry = EntryData::default().with_entity(entity.collect()).with_ops(vec![operation]);
     AlterClientQuotasRequest::default().with_entries(vec![entry])
 }
 
@@ -182,13 +192,17 @@ fn an_acl_applies_as_soon_as_it_is_created_or_deleted() {
 }
 
 #[test]
-fn only_byte_rates_of_users_are_accepted_as_quotas() {
+fn only_quotas_that_would_be_enforced_are_accepted() {
     const KEY: &str = "producer_byte_rate";
     let mut node = Node::start(&[]);
     let mut rejected = vec![
-        quota("client-id", Some("a"), KEY, Some(1.0)),
-        quota("ip", None, "connection_creation_rate", Some(1.0)),
-        quota("user", Some("a"), "request_percentage", Some(1.0)),
+        quota("client-id", Some("a"), "max_groups", Some(1.0)),
+        quota("client-id", Some(&"a".repeat(256)), KEY, Some(1.0)),
+        quota("ip", None, KEY, Some(1.0)),
+        quota("ip", Some("localhost"), "connection_creation_rate", Some(1.0)),
+        quota("user", None, "connection_creation_rate", Some(1.0)),
+        quota("user", Some("a"), "request_percentage", Some(0.0001)),
+        entity_quota(&[("user", None), ("ip", None)], KEY, Some(1.0)),
         quota("user", Some(""), KEY, Some(1.0)).with_validate_only(true),
     ];
     rejected.extend([0.0, -1.0, 1.5, f64::NAN, f64::INFINITY].map(|rate| quota("user", None, KEY, Some(rate))));
@@ -205,6 +219,30 @@ fn only_byte_rates_of_users_are_accepted_as_quotas() {
     };
     let found = [rates("user", 2, None), rates("user", 1, None), rates("user", 0, Some("a")), rates("ip", 2, None)];
     assert_eq!(found, [vec![7, 8], vec![7], vec![8], vec![]]);
+}
+
+#[test]
+fn a_strict_quota_filter_omits_entities_with_further_parts() {
+    const KEY: &str = "request_percentage";
+    let mut node = Node::start(&[]);
+    node.set_entity_quota(&[("user", Some("a")), ("client-id", Some("c"))], KEY, Some(0.5));
+    node.set_entity_quota(&[("client-id", None)], KEY, Some(12.25));
+    node.set_quota(Some("a"), KEY, Some(1.0));
+    for (is_strict, expected) in [(false, "0.5 12.25"), (true, "12.25")] {
+        let any = ComponentData::default().with_entity_type(text("client-id")).with_match_type(2).with_match(None);
+        let request = DescribeClientQuotasRequest::default().with_components(vec![any]).with_strict(is_strict);
+        let entries = node.admin.kafka(&request, 1).entries;
+        let values: Vec<_> = entries.iter().flatten().map(|entry| entry.values[0].value.to_string()).collect();
+        assert_eq!(values.join(" "), expected);
+    }
+}
+
+#[test]
+fn level_2_has_only_the_byte_rates_of_users_as_quotas() {
+    let mut node = Node::start(&["--test-levels", "1-2"]);
+    node.set_quota(None, "producer_byte_rate", Some(1.0));
+    assert_eq!(alter_quota(&mut node.admin, quota("client-id", None, "producer_byte_rate", Some(1.0))), 42);
+    assert_eq!(alter_quota(&mut node.admin, quota("user", None, "request_percentage", Some(1.0))), 42);
 }
 
 #[test]

@@ -9,6 +9,7 @@ mod modes;
 mod oauth;
 mod peer_port;
 mod quotas;
+mod request_quotas;
 mod strangers;
 mod tls;
 mod wire;

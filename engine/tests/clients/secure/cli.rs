@@ -173,6 +173,17 @@ fn users_acls_and_quotas_are_created_listed_and_deleted() {
     let rows: Vec<_> = quotas.as_array().expect("is a list").iter().map(|row| keys.map(|key| &row[key])).collect();
     assert_eq!(json!(rows), json!([[null, null, 5000, null], ["alice", 1 << 20, null, 7]]));
 
+    cli.admin("quota set --user alice --default-client-id --request-time 12.5% --mutations 0.5");
+    cli.admin("quota set --ip 10.0.0.1 --connection-rate 9");
+    cli.admin("quota set --client-id app --produce 1MiB");
+    cli.admin("quota delete --client-id app");
+    cli.fails(&format!("{ADMIN} quota set --default-ip --produce 1MiB"), "no other quota");
+    let quotas = cli.admin("quota list");
+    let keys = ["entity", "ip", "request_percentage", "controller_mutation_rate", "connection_creation_rate"];
+    let rows = [2_usize, 3].map(|row| keys.map(|key| quotas[row][key].clone()));
+    let expected = json!([[["user", "client-id"], null, 12.5, 0.5, null], [["ip"], "10.0.0.1", null, null, 9]]);
+    assert_eq!(json!(rows), expected);
+
     cli.admin("topic create owned --partitions 2");
     cli.admin("topic alter owned --owner alice");
     let held = json!({ "user": "alice", "resource": "partitions", "used": 2, "node": null });

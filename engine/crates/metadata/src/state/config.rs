@@ -116,6 +116,9 @@ fn one() -> u32 {
 }
 
 impl TopicConfig {
+    /// The size below which a user's segments are limited. It is the lowest `segment.bytes` that Kafka allows.
+    pub const SMALL_SEGMENT_BYTES: u64 = 1 << 20;
+
     /// Sets a Kafka setting to a validated value, or removes it. After a removal, call [`TopicConfig::inherit`].
     pub fn set(&mut self, name: &str, value: Option<&str>) {
         self.inherited.remove(name);
@@ -220,7 +223,9 @@ impl TopicConfig {
         }
         match self.effective_retention_bytes() {
             Some(kept) if !self.overrides.contains_key(SEGMENT_BYTES) => {
-                self.segment_bytes.min(DATA_START + (kept / SEGMENTS_KEPT_MIN).max(1))
+                // Otherwise a user could make each of its batches cost a rollover and a trim.
+                let floor = if self.owner.is_some() { Self::SMALL_SEGMENT_BYTES } else { 1 };
+                self.segment_bytes.min(DATA_START + (kept / SEGMENTS_KEPT_MIN).max(floor))
             }
             _ => self.segment_bytes,
         }

@@ -13,8 +13,8 @@ use std::sync::OnceLock;
 use serde::{Deserialize, Serialize};
 use walrus_common::level::Level;
 
-use crate::acl::{Acl, Index, Rules, is_name};
-use crate::quota::{QuotaKind, Quotas};
+use crate::acl::{Acl, Index, Rules};
+use crate::quota::{Entity, QuotaKind, Quotas};
 use crate::{Credential, Principal, Scram, Secret, SecurityError, check_user_name, require};
 
 /// A user who logs in with a password.
@@ -46,6 +46,8 @@ pub enum Change {
     DeleteAcl(Acl),
     /// Sets a limit in the unit of its kind, or removes it. `user` is `None` for the default.
     SetQuota { user: Option<String>, kind: QuotaKind, rate: Option<NonZeroU64> },
+    /// The same for any entity. Use [`Change::set_quota`].
+    SetEntityQuota { entity: Entity, kind: QuotaKind, rate: Option<NonZeroU64> },
 }
 
 /// Why a [`Change`] had no effect.
@@ -60,6 +62,14 @@ pub enum ChangeError {
 }
 
 impl Change {
+    /// Returns the change that sets or removes a limit, in the form that needs the lowest feature level.
+    pub fn set_quota(entity: Entity, kind: QuotaKind, rate: Option<NonZeroU64>) -> Self {
+        match entity {
+            Entity::User(user) => Change::SetQuota { user, kind, rate },
+            entity => Change::SetEntityQuota { entity, kind, rate },
+        }
+    }
+
     /// Checks what does not depend on the current state.
     pub fn validate(&self) -> Result<(), SecurityError> {
         let check_count = |count| require((1..=Scram::ALL.len()).contains(&count), "name one or two SCRAM mechanisms");
@@ -67,15 +77,11 @@ impl Change {
             Change::SetCredentials { user, credentials } => check_user_name(user).and(check_count(credentials.len())),
             Change::DeleteCredentials { user, scrams } => check_user_name(user).and(check_count(scrams.len())),
             Change::CreateAcl(acl) | Change::DeleteAcl(acl) => acl.validate(),
-            Change::SetQuota { user: Some(user), kind, rate: Some(_) } if user == Principal::ADMIN => require(
-                !kind.name().starts_with("max_"),
+            Change::SetQuota { user, kind, rate } => Entity::User(user.clone()).validate(*kind).and(require(
+                user.as_deref() != Some(Principal::ADMIN) || rate.is_none() || QuotaKind::RATES.contains(kind),
                 "admin is exempt from the limits on what a user holds; give the application a user of its own",
-            ),
-            // A quota may also name the subject of a certificate, `admin` or `ANONYMOUS`.
-            Change::SetQuota { user, .. } => require(
-                user.as_deref().is_none_or(is_name),
-                "the user of a quota must have 1 to 1024 bytes and no control characters",
-            ),
+            )),
+            Change::SetEntityQuota { entity, kind, .. } => entity.validate(*kind),
         }
     }
 
@@ -85,6 +91,7 @@ impl Change {
             Change::SetQuota { kind, .. } if kind.key().level > Level::ACCESS => {
                 (kind.key().level, "quotas other than the byte rates of users")
             }
+            Change::SetEntityQuota { .. } => (Level::KAFKA_QUOTAS, "quotas for client ids and addresses"),
             _ => (Level::ACCESS, "users, ACLs and quotas"),
         }
     }
@@ -96,7 +103,9 @@ impl Change {
             Change::DeleteCredentials { .. } => ChangeError::NotFound("credential"),
             Change::CreateAcl(_) => ChangeError::Full { what: "ACLs", limit: Access::ACLS_MAX },
             Change::DeleteAcl(_) => ChangeError::NotFound("ACL"),
-            Change::SetQuota { .. } => ChangeError::Full { what: "quotas", limit: Quotas::USERS_MAX },
+            Change::SetQuota { .. } | Change::SetEntityQuota { .. } => {
+                ChangeError::Full { what: "quotas", limit: Quotas::USERS_MAX }
+            }
         }
     }
 }
@@ -135,7 +144,8 @@ impl Access {
                 self.acls.contains(acl) || self.acls.len() < Self::ACLS_MAX && self.acls.insert(acl.clone())
             }
             Change::DeleteAcl(acl) => self.acls.remove(acl),
-            Change::SetQuota { user, kind, rate } => self.quotas.set(user.as_deref(), *kind, *rate),
+            Change::SetQuota { user, kind, rate } => self.quotas.set(&Entity::User(user.clone()), *kind, *rate),
+            Change::SetEntityQuota { entity, kind, rate } => self.quotas.set(entity, *kind, *rate),
         }
     }
 

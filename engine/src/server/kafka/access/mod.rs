@@ -7,10 +7,12 @@ pub(super) mod acls;
 pub(super) mod quotas;
 pub(super) mod users;
 
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use walrus_security::access::{AccessSnapshot, Change, ChangeError};
 use walrus_security::acl::Acl;
+use walrus_security::quota::QuotaKind;
 
 use super::errors::{ApiError, Code, api_error};
 use super::handler::RequestContext;
@@ -81,11 +83,16 @@ fn audit_text(change: &Change) -> (&'static str, String) {
         Change::DeleteAcl(acl) => ("deleted an ACL", rule(acl)),
         Change::SetQuota { user, kind, rate } => {
             let owner = user.as_ref().map_or_else(|| "the default".to_owned(), |user| format!("User:{user}"));
-            match rate {
-                Some(rate) => ("set a quota", format!("{}={rate} for {owner}", kind.name())),
-                None => ("removed a quota", format!("{} for {owner}", kind.name())),
-            }
+            quota_text(&owner, *kind, *rate)
         }
+        Change::SetEntityQuota { entity, kind, rate } => quota_text(&entity.to_string(), *kind, *rate),
+    }
+}
+
+fn quota_text(owner: &str, kind: QuotaKind, rate: Option<NonZeroU64>) -> (&'static str, String) {
+    match rate {
+        Some(rate) => ("set a quota", format!("{}={} for {owner}", kind.name(), kind.key().unit.encode(rate.get()))),
+        None => ("removed a quota", format!("{} for {owner}", kind.name())),
     }
 }
 

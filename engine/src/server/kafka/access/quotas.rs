@@ -1,10 +1,9 @@
-//! `DescribeClientQuotas` and `AlterClientQuotas`. The only entity that has quotas is the user.
+//! `DescribeClientQuotas` and `AlterClientQuotas` (KIP-546).
 
 use std::collections::BTreeSet;
-use std::num::NonZeroU64;
 
 use walrus_security::access::Change;
-use walrus_security::quota::{Quota, QuotaKind, Quotas};
+use walrus_security::quota::{Entity, Quota, QuotaKind, Quotas};
 
 use super::{Entry, apply, current_access, invalid};
 use crate::server::connection::Close;
@@ -13,11 +12,11 @@ use crate::server::kafka::errors::{ApiError, Code, code_and_message};
 use crate::server::kafka::handler::RequestContext;
 use crate::server::kafka::messages::access::{
     AlterClientQuotasRequest, AlterClientQuotasResponse, AlteredEntity, DescribeClientQuotasRequest,
-    DescribeClientQuotasResponse, DescribedQuota, QuotaAlteration, QuotaAlterationResult, QuotaEntity, QuotaValue,
+    DescribeClientQuotasResponse, DescribedQuota, QuotaAlteration, QuotaAlterationResult, QuotaComponent, QuotaEntity,
+    QuotaValue,
 };
 
-const USER: &str = "user";
-const ENTITY_TYPES: [&str; 3] = [USER, "client-id", "ip"];
+const ENTITY_TYPES: [&str; 3] = [Entity::USER, Entity::CLIENT_ID, Entity::IP];
 /// The values of `match_type`.
 const MATCH_NAME: i8 = 0;
 const MATCH_DEFAULT: i8 = 1;
@@ -70,7 +69,7 @@ fn alteration_response<'a>(
     AlterClientQuotasResponse { entries: entries.collect(), ..Default::default() }
 }
 
-/// Returns the quotas that match a filter. A filter that names a client id or an IP address matches none.
+/// Returns the quotas that match a filter. A strict one also excludes entities with further parts.
 fn select<'a>(
     quotas: &'a Quotas,
     filter: &DescribeClientQuotasRequest<'_>,
@@ -87,47 +86,52 @@ fn select<'a>(
             return Err(invalid("a quota filter must match a name, the default, or any entity"));
         }
     }
-    let matches = |user: Option<&str>| match &filter.components[..] {
-        [] => !filter.strict,
-        [only] => only.entity_type == USER && (only.match_type == MATCH_ANY || only.match_ == user),
-        _ => false,
-    };
-    let named = quotas.users.iter().map(|(user, quota)| (Some(user.as_str()), quota));
-    let all = std::iter::once((None, &quotas.default)).chain(named);
-    Ok(all.filter(|(user, quota)| !quota.is_empty() && matches(*user)).map(describe).collect())
+    if types.contains(Entity::IP) && types.len() > 1 {
+        return Err(invalid("a quota filter cannot combine an address with a user or a client id; send two requests"));
+    }
+    let selected = quotas.entries().filter(|(parts, _)| {
+        (!filter.strict || parts.len() == filter.components.len())
+            && filter.components.iter().all(|component| parts.iter().any(|part| is_match(component, *part)))
+    });
+    Ok(selected.map(|(parts, quota)| describe(&parts, quota)).collect())
 }
 
-fn describe<'a>((user, quota): (Option<&'a str>, &Quota)) -> DescribedQuota<'a> {
+fn is_match(component: &QuotaComponent<'_>, (entity_type, name): (&str, Option<&str>)) -> bool {
+    if component.entity_type != entity_type {
+        return false;
+    }
+    component.match_type == MATCH_ANY
+        || component.match_ == name
+        || entity_type == Entity::IP && component.match_.map(Entity::canonical_address).as_deref() == name
+}
+
+fn describe<'a>(parts: &[(&'a str, Option<&'a str>)], quota: &Quota) -> DescribedQuota<'a> {
+    let values =
+        quota.iter().map(|(kind, rate)| QuotaValue { key: kind.name(), value: kind.key().unit.encode(rate.get()) });
     DescribedQuota {
-        entity: vec![QuotaEntity { entity_type: USER, entity_name: user }],
-        values: quota.iter().map(|(kind, rate)| QuotaValue { key: kind.name(), value: rate.get() as f64 }).collect(),
+        entity: parts.iter().map(|&(entity_type, entity_name)| QuotaEntity { entity_type, entity_name }).collect(),
+        values: values.collect(),
     }
 }
 
 /// Validates one entry. `seen` holds the limits that the request has named so far.
-fn parse<'a>(alteration: &QuotaAlteration<'a>, seen: &mut BTreeSet<(Option<&'a str>, QuotaKind)>) -> Entry {
-    let [AlteredEntity { entity_type: USER, entity_name: user }] = alteration.entity[..] else {
-        return Err(invalid("quotas for client ids and IP addresses are not supported; name one user, or the default"));
-    };
+fn parse(alteration: &QuotaAlteration<'_>, seen: &mut BTreeSet<(Entity, QuotaKind)>) -> Entry {
+    let entity = Entity::from_parts(alteration.entity.iter().map(|part| (part.entity_type, part.entity_name)))
+        .ok_or_else(|| invalid("the entity is not supported; name a user, a client-id, both, or an ip"))?;
     let mut changes = Vec::new();
     for operation in &alteration.ops {
         let kind = QuotaKind::from_name(operation.key).ok_or_else(|| {
             let known = QuotaKind::ALL.map(QuotaKind::name).join(", ");
             invalid(&format!("this quota is not supported; use one of {known}"))
         })?;
-        if !seen.insert((user, kind)) {
-            return Err((Code::InvalidRequest, format!("the request names {} twice for this user", kind.name())));
+        if !seen.insert((entity.clone(), kind)) {
+            return Err((Code::InvalidRequest, format!("the request names {} twice for this entity", kind.name())));
         }
-        let rate = if operation.remove { None } else { Some(parse_limit(operation.value)?) };
-        let change = Change::SetQuota { user: user.map(str::to_owned), kind, rate };
+        let rate = (!operation.remove).then(|| kind.key().unit.decode(operation.value)).transpose();
+        let rate = rate.map_err(|expected| invalid(&format!("{} must be {expected}", kind.name())))?;
+        let change = Change::set_quota(entity.clone(), kind, rate);
         change.validate().map_err(|error| invalid(&error))?;
         changes.push(change);
     }
     Ok(changes)
-}
-
-fn parse_limit(value: f64) -> Result<NonZeroU64, ApiError> {
-    let is_valid = value.fract() == 0.0 && value <= i64::MAX as f64;
-    let rate = NonZeroU64::new(value as u64).filter(|_| is_valid);
-    rate.ok_or_else(|| invalid("a quota must be a whole number from 1 to 2^63"))
 }

@@ -3,6 +3,7 @@
 pub(super) mod cluster;
 pub(super) mod configs;
 pub(super) mod features;
+mod mutation_quota;
 pub(super) mod partitions;
 pub(super) mod producers;
 pub(super) mod reassignments;

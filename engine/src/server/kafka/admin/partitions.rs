@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashSet};
 use walrus_common::types::{Offset, split_partition};
 use walrus_store::Segment;
 
+use super::mutation_quota::{CREATE_PARTITIONS_VERSION, MutationQuota};
 use crate::access::{Operation, Session, audit};
 use crate::broker::{Broker, topics};
 use crate::server::kafka::authorize::Reject;
@@ -55,12 +56,13 @@ pub async fn create_partitions<'a>(
     let CreatePartitionsRequest { topics, validate_only, .. } = request;
     let RequestContext { broker, session, .. } = context;
     let mut results = Vec::with_capacity(topics.len());
+    let mut quota = MutationQuota::new(context, CREATE_PARTITIONS_VERSION, validate_only);
     for topic in topics {
         let (error_code, error_message) =
-            code_and_message(add_partitions(broker, session, &topic, validate_only).await);
+            code_and_message(quota.run(add_partitions(broker, session, &topic, validate_only)).await);
         results.push(CreatePartitionsTopicResult { name: topic.name.echo(), error_code, error_message });
     }
-    CreatePartitionsResponse { results, ..Default::default() }
+    CreatePartitionsResponse { throttle_time_ms: quota.throttle_time_ms(), results }
 }
 
 /// Lists the replicas on this node with their sizes.

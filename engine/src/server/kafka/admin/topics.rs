@@ -8,6 +8,7 @@ use walrus_common::types::{PARTITIONS_MAX, Rotation, TopicSettings};
 use walrus_metadata::state::{State, TopicConfig};
 
 use super::configs::created_configs;
+use super::mutation_quota::{CREATE_TOPICS_VERSION, DELETE_TOPICS_VERSION, MutationQuota};
 use crate::access::{Operation, Resource, Session, audit};
 use crate::broker::settings::Change;
 use crate::broker::{Broker, topics};
@@ -86,9 +87,10 @@ pub async fn create_topics<'a>(
     let CreateTopicsRequest { topics: all, validate_only, .. } = request;
     let RequestContext { broker, session, .. } = context;
     let mut topics = Vec::with_capacity(all.len());
+    let mut quota = MutationQuota::new(context, CREATE_TOPICS_VERSION, validate_only);
     for wanted in &all {
         let name = wanted.name.echo();
-        let created = create(broker, session, wanted, validate_only).await;
+        let created = quota.run(create(broker, session, wanted, validate_only)).await;
         topics.push(match created {
             Ok((topic_id, _)) if !session.allows(Operation::DescribeConfigs, Resource::Topic(name)) => {
                 let topic_config_error_code = Code::TopicAuthorizationFailed;
@@ -108,7 +110,7 @@ pub async fn create_topics<'a>(
             }
         });
     }
-    CreateTopicsResponse { topics, ..Default::default() }
+    CreateTopicsResponse { throttle_time_ms: quota.throttle_time_ms(), topics }
 }
 
 pub async fn delete_topics<'a>(
@@ -119,17 +121,18 @@ pub async fn delete_topics<'a>(
     topics.extend(topic_names.into_iter().map(|name| DeleteTopicState { name: Some(name), topic_id: 0 }));
     let RequestContext { broker, session, .. } = context;
     let mut responses = Vec::with_capacity(topics.len());
+    let mut quota = MutationQuota::new(context, DELETE_TOPICS_VERSION, false);
     for DeleteTopicState { name, topic_id } in topics {
         let deleted = match (name, topic_id) {
-            (Some(name), 0) => delete(broker, session, name).await.map(|()| name.echo().into()),
-            (None, 1..) => delete_by_id(broker, session, topic_id).await.map(Cow::Owned),
+            (Some(name), 0) => quota.run(delete(broker, session, name)).await.map(|()| name.echo().into()),
+            (None, 1..) => quota.run(delete_by_id(broker, session, topic_id)).await.map(Cow::Owned),
             _ => Err((Code::InvalidRequest, "give either the name or the id of a topic".into())),
         };
         let name = deleted.as_ref().ok().cloned().or(name.map(|name| name.echo().into()));
         let (error_code, error_message) = code_and_message(deleted.map(drop));
         responses.push(DeletableTopicResult { name, topic_id, error_code, error_message });
     }
-    DeleteTopicsResponse { responses, ..Default::default() }
+    DeleteTopicsResponse { throttle_time_ms: quota.throttle_time_ms(), responses }
 }
 
 /// Creates a topic, or only validates the request. Returns the topic's id, if any, and the config that it has or would

@@ -69,7 +69,8 @@ impl Connection {
         found.iter().for_each(|(_, found)| found.count_as_consumed());
         // The quota may have changed during the wait.
         self.channel.session.refresh();
-        let throttle_time_ms = self.channel.charge(QuotaKind::Consume, bytes_of(&found));
+        let throttle_time_ms =
+            self.channel.charge(QuotaKind::Consume, bytes_of(&found)).max(self.channel.charge_time());
         let session_id = kept.session_id();
         let responses = match scope {
             Scope::Full(listed) => response::full(&mut kept.state, &sent, &listed, &mut found),

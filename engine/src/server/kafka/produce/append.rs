@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
-use walrus_common::records::kafka::RecordBatch;
+use walrus_common::records::kafka::{BadBatch, RecordBatch};
 
 use super::PartitionAppend;
 use super::transactional::Transaction;
+use crate::access::quotas::QuotaKind;
 use crate::broker::RETRY_INTERVAL;
 use crate::coordinators::internal_topic::is_internal;
 use crate::error::{BrokerError, ErrorKind};
@@ -74,7 +75,7 @@ impl Connection {
             }
         };
         if batch.is_compressed()
-            && let Err(bad) = self.validator.validate(self.channel.broker.log.decoders(), &mut batch).await
+            && let Err(bad) = self.validate_compressed(&mut batch).await
         {
             tracing::debug!(partition = %name, %bad, "rejected a compressed record batch");
             return rejected(bad.into());
@@ -96,6 +97,16 @@ impl Connection {
             self.pending_retries.record_outcome(&name, sequence, partition.code);
         }
         Ok(partition)
+    }
+
+    /// Validates a compressed batch, and charges that work at once, because the request may never complete.
+    async fn validate_compressed(&mut self, batch: &mut RecordBatch<'_>) -> Result<(), BadBatch> {
+        let validated = self.validator.validate(self.channel.broker.log.decoders(), batch).await;
+        let cost = self.channel.meter.decompression_cost(batch.total_bytes(), self.validator.output_bytes());
+        if cost > 0 {
+            self.channel.charge(QuotaKind::Produce, cost);
+        }
+        validated
     }
 
     /// Appends a valid batch, waiting for a leader if there is none. `transaction` is given for a transactional batch.

@@ -184,7 +184,7 @@ impl Connection {
                 });
             }
         }
-        let throttle_time_ms = self.channel.charge(QuotaKind::Produce, bytes);
+        let throttle_time_ms = self.channel.charge(QuotaKind::Produce, bytes).max(self.channel.charge_time());
         if acks == 0
             && let Some(failed) = partitions.iter().find(|partition| partition.code != Code::None)
         {

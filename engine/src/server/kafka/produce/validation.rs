@@ -15,9 +15,15 @@ const INLINE_OUTPUT_BYTES: usize = 512 << 10;
 pub(in crate::server) struct Validator {
     /// Bytes decompressed on the connection's thread since it last yielded.
     inline_bytes: usize,
+    output_bytes: usize,
 }
 
 impl Validator {
+    /// Returns the number of bytes that the last batch was decompressed to, even if it was invalid.
+    pub(super) fn output_bytes(&self) -> usize {
+        self.output_bytes
+    }
+
     /// Checks that a compressed batch holds the records that its header declares.
     pub(in crate::server) async fn validate(
         &mut self,
@@ -35,12 +41,14 @@ impl Validator {
             let result = batch.validate_records(permit.decoder(), INLINE_OUTPUT_BYTES);
             self.inline_bytes += batch.total_bytes() + result.unwrap_or(INLINE_OUTPUT_BYTES);
             if !permit.needs_upgrade() {
+                self.output_bytes = permit.decoder().output_bytes();
                 return result.map(drop);
             }
         }
         loop {
             let result = exec::block_in_place(|| batch.validate_records(permit.decoder(), usize::MAX));
             if !permit.needs_upgrade() {
+                self.output_bytes = permit.decoder().output_bytes();
                 return result.map(drop);
             }
             decoders.upgrade(&mut permit).await;

@@ -64,6 +64,10 @@ macro_rules! message {
                     ($versions).contains(&writer.version).then_some(($tag, &self.$field as &dyn Encode)),
                 )?)?)*]);
             }
+
+            fn throttle(&mut self, _time_ms: i32) {
+                $(message!(@throttle $field, self.$field, _time_ms);)*
+            }
         }
     };
     (
@@ -99,6 +103,8 @@ macro_rules! message {
     (@has $version:expr) => { true };
     (@has $version:expr, $versions:expr) => { ($versions).contains(&$version) };
     (@has $version:expr, $versions:expr, tag $tag:literal) => { false };
+    (@throttle throttle_time_ms, $place:expr, $time_ms:expr) => { $place = $place.max($time_ms) };
+    (@throttle $other:ident, $place:expr, $time_ms:expr) => {};
     (@default) => { Default::default() };
     (@default $default:expr) => { $default };
     ($($(#[$doc:meta])* $kind:ident $name:ident $(<$lifetime:lifetime>)? { $($fields:tt)* })*) => {$(

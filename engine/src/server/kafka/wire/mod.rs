@@ -48,6 +48,9 @@ pub(super) trait Decode<'a>: Sized {
 /// A value in a response.
 pub(super) trait Encode {
     fn encode(&self, writer: &mut Writer<'_>);
+
+    /// Raises the field `throttle_time_ms` to at least this, if there is one.
+    fn throttle(&mut self, _time_ms: i32) {}
 }
 
 /// A cursor over the unparsed rest of a request.

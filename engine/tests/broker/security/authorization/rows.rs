@@ -17,8 +17,8 @@ use kafka_protocol::messages::offset_fetch_request::{
     OffsetFetchRequestGroup, OffsetFetchRequestTopic, OffsetFetchRequestTopics,
 };
 use kafka_protocol::messages::{
-    self as m, GroupId, alter_client_quotas_request as quotas, alter_configs_request, describe_quorum_request,
-    elect_leaders_request, incremental_alter_configs_request,
+    self as m, GroupId, alter_configs_request, describe_quorum_request, elect_leaders_request,
+    incremental_alter_configs_request,
 };
 use kafka_protocol::records::Compression;
 use walrus_security::acl::Operation::{
@@ -31,6 +31,7 @@ use walrus_testkit::frames::{alter_request, batch, name, produce_request};
 use super::table::Row;
 use super::{commit_request, creation, deletion, text as string, upsertion};
 use crate::kafka::client::fetch_request;
+use crate::security::manage::entity_quota;
 
 const T: Resource<'static> = Topic("t");
 const NEW: Resource<'static> = Topic("new");
@@ -312,11 +313,16 @@ fn security() -> Vec<Row> {
         Row::kafka(&[(Alter, Cluster)], |_| upsertion("bob")),
         Row::kafka(&[(DescribeConfigs, Cluster)], |_| m::DescribeClientQuotasRequest::default()),
         Row::kafka(&[(AlterConfigs, Cluster)], |_| {
-            let entity =
-                quotas::EntityData::default().with_entity_type(string("user")).with_entity_name(Some(string("bob")));
-            let change = quotas::OpData::default().with_key(string("producer_byte_rate")).with_value(1000.0);
-            let entry = quotas::EntryData::default().with_entity(vec![entity]).with_ops(vec![change]);
-            m::AlterClientQuotasRequest::default().with_entries(vec![entry])
+            entity_quota(&[("user", Some("bob"))], "producer_byte_rate", Some(1000.0))
+        }),
+        Row::kafka(&[(AlterConfigs, Cluster)], |_| {
+            entity_quota(&[("user", Some("bob")), ("client-id", None)], "request_percentage", Some(50.0))
+        }),
+        Row::kafka(&[(AlterConfigs, Cluster)], |_| {
+            entity_quota(&[("client-id", Some("other"))], "controller_mutation_rate", Some(5.0))
+        }),
+        Row::kafka(&[(AlterConfigs, Cluster)], |_| {
+            entity_quota(&[("ip", Some("10.0.0.1"))], "connection_creation_rate", Some(5.0))
         }),
     ]
 }

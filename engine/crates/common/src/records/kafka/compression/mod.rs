@@ -70,6 +70,7 @@ pub struct Decoder {
     libzstd: whole::Libzstd,
     always_streams: bool,
     has_failed: bool,
+    output_bytes: usize,
 }
 
 impl Decoder {
@@ -93,6 +94,11 @@ impl Decoder {
         self.has_failed
     }
 
+    /// Returns the number of bytes that the last batch was decompressed to, up to its failure if it had one.
+    pub fn output_bytes(&self) -> usize {
+        self.output_bytes
+    }
+
     /// Forgets the last failure, before the decoder is used for another job.
     pub fn clear_failure(&mut self) {
         self.has_failed = false;
@@ -101,6 +107,7 @@ impl Decoder {
     /// Starts to decompress `input`. The stream fails after `output_bytes`, or at the decoder's limit if that is lower.
     pub(super) fn open<'a>(&'a mut self, codec: i16, input: &'a [u8], output_bytes: usize) -> Stream<'a> {
         self.clear_failure();
+        self.output_bytes = 0;
         let output_left = output_bytes.min(self.limits.output_bytes);
         let state = if codec == NONE { State::Uncompressed } else { State::Start(codec) };
         Stream { decoder: self, state, input, start: 0, end: 0, output_left }
@@ -171,6 +178,7 @@ impl Stream<'_> {
             });
             self.decoder.has_failed = step.is_err();
             self.end = step?;
+            self.decoder.output_bytes += self.end;
         }
         Ok(())
     }

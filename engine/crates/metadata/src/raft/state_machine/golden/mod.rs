@@ -17,6 +17,7 @@ fn commands() {
         include_str!("level3/security_commands.json"),
         include_str!("level3/owners.json"),
         include_str!("level3/index_limits.json"),
+        include_str!("level3/quota_commands.json"),
         include_str!("level3/defaults_commands.json"),
     ));
 }
@@ -68,6 +69,12 @@ fn access_in_a_snapshot() {
         include_str!("level2/access_snapshot.json"),
         &["Topic", "Literal", "Read", "Allow"],
     );
+}
+
+#[test]
+fn quotas_of_client_ids_and_addresses() {
+    // The fixture of the commands has all entities.
+    golden::check_except::<walrus_security::quota::Quotas>(include_str!("level3/quotas.json"), &["ClientId"]);
 }
 
 #[test]

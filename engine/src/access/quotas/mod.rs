@@ -1,0 +1,137 @@
+//! Charges a connection's bytes and time to its client's quotas, and says how long the connection must pause.
+//!
+//! A request is charged once it has been carried out, which may put the user's bucket in debt. The connection's next
+//! request of that kind waits until that debt is paid. A new connection starts with the user's debt, so reconnecting
+//! gains nothing. A byte rate holds back no other requests, so that an administrator who is over it can still
+//! change it.
+
+mod buckets;
+mod current;
+mod mutations;
+
+use std::num::NonZeroU64;
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use walrus_common::token_bucket::TokenBucket;
+pub use walrus_security::quota::QuotaKind;
+
+pub use self::buckets::Buckets;
+pub use self::current::metered;
+use super::Session;
+
+/// The kinds that pause a connection between requests, in the order of [`QuotaKind`].
+const PAUSING: [QuotaKind; 3] = [QuotaKind::Produce, QuotaKind::Consume, QuotaKind::RequestTime];
+/// A compressed batch counts as at least its decompressed size divided by this.
+const COMPRESSION_RATIO_MAX: usize = 100;
+
+/// One connection's view of its user's quotas. Without a quota, no method reads the clock or touches shared state.
+/// It must be created, used and dropped within [`metered`].
+#[derive(Debug)]
+pub struct Meter {
+    /// The [`Session::version`] for which the limits were loaded.
+    version: u64,
+    /// By [`QuotaKind`].
+    limits: [Option<Limit>; PAUSING.len()],
+}
+
+#[derive(Debug)]
+struct Limit {
+    bucket: Arc<TokenBucket>,
+    /// When the connection may make its next request of this kind.
+    resume_at: Instant,
+}
+
+impl Meter {
+    pub fn new(session: &Session, buckets: &Buckets) -> Self {
+        let mut meter = Meter { version: 0, limits: PAUSING.map(|_| None) };
+        meter.refresh(session, buckets);
+        meter
+    }
+
+    /// Loads the quotas again if the session has seen a change. A new rate forgives the debt.
+    #[inline]
+    pub fn refresh(&mut self, session: &Session, buckets: &Buckets) {
+        if self.version != session.version() {
+            self.load(session, buckets);
+        }
+    }
+
+    /// Switches to the quotas of the next request's client id.
+    #[inline]
+    pub fn set_client_id(&mut self, session: &Session, buckets: &Buckets, client_id: &[u8]) {
+        if current::set_client_id(client_id) {
+            self.load(session, buckets);
+        }
+    }
+
+    #[cold]
+    fn load(&mut self, session: &Session, buckets: &Buckets) {
+        self.version = session.version();
+        let now = Instant::now();
+        let client_id = current::client_id();
+        for kind in PAUSING {
+            let old = self.limits[kind as usize].take();
+            self.limits[kind as usize] = buckets.find(session, &client_id, kind, now).map(|bucket| {
+                let unchanged = old.filter(|old| Arc::ptr_eq(&old.bucket, &bucket));
+                unchanged.unwrap_or_else(|| Limit { resume_at: now + bucket.charge(0, now), bucket })
+            });
+        }
+        current::set_timed(self.is_timed());
+    }
+
+    fn is_timed(&self) -> bool {
+        self.limits[QuotaKind::RequestTime as usize].is_some()
+    }
+
+    /// Returns true if the user has any quota.
+    pub fn is_limited(&self) -> bool {
+        self.limits.iter().any(Option::is_some)
+    }
+
+    /// Returns the user's limit in bytes per second.
+    pub fn rate(&self, kind: QuotaKind) -> Option<NonZeroU64> {
+        self.limits[kind as usize].as_ref().and_then(|limit| NonZeroU64::new(limit.bucket.tokens_per_second()))
+    }
+
+    /// Returns the end of the pause, or `None` if the connection may make a request of this kind now.
+    #[inline]
+    pub fn paused_until(&self, kind: QuotaKind) -> Option<Instant> {
+        self.limits[kind as usize].as_ref().map(|limit| limit.resume_at).filter(|until| Instant::now() < *until)
+    }
+
+    /// Charges a request. Returns the pause that follows it in milliseconds, as Kafka's `throttle_time_ms`.
+    #[inline]
+    pub fn charge(&mut self, buckets: &Buckets, kind: QuotaKind, tokens: usize) -> i32 {
+        let Some(limit) = &mut self.limits[kind as usize] else { return 0 };
+        let now = Instant::now();
+        let pause = limit.bucket.charge(tokens as u64, now);
+        // A request can be charged in several steps, whose pauses overlap.
+        buckets.record_delay(kind, (now + pause).saturating_duration_since(limit.resume_at.max(now)));
+        limit.resume_at = now + pause;
+        i32::try_from(pause.as_millis()).unwrap_or(i32::MAX)
+    }
+
+    /// Charges the time that the connection has run since the last call. Returns the pause in milliseconds.
+    #[inline]
+    pub fn charge_time(&mut self, buckets: &Buckets) -> i32 {
+        if !self.is_timed() {
+            return 0;
+        }
+        self.charge(buckets, QuotaKind::RequestTime, current::take_busy_time().as_nanos() as usize)
+    }
+
+    /// Returns the bytes that a compressed batch costs beyond its size, so that a byte rate also bounds the CPU time.
+    pub fn decompression_cost(&self, compressed_bytes: usize, decompressed_bytes: usize) -> usize {
+        if self.is_timed() { 0 } else { (decompressed_bytes / COMPRESSION_RATIO_MAX).saturating_sub(compressed_bytes) }
+    }
+}
+
+impl Drop for Meter {
+    /// Charges the remaining time. Otherwise a request that ends its connection would be free.
+    fn drop(&mut self) {
+        if let Some(limit) = &self.limits[QuotaKind::RequestTime as usize] {
+            limit.bucket.charge(current::take_busy_time().as_nanos() as u64, Instant::now());
+        }
+    }
+}
