@@ -16,6 +16,12 @@ use clap::{ArgMatches, FromArgMatches};
 use super::setting::{self, Assignment, Kind, Setting, Source};
 use super::{Config, ConfigError, DEV_DEFAULTS, command, environment, file};
 
+/// The port that Kafka's clients and tutorials assume.
+const KAFKA_PORT: u16 = 9092;
+/// The settings that keep [`KAFKA_PORT`] closed. An operator who chooses ports may have given it to another node, and
+/// one who chooses a host may have a firewall that covers only the client port.
+const PORT_SETTINGS: [&str; 5] = ["client-host", "client-port", "listener", "raft-port", "admin-port"];
+
 /// An invalid configuration. The message names the flag, the variable, or the file and line.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
@@ -59,7 +65,9 @@ pub fn load(
     }
     let derived = derived_defaults(&settings, &parse(&merged)?);
     merge(&mut merged, derived, &mut drop)?;
-    let config = parse(&merged)?;
+    let mut config = parse(&merged)?;
+    let has_ports = PORT_SETTINGS.iter().filter_map(|name| find(&merged, name)).any(|it| it.source != Source::Dev);
+    config.bootstrap_port = (!has_ports && !config.has_peers()).then_some(KAFKA_PORT);
     config.validate().map_err(|error| attribute(&error, &merged))?;
     Ok(Loaded { config, report: report(&settings, &merged) })
 }

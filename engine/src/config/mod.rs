@@ -75,13 +75,20 @@ pub struct Config {
     /// The feature levels that the node claims to support. Only for tests, which play other releases with it.
     #[arg(long = "test-levels", hide = true, default_value_t = Levels::SUPPORTED, help_heading = NODE)]
     pub levels: Levels,
+    /// A line to print on stdout once the node accepts clients. Only for the image that replaces `apache/kafka`.
+    #[arg(long, hide = true, value_name = "TEXT", help_heading = NODE)]
+    pub ready_line: Option<String>,
 
     /// Address to listen on for clients. Any but loopback requires --security-dir or --insecure.
     #[arg(long, value_name = "HOST", default_value_t = Config::default().client_host, help_heading = CLIENTS)]
     pub client_host: String,
-    /// Port for clients of both protocols; 0 picks a free port.
+    /// Port for clients of both protocols; 0 picks a free port. A single node without settings for its ports also
+    /// listens on 9092, if that is free.
     #[arg(long, value_name = "PORT", default_value_t = Config::default().client_port, help_heading = CLIENTS)]
     pub client_port: u16,
+    /// A further port of the first listener, which is opened only if it is free. It is not a setting; [`load`] sets it.
+    #[arg(skip)]
+    pub bootstrap_port: Option<u16>,
     /// Host that clients should connect to. Defaults to the listen address, or to the advertised peer host if that is
     /// 0.0.0.0.
     #[arg(long, value_name = "HOST", help_heading = CLIENTS)]
@@ -305,8 +312,10 @@ impl Default for Config {
             dev: false,
             log_filter: "info,openraft=off".into(),
             levels: Levels::SUPPORTED,
+            ready_line: None,
             client_host: "127.0.0.1".into(),
             client_port: 9091,
+            bootstrap_port: None,
             client_advertise_host: None,
             listeners: Vec::new(),
             seeds: Vec::new(),

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use walrus_common::address::host_port;
 use walrus_common::platform::net::{self, TcpListener};
@@ -25,7 +26,32 @@ pub(super) async fn bind(config: &Config) -> Result<Vec<Listener>, NodeError> {
         let ListenerConfig { name, plaintext, auth, .. } = listener;
         listeners.push(Listener { name: name.into(), socket, bound, advertised, plaintext, auth });
     }
+    if let Some(port) = config.bootstrap_port {
+        listeners.extend(bind_alias(&listeners[0], port).await);
+    }
     Ok(listeners)
+}
+
+/// Opens another `port` for `listener`, if it is free. Its clients receive the listener's usual addresses. Under a name
+/// of its own, the nodes that join later would lack that listener, and appear offline to those clients.
+async fn bind_alias(listener: &Listener, port: u16) -> Option<Listener> {
+    let bound = SocketAddr::new(listener.bound.ip(), port);
+    match net::bind(&bound.to_string()).await {
+        Ok(socket) => {
+            tracing::info!(%bound, "also listening on Kafka's default port");
+            Some(Listener {
+                name: Arc::clone(&listener.name),
+                socket,
+                bound,
+                advertised: listener.advertised.clone(),
+                ..*listener
+            })
+        }
+        Err(error) => {
+            tracing::info!(port, %error, "not listening on Kafka's default port");
+            None
+        }
+    }
 }
 
 /// Binds the admin port, unless it is disabled. A default port that is in use is replaced by a free one.

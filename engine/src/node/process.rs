@@ -1,6 +1,7 @@
 //! Runs a node as the main task of a process: handles signals, restarts the node and reports its state.
 
 use std::error::Error;
+use std::io::{self, Write};
 use std::num::NonZero;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -61,6 +62,11 @@ async fn run_until_signal(config: Config) -> Result<(), NodeError> {
         };
         if config.dev {
             dev::announce(&node);
+        }
+        if let Some(line) = &config.ready_line
+            && let Err(error) = writeln!(io::stdout(), "{line}")
+        {
+            tracing::warn!(%error, "failed to print that the node is ready");
         }
         let began = Instant::now();
         let failure = tokio::select! {

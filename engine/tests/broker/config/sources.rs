@@ -29,7 +29,18 @@ fn config(flags: &str, variables: &str, file: &str) -> Config {
 
 #[test]
 fn without_any_source_the_defaults_apply() {
-    assert_eq!(format!("{:?}", config("", "", "")), format!("{:?}", Config::default()));
+    let defaults = Config { bootstrap_port: Some(9092), ..Config::default() };
+    assert_eq!(format!("{:?}", config("", "", "")), format!("{defaults:?}"));
+}
+
+#[test]
+fn only_a_single_node_without_port_settings_takes_kafkas_port() {
+    assert_eq!(config("--dev", "", "").bootstrap_port, Some(9092));
+    assert_eq!(config("", "", "client-port = 9091").bootstrap_port, None);
+    for flags in ["--insecure --client-host 0.0.0.0", "--listener a=127.0.0.1:1", "--peer-port 1", "--join 127.0.0.1:1"]
+    {
+        assert_eq!(config(flags, "", "").bootstrap_port, None, "{flags}");
+    }
 }
 
 #[test]

@@ -4,6 +4,8 @@ use std::net::TcpListener;
 use std::os::unix::net::UnixDatagram;
 use std::process::Command;
 
+use walrus_client::Client;
+use walrus_client::protocol::TopicSettings;
 use walrus_engine::config::Config;
 use walrus_engine::node::Node;
 use walrus_testkit::WAIT_TIMEOUT;
@@ -33,7 +35,7 @@ fn check_config_touches_neither_the_disk_nor_the_ports() {
 
 #[test]
 fn the_broker_accepts_the_arguments_of_the_container_manifests() {
-    let image = include_str!("../../../../deploy/Dockerfile").split_once("\nCMD ").expect("a command").1;
+    let image = include_str!("../../../../deploy/Dockerfile").rsplit_once("\nCMD ").expect("a command").1;
     let compose = include_str!("../../../../deploy/compose.yaml").split("command: >-").skip(1);
     let mut all: Vec<Vec<String>> = vec![serde_json::from_str(image).expect("a JSON array")];
     for service in compose {
@@ -72,6 +74,27 @@ fn a_taken_admin_port_is_an_error_only_if_it_was_asked_for() {
     let node = runtime.block_on(Node::start(config)).expect("a free port replaces the default");
     assert_ne!(node.admin_address().expect("an admin port").port(), port);
     runtime.block_on(node.stop());
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn the_bootstrap_port_serves_clients_unless_it_is_taken() {
+    // No other test uses this address, so the port stays free between the two binds.
+    let address = TcpListener::bind("127.80.92.1:0").and_then(|free| free.local_addr()).expect("a free port");
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let nodes = ["first", "second"].map(|name| {
+        let mut config = config(&dir.path().join(name));
+        config.client_host = address.ip().to_string();
+        config.bootstrap_port = Some(address.port());
+        runtime.block_on(Node::start(config)).expect("the node starts")
+    });
+    assert_eq!(nodes.each_ref().map(|node| node.client_addresses().contains(&address)), [true, false]);
+    let mut client = Client::connect(&address.to_string()).expect("connects");
+    client.register("t", TopicSettings::default()).expect("is served");
+    for node in nodes {
+        runtime.block_on(node.stop());
+    }
 }
 
 /// Starts a broker as systemd would. Returns it with a function that waits for its next message.
