@@ -226,6 +226,12 @@ test-deploy: needs-root dist ## Install and run the Debian package and the compo
 	deploy/test.sh compose
 	$(if $(KUBE_CONTEXT),deploy/test.sh kubernetes $(KUBE_CONTEXT) $(or $(IMAGE),walrus) $(TARGET)/release/walrus-cli,@echo "SKIPPED: Kubernetes needs KUBE_CONTEXT")
 
+.PHONY: test-kafka-image
+test-kafka-image: ## Build and run the replacement for apache/kafka, or use BINARIES=<dir> (needs Docker, Java, Maven)
+	docker build -f deploy/Dockerfile -t walrus-kafka --target kafka $(if $(BINARIES),--build-context binaries=$(BINARIES)) .
+	deploy/test-kafka-image.sh walrus-kafka
+	cd examples/testcontainers && mvn -q -B test
+
 test-drivers: setup harness ## Test the benchmark drivers against real Kafka and RocksDB (TLS=1 adds the tests over TLS)
 	$(PLAIN) test --profile measure -p walrus-drivers --features kafka,rocksdb$(if $(TLS),$(comma)tls)
 

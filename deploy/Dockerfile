@@ -1,12 +1,44 @@
 # The broker and its command-line client. Build from the top of the repository:
 #   docker build -f deploy/Dockerfile -t walrus .
+#   docker build -f deploy/Dockerfile -t walrus-kafka --target kafka .      replaces apache/kafka
+# With `--build-context binaries=DIR`, nothing is compiled. DIR holds walrus and walrus-cli, and THIRD-PARTY-NOTICES if
+# the image is to be distributed.
 FROM docker.io/library/rust:1.95-slim-bookworm AS build
 WORKDIR /walrus
 COPY . .
 RUN cargo build --locked --release -p walrus-engine && deploy/stage.sh target/release /staged
 
-FROM docker.io/library/debian:bookworm-slim
-COPY --from=build /staged /usr/local
+FROM scratch AS binaries
+COPY --from=build /staged/bin/walrus /staged/bin/walrus-cli /staged/share/doc/walrus/THIRD-PARTY-NOTICES /
+
+FROM scratch AS files
+COPY LICENSE /share/doc/walrus/
+# The pattern makes the file optional.
+COPY --from=binaries /THIRD-PARTY-NOTICES* /share/doc/walrus/
+COPY --from=binaries /walrus /walrus-cli /bin/
+
+# The paths, the user, the port and the lack of an entry point are those of apache/kafka. See docs/kafka-image.md.
+FROM docker.io/library/debian:bookworm-slim AS kafka
+# Health checks use `nc -z`.
+RUN apt-get update && apt-get install -y --no-install-recommends netcat-openbsd && rm -rf /var/lib/apt/lists/*
+COPY deploy/kafka-script.sh /etc/kafka/docker/run
+RUN groupadd --gid 1000 appuser && \
+    useradd --uid 1000 --gid appuser --create-home appuser && \
+    install -d -m 775 -o appuser -g root /opt/kafka /opt/kafka/bin /opt/kafka/config /var/lib/kafka /var/lib/kafka/data && \
+    chmod 755 /etc/kafka/docker/run && \
+    for name in topics cluster broker-api-versions console-producer console-consumer; do \
+        cp /etc/kafka/docker/run /opt/kafka/bin/kafka-$name.sh; \
+    done
+COPY --from=files / /usr/local/
+USER 1000:1000
+ENV PATH=$PATH:/opt/kafka/bin WALRUS_ADDR=localhost:9092
+VOLUME /var/lib/kafka/data
+EXPOSE 9092
+CMD ["/etc/kafka/docker/run"]
+
+# The last stage is the default target.
+FROM docker.io/library/debian:bookworm-slim AS walrus
+COPY --from=files / /usr/local/
 RUN groupadd --gid 10001 walrus && \
     useradd --uid 10001 --gid walrus --home-dir /var/lib/walrus --shell /usr/sbin/nologin walrus && \
     install -d -m 750 -o walrus -g walrus /var/lib/walrus

@@ -6,6 +6,8 @@ mod cli;
 mod cli_admin;
 mod examples;
 #[cfg(feature = "cli")]
+mod kafka_image;
+#[cfg(feature = "cli")]
 mod records;
 mod rust_examples;
 #[cfg(feature = "cli")]

@@ -6,6 +6,7 @@ mod admin;
 mod args;
 mod failure;
 mod kafka;
+mod kafka_image;
 mod output;
 mod records;
 #[cfg(test)]
@@ -27,6 +28,9 @@ use verbs::VerbCommand;
 
 /// Runs the command in the arguments of this process.
 pub fn main() -> ExitCode {
+    if std::env::args_os().nth(1).is_some_and(|first| first == kafka_image::COMMAND) {
+        return kafka_image::main();
+    }
     let args = Args::from_command_line();
     let output = Output::new(args.json, args.raw, args.color);
     let mut session = Session::new(args.client_config(), output);

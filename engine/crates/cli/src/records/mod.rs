@@ -1,6 +1,7 @@
 //! The commands that move records over the Kafka protocol: `produce`, `consume`, `topic backup` and `topic restore`.
 
 mod backup;
+pub(crate) mod console_scripts;
 mod consume;
 mod input;
 mod offsets;

@@ -1,0 +1,200 @@
+//! `kafka-console-producer.sh` and `kafka-console-consumer.sh`, for [`crate::kafka_image`].
+
+use std::io::{self, Write};
+use std::time::{Duration, Instant};
+
+use clap::Parser;
+use kafka_protocol::messages::MetadataRequest;
+use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
+use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
+
+use super::offsets::{self, Committed, Offsets};
+use super::reader::{ChunkDecoder, ENDLESS, Event, Ranges, Reader, all_partitions, stored_ranges};
+use crate::args::ShellLine;
+use crate::failure::Failure;
+use crate::kafka::{Cluster, KafkaError, To, topic_name};
+use crate::kafka_image::{Bootstrap, boolean, name_and_value};
+use crate::output::{Output, is_stdout_closed};
+use crate::session::Session;
+
+/// How long the producer waits for its topic, like `max.block.ms` in Kafka.
+const TOPIC_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval between the lookups of a topic that does not exist yet.
+const TOPIC_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ProducerArgs {
+    #[command(flatten)]
+    bootstrap: Bootstrap,
+    /// Name of the topic
+    #[arg(long)]
+    topic: String,
+    /// `parse.key=true`, or `key.separator=TEXT`, which defaults to a tab
+    #[arg(long, visible_alias = "property", value_name = "NAME=VALUE", value_parser = name_and_value)]
+    reader_property: Vec<(String, String)>,
+}
+
+impl ProducerArgs {
+    pub(crate) fn run(&self, output: &Output) -> Result<(), Failure> {
+        let mut line = vec!["produce".to_owned()];
+        line.extend(key_separator(&self.reader_property, "parse.key")?.map(|text| format!("--key-separator={text}")));
+        line.extend(["--".to_owned(), self.topic.clone()]);
+        let produce = ShellLine::parse_from(line).command;
+        // If the topic is still missing, `produce` says so.
+        await_topic(&mut self.bootstrap.connect()?, &self.topic, TOPIC_TIMEOUT, output)?;
+        produce.run(&mut Session::new(self.bootstrap.config(), output.clone()))
+    }
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ConsumerArgs {
+    #[command(flatten)]
+    bootstrap: Bootstrap,
+    /// Name of the topic
+    #[arg(long)]
+    topic: String,
+    /// Start at the oldest record instead of the end, unless the group has an offset
+    #[arg(long)]
+    from_beginning: bool,
+    /// Stop after this many records
+    #[arg(long, value_name = "COUNT")]
+    max_messages: Option<u64>,
+    /// Stop when no record has arrived for this long
+    #[arg(long, value_name = "MS")]
+    timeout_ms: Option<u64>,
+    /// Start at this group's offsets, and commit the records that were printed; the group must have no members
+    #[arg(long)]
+    group: Option<String>,
+    /// `print.key=true`, or `key.separator=TEXT`, which defaults to a tab
+    #[arg(long, visible_alias = "property", value_name = "NAME=VALUE", value_parser = name_and_value)]
+    formatter_property: Vec<(String, String)>,
+}
+
+impl ConsumerArgs {
+    pub(crate) fn run(&self, output: &Output) -> Result<(), Failure> {
+        let separator = key_separator(&self.formatter_property, "print.key")?;
+        let mut cluster = self.bootstrap.connect()?;
+        let mut count = 0;
+        if let Some(topic) = await_topic(&mut cluster, &self.topic, self.timeout(), output)? {
+            let ranges = self.seek(&mut cluster, &topic)?;
+            let reader = Reader::start(&self.bootstrap.config(), &topic, ranges, true);
+            count = self.print(&mut cluster, &reader, separator, output)?;
+        }
+        output.note(&format!("Processed a total of {count} messages"));
+        Ok(())
+    }
+
+    fn timeout(&self) -> Duration {
+        self.timeout_ms.map_or(Duration::MAX, Duration::from_millis)
+    }
+
+    /// Returns the offsets to read.
+    fn seek(&self, cluster: &mut Cluster, topic: &MetadataResponseTopic) -> Result<Ranges, Failure> {
+        let mut starts = match &self.group {
+            Some(group) => offsets::fetch(cluster, group)?.remove(&self.topic).unwrap_or_default(),
+            None => Offsets::new(),
+        };
+        let mut ranges = stored_ranges(cluster, &self.topic, &all_partitions(topic))?;
+        for (partition, range) in &mut ranges {
+            let offset = if self.from_beginning { range.start } else { range.end };
+            *range = starts.entry(*partition).or_insert(Committed { offset, ..Committed::default() }).offset..ENDLESS;
+        }
+        // Otherwise the group's next run would start an idle partition at its new end, and skip the records in between.
+        self.commit(cluster, &starts)?;
+        Ok(ranges)
+    }
+
+    fn commit(&self, cluster: &mut Cluster, next: &Offsets) -> Result<(), Failure> {
+        self.group.as_ref().map_or(Ok(()), |group| offsets::commit(cluster, group, &self.topic, next))
+    }
+
+    /// Prints records until a limit is reached, and returns their number.
+    fn print(
+        &self,
+        cluster: &mut Cluster,
+        reader: &Reader,
+        separator: Option<&str>,
+        output: &Output,
+    ) -> Result<u64, Failure> {
+        let limit = self.max_messages.unwrap_or(u64::MAX);
+        let mut stdout = io::BufWriter::new(io::stdout().lock());
+        let mut decoder = ChunkDecoder::new();
+        let mut count = 0;
+        let mut idle_since = Instant::now();
+        while count < limit && idle_since.elapsed() < self.timeout() && !is_stdout_closed() {
+            let chunks = match reader.next_event()? {
+                Some(Event::Chunks(chunks)) if !chunks.is_empty() => chunks,
+                Some(Event::Outage(error)) => {
+                    output.note(&format!("{error}; trying again"));
+                    continue;
+                }
+                Some(_) => continue,
+                None => break,
+            };
+            let mut printed = Offsets::new();
+            for chunk in &chunks {
+                let mut next = chunk.offsets.end;
+                decoder.for_each(chunk, |offset, record, _| {
+                    if count == limit {
+                        next = next.min(offset);
+                        return Ok(());
+                    }
+                    count += 1;
+                    if let Some(separator) = separator {
+                        stdout.write_all(record.key.unwrap_or(b"null"))?;
+                        stdout.write_all(separator.as_bytes())?;
+                    }
+                    stdout.write_all(record.value.unwrap_or(b"null"))?;
+                    Ok(stdout.write_all(b"\n")?)
+                })?;
+                printed.insert(chunk.partition, Committed { offset: next, ..Committed::default() });
+            }
+            stdout.flush()?;
+            self.commit(cluster, &printed)?;
+            idle_since = Instant::now();
+        }
+        Ok(count)
+    }
+}
+
+/// Returns the text between key and value if the property `switch` turns keys on. Fails for any other property.
+fn key_separator<'a>(properties: &'a [(String, String)], switch: &str) -> Result<Option<&'a str>, Failure> {
+    let mut has_keys = false;
+    let mut separator = "\t";
+    for (name, value) in properties {
+        match name.as_str() {
+            "key.separator" => separator = value,
+            name if name == switch => has_keys = boolean(name, value)?,
+            _ => {
+                return Err(Failure::Usage(format!(
+                    "the property {name} is not supported, only {switch} and key.separator; `walrus-cli` has more formats"
+                )));
+            }
+        }
+    }
+    Ok(has_keys.then_some(separator))
+}
+
+/// Lets the broker create the topic, or else waits for another client to do so. Returns `None` after `timeout`.
+fn await_topic(
+    cluster: &mut Cluster,
+    name: &str,
+    timeout: Duration,
+    output: &Output,
+) -> Result<Option<MetadataResponseTopic>, KafkaError> {
+    let topics = vec![MetadataRequestTopic::default().with_name(Some(topic_name(name)))];
+    let request = MetadataRequest::default().with_topics(Some(topics)).with_allow_auto_topic_creation(true);
+    let started = Instant::now();
+    let mut has_warned = false;
+    loop {
+        cluster.call(To::Any, &request)?;
+        match cluster.topic(name) {
+            Err(KafkaError::NoTopic(_)) if started.elapsed() >= timeout => return Ok(None),
+            Err(KafkaError::NoTopic(_)) => std::thread::sleep(TOPIC_INTERVAL),
+            found => return found.map(Some),
+        }
+        if !std::mem::replace(&mut has_warned, true) {
+            output.note(&format!("topic `{name}` does not exist; waiting for it"));
+        }
+    }
+}
