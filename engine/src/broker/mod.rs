@@ -14,6 +14,7 @@ pub mod forward;
 mod golden;
 mod group_admin;
 mod level;
+pub mod mirrors;
 mod partition_limit;
 mod partitions;
 pub mod reassign;

@@ -129,7 +129,7 @@ fn reject_reserved(name: &str) -> Result<(), BrokerError> {
 }
 
 /// Creates a topic, and returns false if one with this name exists.
-async fn propose_creation(broker: &Broker, name: &str, config: TopicConfig) -> Result<bool, BrokerError> {
+pub(super) async fn propose_creation(broker: &Broker, name: &str, config: TopicConfig) -> Result<bool, BrokerError> {
     // Consumer groups and transactions must work in a cluster that is at its limit.
     let is_exempt = is_internal(name);
     let _reserved =
@@ -166,6 +166,7 @@ pub(super) fn config_of(node: &Config, settings: TopicSettings) -> TopicConfig {
         append: AppendRules::default(),
         overrides: settings.segment_bytes.iter().map(|bytes| (SEGMENT_BYTES.to_owned(), bytes.to_string())).collect(),
         inherited: SettingValues::new(),
+        mirror: None,
     }
 }
 
@@ -283,7 +284,7 @@ pub async fn delete_records(broker: &Broker, name: &str, upto: Option<Offset>) -
     let Offsets { log_start_offset, high_watermark, .. } = offsets;
     let upto = upto.unwrap_or_else(|| offsets.end_of_records(high_watermark));
     let config = partition.config();
-    if config.ignores_retention && config.compaction(broker.context.metadata.level()).is_some() {
+    if config.ignores_retention && !config.is_mirror() && config.compaction(broker.context.metadata.level()).is_some() {
         // Kafka always refuses. But an unreadable record stops consumers and compaction until it is deleted.
         let Some(offset) = find_unreadable(&broker.log, &partition, log_start_offset..upto.min(high_watermark)).await
         else {

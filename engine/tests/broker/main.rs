@@ -12,6 +12,7 @@ mod layers;
 mod lifecycle;
 mod limits;
 mod metrics;
+mod mirrors;
 mod read_committed;
 mod security;
 mod status;

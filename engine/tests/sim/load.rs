@@ -18,6 +18,7 @@ use crate::configure;
 use crate::consume::{final_state, read_all, read_by_cursor, read_by_offset};
 use crate::features::{Feature, Features};
 use crate::groups::Group;
+use crate::mirror::Mirror;
 use crate::plan::Plan;
 use crate::produce::{append, produce_idempotently, put};
 use crate::transactions::{self, Clients};
@@ -65,6 +66,7 @@ impl Topic {
 /// State shared between the clients and the driver of the run.
 pub struct Shared {
     pub features: Features,
+    has_mirror: bool,
     pub topics: Vec<Topic>,
     /// Number of nodes that have ever been started. Their ids count from 1.
     pub nodes: Cell<u64>,
@@ -85,7 +87,17 @@ impl Shared {
         let topics = (1..=plan.topics.len()).map(|number| Topic::new(number, plan)).collect();
         let awaited = Cell::new(Some("a node does not show all records"));
         let (leaving, working, stop, read_all) = Default::default();
-        Shared { features: plan.features, topics, nodes: Cell::new(nodes), leaving, working, stop, read_all, awaited }
+        Shared {
+            features: plan.features,
+            has_mirror: plan.has_mirror,
+            topics,
+            nodes: Cell::new(nodes),
+            leaving,
+            working,
+            stop,
+            read_all,
+            awaited,
+        }
     }
 
     /// Returns the numbers of acknowledged and of sent records, across all topics.
@@ -130,6 +142,7 @@ pub async fn run(shared: Rc<Shared>, keyed: Option<Rc<Clients>>, groups: Vec<Rc<
         );
     }
     configure::set_up(&shared).await;
+    let mirror = if shared.has_mirror { Some(Mirror::start(&shared).await) } else { None };
     match &keyed {
         Some(clients) => start_keyed_clients(&shared, clients),
         None => start_record_clients(&shared),
@@ -165,6 +178,10 @@ pub async fn run(shared: Rc<Shared>, keyed: Option<Rc<Clients>>, groups: Vec<Rc<
         shared.awaited.set(Some("a setting cannot be changed"));
         configure::compact_everything(&shared).await;
     }
+    if let Some(mirror) = mirror {
+        shared.awaited.set(Some("the mirror cannot be written to or read"));
+        mirror.check().await;
+    }
     shared.awaited.set(None);
 }
 
@@ -196,7 +213,7 @@ fn start_record_clients(shared: &Rc<Shared>) {
     }
 }
 
-fn work(shared: &Rc<Shared>, task: impl Future<Output = ()> + 'static) {
+pub fn work(shared: &Rc<Shared>, task: impl Future<Output = ()> + 'static) {
     shared.working.set(shared.working.get() + 1);
     let shared = Rc::clone(shared);
     tokio::task::spawn_local(async move {

@@ -25,6 +25,7 @@ mod faults;
 mod features;
 mod groups;
 mod load;
+mod mirror;
 mod plan;
 mod produce;
 mod run;

@@ -22,6 +22,8 @@ const TOPICS_MAX: u64 = 3;
 #[derive(Debug)]
 pub struct Plan {
     pub features: Features,
+    /// One more topic is a mirror. The specifications do not describe holes, so their runs have none.
+    pub has_mirror: bool,
     /// The number of nodes that run before the first fault.
     pub first_nodes: u64,
     /// The durability and the records per segment of each topic.
@@ -105,6 +107,7 @@ impl Plan {
         let disks_are_late = rng.below(2) == 0;
         Plan {
             features,
+            has_mirror: seed % 4 == 2 && !features.is_specified(),
             first_nodes,
             topics,
             segment_bytes,

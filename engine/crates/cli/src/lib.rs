@@ -22,6 +22,7 @@ use std::process::ExitCode;
 
 use args::{Args, Command};
 use failure::Failure;
+pub use kafka::mirror_messages;
 use output::Output;
 use session::Session;
 use verbs::VerbCommand;

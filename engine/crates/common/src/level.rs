@@ -20,6 +20,7 @@
 //! | | The writeback journal |
 //! | | At most five Raft voters; a forced recovery that keeps several nodes |
 //! | | Forwarded Kafka batches |
+//! | | Mirrors, which keep the offsets of another log |
 //! | | Segment files that were another segment's before |
 //!
 //! CONTRIBUTING.md describes how to put a feature behind a level.
@@ -75,6 +76,8 @@ impl Level {
     pub const KEPT_NODES: Level = Level(3);
     /// A forwarded write can hold the Kafka batch of a producer with `acks=0`.
     pub const FORWARDED_BATCHES: Level = Level(3);
+    /// A topic can be a mirror, whose segments have holes although compaction has not written them.
+    pub const MIRRORS: Level = Level(3);
     /// A segment file can have a reuse mark, and the bytes of an expired segment after it.
     pub const FILE_REUSE: Level = Level(3);
 }

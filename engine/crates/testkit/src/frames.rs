@@ -18,11 +18,16 @@ pub fn name(name: &str) -> TopicName {
 
 /// Encodes a request with its length prefix and the correlation id `number`.
 pub fn frame<R: Request>(request: &R, version: i16, number: i32) -> Vec<u8> {
+    frame_as("test", request, version, number)
+}
+
+/// Like [`frame`], with this client id.
+pub fn frame_as<R: Request>(client_id: &'static str, request: &R, version: i16, number: i32) -> Vec<u8> {
     let header = RequestHeader::default()
         .with_request_api_key(R::KEY)
         .with_request_api_version(version)
         .with_correlation_id(number)
-        .with_client_id(Some(StrBytes::from_static_str("test")));
+        .with_client_id(Some(StrBytes::from_static_str(client_id)));
     let mut frame = BytesMut::from(&[0; 4][..]);
     header.encode(&mut frame, R::header_version(version)).expect("the value can be encoded");
     request.encode(&mut frame, version).expect("the value can be encoded");
@@ -76,6 +81,11 @@ pub fn batch(values: &[impl AsRef<[u8]>], compression: Compression) -> Bytes {
 /// Encodes an idempotent batch. `producer` is the producer id, the epoch and the base sequence number.
 pub fn idempotent_batch(values: &[impl AsRef<[u8]>], producer: (i64, i16, i32)) -> Bytes {
     encode(values, Compression::None, producer, |at| 1000 + at as i64)
+}
+
+/// Returns `batch` with the base offset `offset`.
+pub fn at_offset(batch: &[u8], offset: i64) -> Vec<u8> {
+    [&offset.to_be_bytes(), &batch[8..]].concat()
 }
 
 /// Returns `batch` with its maximum timestamp set to `ms`.

@@ -136,6 +136,7 @@ pub async fn topics(broker: &Broker, session: &Session) -> Vec<u8> {
             });
             let (in_sync, is_under_replicated, gaps, cursors, compacted_offset) =
                 replication.unwrap_or_else(|| (Vec::new(), false, Vec::new(), json!({}), None));
+            let config = partition.config();
             json!({
                 "topic": &*partition.name,
                 "first_offset": partition.offsets().log_start_offset,
@@ -143,6 +144,7 @@ pub async fn topics(broker: &Broker, session: &Session) -> Vec<u8> {
                 "transactional": partition.is_transactional(),
                 "last_stable_offset": states.last_stable_offset(partition.id),
                 "compacted_offset": compacted_offset,
+                "mirror_of": config.mirror.as_ref().filter(|mirror| !mirror.promoted).map(|mirror| &mirror.source),
                 "leader_node": if is_stale { Value::Null } else { leader(broker, partition) },
                 "segments": partition.segment_count(),
                 "in_sync": in_sync,

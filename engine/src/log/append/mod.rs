@@ -2,6 +2,7 @@
 //! what to wait for.
 
 mod blocked;
+pub mod mirror;
 pub mod rules;
 pub mod transactional;
 
@@ -14,7 +15,7 @@ use walrus_common::records::kafka::{ProducerSequence, RecordBatch};
 use walrus_common::types::Offset;
 use walrus_metadata::state::{AppendRules, SegmentAt};
 use walrus_security::acl::ResourceType;
-use walrus_store::{Role, Segment, SplitPolicy, StoreError};
+use walrus_store::{Appended, Role, Segment, SplitPolicy, StoreError};
 
 pub use self::blocked::{BackPressure, Blocked, NotReady};
 use super::Log;
@@ -275,7 +276,7 @@ fn append_idempotent<E: From<Blocked>>(
 }
 
 /// Returns the segment that accepts appends on this node. With `acks_all`, it must have `min.insync.replicas` replicas.
-fn open_segment(log: &Log, partition: &Partition, acks_all: bool) -> Result<Target, Blocked> {
+fn open_segment(log: &Arc<Log>, partition: &Arc<Partition>, acks_all: bool) -> Result<Target, Blocked> {
     let chain = partition.chain();
     let last = chain.last();
     let segment = match (&chain.writing, &last.segment) {
@@ -288,7 +289,13 @@ fn open_segment(log: &Log, partition: &Partition, acks_all: bool) -> Result<Targ
         (AppendState::Deleted, _) => return Err(Blocked::Deleted),
     };
     let (base_offset, rules, replicas) = (last.base_offset, chain.rules, chain.replicas);
+    let mirrored = last.mirrored;
     drop(chain);
+    if mirrored != rules.is_mirror {
+        // The topic was promoted while this segment was being opened, and the reconciler has yet to stop it.
+        rollover::start(log, partition, &segment, None);
+        return Err(Blocked::NotReady(NotReady::RollingOver));
+    }
     let min_replicas = rules.min_replicas.filter(|_| acks_all).unwrap_or(0);
     rules::check_available(log, &segment, replicas, min_replicas)?;
     Ok(Target { segment, base_offset, rules, min_replicas })
@@ -303,6 +310,9 @@ fn append_to(
     let Target { segment, base_offset, rules, .. } = &target;
     if !log.context.lease.is_valid() {
         return Err(Blocked::NotReady(NotReady::NoLease));
+    }
+    if rules.is_mirror {
+        return Err(mirror::read_only().into());
     }
     if segment.is_throttled(Role::Leader) {
         return Err(Blocked::BackPressure(BackPressure::Writeback));
@@ -335,16 +345,28 @@ fn append_to(
             segment.try_append_batch(batch, *base_offset)
         }
     };
+    let appended = after_append(log, partition, segment, appended)?;
+    partition.produced.add(appended.count, payload.bytes(appended.count));
+    Ok(target.accepted(appended.first_index, appended.count, append_time_ms))
+}
+
+/// Starts a rollover if the store's answer calls for one, and translates its errors.
+#[inline]
+fn after_append(
+    log: &Arc<Log>,
+    partition: &Arc<Partition>,
+    segment: &Segment,
+    appended: Result<Appended, StoreError>,
+) -> Result<Appended, Blocked> {
     match appended {
         Ok(appended) => {
             partition.activity().record_write();
-            partition.produced.add(appended.count, payload.bytes(appended.count));
             if appended.full {
                 rollover::start(log, partition, segment, None);
             } else if appended.overruns {
                 rollover::start_when_fast(log, partition, segment);
             }
-            Ok(target.accepted(appended.first_index, appended.count, append_time_ms))
+            Ok(appended)
         }
         Err(StoreError::PoolEmpty) => Err(Blocked::BackPressure(BackPressure::WriteBuffers)),
         Err(StoreError::Closed) => {

@@ -98,6 +98,14 @@ impl Log {
         if at != (SegmentAt { uid: spec.uid, epoch: spec.epoch }) && !injected_bugs::is_on(Bug::MarkerInAnySegment) {
             return Err(Blocked::NotReady(NotReady::OtherSegment).into());
         }
+        if target.rules.is_mirror && number.is_some() {
+            // The transaction has no records here, and its marker would take an offset of the source. Only a current
+            // leader can tell: its successor may have accepted records after a promotion.
+            if !self.knows_high_watermark(partition) {
+                return Err(Blocked::NotReady(NotReady::NoLease).into());
+            }
+            return Ok(target.accepted(0, 0, None));
+        }
         let mut writes = lock_writes(partition, &target)?;
         match number {
             Some(number) if writes.has_ended(producer.id, number) => {

@@ -104,6 +104,7 @@ fn follow_segment(
     let mut entry = entry.unwrap_or(SegmentEntry {
         number: segment.number,
         rewrite: segment.rewrite,
+        mirrored: segment.mirrored,
         epoch: segment.epoch,
         base_offset: segment.base_offset,
         sealed_count: None,

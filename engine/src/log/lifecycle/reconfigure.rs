@@ -43,6 +43,7 @@ pub(super) fn roll_over_if_outdated(
     let Some(open) = partition.led_segment().filter(|open| open.spec().uid.number == last.number) else { return };
     let spec = open.spec();
     let is_outdated = spec.durability != config.effective_durability()
+ || last.mirrored != config.is_mirror()
         // A segment that is smaller than necessary does no harm.
         || spec.segment_bytes > config.effective_segment_bytes()
         || log.led.get(spec.uid).is_some_and(|(_, leading)| leading.needed != commit_quorum(config, last));

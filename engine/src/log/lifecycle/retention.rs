@@ -110,9 +110,12 @@ fn plan(log: &Log, partition: &Partition, clock: Option<&WallClock>) -> Option<P
         // After a pause, this node may still hold a segment that is already sealed. Its size would count twice.
         let info = state.partition_by_id(partition.id).filter(|info| info.last().number == open.spec().uid.number)?;
         let TopicInfo { config, configured, .. } = state.topic_of(info);
-        let by_size = config.effective_retention_bytes().and_then(|limit| too_large(info, limit, open_bytes));
+        // A mirror follows the log start offset of its source, whose consumers must find their records here.
+        let applies = |_: &u64| !config.is_mirror();
+        let by_size =
+            config.effective_retention_bytes().filter(applies).and_then(|limit| too_large(info, limit, open_bytes));
         let max_ahead_ms = config.append.max_ahead_ms.unwrap_or(TIME_AHEAD_MS_MAX as u64);
-        let timed = config.effective_retention_ms().zip(now_ms);
+        let timed = config.effective_retention_ms().filter(applies).zip(now_ms);
         let upto = by_size
             .max(timed.and_then(|(limit, now_ms)| too_old(info, limit, max_ahead_ms, now_ms)))
             .max(deleted(info));

@@ -17,6 +17,8 @@ pub struct SegmentEntry {
     pub number: u64,
     /// See [`SegmentUid::rewrite`].
     pub rewrite: u32,
+    /// See [`walrus_metadata::state::SegmentInfo::mirrored`].
+    pub mirrored: bool,
     /// The latest epoch in the local metadata.
     pub epoch: Epoch,
     /// Offset of its first record.

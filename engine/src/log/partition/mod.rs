@@ -68,6 +68,7 @@ impl Partition {
         let entry = SegmentEntry {
             number: first.number,
             rewrite: first.rewrite,
+            mirrored: first.mirrored,
             epoch: Epoch::NONE,
             base_offset: first.base_offset,
             sealed_count: None,
@@ -210,7 +211,8 @@ impl Partition {
         Arc::clone(&self.cursors.read())
     }
 
-    /// Locks the state of idempotent producers. The lock is held during each idempotent append.
+    /// Locks the state of idempotent producers. The lock is held during each idempotent append, and each append to a
+    /// mirror.
     pub fn producers(&self) -> MutexGuard<'_, Producers> {
         self.producers.lock()
     }

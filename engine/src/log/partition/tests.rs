@@ -15,7 +15,7 @@ pub fn partition_named(name: &str) -> Arc<Partition> {
 
 fn next(number: u64, base_offset: u64, sealed_count: Option<u64>) -> SegmentEntry {
     let base_offset = Offset(base_offset);
-    SegmentEntry { number, rewrite: 0, epoch: Epoch(1), base_offset, sealed_count, segment: None }
+    SegmentEntry { number, rewrite: 0, mirrored: false, epoch: Epoch(1), base_offset, sealed_count, segment: None }
 }
 
 #[test]

@@ -12,12 +12,17 @@ pub async fn api_versions<'a>(
     context: &RequestContext<'_>,
     request: ApiVersionsRequest<'a>,
 ) -> ApiVersionsResponse<'a> {
-    describe(&context.broker.context, context.version, &request)
+    describe(&context.broker.context, context.version, context.client_id, &request)
 }
 
 /// Lists the APIs. A request that is too new gets `UNSUPPORTED_VERSION` and the same list, so that the client can retry
 /// with a supported version.
-pub(super) fn describe(node: &Context, version: i16, request: &ApiVersionsRequest<'_>) -> ApiVersionsResponse<'static> {
+pub(super) fn describe(
+    node: &Context,
+    version: i16,
+    client_id: Option<&str>,
+    request: &ApiVersionsRequest<'_>,
+) -> ApiVersionsResponse<'static> {
     let is_supported = Api::find(Api::Versions as i16, version).is_some();
     let error_code = if is_supported { check_address(node, request) } else { Code::UnsupportedVersion };
     let describe = |served: &Served| ApiVersion {
@@ -26,7 +31,10 @@ pub(super) fn describe(node: &Context, version: i16, request: &ApiVersionsReques
         max_version: *served.versions.end(),
     };
     let level = node.metadata.level();
-    let api_keys = SERVED.iter().filter(|served| level >= served.level).map(describe).collect();
+    // Other clients guess Kafka's version from the list, and need not cope with keys that Kafka does not have.
+    let is_listed =
+        |served: &&Served| level >= served.level && (!served.api.is_extension() || client_id == Some("walrus-cli"));
+    let api_keys = SERVED.iter().filter(is_listed).map(describe).collect();
     ApiVersionsResponse { error_code, api_keys, ..features::describe(node) }
 }
 

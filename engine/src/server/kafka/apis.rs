@@ -21,7 +21,7 @@ use super::request::Request;
 #[cfg(test)]
 use super::wire::declared;
 use super::wire::{Encoding, Malformed};
-use super::{api_versions, find_coordinator, list_offsets, metadata, transactions};
+use super::{api_versions, find_coordinator, list_offsets, metadata, mirrors, transactions};
 use crate::access::Operation::{Alter, AlterConfigs, Describe, DescribeConfigs};
 use crate::metrics::Label;
 
@@ -149,9 +149,19 @@ apis! {
         needs PerResource => consumer::consumer_group_heartbeat;
     ConsumerGroupDescribe = 69, versions 0..=1, flexible from 0, level CONSUMER_GROUPS,
         needs PerResource => consumer::consumer_group_describe;
+    /// The first of Walrus's own APIs. Keys must be below 256, because protocol detection relies on that.
+    CreateMirror = 250, versions 0..=0, flexible from i16::MAX, level MIRRORS, needs PerResource => mirrors::create;
+    DescribeMirror = 251, versions 0..=0, flexible from i16::MAX, level MIRRORS, needs PerResource => mirrors::describe;
+    AppendToMirror = 252, versions 0..=0, flexible from i16::MAX, level MIRRORS, needs PerResource => mirrors::append;
+    PromoteMirror = 253, versions 0..=0, flexible from i16::MAX, level MIRRORS, needs PerResource => mirrors::promote;
 }
 
 impl Api {
+    /// Returns true if Kafka does not have this API.
+    pub(super) fn is_extension(self) -> bool {
+        self as i16 >= Api::CreateMirror as i16
+    }
+
     /// Returns the API and encoding for a key and version, or `None` if they are not supported.
     pub(super) fn find(key: i16, version: i16) -> Option<(Self, Encoding)> {
         let served = SERVED.iter().find(|served| served.api as i16 == key && served.versions.contains(&version))?;

@@ -30,9 +30,9 @@ use crate::server::input::Input;
 /// How long librdkafka may take to end a transaction after it has added offsets, before its connection is closed.
 const ADDED_OFFSETS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns true if the first frame, which may be incomplete, is a `Produce` request.
-fn starts_with_produce(bytes: &[u8]) -> bool {
-    bytes.get(PREFIX_BYTES..).is_some_and(|request| request.starts_with(&(Api::Produce as i16).to_be_bytes()))
+/// Returns true if the first frame, which may be incomplete, is a request of this API.
+fn starts_with(bytes: &[u8], api: Api) -> bool {
+    bytes.get(PREFIX_BYTES..).is_some_and(|request| request.starts_with(&(api as i16).to_be_bytes()))
 }
 
 /// A Kafka connection, owned by its task.
@@ -140,7 +140,7 @@ impl Connection {
     async fn handle_frames(&mut self, input: &mut Input) -> Result<bool, Close> {
         let mut any = false;
         loop {
-            if self.channel.must_pause(QuotaKind::Produce) && starts_with_produce(input.bytes()) {
+            if self.channel.must_pause(QuotaKind::Produce) && starts_with(input.bytes(), Api::Produce) {
                 Box::pin(self.channel.pause(QuotaKind::Produce, input)).await?;
                 self.channel.pending_responses.restart_failure_window();
             }
@@ -197,8 +197,10 @@ impl Connection {
             })?;
         // Checked as soon as the API key has arrived, so that such a request takes no memory.
         let has_key = bytes.len() >= PREFIX_BYTES + size_of::<Api>();
-        let limit = request_size::bytes_max(&self.channel.broker.context.config);
-        if end > PREFIX_BYTES + limit && has_key && !starts_with_produce(bytes) {
+        let config = &self.channel.broker.context.config;
+        let is_copy = starts_with(bytes, Api::AppendToMirror);
+        let limit = if is_copy { request_size::copy_bytes_max(config) } else { request_size::bytes_max(config) };
+        if end > PREFIX_BYTES + limit && has_key && !starts_with(bytes, Api::Produce) {
             let text =
                 format!("requests other than Produce are limited to {limit} bytes; raise --request-memory-bytes");
             return Err(Close::Rejected(BrokerError::new(ErrorKind::FrameTooLarge, text)));

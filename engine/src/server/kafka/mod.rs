@@ -25,6 +25,7 @@ mod list_offsets;
 mod lookup;
 mod messages;
 mod metadata;
+mod mirrors;
 mod produce;
 mod request;
 mod request_size;

@@ -26,6 +26,11 @@ pub(super) fn bytes_max(config: &Config) -> usize {
     SMALL_BYTES.max(config.request_memory_bytes / 4)
 }
 
+/// Returns the maximum size of an `AppendToMirror` request, which must hold any batch that a topic can.
+pub(super) fn copy_bytes_max(config: &Config) -> usize {
+    config.batch_bytes_max() + SMALL_BYTES
+}
+
 /// Returns the maximum number of array elements in a request of `bytes`. Only a request that is large enough to list a
 /// partition index for each gets more than usual, because an element takes far more memory than its encoding.
 pub(super) fn elements_max(config: &Config, bytes: usize) -> usize {
@@ -42,6 +47,8 @@ impl Connection {
         }
         let broker = &self.channel.broker;
         let timeout = Duration::from_millis(broker.context.config.request_timeout_ms);
+        // `AppendToMirror` can be twice as large as other requests, but its records take no memory when parsed.
+        let bytes = bytes.min(bytes_max(&broker.context.config));
         let permits = u32::try_from(MEMORY_PER_BYTE * bytes).unwrap_or(u32::MAX);
         let acquiring = Arc::clone(&broker.large_requests).acquire_many_owned(permits);
         let acquired = self.channel.send_while(Box::pin(tokio::time::timeout(timeout, acquiring))).await?;

@@ -58,8 +58,12 @@ async fn negotiate(client: &mut PendingClient<'_>) -> Option<Mechanism> {
         match request.header.api {
             Api::Versions => {
                 let header = request.header;
-                let response =
-                    api_versions::describe(&client.port.broker.context, header.version, &request.decode().ok()?);
+                let response = api_versions::describe(
+                    &client.port.broker.context,
+                    header.version,
+                    request.client_id,
+                    &request.decode().ok()?,
+                );
                 let frame = encode(client, header, &response);
                 client.send(&frame).await?;
             }

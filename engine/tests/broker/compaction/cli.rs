@@ -16,6 +16,7 @@ fn removed_offsets_are_neither_a_loss_nor_the_end() {
     assert_eq!((&backup["records"], &backup["deleted_meanwhile"]), (&4.into(), &0.into()));
     run(&broker, &format!("topic restore t --from {} --as copy", dir.path().display()));
     assert_eq!(run(&broker, "consume copy"), all);
+    assert_eq!(run(&broker, "fetch copy --json"), run(&broker, "fetch t --json"), "the offsets are the same");
     assert_eq!(json(&broker, "topic describe copy")["cleanup_policy"], "compact");
     eventually("the progress is shown", || {
         json(&broker, "topic describe t")["partition_details"][0]["compacted_offset"] == SPARSE_END

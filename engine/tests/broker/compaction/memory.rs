@@ -30,7 +30,7 @@ fn the_keys_of_a_pass_take_no_memory_after_it() {
         for key in first..first + BATCH_KEYS {
             batch.push(&RecordView { key: Some(&key.to_be_bytes()), value: Some(b""), ..RecordView::default() });
         }
-        produce(&mut client, &batch.finish(7, 0, first, None).into());
+        produce(&mut client, &batch.finish(7, 0, first).into());
     }
     let before_mib = anonymous_mib(&broker);
     compact(&mut client);

@@ -10,7 +10,7 @@ use kafka_protocol::messages::produce_response::PartitionProduceResponse;
 use kafka_protocol::messages::{ApiVersionsRequest, FetchRequest, ResponseHeader};
 use kafka_protocol::protocol::{Decodable, HeaderVersion, Request};
 use kafka_protocol::records::{Record, RecordBatchDecoder};
-use walrus_testkit::frames::{frame, name, produce_request};
+use walrus_testkit::frames::{frame_as, name, produce_request};
 use walrus_testkit::text::RawClient;
 
 use crate::support::TestBroker;
@@ -36,8 +36,12 @@ impl Client {
     }
 
     pub fn send<R: Request>(&mut self, request: &R, version: i16) {
+        self.send_as("test", request, version);
+    }
+
+    pub fn send_as<R: Request>(&mut self, client_id: &'static str, request: &R, version: i16) {
         self.sent += 1;
-        self.raw.send_bytes(&frame(request, version, self.sent));
+        self.raw.send_bytes(&frame_as(client_id, request, version, self.sent));
     }
 
     /// Sends a hand-encoded request, for versions that the library does not support. Returns the response body.

@@ -42,6 +42,8 @@ fn consume_fetch_and_backup_take_only_committed_records() {
     run(&broker, &format!("topic backup t --to {}", dir.path().display()));
     run(&broker, &format!("topic restore t --from {} --as copy", dir.path().display()));
     assert_eq!(run(&broker, "consume copy").0, format!("{committed}after\n"));
+    assert_eq!(run(&broker, "fetch copy --json"), run(&broker, "fetch t --json"), "the offsets are the same");
+    assert_eq!(json(&broker, "state copy")["next_offset"], 13, "the last marker is a hole");
 }
 
 #[test]

@@ -47,7 +47,7 @@ pub fn transactional_batch(values: &[&str], producer: (i64, i16, i32)) -> Bytes 
 }
 
 /// A transactional producer that writes to partition 0 of [`TOPIC`].
-struct Producer {
+pub struct Producer {
     client: Client,
     name: TransactionalId,
     id: i64,
@@ -56,7 +56,7 @@ struct Producer {
 }
 
 impl Producer {
-    fn new(broker: &TestBroker, name: &str) -> Self {
+    pub fn new(broker: &TestBroker, name: &str) -> Self {
         let mut client = Client::connect(broker);
         let find = FindCoordinatorRequest::default().with_key(text(name)).with_key_type(1);
         assert_eq!(retry(|| client.call(&find, 2).error_code), 0);
@@ -69,7 +69,12 @@ impl Producer {
     }
 
     /// Writes one batch, and begins a transaction if none is open.
-    fn send(&mut self, values: &[&str]) -> &mut Self {
+    pub fn send(&mut self, values: &[&str]) -> &mut Self {
+        assert_eq!(self.try_send(values), 0);
+        self
+    }
+
+    pub fn try_send(&mut self, values: &[&str]) -> i16 {
         let add = AddPartitionsToTxnRequest::default()
             .with_v3_and_below_transactional_id(self.name.clone())
             .with_v3_and_below_producer_id(self.id.into())
@@ -84,9 +89,11 @@ impl Producer {
         assert_eq!(added, 0);
         let batch = transactional_batch(values, (self.id, self.epoch, self.sequence));
         let produce = produce_request(TOPIC, batch, -1).with_transactional_id(Some(self.name.clone()));
-        assert_eq!(retry(|| client.call(&produce, 7).responses[0].partition_responses[0].error_code), 0);
-        self.sequence += values.len() as i32;
-        self
+        let code = retry(|| client.call(&produce, 7).responses[0].partition_responses[0].error_code);
+        if code == 0 {
+            self.sequence += values.len() as i32;
+        }
+        code
     }
 
     fn try_end(&mut self, committed: bool) -> i16 {
@@ -107,11 +114,11 @@ impl Producer {
         });
     }
 
-    fn commit(&mut self) {
+    pub fn commit(&mut self) {
         self.end(true);
     }
 
-    fn abort(&mut self) {
+    pub fn abort(&mut self) {
         self.end(false);
     }
 }

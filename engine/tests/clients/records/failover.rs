@@ -60,13 +60,13 @@ fn a_restore_survives_its_own_death_and_that_of_the_leader() {
     let (mut cluster, dir) = (Cluster::start(3), tempfile::tempdir().unwrap());
     let (cli, dir) = (cli_of(&cluster), dir.path().display());
     cluster.register("a", &[]);
-    cluster.register("b", &[]);
     let input = keyed_lines(100_000, 400);
     cli.feed("produce a", &input);
     cli.run(&format!("topic backup a --to {dir}"));
     let restored = |cluster: &Cluster| cluster.state(1, "b")["next_offset"].as_u64().unwrap();
 
     let mut restore = cli.spawn(&format!("topic restore --from {dir} --as b"));
+    eventually("the topic exists", || cli.command("state b").output().unwrap().status.success());
     eventually("the restore has begun", || restored(&cluster) > 0);
     restore.kill().and_then(|()| restore.wait()).unwrap();
     let before = restored(&cluster);

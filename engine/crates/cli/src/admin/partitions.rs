@@ -27,6 +27,8 @@ pub(super) struct Partition {
     pub(super) last_stable_offset: Option<u64>,
     /// The offset up to which compaction has got. `None` unless the topic is compacted.
     pub(super) compacted_offset: Option<u64>,
+    /// The source of a mirror that has not been promoted.
+    mirror_of: Option<String>,
     leader_node: Option<NodeId>,
     in_sync: Vec<NodeId>,
     pub(super) fully_replicated: bool,
@@ -88,6 +90,15 @@ impl Partitions {
         unstable.map(|((_, index), _)| *index).collect()
     }
 
+    /// Warns of each topic that `is_shown` and is still being mirrored or restored.
+    pub(super) fn warn_of_mirrors(&self, output: &Output, is_shown: impl Fn(&str) -> bool) {
+        for (topic, _, first) in self.iter().filter(|(topic, index, _)| *index == 0 && is_shown(topic)) {
+            if let Some(source) = &first.mirror_of {
+                output.note(&format!("`{topic}` is an unfinished copy of {source}, and rejects producers"));
+            }
+        }
+    }
+
     /// Warns if the offsets of a topic that `is_shown` are unreliable.
     pub(super) fn warn_if_unavailable(&self, output: &Output, is_shown: impl Fn(&str) -> bool) {
         let unavailable = self.iter().filter(|(topic, _, it)| it.is_unavailable() && is_shown(topic)).count();
@@ -111,11 +122,6 @@ impl Disks {
             Some((node, response.ok()?.results))
         };
         Disks(nodes.into_iter().filter_map(ask).collect())
-    }
-
-    /// Returns the nodes that responded.
-    pub(super) fn nodes(&self) -> impl Iterator<Item = i32> {
-        self.0.keys().copied()
     }
 
     /// Returns the bytes of all replicas, by topic and partition. Returns `None` if no node listed a directory, which

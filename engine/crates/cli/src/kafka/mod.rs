@@ -5,7 +5,9 @@
 mod cluster;
 mod connection;
 mod error;
+pub mod mirror_messages;
 pub(crate) mod settings;
+pub(crate) mod trim;
 
 use kafka_protocol::messages::TopicName;
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;

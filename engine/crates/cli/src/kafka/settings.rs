@@ -7,7 +7,6 @@ use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::describe_configs_response::DescribeConfigsResourceResult;
 use kafka_protocol::messages::incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
 use kafka_protocol::messages::{DescribeConfigsRequest, IncrementalAlterConfigsRequest};
-use walrus_client::protocol::CLIENT_FRAME_BYTES_MAX;
 
 use super::{Cluster, KafkaError, To, check, text};
 
@@ -74,25 +73,6 @@ pub(crate) fn batch_bytes_max(cluster: &mut Cluster, topic: &str) -> Result<usiz
     effective(cluster, topic, "max.message.bytes")?
         .and_then(|bytes| bytes.parse().ok())
         .ok_or_else(|| KafkaError::Protocol(format!("the broker reports no max.message.bytes for `{topic}`")))
-}
-
-/// Returns the highest power of two that the broker accepts as `max.message.bytes`, or `at_least` if that is more. The
-/// broker's limit depends on its memory, and no request reports it.
-pub(crate) fn highest_batch_limit(
-    cluster: &mut Cluster,
-    topic: &str,
-    at_least: Option<&str>,
-) -> Result<String, KafkaError> {
-    let at_least: usize = at_least.and_then(|bytes| bytes.parse().ok()).unwrap_or(0);
-    let mut bytes = CLIENT_FRAME_BYTES_MAX;
-    while bytes > at_least {
-        let value = bytes.to_string();
-        match alter(cluster, topic, &BTreeMap::from([("max.message.bytes", Some(value.as_str()))]), true) {
-            Err(error) if error.code() == Some(ResponseError::InvalidConfig) => bytes /= 2,
-            checked => return checked.map(|()| value),
-        }
-    }
-    Ok(at_least.to_string())
 }
 
 /// Sets each setting to its value, or to its default if the value is `None`.

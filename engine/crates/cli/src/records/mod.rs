@@ -3,6 +3,7 @@
 mod backup;
 pub(crate) mod console_scripts;
 mod consume;
+mod destination;
 mod input;
 mod offsets;
 mod printer;
@@ -10,6 +11,6 @@ mod produce;
 mod reader;
 mod writer;
 
-pub(crate) use backup::{BackupArgs, RestoreArgs, UNFINISHED_RESTORE};
+pub(crate) use backup::{BackupArgs, RestoreArgs};
 pub(crate) use consume::ConsumeArgs;
 pub(crate) use produce::ProduceArgs;

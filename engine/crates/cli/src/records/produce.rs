@@ -280,7 +280,7 @@ impl<'a> Producer<'a> {
         }
         (self.pending_bytes, self.deadline, self.turn) = (0, None, self.turn.wrapping_add(1));
         let batches = pending.iter().map(|(&partition, batch)| {
-            (partition, batch.finish(self.id, self.epoch, self.sequences[partition as usize], None).into())
+            (partition, batch.finish(self.id, self.epoch, self.sequences[partition as usize]).into())
         });
         let result = self.writer.send(batches.collect(), |partition, offset| {
             let count = pending[&partition].count();

@@ -69,6 +69,19 @@ pub struct TopicConfig {
     /// `overrides`, apart from `segment_bytes`, which applies again if that default is removed.
     #[serde(default, skip_serializing_if = "is_default")]
     pub inherited: SettingValues,
+    /// Present if the topic was created as a mirror. See [`TopicConfig::is_mirror`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mirror: Option<Box<Mirror>>,
+}
+
+/// The origin of a topic that was created as a copy of another log, with the same offsets. See `docs/decisions/029`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Mirror {
+    /// Identifies the log, so that a copy is never continued from another one. The client chooses the text.
+    pub source: String,
+    /// The copy is complete, and the topic is an ordinary one. This is final.
+    pub promoted: bool,
 }
 
 /// The settings that the leader applies to each append. `None` selects the default.
@@ -90,6 +103,9 @@ pub struct AppendRules {
     /// True if the cleanup policy has `compact`. Only [`TopicConfig::effective_rules`] sets it.
     #[serde(skip)]
     pub requires_keys: bool,
+    /// See [`TopicConfig::is_mirror`]. Only [`TopicConfig::effective_rules`] sets it.
+    #[serde(skip)]
+    pub is_mirror: bool,
 }
 
 /// The settings of a topic that is compacted.
@@ -166,9 +182,15 @@ impl TopicConfig {
         }
     }
 
+    /// Returns true if the topic accepts only copies of its source's batches. It is then synced, and its retention limits
+    /// do not apply.
+    pub fn is_mirror(&self) -> bool {
+        self.mirror.as_ref().is_some_and(|mirror| !mirror.promoted)
+    }
+
     /// Returns the durability of new segments.
     pub fn effective_durability(&self) -> Durability {
-        if self.flush { Durability::Synced } else { self.durability }
+        if self.flush || self.is_mirror() { Durability::Synced } else { self.durability }
     }
 
     /// Returns the retention time, or `None` if no records expire by age.
@@ -243,7 +265,12 @@ impl TopicConfig {
     /// Returns the rules for appends. As in Kafka, the minimum number of replicas is at most the replication factor.
     pub fn effective_rules(&self) -> AppendRules {
         let min_replicas = self.append.min_replicas.map(|minimum| minimum.min(self.replicas));
-        AppendRules { min_replicas, requires_keys: self.has_compact_policy(), ..self.append }
+        AppendRules {
+            min_replicas,
+            requires_keys: self.has_compact_policy(),
+            is_mirror: self.is_mirror(),
+            ..self.append
+        }
     }
 
     /// Returns the number of replicas that must store a record before it is committed, in a segment with this write

@@ -24,6 +24,7 @@ pub fn topic_config(replicas: u32) -> TopicConfig {
         append: AppendRules::default(),
         overrides: BTreeMap::new(),
         inherited: BTreeMap::new(),
+        mirror: None,
     }
 }
 

@@ -11,7 +11,8 @@
 use serde::{Deserialize, Serialize};
 use walrus_common::types::{Offset, SegmentUid};
 
-use super::{Closing, Outcome, PartitionInfo, Phase, Replica, State, TopicConfig};
+use super::segment_spec::MIRRORED_OFFSETS;
+use super::{Closing, Outcome, PartitionInfo, Phase, Replica, SegmentInfo, State, TopicConfig};
 
 /// Upper bound on the records in one append: a frame is smaller than 4 GiB, and a record takes at least 4 bytes.
 const APPEND_RECORDS_MAX: u64 = 1 << 30;
@@ -35,10 +36,12 @@ pub struct Loss {
 impl TopicConfig {
     /// Returns the index at which the gap after a possible loss ends: an upper bound on the indices that the segment
     /// can have acknowledged.
-    pub(super) fn gap_end(&self, closing: &Closing) -> u64 {
+    pub(super) fn gap_end(&self, segment: &SegmentInfo, closing: &Closing) -> u64 {
         match closing.index_limit {
             // A gap is never empty, because readers recognise a loss by the offsets that it skips.
             Some(limit) => limit.max(closing.count + 1),
+            // The last append may be a hole of up to 2³¹ offsets.
+            None if segment.mirrored => MIRRORED_OFFSETS + (1 << 31),
             // The last append may start just below `segment_entries` and overshoot it.
             None => self.segment_entries.min(SEGMENT_RECORDS_MAX) + APPEND_RECORDS_MAX,
         }

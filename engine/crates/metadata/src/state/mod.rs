@@ -39,7 +39,7 @@ use walrus_security::access::Access;
 
 pub use self::command::{Closing, Command, ConfigChange, CursorCommit, CursorMove, Outcome, Placement, SegmentAt};
 pub use self::compaction::{CLEANED_MAX, Cleaned, CompactionClaim, CompactionState, CompactionStep};
-pub use self::config::{AppendRules, Compaction, SEGMENT_BYTES, TopicConfig};
+pub use self::config::{AppendRules, Compaction, Mirror, SEGMENT_BYTES, TopicConfig};
 pub use self::cursors::CursorInfo;
 pub use self::defaults::{INTERNAL_TOPICS, REPLICATION_FACTOR, SettingValues, TopicDefaults};
 pub use self::gaps::Loss;
@@ -195,5 +195,7 @@ impl State {
     }
 }
 
+#[cfg(test)]
+mod mirror_tests;
 #[cfg(test)]
 mod tests;

@@ -9,7 +9,8 @@ use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid, parti
 use super::cursors::{CursorInfo, move_cursors};
 use super::survivor::SEGMENTS_SKIPPED;
 use super::{
-    Closing, CompactionState, Incarnation, Loss, Outcome, Placement, SegmentAt, Segments, State, TransactionBounds,
+    Closing, CompactionState, Incarnation, Loss, Outcome, Placement, SegmentAt, Segments, State, TopicConfig,
+    TransactionBounds,
 };
 
 /// The location of one replica. It includes the disk id, because a node that returns with a new disk no longer has the
@@ -69,9 +70,12 @@ pub struct SegmentInfo {
     /// Number of replicas that must store a record before it is acknowledged. Recovery relies on this number, even
     /// though [`AckPolicy::All`] waits for the other replicas too.
     pub write_quorum: u32,
-    /// The value of [`TopicConfig::flush`] when the segment was opened.
+    /// True if the topic had [`TopicConfig::flush`], or was a mirror, when the segment was opened.
     #[serde(default, skip_serializing_if = "is_default")]
     pub flush: bool,
+    /// True if the topic was a mirror when the segment was opened. It then holds only copies, and may have holes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub mirrored: bool,
     pub phase: Phase,
     /// Milliseconds since the Unix epoch, by the proposer's clock.
     pub opened_at_ms: u64,
@@ -186,16 +190,18 @@ impl State {
     pub(super) fn seal_and_open(&mut self, closing: &Closing, at_ms: u64) -> bool {
         let changed = self.commands;
         let Some(partition) = self.partition_by_id(closing.segment.uid.partition_id) else { return false };
-        let gap =
-            (closing.possible_loss || partition.skips_ahead).then(|| self.topic_of(partition).config.gap_end(closing));
-        let flush = self.topic_of(partition).config.flush;
+        let gap = (closing.possible_loss || partition.skips_ahead)
+            .then(|| self.topic_of(partition).config.gap_end(partition.last(), closing));
+        let mut next = open_segment(&self.topic_of(partition).config, &closing.next, at_ms);
         let Some(partition) = self.last_at(closing.segment) else { return false };
         partition.changed = changed;
         let Some(mut last) = partition.segments.pop() else { return false };
         // Only the leader knows the cursors; a recoverer does not.
         let by_leader = last.phase == Phase::Open;
         let tail = partition.end_segment(last.base_offset, closing.count, gap);
-        let next = open_segment(last.number + 1, tail, last.epoch.next(), &closing.next, flush, at_ms);
+        next.number = last.number + 1;
+        next.base_offset = tail;
+        next.epoch = last.epoch.next();
         if closing.count > 0 {
             last.phase = Phase::Sealed { count: closing.count, bytes: closing.bytes, at_ms };
             (last.max_time_ms, last.ahead_ms) = (closing.max_time_ms, closing.ahead_ms);
@@ -243,24 +249,19 @@ impl State {
     }
 }
 
-pub(super) fn open_segment(
-    number: u64,
-    base_offset: Offset,
-    epoch: Epoch,
-    placement: &Placement,
-    flush: bool,
-    at_ms: u64,
-) -> SegmentInfo {
+/// Returns a new segment with the number, offset and epoch of a partition's first.
+pub(super) fn open_segment(config: &TopicConfig, placement: &Placement, at_ms: u64) -> SegmentInfo {
     SegmentInfo {
-        number,
+        number: 1,
         rewrite: 0,
-        base_offset,
-        epoch,
+        base_offset: Offset::default(),
+        epoch: Epoch::FIRST,
         leader: placement.leader,
         leader_incarnation: placement.leader_incarnation,
         replicas: placement.replicas.clone(),
         write_quorum: placement.write_quorum,
-        flush,
+        flush: config.flush || config.is_mirror(),
+        mirrored: config.is_mirror(),
         phase: Phase::Open,
         opened_at_ms: at_ms,
         max_time_ms: None,

@@ -6,6 +6,10 @@ use walrus_store::format::DATA_START;
 
 use super::{SegmentInfo, TopicConfig};
 
+/// Number of offsets at which a segment of a mirror rolls over. The store counts a hole like records, so a sparse log
+/// would reach the topic's own limit with nearly every batch.
+pub(super) const MIRRORED_OFFSETS: u64 = 1 << 40;
+
 /// Returns the size of a segment file without its header, which would dominate in small segments.
 pub fn record_bytes(file_bytes: u64) -> u64 {
     file_bytes.saturating_sub(DATA_START)
@@ -18,7 +22,7 @@ pub fn segment_spec(partition_id: PartitionId, config: &TopicConfig, segment: &S
         uid: segment.uid(partition_id),
         epoch: segment.epoch,
         durability: if segment.flush { Durability::Synced } else { config.durability },
-        segment_entries: config.segment_entries,
+        segment_entries: if segment.mirrored { MIRRORED_OFFSETS } else { config.segment_entries },
         segment_bytes: config.effective_segment_bytes(),
     }
 }

@@ -5,7 +5,7 @@ use walrus_common::types::{Epoch, Offset};
 use super::*;
 use crate::state::fixtures::topic_config;
 
-fn placement() -> Placement {
+pub(super) fn placement() -> Placement {
     Placement {
         leader: NodeId(1),
         leader_incarnation: 7,
@@ -24,7 +24,7 @@ pub(crate) fn create(name: &str) -> Command {
     }
 }
 
-fn at(partition_id: u64, number: u64, epoch: u64) -> SegmentAt {
+pub(super) fn at(partition_id: u64, number: u64, epoch: u64) -> SegmentAt {
     SegmentAt { uid: SegmentUid { partition_id: PartitionId(partition_id), number }, epoch: Epoch(epoch) }
 }
 
@@ -34,7 +34,7 @@ fn seal(segment: SegmentAt, count: u64) -> Command {
 }
 
 /// Returns the command with which a recovery seals a segment that may have lost acknowledged records.
-fn seal_with_loss(segment: SegmentAt, count: u64) -> Command {
+pub(super) fn seal_with_loss(segment: SegmentAt, count: u64) -> Command {
     let Command::SealAndOpen { mut closings, at_ms } = seal(segment, count) else {
         unreachable!("`seal` returns `SealAndOpen`")
     };

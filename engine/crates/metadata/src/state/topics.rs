@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::iter;
 
 use serde::{Deserialize, Serialize};
-use walrus_common::types::{Epoch, Offset, PartitionId};
+use walrus_common::types::{Offset, PartitionId};
 
 use super::{ConfigChange, Outcome, PartitionInfo, Phase, Placement, State, TopicConfig, open_segment};
 
@@ -117,8 +117,7 @@ impl State {
                 id: PartitionId(number),
                 topic: name.to_owned(),
                 index,
-                segments: vec![open_segment(1, Offset::default(), Epoch::FIRST, placement, topic.config.flush, at_ms)]
-                    .into(),
+                segments: vec![open_segment(&topic.config, placement, at_ms)].into(),
                 cursors: BTreeMap::new(),
                 first_generation: 0,
                 log_start_offset: Offset::default(),

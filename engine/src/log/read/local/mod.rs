@@ -241,8 +241,8 @@ fn read_segment(
     let copied = |batches: Vec<ReadBatch>| batches.into_iter().map(Into::into).collect();
     let batches = match access {
         Access::Cached => Ok(copied(segment.try_read(from, records_left, bytes_left).unwrap_or_default())),
-        // `Fetch` must see the headers in a compacted segment, to omit the empty batches.
-        Access::ZeroCopy if entry.rewrite == 0 => {
+        // `Fetch` must see the headers in a compacted or mirrored segment, to omit the empty batches.
+        Access::ZeroCopy if entry.rewrite == 0 && !entry.mirrored => {
             segment.read_zero_copy(from, records_left, bytes_left, request.format)
         }
         Access::Blocking | Access::ZeroCopy => segment.read(from, records_left, bytes_left).map(copied),

@@ -1,4 +1,4 @@
-//! Leaves the empty batches that compaction writes out of a response.
+//! Leaves the empty batches of compaction and mirrors out of a response.
 //!
 //! *Invariant:* a partition's part of a response has either no empty batch, or nothing but one. Some clients stall at
 //! an empty batch between records, but every client needs one to get past removed offsets that no record follows.
@@ -12,7 +12,7 @@ use super::read::PartitionData;
 impl PartitionData {
     /// Removes the empty batches. If there are no others, keeps the last one and returns true.
     pub(super) fn omit_empty_batches(&mut self) -> bool {
-        // The reader copies the batches of compacted segments, so those that are still in their files have records.
+        // The reader copies compacted and mirrored segments, so batches that are still in their files have records.
         let mut copied = self.records.iter().filter_map(RecordBytes::in_memory);
         if !copied.any(|bytes| kafka::batches(bytes).any(|(header, _)| header.is_empty())) {
             return false;

@@ -5,6 +5,7 @@ pub(super) mod access;
 pub(super) mod cluster;
 pub(super) mod configs;
 pub(super) mod groups;
+pub(super) mod mirrors;
 pub(super) mod offsets;
 pub(super) mod partitions;
 pub(super) mod records;

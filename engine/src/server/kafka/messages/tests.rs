@@ -115,7 +115,7 @@ fn declarations_match_the_schemas_of_kafka() {
     let extracted = Command::new("python3").args(["-c", EXTRACT]).arg(jar).output().expect("Python runs");
     let all: Vec<Value> = serde_json::from_slice(&extracted.stdout).expect("the schemas are JSON");
     let by_key: HashMap<_, _> = all.iter().map(|it| ((it["apiKey"].as_i64(), it["type"].as_str()), it)).collect();
-    for served in SERVED {
+    for served in SERVED.iter().filter(|served| !served.api.is_extension()) {
         for (declared, kind) in declarations(served.api).iter().zip(["request", "response"]) {
             let message = by_key[&(Some(i64::from(served.api as i16)), Some(kind))];
             let is_valid = |version: &i16| includes(&message["validVersions"], *version);

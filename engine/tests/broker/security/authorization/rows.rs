@@ -21,6 +21,9 @@ use kafka_protocol::messages::{
     elect_leaders_request, incremental_alter_configs_request,
 };
 use kafka_protocol::records::Compression;
+use walrus_cli::mirror_messages::{
+    AppendToMirrorRequest, CreateMirrorRequest, DescribeMirrorRequest, PartitionCopies, PromoteMirrorRequest,
+};
 use walrus_security::acl::Operation::{
     Alter, AlterConfigs, Create, Delete, Describe, DescribeConfigs, IdempotentWrite, Read, Write,
 };
@@ -67,7 +70,7 @@ pub fn text() -> Vec<Row> {
 }
 
 pub fn kafka() -> Vec<Row> {
-    [records(), topics(), configs(), groups(), offsets(), coordinator(), cluster(), security()]
+    [records(), topics(), mirrors(), configs(), groups(), offsets(), coordinator(), cluster(), security()]
         .into_iter()
         .flatten()
         .collect()
@@ -75,6 +78,19 @@ pub fn kafka() -> Vec<Row> {
 
 fn group() -> GroupId {
     string("g").into()
+}
+
+/// `t` is not a mirror, which is a `POLICY_VIOLATION`.
+fn mirrors() -> Vec<Row> {
+    let create = CreateMirrorRequest { topic: "new".into(), source: "s".into(), ..Default::default() };
+    let append =
+        AppendToMirrorRequest { topic: "t".into(), source: "s".into(), partitions: vec![PartitionCopies::default()] };
+    vec![
+        Row::kafka(&[(Alter, NEW), (Create, NEW)], move |_| create.clone()).or((Create, Cluster)),
+        Row::kafka(&[(Describe, T)], |_| DescribeMirrorRequest { topic: "t".into() }),
+        Row::kafka(&[(Write, T), (Alter, T)], move |_| append.clone()).fails_with("44"),
+        Row::kafka(&[(Alter, T)], |_| PromoteMirrorRequest { topic: "t".into(), source: "s".into() }).fails_with("44"),
+    ]
 }
 
 fn records() -> Vec<Row> {

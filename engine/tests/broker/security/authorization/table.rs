@@ -6,6 +6,7 @@ use std::io::{BufRead, BufReader, Read};
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
+use kafka_protocol::messages::api_versions_response::ApiVersion;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::{ApiVersionsRequest, MetadataRequest, ResponseHeader};
 use kafka_protocol::protocol::{Decodable, HeaderVersion, Request};
@@ -155,9 +156,15 @@ fn receive_text(client: &mut RawClient, version: i16) -> String {
     line
 }
 
+/// Asks with the client id of `walrus-cli`, to which the broker also lists its own APIs.
+fn offered_apis(admin: &mut Admin) -> Vec<ApiVersion> {
+    admin.kafka.send_as("walrus-cli", &ApiVersionsRequest::default(), 0);
+    admin.kafka.receive::<ApiVersionsRequest>(0).api_keys
+}
+
 /// Returns the rows, limited to the versions that the broker offers.
 fn offered_rows(admin: &mut Admin) -> Vec<Row> {
-    let offered = admin.kafka.call(&ApiVersionsRequest::default(), 0).api_keys;
+    let offered = offered_apis(admin);
     let mut rows = rows::kafka();
     for row in &mut rows {
         let api = offered.iter().find(|api| Kind::Kafka(api.api_key) == row.kind).expect("the API is offered");
@@ -276,7 +283,7 @@ impl Bench {
 fn every_request_has_a_row() {
     let (_node, mut admin) = start();
     let kinds: Vec<Kind> = rows::kafka().iter().chain(&rows::text()).map(|row| row.kind).collect();
-    let apis = admin.kafka.call(&ApiVersionsRequest::default(), 0).api_keys;
+    let apis = offered_apis(&mut admin);
     for kind in apis.iter().map(|api| Kind::Kafka(api.api_key)).chain(Verb::ALL.map(Kind::Text)) {
         assert!(kinds.contains(&kind), "{kind:?} has no row; add it to rows.rs and to docs/reference/acls.md");
     }

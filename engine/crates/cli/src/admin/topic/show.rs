@@ -4,18 +4,17 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::time::Duration;
 
+use kafka_protocol::messages::BrokerId;
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
-use kafka_protocol::messages::{BrokerId, ListGroupsRequest};
 use serde::Serialize;
 
 use super::settings::{self, CLEANUP_POLICY, FLUSH, RETENTION_BYTES, RETENTION_MS, Setting, Settings};
 use crate::admin::partitions::{Disks, Partitions};
 use crate::admin::transaction::load::{Open, open_in};
 use crate::failure::Failure;
-use crate::kafka::{Cluster, To, name_of};
+use crate::kafka::{Cluster, name_of};
 use crate::output::table::{self, Table, or_dash, print_fields};
 use crate::output::{Output, thousands};
-use crate::records::UNFINISHED_RESTORE;
 use crate::session::Session;
 use crate::units::{show_duration, show_size};
 
@@ -130,16 +129,6 @@ fn rows(
     rows.collect()
 }
 
-/// Warns of each topic that `is_shown` and is only partly restored. A node that fails to list its groups is skipped.
-fn warn_if_unrestored(cluster: &mut Cluster, disks: &Disks, output: &Output, is_shown: impl Fn(&str) -> bool) {
-    let responses = disks.nodes().filter_map(|node| cluster.call(To::Node(node), &ListGroupsRequest::default()).ok());
-    for group in responses.flat_map(|response| response.groups) {
-        if let Some(topic) = group.group_id.strip_prefix(UNFINISHED_RESTORE).filter(|topic| is_shown(topic)) {
-            output.note(&format!("the restore of `{topic}` is unfinished; if it has stopped, run its command again"));
-        }
-    }
-}
-
 pub(super) fn list(session: &mut Session, internal: bool) -> Result<(), Failure> {
     let mut cluster = Cluster::connect(&session.config)?;
     let metadata = cluster.metadata(None)?;
@@ -158,7 +147,7 @@ pub(super) fn list(session: &mut Session, internal: bool) -> Result<(), Failure>
         .collect();
     let output = &session.output;
     partitions.warn_if_unavailable(output, |topic| topics.contains_key(topic));
-    warn_if_unrestored(&mut cluster, &disks, output, |topic| topics.contains_key(topic));
+    partitions.warn_of_mirrors(output, |topic| topics.contains_key(topic));
     if output.is_json() {
         return Ok(output.json(&summaries)?);
     }
@@ -189,7 +178,7 @@ pub(super) fn describe(session: &mut Session, topic: &str, all_settings: bool) -
     let disks = Disks::load(&mut cluster, nodes.iter().map(|node| node.node_id.0), &session.output);
     let partitions = Partitions::load(session)?;
     partitions.warn_if_unavailable(&session.output, |name| name == topic);
-    warn_if_unrestored(&mut cluster, &disks, &session.output, |name| name == topic);
+    partitions.warn_of_mirrors(&session.output, |name| name == topic);
     let partition_details = rows(&described, &partitions, disks.bytes_by_partition().as_ref());
     let summary = Summary::new(&described, &partition_details, Some(&settings));
     if !summary.compacted && summary.cleanup_policy.as_ref().is_some_and(|policy| policy.contains("compact")) {

@@ -186,16 +186,15 @@ fn describe(
             "`{name}` is internal; the backup of a topic includes its groups' offsets"
         )));
     }
-    // Such a topic lacks records and settings, and a restore of its backup would look complete.
-    if groups.contains_key(&format!("{}{name}", super::UNFINISHED_RESTORE)) {
-        return Err(Failure::Refused(format!(
-            "the restore of `{name}` is unfinished; run its `topic restore` command again, delete the topic, or name \
-             only the other topics"
-        )));
-    }
     let State { settings: config } = serde_json::from_str(session.client()?.state(name)?).map_err(|error| {
         Failure::Refused(format!("failed to read the settings of `{name}`: {error}; upgrade walrus-cli"))
     })?;
+    // Such a topic lacks records and groups, and a restore of its backup would look complete.
+    if config.is_mirror() {
+        return Err(Failure::Refused(format!(
+            "the restore or mirror of `{name}` is unfinished; finish it, delete the topic, or name only the other topics"
+        )));
+    }
     let mut settings = settings::overrides(cluster, name)?;
     let segment_bytes = settings.get("segment.bytes").and_then(|bytes| bytes.parse().ok());
     let segment_bytes = segment_bytes.filter(|&bytes| bytes < KAFKA_SEGMENT_BYTES_MIN);

@@ -19,9 +19,6 @@ pub(crate) use self::restore::RestoreArgs;
 use crate::failure::Failure;
 use crate::session::Session;
 
-/// The prefix of the empty consumer group that marks a topic as partly restored. The topic's name follows.
-pub(crate) const UNFINISHED_RESTORE: &str = "unfinished-restore.";
-
 /// A progress bar on stderr, if that is a terminal.
 struct Progress<'a> {
     bar: ProgressBar,

@@ -1,21 +1,20 @@
 //! `walrus-cli topic restore`. The doc comments on the clap types are the `--help` text.
 //!
-//! A restore keeps no state of its own. It first compares what each partition holds with the beginning of its backup,
-//! which both finds the place to resume and detects foreign records. Nothing is written until all topics have passed.
+//! A restore creates each topic as a mirror of its backup, and promotes it at the end. It therefore keeps the offsets,
+//! and needs no state of its own to resume. Nothing is written until all topics have passed their checks.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
 use walrus_common::records::kafka::batches;
 
 use super::manifest::{COMPLETE, INCOMPLETE, Manifest, Topic};
-use super::target::{Digest, Target};
+use super::target::Target;
 use super::{Progress, corrupt, files};
 use crate::failure::Failure;
-use crate::kafka::Cluster;
 use crate::output;
-use crate::records::reader::{Chunk, ChunkDecoder};
+use crate::records::destination::Destination;
+use crate::records::reader::Chunk;
 use crate::session::Session;
 use crate::units::{now_ms, show_time};
 
@@ -71,26 +70,26 @@ impl RestoreArgs {
             return Ok(session.output.done(fields, &message)?);
         }
 
-        let mut cluster = Cluster::connect(&session.config)?;
+        let mut destination = Destination::connect(&session.config)?;
         let progress = Progress::new(session, "Checking", records);
-        let targets = topics.iter().map(|topic| self.prepare(&mut cluster, topic, &progress));
+        let targets = topics.iter().map(|topic| self.prepare(&mut destination, &manifest, topic, &progress));
         let targets = targets.collect::<Result<Vec<_>, _>>()?;
         drop(progress);
-        let present: u64 = targets.iter().flat_map(|target| &target.present).map(|digest| digest.records).sum();
-        if present > 0 {
-            session.output.note(&format!("resuming after {}", output::count(present, "restored record")));
-        }
         let unfinished = |failure| {
             Failure::Refused(format!("{failure}. The restore is incomplete; run the same command to resume it"))
         };
-        for target in &targets {
-            target.begin(session, &mut cluster).map_err(unfinished)?;
-        }
+        // All topics are created first, so that no client creates an ordinary one with such a name meanwhile.
+        let mirrors = targets.iter().map(|target| target.begin(&mut destination));
+        let mirrors = mirrors.collect::<Result<Vec<_>, _>>().map_err(unfinished)?;
         let progress = Progress::new(session, "Restoring", records);
-        for target in &targets {
-            target.restore(&mut cluster, &self.from, &progress).map_err(unfinished)?;
+        let mut present = 0;
+        for (target, mirror) in targets.iter().zip(mirrors) {
+            present += target.restore(&mut destination, mirror, &self.from, &progress).map_err(unfinished)?;
         }
         drop(progress);
+        if present > 0 {
+            session.output.note(&format!("resumed after {}", output::count(present, "restored record")));
+        }
         fields["already_restored"] = present.into();
         Ok(session.output.done(fields, &format!("restored {contents}"))?)
     }
@@ -125,30 +124,32 @@ impl RestoreArgs {
     /// Checks the topic's files, and that the cluster can take them.
     fn prepare<'a>(
         &'a self,
-        cluster: &mut Cluster,
+        destination: &mut Destination,
+        manifest: &Manifest,
         topic: &'a Topic,
         progress: &Progress<'_>,
     ) -> Result<Target<'a>, Failure> {
         let name = self.rename.as_ref().unwrap_or(&topic.name);
-        let mut settings: BTreeMap<_, _> = topic.settings.iter().map(|(name, value)| (&**name, &**value)).collect();
+        let mut settings = topic.settings.clone();
         if self.retention == Some(Retention::Unlimited) {
             // Without values of its own, the topic would inherit the cluster's default retention.
-            settings.extend([("retention.ms", "-1"), ("retention.bytes", "-1")]);
+            settings.extend(["retention.ms", "retention.bytes"].map(|name| (name.into(), "-1".into())));
         }
-        let target = Target::inspect(cluster, name, topic, settings, !self.no_groups, progress)?;
-        let (mut decoder, mut oldest_ms) = (ChunkDecoder::new(), i64::MAX);
-        for (index, present) in target.present.iter().enumerate() {
-            let mut expected = Digest::default();
+        let mut oldest_ms = i64::MAX;
+        let mut ranges = Vec::new();
+        for (index, partition) in topic.partitions.iter().enumerate() {
+            // Retention may have moved the start while the backup ran.
+            let mut start = partition.offsets.end;
             read_partition(&self.from, topic, index, |chunk, records| {
                 let times = batches(&chunk.batches).map(|(header, _)| header.times.about_ms());
                 oldest_ms = times.filter(|&time_ms| time_ms >= 0).fold(oldest_ms, i64::min);
-                expected.add(&mut decoder, chunk, present.records)?;
+                start = start.min(chunk.offsets.start);
                 progress.advance(records)
             })?;
-            if expected != *present {
-                return Err(target.foreign_records(index));
-            }
+            ranges.push(start..partition.offsets.end);
         }
+        let source = format!("backup {} of topic {}", manifest.started_ms, topic.id);
+        let target = Target::inspect(destination, name, source, topic, ranges, settings, !self.no_groups)?;
         if let Some(limit) = exceeded_retention(topic, oldest_ms).filter(|_| self.retention.is_none()) {
             return Err(Failure::Refused(format!(
                 "`{}` has {limit}={}, which would delete restored records at once; add `--retention unlimited` to keep \

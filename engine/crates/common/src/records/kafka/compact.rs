@@ -213,7 +213,7 @@ fn set_records(batch: &mut [u8], count: i32, (base_ms, max_ms): (i64, i64)) {
     batch[57..HEADER_BYTES].copy_from_slice(&count.to_be_bytes());
 }
 
-fn finish(header: &Header, attributes: i16, producer: ProducerFields, batch: &mut [u8]) {
+pub(super) fn finish(header: &Header, attributes: i16, producer: ProducerFields, batch: &mut [u8]) {
     batch[21..23].copy_from_slice(&attributes.to_be_bytes());
     if producer == ProducerFields::Clear {
         batch[43..57].copy_from_slice(&NO_PRODUCER);

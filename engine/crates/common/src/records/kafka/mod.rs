@@ -12,6 +12,7 @@
 
 pub mod compact;
 mod compression;
+pub mod copy;
 mod entries;
 mod read;
 mod transactions;
@@ -54,6 +55,8 @@ const CODEC_MASK: i16 = 0b111;
 const APPEND_TIME: i16 = 1 << 3;
 const TRANSACTIONAL: i16 = 1 << 4;
 const CONTROL: i16 = 1 << 5;
+/// Kafka's cleaner has replaced the base timestamp with the time at which the batch's tombstones expire (KIP-534).
+const DELETE_HORIZON: i16 = 1 << 6;
 
 /// The header of a record batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -233,6 +236,12 @@ impl<'a> RecordBatch<'a> {
     /// Validates the data that a producer sent for one partition. A compressed batch also needs
     /// [`RecordBatch::validate_records`].
     pub fn parse(bytes: &'a [u8]) -> Result<Self, BadBatch> {
+        Self::parse_if(bytes, |header| (1..=COUNT_MAX).contains(&header.count) && header.last_delta == header.count - 1)
+    }
+
+    /// Validates a batch, whose header must also pass `is_allowed`.
+    #[inline]
+    fn parse_if(bytes: &'a [u8], is_allowed: impl FnOnce(&Header) -> bool) -> Result<Self, BadBatch> {
         // Older formats have their magic byte at the same position.
         if bytes.get(16).is_some_and(|magic| *magic != 2) {
             return Err(BadBatch::OldFormat);
@@ -256,16 +265,16 @@ impl<'a> RecordBatch<'a> {
         if header.producer.id >= 0 && header.sequence.is_none() {
             return Err(BadBatch::MissingSequence);
         }
-        let is_dense = (1..=COUNT_MAX).contains(&header.count) && header.last_delta == header.count - 1;
-        if !is_dense {
+        if !is_allowed(&header) {
             return Err(BadBatch::WrongRecords);
         }
         let contents = if header.is_compressed() {
             Contents::EMPTY
         } else {
-            read::validate(&bytes[HEADER_BYTES..], header.count, header.times).map_err(|_| BadBatch::WrongRecords)?
+            read::validate(&bytes[HEADER_BYTES..], header.count, header.span(), header.times)
+                .map_err(|_| BadBatch::WrongRecords)?
         };
-        Ok(RecordBatch { sequence: header.sequence, times: header.times, contents, bytes, count: header.count as u64 })
+        Ok(RecordBatch { sequence: header.sequence, times: header.times, contents, bytes, count: header.span() })
     }
 
     /// Returns true if its records are compressed.
@@ -274,12 +283,14 @@ impl<'a> RecordBatch<'a> {
     }
 
     /// Decompresses at most `output_bytes` and checks that the batch holds exactly the declared records, with
-    /// consecutive offsets. Returns their decompressed size.
+    /// ascending offsets within its span. Returns their decompressed size.
     pub fn validate_records(&mut self, decoder: &mut Decoder, output_bytes: usize) -> Result<usize, BadBatch> {
         let records = decoder.open(i16_at(self.bytes, 21) & CODEC_MASK, &self.bytes[HEADER_BYTES..], output_bytes);
-        self.contents = read::validate(records, self.count as i32, self.times).map_err(|error| match error.kind() {
-            std::io::ErrorKind::OutOfMemory => BadBatch::TooLarge,
-            _ => BadBatch::WrongRecords,
+        self.contents = read::validate(records, self.records() as i32, self.count, self.times).map_err(|error| {
+            match error.kind() {
+                std::io::ErrorKind::OutOfMemory => BadBatch::TooLarge,
+                _ => BadBatch::WrongRecords,
+            }
         })?;
         Ok(self.contents.bytes)
     }
@@ -317,6 +328,11 @@ impl<'a> RecordBatch<'a> {
     }
 
     /// Returns the number of records.
+    pub fn records(&self) -> u64 {
+        i32_at(self.bytes, 57) as u64
+    }
+
+    /// Returns the number of offsets that the batch takes. Only a [copy] can have fewer records than that.
     pub fn count(&self) -> u64 {
         self.count
     }

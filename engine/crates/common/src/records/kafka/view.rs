@@ -4,7 +4,6 @@ use std::io::{self, Read};
 
 use bytes::BufMut;
 
-use super::compression::GZIP;
 use super::entries::{put_field, read_field};
 use super::read::{read_length, read_varint, read_varlong};
 use super::write::{begin_batch, end_batch, put_varint};
@@ -128,12 +127,12 @@ impl BatchBuilder {
     }
 
     /// Encodes the batch, which must not be empty. `sequence` is the number of records that the producer has sent to
-    /// the partition before. `gzipped` replaces [`BatchBuilder::records`] with their compressed form.
-    pub fn finish(&self, producer_id: i64, epoch: i16, sequence: u64, gzipped: Option<&[u8]>) -> Vec<u8> {
+    /// the partition before.
+    pub fn finish(&self, producer_id: i64, epoch: i16, sequence: u64) -> Vec<u8> {
         assert!(self.count > 0, "a batch needs a record");
-        let records = gzipped.unwrap_or(&self.records);
+        let records = &self.records;
         let mut batch = Vec::with_capacity(HEADER_BYTES + records.len());
-        begin_batch(&mut batch, if gzipped.is_some() { GZIP } else { 0 }, self.count, self.base_ms as u64);
+        begin_batch(&mut batch, 0, self.count, self.base_ms as u64);
         let mut fields = &mut batch[35..57];
         fields.put_i64(self.max_ms);
         fields.put_i64(producer_id);

@@ -143,24 +143,27 @@ impl Contents {
     }
 }
 
-/// Checks that `input` consists of exactly `count` well-formed records whose offset deltas count up from 0.
-pub(super) fn validate(mut input: impl BufRead, count: i32, times: Times) -> io::Result<Contents> {
+/// Checks that `input` consists of exactly `count` well-formed records whose offset deltas ascend and are below
+/// `span`. If the two numbers are equal, the deltas therefore count up from 0.
+pub(super) fn validate(mut input: impl BufRead, count: i32, span: u64, times: Times) -> io::Result<Contents> {
     let mut contents = Contents::EMPTY;
-    for index in 0..i64::from(count) {
+    let mut deltas = 0..span as i64;
+    for _ in 0..count {
         let length = read_length(&mut input)?;
         // Most records are contiguous in memory, and a slice is faster to parse.
         let (fields, unread) = if let Some(mut record) = input.fill_buf()?.get(..length as usize) {
-            let fields = validate_record(&mut record, index)?;
+            let fields = validate_record(&mut record)?;
             let unread = record.len() as u64;
             input.consume(length as usize);
             (fields, unread)
         } else {
             let mut record = (&mut input).take(length);
-            (validate_record(&mut record, index)?, record.limit())
+            (validate_record(&mut record)?, record.limit())
         };
-        if unread > 0 {
+        if unread > 0 || !deltas.contains(&fields.offset_delta) {
             return Err(io::ErrorKind::InvalidData.into());
         }
+        deltas.start = fields.offset_delta + 1;
         contents.add(length, times.base_ms.wrapping_add(fields.time_delta), fields.has_key);
     }
     if input.fill_buf()?.is_empty() { Ok(contents) } else { Err(io::ErrorKind::InvalidData.into()) }
@@ -168,11 +171,8 @@ pub(super) fn validate(mut input: impl BufRead, count: i32, times: Times) -> io:
 
 /// Checks one record and returns its leading fields.
 #[inline]
-fn validate_record(record: &mut impl BufRead, index: i64) -> io::Result<Fields> {
+fn validate_record(record: &mut impl BufRead) -> io::Result<Fields> {
     let fields = read_fields(record)?;
-    if fields.offset_delta != index {
-        return Err(io::ErrorKind::InvalidData.into());
-    }
     skip(record, fields.value_bytes)?;
     for _header in 0..read_length(record)? {
         let key_bytes = read_length(record)?;

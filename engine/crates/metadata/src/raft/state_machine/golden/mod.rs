@@ -5,7 +5,7 @@ use crate::identity::Identity;
 use crate::raft::compression::pack;
 use crate::raft::types::Entry;
 use crate::rpc::{Reply, Request};
-use crate::state::{Command, Outcome, PartitionInfo, State};
+use crate::state::{Command, Outcome, PartitionInfo, SegmentInfo, State, TopicConfig};
 use walrus_common::golden;
 use walrus_common::types::PartitionId;
 
@@ -83,6 +83,12 @@ fn topic_defaults_in_a_snapshot() {
 fn transactional_and_compacted_partition() {
     // The fixture of the snapshot has all phases.
     golden::check_except::<PartitionInfo>(include_str!("level2/partition.json"), &["Sealed"]);
+}
+
+#[test]
+fn mirror() {
+    golden::check_except::<TopicConfig>(include_str!("level3/mirror_config.json"), &["balance", "synced", "all"]);
+    golden::check_except::<SegmentInfo>(include_str!("level3/mirrored_segment.json"), &["Sealed"]);
 }
 
 #[test]

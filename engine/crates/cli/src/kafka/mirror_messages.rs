@@ -1,0 +1,197 @@
+//! The requests for mirrors, which Walrus adds to the Kafka protocol. They are public for the broker's tests.
+
+use anyhow::{Result, ensure};
+use bytes::{Buf, BufMut, Bytes};
+use kafka_protocol::protocol::buf::{ByteBuf, ByteBufMut};
+use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Message, Request, VersionRange};
+
+/// A value in Kafka's encoding without tagged fields. `kafka_protocol` does not export its own encoders.
+trait Field: Sized {
+    fn write(&self, out: &mut impl BufMut) -> Result<()>;
+    fn read(input: &mut impl Buf) -> Result<Self>;
+}
+
+macro_rules! numbers {
+    ($($type:ty),*) => {$(
+        impl Field for $type {
+            fn write(&self, out: &mut impl BufMut) -> Result<()> {
+                out.put_slice(&self.to_be_bytes());
+                Ok(())
+            }
+
+            fn read(input: &mut impl Buf) -> Result<Self> {
+                let mut bytes = [0; size_of::<Self>()];
+                input.try_copy_to_slice(&mut bytes)?;
+                Ok(Self::from_be_bytes(bytes))
+            }
+        }
+    )*};
+}
+
+numbers!(i8, i16, i32, i64);
+
+impl Field for bool {
+    fn write(&self, out: &mut impl BufMut) -> Result<()> {
+        i8::from(*self).write(out)
+    }
+
+    fn read(input: &mut impl Buf) -> Result<Self> {
+        Ok(i8::read(input)? != 0)
+    }
+}
+
+impl Field for String {
+    fn write(&self, out: &mut impl BufMut) -> Result<()> {
+        out.put_i16(self.len().try_into()?);
+        out.put_slice(self.as_bytes());
+        Ok(())
+    }
+
+    fn read(input: &mut impl Buf) -> Result<Self> {
+        Ok(String::from_utf8(take(i16::read(input)?.try_into()?, input)?.into())?)
+    }
+}
+
+impl Field for Bytes {
+    fn write(&self, out: &mut impl BufMut) -> Result<()> {
+        out.put_i32(self.len().try_into()?);
+        out.put_slice(self);
+        Ok(())
+    }
+
+    fn read(input: &mut impl Buf) -> Result<Self> {
+        take(i32::read(input)?.try_into()?, input)
+    }
+}
+
+impl<T: Field> Field for Vec<T> {
+    fn write(&self, out: &mut impl BufMut) -> Result<()> {
+        out.put_i32(self.len().try_into()?);
+        self.iter().try_for_each(|element| element.write(out))
+    }
+
+    fn read(input: &mut impl Buf) -> Result<Self> {
+        (0..i32::read(input)?).map(|_| T::read(input)).collect()
+    }
+}
+
+fn take(length: usize, input: &mut impl Buf) -> Result<Bytes> {
+    ensure!(length <= input.remaining(), "the message is truncated");
+    Ok(input.copy_to_bytes(length))
+}
+
+/// Declares structures. A request also names its API key and its response.
+macro_rules! messages {
+    (@header) => { 0 };
+    (@header $key:literal) => { 1 };
+    ($(
+        $(#[$doc:meta])* $name:ident $(= $key:literal -> $response:ident)? {
+            $($(#[$field_doc:meta])* $field:ident: $type:ty,)*
+        }
+    )*) => {$(
+        $(#[$doc])*
+        #[derive(Debug, Clone, Default)]
+        pub struct $name {
+            $($(#[$field_doc])* pub $field: $type,)*
+        }
+
+        impl Field for $name {
+            fn write(&self, out: &mut impl BufMut) -> Result<()> {
+                $(self.$field.write(out)?;)*
+                Ok(())
+            }
+
+            fn read(input: &mut impl Buf) -> Result<Self> {
+                Ok($name { $($field: Field::read(input)?,)* })
+            }
+        }
+
+        impl Encodable for $name {
+            fn encode<B: ByteBufMut>(&self, out: &mut B, _: i16) -> Result<()> {
+                self.write(out)
+            }
+
+            fn compute_size(&self, _: i16) -> Result<usize> {
+                let mut out = Vec::new();
+                self.write(&mut out).map(|()| out.len())
+            }
+        }
+
+        impl Decodable for $name {
+            fn decode<B: ByteBuf>(input: &mut B, _: i16) -> Result<Self> {
+                Self::read(input)
+            }
+        }
+
+        impl Message for $name {
+            const VERSIONS: VersionRange = VersionRange { min: 0, max: 0 };
+            const DEPRECATED_VERSIONS: Option<VersionRange> = None;
+        }
+
+        impl HeaderVersion for $name {
+            fn header_version(_: i16) -> i16 {
+                messages!(@header $($key)?)
+            }
+        }
+
+        $(impl Request for $name {
+            const KEY: i16 = $key;
+            type Response = $response;
+        })?
+    )*};
+}
+
+messages! {
+    /// Creates a mirror of `source`, unless it exists.
+    CreateMirrorRequest = 250 -> MirrorResponse {
+        topic: String,
+        source: String,
+        /// The `key=value` pairs of `REGISTER`, separated by spaces.
+        register: String,
+        settings: Vec<MirrorSetting>,
+    }
+    /// One of Kafka's topic settings.
+    MirrorSetting {
+        name: String,
+        value: String,
+    }
+    DescribeMirrorRequest = 251 -> MirrorResponse {
+        topic: String,
+    }
+    /// Makes a mirror an ordinary topic, unless it is one already.
+    PromoteMirrorRequest = 253 -> MirrorResponse {
+        topic: String,
+        source: String,
+    }
+    MirrorResponse {
+        error_code: i16,
+        error_message: String,
+        /// Empty if the topic was not created as a mirror.
+        source: String,
+        promoted: bool,
+        partitions: i32,
+        batch_bytes_max: i32,
+    }
+    /// Appends the batches that begin at the end of their partition, and ignores the others.
+    AppendToMirrorRequest = 252 -> AppendToMirrorResponse {
+        topic: String,
+        source: String,
+        /// At most 1,000.
+        partitions: Vec<PartitionCopies>,
+    }
+    PartitionCopies {
+        index: i32,
+        /// Consecutive batches. Without any, the request only asks for the end.
+        batches: Bytes,
+    }
+    AppendToMirrorResponse {
+        partitions: Vec<PartitionEnd>,
+    }
+    PartitionEnd {
+        index: i32,
+        error_code: i16,
+        error_message: String,
+        /// The offset at which the next batch must begin. Everything before it is committed.
+        end: i64,
+    }
+}

@@ -1,0 +1,91 @@
+//! Creates and promotes mirrors. [`crate::log::append::mirror`] writes to them.
+
+use std::sync::Arc;
+
+use walrus_common::level::Level;
+use walrus_common::types::{PARTITIONS_MAX, TopicSettings};
+use walrus_metadata::MetadataError;
+use walrus_metadata::state::{Command, ConfigChange, Mirror, State, TopicConfig, TopicInfo};
+
+use super::settings::{self, Change};
+use super::{Broker, topics};
+use crate::error::{BrokerError, ErrorKind};
+use crate::log::append::mirror::{lost_records, promoted};
+
+/// Maximum length of the text that identifies a source.
+const SOURCE_BYTES_MAX: usize = 255;
+
+/// Creates a mirror of `source` and returns true. Returns false if it exists, and fails if another topic has its name.
+pub async fn create(
+    broker: &Broker,
+    name: &str,
+    source: &str,
+    settings: TopicSettings,
+    changes: &[Change<'_>],
+) -> Result<bool, BrokerError> {
+    topics::reject_internal(name)?;
+    if !(1..=SOURCE_BYTES_MAX).contains(&source.len()) || source.contains(char::is_control) {
+        let text = format!("the source of a mirror must have 1 to {SOURCE_BYTES_MAX} bytes, and no control character");
+        return Err(BrokerError::new(ErrorKind::BadRequest, text));
+    }
+    if settings.partitions > Some(PARTITIONS_MAX) {
+        let text = format!("a topic can have at most {PARTITIONS_MAX} partitions");
+        return Err(BrokerError::new(ErrorKind::BadRequest, text));
+    }
+    broker.log.catch_up().await?;
+    if broker.context.metadata.level() < Level::MIRRORS {
+        return Err(MetadataError::LevelTooLow { feature: "mirrors", needed: Level::MIRRORS }.into());
+    }
+    if broker.log.partitions().get(name).is_none() {
+        let defaults = broker.setting_defaults();
+        let mut config = settings::alter(defaults.new_topic(settings), changes, &defaults)?;
+        config.mirror = Some(Box::new(Mirror { source: source.to_owned(), promoted: false }));
+        if topics::propose_creation(broker, name, config).await? {
+            return Ok(true);
+        }
+    }
+    let config = find(broker, name).await?.config;
+    check_source(&config, name, source)?;
+    if config.is_mirror() { Ok(false) } else { Err(promoted(name)) }
+}
+
+/// Makes a mirror of `source` an ordinary topic, unless it is one already. Once this returns `Ok`, no node accepts a
+/// copy. The acknowledged ones are already fsynced, and the leaders seal their segments before the next write.
+pub async fn promote(broker: &Arc<Broker>, name: &str, source: &str) -> Result<(), BrokerError> {
+    let TopicInfo { id, mut config, configured, .. } = find(broker, name).await?;
+    check_source(&config, name, source)?;
+    if let Some(mirror) = config.mirror.as_mut().filter(|mirror| !mirror.promoted) {
+        let with_gap = |state: &State| Some(state.partitions_of(name).find(|info| info.losses > 0)?.name());
+        if let Some(partition) = broker.context.metadata.view(with_gap) {
+            return Err(lost_records(&partition));
+        }
+        mirror.promoted = true;
+        tracing::info!(topic = name, "promoting a mirror at a client's request");
+        let changes = vec![ConfigChange::Replace(Box::new(config))];
+        let command = Command::ConfigureTopic { name: name.to_owned(), id, configured: Some(configured), changes };
+        topics::propose_and_apply(broker, command).await?;
+    }
+    topics::wait_until_in_effect(broker, Some(name)).await
+}
+
+/// Returns a topic as the current metadata has it.
+pub async fn find(broker: &Broker, name: &str) -> Result<TopicInfo, BrokerError> {
+    broker.log.catch_up().await?;
+    broker
+        .context
+        .metadata
+        .view(|state| state.topics.get(name).cloned())
+        .ok_or_else(|| BrokerError::unknown_topic(name))
+}
+
+/// Fails unless the topic was created as a mirror of `source`.
+pub fn check_source(config: &TopicConfig, name: &str, source: &str) -> Result<(), BrokerError> {
+    let text = match &config.mirror {
+        Some(mirror) if mirror.source == source => return Ok(()),
+        Some(mirror) => {
+            format!("{name} is a copy of another source, {}; to replace it, delete the topic", mirror.source)
+        }
+        None => format!("{name} exists and is not a mirror; to replace it, delete the topic"),
+    };
+    Err(BrokerError::new(ErrorKind::PolicyViolation, text))
+}

@@ -1,0 +1,59 @@
+//! The messages for mirrors, which Kafka does not have. `walrus_cli::mirror_messages` is their client side.
+
+use crate::server::kafka::authorize::Guarded;
+use crate::server::kafka::errors::Code;
+use crate::server::kafka::wire::message;
+
+message! {
+    request CreateMirrorRequest<'a> {
+        topic: Guarded<'a>,
+        source: &'a str,
+        /// The `key=value` pairs of `REGISTER`, separated by spaces.
+        register: &'a str,
+        settings: Vec<MirrorSetting<'a>>,
+    }
+    request MirrorSetting<'a> {
+        name: &'a str,
+        value: &'a str,
+    }
+    request DescribeMirrorRequest<'a> {
+        topic: Guarded<'a>,
+    }
+    request PromoteMirrorRequest<'a> {
+        topic: Guarded<'a>,
+        source: &'a str,
+    }
+    /// The topic after one of the requests above.
+    response MirrorResponse {
+        error_code: Code,
+        error_message: String,
+        /// Empty if the topic was not created as a mirror.
+        source: String,
+        promoted: bool,
+        partitions: i32,
+        batch_bytes_max: i32,
+    }
+}
+
+message! {
+    request AppendToMirrorRequest<'a> {
+        topic: Guarded<'a>,
+        source: &'a str,
+        partitions: Vec<PartitionCopies<'a>>,
+    }
+    request PartitionCopies<'a> {
+        index: i32,
+        /// Consecutive batches. Without any, the request only asks for the end.
+        batches: &'a [u8],
+    }
+    response AppendToMirrorResponse {
+        partitions: Vec<PartitionEnd>,
+    }
+    response PartitionEnd {
+        index: i32,
+        error_code: Code,
+        error_message: String,
+        /// The offset at which the next batch must begin. Everything before it is committed.
+        end: i64 = -1,
+    }
+}

@@ -1,0 +1,212 @@
+//! `CreateMirror`, `DescribeMirror`, `AppendToMirror` and `PromoteMirror`, with which `walrus-cli` copies a log and
+//! keeps its offsets. All four can be repeated safely.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout_at};
+use walrus_common::records::kafka::{BadBatch, Header, RecordBatch};
+use walrus_common::types::{Offset, Rotation, TopicSettings};
+
+use super::admin::topics::check_name;
+use super::errors::{ApiError, Code, api_error};
+use super::handler::RequestContext;
+use super::messages::mirrors::{
+    AppendToMirrorRequest, AppendToMirrorResponse, CreateMirrorRequest, DescribeMirrorRequest, MirrorResponse,
+    PartitionCopies, PartitionEnd, PromoteMirrorRequest,
+};
+use super::{Validator, internal_name};
+use crate::access::{Operation, audit};
+use crate::broker::settings::Change;
+use crate::broker::{Broker, mirrors};
+use crate::error::{BrokerError, ErrorKind};
+use crate::log::append::{Accepted, Blocked};
+use crate::log::partition::Partition;
+use crate::server::connection::Close;
+
+/// Maximum number of partitions per append. Each can get an error message, which is far larger than its request.
+const PARTITIONS_MAX: usize = 1000;
+
+pub async fn create(context: &RequestContext<'_>, request: CreateMirrorRequest<'_>) -> MirrorResponse {
+    let RequestContext { broker, session, .. } = context;
+    let created = async {
+        request.topic.new_topic(session)?;
+        let name = request.topic.topic(session, Operation::Alter)?;
+        check_name(name)?;
+        let mut settings = TopicSettings::default();
+        for pair in request.register.split_whitespace() {
+            settings.set(pair).map_err(|error| (Code::InvalidConfig, error.to_string()))?;
+        }
+        settings.rotation.get_or_insert(Rotation::Balance);
+        let changes: Vec<_> = request.settings.iter().map(|it| Change::set(it.name, Some(it.value))).collect();
+        let created = mirrors::create(broker, name, request.source, settings, &changes).await;
+        if created != Ok(false) {
+            audit::outcome(session, "created a mirror", name, &created);
+        }
+        created.map(|_| name).map_err(|rejection| api_error(&rejection))
+    };
+    respond(broker, created.await).await
+}
+
+pub async fn describe(context: &RequestContext<'_>, request: DescribeMirrorRequest<'_>) -> MirrorResponse {
+    respond(&context.broker, request.topic.topic(&context.session, Operation::Describe)).await
+}
+
+pub async fn promote(context: &RequestContext<'_>, request: PromoteMirrorRequest<'_>) -> MirrorResponse {
+    let RequestContext { broker, session, .. } = context;
+    let promoted = async {
+        let name = request.topic.topic(session, Operation::Alter)?;
+        let promoted = mirrors::promote(broker, name, request.source).await;
+        audit::outcome(session, "promoted a mirror", name, &promoted);
+        promoted.map(|()| name).map_err(|rejection| api_error(&rejection))
+    };
+    respond(broker, promoted.await).await
+}
+
+/// Describes the topic with this name, or reports the error.
+async fn respond(broker: &Broker, name: Result<&str, ApiError>) -> MirrorResponse {
+    match async { mirrors::find(broker, name?).await.map_err(|rejection| api_error(&rejection)) }.await {
+        Ok(topic) => MirrorResponse {
+            promoted: topic.config.mirror.as_ref().is_some_and(|mirror| mirror.promoted),
+            source: topic.config.mirror.map(|mirror| mirror.source).unwrap_or_default(),
+            partitions: topic.config.partitions as i32,
+            batch_bytes_max: broker.context.config.batch_bytes_max() as i32,
+            ..Default::default()
+        },
+        Err((error_code, error_message)) => MirrorResponse { error_code, error_message, ..Default::default() },
+    }
+}
+
+/// Needs Alter besides Write, because copies bypass the topic's rules and the client's quota.
+pub async fn append(
+    context: &RequestContext<'_>,
+    request: AppendToMirrorRequest<'_>,
+) -> Result<AppendToMirrorResponse, Close> {
+    let RequestContext { broker, session, .. } = context;
+    if request.partitions.len() > PARTITIONS_MAX {
+        let text = format!("AppendToMirror is limited to {PARTITIONS_MAX} partitions");
+        return Err(Close::Rejected(BrokerError::new(ErrorKind::BadRequest, text)));
+    }
+    let topic =
+        request.topic.topic(session, Operation::Write).and_then(|_| request.topic.topic(session, Operation::Alter));
+    let timeout = Duration::from_millis(broker.context.config.request_timeout_ms);
+    let mut appender = Appender {
+        broker,
+        source: request.source,
+        validator: Validator::default(),
+        deadline: Instant::now() + timeout,
+    };
+    let to_api = |rejection: BrokerError| (Code::from(rejection.kind), rejection.text.to_string());
+    // All partitions are appended to before any is awaited, so that they share fsyncs and round trips.
+    let mut appends = Vec::new();
+    for copies in &request.partitions {
+        appends.push(match &topic {
+            Ok(topic) => appender.append_all(topic, copies).await.map_err(to_api),
+            Err(denial) => Err(denial.clone()),
+        });
+    }
+    appender.deadline = Instant::now() + timeout;
+    let mut partitions = Vec::new();
+    for (copies, append) in request.partitions.iter().zip(appends) {
+        let end = match append {
+            Ok((partition, accepted)) => appender.committed_end(&partition, &accepted).await.map_err(to_api),
+            Err(error) => Err(error),
+        };
+        let index = copies.index;
+        partitions.push(match end {
+            Ok(end) => PartitionEnd { index, end: end.0 as i64, ..Default::default() },
+            Err((error_code, error_message)) => PartitionEnd { index, error_code, error_message, ..Default::default() },
+        });
+    }
+    Ok(AppendToMirrorResponse { partitions })
+}
+
+/// The state of one `AppendToMirror` request.
+struct Appender<'a> {
+    broker: &'a Broker,
+    source: &'a str,
+    validator: Validator,
+    deadline: Instant,
+}
+
+impl Appender<'_> {
+    /// Appends the batches that continue the partition. Only the last append needs to be awaited: if a recovery drops
+    /// an earlier one, the later ones no longer begin at the end.
+    async fn append_all(
+        &mut self,
+        topic: &str,
+        copies: &PartitionCopies<'_>,
+    ) -> Result<(Arc<Partition>, Accepted), BrokerError> {
+        let log = &self.broker.log;
+        let name = internal_name(topic, copies.index).ok_or_else(|| BrokerError::unknown_topic(topic))?;
+        let partition =
+            timeout_at(self.deadline, log.partition(&name)).await.map_err(|_| BrokerError::no_leader())??;
+        if mirrors::check_source(&partition.config(), topic, self.source).is_err() {
+            // The error is final, so it must not be about a deleted topic whose name the mirror has taken.
+            let current = timeout_at(self.deadline, mirrors::find(self.broker, topic)).await;
+            mirrors::check_source(&current.map_err(|_| BrokerError::no_leader())??.config, topic, self.source)?;
+            return Err(BrokerError::no_leader());
+        }
+        let mut rest = copies.batches;
+        loop {
+            let copy = if rest.is_empty() { None } else { Some(self.validate_first(rest).await?) };
+            rest = &rest[copy.map_or(0, |copy| copy.total_bytes())..];
+            let accepted = timeout_at(self.deadline, self.append_one(&partition, copy)).await;
+            let accepted = accepted.map_err(|_| BrokerError::append_outcome_unknown())??;
+            if let Some(copy) =
+                copy.filter(|copy| (copy.base_offset(), copy.count()) == (accepted.first_offset(), accepted.count))
+            {
+                self.broker.counters.add_records(copy.records());
+            }
+            if rest.is_empty() {
+                if accepted.segment.has_other_replicas() {
+                    accepted.segment.start_writing();
+                }
+                return Ok((partition, accepted));
+            }
+            tokio::task::coop::consume_budget().await;
+        }
+    }
+
+    async fn validate_first<'b>(&mut self, batches: &'b [u8]) -> Result<RecordBatch<'b>, BrokerError> {
+        let invalid = |text: String| BrokerError::new(ErrorKind::InvalidRecord, text);
+        let header = Header::read(batches).ok_or_else(|| invalid(BadBatch::Corrupt.to_string()))?;
+        let Header { base_offset, total_bytes, .. } = header;
+        if total_bytes > self.broker.context.config.batch_bytes_max() {
+            let text = format!("the batch at offset {base_offset} needs --max-frame-bytes {total_bytes} on all nodes");
+            return Err(BrokerError::new(ErrorKind::MessageTooLarge, text));
+        }
+        let rejected = |bad: BadBatch| invalid(format!("failed to copy the batch at offset {base_offset}: {bad}"));
+        let mut copy = RecordBatch::parse_copy(&batches[..total_bytes]).map_err(rejected)?;
+        if copy.is_compressed() {
+            self.validator.validate(self.broker.log.decoders(), &mut copy).await.map_err(rejected)?;
+        }
+        Ok(copy)
+    }
+
+    async fn append_one(
+        &self,
+        partition: &Arc<Partition>,
+        copy: Option<RecordBatch<'_>>,
+    ) -> Result<Accepted, BrokerError> {
+        let log = &self.broker.log;
+        loop {
+            match log.append_copy(partition, copy) {
+                Ok(accepted) => return Ok(accepted),
+                Err(Blocked::BackPressure(lacking)) => log.wait_for_capacity(lacking).await,
+                // A recovery can take long, and would hold up the request's other partitions.
+                Err(Blocked::NotReady(reason)) if !log.is_recovering(partition) => {
+                    log.wait_until_ready(partition, reason).await?;
+                }
+                Err(Blocked::Rejected(rejection)) => return Err(rejection),
+                Err(_) => return Err(BrokerError::no_leader()),
+            }
+        }
+    }
+
+    async fn committed_end(&self, partition: &Arc<Partition>, accepted: &Accepted) -> Result<Offset, BrokerError> {
+        let outcome = timeout_at(self.deadline, accepted.outcome(&self.broker.log, partition)).await;
+        let outcome = outcome.map_err(|_| BrokerError::append_outcome_unknown())?;
+        outcome.rejection.map_or(Ok(accepted.first_offset() + accepted.count), Err)
+    }
+}
