@@ -34,7 +34,7 @@ use crate::memory::decompression::{DecoderPermit, Decoders};
 const STEP_BYTES: usize = if cfg!(feature = "sim") { 512 } else { 1 << 20 };
 /// A producer that has been idle for this long is forgotten, as in Kafka by default (`producer.id.expiration.ms`).
 const PRODUCER_IDLE_MAX: Duration = Duration::from_hours(24);
-/// Timeout for the batches in the producer state to be committed.
+/// Timeout for a rollover, or the batches in the producer state, to be committed.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Compacts a partition. Returns false if no pass is due after all, if this node no longer leads the partition, or if
@@ -85,6 +85,10 @@ pub(super) async fn run(cleaner: &Cleaner, partition: &Arc<Partition>, clock: &W
 async fn listed_batches(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<Option<Vec<Offset>>, BrokerError> {
     // The state must cover every segment that the claim has seen.
     log.wait_reconciled().await;
+    // Giving up during a rollover would starve a partition that rolls over as often as a claim can be committed.
+    if tokio::time::timeout(log.context.scaled(COMMIT_TIMEOUT), partition.wait_writable()).await.is_err() {
+        return Ok(None);
+    }
     producer_replay::load(log, partition).await?;
     let (open, base_offset, mut listed) = {
         let mut producers = partition.producers();

@@ -47,8 +47,7 @@ fn under_compaction(count: u64, running: u64, keys: u64, change: impl FnOnce(&mu
     for key in 0..keys {
         eventually("the value is stored", || put(&mut client, &key.to_string(), &"x".repeat(VALUE_BYTES)));
     }
-    // A pass gives up if the next rollover begins while it takes its claim, so this must exceed a slow Raft commit.
-    set(&cluster, 1, "max.compaction.lag.ms", "400");
+    set(&cluster, 1, "max.compaction.lag.ms", "50");
     set(&cluster, 1, "cleanup.policy", "compact");
     std::thread::scope(|scope| {
         // The updates end when the sender is dropped, which also happens if the test fails.
