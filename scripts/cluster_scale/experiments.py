@@ -13,7 +13,6 @@ from usage import TrafficMeter, cpu_seconds, disk_bytes, resident_bytes
 Costs = Iterator[tuple[str, float]]
 
 WINDOW_S = 10
-WARM_UP_S = 10
 SETTLE_S_MAX = 120
 COMMITS = 50
 SCRAPES = 3
@@ -29,7 +28,7 @@ def costs(system: System, nodes: int, idle_partitions: int) -> Costs:
         yield "Fsyncs per offset commit", fsyncs_per_commit(system)
     with Load(system) as load:
         load.wait_for_all_partitions(time.monotonic())
-        time.sleep(WARM_UP_S)
+        time.sleep(system.WARM_UP_S)
         first = len(load.acks)
         cores = cores_used(system, WINDOW_S)
         latencies = [ack.acked - ack.due for ack in load.acks[first:]]
@@ -51,7 +50,7 @@ def rack_failure(system: System, nodes: int) -> Costs:
     create_topics(system, 0)
     with Load(system) as load:
         load.wait_for_all_partitions(time.monotonic())
-        time.sleep(WARM_UP_S)
+        time.sleep(system.WARM_UP_S)
         system.kill([node for node in system.nodes() if rack_of(node) == rack_of(1)])
         yield "Until all partitions take writes (s)", load.wait_for_all_partitions(time.monotonic())
         time.sleep(WINDOW_S)

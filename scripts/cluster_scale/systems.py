@@ -30,6 +30,8 @@ def rack_of(node: int) -> str:
 class System(ABC):
     """A cluster whose processes are killed when the `with` block ends."""
 
+    WARM_UP_S = 10
+
     def __init__(self, program: Path, directory: Path):
         self.directory = directory
         self._program = program
@@ -138,6 +140,8 @@ class Walrus(System):
 class Kafka(System):
     """Default settings and the default maximum heap. Up to five brokers are also controllers, as Walrus has voters."""
 
+    # Every JVM compiles its code while it takes the load.
+    WARM_UP_S = 90
     HEAP_BYTES = 1 << 30
     # Each replica keeps its log open, and maps its two indexes.
     MAPS_PER_PARTITION = 2
