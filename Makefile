@@ -73,6 +73,7 @@ wants_tls = $(if $(WORKLOAD),$(findstring typical-tls,$(WORKLOAD)),$(shell grep 
 TLS := $(if $(BOOTSTRAP),,$(if $(call chosen,kafka)$(call chosen,walrus-kafka),$(wants_tls)))
 FEATURES := $(strip $(if $(call chosen,kafka)$(call chosen,walrus-kafka)$(if $(SYSTEMS),$(speaks_kafka)),kafka) $(if $(call chosen,rocksdb),rocksdb) $(if $(TLS),tls))
 
+PACKAGED := $(TARGET)/$(HOST)/packaged
 PLAIN  = CARGO_TARGET_DIR=$(TARGET) cargo
 # The profile whose results are published uses link-time optimisation and targets this CPU. The other profiles favour
 # a short first build.
@@ -91,7 +92,7 @@ CLUSTER = python3 scripts/cluster.py --walrus $(TARGET)/release/walrus $(if $(PO
   test-slow test-sim test-tla lint cluster-test test-upgrade test-kafka-clients test-secure-clients test-exactly-once \
   test-migration test-examples test-deploy test-drivers test-harness sim sim-bugs trace-check tlc tlc-small tlc-deep \
   tlc-mutants fuzz mutants power-cuts power-cuts-reused power-cuts-control test-file-systems soak needs-root bench-all \
-  power-cuts-trickle probe bench-baseline cluster-scale bench-micro measure harness publish
+  power-cuts-trickle probe bench-baseline cluster-scale bench-micro measure harness publish test-wheel
 
 ##@ Build
 
@@ -105,8 +106,11 @@ setup: ## Install what the benchmark needs besides Rust, or print the command th
 build: ## Build walrus and walrus-cli in target/release (needs only Rust)
 	$(PLAIN) build --release
 
-dist: build ## Build a tarball and a Debian package in target/dist (needs Linux)
-	deploy/dist.sh $(TARGET)/release $(TARGET)/dist
+# With --target, the flag does not apply to procedural macros, which cannot be static.
+dist: ## Build static binaries as a tarball, a Debian package and a wheel in target/dist (needs Linux and Python)
+	@deploy/dist.sh --check
+	RUSTFLAGS="-C target-feature=+crt-static" $(PLAIN) build --locked --profile packaged --target $(HOST) -p walrus-engine
+	deploy/dist.sh $(PACKAGED) $(TARGET)/dist
 
 clean: ## Remove build outputs and unpublished benchmark results
 	$(PLAIN) clean
@@ -213,18 +217,23 @@ test-migration: ## Move a topic and its groups from a real Kafka with MirrorMake
 EXAMPLES := $(TARGET)/examples
 test-examples: export WALRUS_BIN = $(TARGET)/debug/walrus
 test-examples: ## Run the pytest, Go and JUnit examples against walrus --dev (needs Python, Go, Java and Maven)
-	$(PLAIN) build --bin walrus
+	$(PLAIN) build --bin walrus --bin walrus-cli
 	python3 -m venv $(EXAMPLES)/python
 	$(EXAMPLES)/python/bin/pip install -q -r examples/pytest/requirements.txt
-	$(EXAMPLES)/python/bin/pytest -q -p no:cacheprovider examples/pytest
+	PYTHONPATH="$(CURDIR)/python" PYTEST_PLUGINS=walrus_broker.pytest_plugin \
+	  $(EXAMPLES)/python/bin/pytest -q -p no:cacheprovider examples/pytest python/tests
 	cd examples/go && go test -count=1 ./...
 	cd examples/junit && mvn -q -B test
+
+# It does not depend on `dist`, so that it also runs on a machine without Rust.
+test-wheel: ## Install the wheel of `make dist`, or WHEEL=<file>, in a new environment and test it (needs Python)
+	python/test-wheel.sh $(or $(WHEEL),$(TARGET)/dist/*.whl)
 
 # The last part deploys to a Kubernetes cluster, so it runs only if one is named: KUBE_CONTEXT=kind-kind IMAGE=walrus
 test-deploy: needs-root dist ## Install and run the Debian package and the compose cluster (needs root and Docker)
 	deploy/test.sh package $(TARGET)/dist/walrus_*.deb
 	deploy/test.sh compose
-	$(if $(KUBE_CONTEXT),deploy/test.sh kubernetes $(KUBE_CONTEXT) $(or $(IMAGE),walrus) $(TARGET)/release/walrus-cli,@echo "SKIPPED: Kubernetes needs KUBE_CONTEXT")
+	$(if $(KUBE_CONTEXT),deploy/test.sh kubernetes $(KUBE_CONTEXT) $(or $(IMAGE),walrus) $(PACKAGED)/walrus-cli,@echo "SKIPPED: Kubernetes needs KUBE_CONTEXT")
 
 .PHONY: test-kafka-image
 test-kafka-image: ## Build and run the replacement for apache/kafka, or use BINARIES=<dir> (needs Docker, Java, Maven)

@@ -34,12 +34,29 @@ notices() {
     done < <(sed -e '/^walrus-/d' -e 's/ (\*)$//' -e 's/ (proc-macro)//' <<< "$crates" | sort -u)
 }
 
+# Prints what the LGPL requires for binaries that contain this machine's glibc.
+glibc_notice() {
+    local version file files=()
+    version=$(dpkg-query -W -f '${source:Version}\n' libc-bin 2> /dev/null || getconf GNU_LIBC_VERSION)
+    for file in /usr/share/{doc/libc6/copyright,common-licenses/LGPL-2.1,licenses/{glibc/*,spdx/LGPL-2.1-or-later.txt}}; do
+        [ ! -f "$file" ] || files+=("$file")
+    done
+    [ ${#files[@]} != 0 ] || { echo "glibc's licence is missing. Put it in /usr/share/licenses/glibc." >&2; return 1; }
+    printf '\n======== glibc %s (LGPL-2.1-or-later)\n' "${version#glibc }"
+    echo "The binaries are statically linked to the GNU C Library of $(sed -n 's/^PRETTY_NAME=//p' /etc/os-release)."
+    echo "Its source is that distribution's source package glibc. To use a modified glibc, install it and run"
+    echo "'make dist' in Walrus's source. They also contain parts of libgcc (GPL-3.0-or-later WITH GCC-exception-3.1)."
+    for file in "${files[@]}"; do printf -- '-------- %s\n%s\n' "${file##*/}" "$(cat "$file")"; done
+}
+
 mkdir -p "$prefix"/{bin,share/{doc/walrus,bash-completion/completions,zsh/site-functions,fish/vendor_completions.d}}
 install "$binaries/walrus" "$binaries/walrus-cli" "$prefix/bin"
-# The symbol table stays, so that backtraces and profiles show function names.
-strip --strip-debug "$prefix"/bin/walrus{,-cli}
+strip "$prefix"/bin/walrus{,-cli}
 "$binaries/walrus-cli" completions bash > "$prefix/share/bash-completion/completions/walrus-cli"
 "$binaries/walrus-cli" completions zsh > "$prefix/share/zsh/site-functions/_walrus-cli"
 "$binaries/walrus-cli" completions fish > "$prefix/share/fish/vendor_completions.d/walrus-cli.fish"
 install -m 644 LICENSE "$prefix/share/doc/walrus"
 notices > "$prefix/share/doc/walrus/THIRD-PARTY-NOTICES"
+if [[ $(readelf --dynamic "$binaries/walrus") != *NEEDED* ]]; then
+    glibc_notice >> "$prefix/share/doc/walrus/THIRD-PARTY-NOTICES"
+fi

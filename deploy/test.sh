@@ -12,8 +12,8 @@ eventually() { for _ in $(seq 60); do "$@" &> /dev/null && return; sleep 1; done
 # Installs, upgrades, removes and purges the package in a minimal Debian that runs systemd.
 test_package() {
     needs lintian debootstrap systemd-nspawn
-    # The binaries keep their symbols, and --help replaces manual pages.
-    lintian --fail-on error,warning --suppress-tags unstripped-binary-or-object,no-manual-page "$1"
+    # lintian takes a static PIE for a library, and --help replaces manual pages.
+    lintian --fail-on error,warning --suppress-tags shared-library-lacks-prerequisites,no-manual-page "$1"
     root=$(mktemp -d -p /var/tmp) nspawn=
     trap '[ -z "$nspawn" ] || { kill $nspawn; wait; }; rm -rf --one-file-system "$root"' EXIT
     chmod 755 "$root"

@@ -13,6 +13,7 @@ use walrus_engine::{config, logging, node};
 const EXIT_USAGE: u8 = 2;
 
 fn main() -> ExitCode {
+    walrus_common::platform::nss::use_builtin_services();
     let command = Tool::augment_subcommands(Command::new("walrus"));
     let command = config::command().subcommands(command.get_subcommands().cloned());
     let command = command.args_conflicts_with_subcommands(true).subcommand_help_heading("Offline tools");

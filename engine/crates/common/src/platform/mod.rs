@@ -10,6 +10,7 @@ pub mod fd_limit;
 #[cfg(target_os = "linux")]
 mod mount;
 pub mod net;
+pub mod nss;
 pub mod page_cache;
 pub mod random;
 #[cfg(not(feature = "sim"))]
