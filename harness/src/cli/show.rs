@@ -17,7 +17,7 @@ pub enum Show {
     Report {
         /// Directory of the run, such as results/latest.
         dir: PathBuf,
-        /// Also replace the scorecard in this Markdown file. It omits TLS, transactions and compaction.
+        /// Also replace the scorecard in this Markdown file. It gets five of the rows.
         #[arg(long, value_name = "FILE")]
         readme: Option<PathBuf>,
     },

@@ -52,14 +52,13 @@ pub fn write(dir: &Path) -> Result<Vec<PathBuf>, ReportError> {
     Ok(files)
 }
 
-/// Replaces the scorecard in a Markdown file with the main lines of the run in `dir`.
+/// Replaces the scorecard in a Markdown file with the headlines of the run in `dir`.
 pub fn update_readme(dir: &Path, readme: &Path) -> Result<(), ReportError> {
     let old = fs::read_to_string(readme).map_err(ReportError::io(readme))?;
     let parts = old.split_once(MARKERS[0]).and_then(|(before, rest)| Some((before, rest.split_once(MARKERS[1])?.1)));
     let missing = || std::io::Error::other(format!("add the lines {} and {}", MARKERS[0].trim(), MARKERS[1]));
     let (before, after) = parts.ok_or_else(missing).map_err(ReportError::io(readme))?;
-    let (main, _) = Scorecard::of(&View::of(&Results::load(dir)?)).split();
-    let card = text::markdown(&main);
+    let card = text::markdown(&Scorecard::of(&View::of(&Results::load(dir)?)).headlines());
     fs::write(readme, [before, MARKERS[0], &card, MARKERS[1], after].concat()).map_err(ReportError::io(readme))
 }
 

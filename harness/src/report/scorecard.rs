@@ -25,6 +25,9 @@ const QUIET_PARTITIONS: &[&str] = &["quiet-partitions"];
 const CODECS: &[&str] = &["codecs"];
 /// The default run leaves these workloads out, so the scorecard does not list their lines as missing.
 const OPTIONAL: [&[&str]; 5] = [TLS, TRANSACTIONS, COMPACTION, QUIET_PARTITIONS, CODECS];
+/// The README's lines. They are fixed, so that the choice does not depend on which system wins.
+const HEADLINES: [&str; 5] =
+    ["Burst writes", "Sustained writes", "End-to-end p99 latency", "Peak memory", "Restart after a crash"];
 
 /// A line's label, the workloads that can supply it, the cases that qualify, and the measure.
 type Source = (&'static str, &'static [&'static str], fn(&RowKey) -> bool, Measure);
@@ -141,8 +144,15 @@ impl Scorecard {
         card
     }
 
-    /// Returns the main lines and the lines of the optional workloads, so that the README and the overview can stay
-    /// short. If a run has only optional workloads, those are its main lines.
+    /// Returns the lines that the README shows.
+    #[must_use]
+    pub fn headlines(mut self) -> Self {
+        self.lines.retain(|line| HEADLINES.contains(&line.label.as_str()));
+        self
+    }
+
+    /// Returns the main lines and the lines of the optional workloads, so that the overview can stay short. If a run
+    /// has only optional workloads, those are its main lines.
     pub fn split(&self) -> (Self, Self) {
         let is_optional = |line: &Line| {
             SOURCES.iter().any(|(label, workloads, ..)| *label == line.label && OPTIONAL.contains(workloads))

@@ -441,8 +441,13 @@ fn the_readme_and_the_committed_pages_match_their_results() {
     let read = |name: &str| fs::read_to_string(root.join(name)).expect("a file");
     let results = Results::load(&root.join("results/reference")).expect("results");
     let (view, readme) = (View::of(&results), read("README.md"));
-    let (main, _) = Scorecard::of(&view).split();
-    let is_current = readme.contains(&[MARKERS[0], &text::markdown(&main), MARKERS[1]].concat())
+    let full = Scorecard::of(&view);
+    let headlines = full.clone().headlines();
+    let shows_a_loss =
+        |card: &Scorecard| card.lines.iter().any(|line| line.ratio().is_some_and(|ratio| ratio.standing == "worse"));
+    assert_eq!(headlines.lines.len(), 5);
+    assert_eq!(shows_a_loss(&headlines), shows_a_loss(&full), "`HEADLINES` needs a line that Walrus loses");
+    let is_current = readme.contains(&[MARKERS[0], &text::markdown(&headlines), MARKERS[1]].concat())
         && read("results/reference/summary.md") == summary(&view)
         && read("results/reference/index.html") == page_of(&results)
         && Some(read("results/reference/charts/writes-per-second.svg"))
