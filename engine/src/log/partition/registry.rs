@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-use walrus_common::types::{PartitionId, partition_name};
+use walrus_common::types::{PartitionId, SegmentUid, partition_name};
 use walrus_store::Segment;
 
 use super::Partition;
@@ -49,6 +49,11 @@ impl PartitionRegistry {
 
     pub fn by_id(&self, id: PartitionId) -> Option<Arc<Partition>> {
         self.index.read().by_id.get(&id).cloned()
+    }
+
+    /// Returns the name of a segment's partition, for log messages.
+    pub fn name_of(&self, segment: SegmentUid) -> Arc<str> {
+        self.by_id(segment.partition_id).map_or_else(|| "(unknown)".into(), |partition| Arc::clone(&partition.name))
     }
 
     /// Returns the record of which partitions were used.

@@ -130,7 +130,10 @@ impl LocalReplicas {
             let open = || self.store.open_replica(spec, Arc::<Reports>::clone(&reports));
             let (segment, recovered) = match open() {
                 Err(_) if self.is_salvage_due(spec.uid) => {
-                    tracing::error!(segment = %spec.uid, "discarding the unreadable part of a replica to salvage the rest");
+                    tracing::error!(
+                        partition = %self.partitions.name_of(spec.uid), segment = %spec.uid,
+                        "discarding the unreadable part of a replica to salvage the rest"
+                    );
                     let salvaged = self.store.salvage(spec.uid);
                     self.salvages.lock().insert(spec.uid, Instant::now());
                     salvaged.and_then(|()| open())?
@@ -138,7 +141,10 @@ impl LocalReplicas {
                 opened => opened?,
             };
             for range in &recovered.corrupt_ranges {
-                tracing::error!(segment = %spec.uid, ?range, "the local replica has corrupt records");
+                tracing::error!(
+                    partition = %self.partitions.name_of(spec.uid), segment = %spec.uid, ?range,
+                    "the local replica has corrupt records"
+                );
             }
             Ok(LocalReplica { segment, reports })
         });
@@ -153,14 +159,20 @@ impl LocalReplicas {
             // Otherwise another caller has recorded the failure, or the segment has been removed.
             if is_current {
                 self.unreadable.lock().entry(spec.uid).or_insert_with(|| {
-                    tracing::error!(segment = %spec.uid, %error, "failed to open the local replica; will retry");
+                    tracing::error!(
+                        partition = %self.partitions.name_of(spec.uid), segment = %spec.uid, %error,
+                        "failed to open the local replica; will retry"
+                    );
                     Instant::now()
                 });
             }
         } else {
             let unreadable = self.unreadable.lock().remove(&spec.uid);
             if unreadable.is_some() {
-                tracing::info!(segment = %spec.uid, "the local replica is readable again");
+                tracing::info!(
+                    partition = %self.partitions.name_of(spec.uid), segment = %spec.uid,
+                    "the local replica is readable again"
+                );
             }
         }
         opened.clone()

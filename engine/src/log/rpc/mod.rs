@@ -195,8 +195,14 @@ fn failed(reason: impl Into<String>) -> (ReplicaResponse, Bytes) {
 /// and find records that no other replica has, after the replica itself has been removed.
 fn preserve_file(log: &Log, uid: SegmentUid) {
     match log.store.keep_aside(uid) {
-        Ok(path) => tracing::error!(segment = %uid, path = %path.display(), "preserved the unreadable replica's file"),
-        Err(error) => tracing::error!(segment = %uid, %error, "failed to preserve the unreadable replica's file"),
+        Ok(path) => tracing::error!(
+            partition = %log.partitions.name_of(uid), segment = %uid, path = %path.display(),
+            "preserved the unreadable replica's file"
+        ),
+        Err(error) => tracing::error!(
+            partition = %log.partitions.name_of(uid), segment = %uid, %error,
+            "failed to preserve the unreadable replica's file"
+        ),
     }
 }
 
@@ -255,7 +261,10 @@ fn fence(log: &Log, segments: &[(Spec, String)]) -> Result<Vec<Result<FenceReply
                 }
                 // The contents of a permanently unreadable replica are unknown.
                 Err(error) if log.replicas.is_lost(spec.uid) || injected_bugs::is_on(Bug::TransientErrorIsLoss) => {
-                    tracing::error!(segment = %spec.uid, %error, "the local replica is considered lost");
+                    tracing::error!(
+                        partition = %log.partitions.name_of(spec.uid), segment = %spec.uid, %error,
+                        "the local replica is considered lost"
+                    );
                     preserve_file(log, spec.uid);
                     answers.push(Ok(FenceReply::Unknown));
                 }

@@ -333,7 +333,10 @@ fn decide(log: &Arc<Log>, states: &mut HashMap<SegmentUid, State>, tasks: &mut J
             continue;
         }
         if state.is_unrepairable() {
-            tracing::error!(segment = %state.recovery.spec.uid, "failed to restore a write quorum; sealing with the existing replicas");
+            tracing::error!(
+                partition = %log.partitions.name_of(state.recovery.spec.uid), segment = %state.recovery.spec.uid,
+                "failed to restore a write quorum; sealing with the existing replicas"
+            );
             state.progress = Progress::Decided(Box::new(close_without_quorum(state, end)));
             continue;
         }

@@ -36,7 +36,10 @@ pub(super) async fn restore_quorum(
                     break;
                 }
                 Err(error) => {
-                    tracing::warn!(segment = %recovery.spec.uid, node = %target, %error, "failed to write records back");
+                    tracing::warn!(
+                        partition = %log.partitions.name_of(recovery.spec.uid), segment = %recovery.spec.uid, node = %target, %error,
+                        "failed to write records back"
+                    );
                 }
             }
         }

@@ -66,7 +66,10 @@ fn remove_files(log: &Log, segments: &[SegmentUid], _proof: CaughtUp) {
         #[cfg(feature = "sim")]
         walrus_metadata::sim::replicas::removed(*uid, &log.replicas.me);
         if let Err(error) = log.store.remove(*uid) {
-            tracing::warn!(segment = %uid, %error, "failed to remove a segment file");
+            tracing::warn!(
+                partition = %log.partitions.name_of(*uid), segment = %uid, %error,
+                "failed to remove a segment file"
+            );
         }
     }
 }

@@ -189,7 +189,10 @@ async fn round(log: &Arc<Log>, limits: &Arc<Limits>, memory: &mut RepairState) -
             }
             Ok(false) => {}
             Err(error) => {
-                tracing::info!(segment = %uid, %error, "failed to repair a replica; will retry");
+                tracing::info!(
+                    partition = %log.partitions.name_of(uid), segment = %uid, %error,
+                    "failed to repair a replica; will retry"
+                );
                 memory.failed_at.insert(uid, Instant::now());
             }
         }
@@ -331,7 +334,7 @@ async fn check(
         // The next round verifies that the whole replica is on disk.
         return repair_ranges(log, limits, partition, &segment, &job.info, corrupt).await.map(|()| false);
     }
-    tracing::info!(segment = %uid, "the local replica is incomplete; fetching the rest");
+    tracing::info!(partition = %partition.name, segment = %uid, "the local replica is incomplete; fetching the rest");
     let mut replica = segment;
     if !replica.has_other_replicas() || replica.failure().is_some() || is_complete.is_err() {
         // This handle assumed a complete replica, or has failed. Reopen the file to see what it really holds.
@@ -438,7 +441,7 @@ async fn adopt(log: &Arc<Log>, limits: &Limits, partition: &Arc<Partition>, job:
     if outcome == Outcome::Stale {
         return Err(io::Error::other("the replica set changed during the repair"));
     }
-    tracing::info!(segment = %uid, "added a local replica");
+    tracing::info!(partition = %partition.name, segment = %uid, "added a local replica");
     Ok(())
 }
 

@@ -106,7 +106,10 @@ impl Mover {
                 Ok(false) => self.batch.push((moved, errors)),
                 Err(_) if errors + 1 < ATTEMPTS_MAX => self.batch.push((moved, errors + 1)),
                 Err(error) => {
-                    tracing::warn!(segment = %moved.uid, %error, "failed to move a replica to this node; will retry");
+                    tracing::warn!(
+                        partition = %log.partitions.name_of(moved.uid), segment = %moved.uid, %error,
+                        "failed to move a replica to this node; will retry"
+                    );
                     self.given_up_at.insert(moved.uid, Instant::now());
                     obsolete.push(moved.uid);
                 }

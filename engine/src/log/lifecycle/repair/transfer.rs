@@ -128,7 +128,10 @@ pub(super) async fn repair_reported_corruption(log: &Arc<Log>, limits: &Limits) 
         // If the corruption extends further, later reads will report it.
         let range = index..index + 1;
         if let Err(error) = repair_ranges(log, limits, &partition, &segment, &info, vec![range]).await {
-            tracing::warn!(segment = %uid, index, %error, "failed to repair corrupt records");
+            tracing::warn!(
+                partition = %log.partitions.name_of(uid), segment = %uid, index, %error,
+                "failed to repair corrupt records"
+            );
         }
     }
 }
@@ -151,7 +154,10 @@ pub(super) async fn repair_ranges(
             blocking(move || handle.repair(&bytes)).await?;
             next = end_index;
         }
-        tracing::warn!(segment = %segment.spec().uid, ?range, "repaired corrupt records from another replica");
+        tracing::warn!(
+            partition = %partition.name, segment = %segment.spec().uid, ?range,
+            "repaired corrupt records from another replica"
+        );
     }
     Ok(())
 }
