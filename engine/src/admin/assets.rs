@@ -27,6 +27,7 @@ static ASSETS: &[Asset] = &embed!(
     "overview.js",
     "topics.js",
     "messages.js",
+    "search.js",
     "groups.js",
     "events.js"
 );

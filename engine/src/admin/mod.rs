@@ -150,7 +150,9 @@ impl Admin {
         // Do not add a wildcard arm: a new route must not compile until it names its check.
         match &route {
             Route::Topic { topic, .. } => require(Operation::Describe, topic_of(topic))?,
-            Route::Records { topic, .. } | Route::Record { topic, .. } => require(Operation::Read, topic_of(topic))?,
+            Route::Records { topic, .. } | Route::Record { topic, .. } | Route::Search { topic, .. } => {
+                require(Operation::Read, topic_of(topic))?;
+            }
             Route::Group { group, .. } => require(Operation::Describe, Resource::Group(group))?,
             // These name no topics or groups, or only those that the session may describe.
             Route::Asset(_)
@@ -170,7 +172,7 @@ impl Admin {
     fn needs_own_name(&self, route: &Route) -> bool {
         match route {
             // A container listens on 0.0.0.0 even if its port is published on loopback.
-            Route::Records { .. } | Route::Record { .. } => true,
+            Route::Records { .. } | Route::Record { .. } | Route::Search { .. } => true,
             Route::Metrics => false,
             _ => self.is_loopback,
         }
@@ -190,6 +192,7 @@ impl Admin {
             Route::Topic { topic, page, unhealthy } => json(&api.topic(session, &topic, page, unhealthy).await?),
             Route::Records { topic, partitions, start } => json(&api.records(&topic, partitions, &start).await?),
             Route::Record { topic, partition, offset } => json(&api.record(&topic, partition, offset).await?),
+            Route::Search { topic, search } => json(&api.search(&topic, &search).await?),
             Route::Groups { list } => json(&api.groups(session, &list).await),
             Route::Group { group, is_cursor, page } => json(&api.group(session, &group, is_cursor, page).await?),
             Route::Events => json(&api.events(session)),

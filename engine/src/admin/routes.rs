@@ -1,7 +1,8 @@
 //! Maps a request's path and query to a [`Route`], which names everything that the request will read.
 
 use std::collections::HashMap;
-use std::ops::RangeInclusive;
+use std::fmt;
+use std::ops::{Range, RangeInclusive};
 use std::str::FromStr;
 
 use hyper::{StatusCode, Uri};
@@ -45,6 +46,11 @@ pub(super) enum Route {
         partition: u32,
         offset: Offset,
     },
+    /// One step of a search for records.
+    Search {
+        topic: String,
+        search: Search,
+    },
     Groups {
         list: List,
     },
@@ -86,6 +92,46 @@ pub(super) enum Start {
     Tail(Positions),
 }
 
+/// What a search looks for, and where.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Search {
+    pub key: Option<String>,
+    pub text: Option<String>,
+    pub partitions: Option<RangeInclusive<u32>>,
+    pub since_ms: Option<u64>,
+    pub until_ms: Option<u64>,
+    pub cursor: Option<Cursor>,
+}
+
+/// Where a search continues, written as `3` or `3:17-900`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Cursor {
+    pub partition: u32,
+    /// The offsets that remain, once the partition has been started. The end is fixed then. Otherwise a fast producer
+    /// could keep the search from ever reaching the next partition.
+    pub offsets: Option<Range<Offset>>,
+}
+
+impl Cursor {
+    pub(super) fn start_of(partition: u32) -> Self {
+        Cursor { partition, offsets: None }
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        let Some((partition, offsets)) = text.split_once(':') else { return text.parse().ok().map(Self::start_of) };
+        let (start, end) = offsets.split_once('-')?;
+        let offset = |text: &str| Some(Offset(text.parse::<i64>().ok()?.try_into().ok()?));
+        Some(Cursor { partition: partition.parse().ok()?, offsets: Some(offset(start)?..offset(end)?) })
+    }
+}
+
+impl fmt::Display for Cursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.partition)?;
+        self.offsets.as_ref().map_or(Ok(()), |offsets| write!(f, ":{}-{}", offsets.start, offsets.end))
+    }
+}
+
 /// Why a request failed, with a text for the user.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Failure(pub StatusCode, pub String);
@@ -120,6 +166,7 @@ impl Route {
                 partition: query.number("partition")?,
                 offset: Offset(query.number("offset")?),
             },
+            "/api/search" => Route::Search { topic: query.text("topic")?, search: query.search()? },
             "/api/groups" => Route::Groups { list: query.list()? },
             "/api/group" => {
                 Route::Group { group: query.text("group")?, is_cursor: query.has("cursor"), page: query.page()? }
@@ -165,6 +212,19 @@ impl Query {
             (Ok(first), Ok(last)) if first <= last => Ok(Some(first..=last)),
             _ => Err(Failure::invalid("partition", "a number, or a range such as 100-199")),
         }
+    }
+
+    fn search(&self) -> Result<Search, Failure> {
+        let time_ms = |name| self.has(name).then(|| self.number(name)).transpose();
+        let invalid = || Failure::invalid("cursor", "the cursor of the previous response");
+        Ok(Search {
+            key: self.text("key").ok(),
+            text: self.text("text").ok(),
+            partitions: self.partitions()?,
+            since_ms: time_ms("since")?,
+            until_ms: time_ms("until")?,
+            cursor: self.0.get("cursor").map(|text| Cursor::parse(text).ok_or_else(invalid)).transpose()?,
+        })
     }
 
     fn start(&self) -> Result<Start, Failure> {

@@ -119,6 +119,48 @@ fn values(page: &Value) -> Vec<u64> {
     page["rows"].as_array().expect("rows").iter().map(value).collect()
 }
 
+/// Follows a search to its end, and returns each step.
+fn search(admin: SocketAddr, query: &str, mut between_steps: impl FnMut()) -> Vec<Value> {
+    let next = |step: &Value| {
+        assert_eq!(step["errors"], serde_json::json!([]));
+        let cursor = step["cursor"].as_str()?;
+        between_steps();
+        Some(api(admin, &format!("search?{query}&cursor={cursor}")))
+    };
+    std::iter::successors(Some(api(admin, &format!("search?{query}"))), next).collect()
+}
+
+#[test]
+fn a_search_finds_each_match_once_and_is_not_held_up_by_a_producer() {
+    let (broker, admin) = broker();
+    let mut client = broker.client();
+    client.call("REGISTER t partitions=120");
+    (0..400).for_each(|n| assert_eq!(client.call(format!("PUT t/{} {n}", n / 200 * 119)), "OK"));
+    let found = |steps: Vec<Value>| steps.iter().flat_map(values).collect::<Vec<_>>();
+    assert_eq!(found(search(admin, "topic=t&text=99&partition=1-500&since=1", || ())), [299, 399]);
+    for query in ["topic=t&key=", "topic=t&until=1", "topic=t&since=99999999999999"] {
+        assert!(found(search(admin, query, || ())).is_empty(), "{query}");
+    }
+    let steps = search(admin, "topic=t&text=1", || assert_eq!(client.call("PUT t/0 1111"), "OK"));
+    assert!(steps.iter().all(|step| values(step).len() <= 50));
+    assert_eq!(found(steps), (0..400_u64).filter(|n| n.to_string().contains('1')).collect::<Vec<_>>());
+    assert_eq!(get(admin, "/api/search?topic=t&cursor=0:5").0, 400);
+    assert!(api(admin, "search?topic=t&cursor=4294967295")["cursor"].is_null());
+}
+
+#[test]
+fn a_search_sees_the_end_of_large_records_and_scans_a_bounded_amount_per_request() {
+    let (broker, admin) = broker();
+    let mut client = broker.client();
+    client.call("REGISTER t");
+    let padding = "x".repeat(1 << 20);
+    (0..40).for_each(|n| assert_eq!(client.call(format!("PUT t {padding}{n}")), "OK"));
+    let steps = search(admin, "topic=t&text=x39", || ());
+    assert!(steps.iter().all(|step| step["scanned_bytes"].as_u64().is_some_and(|bytes| bytes < 34 << 20)));
+    let rows = steps.iter().flat_map(|step| step["rows"].as_array().expect("rows"));
+    assert_eq!(rows.map(|row| &row["offset"]).collect::<Vec<_>>(), ["39"]);
+}
+
 #[test]
 fn paging_through_records_in_either_direction_shows_each_once() {
     let (broker, admin) = broker();
@@ -165,6 +207,7 @@ fn records_are_not_served_to_a_site_that_resolves_to_loopback() {
         let code = |path, host| http(admin, &format!("GET {path} HTTP/1.0\r\nhost: {host}\r\n\r\n")).0;
         let hosts = ["example.com:80", "127.0.0.1:80", "[::1]:80"];
         assert_eq!(hosts.map(|host| code("/api/records?topic=t", host)), [403, 200, 200], "{bound}");
+        assert_eq!(hosts.map(|host| code("/api/search?topic=t", host)), [403, 200, 200], "{bound}");
         assert_eq!(["/metrics", "/healthz", "/readyz"].map(|path| code(path, "node1:8091")), [200; 3], "{bound}");
     }
 }

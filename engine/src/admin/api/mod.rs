@@ -50,6 +50,8 @@ pub(super) struct Api {
     history: Cached<Value>,
     /// Limits the partitions and groups that are read at once, and with them the console's memory.
     reads: Arc<Semaphore>,
+    /// Held during a step of a search, so that all searches together use at most one core.
+    searching: Mutex<()>,
 }
 
 impl Api {
@@ -61,6 +63,7 @@ impl Api {
             groups: Cached(Mutex::default()),
             history: Cached(Mutex::default()),
             reads: Arc::new(Semaphore::new(records::READS_MAX)),
+            searching: Mutex::default(),
         }
     }
 

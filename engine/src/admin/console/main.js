@@ -8,6 +8,7 @@ import { eventsPage } from "./events.js";
 import { groupPage, groupsPage } from "./groups.js";
 import { messagesPage } from "./messages.js";
 import { health, overviewPage } from "./overview.js";
+import { searchPage } from "./search.js";
 import { settingsPage, topicPage, topicsPage } from "./topics.js";
 
 const REFRESH_MS = 2000;
@@ -16,6 +17,7 @@ const ROUTES = [
   [/^topics$/, topicsPage],
   [/^topics\/([^/]+)$/, topicPage],
   [/^topics\/([^/]+)\/messages$/, messagesPage],
+  [/^topics\/([^/]+)\/search$/, searchPage],
   [/^topics\/([^/]+)\/settings$/, settingsPage],
   [/^groups$/, groupsPage],
   [/^groups\/([^/]*)$/, groupPage],

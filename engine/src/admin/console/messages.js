@@ -57,7 +57,7 @@ async function toggle(row, topic, { partition, offset }) {
   }
 }
 
-function messageRow(topic, message) {
+export function messageRow(topic, message) {
   const open = () => message.is_readable && toggle(row, topic, message);
   const row = el(
     "tr.message",
@@ -72,6 +72,41 @@ function messageRow(topic, message) {
   return row;
 }
 
+export function messageTable(rows, empty) {
+  const head = el(
+    "tr",
+    el("th", "Time"),
+    el("th.number", "Partition"),
+    el("th.number", "Offset"),
+    el("th", "Key"),
+    el("th", "Value"),
+    el("th.number", "Size"),
+  );
+  return el("div.card.messages", el("table", el("thead", head), rows), empty);
+}
+
+export function partitionInput(value) {
+  return el("input", {
+    size: 8,
+    placeholder: "all",
+    pattern: "\\d+(-\\d+)?",
+    value,
+    title: "A partition, or a range such as 100-199",
+  });
+}
+
+export function timeInput(label, millis) {
+  const value = millis && time(millis).slice(0, 19).replace(" ", "T");
+  return el("input", { "aria-label": label, type: "datetime-local", step: 1, value });
+}
+
+/** Opens a page, or loads it again if it is the current one. */
+export function visit(hash) {
+  const before = location.hash;
+  location.hash = hash;
+  if (location.hash === before) dispatchEvent(new Event("hashchange"));
+}
+
 function controls({ name, query }) {
   const modes = { newest: "Newest", oldest: "Oldest", offset: "From offset", time: "From time" };
   const current = "time" in query ? "time" : query.offset === "0" ? "oldest" : "offset" in query ? "offset" : "newest";
@@ -80,23 +115,10 @@ function controls({ name, query }) {
     { "aria-label": "Start" },
     Object.entries(modes).map(([value, label]) => el("option", { value, selected: value === current }, label)),
   );
-  const partition = el("input", {
-    size: 8,
-    placeholder: "all",
-    pattern: "\\d+(-\\d+)?",
-    value: query.partition,
-    title: "A partition, or a range such as 100-199",
-  });
+  const partition = partitionInput(query.partition);
   // A number input would round large offsets.
   const offset = el("input", { "aria-label": "Offset", placeholder: "Offset", pattern: "\\d+", value: query.offset });
-  const moment = el("input", {
-    "aria-label": "Local time",
-    type: "datetime-local",
-    step: 1,
-    value: time(query.time ?? Date.now())
-      .slice(0, 19)
-      .replace(" ", "T"),
-  });
+  const moment = timeInput("Local time", query.time ?? Date.now());
   const showInputs = () =>
     [
       [offset, "offset"],
@@ -107,11 +129,7 @@ function controls({ name, query }) {
     });
   mode.addEventListener("change", showInputs);
   showInputs();
-  const go = (parameters) => {
-    const before = location.hash;
-    location.hash = messagesHref(name, { partition: partition.value, ...parameters });
-    if (location.hash === before) dispatchEvent(new Event("hashchange"));
-  };
+  const go = (parameters) => visit(messagesHref(name, { partition: partition.value, ...parameters }));
   const onsubmit = (event) => {
     event.preventDefault();
     go(
@@ -137,11 +155,15 @@ function controls({ name, query }) {
   );
 }
 
-function remarks({ errors, partitions_read, partitions_total }) {
+export function readErrors(errors) {
+  if (!errors.length) return null;
   const reasons = errors.slice(0, ERRORS_SHOWN).map(([partition, text]) => el("li", `Partition ${partition}: ${text}`));
+  return notice("critical", `Failed to read ${counted(errors.length, "partition")}.`, el("ul", reasons));
+}
+
+function remarks({ errors, partitions_read, partitions_total }) {
   return [
-    errors.length > 0 &&
-      notice("critical", `Failed to read ${counted(errors.length, "partition")}.`, el("ul", reasons)),
+    readErrors(errors),
     partitions_read < partitions_total &&
       notice(
         "neutral",
@@ -156,22 +178,7 @@ export function messagesPage(view) {
   const { name: topic, query } = view;
   const isLive = "live" in query;
   const [notes, rows, footer, empty] = [el("div"), el("tbody"), el("div.pager"), el("div.empty", "Loading…")];
-  const head = el(
-    "tr",
-    el("th", "Time"),
-    el("th.number", "Partition"),
-    el("th.number", "Offset"),
-    el("th", "Key"),
-    el("th", "Value"),
-    el("th.number", "Size"),
-  );
-  view.root.append(
-    topicHeader(view),
-    controls(view),
-    notes,
-    el("div.card.messages", el("table", el("thead", head), rows), empty),
-    footer,
-  );
+  view.root.append(topicHeader(view), controls(view), notes, messageTable(rows, empty), footer);
   let page,
     skipped = 0;
   return async () => {

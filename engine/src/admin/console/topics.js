@@ -78,7 +78,13 @@ export function topicHeader({ name, path }) {
   return el(
     "div",
     el("h1", el("a", { href: "#/topics" }, "Topics"), quiet(" / "), name),
-    el("div.tabs", tab("Partitions", ""), tab("Messages", "/messages"), tab("Settings", "/settings")),
+    el(
+      "div.tabs",
+      tab("Partitions", ""),
+      tab("Messages", "/messages"),
+      tab("Search", "/search"),
+      tab("Settings", "/settings"),
+    ),
   );
 }
 

@@ -84,5 +84,6 @@ fn the_console_shows_the_remaining_records_and_the_progress() {
         api("topic?topic=t")["partition_list"]["rows"][0]["compacted_offset"] == SPARSE_END.to_string().as_str()
     });
     assert_eq!(page("records?topic=t&offset=0"), SPARSE);
+    eventually("one step searches the whole topic", || page("search?topic=t") == SPARSE);
     assert_eq!(page("records?topic=t"), [SPARSE[3], SPARSE[2], SPARSE[1], SPARSE[0]], "the newest come first");
 }

@@ -95,7 +95,7 @@ fn responses_name_only_what_the_user_may_describe() {
         let (_, body) = get(&mut connect(&node, address), path, login);
         assert!(body.contains("shown") && !body.contains("hidden"), "{path}: {body}");
     }
-    let records = ["records?topic=shown", "record?topic=shown&partition=0&offset=0"];
+    let records = ["records?topic=shown", "record?topic=shown&partition=0&offset=0", "search?topic=shown&cursor=0:0-1"];
     for route in ["topic?topic=hidden", "topic?topic=missing", "group?group=hidden&cursor"].iter().chain(&records) {
         assert_eq!(get(&mut connect(&node, address), &format!("/api/{route}"), login).0, 403, "{route}");
     }

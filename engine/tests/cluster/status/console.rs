@@ -54,6 +54,7 @@ fn every_node_shows_all_records_groups_and_failovers() {
     fill(&cluster, "single", "readers");
     for id in cluster.ids() {
         wait_for(&cluster, id, "records?topic=single", |page| page["rows"][1]["value"]["text"] == MARKUP);
+        wait_for(&cluster, id, "search?topic=single&text=67890", |step| step["rows"][0]["offset"] == "3");
         wait_for(&cluster, id, "groups", |list| list["rows"][0]["lag"] == 3 && list["is_complete"] == true);
         wait_for(&cluster, id, "cluster", |all| (0..3).all(|at| all["nodes"][at]["ready"] == true));
     }
@@ -96,6 +97,8 @@ fn the_pages_render_untrusted_records_and_a_failed_node() {
         { "open": "#/topics/clicks/messages?live=1", "shows": [MARKUP, "ff 00 01", "3 MiB"] },
         { "click": ".message", "shows": ["\"id\": 12345678901234567890"] },
         { "open": "#/topics/clicks/messages?partition=0&offset=0&open=1", "shows": ["Only the beginning of 3 MiB"] },
+        { "open": "#/topics/clicks/search?text=%3C", "shows": ["Finished: 1 record found", MARKUP] },
+        { "open": "#/topics/clicks/search?key=absent", "shows": ["No record matches"] },
         { "open": "#/events", "shows": ["Created", "became the Raft leader"] },
     ]);
     browse(&cluster, 2, &steps);
@@ -120,6 +123,7 @@ fn the_pages_render_10000_partitions() {
         { "open": "#/topics/wide?page=199", "shows": ["9,951–10,000 of 10,000", "Records\n"] },
         { "open": "#/topics/wide/messages", "shows": ["Showing 100 of 10,000 partitions"] },
         { "open": "#/topics/wide/messages?partition=9999&live=1", "shows": ["needle"] },
+        { "open": "#/topics/wide/search?text=eedl&partition=9500-9999", "shows": ["500 of 500 partitions", "needle"] },
     ]);
     browse(&cluster, 2, &steps);
 }

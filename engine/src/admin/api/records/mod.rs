@@ -4,6 +4,7 @@
 //! therefore neither skips nor repeats a record, whatever the timestamps are.
 
 mod read;
+mod search;
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
@@ -37,6 +38,7 @@ const PAGE_BYTES: u64 = 16 << 20;
 const TAIL_BYTES: u64 = 1 << 20;
 /// Maximum number of partitions that one poll of a live tail reads. The others have their turn later.
 const TAIL_PARTITIONS_MAX: usize = 16;
+const NO_LEADER: &str = "its leader is unreachable, so the newest records may be missing";
 const PREVIEW: ClipLimits = ClipLimits { value_bytes: 256, field_bytes: 128, headers: 0 };
 const DETAIL: ClipLimits = ClipLimits { value_bytes: 1 << 20, field_bytes: 4 << 10, headers: 100 };
 
@@ -78,11 +80,8 @@ impl Api {
         partitions: Option<RangeInclusive<u32>>,
         start: &Start,
     ) -> Result<Value, Failure> {
-        let (snapshot, count) = (self.snapshot().await, self.config_of(topic)?.partitions);
-        let range = partitions.map_or(0..count, |range| *range.start()..count.min(range.end().saturating_add(1)));
-        if range.is_empty() {
-            return Err(Failure::not_found(format!("the topic's last partition is {}", count - 1)));
-        }
+        let snapshot = self.snapshot().await;
+        let range = self.partition_range(topic, partitions)?;
         let positions = match start {
             Start::Before(positions) | Start::After(positions) | Start::Tail(positions) => positions.clone(),
             Start::Offset(offset) => self.select(&snapshot, topic, range.clone(), *offset),
@@ -103,7 +102,7 @@ impl Api {
         let error = |source: &Source| match &source.error {
             Some(error) => Some(json!([source.index, *error.text])),
             None if source.has_leader => None,
-            None => Some(json!([source.index, "its leader is unreachable, so the newest records may be missing"])),
+            None => Some(json!([source.index, NO_LEADER])),
         };
         page["errors"] = sources.iter().filter_map(error).collect();
         page["partitions_read"] = sources.len().into();
@@ -121,6 +120,16 @@ impl Api {
         let message = sources.first().and_then(|source| source.messages.front()).filter(|found| found.offset == offset);
         let text = format!("partition {index} has no record at offset {offset}; it may have been deleted or compacted");
         message.map(|message| message.describe(index)).ok_or_else(|| Failure::not_found(text))
+    }
+
+    /// Returns the part of `partitions` that exists, or all partitions of the topic.
+    fn partition_range(&self, topic: &str, partitions: Option<RangeInclusive<u32>>) -> Result<Range<u32>, Failure> {
+        let count = self.config_of(topic)?.partitions;
+        let range = partitions.map_or(0..count, |range| *range.start()..count.min(range.end().saturating_add(1)));
+        if range.is_empty() {
+            return Err(Failure::not_found(format!("the topic's last partition is {}", count - 1)));
+        }
+        Ok(range)
     }
 
     /// Chooses the partitions to browse. If there are too many, those that have records come first.
@@ -205,8 +214,7 @@ impl Api {
                     let _permit = permits.acquire().await;
                     source.read(&broker, plan).await
                 };
-                let timed_out = |_| Err(BrokerError::new(ErrorKind::Timeout, "the read timed out; try again"));
-                source.error = timeout_at(deadline, read).await.unwrap_or_else(timed_out).err();
+                source.error = timeout_at(deadline, read).await.unwrap_or_else(|_| Err(timed_out())).err();
                 source
             });
         }
@@ -252,6 +260,10 @@ impl Source {
         }
         Ok(())
     }
+}
+
+fn timed_out() -> BrokerError {
+    BrokerError::new(ErrorKind::Timeout, "the read timed out; try again")
 }
 
 /// Returns the offset that is `count` records before `end`, not counting the offsets in `gaps`.

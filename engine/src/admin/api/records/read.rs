@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use walrus_common::platform::exec;
-use walrus_common::records::kafka::{self, ClipLimits, Clipped, ClippedRecord, Decoder, RecordReader};
+use walrus_common::records::kafka::{self, ClipLimits, Clipped, ClippedRecord, Decoder, Filter, RecordReader, Scanner};
 use walrus_common::types::Offset;
 
 use crate::broker::Broker;
@@ -16,6 +16,8 @@ use crate::memory::decompression::DecoderPermit;
 
 /// Number of bytes per read. A read returns at least one batch, even if it is larger.
 const READ_BYTES: usize = 256 << 10;
+/// No further batch of a read is decoded after this many bytes. Compression can put far more into [`READ_BYTES`].
+pub(super) const DECODED_BYTES_MAX: u64 = 32 << 20;
 /// Maximum number of bytes that are shown of a field that is not text.
 const BINARY_BYTES_MAX: usize = 16 << 10;
 
@@ -75,17 +77,10 @@ pub(super) async fn read(
     limits: ClipLimits,
 ) -> Result<(Vec<Message>, Offset), BrokerError> {
     let mut messages = Vec::new();
-    let mut permit = DecoderPermit::default();
+    let mut scanner = Scanner::new(Filter::default(), limits);
     while !range.is_empty() && (messages.len() as u64) < count {
         let max_records = (count - messages.len() as u64).min(range.end - range.start);
-        let read = broker.fetch(partition, ReadRequest::batches(range.start, max_records, READ_BYTES)).await?;
-        let (decoded, next) = exec::block_in_place(|| decode(&read, &range, max_records, limits, permit.decoder()));
-        if permit.needs_upgrade() {
-            // A reader that waits for a decoder holds no records; it reads them again.
-            drop(read);
-            broker.log.decoders().upgrade(&mut permit).await;
-            continue;
-        }
+        let (decoded, next) = scan(broker, partition, &range, max_records, max_records, &mut scanner).await?;
         messages.extend(decoded);
         if next <= range.start {
             break;
@@ -95,16 +90,42 @@ pub(super) async fn read(
     Ok((messages, range.start))
 }
 
-/// Returns the first `count` records of `read` that are in `range`, and the offset at which to continue.
+/// Makes one read of up to `max_records`. Returns its first `count` matches, and the offset at which to continue.
+pub(super) async fn scan(
+    broker: &Arc<Broker>,
+    partition: &Arc<Partition>,
+    range: &Range<Offset>,
+    max_records: u64,
+    count: u64,
+    scanner: &mut Scanner,
+) -> Result<(Vec<Message>, Offset), BrokerError> {
+    let mut permit = DecoderPermit::default();
+    loop {
+        let read = broker.fetch(partition, ReadRequest::batches(range.start, max_records, READ_BYTES)).await?;
+        let decoded = exec::block_in_place(|| decode(&read, range, count, scanner, permit.decoder()));
+        if !permit.needs_upgrade() {
+            return Ok(decoded);
+        }
+        // A reader that waits for a decoder holds no records; it reads them again.
+        drop(read);
+        broker.log.decoders().upgrade(&mut permit).await;
+    }
+}
+
+/// Returns the first `count` matches of `read` that are in `range`, and the offset at which to continue.
 fn decode(
     read: &Records,
     range: &Range<Offset>,
     count: u64,
-    limits: ClipLimits,
+    scanner: &mut Scanner,
     decoder: &mut Decoder,
 ) -> (Vec<Message>, Offset) {
     let (mut messages, mut next) = (Vec::new(), range.start);
+    let bytes_max = scanner.scanned_bytes() + DECODED_BYTES_MAX;
     for (header, batch) in read.buffers().flat_map(|chunk| kafka::batches(chunk)) {
+        if scanner.scanned_bytes() >= bytes_max && next > range.start {
+            return (messages, next);
+        }
         let base = Offset(header.base_offset as u64);
         let mut records = RecordReader::new(&header, batch, decoder);
         // A marker has no record to show.
@@ -113,15 +134,16 @@ fn decode(
             if next >= range.end || messages.len() as u64 == count {
                 return (messages, next);
             }
-            let (offset, record) = match records.next_clipped(limits) {
-                Ok(Some(record)) => (base + record.delta.min(header.span().saturating_sub(1)), record),
+            let (offset, record) = match records.next_clipped(scanner) {
+                Ok(Some((delta, record))) => (base + delta.min(header.span().saturating_sub(1)), record),
                 Ok(None) => break,
                 Err(_) => {
                     is_readable = false;
-                    (base.max(next), ClippedRecord { time_ms: header.times.about_ms(), ..ClippedRecord::default() })
+                    let record = ClippedRecord { time_ms: header.times.about_ms(), ..ClippedRecord::default() };
+                    (base.max(next), Some(record))
                 }
             };
-            if (next..range.end).contains(&offset) {
+            if let Some(record) = record.filter(|_| (next..range.end).contains(&offset)) {
                 messages.push(Message { offset, record, is_readable });
             }
             next = next.max(offset + 1);

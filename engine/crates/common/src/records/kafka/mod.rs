@@ -14,6 +14,7 @@ pub mod compact;
 mod compression;
 pub mod copy;
 mod entries;
+mod filter;
 mod read;
 mod transactions;
 mod view;
@@ -21,9 +22,10 @@ mod write;
 
 pub use self::compression::{Decoder, DecoderLimits};
 pub use self::entries::{Entry, entries, from_entries};
+pub use self::filter::Filter;
 pub use self::read::{
     ClipLimits, Clipped, ClippedRecord, Contents, EntireRecord, PayloadError, PayloadLimits, Payloads, Record,
-    RecordReader, payloads,
+    RecordReader, Scanner, payloads,
 };
 pub use self::transactions::{Decision, MARKER_RECORD_BYTES, Producer};
 pub use self::view::{BatchBuilder, Headers, RecordView, views};

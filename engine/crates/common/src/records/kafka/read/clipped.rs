@@ -2,7 +2,8 @@
 
 use std::io::{self, BufRead};
 
-use super::{RecordReader, for_each_chunk, read_length, read_varint, skip};
+use super::{RecordReader, for_each_chunk, read_length, read_varint};
+use crate::records::kafka::filter::{Filter, Matcher};
 
 /// How much of a record is kept.
 #[derive(Debug, Clone, Copy)]
@@ -24,8 +25,6 @@ pub struct Clipped {
 /// A record within [`ClipLimits`]. `None` stands for null.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClippedRecord {
-    /// The record's offset relative to the batch's base offset.
-    pub delta: u64,
     /// The record's timestamp, in milliseconds since the Unix epoch.
     pub time_ms: i64,
     pub key: Option<Clipped>,
@@ -36,25 +35,81 @@ pub struct ClippedRecord {
     pub header_count: u64,
 }
 
-impl RecordReader<'_> {
-    /// Reads the next record, and skips what exceeds `limits`. Returns `None` after the last one.
-    pub fn next_clipped(&mut self, limits: ClipLimits) -> io::Result<Option<ClippedRecord>> {
-        let Some((delta, time_ms)) = self.advance_to_key()? else { return Ok(None) };
-        let input = &mut self.input;
-        let (key, value) = (read_clipped(input, limits.field_bytes)?, read_clipped(input, limits.value_bytes)?);
-        let (header_count, mut headers) = (read_length(input)?, Vec::new());
-        for _ in 0..header_count.min(limits.headers) {
-            let name = read_clipped(input, limits.field_bytes)?.unwrap_or_default();
-            headers.push((name, read_clipped(input, limits.field_bytes)?));
-        }
-        Ok(Some(ClippedRecord { delta, time_ms, key, value, headers, header_count }))
+/// Selects and clips records. It reuses its buffers, so that a record that does not match needs no allocation.
+#[derive(Debug)]
+pub struct Scanner {
+    matcher: Matcher,
+    limits: ClipLimits,
+    key: Vec<u8>,
+    value: Vec<u8>,
+    scanned_bytes: u64,
+}
+
+impl Scanner {
+    /// Creates a scanner. The filter sees entire records, whatever the limits are.
+    pub fn new(filter: Filter, limits: ClipLimits) -> Self {
+        Scanner { matcher: Matcher::new(filter), limits, key: Vec::new(), value: Vec::new(), scanned_bytes: 0 }
+    }
+
+    /// Returns the uncompressed size of the keys, values and headers of all records so far.
+    pub fn scanned_bytes(&self) -> u64 {
+        self.scanned_bytes
     }
 }
 
-fn read_clipped(input: &mut impl BufRead, bytes_max: usize) -> io::Result<Option<Clipped>> {
+impl RecordReader<'_> {
+    /// Reads the next record. Returns its offset relative to the batch's base offset, and the record itself if it
+    /// matches the scanner's filter. Returns `None` after the last one.
+    pub fn next_clipped(&mut self, scanner: &mut Scanner) -> io::Result<Option<(u64, Option<ClippedRecord>)>> {
+        let Some((delta, time_ms)) = self.advance_to_key()? else { return Ok(None) };
+        let Scanner { matcher, limits, key, value, scanned_bytes } = scanner;
+        let input = &mut self.input;
+        *scanned_bytes += input.limit();
+        matcher.begin_record();
+        let key_bytes = read_field(input, key, limits.field_bytes, matcher, Matcher::push_key)?;
+        let value_bytes = read_field(input, value, limits.value_bytes, matcher, Matcher::push)?;
+        let header_count = read_length(input)?;
+        let mut headers = Vec::new();
+        for index in 0..header_count {
+            let is_kept = index < limits.headers;
+            if !is_kept && !matcher.needs_more() {
+                break;
+            }
+            let mut read = || {
+                let mut start = Vec::new();
+                let bytes_max = if is_kept { limits.field_bytes } else { 0 };
+                let bytes = read_field(input, &mut start, bytes_max, matcher, Matcher::push)?;
+                io::Result::Ok(bytes.map(|bytes| Clipped { start, bytes }))
+            };
+            let name = read()?.unwrap_or_default();
+            let value = read()?;
+            headers.extend(is_kept.then_some((name, value)));
+        }
+        let record = matcher.is_match(key_bytes.is_some()).then(|| ClippedRecord {
+            time_ms,
+            key: key_bytes.map(|bytes| Clipped { start: std::mem::take(key), bytes }),
+            value: value_bytes.map(|bytes| Clipped { start: std::mem::take(value), bytes }),
+            headers,
+            header_count,
+        });
+        Ok(Some((delta, record)))
+    }
+}
+
+/// Passes a field to the matcher, and puts its first `bytes_max` into `start`. Returns its size unless it is null.
+fn read_field(
+    input: &mut impl BufRead,
+    start: &mut Vec<u8>,
+    bytes_max: usize,
+    matcher: &mut Matcher,
+    push: impl Fn(&mut Matcher, &[u8]),
+) -> io::Result<Option<u64>> {
     let Ok(bytes) = u64::try_from(read_varint(input)?) else { return Ok(None) };
-    let (kept, mut start) = (bytes.min(bytes_max as u64), Vec::new());
-    for_each_chunk(input, kept, |chunk| start.extend_from_slice(chunk))?;
-    skip(input, bytes - kept)?;
-    Ok(Some(Clipped { start, bytes }))
+    start.clear();
+    matcher.begin_field();
+    for_each_chunk(input, bytes, |chunk| {
+        start.extend_from_slice(&chunk[..chunk.len().min(bytes_max - start.len())]);
+        push(matcher, chunk);
+    })?;
+    Ok(Some(bytes))
 }

@@ -10,7 +10,7 @@ mod entire;
 
 use std::io::{self, BufRead, Read, Take};
 
-pub use self::clipped::{ClipLimits, Clipped, ClippedRecord};
+pub use self::clipped::{ClipLimits, Clipped, ClippedRecord, Scanner};
 pub use self::entire::EntireRecord;
 use super::compression::{Decoder, Stream};
 use super::{CODEC_MASK, HEADER_BYTES, Header, Times, batches};
