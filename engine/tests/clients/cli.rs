@@ -314,9 +314,11 @@ fn without_a_subcommand_stdin_is_a_script() {
 #[test]
 fn help_is_complete() {
     let run = Run::of(command("127.0.0.1:1", &["--help"]).output().expect("it runs")).succeeded();
-    for word in ["register", "append", "WALRUS_ADDR", "Exit codes", "--json"] {
+    for word in ["consume", "verbs", "WALRUS_ADDR", "Exit codes", "--json"] {
         assert!(run.text().contains(word), "{word}");
     }
+    let verbs = Run::of(command("127.0.0.1:1", &["verbs"]).output().expect("it runs")).succeeded();
+    assert!(verbs.text().contains("register") && !run.text().contains("register"));
 }
 
 #[test]

@@ -92,6 +92,8 @@ fn alter_changes_everything_or_nothing() {
     cli.fails("topic alter t --retention 1d --reset retention.byte", 2, "did you mean `retention.bytes`");
     cli.fails("topic alter t --retention 1d -p 1", 1, "none can be removed");
     cli.fails("topic alter t --retention 1d -p 2000000", 1, "partitions");
+    cli.fails("topic alter t --retention 1d -p 3 --replicas 2", 1, "add nodes first");
+    cli.fails("topic alter t --retention 1d --replicas 1", 1, "gets up to 3");
     cli.fails("topic alter t -p 3 -c cleanup.policy=never", 1, "cleanup.policy");
     assert_eq!(cli.json("topic describe t"), before);
     cli.ok("topic alter t -p 3 --reset retention.ms --retention-size 1MB --durability page-cache");
@@ -256,4 +258,33 @@ fn the_cluster_commands_follow_a_failure_a_removal_and_a_lost_majority() {
     cluster.node_mut(2).kill();
     cluster.node_mut(3).kill();
     wait_for(5, "cannot reach a majority");
+}
+
+#[test]
+#[ignore = "slow"]
+fn existing_records_survive_their_first_node_after_the_replication_factor_is_raised() {
+    let mut cluster = Cluster::start_open(3, &["--balance-delay-ms", "3600000"]);
+    cluster.register("t", &["partitions=3", "replicas=1", "rotate=balance", "segment_entries=2"]);
+    let first = cluster.leader(1, "t");
+    let other = cluster.other_than(&[first]);
+    let cli = Cli(cluster.node(other).client_address());
+    let values = ["a", "b", "c", "d", "e"];
+    for value in values {
+        cli.ok(&format!("produce t -p 0 {value}"));
+    }
+    let alter = |replicas: usize| {
+        // A loaded machine can make a node look unreachable for a moment.
+        eventually("the factor is changed", || cli.run(&format!("topic alter t --replicas {replicas}")).code == 0);
+        assert_eq!(cli.json("topic describe t")["replicas"], replicas);
+    };
+    cli.fails("topic alter t --replicas 3 -c cleanup.policy=never", 1, "cleanup.policy");
+    assert_eq!(cli.json("topic describe t")["replicas"], 1);
+    alter(3);
+    alter(3);
+    cluster.wait_fully_replicated(other);
+    cluster.node_mut(first).kill();
+    assert_eq!(cli.ok("consume t"), values);
+    alter(1);
+    cli.ok("produce t -p 0 f");
+    assert_eq!(cli.ok("consume t").concat(), "abcdef");
 }

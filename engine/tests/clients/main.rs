@@ -4,6 +4,8 @@
 mod cli;
 #[cfg(feature = "cli")]
 mod cli_admin;
+#[cfg(feature = "cli")]
+mod cli_foreign;
 mod examples;
 #[cfg(feature = "cli")]
 mod kafka_image;

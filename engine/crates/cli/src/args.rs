@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 use std::time::Duration;
 
-use clap::error::{ContextKind, ContextValue};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use walrus_client::ClientConfig;
 
@@ -20,6 +20,9 @@ use crate::security::quota::QuotaCommand;
 use crate::security::user::UserCommand;
 use crate::session::Session;
 use crate::verbs::VerbCommand;
+use crate::{address, habits};
+
+const GLOBAL: &str = "Global options";
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -27,35 +30,37 @@ Examples:
   walrus-cli topic list
   echo hello | walrus-cli produce orders
   walrus-cli consume orders --last 10
+  walrus-cli consume orders --key order-17 --since 2h
   walrus-cli group describe billing
   walrus-cli cluster status
 
-The commands from `register` on mirror the verbs of the text protocol.
-
-Exit codes: 0 success, 1 failure, 2 usage error, 3 `get` found no record,
+Exit codes: 0 success, 1 failure, 2 usage error, 3 `get` or a search found no record,
 4 the cluster is degraded, 5 it is unavailable, 6 a backup omits deleted records.";
 
 /// Command-line client for Walrus. Without a command, it opens an interactive shell.
 #[derive(Debug, Parser)]
 #[command(name = "walrus-cli", version, after_help = AFTER_HELP, max_term_width = 100)]
 pub(crate) struct Args {
-    /// Address of any node, or a comma-separated list. The first node that is ready is used.
-    #[arg(long, global = true, env = "WALRUS_ADDR", default_value = "127.0.0.1:9091", value_name = "HOST:PORT")]
+    /// Address of any node, or a comma-separated list; the port defaults to 9091.
+    #[arg(long, short = 'b', global = true, env = "WALRUS_ADDR", default_value = "127.0.0.1:9091")]
+    #[arg(value_name = "HOST:PORT", value_parser = address::parse_list, help_heading = GLOBAL)]
+    #[arg(aliases = ["bootstrap-server", "bootstrap-servers", "broker", "brokers", "broker-list"])]
     addr: String,
     /// Request timeout in milliseconds.
-    #[arg(long, global = true, default_value_t = 30_000, value_name = "MS", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, global = true, default_value_t = 30_000, value_name = "MS", help_heading = GLOBAL)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     timeout_ms: u64,
     /// Print JSON, one value per line.
-    #[arg(long, global = true)]
+    #[arg(long, global = true, help_heading = GLOBAL)]
     pub(crate) json: bool,
     /// Print records verbatim, without separators.
-    #[arg(long, global = true, conflicts_with = "json")]
+    #[arg(long, global = true, conflicts_with = "json", help_heading = GLOBAL)]
     pub(crate) raw: bool,
     /// Do not ask for confirmation before a change that cannot be undone.
-    #[arg(long, short, global = true)]
+    #[arg(long, short, global = true, help_heading = GLOBAL)]
     pub(crate) yes: bool,
-    /// When to use colours.
-    #[arg(long, global = true, value_enum, default_value_t = ColorChoice::Auto, value_name = "WHEN")]
+    /// When to use colours; `auto` means on a terminal, unless `NO_COLOR` is set.
+    #[arg(long, global = true, value_enum, default_value_t = ColorChoice::Auto, value_name = "WHEN", help_heading = GLOBAL)]
     pub(crate) color: ColorChoice,
     #[command(flatten)]
     pub(crate) credentials: Credentials,
@@ -69,15 +74,13 @@ const DESTRUCTIVE: [&str; 6] = ["abort", "decommission", "delete", "delete-group
 impl Args {
     /// Parses the arguments of this process, or prints the usage error and exits.
     pub(crate) fn from_command_line() -> Self {
-        let matches = accept_late_user(Self::command()).try_get_matches().unwrap_or_else(|mut error| {
-            if let Some(ContextValue::Strings(mut similar)) = error.remove(ContextKind::SuggestedSubcommand) {
-                similar.retain(|name| !DESTRUCTIVE.contains(&name.as_str()));
-                if !similar.is_empty() {
-                    error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(similar));
-                }
-            }
-            error.exit()
+        let mut words = std::env::args_os();
+        let program = words.next();
+        let words = program.into_iter().chain(habits::translate(words.collect()));
+        let grammar = accept_late_user(Self::command()).mut_subcommands(|command| {
+            if VerbCommand::has_subcommand(command.get_name()) { command.hide(true) } else { command }
         });
+        let matches = grammar.try_get_matches_from(words).unwrap_or_else(|error| with_advice(error).exit());
         let mut args = Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
         args.credentials.read_late_user(&matches);
         args
@@ -91,14 +94,36 @@ impl Args {
     }
 }
 
-/// When to use colours.
+/// Improves the suggestions in a usage error.
+fn with_advice(mut error: clap::Error) -> clap::Error {
+    let unknown = error.get(ContextKind::InvalidArg).or_else(|| error.get(ContextKind::InvalidSubcommand));
+    let is_unknown = matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand);
+    let tip = unknown.filter(|_| is_unknown).and_then(|word| habits::tip(&word.to_string()));
+    let similar = error.remove(ContextKind::SuggestedSubcommand);
+    if let Some(tip) = tip {
+        error.remove(ContextKind::SuggestedArg);
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    } else if let Some(ContextValue::Strings(mut similar)) = similar {
+        similar.retain(|name| !DESTRUCTIVE.contains(&name.as_str()));
+        if !similar.is_empty() {
+            error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(similar));
+        }
+    }
+    error
+}
+
+/// Prints the commands that the main help leaves out.
+fn print_verbs() -> io::Result<()> {
+    let template = "These commands mirror the text protocol, whose records have no keys or headers:\n\n{subcommands}";
+    let verbs = VerbCommand::augment_subcommands(clap::Command::new("walrus-cli"));
+    verbs.help_template(template).disable_help_subcommand(true).print_help()
+}
+
+/// When to use colours. Comments on the variants would make clap spread every `--help` over several screens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ColorChoice {
-    /// Only on a terminal, and only if `NO_COLOR` is not set.
     Auto,
-    /// Always.
     Always,
-    /// Never.
     Never,
 }
 
@@ -127,7 +152,7 @@ pub(crate) enum Command {
     Topic(TopicCommand),
     /// Write records with keys and headers, one per line of stdin
     Produce(ProduceArgs),
-    /// Print the records of all partitions of a topic
+    /// Print or search the records of all partitions of a topic
     Consume(ConsumeArgs),
     /// Manage consumer groups and cursors, and show their lag
     #[command(subcommand)]
@@ -155,6 +180,8 @@ pub(crate) enum Command {
         /// The shell that will load the script
         shell: clap_complete::Shell,
     },
+    /// List the commands of the text protocol, such as put, get and ping
+    Verbs,
     #[command(flatten)]
     Verb(VerbCommand),
 }
@@ -179,6 +206,7 @@ impl Command {
                 clap_complete::generate(*shell, &mut Args::command(), "walrus-cli", &mut script);
                 Ok(io::stdout().write_all(&script)?)
             }
+            Command::Verbs => Ok(print_verbs()?),
             Command::Verb(command) => session.run_verb(command),
         }
     }

@@ -51,7 +51,7 @@ pub(crate) enum Failure {
     /// The user did not confirm a destructive command.
     #[error("cancelled; nothing was changed")]
     Cancelled,
-    /// `get` found no record.
+    /// `get` or a search found no record.
     #[error("no record")]
     NoRecord,
     /// A file could not be read.

@@ -2,9 +2,12 @@
 //!
 //! Data goes to stdout and messages go to stderr, so that pipes carry only records.
 
+mod address;
 mod admin;
 mod args;
 mod failure;
+mod foreign;
+mod habits;
 mod kafka;
 mod kafka_image;
 mod output;
@@ -54,11 +57,11 @@ pub fn main() -> ExitCode {
 
 fn run(args: &Args, session: &mut Session) -> Result<(), Failure> {
     // These commands do not connect, and `cert` may be about to create the files that the environment names.
-    if !matches!(args.command, Some(Command::Cert(_) | Command::Completions { .. })) {
+    if !matches!(args.command, Some(Command::Cert(_) | Command::Verbs | Command::Completions { .. })) {
         args.credentials.load(&mut session.config)?;
     }
     match &args.command {
-        Some(command) => command.run(session),
+        Some(command) => command.run(session).map_err(|failure| foreign::explain(&session.config, failure)),
         None => shell::run(session),
     }
 }

@@ -3,6 +3,7 @@
 mod backup;
 #[cfg(target_os = "linux")]
 mod failover;
+mod search;
 mod streams;
 
 use std::io::{BufRead, BufReader, Seek, Write};

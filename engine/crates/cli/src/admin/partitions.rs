@@ -10,6 +10,7 @@ use walrus_metadata::state::Loss;
 
 use super::{count, parse_reply};
 use crate::failure::Failure;
+use crate::foreign;
 use crate::kafka::{Cluster, To};
 use crate::output::Output;
 use crate::session::Session;
@@ -63,6 +64,7 @@ pub(super) struct Partitions(BTreeMap<(String, i32), Partition>);
 
 impl Partitions {
     pub(super) fn load(session: &mut Session) -> Result<Self, Failure> {
+        foreign::check_before_short_request(&session.config)?;
         let rows: Vec<Partition> = parse_reply(session.client()?.topics()?)?;
         let keyed = rows.into_iter().map(|row| {
             let (topic, index) = split_partition(&row.name);

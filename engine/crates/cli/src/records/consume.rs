@@ -1,24 +1,33 @@
 //! `walrus-cli consume`. The doc comments on the clap type are the `--help` text.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::io::{self, Write};
 use std::sync::atomic::Ordering;
 
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
+use walrus_common::records::kafka::Filter;
 
 use super::offsets::{self, Committed, Offsets};
 use super::printer::Printer;
 use super::reader::{ChunkDecoder, ENDLESS, Event, Ranges, Reader, all_partitions, stored_ranges};
 use crate::failure::Failure;
 use crate::kafka::Cluster;
-use crate::output::is_stdout_closed;
+use crate::output::{count, is_stdout_closed};
 use crate::session::Session;
 use crate::units;
 
 /// Size at which the output is written. It stays in the CPU's cache.
 const OUTPUT_BYTES: usize = 128 << 10;
 
+const EXAMPLES: &str = "\
+Examples:
+  walrus-cli consume orders --last 10 --follow
+  walrus-cli consume orders --key order-17 --last 1
+  walrus-cli consume orders --grep timeout --since 2h --until 1h";
+
 #[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
 pub(crate) struct ConsumeArgs {
     /// Name of the topic
     topic: String,
@@ -28,12 +37,21 @@ pub(crate) struct ConsumeArgs {
     /// Start at a time: 2026-03-01T12:00:00Z, Unix milliseconds, or 15m for 15 minutes ago
     #[arg(long, value_name = "TIME", value_parser = units::instant, group = "start")]
     since: Option<i64>,
-    /// Start at this offset in each partition
-    #[arg(long, value_parser = clap::value_parser!(i64).range(0..), group = "start")]
-    offset: Option<i64>,
+    /// Start at this offset in each partition: a number, `first` (the default), `last`, or -N for N before the end
+    #[arg(long, short, value_parser = Start::parse, allow_negative_numbers = true, group = "start")]
+    offset: Option<Start>,
     /// Start at this Kafka group's offsets, and commit the records that were printed; the group must have no members
     #[arg(long, short, value_parser = clap::builder::NonEmptyStringValueParser::new(), group = "start")]
     group: Option<String>,
+    /// Stop before each partition's first record at or after this time
+    #[arg(long, value_name = "TIME", value_parser = units::instant, conflicts_with = "follow")]
+    until: Option<i64>,
+    /// Print only the records with exactly this key
+    #[arg(long, short, conflicts_with = "group", allow_negative_numbers = true)]
+    key: Option<OsString>,
+    /// Print only the records that contain this text in their key, value or headers; it is not a pattern
+    #[arg(long, value_name = "TEXT", conflicts_with = "group", allow_negative_numbers = true)]
+    grep: Option<OsString>,
     /// Read only these partitions
     #[arg(long, short, value_name = "N", value_delimiter = ',')]
     partition: Vec<i32>,
@@ -46,22 +64,65 @@ pub(crate) struct ConsumeArgs {
     /// Print time, partition, offset, key and headers even into a pipe, which otherwise gets only the values
     #[arg(long, short, conflicts_with_all = ["json", "raw"])]
     verbose: bool,
+    #[command(flatten)]
+    _defaults: Defaults,
+}
+
+// Flags with which other tools ask for what `consume` does by default.
+#[derive(Debug, clap::Args)]
+struct Defaults {
+    #[arg(long = "from-beginning", hide = true, conflicts_with_all = ["last", "since", "offset"])]
+    _from_beginning: bool,
+    #[arg(long = "exit", short = 'e', hide = true, conflicts_with = "follow")]
+    _exit: bool,
+}
+
+/// The value of `--offset`.
+#[derive(Debug, Clone, Copy)]
+enum Start {
+    At(i64),
+    /// This many offsets before the end, or the oldest record if there are fewer.
+    BeforeEnd(i64),
+}
+
+impl Start {
+    fn parse(text: &str) -> Result<Self, &'static str> {
+        match (text, text.parse::<i64>()) {
+            ("first" | "earliest" | "start" | "beginning" | "oldest", _) => Ok(Start::BeforeEnd(i64::MAX)),
+            ("last" | "latest" | "end" | "newest", _) => Ok(Start::BeforeEnd(0)),
+            (_, Ok(offset @ 0..)) => Ok(Start::At(offset)),
+            (_, Ok(back)) => Ok(Start::BeforeEnd(back.saturating_neg())),
+            (_, Err(_)) => Err("expected an offset, first, last, or -10 for ten offsets before the end"),
+        }
+    }
 }
 
 impl ConsumeArgs {
     pub(crate) fn run(&self, session: &Session) -> Result<(), Failure> {
+        if self.since.zip(self.until).is_some_and(|(since, until)| until <= since) {
+            return Err(Failure::Usage("--until must be later than --since, as in --since 2h --until 1h".into()));
+        }
         let mut cluster = Cluster::connect(&session.config)?;
         let topic = cluster.topic(&self.topic)?;
         let partitions = if self.partition.is_empty() { all_partitions(&topic) } else { self.partition.clone() };
         let mut ranges = stored_ranges(&mut cluster, &self.topic, &partitions)?;
         self.seek(&mut cluster, &partitions, &mut ranges)?;
+        if let Some(time_ms) = self.until {
+            for (partition, end) in partitions.iter().zip(cluster.offsets(&self.topic, &partitions, time_ms)?) {
+                ranges.entry(*partition).and_modify(|range| range.end = range.end.min(end));
+            }
+        }
+        let [key, text] = [&self.key, &self.grep].map(|text| text.as_ref().map(|text| text.as_encoded_bytes()));
+        let limit = self.count.unwrap_or(u64::MAX);
         let mut consumer = Consumer {
             args: self,
             session,
             topic,
             printer: Printer::new(&self.topic, &session.output, self.verbose),
             decoder: ChunkDecoder::new(),
-            left: self.count.unwrap_or(u64::MAX),
+            filter: Filter::new(key, text),
+            skipped: 0,
+            left: limit,
         };
         if let Some(last) = self.last {
             consumer.print_last(last, &ranges)?;
@@ -70,7 +131,17 @@ impl ConsumeArgs {
         if self.follow {
             ranges.values_mut().for_each(|range| range.end = ENDLESS);
         }
-        consumer.print_ranges(&mut cluster, ranges)
+        consumer.print_ranges(&mut cluster, ranges)?;
+        if self.is_search() && consumer.left == limit && !consumer.should_stop() {
+            let hint = if text.is_some() { "; --grep takes plain text, and case matters" } else { "" };
+            session.output.note(&format!("searched {}{hint}", count(consumer.skipped, "record")));
+            return Err(Failure::NoRecord);
+        }
+        Ok(())
+    }
+
+    fn is_search(&self) -> bool {
+        self.key.is_some() || self.grep.is_some()
     }
 
     /// Moves the start of each range to where `--since`, `--offset` or `--group` says.
@@ -78,7 +149,9 @@ impl ConsumeArgs {
         let mut starts = BTreeMap::new();
         if let Some(time_ms) = self.since {
             starts.extend(partitions.iter().copied().zip(cluster.offsets(&self.topic, partitions, time_ms)?));
-        } else if let Some(offset) = self.offset {
+        } else if let Some(Start::BeforeEnd(back)) = self.offset {
+            starts.extend(ranges.iter().map(|(&partition, range)| (partition, range.start.max(range.end - back))));
+        } else if let Some(Start::At(offset)) = self.offset {
             let end = ranges.values().map(|range| range.end).max().unwrap_or(0);
             if offset > end {
                 return Err(Failure::Refused(format!(
@@ -105,6 +178,9 @@ struct Consumer<'a> {
     topic: MetadataResponseTopic,
     printer: Printer<'a>,
     decoder: ChunkDecoder,
+    filter: Filter,
+    /// The number of records that did not match the filter.
+    skipped: u64,
     /// The number of records that `--count` still allows.
     left: u64,
 }
@@ -134,7 +210,8 @@ impl Consumer<'_> {
                     continue;
                 }
             };
-            if chunks.is_empty() && is_stdout_closed() {
+            // A search may never write again, and so would not notice the closed pipe.
+            if (chunks.is_empty() || self.args.is_search()) && is_stdout_closed() {
                 return Err(Failure::Output(io::ErrorKind::BrokenPipe.into()));
             }
             let mut printed = Offsets::new();
@@ -143,6 +220,10 @@ impl Consumer<'_> {
                 self.decoder.for_each(chunk, |offset, record, _| {
                     if self.left == 0 {
                         next = next.min(offset);
+                        return Ok(());
+                    }
+                    if !self.filter.matches(record) {
+                        self.skipped += 1;
                         return Ok(());
                     }
                     self.left -= 1;
@@ -178,8 +259,9 @@ impl Consumer<'_> {
         let mut ranges = stored.clone();
         ranges.values_mut().for_each(|range| range.start = range.start.max(range.end - window));
         let newest = loop {
+            self.skipped = 0;
             let (newest, found) = self.read_newest(count, ranges.clone())?;
-            // A range has fewer records than offsets if it includes a gap or transactions, or is compacted.
+            // A range has fewer records than offsets if it includes a gap or transactions, or is compacted or filtered.
             let mut is_complete = true;
             for (partition, range) in &mut ranges {
                 let floor = stored[partition].start;
@@ -209,6 +291,10 @@ impl Consumer<'_> {
                 let found = found.entry(chunk.partition).or_insert(0);
                 let time_ms = times.entry(chunk.partition).or_insert(i64::MIN);
                 self.decoder.for_each(chunk, |offset, record, _| {
+                    if !self.filter.matches(record) {
+                        self.skipped += 1;
+                        return Ok(());
+                    }
                     // A partition stays in the order of its offsets even if its timestamps go backwards.
                     (*found, *time_ms) = (*found + 1, record.time_ms.max(*time_ms));
                     let mut text = Vec::new();

@@ -110,6 +110,7 @@ impl ShellCompleter {
         let positional = command.get_positionals().nth(positionals).or(repeated).filter(|_| !word.starts_with('-'));
         let Some(arg) = awaits_value.or(positional) else {
             let flags = command.get_arguments().filter(|arg| !word.is_empty() || !is_common(arg));
+            let flags = flags.filter(|arg| !arg.is_hide_set());
             return flags.filter_map(|arg| Some((format!("--{}", arg.get_long()?), text(arg.get_help())))).collect();
         };
         match arg.get_id().as_str() {

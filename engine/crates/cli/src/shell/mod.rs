@@ -17,6 +17,7 @@ use self::help::help;
 use self::parse::{Line, parse};
 use crate::args::Command;
 use crate::failure::Failure;
+use crate::foreign;
 use crate::output::escape;
 use crate::session::Session;
 use crate::verbs::VerbCommand;
@@ -78,10 +79,10 @@ fn interactive(session: &mut Session) -> Result<(), Failure> {
 /// Prints the broker's address and whether it is reachable.
 fn greet(session: &mut Session) {
     let hint = "`help` lists the commands, Tab completes, Ctrl-D exits.";
-    match session.client().and_then(walrus_client::Client::ping) {
+    match foreign::check_before_short_request(&session.config).and_then(|()| Ok(session.client()?.ping()?)) {
         Ok(()) => session.output.note(&format!("Connected to {}. {hint}", session.config.addr)),
         Err(error) => {
-            session.output.failure(&error.into());
+            session.output.failure(&foreign::explain(&session.config, error));
             session.output.note(hint);
         }
     }
@@ -101,7 +102,7 @@ fn run_line(session: &mut Session, line: &str) -> Result<bool, Failure> {
             session.output.restyle(parsed.json, parsed.raw);
             let result = run_command(session, &parsed.command);
             (session.output, session.needs_confirmation) = settings;
-            result?;
+            result.map_err(|failure| foreign::explain(&session.config, failure))?;
             // Only interactive users get the hint about quoting.
             if io::stdin().is_terminal() {
                 show_if_changed(session, line, &parsed.command);

@@ -9,6 +9,7 @@ use super::history::has_auth;
 use super::words;
 use crate::args::ShellLine;
 use crate::failure::Failure;
+use crate::habits;
 
 /// A parsed line of input.
 pub(super) enum Line {
@@ -34,7 +35,9 @@ pub(super) fn parse(line: &str) -> Result<Line, Failure> {
         return Ok(Line::Nothing);
     }
     first.make_ascii_lowercase();
-    let name = first.clone();
+    let translated = habits::translate(words.into_iter().map(Into::into).collect());
+    let mut words: Vec<String> = translated.iter().map(|word| word.to_string_lossy().into_owned()).collect();
+    let name = words[0].clone();
     match name.as_str() {
         "exit" | "quit" => return Ok(Line::Exit),
         "help" | "?" => {

@@ -15,6 +15,7 @@ pub(crate) use self::bulk::BulkError;
 use self::bulk::Verb;
 use crate::admin;
 use crate::failure::Failure;
+use crate::foreign;
 use crate::output::table::Table;
 use crate::output::{Output, count, per_second, thousands};
 use crate::session::Session;
@@ -22,6 +23,9 @@ use crate::session::Session;
 impl Session {
     /// Runs one verb.
     pub(crate) fn run_verb(&mut self, command: &VerbCommand) -> Result<(), Failure> {
+        if matches!(command, VerbCommand::Ping | VerbCommand::Topics) {
+            foreign::check_before_short_request(&self.config)?;
+        }
         match command {
             VerbCommand::Register { topic, settings } => self.register(topic, settings),
             VerbCommand::Put { topic, file: Some(path), .. } => {

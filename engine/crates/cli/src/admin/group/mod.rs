@@ -19,7 +19,6 @@ use crate::session::Session;
 #[derive(Debug, Subcommand)]
 pub(crate) enum GroupCommand {
     /// List the consumer groups and cursors with their members and lag
-    #[command(alias = "ls")]
     List,
     /// Show a group's members, their partitions, and the lag of each partition
     Describe {

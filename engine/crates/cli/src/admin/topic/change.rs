@@ -38,6 +38,9 @@ pub(crate) struct AlterArgs {
     /// New number of partitions; it cannot be lowered, and keys may map to other partitions afterwards
     #[arg(long, short, value_name = "COUNT", value_parser = value_parser!(i32).range(1..))]
     partitions: Option<i32>,
+    /// New replication factor; existing records gain replicas in the background, but never lose any
+    #[arg(long, short, value_name = "COUNT", value_parser = value_parser!(u16).range(1..))]
+    replicas: Option<u16>,
     #[command(flatten)]
     settings: SettingArgs,
     /// Restore the default of a setting; may be repeated
@@ -107,7 +110,7 @@ fn settings_of(topic: &CreatableTopicResult) -> Settings {
 
 pub(super) fn alter(session: &mut Session, args: &AlterArgs) -> Result<(), Failure> {
     let (topic, changes) = (args.topic.as_str(), args.settings.changes(&args.reset)?);
-    if changes.is_empty() && args.partitions.is_none() {
+    if changes.is_empty() && args.partitions.is_none() && args.replicas.is_none() {
         return Err(Failure::Usage("nothing to change; give a flag such as --retention 7d or --partitions 12".into()));
     }
     let mut cluster = Cluster::connect(&session.config)?;
@@ -136,9 +139,12 @@ pub(super) fn alter(session: &mut Session, args: &AlterArgs) -> Result<(), Failu
     // Validating the partitions first means that an invalid argument changes nothing.
     let grown = args.partitions.filter(|wanted| *wanted > existing);
     grown.map_or(Ok(()), |count| add_partitions(&mut cluster, topic, count, true))?;
-    if !changes.is_empty() {
-        change_settings(&mut cluster, topic, &changes)?;
+    if let Some(wanted) = args.replicas {
+        // A reassignment cannot be validated without making it, so it is the first change.
+        change_settings(&mut cluster, topic, &changes, true)?;
+        super::replicas::change(session, &mut cluster, topic, wanted.into())?;
     }
+    change_settings(&mut cluster, topic, &changes, false)?;
     grown.map_or(Ok(()), |count| add_partitions(&mut cluster, topic, count, false))?;
     // An override hides the durability with which the topic was created.
     if wants_page_cache && settings::is_synced(&settings::load_one(&mut cluster, topic)?) {
@@ -146,9 +152,10 @@ pub(super) fn alter(session: &mut Session, args: &AlterArgs) -> Result<(), Failu
     }
     let partitions = args.partitions.unwrap_or(existing);
     let shown = changes.iter().map(|(name, value)| format!("{name}={}", value.as_deref().unwrap_or("(default)")));
+    let shown = args.replicas.map(|count| format!("replicas={count}")).into_iter().chain(shown);
     let shown: Vec<String> =
         args.partitions.map(|count| format!("partitions={count}")).into_iter().chain(shown).collect();
-    let fields = json!({ "topic": topic, "partitions": partitions, "settings": changes });
+    let fields = json!({ "topic": topic, "partitions": partitions, "replicas": args.replicas, "settings": changes });
     Ok(session.output.done(fields, &format!("`{topic}` has {}", shown.join(", ")))?)
 }
 
@@ -158,7 +165,15 @@ fn add_partitions(cluster: &mut Cluster, topic: &str, count: i32, validate_only:
     cluster.call(To::Any, &request)?.results.iter().try_for_each(|it| check(it.error_code, it.error_message.as_deref()))
 }
 
-fn change_settings(cluster: &mut Cluster, topic: &str, changes: &Changes) -> Result<(), KafkaError> {
+fn change_settings(
+    cluster: &mut Cluster,
+    topic: &str,
+    changes: &Changes,
+    validate_only: bool,
+) -> Result<(), KafkaError> {
+    if changes.is_empty() {
+        return Ok(());
+    }
     let changes = changes.iter().map(|(name, value)| (name.as_str(), value.as_deref()));
-    crate::kafka::settings::alter(cluster, topic, &changes.collect(), false)
+    crate::kafka::settings::alter(cluster, topic, &changes.collect(), validate_only)
 }

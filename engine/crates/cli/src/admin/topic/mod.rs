@@ -1,6 +1,7 @@
 //! `walrus-cli topic`. The doc comments on the clap types are the `--help` text.
 
 mod change;
+mod replicas;
 mod settings;
 mod show;
 mod trim;
@@ -16,7 +17,6 @@ use crate::session::Session;
 #[derive(Debug, Subcommand)]
 pub(crate) enum TopicCommand {
     /// List the topics with their partitions, records, size and retention
-    #[command(alias = "ls")]
     List {
         /// Include internal topics
         #[arg(long)]
@@ -32,7 +32,7 @@ pub(crate) enum TopicCommand {
         #[arg(long)]
         all: bool,
     },
-    /// Change a topic's settings, or add partitions
+    /// Change a topic's settings or replication factor, or add partitions
     Alter(change::AlterArgs),
     /// Delete a topic and its records
     Delete {

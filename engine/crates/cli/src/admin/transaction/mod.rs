@@ -26,7 +26,6 @@ use crate::units::{now_ms, show_duration, show_time};
 #[derive(Debug, Subcommand)]
 pub(crate) enum TransactionCommand {
     /// List the open transactions, including orphaned ones that block a partition
-    #[command(alias = "ls")]
     List {
         /// Also list the transactional ids that have no open transaction
         #[arg(long)]
