@@ -67,7 +67,7 @@ pub(crate) fn tip(word: &str) -> Option<&'static str> {
 
 /// Rewrites the arguments, without the program's name, to their documented spelling.
 pub(crate) fn translate(mut words: Vec<OsString>) -> Vec<OsString> {
-    let literal = words.split_off(words.iter().position(|word| word == "--").unwrap_or(words.len()));
+    let literal = words.split_off(words.iter().position(|word| word == "--").map_or(words.len(), |at| at + 1));
     let root = Args::command();
     let mut line = Line { root: &root, words };
     if let Some((command, at)) = line.translate_command() {
