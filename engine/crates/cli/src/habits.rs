@@ -56,6 +56,7 @@ pub(crate) fn tip(word: &str) -> Option<&'static str> {
         }
         "add-partitions" => "`topic alter TOPIC --partitions COUNT` sets the new total",
         "--isolation-level" => "`consume` always reads committed records only",
+        "--all-groups" => "`group list` shows the lag of all groups",
         "--force" => "--yes skips the confirmation",
         "-C" | "-P" | "-L" => "kcat's modes are the commands `consume`, `produce` and `topic list`",
         "tail" => "`consume TOPIC --last 10 --follow` prints the newest records, and then new ones",
