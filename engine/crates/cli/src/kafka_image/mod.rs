@@ -24,25 +24,26 @@ use crate::records::console_scripts;
 /// The first argument of `walrus-cli` that selects these programs.
 pub(crate) const COMMAND: &str = "kafka-image";
 
+// clap matches the name of a script without its extension.
 #[derive(Debug, Parser)]
 #[command(multicall = true)]
 enum Script {
     /// Start Walrus with the settings in Kafka's environment variables
     Run,
     /// List, describe, create and delete topics. This is Walrus's subset of Kafka's script
-    #[command(name = "kafka-topics.sh")]
+    #[command(name = "kafka-topics")]
     Topics(topics::TopicsArgs),
     /// Identify the cluster. This is Walrus's subset of Kafka's script
-    #[command(name = "kafka-cluster.sh", subcommand)]
+    #[command(name = "kafka-cluster", subcommand)]
     Cluster(cluster::ClusterCommand),
     /// Print the APIs of each broker. This is Walrus's subset of Kafka's script
-    #[command(name = "kafka-broker-api-versions.sh")]
+    #[command(name = "kafka-broker-api-versions")]
     ApiVersions(Bootstrap),
     /// Write one record per line of stdin. This is Walrus's subset of Kafka's script
-    #[command(name = "kafka-console-producer.sh")]
+    #[command(name = "kafka-console-producer")]
     Producer(console_scripts::ProducerArgs),
     /// Print the committed records of a topic. This is Walrus's subset of Kafka's script
-    #[command(name = "kafka-console-consumer.sh")]
+    #[command(name = "kafka-console-consumer")]
     Consumer(console_scripts::ConsumerArgs),
 }
 
