@@ -4,7 +4,11 @@
 mod cli;
 #[cfg(feature = "cli")]
 mod cli_admin;
+#[cfg(feature = "cli")]
+mod cli_foreign;
 mod examples;
+#[cfg(feature = "cli")]
+mod kafka_image;
 #[cfg(feature = "cli")]
 mod records;
 mod rust_examples;

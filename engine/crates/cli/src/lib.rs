@@ -2,10 +2,14 @@
 //!
 //! Data goes to stdout and messages go to stderr, so that pipes carry only records.
 
+mod address;
 mod admin;
 mod args;
 mod failure;
+mod foreign;
+mod habits;
 mod kafka;
+mod kafka_image;
 mod output;
 mod records;
 #[cfg(test)]
@@ -21,12 +25,16 @@ use std::process::ExitCode;
 
 use args::{Args, Command};
 use failure::Failure;
+pub use kafka::mirror_messages;
 use output::Output;
 use session::Session;
 use verbs::VerbCommand;
 
 /// Runs the command in the arguments of this process.
 pub fn main() -> ExitCode {
+    if std::env::args_os().nth(1).is_some_and(|first| first == kafka_image::COMMAND) {
+        return kafka_image::main();
+    }
     let args = Args::from_command_line();
     let output = Output::new(args.json, args.raw, args.color);
     let mut session = Session::new(args.client_config(), output);
@@ -49,11 +57,11 @@ pub fn main() -> ExitCode {
 
 fn run(args: &Args, session: &mut Session) -> Result<(), Failure> {
     // These commands do not connect, and `cert` may be about to create the files that the environment names.
-    if !matches!(args.command, Some(Command::Cert(_) | Command::Completions { .. })) {
+    if !matches!(args.command, Some(Command::Cert(_) | Command::Verbs | Command::Completions { .. })) {
         args.credentials.load(&mut session.config)?;
     }
     match &args.command {
-        Some(command) => command.run(session),
+        Some(command) => command.run(session).map_err(|failure| foreign::explain(&session.config, failure)),
         None => shell::run(session),
     }
 }

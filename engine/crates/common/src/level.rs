@@ -21,6 +21,7 @@
 //! | | The nodes' security modes |
 //! | | At most five Raft voters; a forced recovery that keeps several nodes |
 //! | | Forwarded Kafka batches |
+//! | | Mirrors, which keep the offsets of another log |
 //! | | Segment files that were another segment's before |
 //! | | Owners of topics, groups and transactional ids; quotas on what a user holds |
 //! | | Quotas for client ids, addresses, request time and metadata changes |
@@ -80,6 +81,8 @@ impl Level {
     pub const KEPT_NODES: Level = Level(3);
     /// A forwarded write can hold the Kafka batch of a producer with `acks=0`.
     pub const FORWARDED_BATCHES: Level = Level(3);
+    /// A topic can be a mirror, whose segments have holes although compaction has not written them.
+    pub const MIRRORS: Level = Level(3);
     /// A segment file can have a reuse mark, and the bytes of an expired segment after it.
     pub const FILE_REUSE: Level = Level(3);
     /// Quotas can name client ids and addresses, and limit request time, metadata changes and new connections.

@@ -29,6 +29,11 @@ pub(super) fn bytes_max(config: &Config) -> usize {
     SMALL_BYTES.max(config.request_memory_bytes / 4)
 }
 
+/// Returns the maximum size of an `AppendToMirror` request, which must hold any batch that a topic can.
+pub(super) fn copy_bytes_max(config: &Config) -> usize {
+    config.batch_bytes_max() + SMALL_BYTES
+}
+
 /// Returns the maximum number of array elements in a request of `bytes`. Only a request that is large enough to list a
 /// partition index for each gets more than usual, because an element takes far more memory than its encoding.
 pub(super) fn elements_max(config: &Config, bytes: usize) -> usize {

@@ -10,6 +10,7 @@ use walrus_metadata::state::Loss;
 
 use super::{count, parse_reply};
 use crate::failure::Failure;
+use crate::foreign;
 use crate::kafka::{Cluster, To};
 use crate::output::Output;
 use crate::session::Session;
@@ -27,6 +28,8 @@ pub(super) struct Partition {
     pub(super) last_stable_offset: Option<u64>,
     /// The offset up to which compaction has got. `None` unless the topic is compacted.
     pub(super) compacted_offset: Option<u64>,
+    /// The source of a mirror that has not been promoted.
+    mirror_of: Option<String>,
     leader_node: Option<NodeId>,
     in_sync: Vec<NodeId>,
     pub(super) fully_replicated: bool,
@@ -61,6 +64,7 @@ pub(super) struct Partitions(BTreeMap<(String, i32), Partition>);
 
 impl Partitions {
     pub(super) fn load(session: &mut Session) -> Result<Self, Failure> {
+        foreign::check_before_short_request(&session.config)?;
         let rows: Vec<Partition> = parse_reply(session.client()?.topics()?)?;
         let keyed = rows.into_iter().map(|row| {
             let (topic, index) = split_partition(&row.name);
@@ -88,6 +92,15 @@ impl Partitions {
         unstable.map(|((_, index), _)| *index).collect()
     }
 
+    /// Warns of each topic that `is_shown` and is still being mirrored or restored.
+    pub(super) fn warn_of_mirrors(&self, output: &Output, is_shown: impl Fn(&str) -> bool) {
+        for (topic, _, first) in self.iter().filter(|(topic, index, _)| *index == 0 && is_shown(topic)) {
+            if let Some(source) = &first.mirror_of {
+                output.note(&format!("`{topic}` is an unfinished copy of {source}, and rejects producers"));
+            }
+        }
+    }
+
     /// Warns if the offsets of a topic that `is_shown` are unreliable.
     pub(super) fn warn_if_unavailable(&self, output: &Output, is_shown: impl Fn(&str) -> bool) {
         let unavailable = self.iter().filter(|(topic, _, it)| it.is_unavailable() && is_shown(topic)).count();
@@ -111,11 +124,6 @@ impl Disks {
             Some((node, response.ok()?.results))
         };
         Disks(nodes.into_iter().filter_map(ask).collect())
-    }
-
-    /// Returns the nodes that responded.
-    pub(super) fn nodes(&self) -> impl Iterator<Item = i32> {
-        self.0.keys().copied()
     }
 
     /// Returns the bytes of all replicas, by topic and partition. Returns `None` if no node listed a directory, which

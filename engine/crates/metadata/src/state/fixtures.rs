@@ -25,6 +25,7 @@ pub fn topic_config(replicas: u32) -> TopicConfig {
         append: AppendRules::default(),
         overrides: BTreeMap::new(),
         inherited: BTreeMap::new(),
+        mirror: None,
     }
 }
 

@@ -41,7 +41,7 @@ use walrus_security::access::Access;
 
 pub use self::command::{Closing, Command, ConfigChange, CursorCommit, CursorMove, Outcome, Placement, SegmentAt};
 pub use self::compaction::{CLEANED_MAX, Cleaned, CompactionClaim, CompactionState, CompactionStep};
-pub use self::config::{AppendRules, Compaction, OWNER, SEGMENT_BYTES, TopicConfig};
+pub use self::config::{AppendRules, Compaction, Mirror, OWNER, SEGMENT_BYTES, TopicConfig};
 pub use self::cursors::CursorInfo;
 pub use self::defaults::{INTERNAL_TOPICS, REPLICATION_FACTOR, SettingValues, TopicDefaults};
 pub use self::gaps::Loss;
@@ -202,5 +202,7 @@ impl State {
     }
 }
 
+#[cfg(test)]
+mod mirror_tests;
 #[cfg(test)]
 mod tests;
