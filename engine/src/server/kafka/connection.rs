@@ -191,7 +191,8 @@ impl Connection {
         let Some(client_id) = peek_client_id(input.bytes()) else { return Ok(()) };
         self.channel.meter.set_client_id(&self.channel.session, &self.channel.broker.buckets, client_id);
         for kind in [QuotaKind::RequestTime, QuotaKind::Produce] {
-            if self.channel.must_pause(kind) && (kind != QuotaKind::Produce || starts_with(input.bytes(), Api::Produce)) {
+            if self.channel.must_pause(kind) && (kind != QuotaKind::Produce || starts_with(input.bytes(), Api::Produce))
+            {
                 Box::pin(self.channel.pause(kind, input)).await?;
                 self.channel.pending_responses.restart_failure_window();
             }

@@ -78,7 +78,8 @@ pub(super) async fn admit(socket: TcpStream, slot: LoginSlot, port: Arc<Port>) -
         Identity::Given(principal) => {
             admit_without_password(PendingClient::new(stream, host, &port), Some(principal), slot).await
         }
-        Identity::Proven { admission: Admission { session, seat }, protocol, bytes } => {
+        Identity::Proven { admission: Admission { session, mut seat }, protocol, bytes } => {
+            seat.keep(slot);
             Some(Admitted { stream, session, seat, port, protocol, bytes, since: Instant::now() })
         }
     }
@@ -163,7 +164,9 @@ async fn admit_without_password(
     // A client with a certificate is admitted at once, so that it cannot be evicted before its first request.
     let early =
         principal.as_ref().filter(|_| is_certified).map(|it| port.check_certified(it, host).and_then(|()| admit()));
-    let slot = (!matches!(early, Some(Ok(_)))).then_some(slot);
+    if matches!(early, Some(Ok(_))) {
+        slot.protect();
+    }
     let admitted = async {
         let protocol = client.wait_for_first_request().await?;
         match early.unwrap_or_else(admit) {
@@ -171,17 +174,12 @@ async fn admit_without_password(
             Err(rejection) => client.reject(protocol, &rejection).await,
         }
     };
-    let (protocol, Admission { session, mut seat }) = match &slot {
-        None => admitted.await?,
-        Some(slot) => tokio::select! {
-            biased;
-            admitted = admitted => admitted?,
-            () = slot.evicted() => return None,
-        },
+    let (protocol, Admission { session, mut seat }) = tokio::select! {
+        biased;
+        admitted = admitted => admitted?,
+        () = slot.evicted() => return None,
     };
-    if principal.is_none() {
-        seat.keep(slot?);
-    }
+    seat.keep(slot);
     let PendingClient { stream, bytes, since, .. } = client;
     Some(Admitted { stream, session, seat, port: Arc::clone(port), protocol, bytes, since })
 }

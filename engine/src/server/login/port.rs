@@ -21,6 +21,10 @@ use crate::config::Auth;
 use crate::error::{BrokerError, ErrorKind};
 use crate::server::Listener;
 
+/// Maximum number of pending clients of all listeners in secure mode. It bounds what strangers can leave in the kernel's
+/// socket buffers. A client gets the buffers for TLS and the login only with its turn, so the pace bounds those.
+const PENDING_MAX: usize = 4096;
+
 /// The thread that runs the TLS handshakes and logins of the client, admin and peer ports. Dropping it ends them.
 pub struct LoginThread(Option<Runtime>);
 
@@ -72,7 +76,7 @@ pub struct Seat {
 }
 
 impl Seat {
-    /// Holds on to a slot of open mode, where slots stand for all descriptors of clients.
+    /// Holds on to the connection's slot, because slots stand for all descriptors of clients.
     pub(super) fn keep(&mut self, slot: LoginSlot) {
         slot.protect();
         self.slot = Some(slot);
@@ -84,9 +88,10 @@ impl Port {
     pub fn of_all(listeners: &[Listener], broker: &Arc<Broker>, login_runtime: &Handle) -> Vec<Arc<Port>> {
         let thread = broker.security.is_some().then_some(login_runtime);
         let spare = fd_limit::for_client_strangers(fd_limit::limit());
-        // In open mode a client may connect long before it sends, so pending clients also use the free connections.
-        let shared = LoginSlots::new(broker.connections.limit().saturating_add(spare.min(SLOTS)));
-        let own = (spare / listeners.len()).clamp(1, SLOTS);
+        // Pending clients also use the free connections. A full port closes new ones, so the spare descriptors alone
+        // would turn away most of a crowd that connects at once, as after a restart.
+        let slots = LoginSlots::new(broker.connections.limit().saturating_add(spare.min(SLOTS)));
+        let slots = if thread.is_some() { slots.with_pending_max(PENDING_MAX) } else { slots };
         let rates = Arc::<ConnectionRates>::default();
         let port = |listener: &Listener| {
             let is_plaintext = thread.is_none() || listener.plaintext;
@@ -97,7 +102,7 @@ impl Port {
                 is_plaintext,
                 auth: listener.auth.unwrap_or(Auth::Sasl),
                 thread: thread.cloned(),
-                slots: if thread.is_some() { LoginSlots::new(own) } else { shared.clone() },
+                slots: slots.with_own_pace(),
                 rates: Arc::clone(&rates),
             })
         };

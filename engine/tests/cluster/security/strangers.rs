@@ -67,7 +67,8 @@ fn a_flood_from_one_address_evicts_only_its_own_connections_on_every_port() {
     if fd_limit::limit() < 8192 {
         return walrus_testkit::skipped("the open file limit is below 8192");
     }
-    let cluster = Cluster::start_secure(1, &[]);
+    // Pending clients also use the free connections.
+    let cluster = Cluster::start_secure(1, &["--max-connections=32"]);
     let node = cluster.node(1);
     for address in [node.peer_address(), node.admin_address(), client_config(&node.client_address()).addr] {
         let target: SocketAddr = address.parse().expect("an address");

@@ -16,6 +16,7 @@ type Rank = (usize, Reverse<u64>);
 #[derive(Debug, Default)]
 pub(super) struct Holders {
     next_number: u64,
+    count: usize,
     by_source: BTreeMap<IpAddr, Held>,
     by_rank: BTreeMap<Rank, IpAddr>,
 }
@@ -25,6 +26,10 @@ fn rank_of(held: &Held) -> Option<Rank> {
 }
 
 impl Holders {
+    pub(super) fn count(&self) -> usize {
+        self.count
+    }
+
     /// Adds a holder, and returns its number.
     pub(super) fn insert(&mut self, source: IpAddr, holder: Arc<Holder>) -> u64 {
         let number = self.next_number;
@@ -57,7 +62,9 @@ impl Holders {
         if let Some(rank) = rank_of(&held) {
             self.by_rank.remove(&rank);
         }
+        self.count -= held.len();
         change(&mut held);
+        self.count += held.len();
         if let Some(rank) = rank_of(&held) {
             self.by_rank.insert(rank, source);
             self.by_source.insert(source, held);

@@ -26,7 +26,7 @@ use self::holders::Holders;
 pub use self::pace::ConnectionRates;
 use self::pace::{Pace, Turn};
 
-/// Maximum number of slots of a port.
+/// Maximum number of descriptors that are set aside for the slots of a port.
 pub const SLOTS: usize = 1024;
 /// The time for the TLS handshake and the login together. The wait for a turn may take as long again.
 pub const TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,6 +41,7 @@ const EVICTION_TIMEOUT: Duration = Duration::from_millis(100);
 pub struct LoginSlots {
     free: Arc<Semaphore>,
     holders: Arc<Mutex<Holders>>,
+    pending_max: usize,
     pace: Arc<Pace>,
 }
 
@@ -52,7 +53,7 @@ struct Holder {
     evicted: SetOnce<()>,
 }
 
-/// One connection's slot. Drop it when the connection has logged in.
+/// One connection's slot. Drop or [protect](LoginSlot::protect) it when the connection has logged in.
 #[derive(Debug)]
 pub struct LoginSlot {
     source: IpAddr,
@@ -75,7 +76,20 @@ pub enum SlotLost {
 
 impl LoginSlots {
     pub fn new(slots: usize) -> Self {
-        LoginSlots { free: Arc::new(Semaphore::new(slots)), holders: Arc::default(), pace: Arc::default() }
+        let free = Arc::new(Semaphore::new(slots));
+        LoginSlots { free, holders: Arc::default(), pending_max: usize::MAX, pace: Arc::default() }
+    }
+
+    /// Also counts the port as full when `pending_max` of its slots are taken and not [protected](LoginSlot::protect).
+    #[must_use]
+    pub fn with_pending_max(self, pending_max: usize) -> Self {
+        LoginSlots { pending_max, ..self }
+    }
+
+    /// Returns the same slots for another port, which has a pace of its own.
+    #[must_use]
+    pub fn with_own_pace(&self) -> Self {
+        LoginSlots { pace: Arc::default(), ..self.clone() }
     }
 
     /// Returns a slot for a connection from `host` that was just accepted. If none is free, it evicts a connection of
@@ -91,7 +105,11 @@ impl LoginSlots {
             Err(_) => self.make_room(source).await?,
         };
         let holder = Arc::<Holder>::default();
-        let number = self.holders.lock().insert(source, Arc::clone(&holder));
+        let mut holders = self.holders.lock();
+        if holders.count() >= self.pending_max {
+            holders.evict_for(source)?;
+        }
+        let number = holders.insert(source, Arc::clone(&holder));
         let deadline = Mutex::new(Instant::now() + TIMEOUT);
         Ok(LoginSlot { source, number, holder, deadline, turn: Mutex::new(None), slots: self.clone(), _permit: permit })
     }

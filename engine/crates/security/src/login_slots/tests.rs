@@ -58,6 +58,18 @@ async fn a_source_evicts_its_own_connection_unless_that_has_just_begun_to_log_in
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_unprotected_slots_count_as_pending() {
+    let slots = LoginSlots::new(100).with_pending_max(2);
+    let admitted = begin(&slots, 1).await;
+    admitted.protect();
+    let oldest = begin(&slots, 1).await;
+    let newer = begin(&slots, 1).await;
+    let _other = begin(&slots.with_own_pace(), 2).await;
+    assert_eq!(oldest.lost().await, SlotLost::Evicted);
+    assert_eq!(newer.run(async {}).await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
 async fn one_failing_source_delays_only_itself() {
     let slots = LoginSlots::new(2000);
     flood(&slots, 1).await;
