@@ -73,7 +73,7 @@ impl Session {
         self.login.as_ref().map(|login| &login.principal)
     }
 
-    /// Returns the user that shared budgets are charged to, or `None` for `admin` and in open mode.
+    /// Returns the user that shared budgets are charged to, or `None` in open mode. See [`Principal::owner`].
     pub fn owner(&self) -> Option<&str> {
         self.principal()?.owner()
     }

@@ -4,6 +4,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use walrus_client::protocol::metrics::UserUsage;
+use walrus_security::Principal;
 use walrus_security::quota::QuotaKind;
 
 use super::Broker;
@@ -60,9 +61,15 @@ fn reserve_connection(share: &Arc<Budget>, quota: Option<NonZeroU64>) -> Option<
 }
 
 impl Broker {
-    /// Counts a connection of `user`. Returns `None` if the node or the user has too many.
-    pub fn reserve_connection(&self, user: Option<&str>) -> Option<Reservation> {
-        reserve_connection(&self.connections.share(user), self.context.owners.quota(user, QuotaKind::Connections))
+    /// Counts a connection of `principal`. Returns `None` if the node or the user has too many.
+    pub fn reserve_connection(&self, principal: Option<&Principal>) -> Option<Reservation> {
+        let quota = match principal.and_then(Principal::owner) {
+            Some(owner) => self.context.owners.quota(Some(owner), QuotaKind::Connections),
+            None => Some(NonZeroU64::MAX),
+        };
+        // Even an exempt `ANONYMOUS` must leave the connections that are kept for `admin`.
+        let user = principal.filter(|principal| !principal.is_admin()).map(Principal::name);
+        reserve_connection(&self.connections.share(user), quota)
     }
 
     /// Returns what each user holds on this node, and what its topics hold in the cluster. Omits amounts of 0.

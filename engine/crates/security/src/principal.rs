@@ -4,6 +4,7 @@ use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
+use crate::quota::{QuotaKind, Quotas};
 use crate::{SecurityError, require};
 
 /// What precedes a name in an ACL.
@@ -18,6 +19,8 @@ pub struct Principal {
     pub(crate) user_id: Option<u64>,
     /// Not part of the identity: two tokens of one user yield equal principals.
     expires_at_ms: Option<u64>,
+    /// True if it is not held to one user's share of the budgets. Not part of the identity either.
+    is_exempt: bool,
 }
 
 impl PartialEq for Principal {
@@ -41,7 +44,7 @@ impl Principal {
     pub const ANONYMOUS: &str = "ANONYMOUS";
 
     pub(crate) fn new(name: &str, user_id: Option<u64>) -> Self {
-        Principal { name: name.into(), user_id, expires_at_ms: None }
+        Principal { name: name.into(), user_id, expires_at_ms: None, is_exempt: name == Self::ADMIN }
     }
 
     pub(crate) fn expiring_at(self, ms: u64) -> Self {
@@ -53,8 +56,12 @@ impl Principal {
         self.expires_at_ms
     }
 
-    pub fn anonymous() -> Self {
-        Principal::new(Self::ANONYMOUS, None)
+    /// Returns the principal of a client without a login. It has an [owner](Principal::owner) only if a quota on what
+    /// it holds names it. While security is turned on it stands for all applications, which had the whole node before.
+    pub fn anonymous(quotas: &Quotas) -> Self {
+        let own = quotas.users.get(Self::ANONYMOUS);
+        let is_exempt = own.is_none_or(|quota| quota.keys().all(|kind| QuotaKind::RATES.contains(kind)));
+        Principal { is_exempt, ..Principal::new(Self::ANONYMOUS, None) }
     }
 
     /// Returns the name without `User:`. A certificate's subject may contain any character, so escape it in logs.
@@ -62,9 +69,9 @@ impl Principal {
         &self.name
     }
 
-    /// Returns the name that shared budgets are charged to, or `None` for the superuser, who is exempt.
+    /// Returns the name that shared budgets are charged to, or `None` for the superuser and an exempt `ANONYMOUS`.
     pub fn owner(&self) -> Option<&str> {
-        (!self.is_admin()).then(|| self.name())
+        (!self.is_exempt).then(|| self.name())
     }
 
     /// Returns true for the superuser. A certificate that would yield its name is rejected.

@@ -84,7 +84,7 @@ impl Buckets {
             for key in [Key::User, Key::ClientId(client_id.to_owned()), Key::Overflow] {
                 buckets.0.remove(&key);
             }
-            return (kind == QuotaKind::Mutations && !principal.is_admin())
+            return (kind == QuotaKind::Mutations && principal.owner().is_some())
                 .then(|| buckets.get(Key::BuiltIn, DEFAULT_MUTATION_RATE * THOUSANDTHS, DEFAULT_MUTATION_BURST, now));
         };
         let (tokens_per_second, burst) = match kind {

@@ -131,7 +131,7 @@ async fn secure(
     port: &Port,
     security: &Security,
 ) -> Option<(Stream, Option<Principal>)> {
-    let anonymous = (port.auth == Auth::Anonymous).then(Principal::anonymous);
+    let anonymous = (port.auth == Auth::Anonymous).then(|| port.anonymous());
     if !port.is_plaintext || anonymous.is_none() {
         // Health checks connect and close without a word, which is worth neither a turn nor a log line.
         net::peek_byte(&socket).await?;

@@ -127,6 +127,11 @@ impl Port {
         Some(())
     }
 
+    /// Returns the principal of a new client without a login.
+    pub(super) fn anonymous(&self) -> Principal {
+        Principal::anonymous(&self.broker.context.metadata.access().borrow().quotas)
+    }
+
     /// Fails if a certificate names a password user or an issuer's user, whose ACLs it would otherwise get.
     pub(super) fn check_certified(&self, principal: &Principal, host: IpAddr) -> Result<(), BrokerError> {
         let metadata = &self.broker.context.metadata;
@@ -170,7 +175,7 @@ impl Port {
             return Err(not_caught_up(Some(principal.name()), host));
         }
         let owner = principal.as_ref().and_then(Principal::owner);
-        let Some(connection) = broker.reserve_connection(owner) else {
+        let Some(connection) = broker.reserve_connection(principal.as_ref()) else {
             broker.counters.connections_rejected.fetch_add(1, Ordering::Relaxed);
             if owner.is_some() {
                 let reason = "the user has too many connections; raise its max_connections, or --max-connections";

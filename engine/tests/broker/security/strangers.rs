@@ -8,7 +8,8 @@ use walrus_testkit::process::Broker;
 use walrus_testkit::secure::{ADMIN_PASSWORD, SecurityFiles};
 use walrus_testkit::text::{RawClient, frame};
 
-use super::wire::Wire;
+use super::manage::Node;
+use super::wire::{Wire, listener};
 use crate::support::TestBroker;
 
 #[test]
@@ -29,6 +30,23 @@ fn only_clients_that_have_logged_in_count_against_the_limit() {
     assert_eq!(stranger.text("PING"), "OK");
     let _admin = Wire::admin(&broker, &files);
     assert_eq!(stranger.text(&format!("AUTH admin {ADMIN_PASSWORD}")), "ERR Overloaded too many connections");
+}
+
+#[test]
+fn anonymous_clients_get_all_but_the_connections_of_admin_unless_a_quota_names_them() {
+    // Four are kept for admin, which has one of the others.
+    let flags = ["--max-connections=17", "--listener=a=127.0.0.1:0", "--listener=b=127.0.0.1:0,plaintext,auth=none"];
+    for (named, expected) in [(None, 12), (Some("ANONYMOUS"), 6)] {
+        let mut node = Node::start(&flags);
+        node.set_quota(named, "max_groups", Some(100.0));
+        let connect = || {
+            let mut client = RawClient::connect(listener(&node.broker, "b"));
+            (client.call("PING") == "OK").then_some(client)
+        };
+        let held: Vec<RawClient> = std::iter::from_fn(connect).collect();
+        assert_eq!(held.len(), expected);
+        let _admin = Wire::admin(&node.broker, &node.files);
+    }
 }
 
 #[test]

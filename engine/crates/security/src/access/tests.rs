@@ -44,7 +44,7 @@ fn a_user_ends_with_its_last_credential_and_a_new_one_of_the_same_name_is_anothe
     assert!(access.has_deleted(&principal));
     apply(&mut access, &[set("a", Scram::Sha256)]);
     assert!(access.has_deleted(&principal) && !may_read(&access));
-    assert!(!access.has_deleted(&Principal::anonymous()));
+    assert!(!access.has_deleted(&Principal::anonymous(&access.quotas)));
     assert_eq!(access.seed, seed);
 }
 
