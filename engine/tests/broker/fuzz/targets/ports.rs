@@ -15,7 +15,7 @@ use crate::support::TestBroker;
 /// A topic whose name only a client that has been let in can learn.
 const SECRET: &str = "a-secret-topic";
 /// Each listener paces the connections that fail to log in, so the inputs take turns among several.
-const LISTENERS: usize = 8;
+const LISTENERS: usize = 64;
 /// A `Metadata` request of version 0 for all topics.
 const LIST_TOPICS: &[u8] = b"\0\0\0\x0e\0\x03\0\0\0\0\0\x01\0\0\0\0\0\0";
 
