@@ -85,9 +85,11 @@ class Keycloak(Processes):
         home = downloads / f"keycloak-{KEYCLOAK_VERSION}"
         if not home.exists():
             with tempfile.TemporaryDirectory(dir=downloads) as partial:
-                subprocess.run(["mvn", "-q", "-B", "dependency:unpack", f"-DoutputDirectory={partial}",
+                subprocess.run(["mvn", "-q", "-B", "dependency:copy", f"-DoutputDirectory={partial}",
                                 f"-Dartifact=org.keycloak:keycloak-quarkus-dist:{KEYCLOAK_VERSION}:tar.gz"],
                                cwd=partial, check=True)
+                # Older versions of Maven's own `unpack` truncate the archive's long paths.
+                subprocess.run(["tar", "-xzf", next(Path(partial).glob("*.tar.gz")), "-C", partial], check=True)
                 Path(partial, home.name).rename(home)
         port = free_port()
         self.base = f"http://{HOST}:{port}"
