@@ -66,6 +66,11 @@ impl<O: PendingResponses> Channel<O> {
             self.meter.refresh(&self.session, &self.broker.buckets);
         }
         self.restart_timeouts();
-        Ok(())
+        match &self.lifetime {
+            // Only a read is paused after its session was checked. Without a second check, it could return records
+            // that were written hours after the session's end.
+            Some(lifetime) if kind == QuotaKind::Consume => lifetime.check().map_err(Close::Rejected),
+            _ => Ok(()),
+        }
     }
 }

@@ -247,8 +247,8 @@ impl Connection {
     fn watch_for_stalled_producer(&mut self, header: Header) {
         match (header.api, header.version) {
             (Api::AddOffsetsToTxn, 0) => self.channel.next_request_timeout = Some(ADDED_OFFSETS_TIMEOUT),
-            // librdkafka adds partitions in the background, also while it is stalled.
-            (Api::AddPartitionsToTxn, _) => {}
+            // librdkafka adds partitions and logs in again in the background, also while it is stalled.
+            (Api::AddPartitionsToTxn | Api::SaslHandshake | Api::SaslAuthenticate, _) => {}
             _ => self.channel.next_request_timeout = None,
         }
     }

@@ -131,7 +131,8 @@ fn encode(client: &PendingClient<'_>, header: Header, response: &dyn Encode) -> 
 }
 
 pub(super) fn success(auth_bytes: &[u8], lifetime: Option<Duration>) -> SaslAuthenticateResponse<'_> {
-    let session_lifetime_ms = lifetime.map_or(0, |lifetime| lifetime.as_millis() as i64);
+    // To the client, 0 means that the session has no end.
+    let session_lifetime_ms = lifetime.map_or(0, |lifetime| lifetime.as_millis().max(1) as i64);
     SaslAuthenticateResponse { auth_bytes, session_lifetime_ms, ..Default::default() }
 }
 

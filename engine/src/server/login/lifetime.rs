@@ -23,12 +23,12 @@ const RENEWAL_INTERVAL: Duration = Duration::from_millis(250);
 /// Ten years. Clients convert the lifetime to nanoseconds, which must not overflow.
 const LIFETIME_MS_MAX: u64 = 10 * 365 * 86_400_000;
 
-/// Returns how long a session that begins now lasts, or `None` if it has no end.
+/// Returns how long a session that begins now lasts, or `None` if it has no end. The length is zero if the proof has
+/// expired since it was checked, as a certificate can between the handshake and the first request.
 fn length_of(port: &Port, principal: &Principal) -> Option<Duration> {
     let left_ms = principal.expires_at_ms().map(|end| end.saturating_sub(clock::now_ms()));
     let limit_ms = port.broker.context.config.max_session_ms.filter(|_| port.auth == Auth::Sasl);
-    // To a Kafka client, 0 means that the session has no end.
-    left_ms.into_iter().chain(limit_ms).min().map(|ms| Duration::from_millis(ms.clamp(1, LIFETIME_MS_MAX)))
+    left_ms.into_iter().chain(limit_ms).min().map(|ms| Duration::from_millis(ms.min(LIFETIME_MS_MAX)))
 }
 
 impl Admission {

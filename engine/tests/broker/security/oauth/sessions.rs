@@ -5,12 +5,14 @@ use std::time::{Duration, SystemTime};
 
 use kafka_protocol::messages::MetadataRequest;
 use walrus_security::Scram;
+use walrus_security::acl::{Operation, Resource};
 use walrus_security::tls::ClientTls;
 use walrus_testkit::process::Broker;
 use walrus_testkit::secure::{ADMIN_PASSWORD, SecurityFiles};
 use walrus_testkit::{eventually, frames, text};
 
 use super::{HOUR, connect, kafka_login, start, text_login};
+use crate::kafka::client::fetch_request;
 use crate::security::login::scram;
 use crate::security::manage::{PASSWORD, alter_users, upsertion};
 use crate::security::wire::Wire;
@@ -46,6 +48,44 @@ fn an_ended_session_serves_only_a_new_login() {
     framed[1].send(&[text::frame(b"PUT t late"), login].concat());
     assert!(framed[1].receive_text().starts_with("ERR Unauthenticated the session has expired"));
     framed[1].expect_closed();
+}
+
+#[test]
+fn a_request_that_a_quota_delays_beyond_the_end_is_not_served() {
+    const QUOTAS: [&str; 2] = ["producer_byte_rate", "consumer_byte_rate"];
+    let (provider, mut node) = start(&[]);
+    node.allow("sso:alice", Operation::All, Resource::Topic("t"));
+    for key in QUOTAS {
+        node.set_quota(Some("sso:alice"), key, Some(1.0));
+    }
+    let mut lasting = connect(&node);
+    text_login(&mut lasting, &provider.token("alice", HOUR));
+    assert_eq!(lasting.text("REGISTER t"), "OK");
+    assert_eq!(lasting.text(&format!("PUT t {}", "x".repeat(10_000))), "OK");
+    lasting.send(&text::frame(b"FETCH t 0 1"));
+    assert!(lasting.receive(u32::from_le_bytes).len() > 10_000);
+
+    let delayed = |log_in: fn(&mut Wire, &str) -> bool, request: &[u8]| {
+        let mut wire: Wire = eventually("a short session begins", || {
+            let mut wire = connect(&node);
+            log_in(&mut wire, &provider.token("alice", 1.0)).then_some(wire)
+        });
+        wire.send(request);
+        wire
+    };
+    let fetch = frames::frame(&fetch_request("t", 0, 0), 11, 1);
+    let mut kafka = delayed(|wire, token| kafka_login(wire, token).error_code == 0, &fetch);
+    let framed = ["FETCH t 0 1", "PUT t late"].map(|request| {
+        delayed(|wire, token| text_login(wire, token).starts_with("OK session "), &text::frame(request.as_bytes()))
+    });
+    sleep(Duration::from_secs(1));
+    for key in QUOTAS {
+        node.set_quota(Some("sso:alice"), key, None);
+    }
+    kafka.expect_closed();
+    for mut wire in framed {
+        assert!(wire.receive_text().starts_with("ERR Unauthenticated the session has expired"));
+    }
 }
 
 #[test]
@@ -88,7 +128,9 @@ fn a_session_ends_with_its_certificate() {
     let margin = Duration::from_secs(15);
     let validity = SystemTime::now() - margin..SystemTime::now() + margin;
     files.authority.issue_client("alice", validity).and_then(|issued| issued.write(&paths)).expect("is issued");
-    let mut wire = Wire::tls(broker.address, &ClientTls::load(&files.ca_file(), Some(&paths)).expect("is usable"));
+    let tls = ClientTls::load(&files.ca_file(), Some(&paths)).expect("is usable");
+    let [mut silent, mut wire] = [(); 2].map(|()| Wire::tls(broker.address, &tls));
     assert_eq!(wire.text("PING"), "OK");
     eventually("the session ends", || wire.text("PING").contains("the session has expired"));
+    assert!(silent.text("PING").contains("the session has expired"), "a late first request was served");
 }
