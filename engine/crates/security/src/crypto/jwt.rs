@@ -7,11 +7,18 @@ use serde_json::Value;
 
 use crate::token::{CLOCK_SKEW, Defect, TokenRules};
 
+/// Maximum size of a token's encoded header, which leaves room for a certificate chain. The library builds a tree of
+/// the whole header before it checks the signature, so this bounds what a stranger can make the login thread allocate.
+const HEADER_BYTES_MAX: usize = 8 << 10;
+
 /// Returns the issuer and the key id that a token claims. Nothing has been verified.
 pub(crate) fn claimed_signer(token: &[u8]) -> Option<(String, Option<String>)> {
     #[derive(Deserialize)]
     struct Claims {
         iss: String,
+    }
+    if token.iter().position(|byte| *byte == b'.')? > HEADER_BYTES_MAX {
+        return None;
     }
     let decoded = dangerous::insecure_decode::<Claims>(token).ok()?;
     Some((decoded.claims.iss, decoded.header.kid))

@@ -64,6 +64,28 @@ async fn a_key_is_used_only_for_its_purpose_and_algorithm() {
 }
 
 #[tokio::test]
+async fn the_header_cannot_choose_the_key_or_weaken_the_check() {
+    let [key, foreign] = ["k", "k"].map(SigningKey::ed25519);
+    let logins = logins(&[key.jwk()], &[]);
+    let claims = claims("a", "alice", HOUR).to_string();
+    for (signer, name, value, expected) in [
+        (&key, "kid", Value::Null, "User:a:alice"),
+        (&key, "extra", json!("x".repeat(6000)), "User:a:alice"),
+        (&key, "extra", json!("x".repeat(6200)), UNTRUSTED_TEXT),
+        (&key, "alg", json!("none"), UNTRUSTED_TEXT),
+        (&key, "alg", json!("HS256"), UNTRUSTED_TEXT),
+        (&key, "crit", json!(["extra"]), UNTRUSTED_TEXT),
+        (&foreign, "jwk", foreign.jwk(), UNTRUSTED_TEXT),
+    ] {
+        let header = with(json!({"alg": "EdDSA", "kid": "k"}), name, value).to_string();
+        let token = signer.raw_token(header.as_bytes(), claims.as_bytes());
+        assert_eq!(verdict(&logins, &token).await, expected, "{name}");
+        let unsigned = token.trim_end_matches(|it: char| it != '.');
+        assert_eq!(verdict(&logins, unsigned).await, UNTRUSTED_TEXT, "{name}");
+    }
+}
+
+#[tokio::test]
 async fn a_signed_token_learns_which_claim_is_wrong() {
     let key = SigningKey::ed25519("k");
     let logins = logins(&[], &[key.jwk()]);

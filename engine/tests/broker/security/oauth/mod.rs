@@ -7,7 +7,7 @@ use kafka_protocol::messages::{MetadataRequest, SaslAuthenticateRequest, SaslAut
 use walrus_security::acl::{Operation, Resource};
 use walrus_security::tls::ClientTls;
 use walrus_security::token::{UNTRUSTED_TEXT, sasl_message};
-use walrus_testkit::oauth::Provider;
+use walrus_testkit::oauth::{Provider, SigningKey, claims};
 use walrus_testkit::process::Broker;
 use walrus_testkit::secure::SecurityFiles;
 use walrus_testkit::{eventually, frames};
@@ -106,6 +106,21 @@ fn a_rotated_key_is_never_rejected_and_replaces_the_old_one() {
     provider.publish();
     assert!(verdict(|| connect(&node), &provider.token("alice", HOUR)).starts_with("OK "));
     assert!(verdict(|| connect(&node), &old).ends_with(UNTRUSTED_TEXT));
+}
+
+#[test]
+fn a_file_of_keys_is_read_again_for_an_unknown_key() {
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    let publish = |id: &str| {
+        let key = SigningKey::ed25519(id);
+        std::fs::write(file.path(), serde_json::json!({"keys": [key.jwk()]}).to_string()).expect("is written");
+        key.token(&claims("local", "alice", HOUR))
+    };
+    let first = publish("first");
+    let flag = format!("--oauth-issuer=sso=local,audience=walrus,jwks={}", file.path().display());
+    let node = Node::start(&[flag.as_str()]);
+    assert!(verdict(|| connect(&node), &first).starts_with("OK "));
+    assert!(verdict(|| connect(&node), &publish("second")).starts_with("OK "));
 }
 
 #[test]
