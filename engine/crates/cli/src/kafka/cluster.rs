@@ -225,7 +225,7 @@ impl Cluster {
 
     fn call_addr<R: Request>(&mut self, addr: &str, request: &R) -> Result<R::Response, KafkaError> {
         self.failed.insert(addr.into());
-        let idle = self.connections.remove(addr);
+        let idle = self.connections.remove(addr).filter(|connection| !connection.is_expiring());
         let was_idle = idle.is_some();
         let mut connection = idle.map_or_else(|| Connection::open(addr, &self.config, &mut self.mechanisms), Ok)?;
         match connection.call(request, &self.config) {

@@ -8,7 +8,8 @@ use bytes::Bytes;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::api_versions_response::ApiVersion;
 use kafka_protocol::messages::{
-    ApiKey, ApiVersionsRequest, RequestHeader, ResponseHeader, SaslAuthenticateRequest, SaslHandshakeRequest,
+    ApiKey, ApiVersionsRequest, RequestHeader, ResponseHeader, SaslAuthenticateRequest, SaslAuthenticateResponse,
+    SaslHandshakeRequest,
 };
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request, StrBytes};
 use walrus_client::{ClientConfig, Login, TokenSource};
@@ -46,6 +47,8 @@ pub(super) struct Connection {
     addr: String,
     versions: Vec<ApiVersion>,
     correlation_id: i32,
+    /// Shortly before the end of the session, if it has one.
+    replace_at: Option<Instant>,
 }
 
 /// Opens a socket. Every connection of the Kafka client starts here.
@@ -107,7 +110,7 @@ impl Connection {
         self.start_login(scram, config)?;
         let failed = |error: SecurityError| KafkaError::Security(format!("failed to log in: {error}"));
         let mut send = |message: Vec<u8>| {
-            let response = self.call(&SaslAuthenticateRequest::default().with_auth_bytes(message.into()), config)?;
+            let response = self.authenticate(message.into(), config)?;
             check(response.error_code, response.error_message.as_deref()).map(|()| response.auth_bytes)
         };
         let (mut client, first) = ScramClient::start(scram, &login.user, &login.password).map_err(failed)?;
@@ -116,8 +119,6 @@ impl Connection {
         Ok(self)
     }
 
-    /// Ignores the session's lifetime. The node closes an ended session without executing the request, which is then
-    /// repeated on a new connection.
     fn log_in_with_token(mut self, source: &TokenSource, config: &ClientConfig) -> Result<Self, KafkaError> {
         if !self.stream.is_confidential().unwrap_or(false) {
             return Err(KafkaError::Security(format!("sending a token to {} needs TLS{ADD_TLS}", self.addr)));
@@ -128,8 +129,23 @@ impl Connection {
         }
         let current = source.fetch().map_err(|error| KafkaError::Security(error.to_string()))?;
         let message = Bytes::copy_from_slice(token::sasl_message(current.expose()).expose());
-        let response = self.call(&SaslAuthenticateRequest::default().with_auth_bytes(message), config)?;
+        let response = self.authenticate(message, config)?;
         check(response.error_code, response.error_message.as_deref()).map(|()| self)
+    }
+
+    /// Sends one SASL message, and notes the session's lifetime (KIP-368).
+    fn authenticate(&mut self, message: Bytes, config: &ClientConfig) -> Result<SaslAuthenticateResponse, KafkaError> {
+        let sent_at = Instant::now();
+        let response = self.call(&SaslAuthenticateRequest::default().with_auth_bytes(message), config)?;
+        let lifetime_ms = u64::try_from(response.session_lifetime_ms).ok().filter(|ms| *ms > 0);
+        self.replace_at = lifetime_ms.and_then(|ms| sent_at.checked_add(Duration::from_millis(ms - ms / 10)));
+        Ok(response)
+    }
+
+    /// Returns true if the next request should use a new connection. After the session's end, the node would close
+    /// this one and count a failed login, which can raise an alert.
+    pub(super) fn is_expiring(&self) -> bool {
+        self.replace_at.is_some_and(|at| at <= Instant::now())
     }
 
     /// Connects to `addr` and asks for the node's API versions.
@@ -139,7 +155,7 @@ impl Connection {
             _ => KafkaError::Connect { addr: addr.into(), error },
         })?;
         let versions = vec![ApiVersion::default().with_api_key(ApiKey::ApiVersions as i16)];
-        let mut connection = Connection { stream, addr: addr.into(), versions, correlation_id: 0 };
+        let mut connection = Connection { stream, addr: addr.into(), versions, correlation_id: 0, replace_at: None };
         let response = connection.call(&ApiVersionsRequest::default(), config)?;
         check(response.error_code, None)?;
         connection.versions = response.api_keys;

@@ -73,8 +73,10 @@ impl Credentials {
                 );
             }
             let source = TokenSource::file(path);
-            source.fetch().map_err(|error| Failure::Usage(format!("--token-file: {error}")))?;
-            config.token = Some(source);
+            let first = source.fetch().map_err(|error| Failure::Usage(format!("--token-file: {error}")))?;
+            // A pipe, as from `<(kubectl create token ...)`, can be read only once.
+            let fixed = TokenSource::new(move || Ok(String::from_utf8_lossy(first.expose()).into_owned()));
+            config.token = Some(if path.is_file() { source } else { fixed });
         }
         config.login = match (self.user.clone(), &self.password_file) {
             (None, None) => None,
