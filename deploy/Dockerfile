@@ -38,6 +38,8 @@ CMD ["/etc/kafka/docker/run"]
 
 # The last stage is the default target.
 FROM docker.io/library/debian:bookworm-slim AS walrus
+# The public CAs, for identity providers and other servers that Walrus connects to.
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates && rm -rf /var/lib/apt/lists/*
 COPY --from=files / /usr/local/
 RUN groupadd --gid 10001 walrus && \
     useradd --uid 10001 --gid walrus --home-dir /var/lib/walrus --shell /usr/sbin/nologin walrus && \
