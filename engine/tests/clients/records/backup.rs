@@ -25,9 +25,11 @@ fn settings(cli: &Cli, topic: &str) -> Value {
 fn killed_backup(cli: &Cli, dir: &str, bytes: u64) {
     let mut command = cli.command(&format!("topic backup --to {dir}"));
     let limit = |bytes| libc::rlimit { rlim_cur: bytes, rlim_max: bytes };
-    // SAFETY: `setrlimit` is async-signal-safe, and the limits outlive the calls.
+    // SAFETY: `signal` and `setrlimit` are async-signal-safe, and the limits outlive the calls.
     unsafe {
         command.pre_exec(move || {
+            // A parent such as Python passes the signal on as ignored.
+            libc::signal(libc::SIGXFSZ, libc::SIG_DFL);
             libc::setrlimit(libc::RLIMIT_CORE, &limit(0));
             libc::setrlimit(libc::RLIMIT_FSIZE, &limit(bytes));
             Ok(())
@@ -232,7 +234,7 @@ fn records_above_the_default_size_are_restored_even_if_the_topic_no_longer_accep
     let dir = tempfile::tempdir().unwrap();
     let (cli, dir) = (Cli::of(&broker), dir.path().display());
     cli.run("topic create a -c max.message.bytes=1MiB");
-    cli.feed("produce a", keyed_lines(1, 500_000));
+    cli.feed("produce a", "x".repeat(500_000) + "\n");
     cli.run("topic alter a -c max.message.bytes=1000");
     cli.run(&format!("topic backup --to {dir}"));
     cli.run(&format!("topic restore --from {dir} --as b"));
