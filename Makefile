@@ -204,15 +204,15 @@ test-exactly-once: ## Run Streams, Connect and Flink while nodes are killed, or 
 	$(EXACTLY_ONCE)/python/bin/python interop/exactly_once/run.py --walrus $(TARGET)/debug/walrus --work $(EXACTLY_ONCE) $(if $(ONLY),--only $(ONLY))
 
 MIGRATION := $(TARGET)/migration
-test-migration: ## Move a topic and its groups from a real Kafka with MirrorMaker (needs Python, Java, Maven)
-	$(PLAIN) build --bin walrus
+test-migration: ## Mirror topics and groups from a real Kafka, with faults (needs Python, Java, Maven)
+	$(PLAIN) build --bin walrus --bin walrus-cli
 	python3 -m venv $(MIGRATION)/python
 	$(MIGRATION)/python/bin/pip install -q -r interop/exactly_once/requirements.txt
 	rm -rf $(MIGRATION)/kafka $(MIGRATION)/mirror
 	mvn -q -B -f drivers/kafka/pom.xml dependency:copy-dependencies -DoutputDirectory=$(MIGRATION)/kafka
 	mvn -q -B -f interop/exactly_once/pom.xml -P connect dependency:copy-dependencies -DoutputDirectory=$(MIGRATION)/mirror
-	$(MIGRATION)/python/bin/python interop/migration.py --walrus $(TARGET)/debug/walrus --work $(MIGRATION) \
-	  --kafka-jars $(MIGRATION)/kafka --mirror-jars $(MIGRATION)/mirror
+	$(MIGRATION)/python/bin/python interop/migration/run.py --walrus $(TARGET)/debug/walrus --work $(MIGRATION) \
+	  --kafka-jars $(MIGRATION)/kafka --mirror-maker-jars $(MIGRATION)/mirror $(if $(ONLY),--only $(ONLY))
 
 EXAMPLES := $(TARGET)/examples
 test-examples: export WALRUS_BIN = $(TARGET)/debug/walrus

@@ -12,7 +12,7 @@ use crate::admin::group::GroupCommand;
 use crate::admin::topic::TopicCommand;
 use crate::admin::transaction::TransactionCommand;
 use crate::failure::Failure;
-use crate::records::{ConsumeArgs, ProduceArgs};
+use crate::records::{ConsumeArgs, MirrorCommand, ProduceArgs};
 use crate::security::acl::AclCommand;
 use crate::security::cert::CertCommand;
 use crate::security::credentials::{Credentials, accept_late_user};
@@ -163,6 +163,9 @@ pub(crate) enum Command {
     /// Check the cluster's health, and manage its nodes
     #[command(subcommand)]
     Cluster(ClusterCommand),
+    /// Migrate topics and groups from Kafka, with the same offsets
+    #[command(subcommand)]
+    Mirror(MirrorCommand),
     /// Manage users and their passwords
     #[command(subcommand)]
     User(UserCommand),
@@ -196,6 +199,7 @@ impl Command {
             Command::Group(command) => command.run(session),
             Command::Transaction(command) => command.run(session),
             Command::Cluster(command) => command.run(session),
+            Command::Mirror(command) => command.run(session),
             Command::User(command) => command.run(session),
             Command::Acl(command) => command.run(session),
             Command::Quota(command) => command.run(session),

@@ -27,6 +27,9 @@ pub(crate) enum Failure {
     /// A request over the Kafka protocol failed.
     #[error(transparent)]
     Kafka(#[from] KafkaError),
+    /// A request to the source of a mirror failed.
+    #[error("{}", crate::records::explain_source_error(.0))]
+    Source(KafkaError),
     /// An upload from stdin failed.
     #[error(transparent)]
     Bulk(#[from] BulkError),

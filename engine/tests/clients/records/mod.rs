@@ -3,6 +3,7 @@
 mod backup;
 #[cfg(target_os = "linux")]
 mod failover;
+mod mirror;
 mod search;
 mod streams;
 

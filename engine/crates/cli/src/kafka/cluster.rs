@@ -16,7 +16,7 @@ use walrus_client::ClientConfig;
 use walrus_common::address::host_port;
 use walrus_security::Scram;
 
-use super::connection::Connection;
+use super::connection::{Connection, Mechanism};
 use super::{Backoff, KafkaError, LATEST, READ_COMMITTED, check, name_of, text, topic_name};
 
 /// The `FindCoordinator` key types.
@@ -45,18 +45,23 @@ pub(crate) struct Cluster {
     /// The addresses whose latest request got no response. [`To::Any`] tries them last.
     failed: BTreeSet<String>,
     /// The order in which a login tries the mechanisms.
-    mechanisms: [Scram; 2],
+    mechanisms: Vec<Mechanism>,
 }
 
 impl Cluster {
     /// Connects to the first configured node that responds. Fails at once if none does.
     pub(crate) fn connect(config: &ClientConfig) -> Result<Self, KafkaError> {
+        Self::connect_with(config, None)
+    }
+
+    /// Like [`Cluster::connect`], but logs in with `mechanism` if one is given.
+    pub(crate) fn connect_with(config: &ClientConfig, mechanism: Option<Mechanism>) -> Result<Self, KafkaError> {
         let mut cluster = Cluster {
             config: config.clone(),
             nodes: BTreeMap::new(),
             connections: BTreeMap::new(),
             failed: BTreeSet::new(),
-            mechanisms: Scram::ALL,
+            mechanisms: mechanism.map_or_else(|| Scram::ALL.map(Mechanism::Scram).into(), |only| vec![only]),
         };
         cluster.try_metadata(Some(&[]))?;
         Ok(cluster)
@@ -98,6 +103,11 @@ impl Cluster {
         let found = self.call_any(&FindCoordinatorRequest::default().with_key(text(key)).with_key_type(key_type))?;
         check(found.error_code, found.error_message.as_deref())?;
         self.call_addr(&host_port(&found.host, found.port as u16), request)
+    }
+
+    /// Returns true if the request is sent in `version` or later to all connected nodes.
+    pub(crate) fn supports<R: Request>(&self, version: i16) -> bool {
+        self.connections.values().map(|connection| connection.version::<R>().ok()).min().flatten() >= Some(version)
     }
 
     /// Repeats `attempt` while its error is retriable, for at most the request timeout after its first failure.

@@ -40,6 +40,22 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of a response. The first bytes of other protocols, such as `HTTP`, read as a larger one.
 const RESPONSE_BYTES_MAX: usize = 1 << 30;
 
+/// A SASL mechanism.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mechanism {
+    Plain,
+    Scram(Scram),
+}
+
+impl Mechanism {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Mechanism::Plain => "PLAIN",
+            Mechanism::Scram(scram) => scram.name(),
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Connection {
     stream: ClientStream,
@@ -74,11 +90,11 @@ fn tls_failed(addr: &str, error: &io::Error) -> KafkaError {
 impl Connection {
     /// Connects to `addr` and logs in. A user may have only one SCRAM mechanism, and the broker does not reveal which,
     /// so this tries `mechanisms` in order and leaves the one that worked first.
-    pub(super) fn open(addr: &str, config: &ClientConfig, mechanisms: &mut [Scram; 2]) -> Result<Self, KafkaError> {
+    pub(super) fn open(addr: &str, config: &ClientConfig, mechanisms: &mut [Mechanism]) -> Result<Self, KafkaError> {
         let Some(login) = &config.login else { return Self::connect(addr, config) };
-        let attempt = |scram| Self::connect(addr, config)?.log_in(scram, login, config);
+        let attempt = |mechanism| Self::connect(addr, config)?.log_in(mechanism, login, config);
         match attempt(mechanisms[0]) {
-            Err(error) if error.code() == Some(ResponseError::SaslAuthenticationFailed) => {
+            Err(error) if mechanisms.len() > 1 && error.code() == Some(ResponseError::SaslAuthenticationFailed) => {
                 attempt(mechanisms[1]).inspect(|_| mechanisms.reverse())
             }
             result => result,
@@ -87,25 +103,35 @@ impl Connection {
 
     /// Returns true if the listener expects a login. It closes other connections without saying why.
     pub(super) fn expects_login(addr: &str, config: &ClientConfig) -> bool {
-        Self::connect(addr, config).and_then(|mut connection| connection.start_login(Scram::Sha256, config)).is_ok()
+        Self::connect(addr, config)
+            .and_then(|mut connection| connection.start_login(Mechanism::Scram(Scram::Sha256), config))
+            .is_ok()
     }
 
-    fn start_login(&mut self, scram: Scram, config: &ClientConfig) -> Result<(), KafkaError> {
+    fn start_login(&mut self, mechanism: Mechanism, config: &ClientConfig) -> Result<(), KafkaError> {
         if self.version::<SaslHandshakeRequest>().is_ok() {
-            let response = self.call(&SaslHandshakeRequest::default().with_mechanism(text(scram.name())), config)?;
+            let response =
+                self.call(&SaslHandshakeRequest::default().with_mechanism(text(mechanism.name())), config)?;
             if response.error_code != ResponseError::IllegalSaslState.code() {
-                return check(response.error_code, Some("the listener does not offer SCRAM"));
+                let offered: Vec<&str> = response.mechanisms.iter().map(StrBytes::as_str).collect();
+                let message = format!("the listener offers {}, but not {}", offered.join(" and "), mechanism.name());
+                return check(response.error_code, Some(&message));
             }
         }
         Err(KafkaError::Security(format!("{} does not use passwords; remove --user and --password-file", self.addr)))
     }
 
-    fn log_in(mut self, scram: Scram, login: &Login, config: &ClientConfig) -> Result<Self, KafkaError> {
-        self.start_login(scram, config)?;
+    fn log_in(mut self, mechanism: Mechanism, login: &Login, config: &ClientConfig) -> Result<Self, KafkaError> {
+        self.start_login(mechanism, config)?;
         let failed = |error: SecurityError| KafkaError::Security(format!("failed to log in: {error}"));
         let mut send = |message: Vec<u8>| {
             let response = self.call(&SaslAuthenticateRequest::default().with_auth_bytes(message.into()), config)?;
             check(response.error_code, response.error_message.as_deref()).map(|()| response.auth_bytes)
+        };
+        let Mechanism::Scram(scram) = mechanism else {
+            // RFC 4616, without an authorization id.
+            send([b"\0", login.user.as_bytes(), b"\0", login.password.expose()].concat())?;
+            return Ok(self);
         };
         let (mut client, first) = ScramClient::start(scram, &login.user, &login.password).map_err(failed)?;
         let proof = client.answer(&send(first)?).map_err(failed)?;
@@ -160,7 +186,7 @@ impl Connection {
     }
 
     /// Returns the highest version of the API that both sides support.
-    fn version<R: Request>(&self) -> Result<i16, KafkaError> {
+    pub(super) fn version<R: Request>(&self) -> Result<i16, KafkaError> {
         let limit = VERSION_LIMITS.iter().find(|(key, _)| *key as i16 == R::KEY);
         let highest = limit.map_or(R::VERSIONS.max, |&(_, limit)| limit);
         let served = self.versions.iter().find(|api| api.api_key == R::KEY);

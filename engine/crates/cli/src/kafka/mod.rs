@@ -14,6 +14,7 @@ use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use kafka_protocol::protocol::StrBytes;
 
 pub(crate) use cluster::{Cluster, To, by_leader};
+pub(crate) use connection::Mechanism;
 pub(crate) use error::{Backoff, KafkaError, check};
 
 /// The timestamp that makes [`Cluster::offsets`] return the log start offset.

@@ -5,6 +5,7 @@ pub(crate) mod console_scripts;
 mod consume;
 mod destination;
 mod input;
+mod mirror;
 mod offsets;
 mod printer;
 mod produce;
@@ -13,4 +14,5 @@ mod writer;
 
 pub(crate) use backup::{BackupArgs, RestoreArgs};
 pub(crate) use consume::ConsumeArgs;
+pub(crate) use mirror::{MirrorCommand, explain_source_error};
 pub(crate) use produce::ProduceArgs;

@@ -3,15 +3,17 @@
 use std::collections::BTreeMap;
 
 use kafka_protocol::ResponseError;
+use kafka_protocol::messages::list_groups_response::ListedGroup;
 use kafka_protocol::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
-use kafka_protocol::messages::{DescribeGroupsRequest, OffsetCommitRequest, OffsetFetchRequest};
+use kafka_protocol::messages::{DescribeGroupsRequest, ListGroupsRequest, OffsetCommitRequest, OffsetFetchRequest};
 use serde::{Deserialize, Serialize};
 
+use super::reader::all_partitions;
 use crate::failure::Failure;
-use crate::kafka::{Cluster, KafkaError, To, check, text, topic_name};
+use crate::kafka::{Cluster, KafkaError, To, by_leader, check, text, topic_name};
 
 /// A committed offset.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Committed {
     pub(super) offset: i64,
     /// The text that the consumer stored with the offset.
@@ -21,14 +23,50 @@ pub(super) struct Committed {
 /// A group's offsets in one topic, by partition.
 pub(super) type Offsets = BTreeMap<i32, Committed>;
 
+/// Returns all groups that the user may describe.
+pub(super) fn list_groups(cluster: &mut Cluster) -> Result<Vec<ListedGroup>, KafkaError> {
+    cluster.retry(|cluster| {
+        let metadata = cluster.metadata(None)?;
+        // Each node lists the groups that it coordinates, so the list is complete only if no coordinator is missing.
+        for topic in metadata.topics.iter().filter(|topic| topic.is_internal) {
+            by_leader(topic, all_partitions(topic))?;
+        }
+        let mut groups = Vec::new();
+        for node in &metadata.brokers {
+            let response = cluster.call(To::Node(node.node_id.0), &ListGroupsRequest::default())?;
+            check(response.error_code, Some("failed to list the consumer groups"))?;
+            groups.extend(response.groups);
+        }
+        Ok(groups)
+    })
+}
+
 /// Returns the group's offsets by topic. A group that does not exist has none.
 pub(super) fn fetch(cluster: &mut Cluster, group: &str) -> Result<BTreeMap<String, Offsets>, KafkaError> {
-    let request = OffsetFetchRequest::default().with_group_id(text(group).into()).with_topics(None);
+    fetch_with(cluster, OffsetFetchRequest::default(), group, |_| true)
+}
+
+/// Like [`fetch`] for the wanted topics, but fails if an open transaction may still change an offset (KIP-447).
+pub(super) fn fetch_stable(
+    cluster: &mut Cluster,
+    group: &str,
+    is_wanted: impl Fn(&str) -> bool,
+) -> Result<BTreeMap<String, Offsets>, KafkaError> {
+    fetch_with(cluster, OffsetFetchRequest::default().with_require_stable(true), group, is_wanted)
+}
+
+fn fetch_with(
+    cluster: &mut Cluster,
+    request: OffsetFetchRequest,
+    group: &str,
+    is_wanted: impl Fn(&str) -> bool,
+) -> Result<BTreeMap<String, Offsets>, KafkaError> {
+    let request = request.with_group_id(text(group).into()).with_topics(None);
     let response = cluster.call(To::Coordinator(group), &request)?;
     let message = format!("failed to read the offsets of group `{group}`");
     check(response.error_code, Some(&message))?;
     let mut topics = BTreeMap::<String, Offsets>::new();
-    for topic in response.topics {
+    for topic in response.topics.into_iter().filter(|topic| is_wanted(&topic.name)) {
         for partition in topic.partitions {
             check(partition.error_code, Some(&message))?;
             if partition.committed_offset >= 0 {

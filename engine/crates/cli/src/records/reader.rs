@@ -315,7 +315,7 @@ impl Fetcher<'_> {
 }
 
 /// Removes the markers and the batches of aborted transactions.
-fn committed(records: Bytes, mut aborted: Vec<AbortedTransaction>) -> Bytes {
+pub(super) fn committed(records: Bytes, mut aborted: Vec<AbortedTransaction>) -> Bytes {
     if aborted.is_empty() && !batches(&records).any(|(header, _)| header.is_control()) {
         return records;
     }

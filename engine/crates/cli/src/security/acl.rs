@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use clap::Subcommand;
 use kafka_protocol::messages::create_acls_request::AclCreation;
 use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
-use kafka_protocol::messages::{CreateAclsRequest, DeleteAclsRequest, DescribeAclsRequest};
+use kafka_protocol::messages::{CreateAclsRequest, DeleteAclsRequest, DescribeAclsRequest, DescribeAclsResponse};
 use serde_json::{Value, json};
 use walrus_security::SecurityError;
 use walrus_security::acl::{Acl, AclFilter, Operation, PatternType, Permission, Resource, ResourceType, WILDCARD};
 
 use super::{bare_name, usage};
 use crate::failure::Failure;
-use crate::kafka::{Cluster, To, check, text};
+use crate::kafka::{Cluster, KafkaError, To, check, text};
 use crate::output::table::{self, Table};
 use crate::output::{Output, count};
 use crate::session::Session;
@@ -174,7 +174,7 @@ impl AclCommand {
     }
 }
 
-fn load(cluster: &mut Cluster) -> Result<BTreeSet<Acl>, Failure> {
+fn describe(cluster: &mut Cluster) -> Result<DescribeAclsResponse, KafkaError> {
     let request = DescribeAclsRequest::default()
         .with_resource_type_filter(AclFilter::ANY)
         .with_resource_name_filter(None)
@@ -183,10 +183,36 @@ fn load(cluster: &mut Cluster) -> Result<BTreeSet<Acl>, Failure> {
         .with_host_filter(None)
         .with_operation(AclFilter::ANY)
         .with_permission_type(AclFilter::ANY);
-    let response = cluster.retry(|cluster| {
+    cluster.retry(|cluster| {
         let response = cluster.call(To::Any, &request)?;
         check(response.error_code, response.error_message.as_deref()).map(|()| response)
-    })?;
+    })
+}
+
+/// Describes each ACL of a Kafka cluster in words. A type or an operation that Walrus lacks appears as its code.
+pub(crate) fn describe_foreign(cluster: &mut Cluster) -> Result<Vec<String>, KafkaError> {
+    fn name<T: ToString>(code: i8, parse: fn(i8) -> Result<T, SecurityError>) -> String {
+        parse(code).map_or_else(|_| format!("(code {code})"), |value| value.to_string())
+    }
+    let mut lines = Vec::new();
+    for resource in describe(cluster)?.resources {
+        let pattern = name(resource.pattern_type, PatternType::from_code);
+        let kind = name(resource.resource_type, ResourceType::from_code);
+        for acl in resource.acls {
+            let permission = name(acl.permission_type, Permission::from_code);
+            let operation = name(acl.operation, Operation::from_code);
+            lines.push(format!(
+                "{permission} {} from {} to {operation} {kind} {} ({pattern})",
+                acl.principal, acl.host, resource.resource_name
+            ));
+        }
+    }
+    lines.sort();
+    Ok(lines)
+}
+
+fn load(cluster: &mut Cluster) -> Result<BTreeSet<Acl>, Failure> {
+    let response = describe(cluster)?;
     let acls = response.resources.iter().flat_map(|resource| {
         resource.acls.iter().map(|acl| {
             Ok(Acl {

@@ -55,7 +55,7 @@ impl UserCommand {
 }
 
 /// Returns the mechanisms of each user.
-fn load(cluster: &mut Cluster) -> Result<BTreeMap<String, Vec<Scram>>, KafkaError> {
+pub(crate) fn load(cluster: &mut Cluster) -> Result<BTreeMap<String, Vec<Scram>>, KafkaError> {
     cluster.retry(|cluster| {
         let response = cluster.call(To::Any, &DescribeUserScramCredentialsRequest::default().with_users(None))?;
         check(response.error_code, response.error_message.as_deref())?;

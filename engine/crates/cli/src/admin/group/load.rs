@@ -122,7 +122,7 @@ impl Group {
 }
 
 /// Decodes an assignment of the consumer protocol. Any client can write these bytes, so no length in them is trusted.
-fn assignment(mut bytes: &[u8]) -> Option<BTreeMap<String, Vec<i32>>> {
+pub(crate) fn assignment(mut bytes: &[u8]) -> Option<BTreeMap<String, Vec<i32>>> {
     let _version = bytes.try_get_i16().ok()?;
     let mut topics = BTreeMap::new();
     for _ in 0..bytes.try_get_i32().ok()? {

@@ -9,6 +9,7 @@ use std::io::{self, Write};
 use clap::Subcommand;
 use serde_json::json;
 
+pub(crate) use self::load::assignment;
 use self::load::{Group, Groups, Kind};
 use crate::failure::Failure;
 use crate::output::table::{self, Table, or_dash, print_fields};

@@ -9,7 +9,6 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use kafka_protocol::messages::ListGroupsRequest;
 use serde::Deserialize;
 use serde_json::json;
 use walrus_client::Client;
@@ -21,7 +20,7 @@ use super::files::{self, Summary};
 use super::manifest::{COMPLETE, INCOMPLETE, Manifest, Partition, TEMPORARY, Topic};
 use super::{Progress, at, stable, width};
 use crate::failure::Failure;
-use crate::kafka::{Cluster, EARLIEST, KafkaError, LATEST, To, check, settings};
+use crate::kafka::{Cluster, EARLIEST, KafkaError, LATEST, settings};
 use crate::output;
 use crate::records::offsets::{self, Offsets};
 use crate::records::reader::{ChunkDecoder, Event, Ranges, Reader, all_partitions};
@@ -146,22 +145,9 @@ fn lock(dir: &Path) -> Result<File, Failure> {
 
 /// Returns the committed offsets of all Kafka groups, by topic and group.
 fn groups_by_topic(cluster: &mut Cluster) -> Result<BTreeMap<String, BTreeMap<String, Offsets>>, KafkaError> {
-    let groups = cluster.retry(|cluster| {
-        let metadata = cluster.metadata(None)?;
-        // Each node lists the groups that it coordinates, so the list is complete only if no coordinator is missing.
-        for topic in metadata.topics.iter().filter(|topic| topic.is_internal) {
-            crate::kafka::by_leader(topic, all_partitions(topic))?;
-        }
-        let mut groups = Vec::new();
-        for node in &metadata.brokers {
-            let response = cluster.call(To::Node(node.node_id.0), &ListGroupsRequest::default())?;
-            check(response.error_code, Some("failed to list the consumer groups"))?;
-            groups.extend(response.groups.iter().map(|group| group.group_id.to_string()));
-        }
-        Ok(groups)
-    })?;
     let mut topics = BTreeMap::<String, BTreeMap<String, Offsets>>::new();
-    for group in groups {
+    for group in offsets::list_groups(cluster)? {
+        let group = group.group_id.to_string();
         for (topic, offsets) in offsets::fetch(cluster, &group)? {
             topics.entry(topic).or_default().insert(group.clone(), offsets);
         }

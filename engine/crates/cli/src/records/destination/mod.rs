@@ -48,7 +48,7 @@ pub(super) enum TopicState {
 }
 
 /// An open mirror. Its lists have one element per partition.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct MirrorTopic {
     name: String,
     source: String,

@@ -1,0 +1,91 @@
+//! The cluster from which a mirror copies. The mirror never writes to it.
+
+use std::path::PathBuf;
+
+use kafka_protocol::ResponseError;
+use walrus_client::ClientConfig;
+
+use super::properties::Properties;
+use crate::failure::Failure;
+use crate::kafka::{Cluster, KafkaError, Mechanism};
+use crate::session::Session;
+
+#[derive(Debug, clap::Args)]
+pub(super) struct SourceArgs {
+    /// Address of a broker of the source, or a comma-separated list
+    #[arg(long, value_name = "HOST:PORT")]
+    from: Option<String>,
+    /// A client.properties with the TLS and SASL settings of the source, and optionally its bootstrap.servers
+    #[arg(long, value_name = "FILE")]
+    from_config: Option<PathBuf>,
+}
+
+impl SourceArgs {
+    pub(super) fn connect(&self, session: &Session) -> Result<Source, Failure> {
+        // The credentials for Walrus must never reach the source.
+        let mut config = ClientConfig { tls: None, login: None, ..session.config.clone() };
+        let mut addr = self.from.clone();
+        let mut mechanism = None;
+        if let Some(file) = &self.from_config {
+            let path = file.display();
+            let text =
+                std::fs::read_to_string(file).map_err(|error| Failure::File { path: path.to_string(), error })?;
+            let invalid = |problem| Failure::Usage(format!("{path}: {problem}"));
+            let mut properties = Properties::parse(&text).map_err(invalid)?;
+            addr = addr.or_else(|| properties.take("bootstrap.servers"));
+            mechanism = properties.apply(&mut config).map_err(invalid)?;
+            let unused = properties.unused().join(", ");
+            if !unused.is_empty() {
+                session.output.note(&format!("{path}: these properties have no effect: {unused}"));
+            }
+        }
+        config.addr = addr.ok_or_else(|| Failure::Usage("the source is missing; add --from HOST:PORT".into()))?;
+        Source::connect(config, mechanism)
+    }
+}
+
+/// Connections to the source. Its errors become [`Failure::Source`], so that they name the right cluster.
+#[derive(Debug)]
+pub(super) struct Source {
+    config: ClientConfig,
+    mechanism: Option<Mechanism>,
+    cluster: Cluster,
+}
+
+impl Source {
+    fn connect(config: ClientConfig, mechanism: Option<Mechanism>) -> Result<Self, Failure> {
+        let cluster = Cluster::connect_with(&config, mechanism).map_err(Failure::Source)?;
+        Ok(Source { config, mechanism, cluster })
+    }
+
+    /// Opens separate connections, for another thread.
+    pub(super) fn connect_again(&self) -> Result<Self, Failure> {
+        Self::connect(self.config.clone(), self.mechanism)
+    }
+
+    pub(super) fn query<T>(&mut self, query: impl FnOnce(&mut Cluster) -> Result<T, KafkaError>) -> Result<T, Failure> {
+        query(&mut self.cluster).map_err(Failure::Source)
+    }
+}
+
+/// Describes an error of the source. Its usual remedy is replaced, because that is about Walrus and its flags.
+pub(crate) fn explain(error: &KafkaError) -> String {
+    use ResponseError as Code;
+    let remedy = match (error, error.code()) {
+        (KafkaError::Connect { .. } | KafkaError::Connection { .. }, _) => {
+            "check --from, the addresses that the brokers advertise, and security.protocol in --from-config"
+        }
+        (KafkaError::Security(_), _) | (_, Some(Code::SaslAuthenticationFailed | Code::UnsupportedSaslMechanism)) => {
+            "check the TLS and SASL settings in --from-config"
+        }
+        (_, Some(Code::TopicAuthorizationFailed | Code::GroupAuthorizationFailed)) => {
+            "its user needs Read and DescribeConfigs on the topics, and Describe on the groups"
+        }
+        (_, Some(Code::UnstableOffsetCommit)) => "wait until the group's open transaction has ended",
+        (KafkaError::Protocol(_), _) => "it must be compatible with Kafka 2.8 or later",
+        _ => "check its brokers, then run the command again",
+    };
+    let text = error.to_string();
+    let end = ["; ", " (see --", ", or remove --"].iter().filter_map(|start| text.find(start)).min();
+    format!("source cluster: {}; {remedy}", &text[..end.unwrap_or(text.len())])
+}

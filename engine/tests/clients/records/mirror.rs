@@ -1,0 +1,122 @@
+//! `mirror`, with another Walrus as the source. `make test-migration` uses a real Kafka.
+
+use serde_json::{Value, json};
+use walrus_testkit::eventually;
+use walrus_testkit::process::{Broker, Process};
+
+use super::{Cli, keyed_lines};
+
+struct Pair {
+    old: Cli,
+    new: Cli,
+    _brokers: [Broker; 2],
+}
+
+impl Pair {
+    /// Starts two brokers. The old one has 100 records in `orders`.
+    fn start() -> Self {
+        let brokers = [Broker::start_with(&["--topic-default", "retention.ms=7d"]), Broker::start()];
+        let old = Cli::of(&brokers[0]);
+        old.run("topic create orders --partitions 2");
+        old.feed("produce orders -K : -H a=b", keyed_lines(100, 10));
+        Pair { old, new: Cli::of(&brokers[1]), _brokers: brokers }
+    }
+
+    fn arguments(&self, command: &str) -> String {
+        format!("mirror {command} --json --from {}", self.old.0)
+    }
+
+    /// Returns the last line of the command's output.
+    #[track_caller]
+    fn mirror(&self, command: &str) -> Value {
+        serde_json::from_str(self.new.run(&self.arguments(command)).lines().last().expect("a line")).expect("JSON")
+    }
+
+    #[track_caller]
+    fn refuses(&self, command: &str, text: &str) {
+        self.new.fails(&self.arguments(command), "", text);
+    }
+}
+
+#[test]
+fn records_settings_and_groups_move_with_their_offsets() {
+    let pair = Pair::start();
+    let Pair { old, new, .. } = &pair;
+    old.run("topic trim orders --before 7");
+    old.run("consume orders --group g --count 40");
+    pair.refuses("promote orders", "has not been mirrored");
+    pair.mirror("run orders --once");
+    new.fails("produce orders", "early\n", "INVALID_RECORD");
+    old.feed("produce orders -K :", keyed_lines(5, 10));
+    assert_eq!(pair.mirror("status orders")[0]["lag"], 5);
+
+    assert_eq!(pair.mirror("promote orders --idle-for 0s")["groups"], json!(["g"]));
+    assert_eq!(new.records("orders"), old.records("orders"));
+    assert_eq!(new.records("orders --group g"), old.records("orders --group g"));
+    assert!(new.run("topic describe orders --json").contains("604800000"));
+    new.feed("produce orders", "late\n");
+}
+
+#[test]
+fn a_run_follows_the_source_until_the_promotion() {
+    let pair = Pair::start();
+    let Pair { old, new, .. } = &pair;
+    let mut run = Process::spawn(
+        new.command(&pair.arguments("run orders.* --exclude .*-not --interval 100ms"))
+            .stdout(std::process::Stdio::null()),
+    );
+    eventually("the first records are copied", || pair.mirror("status orders")[0]["lag"] == 0);
+    old.run("topic create orders-not");
+    old.run("topic create orders-new");
+    old.feed("produce orders-new", "one\n");
+    old.run("topic alter orders --partitions 5 --retention 1234567s");
+    old.feed("produce orders -K :", keyed_lines(100, 10));
+    old.run("topic trim orders/0 --before 20");
+    eventually("the new topic is copied", || pair.mirror("status orders-new")[0]["lag"] == 0);
+    eventually("the copy is equal", || new.records("orders") == old.records("orders"));
+    eventually("the setting is copied", || new.run("topic describe orders --json").contains("1234567000"));
+    assert_eq!(pair.mirror("status orders-not")[0]["state"], "missing");
+    pair.mirror("promote orders orders-new --idle-for 0s");
+    assert!(run.wait().success());
+}
+
+#[test]
+fn a_partial_promotion_is_finished_without_moving_a_group_back() {
+    let pair = Pair::start();
+    let Pair { old, new, .. } = &pair;
+    old.run("topic create users");
+    old.feed("produce users -K :", keyed_lines(10, 10));
+    pair.mirror("run .* --once");
+    for topic in ["orders", "users"] {
+        old.run(&format!("consume {topic} --group g --count 4"));
+    }
+    pair.mirror("promote orders --idle-for 0s");
+    new.feed("produce orders", "late\n");
+    assert_eq!(new.records("orders --group g").len(), 97);
+    new.run("consume users --group g --count 7");
+    let promoted = pair.mirror("promote .* --idle-for 0s");
+    assert_eq!(promoted["topics"], json!(["users"]));
+    assert!(promoted["warnings"].to_string().contains("keeps its offset 7"), "{promoted}");
+    assert_eq!(["orders", "users"].map(|topic| new.records(&format!("{topic} --group g")).len()), [0, 3]);
+}
+
+#[test]
+fn a_copy_never_mixes_the_records_of_two_topics() {
+    let pair = Pair::start();
+    let Pair { old, new, .. } = &pair;
+    pair.refuses("run order", "no topic of the source matches `order`");
+    new.run("topic create orders");
+    pair.refuses("run orders", "already exists in Walrus");
+    new.run("topic delete orders");
+    pair.mirror("run orders --once");
+    old.run("topic delete orders");
+    pair.refuses("status orders", "the source does not have `orders`");
+    old.run("topic create orders --partitions 2");
+    old.feed("produce orders -K :", keyed_lines(200, 10));
+    for command in ["run orders", "status orders", "promote orders"] {
+        pair.refuses(command, "deleted and created again");
+    }
+    new.run("mirror promote orders --without-source");
+    new.feed("produce orders", "late\n");
+    assert_eq!(new.records("orders").len(), 101);
+}
