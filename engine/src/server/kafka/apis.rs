@@ -128,11 +128,11 @@ apis! {
         needs OnCluster(Describe) => reassignments::list_reassignments;
     OffsetDelete = 47, versions 0..=0, flexible from i16::MAX, needs PerResource => offsets::offset_delete;
     DescribeClientQuotas = 48, versions 0..=1, flexible from 1, level ACCESS,
-        needs OnSecureCluster(DescribeConfigs) => quotas::describe_quotas;
+        needs OnCluster(DescribeConfigs) => quotas::describe_quotas;
     AlterClientQuotas = 49, versions 0..=1, flexible from 1, level ACCESS,
         needs OnSecureCluster(AlterConfigs) => quotas::alter_quotas;
     DescribeUserScramCredentials = 50, versions 0..=0, flexible from 0, level ACCESS,
-        needs OnSecureCluster(Describe) => users::describe_users;
+        needs OnCluster(Describe) => users::describe_users;
     AlterUserScramCredentials = 51, versions 0..=0, flexible from 0, level ACCESS,
         needs OnSecureCluster(Alter) => users::alter_users;
     DescribeQuorum = 55, versions 0..=2, flexible from 0, needs OnCluster(Describe) => cluster::describe_quorum;

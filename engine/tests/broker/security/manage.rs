@@ -208,13 +208,17 @@ fn only_byte_rates_of_users_are_accepted_as_quotas() {
 }
 
 #[test]
-fn open_mode_rejects_users_acls_and_quotas() {
+fn open_mode_has_no_users_acls_or_quotas_and_rejects_new_ones() {
     let broker = Broker::start();
     let wire = &mut Wire::plain(broker.address);
     assert_eq!(alter_users(wire, vec![upsertion("a", PASSWORD)], vec![]), [54]);
     assert_eq!(create_acls(wire, vec![acl("a", Operation::Read, Resource::Topic("t"))]), [54]);
     assert_eq!(alter_quota(wire, quota("user", None, "producer_byte_rate", Some(1.0))), 54);
     assert_eq!(wire.kafka(&all_acls(), 3).error_code, 54);
+    let users = wire.kafka(&DescribeUserScramCredentialsRequest::default(), 0);
+    assert_eq!((users.error_code, users.results.len()), (0, 0));
+    let quotas = wire.kafka(&DescribeClientQuotasRequest::default(), 1);
+    assert_eq!((quotas.error_code, quotas.entries), (0, Some(Vec::new())));
 }
 
 #[test]

@@ -133,7 +133,7 @@ fn list(cluster: &mut Cluster, session: &Session) -> Result<(), Failure> {
         return Ok(session.output.json(&rows.collect::<Value>())?);
     }
     if quotas.is_empty() {
-        session.output.note("no quotas yet; `quota set` sets one");
+        session.output.note("no quotas yet; in secure mode, `quota set` sets one");
         return Ok(());
     }
     let mut table = Table::new(&["USER", ">PRODUCE", ">CONSUME"]);

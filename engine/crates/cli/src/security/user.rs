@@ -84,7 +84,7 @@ fn list(session: &Session) -> Result<(), Failure> {
         return Ok(session.output.json(&rows.collect::<Value>())?);
     }
     if users.is_empty() {
-        session.output.note("no users besides admin yet; `user create <name>` creates one");
+        session.output.note("no users have been created; in secure mode, `user create <name>` creates one");
         return Ok(());
     }
     let mut table = Table::new(&["USER", "MECHANISMS"]);

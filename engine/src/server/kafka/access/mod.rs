@@ -1,7 +1,8 @@
 //! The APIs that manage ACLs, quotas and users. [`super::authorize`] checks the permission before a handler runs.
 //!
 //! Any node serves them. A description includes every change that was acknowledged before the request, and the node has
-//! applied a change before it responds. In open mode nothing would be enforced, so every request is rejected.
+//! applied a change before it responds. In open mode nothing would be enforced, so every change is rejected.
+//! The lists of users and quotas are then empty, as in a new Kafka cluster, because admin tools load them unasked.
 
 pub(super) mod acls;
 pub(super) mod quotas;
@@ -24,6 +25,10 @@ type Entry = Result<Vec<Change>, ApiError>;
 
 /// Returns the users, ACLs and quotas, with all changes that were committed before the call.
 async fn current_access<'a>(context: &'a RequestContext<'_>) -> Result<&'a AccessSnapshot, ApiError> {
+    // A cluster that once ran in secure mode still stores its users, which an anonymous client must not see.
+    if context.broker.security.is_none() {
+        return Ok(context.access.get_or_init(Arc::default));
+    }
     let metadata = &context.broker.context.metadata;
     metadata.catch_up().await.map_err(|error| api_error(&error.into()))?;
     Ok(context.access.get_or_init(|| Arc::clone(&metadata.access().borrow())))
