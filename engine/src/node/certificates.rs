@@ -40,7 +40,7 @@ async fn watch(tls: &Tls) {
             }
             Ok(Ok(false)) => {}
             Ok(Err(error)) => {
-                tracing::error!(%error, "failed to reload the certificates; the old ones of these files stay in use")
+                tracing::error!(%error, "failed to reload the certificates; the old ones of these files stay in use");
             }
             Err(_) => return,
         }

@@ -54,6 +54,7 @@ pub(super) struct Admitted {
 }
 
 /// What the login thread has found out about a client.
+#[expect(clippy::large_enum_variant, reason = "it is returned once per connection, and never stored")]
 enum Identity {
     /// The listener takes no passwords, so only the TLS handshake has been read.
     Given(Principal),

@@ -55,7 +55,7 @@ impl UserCommand {
 }
 
 /// Returns the mechanisms of each user.
-fn load(cluster: &mut Cluster) -> Result<BTreeMap<String, Vec<Scram>>, KafkaError> {
+pub(crate) fn load(cluster: &mut Cluster) -> Result<BTreeMap<String, Vec<Scram>>, KafkaError> {
     cluster.retry(|cluster| {
         let response = cluster.call(To::Any, &DescribeUserScramCredentialsRequest::default().with_users(None))?;
         check(response.error_code, response.error_message.as_deref())?;
@@ -84,7 +84,7 @@ fn list(session: &Session) -> Result<(), Failure> {
         return Ok(session.output.json(&rows.collect::<Value>())?);
     }
     if users.is_empty() {
-        session.output.note("no users besides admin yet; `user create <name>` creates one");
+        session.output.note("no users have been created; in secure mode, `user create <name>` creates one");
         return Ok(());
     }
     let mut table = Table::new(&["USER", "MECHANISMS"]);
