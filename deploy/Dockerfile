@@ -32,6 +32,8 @@ RUN groupadd --gid 1000 appuser && \
 COPY --from=files / /usr/local/
 USER 1000:1000
 ENV PATH=$PATH:/opt/kafka/bin WALRUS_ADDR=localhost:9092
+# No other node connects. On a fixed peer port, an empty node would first wait for a former cluster to contact it.
+ENV WALRUS_RAFT_PORT=0
 VOLUME /var/lib/kafka/data
 EXPOSE 9092
 CMD ["/etc/kafka/docker/run"]
