@@ -42,7 +42,7 @@ impl Pair {
 fn records_settings_and_groups_move_with_their_offsets() {
     let pair = Pair::start();
     let Pair { old, new, .. } = &pair;
-    old.run("topic trim orders --before 7");
+    old.run("topic trim orders/0 --before 7");
     old.run("consume orders --group g --count 40");
     pair.refuses("promote orders", "has not been mirrored");
     pair.mirror("run orders --once");
