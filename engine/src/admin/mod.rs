@@ -44,6 +44,7 @@ use self::login::AuditedTokens;
 use self::routes::{Failure, Route};
 use crate::access::{Operation, Resource, Session, topic_of};
 use crate::broker::{Broker, status};
+use crate::budget::turns::{self, Turns};
 
 type Reply = Response<Full<Bytes>>;
 
@@ -110,7 +111,9 @@ impl Admin {
                     client.take_seat(session.owner()).await;
                     // A set, because dropping it ends the task.
                     let (this, mut task) = (Arc::clone(self), JoinSet::new());
-                    task.spawn_on(async move { this.respond(route, &session).await }, &self.request_runtime);
+                    let user_turns = session.owner().map(|user| self.broker.turns.get(user, Turns::default));
+                    let responding = async move { this.respond(route, &session).await };
+                    task.spawn_on(turns::scope(user_turns, responding), &self.request_runtime);
                     let failed = || Failure(StatusCode::INTERNAL_SERVER_ERROR, "failed to build the response".into());
                     task.join_next().await.and_then(Result::ok).ok_or_else(failed)?
                 }

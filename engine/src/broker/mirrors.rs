@@ -9,6 +9,7 @@ use walrus_metadata::state::{Command, ConfigChange, Mirror, State, TopicConfig, 
 
 use super::settings::{self, Change};
 use super::{Broker, topics};
+use crate::access::Session;
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::append::mirror::{lost_records, promoted};
 
@@ -18,6 +19,7 @@ const SOURCE_BYTES_MAX: usize = 255;
 /// Creates a mirror of `source` and returns true. Returns false if it exists, and fails if another topic has its name.
 pub async fn create(
     broker: &Broker,
+    session: &Session,
     name: &str,
     source: &str,
     settings: TopicSettings,
@@ -37,8 +39,10 @@ pub async fn create(
         return Err(MetadataError::LevelTooLow { feature: "mirrors", needed: Level::MIRRORS }.into());
     }
     if broker.log.partitions().get(name).is_none() {
+        broker.check_segment_limits(session, settings)?;
         let defaults = broker.setting_defaults();
         let mut config = settings::alter(defaults.new_topic(settings), changes, &defaults)?;
+        config.owner = broker.context.owners.to_store(session.owner());
         config.mirror = Some(Box::new(Mirror { source: source.to_owned(), promoted: false }));
         if topics::propose_creation(broker, name, config).await? {
             return Ok(true);

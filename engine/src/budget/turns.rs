@@ -1,4 +1,4 @@
-//! Keeps one user from filling the queues for reads and decoders.
+//! Keeps one user from filling the queues for reads, decoders and the console.
 //!
 //! Those are held briefly and granted in order, so the danger is a long queue: a user with 10,000 connections would put
 //! 10,000 jobs ahead of everyone else's. A job therefore first waits for one of its user's turns.
@@ -19,15 +19,19 @@ pub enum Queue {
     LocalReads,
     RemoteReads,
     Decoders,
+    /// Pages of the console's message browser.
+    Pages,
+    /// Steps of the console's search.
+    Searches,
 }
 
 /// The turns of one user, by [`Queue`].
-pub struct Turns([Arc<Semaphore>; 3]);
+pub struct Turns([Arc<Semaphore>; 5]);
 
 impl Default for Turns {
     /// Allows half of the node's reads. It allows all small decoders, because fewer would leave cores idle.
     fn default() -> Self {
-        Turns([32, 32, 8].map(|turns| Arc::new(Semaphore::new(turns))))
+        Turns([32, 32, 8, 2, 1].map(|turns| Arc::new(Semaphore::new(turns))))
     }
 }
 

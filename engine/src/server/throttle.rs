@@ -27,6 +27,13 @@ impl<O: PendingResponses> Channel<O> {
         self.meter.charge(&self.broker.buckets, kind, bytes)
     }
 
+    /// Charges the cost of decompression to the byte rate, unless the client pays for its time.
+    pub(super) fn charge_decompression(&mut self, bytes: usize) {
+        if bytes > 0 && !self.meter.is_timed() {
+            self.charge(QuotaKind::Produce, bytes);
+        }
+    }
+
     /// Charges the time that the connection has run since the last call. Returns the pause in milliseconds.
     #[inline]
     pub(super) fn charge_time(&mut self) -> i32 {

@@ -22,8 +22,6 @@ use super::Session;
 
 /// The kinds that pause a connection between requests, in the order of [`QuotaKind`].
 const PAUSING: [QuotaKind; 3] = [QuotaKind::Produce, QuotaKind::Consume, QuotaKind::RequestTime];
-/// A compressed batch counts as at least its decompressed size divided by this.
-const COMPRESSION_RATIO_MAX: usize = 100;
 
 /// One connection's view of its user's quotas. Without a quota, no method reads the clock or touches shared state.
 /// It must be created, used and dropped within [`metered`].
@@ -80,7 +78,8 @@ impl Meter {
         current::set_timed(self.is_timed());
     }
 
-    fn is_timed(&self) -> bool {
+    /// Returns true if the client has a quota on request time.
+    pub fn is_timed(&self) -> bool {
         self.limits[QuotaKind::RequestTime as usize].is_some()
     }
 
@@ -119,11 +118,6 @@ impl Meter {
             return 0;
         }
         self.charge(buckets, QuotaKind::RequestTime, current::take_busy_time().as_nanos() as usize)
-    }
-
-    /// Returns the bytes that a compressed batch costs beyond its size, so that a byte rate also bounds the CPU time.
-    pub fn decompression_cost(&self, compressed_bytes: usize, decompressed_bytes: usize) -> usize {
-        if self.is_timed() { 0 } else { (decompressed_bytes / COMPRESSION_RATIO_MAX).saturating_sub(compressed_bytes) }
     }
 }
 

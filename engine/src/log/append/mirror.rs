@@ -44,6 +44,9 @@ impl Log {
         if !self.context.lease.is_valid() {
             return Err(Blocked::NotReady(NotReady::NoLease));
         }
+        if self.context.owners.is_any_full() {
+            self.context.owners.check_storage(partition.config().owner.as_deref())?;
+        }
         let mut buffer = Vec::new();
         let copy = if copy.has_append_time() { copy } else { copy.with_max_time(&mut buffer) };
         let appended = target.segment.try_append_batch(copy, target.base_offset);

@@ -4,6 +4,7 @@
 //! have completed, as in Apache Kafka.
 
 use std::net::IpAddr;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -34,6 +35,11 @@ const ADDED_OFFSETS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Returns true if the first frame, which may be incomplete, is a request of this API.
 fn starts_with(bytes: &[u8], api: Api) -> bool {
     bytes.get(PREFIX_BYTES..).is_some_and(|request| request.starts_with(&(api as i16).to_be_bytes()))
+}
+
+/// Returns true if the first frame counts against `producer_byte_rate`.
+fn starts_with_write(bytes: &[u8]) -> bool {
+    starts_with(bytes, Api::Produce) || starts_with(bytes, Api::AppendToMirror)
 }
 
 /// A Kafka connection, owned by its task.
@@ -169,6 +175,9 @@ impl Connection {
                 // The request may wait a long time, so copy it and release the read buffer.
                 let request = request.with_limits(&self.channel.broker.context.config, end);
                 let _memory = self.reserve_request(request, bytes.len()).await?;
+                if request.header.api == Api::AppendToMirror {
+                    self.channel.charge(QuotaKind::Produce, end);
+                }
                 let is_fetch = request.header.api == Api::Fetch;
                 let bytes = bytes.to_vec();
                 input.consume(end);
@@ -191,8 +200,7 @@ impl Connection {
         let Some(client_id) = peek_client_id(input.bytes()) else { return Ok(()) };
         self.channel.meter.set_client_id(&self.channel.session, &self.channel.broker.buckets, client_id);
         for kind in [QuotaKind::RequestTime, QuotaKind::Produce] {
-            if self.channel.must_pause(kind) && (kind != QuotaKind::Produce || starts_with(input.bytes(), Api::Produce))
-            {
+            if self.channel.must_pause(kind) && (kind != QuotaKind::Produce || starts_with_write(input.bytes())) {
                 Box::pin(self.channel.pause(kind, input)).await?;
                 self.channel.pending_responses.restart_failure_window();
             }
@@ -277,8 +285,11 @@ impl Connection {
             client_id: request.client_id,
             version: request.header.version,
             access: OnceLock::new(),
+            decompression_cost: AtomicUsize::new(0),
         };
-        let mut response = self.channel.send_while(apis::start(&context, request)?).await??;
+        let outcome = self.channel.send_while(apis::start(&context, request)?).await;
+        self.channel.charge_decompression(context.decompression_cost.load(Ordering::Relaxed));
+        let mut response = outcome??;
         response.throttle(self.channel.charge_time());
         self.respond(request.header, &*response);
         Ok(())

@@ -5,6 +5,7 @@
 
 use std::future::ready;
 use std::net::IpAddr;
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, OnceLock};
 
 use futures_util::future::{BoxFuture, FutureExt};
@@ -32,6 +33,8 @@ pub(super) struct RequestContext<'a> {
     pub(super) version: i16,
     /// Holds the users, ACLs and quotas that the handler has read, so that its response can borrow from them.
     pub(super) access: OnceLock<Arc<AccessSnapshot>>,
+    /// The bytes that the connection must charge for the batches that the handler has decompressed.
+    pub(super) decompression_cost: AtomicUsize,
 }
 
 /// What a handler returns: a response, or a `Result` if it may close the connection instead.

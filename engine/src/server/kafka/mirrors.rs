@@ -2,6 +2,7 @@
 //! keeps its offsets. All four can be repeated safely.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
@@ -39,7 +40,7 @@ pub async fn create(context: &RequestContext<'_>, request: CreateMirrorRequest<'
         }
         settings.rotation.get_or_insert(Rotation::Balance);
         let changes: Vec<_> = request.settings.iter().map(|it| Change::set(it.name, Some(it.value))).collect();
-        let created = mirrors::create(broker, name, request.source, settings, &changes).await;
+        let created = mirrors::create(broker, session, name, request.source, settings, &changes).await;
         if created != Ok(false) {
             audit::outcome(session, "created a mirror", name, &created);
         }
@@ -77,7 +78,7 @@ async fn respond(broker: &Broker, name: Result<&str, ApiError>) -> MirrorRespons
     }
 }
 
-/// Needs Alter besides Write, because copies bypass the topic's rules and the client's quota.
+/// Needs Alter besides Write, because copies bypass the topic's rules.
 pub async fn append(
     context: &RequestContext<'_>,
     request: AppendToMirrorRequest<'_>,
@@ -94,6 +95,7 @@ pub async fn append(
         broker,
         source: request.source,
         validator: Validator::default(),
+        decompression_cost: &context.decompression_cost,
         deadline: Instant::now() + timeout,
     };
     let to_api = |rejection: BrokerError| (Code::from(rejection.kind), rejection.text.to_string());
@@ -126,6 +128,7 @@ struct Appender<'a> {
     broker: &'a Broker,
     source: &'a str,
     validator: Validator,
+    decompression_cost: &'a AtomicUsize,
     deadline: Instant,
 }
 
@@ -179,7 +182,9 @@ impl Appender<'_> {
         let rejected = |bad: BadBatch| invalid(format!("failed to copy the batch at offset {base_offset}: {bad}"));
         let mut copy = RecordBatch::parse_copy(&batches[..total_bytes]).map_err(rejected)?;
         if copy.is_compressed() {
-            self.validator.validate(self.broker.log.decoders(), &mut copy).await.map_err(rejected)?;
+            let validated = self.validator.validate(self.broker.log.decoders(), &mut copy).await;
+            self.decompression_cost.fetch_add(self.validator.cost(total_bytes), Ordering::Relaxed);
+            validated.map_err(rejected)?;
         }
         Ok(copy)
     }

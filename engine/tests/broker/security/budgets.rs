@@ -21,7 +21,7 @@ const MEMBER_ID_REQUIRED: i16 = 79;
 const GROUP_MAX_SIZE_REACHED: i16 = 81;
 
 /// Starts a node whose users `greedy` and `modest` may do everything but manage the cluster.
-fn start(flags: &[&str]) -> Node {
+pub(super) fn start(flags: &[&str]) -> Node {
     let mut node = Node::start(flags);
     for user in ["greedy", "modest"] {
         node.add_user(user);
@@ -33,7 +33,7 @@ fn start(flags: &[&str]) -> Node {
 }
 
 /// Returns how much `greedy` holds of a resource.
-fn held(node: &Node, resource: &str) -> u64 {
+pub(super) fn held(node: &Node, resource: &str) -> u64 {
     let metrics: Value = serde_json::from_str(&Wire::admin(&node.broker, &node.files).text("METRICS")).expect("JSON");
     let mut rows = metrics["walrus"]["users"].as_array().into_iter().flatten();
     let row = rows.find(|row| row["user"] == "greedy" && row["resource"] == resource);

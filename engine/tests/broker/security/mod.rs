@@ -5,6 +5,7 @@ mod authorization;
 mod budgets;
 mod login;
 mod manage;
+mod mirrors;
 mod modes;
 mod oauth;
 mod peer_port;

@@ -25,6 +25,7 @@ use super::snapshot::Snapshot;
 use super::{Api, LOCKED_PARTITIONS_MAX, PAGE_ROWS};
 use crate::admin::routes::{BROWSED_PARTITIONS_MAX, Failure, Positions, Start};
 use crate::broker::{Broker, status};
+use crate::budget::turns::{self, Queue};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::Partition;
 
@@ -206,6 +207,7 @@ impl Api {
     }
 
     async fn read_all(&self, sources: &mut Vec<Source>, plan: Plan) {
+        let _turn = turns::take(Queue::Pages).await;
         let (deadline, mut reads) = (Instant::now() + TIMEOUT, JoinSet::new());
         for mut source in sources.drain(..) {
             let (broker, permits) = (Arc::clone(&self.broker), Arc::clone(&self.reads));

@@ -14,6 +14,7 @@ use super::read::{self, DECODED_BYTES_MAX};
 use super::{NO_LEADER, PREVIEW, Source, TIMEOUT, timed_out};
 use crate::admin::api::{Api, PAGE_ROWS};
 use crate::admin::routes::{BROWSED_PARTITIONS_MAX, Cursor, Failure, Search};
+use crate::budget::turns::{self, Queue};
 use crate::error::BrokerError;
 
 /// A request starts no read after this time.
@@ -31,7 +32,8 @@ impl Api {
     pub(in crate::admin) async fn search(&self, topic: &str, search: &Search) -> Result<Value, Failure> {
         let range = self.partition_range(topic, search.partitions.clone())?;
         let snapshot = self.snapshot().await;
-        let _turn = self.searching.lock().await;
+        let _turn = turns::take(Queue::Searches).await;
+        let _searching = self.searching.lock().await;
         let filter = Filter::new(search.key.as_deref().map(str::as_bytes), search.text.as_deref().map(str::as_bytes));
         let cursor = search.cursor.clone().unwrap_or(Cursor::start_of(range.start));
         let end = range.end.min(cursor.partition.saturating_add(BROWSED_PARTITIONS_MAX as u32));

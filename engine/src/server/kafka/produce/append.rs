@@ -8,7 +8,6 @@ use walrus_common::records::kafka::{BadBatch, RecordBatch};
 
 use super::PartitionAppend;
 use super::transactional::Transaction;
-use crate::access::quotas::QuotaKind;
 use crate::broker::RETRY_INTERVAL;
 use crate::coordinators::internal_topic::is_internal;
 use crate::error::{BrokerError, ErrorKind};
@@ -102,10 +101,7 @@ impl Connection {
     /// Validates a compressed batch, and charges that work at once, because the request may never complete.
     async fn validate_compressed(&mut self, batch: &mut RecordBatch<'_>) -> Result<(), BadBatch> {
         let validated = self.validator.validate(self.channel.broker.log.decoders(), batch).await;
-        let cost = self.channel.meter.decompression_cost(batch.total_bytes(), self.validator.output_bytes());
-        if cost > 0 {
-            self.channel.charge(QuotaKind::Produce, cost);
-        }
+        self.channel.charge_decompression(self.validator.cost(batch.total_bytes()));
         validated
     }
 

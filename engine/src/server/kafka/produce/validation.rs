@@ -9,19 +9,23 @@ use crate::memory::decompression::{DecoderPermit, Decoders};
 /// a millisecond or two; for a typical batch, changing threads would cost more than the validation.
 const INLINE_INPUT_BYTES: usize = 64 << 10;
 const INLINE_OUTPUT_BYTES: usize = 512 << 10;
+/// A compressed batch counts as at least its decompressed size divided by this.
+const COMPRESSION_RATIO_MAX: usize = 100;
 
 /// The validation state of one connection.
 #[derive(Default)]
 pub(in crate::server) struct Validator {
     /// Bytes decompressed on the connection's thread since it last yielded.
     inline_bytes: usize,
+    /// The size that the last batch was decompressed to.
     output_bytes: usize,
 }
 
 impl Validator {
-    /// Returns the number of bytes that the last batch was decompressed to, even if it was invalid.
-    pub(super) fn output_bytes(&self) -> usize {
-        self.output_bytes
+    /// Returns the bytes that the last batch costs beyond its size, even if it was invalid. With them, a byte rate also
+    /// bounds the CPU time.
+    pub(in crate::server) fn cost(&self, batch_bytes: usize) -> usize {
+        (self.output_bytes / COMPRESSION_RATIO_MAX).saturating_sub(batch_bytes)
     }
 
     /// Checks that a compressed batch holds the records that its header declares.
