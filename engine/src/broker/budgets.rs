@@ -31,7 +31,7 @@ pub struct ConnectionMemory {
 }
 
 impl ConnectionMemory {
-    pub(super) fn new(config: &Config) -> Self {
+    pub(crate) fn new(config: &Config) -> Self {
         let budget = || Arc::new(Budget::new(config.request_memory_bytes));
         let buffers = ReadBuffers::new(config.read_buffer_bytes, config.request_memory_bytes);
         ConnectionMemory { buffers, requests: budget(), replies: budget(), unread: budget(), fetch_state: budget() }

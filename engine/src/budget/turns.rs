@@ -23,15 +23,18 @@ pub enum Queue {
     Pages,
     /// Steps of the console's search.
     Searches,
+    /// Pauses between attempts to reserve memory. Without turns, 10,000 waiting connections would make a million
+    /// attempts per second.
+    MemoryRetries,
 }
 
 /// The turns of one user, by [`Queue`].
-pub struct Turns([Arc<Semaphore>; 5]);
+pub struct Turns([Arc<Semaphore>; 6]);
 
 impl Default for Turns {
     /// Allows half of the node's reads. It allows all small decoders, because fewer would leave cores idle.
     fn default() -> Self {
-        Turns([32, 32, 8, 2, 1].map(|turns| Arc::new(Semaphore::new(turns))))
+        Turns([32, 32, 8, 2, 1, 64].map(|turns| Arc::new(Semaphore::new(turns))))
     }
 }
 

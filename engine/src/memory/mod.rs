@@ -55,9 +55,10 @@ impl ReadBuffers {
         self.pool.overdraft_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns true while the buffer of [`ReadBuffers::try_take_overdraft`] is taken.
+    /// Returns true while the user has a buffer of [`ReadBuffers::try_take_overdraft`]. Without a user, returns true
+    /// while anyone has the node's.
     pub fn is_overdrawn(&self) -> bool {
-        self.overdraft_bytes() > 0
+        if self.budget.user().is_some() { self.budget.items() > 0 } else { self.overdraft_bytes() > 0 }
     }
 
     /// See [`Budget::is_scarce`].
@@ -82,16 +83,27 @@ impl ReadBuffers {
         let reservation = Some(self.budget.try_reserve_message(length)?);
         let reused = if length == self.pool.read_bytes { self.pool.free.lock().pop() } else { None };
         // Only new buffers are zeroed. A reused one still holds old data, which reads overwrite.
-        Some(Buffer { bytes: reused.unwrap_or_else(|| vec![0; length]), pool: Arc::clone(&self.pool), reservation })
+        let bytes = reused.unwrap_or_else(|| vec![0; length]);
+        Some(Buffer { bytes, pool: Arc::clone(&self.pool), reservation, _overdraft: None })
     }
 
-    /// Returns a buffer of `bytes` (above 0) outside the budget, or `None` if another such buffer exists.
+    /// Returns a buffer of `bytes` (above 0) beyond the spare memory, or `None` if another such buffer is in the way.
     ///
     /// This prevents a deadlock: connections with partial frames release their memory only when the frame is complete,
     /// and the rest of the budget may be too small for any of them.
+    ///
+    /// The node has one such buffer outside the budget. A slow sender could keep it from everyone else, so each user
+    /// takes its own from the rest of its share, and needs the node's only for a frame that does not fit there.
     pub fn try_take_overdraft(&self, bytes: usize) -> Option<Buffer> {
-        self.pool.overdraft_bytes.compare_exchange(0, bytes, Ordering::Relaxed, Ordering::Relaxed).ok()?;
-        Some(Buffer { bytes: vec![0; bytes], pool: Arc::clone(&self.pool), reservation: None })
+        if self.is_overdrawn() {
+            return None;
+        }
+        let reservation = self.budget.user().and_then(|_| self.budget.try_reserve(bytes));
+        if reservation.is_none() {
+            self.pool.overdraft_bytes.compare_exchange(0, bytes, Ordering::Relaxed, Ordering::Relaxed).ok()?;
+        }
+        let mark = Box::new(self.budget.force_reserve_item(0));
+        Some(Buffer { bytes: vec![0; bytes], pool: Arc::clone(&self.pool), reservation, _overdraft: Some(mark) })
     }
 }
 
@@ -99,8 +111,10 @@ impl ReadBuffers {
 pub struct Buffer {
     bytes: Vec<u8>,
     pool: Arc<Pool>,
-    /// `None` for the overdraft.
+    /// `None` for the node's overdraft.
     reservation: Option<Reservation>,
+    /// Counts an overdraft as an item of its user. Boxed, because every connection has room for a buffer.
+    _overdraft: Option<Box<Reservation>>,
 }
 
 impl Deref for Buffer {
@@ -155,6 +169,19 @@ mod tests {
         assert!(budget.try_take(150).is_some());
         drop(first);
         assert_eq!(budget.used_bytes(), 0);
+    }
+
+    #[test]
+    fn a_user_who_keeps_the_overdraft_does_not_block_the_frames_of_another() {
+        let node = ReadBuffers::new(100, 1000);
+        let [slow, other] = ["slow", "other"].map(|user| node.share(Some(user)));
+        let _kept = slow.try_take_overdraft(600).expect("takes the node's");
+        assert!(node.is_overdrawn() && slow.is_overdrawn() && !other.is_overdrawn());
+        assert!(other.try_take_overdraft(600).is_none());
+        let own = other.try_take_overdraft(300).expect("fits in the share");
+        assert!(other.try_take_overdraft(1).is_none() && slow.try_take_overdraft(1).is_none());
+        drop(own);
+        assert!(node.is_overdrawn() && !other.is_overdrawn());
     }
 
     #[test]

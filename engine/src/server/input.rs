@@ -145,7 +145,7 @@ impl Input {
     /// Ensures that there is a buffer with free space at its end. Returns false if the budget does not allow it.
     ///
     /// The buffer of a large frame grows as the frame arrives, so a declared length alone reserves no memory. The
-    /// exception is the single overdraft buffer.
+    /// exception is an overdraft buffer.
     fn ensure_capacity(&mut self, stream: &Stream, buffers: &ReadBuffers, missing: usize) -> bool {
         if self.start == self.end && self.is_for_one_frame {
             // The frame has been handled, and other connections may be waiting for this memory.

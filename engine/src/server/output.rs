@@ -188,21 +188,12 @@ impl Output {
     /// which can be freed only by closing the connection.
     fn charge_blocked(&mut self, shares: &ConnectionMemory) -> io::Result<()> {
         let unsent = self.unsent_bytes();
-        if self.start > unsent.max(FULL_BYTES) {
+        // A user can have thousands of connections, so each may keep only a little without a reservation.
+        let unreserved_max = if shares.unread.user().is_some() { 2 * UNCOUNTED_BYTES } else { FULL_BYTES };
+        if self.start > unsent.max(unreserved_max) {
             // A client that never quite catches up would otherwise keep all that it has read in this buffer.
             self.small = self.small[self.start..].to_vec();
             self.start = 0;
-        }
-        // A response of any size must be possible.
-        let bytes = unsent.min(shares.unread.limit() / 2);
-        let is_covered = self.memory.iter().chain(&self.unread).any(|memory| memory.amount() >= bytes);
-        if unsent > FULL_BYTES && !is_covered {
-            self.unread = None;
-            self.unread = shares.unread.try_reserve_message(bytes);
-            if let Some(user) = shares.unread.user().filter(|_| self.unread.is_none()) {
-                tracing::info!(?user, bytes, "closing a connection, because its user has too many unread responses");
-                return Err(io::ErrorKind::OutOfMemory.into());
-            }
         }
         let is_large = unsent >= UNCOUNTED_BYTES || !self.records.is_empty();
         if self.memory.is_none() && unsent <= FULL_BYTES && (is_large || self.is_unflushed) {
@@ -210,6 +201,17 @@ impl Output {
             let bytes = unsent.max(BLOCKED_BYTES);
             if shares.replies.has_spare(bytes) {
                 self.memory = shares.replies.try_reserve(bytes);
+            }
+        }
+        // A response of any size must be possible.
+        let bytes = unsent.min(shares.unread.limit() / 2);
+        let is_covered = self.memory.iter().chain(&self.unread).any(|memory| memory.amount() >= bytes);
+        if unsent > unreserved_max && !is_covered {
+            self.unread = None;
+            self.unread = shares.unread.try_reserve_message(bytes);
+            if let Some(user) = shares.unread.user().filter(|_| self.unread.is_none()) {
+                tracing::info!(?user, bytes, "closing a connection, because its user has too many unread responses");
+                return Err(io::ErrorKind::OutOfMemory.into());
             }
         }
         Ok(())
@@ -274,5 +276,26 @@ impl Output {
         }
         self.records.clear();
         self.next_record = 0;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Config;
+
+    #[test]
+    fn a_user_cannot_keep_more_than_its_share_by_spreading_unread_output_over_connections() {
+        let node = ConnectionMemory::new(&Config { request_memory_bytes: 4 << 20, ..Config::default() });
+        let kept = |user: Option<&str>| {
+            let shares = node.share(user);
+            let mut outputs: Vec<Output> =
+                (0..100).map(|_| Output { small: vec![0; 128 << 10], ..Output::default() }).collect();
+            outputs.retain_mut(|output| output.charge_blocked(&shares).is_ok());
+            outputs.len()
+        };
+        // A quarter of the reply memory, and half of that for unread responses.
+        assert_eq!(kept(Some("a")), 8 + 16);
+        assert_eq!(kept(None), 100);
     }
 }

@@ -27,9 +27,11 @@ impl<O: PendingResponses> Channel<O> {
         self.meter.charge(&self.broker.buckets, kind, bytes)
     }
 
-    /// Charges the cost of decompression to the byte rate, unless the client pays for its time.
+    /// Charges the cost of decompression to the byte rate, or its time if the client has a quota on that.
     pub(super) fn charge_decompression(&mut self, bytes: usize) {
-        if bytes > 0 && !self.meter.is_timed() {
+        if self.meter.is_timed() {
+            self.charge_time();
+        } else if bytes > 0 {
             self.charge(QuotaKind::Produce, bytes);
         }
     }

@@ -29,6 +29,7 @@ use super::reply_memory::ReplyMemory;
 use crate::access::Session;
 use crate::access::quotas::Meter;
 use crate::broker::{Broker, ConnectionMemory};
+use crate::budget::turns::{self, Queue};
 use crate::error::BrokerError;
 use crate::log::append::Blocked;
 use crate::log::partition::Partition;
@@ -36,11 +37,17 @@ use crate::log::partition::Partition;
 /// Delay before retrying when a memory budget is exhausted.
 const MEMORY_PAUSE: Duration = Duration::from_millis(10);
 /// The same delay for a connection's first request, so that a crowd of new connections costs little CPU time.
+/// The connections of a user take turns instead.
 const FIRST_REQUEST_PAUSE: Duration = Duration::from_millis(200);
 /// A connection lets other tasks run after it has read this many bytes. A fast client's socket is never empty.
 const YIELD_BYTES: usize = 256 << 10;
 /// How long a closing connection waits for the client to read its last replies.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+
+async fn pause_for_memory(pause: Duration) {
+    let _turn = turns::take(Queue::MemoryRetries).await;
+    tokio::time::sleep(pause).await;
+}
 
 /// The reason why a connection ends abnormally.
 #[derive(Debug)]
@@ -203,8 +210,9 @@ impl<O: PendingResponses> Channel<O> {
                     if !is_first {
                         self.reset_frame_timer();
                     }
-                    self.send_while(Box::pin(tokio::time::sleep(pause))).await?;
-                    pause = (2 * pause).min(if is_first { FIRST_REQUEST_PAUSE } else { MEMORY_PAUSE });
+                    self.send_while(Box::pin(pause_for_memory(pause))).await?;
+                    let is_stranger = is_first && self.session.owner().is_none();
+                    pause = (2 * pause).min(if is_stranger { FIRST_REQUEST_PAUSE } else { MEMORY_PAUSE });
                 }
                 Filled::End => return Ok(Event::End(End::Client)),
             }
@@ -368,7 +376,7 @@ impl<O: PendingResponses> Channel<O> {
             if result.is_ok() || Instant::now() >= deadline || self.broker.context.shutdown.is_stopping() {
                 return Ok(result);
             }
-            self.send_while(Box::pin(tokio::time::sleep(MEMORY_PAUSE))).await?;
+            self.send_while(Box::pin(pause_for_memory(MEMORY_PAUSE))).await?;
         }
     }
 

@@ -2,9 +2,10 @@
 
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
+use kafka_protocol::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
 use kafka_protocol::messages::{
     DeleteTopicsRequest, FetchRequest, FindCoordinatorRequest, GroupId, InitProducerIdRequest, JoinGroupRequest,
-    TransactionalId,
+    OffsetCommitRequest, TransactionalId,
 };
 use kafka_protocol::protocol::StrBytes;
 use kafka_protocol::records::Compression;
@@ -106,6 +107,30 @@ fn quotas_count_groups_members_and_transactional_ids() {
         assert_eq!([user, "second", user].map(|id| init_producer(wire, id)), [0, POLICY_VIOLATION, 0]);
     }
     assert_eq!(["a", "b"].map(|id| init_producer(&mut node.admin, id)), [0, 0], "admin is exempt");
+}
+
+#[test]
+fn a_coordinator_that_replays_its_log_knows_the_owners() {
+    let mut node = start(&[]);
+    node.set_quota(None, "max_groups", Some(1.0));
+    node.set_quota(None, "max_transactional_ids", Some(1.0));
+    assert_eq!(node.text("greedy").text("REGISTER t"), "OK");
+    let commit = |wire: &mut Wire, group: &str| {
+        at_coordinator(wire, group, 0, |wire, group| {
+            let partitions = vec![OffsetCommitRequestPartition::default()];
+            let topic = OffsetCommitRequestTopic::default().with_name(name("t")).with_partitions(partitions);
+            let request = OffsetCommitRequest::default().with_group_id(GroupId(group)).with_topics(vec![topic]);
+            wire.kafka(&request, 7).topics[0].partitions[0].error_code
+        })
+    };
+    let claim = |wire: &mut Wire, key: &str| [commit(wire, key) == 0, init_producer(wire, key) == 0];
+    assert_eq!(claim(&mut node.kafka("greedy"), "first"), [true; 2]);
+    node.broker.restart();
+    // State without an owner would become this user's.
+    assert_eq!(claim(&mut node.kafka("modest"), "first"), [true; 2]);
+    assert_eq!(claim(&mut node.kafka("greedy"), "second"), [false; 2]);
+    assert_eq!(claim(&mut node.kafka("modest"), "second"), [true; 2]);
+    assert_eq!(held(&node, "partitions"), 1);
 }
 
 #[test]

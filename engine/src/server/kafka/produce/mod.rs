@@ -29,6 +29,7 @@ use super::request_size::{MEMORY_PER_ELEMENT, UNRESERVED_BYTES};
 use crate::access::Operation;
 use crate::access::quotas::QuotaKind;
 use crate::broker::Broker;
+use crate::budget::Reservation;
 use crate::coordinators::internal_topic::is_internal;
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
@@ -40,14 +41,12 @@ use crate::server::reply_memory::ReplyMemory;
 
 /// Maximum number of pending requests per connection.
 const REQUESTS_MAX: usize = 1024;
-/// Maximum memory of those that have no reservation.
-const UNRESERVED_BYTES_MAX: usize = 1 << 20;
 
 /// The queue of a connection's pending `Produce` responses.
 #[derive(Default)]
 pub(in crate::server) struct PendingProduces {
     queue: VecDeque<Reply>,
-    /// The sum over `queue`.
+    /// The sum over `queue`, at most [`UNRESERVED_BYTES`].
     unreserved_bytes: usize,
     /// When an accepted batch last failed. Idempotent batches are rejected for [`FAILURE_WINDOW`] afterwards, so that
     /// they cannot overtake its retry.
@@ -65,8 +64,8 @@ struct Reply {
     partitions: Vec<PartitionAppend>,
     /// Number of leading partitions that have completed.
     completed: usize,
-    _memory: ReplyMemory,
-    /// The memory of a user's reply that is too small for a reservation.
+    _memory: Option<Reservation>,
+    /// The memory of a user's reply that has no reservation.
     unreserved_bytes: usize,
 }
 
@@ -123,18 +122,18 @@ impl Connection {
     /// Appends the batches of one request of `bytes` and queues its response.
     pub(super) async fn produce(&mut self, request: Request<'_>, bytes: usize) -> Result<(), Close> {
         let mut sent: ProduceRequest<'_> = request.decode()?;
-        let mut memory = ReplyMemory::default();
-        let mut unreserved_bytes = if self.channel.memory.replies.user().is_some() { reply_bytes(&sent) } else { 0 };
-        if unreserved_bytes > UNRESERVED_BYTES {
-            // The arrays must not stay in memory during the wait.
-            drop(sent);
-            let needed = std::mem::take(&mut unreserved_bytes).min(self.channel.memory.replies.limit() / 2);
-            if memory.grow(&self.channel.memory.replies, needed).is_err() {
-                Box::pin(self.channel.wait_for_memory(&mut memory, needed)).await?.map_err(Close::Rejected)?;
-                self.channel.pending_responses.restart_failure_window();
+        let needed = if self.channel.memory.replies.user().is_some() { reply_bytes(&sent) } else { 0 };
+        let mut memory = None;
+        if self.channel.pending_responses.unreserved_bytes + needed > UNRESERVED_BYTES {
+            memory = self.channel.memory.replies.try_reserve(needed);
+            if memory.is_none() {
+                // The arrays must not stay in memory during the wait.
+                drop(sent);
+                memory = Box::pin(self.wait_for_reply_memory(needed)).await?;
+                sent = request.decode()?;
             }
-            sent = request.decode()?;
         }
+        let unreserved_bytes = if memory.is_some() { 0 } else { needed };
         let ProduceRequest { transactional_id, acks, topic_data, .. } = sent;
         if acks != 0 && self.redirect == Redirect::Signalled {
             return Ok(());
@@ -208,6 +207,19 @@ impl Connection {
         Ok(())
     }
 
+    /// Waits until a [`Reply`] of `bytes` may be queued. A small one waits only for those before it, so that a user's
+    /// slow consumers cannot stop its producers.
+    async fn wait_for_reply_memory(&mut self, bytes: usize) -> Result<Option<Reservation>, Close> {
+        self.channel.drain().await?;
+        let mut memory = ReplyMemory::default();
+        if bytes > UNRESERVED_BYTES {
+            let bytes = bytes.min(self.channel.memory.replies.limit() / 2);
+            self.channel.wait_for_memory(&mut memory, bytes).await?.map_err(Close::Rejected)?;
+        }
+        self.channel.pending_responses.restart_failure_window();
+        Ok(memory.into_reservation())
+    }
+
     /// Returns the name of a topic if the client may write to it.
     fn writable<'a>(&self, topic: Guarded<'a>) -> Result<&'a str, Code> {
         topic.topic(&self.channel.session, Operation::Write).map_err(|(code, _)| code)
@@ -239,7 +251,7 @@ impl PendingResponses for PendingProduces {
     }
 
     fn is_full(&self) -> bool {
-        self.queue.len() >= REQUESTS_MAX || self.unreserved_bytes >= UNRESERVED_BYTES_MAX
+        self.queue.len() >= REQUESTS_MAX
     }
 
     fn poll_responses(&mut self, cx: &mut Context<'_>, broker: &Broker, out: &mut Vec<u8>) -> Poll<()> {
