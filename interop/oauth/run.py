@@ -5,6 +5,7 @@ import argparse
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -47,15 +48,19 @@ class Cluster(local_cluster.Cluster):
         output(run(self.cli, *command.split(), env=os.environ | self.admin_variables(self.nodes())))
 
     def with_token(self, token: str, command: str) -> subprocess.CompletedProcess:
-        file = self.dir / "token"
-        file.write_text(token)
-        return run(self.cli, "--addr", self.addresses(), "--tls-ca", self.ca, "--token-file", file, *command.split())
+        """Passes the token through a pipe."""
+        return self.with_token_file("/dev/stdin", command, input=token)
+
+    def with_token_file(self, file: Path | str, command: str, **options) -> subprocess.CompletedProcess:
+        login = ["--addr", self.addresses(), "--tls-ca", self.ca, "--token-file", file]
+        return run(self.cli, *login, *command.split(), **options)
 
     def accepts(self, token: str) -> None:
         """Uses the text protocol, Kafka's protocol and every node's admin port."""
         output(self.with_token(token, "put shared hello"))
         assert "hello" in output(self.with_token(token, "consume shared"))
         for node in self.nodes():
+            assert "hello" in request(f"{node.admin_url}/api/search?topic=shared&text=ell", token=token, ca=self.ca)
             metrics = request(f"{node.admin_url}/metrics", token=token, ca=self.ca)
             ages = re.findall(r"^walrus_oauth_keys_age_seconds\S+ (\d+)", metrics, re.MULTILINE)
             assert len(ages) == 2 and all(int(age) < 3600 for age in ages), ages
@@ -69,12 +74,27 @@ class Cluster(local_cluster.Cluster):
         return "".join(node.log.read_text() for node in self.nodes())
 
 
+def cli_outlives_tokens(cluster: Cluster, keycloak: Keycloak) -> None:
+    """Waits for one record with `walrus-cli`, while its token file is replaced as Kubernetes would do it."""
+    file = cluster.dir / "token"
+    file.write_text(keycloak.token("cli"))
+    with ThreadPoolExecutor(1) as pool:
+        follower = pool.submit(cluster.with_token_file, file, "consume shared --follow --count 1")
+        for _ in range(RUN_S // 10):
+            time.sleep(10)
+            file.with_suffix(".new").write_text(keycloak.token("cli"))
+            file.with_suffix(".new").replace(file)
+        cluster.as_admin("put shared late")
+    assert output(follower.result()) == "late\n"
+
+
 def clients_outlive_tokens_and_keys(cluster: Cluster, keycloak: Keycloak, clients: dict[str, list]) -> None:
     for name in clients:
         cluster.as_admin(f"topic create {name}")
         cluster.as_admin(f"acl add --user sso:{name} --producer --consumer --topic {name} --group {name}")
     arguments = [cluster.addresses(), cluster.ca, keycloak.token_url, keycloak.secret, RUN_S]
-    with ThreadPoolExecutor(len(clients)) as pool:
+    with ThreadPoolExecutor(len(clients) + 1) as pool:
+        cli = pool.submit(cli_outlives_tokens, cluster, keycloak)
         runs = {name: pool.submit(run, *command, name, *arguments) for name, command in clients.items()}
         time.sleep(SESSION_S)
         header = keycloak.token("lasting").split(".")[0]
@@ -82,18 +102,21 @@ def clients_outlive_tokens_and_keys(cluster: Cluster, keycloak: Keycloak, client
         assert not keycloak.token("lasting").startswith(header), "Keycloak still signs with the old key"
     for name, done in runs.items():
         records = int(output(done.result()))
-        # The clients would hide a closed session by reconnecting.
         lines = [line for line in cluster.logs().splitlines() if f'user="sso:{name}"' in line]
-        failures = [line for line in lines if "failed to log in" in line]
         renewals = sum("re-authentication" in line for line in lines)
-        assert renewals >= 2 and not failures, f"{name}: {renewals} re-authentications, {failures}"
+        assert renewals >= 2, f"{name}: {renewals} re-authentications"
         print(f"ok  {name}: {records} records in {RUN_S} s, no error, {renewals} re-authentications")
+    cli.result()
+    # The clients would hide a rejected token or a closed session by reconnecting.
+    failures = re.findall(r"failed to log in.*(?:sso:|token).*", cluster.logs())
+    assert not failures, failures
+    print("ok  walrus-cli follows its token file, and no client's login failed")
 
 
 def check(cluster: Cluster, keycloak: Keycloak, kubernetes: Kubernetes, clients: dict[str, list]) -> None:
     cluster.bootstrap(keycloak.flag, kubernetes.flag)
     cluster.as_admin("topic create shared")
-    for user in ("sso:lasting", BILLING):
+    for user in ("sso:lasting", "sso:cli", BILLING):
         cluster.as_admin(f"acl add --user {user} --operation all --topic shared")
         cluster.as_admin(f"acl add --user {user} --operation describe --cluster")
     old = keycloak.token("java")
@@ -131,6 +154,8 @@ def main() -> None:
     # The developer's settings must reach neither the nodes nor walrus-cli.
     for name in [name for name in os.environ if name.startswith("WALRUS_")]:
         del os.environ[name]
+    # The servers run in their own sessions, so only the cleanup below ends them.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     downloads = arguments.downloads.resolve()
     python = [sys.executable, HERE / "clients.py"]
     clients = {"java": ["java", "-XX:TieredStopAtLevel=1", "-cp", f"{downloads}/jars/*", HERE / "JavaClient.java"],
@@ -139,7 +164,7 @@ def main() -> None:
     print(f"After a failure, the logs stay in {work}.", flush=True)
     cluster = Cluster(work / "cluster", arguments.port_offset, arguments.walrus.resolve())
     with Keycloak(work) as keycloak, Kubernetes(work) as kubernetes:
-        keycloak.start(downloads, list(clients))
+        keycloak.start(downloads, [*clients, "cli"])
         kubernetes.start(downloads)
         try:
             check(cluster, keycloak, kubernetes, clients)
