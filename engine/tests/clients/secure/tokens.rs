@@ -8,6 +8,7 @@ use walrus_client::{
     Client, ClientConfig, ClientTls, ErrorCode, Outcome, Pipeline, PipelineConfig, Reader, ReaderConfig, TokenSource,
 };
 use walrus_testkit::oauth::Provider;
+use walrus_testkit::process::Broker;
 use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
 use super::cli::Cli;
@@ -34,6 +35,18 @@ fn the_cli_logs_in_with_a_token_in_both_protocols() {
     for command in ["ping", "consume t"] {
         cli.fails(&format!("{TOKEN} {command}"), "the token has expired");
     }
+}
+
+#[test]
+fn a_mirror_does_not_offer_its_token_to_the_source() {
+    let (_provider, cli) = start();
+    cli.admin("acl add --user sso:alice --operation all --topic copied");
+    // In open mode, it fails any attempt to log in.
+    let source = Broker::start();
+    cli.run(&format!("--addr {} topic create copied", source.address));
+    cli.run(&format!("--addr {} put copied hello", source.address));
+    cli.run(&format!("{TOKEN} mirror run --once --from {} copied", source.address));
+    assert_eq!(cli.run(&format!("{TOKEN} consume copied")), "hello\n");
 }
 
 #[test]

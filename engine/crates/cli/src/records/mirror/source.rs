@@ -22,8 +22,12 @@ pub(super) struct SourceArgs {
 
 impl SourceArgs {
     pub(super) fn connect(&self, session: &Session) -> Result<Source, Failure> {
-        // The credentials for Walrus must never reach the source.
-        let mut config = ClientConfig { tls: None, login: None, ..session.config.clone() };
+        // The credentials for Walrus must never reach the source, so only the timeouts are taken over.
+        let mut config = ClientConfig {
+            connect_timeout: session.config.connect_timeout,
+            request_timeout: session.config.request_timeout,
+            ..ClientConfig::default()
+        };
         let mut addr = self.from.clone();
         let mut mechanism = None;
         if let Some(file) = &self.from_config {
