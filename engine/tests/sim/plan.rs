@@ -20,6 +20,7 @@ const TOPICS_MAX: u64 = 3;
 
 /// The parameters of a run, other than its faults.
 #[derive(Debug)]
+#[allow(clippy::struct_excessive_bools, reason = "they are independent choices")]
 pub struct Plan {
     pub features: Features,
     /// One more topic is a mirror. The specifications do not describe holes, so their runs have none.
