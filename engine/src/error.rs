@@ -174,6 +174,7 @@ impl From<MetadataError> for BrokerError {
             MetadataError::LevelTooLow { .. } | MetadataError::HalfOpen | MetadataError::TooManyPartitions { .. } => {
                 ErrorKind::BadRequest
             }
+            MetadataError::OwnerIsFull { .. } => ErrorKind::PolicyViolation,
             MetadataError::Full => ErrorKind::DiskFull,
             _ => ErrorKind::Internal,
         };

@@ -14,7 +14,7 @@ use walrus_security::quota::QuotaKind;
 use crate::budget::{Budget, Reservation, may_grow};
 use crate::context::Context;
 use crate::coordinators::internal_topic::{GROUPS, TRANSACTIONS};
-use crate::error::{BrokerError, ErrorKind};
+use crate::error::BrokerError;
 use crate::log::Log;
 
 /// Counts the partitions that this node is creating.
@@ -68,10 +68,6 @@ impl PartitionLimit {
         if may_grow(held, growth, left + growth, context.owners.quota(owner, QuotaKind::Partitions)) {
             return Ok(());
         }
-        let text = format!(
-            "the topic's owner has {held} partitions and may not have {growth} more; delete topics, or ask an \
-             administrator to raise the quota max_partitions"
-        );
-        Err(BrokerError::new(ErrorKind::PolicyViolation, text))
+        Err(MetadataError::OwnerIsFull { held, added: growth }.into())
     }
 }

@@ -66,6 +66,11 @@ pub enum MetadataError {
     TooLarge { bytes: usize },
     #[error("the cluster is limited to {limit} partitions; delete topics, or raise --max-partitions")]
     TooManyPartitions { limit: usize },
+    #[error(
+        "the topic's owner has {held} partitions and may not have {added} more; delete topics, or ask an \
+         administrator to raise the quota max_partitions"
+    )]
+    OwnerIsFull { held: usize, added: usize },
     /// The data directory belongs to another node id.
     #[error("{path} belongs to node {node_id}; use another --data-dir, or --node-id {node_id}")]
     OtherNode { path: PathBuf, node_id: NodeId },

@@ -112,6 +112,9 @@ pub(crate) enum Rejection {
     TooLarge(usize),
     #[error("the cluster is limited to {0} partitions")]
     TooManyPartitions(usize),
+    /// Only a topic with an owner gets this, so it needs `Level::OWNERS`.
+    #[error("the topic's owner has {held} partitions and may not have {added} more")]
+    OwnerIsFull { held: usize, added: usize },
     #[error("the metadata log is full")]
     Full,
     /// The request may have been applied, or may still be.
@@ -128,6 +131,7 @@ impl From<Rejection> for MetadataError {
             Rejection::NodeIdInUse(node_id) => MetadataError::NodeIdInUse(node_id),
             Rejection::TooLarge(bytes) => MetadataError::TooLarge { bytes },
             Rejection::TooManyPartitions(limit) => MetadataError::TooManyPartitions { limit },
+            Rejection::OwnerIsFull { held, added } => MetadataError::OwnerIsFull { held, added },
             Rejection::Full => MetadataError::Full,
             Rejection::Unknown => MetadataError::Unknown,
         }

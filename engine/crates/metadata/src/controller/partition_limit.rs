@@ -1,8 +1,8 @@
 //! Enforces the limit on the number of partitions for requests that race through different nodes. Only the Raft leader
 //! sees all of them.
 
+use std::collections::BTreeMap;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use walrus_common::level::Level;
@@ -18,16 +18,22 @@ use crate::state::{Command, OwnerIndex, State};
 pub(super) struct PartitionLimit {
     /// The limit, and the topics whose creation is exempt from it.
     limit: OnceLock<(usize, &'static [&'static str])>,
-    /// The partitions of the proposals that are not applied yet.
-    reserved: AtomicUsize,
+    /// The partitions of the proposals that are not applied yet, by owner.
+    reserved: Mutex<BTreeMap<Option<String>, usize>>,
     owners: Mutex<OwnerIndex>,
 }
 
+/// The partitions that one command has reserved.
+pub(super) struct NewPartitions {
+    owner: Option<String>,
+    count: usize,
+}
+
 impl PartitionLimit {
-    /// Reserves the partitions that a command creates, and returns their number for [`PartitionLimit::release`].
-    pub(super) fn reserve(&self, state: &State, command: &Command) -> Result<usize, Rejection> {
+    /// Reserves the partitions that a command creates, and returns them for [`PartitionLimit::release`].
+    pub(super) fn reserve(&self, state: &State, command: &Command) -> Result<Option<NewPartitions>, Rejection> {
         let Some(&(limit, exempt)) = self.limit.get().filter(|_| state.level >= Level::PARTITION_LIMIT) else {
-            return Ok(0);
+            return Ok(None);
         };
         let (added, owner) = match command {
             Command::CreateTopic { name, config, .. }
@@ -38,27 +44,34 @@ impl PartitionLimit {
             Command::AddPartitions { name, partitions, .. } => state.topics.get(name).map_or((0, None), |topic| {
                 (partitions.saturating_sub(topic.config.partitions), topic.config.owner.as_deref())
             }),
-            _ => return Ok(0),
+            _ => return Ok(None),
         };
         let added = added as usize;
-        let reserved = self.reserved.load(Ordering::Relaxed);
-        let free = limit.saturating_sub(state.partitions.len() + reserved);
-        let fits = owner.map_or(added <= free, |owner| {
-            let quota = state.access.quotas.limit(owner, QuotaKind::Partitions);
-            // The proposals in flight may be this owner's, so its default share must cover them. A small quota would
-            // then fail whenever another user creates a topic.
-            let in_flight = if quota.is_none() { reserved } else { 0 };
-            may_grow(self.owners.lock().held(state, owner).partitions + in_flight, added, free, quota)
-        });
-        if !fits {
+        if added == 0 {
+            return Ok(None);
+        }
+        let mut reserved = self.reserved.lock();
+        let free = limit.saturating_sub(state.partitions.len() + reserved.values().sum::<usize>());
+        if added > free {
             return Err(Rejection::TooManyPartitions(limit));
         }
-        self.reserved.fetch_add(added, Ordering::Relaxed);
-        Ok(added)
+        let owner = owner.map(str::to_owned);
+        if let Some(name) = &owner {
+            let held = self.owners.lock().held(state, name).partitions + reserved.get(&owner).copied().unwrap_or(0);
+            if !may_grow(held, added, free, state.access.quotas.limit(name, QuotaKind::Partitions)) {
+                return Err(Rejection::OwnerIsFull { held, added });
+            }
+        }
+        *reserved.entry(owner.clone()).or_default() += added;
+        Ok(Some(NewPartitions { owner, count: added }))
     }
 
-    pub(super) fn release(&self, partitions: usize) {
-        self.reserved.fetch_sub(partitions, Ordering::Relaxed);
+    pub(super) fn release(&self, partitions: &[NewPartitions]) {
+        let mut reserved = self.reserved.lock();
+        for NewPartitions { owner, count } in partitions {
+            *reserved.get_mut(owner).expect("only what was reserved is released") -= count;
+        }
+        reserved.retain(|_, count| *count > 0);
     }
 }
 

@@ -12,7 +12,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use walrus_peer::control::CallError;
 
-use super::partition_limit::PartitionLimit;
+use super::partition_limit::{NewPartitions, PartitionLimit};
 use super::placement::{self, LeaderCounts};
 use crate::MetadataError;
 use crate::balance::Leases;
@@ -168,7 +168,7 @@ struct PendingEntry {
     queued: Vec<Proposal>,
     bytes: usize,
     /// The partitions that the commands have reserved under the limit.
-    new_partitions: usize,
+    new_partitions: Vec<NewPartitions>,
     /// Partitions led per node. Computed when a command first needs it, then updated by each placement.
     led: Option<LeaderCounts>,
 }
@@ -188,7 +188,7 @@ impl PendingEntry {
         });
         match admitted {
             Ok((bytes, new_partitions)) => {
-                self.new_partitions += new_partitions;
+                self.new_partitions.extend(new_partitions);
                 self.bytes += bytes;
                 self.queued.push(queued);
             }
@@ -199,7 +199,7 @@ impl PendingEntry {
     async fn commit(self, raft_node: &RaftNode) {
         let commands = self.queued.iter().map(|queued| queued.command.clone()).collect();
         let written = write(raft_node, None, commands).await;
-        raft_node.proposals.partition_limit.release(self.new_partitions);
+        raft_node.proposals.partition_limit.release(&self.new_partitions);
         match written {
             Ok((index, outcomes)) => {
                 for (queued, outcome) in self.queued.into_iter().zip(outcomes) {

@@ -51,6 +51,7 @@ fn rpc_replies() {
         concat!(
             include_str!("level1/replies.json"),
             include_str!("level2/replies.json"),
+            include_str!("level3/replies.json"),
             include_str!("level3/grant.json")
         ),
         &["Applied", "Panicked"],
