@@ -1,6 +1,5 @@
 //! `kafka-console-producer.sh` and `kafka-console-consumer.sh`, for [`crate::kafka_image`].
 
-use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
@@ -8,13 +7,15 @@ use kafka_protocol::messages::MetadataRequest;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 
+use super::consumer::{Consumer, Options};
 use super::offsets::{self, Committed, Offsets};
-use super::reader::{ChunkDecoder, ENDLESS, Event, Ranges, Reader, all_partitions, stored_ranges};
+use super::printer::Printer;
+use super::reader::{ENDLESS, Ranges, all_partitions, stored_ranges};
 use crate::args::ShellLine;
 use crate::failure::Failure;
 use crate::kafka::{Cluster, KafkaError, To, topic_name};
 use crate::kafka_image::{Bootstrap, boolean, name_and_value};
-use crate::output::{Output, is_stdout_closed};
+use crate::output::Output;
 use crate::session::Session;
 
 /// How long the producer waits for its topic, like `max.block.ms` in Kafka.
@@ -77,8 +78,18 @@ impl ConsumerArgs {
         let mut count = 0;
         if let Some(topic) = await_topic(&mut cluster, &self.topic, self.timeout(), output)? {
             let ranges = self.seek(&mut cluster, &topic)?;
-            let reader = Reader::start(&self.bootstrap.config(), &topic, ranges, true);
-            count = self.print(&mut cluster, &reader, separator, output)?;
+            let session = Session::new(self.bootstrap.config(), output.clone());
+            let options = Options {
+                group: self.group.as_deref(),
+                filter: None,
+                records_max: self.max_messages,
+                idle_timeout: Some(self.timeout()),
+                reads_new_partitions: true,
+            };
+            let printer = Printer::like_kafka(&self.topic, output, separator);
+            let mut consumer = Consumer::new(&session, topic, printer, options);
+            consumer.print_ranges(&mut cluster, ranges)?;
+            count = consumer.printed();
         }
         output.note(&format!("Processed a total of {count} messages"));
         Ok(())
@@ -100,60 +111,10 @@ impl ConsumerArgs {
             *range = starts.entry(*partition).or_insert(Committed { offset, ..Committed::default() }).offset..ENDLESS;
         }
         // Otherwise the group's next run would start an idle partition at its new end, and skip the records in between.
-        self.commit(cluster, &starts)?;
-        Ok(ranges)
-    }
-
-    fn commit(&self, cluster: &mut Cluster, next: &Offsets) -> Result<(), Failure> {
-        self.group.as_ref().map_or(Ok(()), |group| offsets::commit(cluster, group, &self.topic, next))
-    }
-
-    /// Prints records until a limit is reached, and returns their number.
-    fn print(
-        &self,
-        cluster: &mut Cluster,
-        reader: &Reader,
-        separator: Option<&str>,
-        output: &Output,
-    ) -> Result<u64, Failure> {
-        let limit = self.max_messages.unwrap_or(u64::MAX);
-        let mut stdout = io::BufWriter::new(io::stdout().lock());
-        let mut decoder = ChunkDecoder::new();
-        let mut count = 0;
-        let mut idle_since = Instant::now();
-        while count < limit && idle_since.elapsed() < self.timeout() && !is_stdout_closed() {
-            let chunks = match reader.next_event()? {
-                Some(Event::Chunks(chunks)) if !chunks.is_empty() => chunks,
-                Some(Event::Outage(error)) => {
-                    output.note(&format!("{error}; trying again"));
-                    continue;
-                }
-                Some(_) => continue,
-                None => break,
-            };
-            let mut printed = Offsets::new();
-            for chunk in &chunks {
-                let mut next = chunk.offsets.end;
-                decoder.for_each(chunk, |offset, record, _| {
-                    if count == limit {
-                        next = next.min(offset);
-                        return Ok(());
-                    }
-                    count += 1;
-                    if let Some(separator) = separator {
-                        stdout.write_all(record.key.unwrap_or(b"null"))?;
-                        stdout.write_all(separator.as_bytes())?;
-                    }
-                    stdout.write_all(record.value.unwrap_or(b"null"))?;
-                    Ok(stdout.write_all(b"\n")?)
-                })?;
-                printed.insert(chunk.partition, Committed { offset: next, ..Committed::default() });
-            }
-            stdout.flush()?;
-            self.commit(cluster, &printed)?;
-            idle_since = Instant::now();
+        if let Some(group) = &self.group {
+            offsets::commit(cluster, group, &self.topic, &starts)?;
         }
-        Ok(count)
+        Ok(ranges)
     }
 }
 

@@ -2,23 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::io::{self, Write};
-use std::sync::atomic::Ordering;
 
-use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use walrus_common::records::kafka::Filter;
 
-use super::offsets::{self, Committed, Offsets};
+use super::consumer::{Consumer, Options};
+use super::offsets;
 use super::printer::Printer;
-use super::reader::{ChunkDecoder, ENDLESS, Event, Ranges, Reader, all_partitions, stored_ranges};
+use super::reader::{ENDLESS, Ranges, all_partitions, stored_ranges};
 use crate::failure::Failure;
 use crate::kafka::Cluster;
-use crate::output::{count, is_stdout_closed};
+use crate::output::count;
 use crate::session::Session;
 use crate::units;
-
-/// Size at which the output is written. It stays in the CPU's cache.
-const OUTPUT_BYTES: usize = 128 << 10;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -113,17 +108,15 @@ impl ConsumeArgs {
             }
         }
         let [key, text] = [&self.key, &self.grep].map(|text| text.as_ref().map(|text| text.as_encoded_bytes()));
-        let limit = self.count.unwrap_or(u64::MAX);
-        let mut consumer = Consumer {
-            args: self,
-            session,
-            topic,
-            printer: Printer::new(&self.topic, &session.output, self.verbose),
-            decoder: ChunkDecoder::new(),
-            filter: Filter::new(key, text),
-            skipped: 0,
-            left: limit,
+        let options = Options {
+            group: self.group.as_deref(),
+            filter: self.is_search().then(|| Filter::new(key, text)),
+            records_max: self.count,
+            idle_timeout: None,
+            reads_new_partitions: self.follow && self.partition.is_empty(),
         };
+        let printer = Printer::new(&self.topic, &session.output, self.verbose);
+        let mut consumer = Consumer::new(session, topic, printer, options);
         if let Some(last) = self.last {
             consumer.print_last(last, &ranges)?;
             ranges.values_mut().for_each(|range| range.start = range.end);
@@ -132,9 +125,9 @@ impl ConsumeArgs {
             ranges.values_mut().for_each(|range| range.end = ENDLESS);
         }
         consumer.print_ranges(&mut cluster, ranges)?;
-        if self.is_search() && consumer.left == limit && !consumer.should_stop() {
+        if self.is_search() && consumer.printed() == 0 && !consumer.should_stop() {
             let hint = if text.is_some() { "; --grep takes plain text, and case matters" } else { "" };
-            session.output.note(&format!("searched {}{hint}", count(consumer.skipped, "record")));
+            session.output.note(&format!("searched {}{hint}", count(consumer.skipped(), "record")));
             return Err(Failure::NoRecord);
         }
         Ok(())
@@ -171,145 +164,3 @@ impl ConsumeArgs {
         Ok(())
     }
 }
-
-struct Consumer<'a> {
-    args: &'a ConsumeArgs,
-    session: &'a Session,
-    topic: MetadataResponseTopic,
-    printer: Printer<'a>,
-    decoder: ChunkDecoder,
-    filter: Filter,
-    /// The number of records that did not match the filter.
-    skipped: u64,
-    /// The number of records that `--count` still allows.
-    left: u64,
-}
-
-impl Consumer<'_> {
-    fn should_stop(&self) -> bool {
-        self.left == 0 || self.session.interrupted.load(Ordering::Relaxed)
-    }
-
-    fn print_ranges(&mut self, cluster: &mut Cluster, ranges: Ranges) -> Result<(), Failure> {
-        let new_partitions = self.args.follow && self.args.partition.is_empty();
-        let reader = Reader::start(&self.session.config, &self.topic, ranges, new_partitions);
-        let (mut stdout, mut out) = (io::stdout().lock(), Vec::new());
-        while !self.should_stop() {
-            let chunks = match reader.next_event()? {
-                None => break,
-                Some(Event::Chunks(chunks)) => chunks,
-                Some(Event::Deleted { partition, offsets }) => {
-                    let (first, last) = (offsets.start, offsets.end - 1);
-                    let note =
-                        format!("offsets {first} to {last} of partition {partition} were deleted; skipping them");
-                    self.session.output.note(&note);
-                    continue;
-                }
-                Some(Event::Outage(error)) => {
-                    self.session.output.note(&format!("{error}; trying again"));
-                    continue;
-                }
-            };
-            // A search may never write again, and so would not notice the closed pipe.
-            if (chunks.is_empty() || self.args.is_search()) && is_stdout_closed() {
-                return Err(Failure::Output(io::ErrorKind::BrokenPipe.into()));
-            }
-            let mut printed = Offsets::new();
-            let formatted = chunks.iter().try_for_each(|chunk| {
-                let mut next = chunk.offsets.end;
-                self.decoder.for_each(chunk, |offset, record, _| {
-                    if self.left == 0 {
-                        next = next.min(offset);
-                        return Ok(());
-                    }
-                    if !self.filter.matches(record) {
-                        self.skipped += 1;
-                        return Ok(());
-                    }
-                    self.left -= 1;
-                    self.printer.print(&mut out, chunk.partition, offset, record)?;
-                    if out.len() >= OUTPUT_BYTES {
-                        stdout.write_all(&out)?;
-                        out.clear();
-                    }
-                    Ok(())
-                })?;
-                printed.insert(chunk.partition, Committed { offset: next, ..Committed::default() });
-                Ok::<(), Failure>(())
-            });
-            if matches!(formatted, Err(Failure::Output(_))) {
-                return formatted;
-            }
-            // The records before an undecodable batch are still printed.
-            stdout.write_all(&out)?;
-            stdout.flush()?;
-            out.clear();
-            if let Some(group) = &self.args.group {
-                offsets::commit(cluster, group, &self.args.topic, &printed)?;
-            }
-            formatted?;
-        }
-        Ok(())
-    }
-
-    /// Prints the newest `count` records in `stored`.
-    fn print_last(&mut self, count: usize, stored: &Ranges) -> Result<(), Failure> {
-        let widen = |start: i64, end: i64, floor: i64| end.saturating_sub((end - start).saturating_mul(8)).max(floor);
-        let window = i64::try_from(count).unwrap_or(i64::MAX);
-        let mut ranges = stored.clone();
-        ranges.values_mut().for_each(|range| range.start = range.start.max(range.end - window));
-        let newest = loop {
-            self.skipped = 0;
-            let (newest, found) = self.read_newest(count, ranges.clone())?;
-            // A range has fewer records than offsets if it includes a gap or transactions, or is compacted or filtered.
-            let mut is_complete = true;
-            for (partition, range) in &mut ranges {
-                let floor = stored[partition].start;
-                if found.get(partition).copied().unwrap_or(0) < count && range.start > floor {
-                    (range.start, is_complete) = (widen(range.start, range.end, floor), false);
-                }
-            }
-            if is_complete || self.should_stop() {
-                break newest;
-            }
-        };
-        let mut stdout = io::BufWriter::with_capacity(OUTPUT_BYTES, io::stdout().lock());
-        for text in newest.values().take(self.left as usize) {
-            stdout.write_all(text)?;
-            self.left -= 1;
-        }
-        Ok(stdout.flush()?)
-    }
-
-    /// Returns the newest `count` records of `ranges` as they are printed, and how many records each partition had.
-    fn read_newest(&mut self, count: usize, ranges: Ranges) -> Result<(Newest, BTreeMap<i32, usize>), Failure> {
-        let reader = Reader::start(&self.session.config, &self.topic, ranges, false);
-        let (mut newest, mut found, mut times) = (Newest::new(), BTreeMap::new(), BTreeMap::new());
-        while let Some(event) = reader.next_event()?.filter(|_| !self.should_stop()) {
-            let Event::Chunks(chunks) = event else { continue };
-            for chunk in &chunks {
-                let found = found.entry(chunk.partition).or_insert(0);
-                let time_ms = times.entry(chunk.partition).or_insert(i64::MIN);
-                self.decoder.for_each(chunk, |offset, record, _| {
-                    if !self.filter.matches(record) {
-                        self.skipped += 1;
-                        return Ok(());
-                    }
-                    // A partition stays in the order of its offsets even if its timestamps go backwards.
-                    (*found, *time_ms) = (*found + 1, record.time_ms.max(*time_ms));
-                    let mut text = Vec::new();
-                    self.printer.print(&mut text, chunk.partition, offset, record)?;
-                    newest.insert((*time_ms, chunk.partition, offset), text);
-                    if newest.len() > count {
-                        newest.pop_first();
-                    }
-                    Ok(())
-                })?;
-            }
-        }
-        Ok((newest, found))
-    }
-}
-
-/// Formatted records by time, partition and offset.
-type Newest = BTreeMap<(i64, i32, i64), Vec<u8>>;

@@ -3,6 +3,7 @@
 mod backup;
 pub(crate) mod console_scripts;
 mod consume;
+mod consumer;
 mod destination;
 mod input;
 mod mirror;

@@ -10,19 +10,23 @@ use crate::output::Output;
 use crate::units::show_time;
 
 #[derive(Debug, Clone, Copy)]
-enum Format {
+enum Format<'a> {
     /// Each value verbatim, followed by this separator.
     Values(&'static [u8]),
     /// One line with all fields, without control characters.
     Fields,
     Json,
+    /// The format of Kafka's console consumer. It includes the key if there is a separator.
+    Kafka {
+        key_separator: Option<&'a str>,
+    },
 }
 
 /// Appends records to a buffer in the format that the flags and the kind of stdout call for.
 #[derive(Debug)]
 pub(super) struct Printer<'a> {
     topic: &'a str,
-    format: Format,
+    format: Format<'a>,
     is_terminal: bool,
     has_color: bool,
     /// The latest timestamp and its text, which consecutive records often share.
@@ -41,6 +45,10 @@ impl<'a> Printer<'a> {
         Printer { topic, format, is_terminal, has_color: output.color_stdout(), time: (-1, "-".into()) }
     }
 
+    pub(super) fn like_kafka(topic: &'a str, output: &Output, key_separator: Option<&'a str>) -> Self {
+        Printer { format: Format::Kafka { key_separator }, ..Printer::new(topic, output, false) }
+    }
+
     pub(super) fn print(
         &mut self,
         out: &mut Vec<u8>,
@@ -52,6 +60,14 @@ impl<'a> Printer<'a> {
             Format::Values(separator) => {
                 out.extend_from_slice(record.value.unwrap_or_default());
                 out.write_all(separator)
+            }
+            Format::Kafka { key_separator } => {
+                if let Some(separator) = key_separator {
+                    out.write_all(record.key.unwrap_or(b"null"))?;
+                    out.write_all(separator.as_bytes())?;
+                }
+                out.write_all(record.value.unwrap_or(b"null"))?;
+                out.write_all(b"\n")
             }
             Format::Fields => self.fields(out, partition, offset, record),
             Format::Json => self.json(out, partition, offset, record),
