@@ -14,6 +14,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct Bootstrap {
     /// Address of the broker, which may take up to 60 s to start
     #[arg(long, short, required = true, value_name = "HOST:PORT", value_delimiter = ',', value_parser = address)]
+    // The console producer had this name until Kafka 4.0.
+    #[arg(alias = "broker-list")]
     bootstrap_server: Vec<String>,
 }
 

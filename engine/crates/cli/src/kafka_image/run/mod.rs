@@ -95,7 +95,7 @@ fn data_dir(variables: &mut Variables, exists: fn(&Path) -> bool) -> Result<Stri
     let mut dirs = lists.find(|dirs| !dirs.is_empty()).unwrap_or_else(|| vec![DEFAULT_DATA_DIR.into()]);
     if let Some(file) = dirs.iter().map(|dir| Path::new(dir).join("meta.properties")).find(|file| exists(file)) {
         let problem = "the directory holds Kafka's data, which Walrus cannot read; use a new volume or other \
-                       KAFKA_LOG_DIRS, and see docs/kafka.md to migrate the records";
+                       KAFKA_LOG_DIRS, and see docs/migration.md to migrate the records";
         return Err(refusal(&file.to_string_lossy(), problem));
     }
     Ok(dirs.remove(0))

@@ -11,16 +11,17 @@ const HOUR_MS: i64 = 60 * MINUTE_MS;
 /// Kafka's defaults, where a test that passes with those of Walrus could fail with Kafka, or fill the disk.
 const DEFAULT_RETENTION_MS: i64 = 168 * HOUR_MS;
 const DEFAULT_MESSAGE_BYTES: i64 = 1_048_588;
+/// The default of `--monitor-check-ms`. The flag also paces compaction and the coordinators' upkeep, which the five
+/// minutes in Kafka's sample configuration must not slow down.
+const CHECK_INTERVAL_MS_MAX: i64 = 10_000;
 
 /// Numbers that become flags.
-const FLAGS: [(&str, &str); 7] = [
+const FLAGS: [(&str, &str); 5] = [
     ("KAFKA_NUM_PARTITIONS", "kafka-partitions"),
     ("KAFKA_GROUP_INITIAL_REBALANCE_DELAY_MS", "group-initial-rebalance-delay-ms"),
-    ("KAFKA_GROUP_MIN_SESSION_TIMEOUT_MS", "group-min-session-timeout-ms"),
     ("KAFKA_GROUP_MAX_SESSION_TIMEOUT_MS", "group-max-session-timeout-ms"),
     ("KAFKA_GROUP_CONSUMER_SESSION_TIMEOUT_MS", "group-consumer-session-timeout-ms"),
     ("KAFKA_TRANSACTION_MAX_TIMEOUT_MS", "transaction-max-timeout-ms"),
-    ("KAFKA_LOG_RETENTION_CHECK_INTERVAL_MS", "monitor-check-ms"),
 ];
 
 /// Properties that `--topic-default` accepts under Kafka's names.
@@ -43,6 +44,13 @@ pub(super) fn translate(variables: &mut Variables) -> Result<Vec<Flag>, Failure>
     let mut flags = Vec::new();
     for (name, flag) in FLAGS {
         flags.extend(variables.take_number(name)?.map(|number| (flag, number.to_string())));
+    }
+    if let Some(ms) = variables.take_number("KAFKA_GROUP_MIN_SESSION_TIMEOUT_MS")? {
+        // Kafka accepts 0 for no minimum.
+        flags.push(("group-min-session-timeout-ms", ms.max(1).to_string()));
+    }
+    if let Some(ms) = variables.take_number("KAFKA_LOG_RETENTION_CHECK_INTERVAL_MS")? {
+        flags.push(("monitor-check-ms", ms.min(CHECK_INTERVAL_MS_MAX).to_string()));
     }
     if let Some(is_enabled) = variables.take_boolean("KAFKA_AUTO_CREATE_TOPICS_ENABLE")? {
         flags.push(("kafka-auto-create", is_enabled.to_string()));
