@@ -3,12 +3,14 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 
+use kafka_protocol::records::Compression;
 use serde_json::Value;
 use walrus_common::types::NodeId;
 use walrus_engine::config::Config;
 use walrus_engine::node::Node;
-use walrus_testkit::{WAIT_TIMEOUT, eventually};
+use walrus_testkit::{WAIT_TIMEOUT, eventually, frames};
 
+use crate::kafka::client::Client;
 use crate::support::{TestBroker, config};
 
 fn broker() -> (TestBroker, SocketAddr) {
@@ -146,6 +148,19 @@ fn a_search_finds_each_match_once_and_is_not_held_up_by_a_producer() {
     assert_eq!(found(steps), (0..400_u64).filter(|n| n.to_string().contains('1')).collect::<Vec<_>>());
     assert_eq!(get(admin, "/api/search?topic=t&cursor=0:5").0, 400);
     assert!(api(admin, "search?topic=t&cursor=4294967295")["cursor"].is_null());
+}
+
+#[test]
+fn a_search_that_resumes_within_a_batch_counts_each_record_once() {
+    let (broker, admin) = broker();
+    broker.client().call("REGISTER t");
+    let batch = frames::batch(&["1"; 200], Compression::None);
+    assert_eq!(Client::connect(&broker).produce("t", batch).error_code, 0);
+    let scanned =
+        |steps: &[Value]| steps.iter().map(|step| step["scanned_bytes"].as_u64().expect("a size")).sum::<u64>();
+    let steps = search(admin, "topic=t&text=1", || ());
+    assert_eq!(steps.iter().flat_map(values).count(), 200);
+    assert_eq!(scanned(&steps), scanned(&search(admin, "topic=t&text=absent", || ())));
 }
 
 #[test]

@@ -134,7 +134,7 @@ fn decode(
             if next >= range.end || messages.len() as u64 == count {
                 return (messages, next);
             }
-            let (offset, record) = match records.next_clipped(scanner) {
+            let (offset, record) = match records.next_clipped(scanner, range.start.since(base)) {
                 Ok(Some((delta, record))) => (base + delta.min(header.span().saturating_sub(1)), record),
                 Ok(None) => break,
                 Err(_) => {

@@ -60,8 +60,17 @@ impl Scanner {
 impl RecordReader<'_> {
     /// Reads the next record. Returns its offset relative to the batch's base offset, and the record itself if it
     /// matches the scanner's filter. Returns `None` after the last one.
-    pub fn next_clipped(&mut self, scanner: &mut Scanner) -> io::Result<Option<(u64, Option<ClippedRecord>)>> {
+    ///
+    /// A record before the relative offset `first_delta` is not scanned, and never matches.
+    pub fn next_clipped(
+        &mut self,
+        scanner: &mut Scanner,
+        first_delta: u64,
+    ) -> io::Result<Option<(u64, Option<ClippedRecord>)>> {
         let Some((delta, time_ms)) = self.advance_to_key()? else { return Ok(None) };
+        if delta < first_delta {
+            return Ok(Some((delta, None)));
+        }
         let Scanner { matcher, limits, key, value, scanned_bytes } = scanner;
         let input = &mut self.input;
         *scanned_bytes += input.limit();
