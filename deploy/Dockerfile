@@ -21,6 +21,9 @@ COPY --from=binaries /walrus /walrus-cli /bin/
 FROM docker.io/library/debian:bookworm-slim AS kafka
 # Health checks use `nc -z`.
 RUN apt-get update && apt-get install -y --no-install-recommends netcat-openbsd && rm -rf /var/lib/apt/lists/*
+# Commands for apache/kafka are written for BusyBox's sh. Dash prints the `-e` of `echo -e`, and reads `check &>/dev/null`
+# as a background job, so that health check would always pass.
+RUN ln -sf bash /bin/sh
 COPY deploy/kafka-script.sh /etc/kafka/docker/run
 RUN groupadd --gid 1000 appuser && \
     useradd --uid 1000 --gid appuser --create-home appuser && \
@@ -43,6 +46,7 @@ FROM docker.io/library/debian:bookworm-slim AS walrus
 # The public CAs, for identity providers and other servers that Walrus connects to.
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates && rm -rf /var/lib/apt/lists/*
 COPY --from=files / /usr/local/
+RUN walrus-cli completions bash > /etc/walrus-cli.bash && echo '. /etc/walrus-cli.bash' >> /etc/bash.bashrc
 RUN groupadd --gid 10001 walrus && \
     useradd --uid 10001 --gid walrus --home-dir /var/lib/walrus --shell /usr/sbin/nologin walrus && \
     install -d -m 750 -o walrus -g walrus /var/lib/walrus

@@ -19,6 +19,7 @@ start
 script kafka-topics.sh --create --topic test --partitions 3 < /dev/null
 seq 100 | script kafka-console-producer.sh --topic test
 docker exec "$name" nc -z localhost 9092
+[ "$(docker exec "$name" sh -c 'false &>/dev/null; echo -e $?')" = 1 ]
 docker exec "$name" kafka-cluster.sh cluster-id --bootstrap-server localhost:9092
 docker exec "$name" kafka-broker-api-versions.sh --bootstrap-server localhost:9092 > /dev/null
 docker exec "$name" walrus-cli topic list
