@@ -223,6 +223,8 @@ def truncated(clusters: Clusters) -> None:
         for command in ("run", "status", "promote"):
             clusters.refuses(f"{command} truncated", "has lost records")
         kafka.write("truncated", numbered(20))
+    for command in ("run", "status", "promote --idle-for 0s"):
+        clusters.refuses(f"{command} truncated", "has given their offsets to others")
 
 
 def tombstones(clusters: Clusters) -> None:

@@ -131,6 +131,28 @@ fn plan(log: &Log, partition: &Partition, clock: Option<&WallClock>) -> Option<P
     (trim.is_some() || roll_over.is_some()).then_some(Plan { trim, roll_over })
 }
 
+/// Returns the offset before which a mirror would lose its records if it were promoted now. `open` is its last segment.
+pub fn expired_end(log: &Log, partition: &Partition, open: &Segment) -> Option<Offset> {
+    let open_bytes = open.size_bytes();
+    let open_time_ms = Some(open.max_time_ms(open.committed()));
+    let now_ms = now_ms();
+    log.context.metadata.view(|state| {
+        let info = state.partition_by_id(partition.id)?;
+        let config = &state.topic_of(info).config;
+        let by_size = config.effective_retention_bytes().and_then(|limit| too_large(info, limit, open_bytes));
+        let Some(limit) = config.effective_retention_ms() else { return by_size };
+        let max_ahead_ms = config.append.max_ahead_ms.unwrap_or(TIME_AHEAD_MS_MAX as u64);
+        let sealed_end = by_size.max(too_old(info, limit, max_ahead_ms, now_ms));
+        let base_offset = info.last().base_offset;
+        let is_oldest = sealed_end.unwrap_or_default().max(info.first_offset()) >= base_offset;
+        if is_oldest && age(info, limit, open_time_ms, now_ms) == Age::Old {
+            Some(base_offset + open.committed())
+        } else {
+            sealed_end
+        }
+    })
+}
+
 /// Returns the offset up to which segments can be trimmed while at least `limit` bytes remain.
 fn too_large(info: &PartitionInfo, limit: u64, open_bytes: u64) -> Option<Offset> {
     let sealed = info.segments.iter().filter_map(|segment| match segment.phase {

@@ -22,6 +22,7 @@ use crate::broker::settings::Change;
 use crate::broker::{Broker, mirrors};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::append::{Accepted, Blocked};
+use crate::log::lifecycle::retention;
 use crate::log::partition::Partition;
 use crate::server::connection::Close;
 
@@ -110,13 +111,19 @@ pub async fn append(
     appender.deadline = Instant::now() + timeout;
     let mut partitions = Vec::new();
     for (copies, append) in request.partitions.iter().zip(appends) {
+        let expired_end = match &append {
+            Ok((partition, accepted)) if copies.batches.is_empty() => {
+                retention::expired_end(&broker.log, partition, &accepted.segment).map_or(0, |end| end.0 as i64)
+            }
+            _ => 0,
+        };
         let end = match append {
             Ok((partition, accepted)) => appender.committed_end(&partition, &accepted).await.map_err(to_api),
             Err(error) => Err(error),
         };
         let index = copies.index;
         partitions.push(match end {
-            Ok(end) => PartitionEnd { index, end: end.0 as i64, ..Default::default() },
+            Ok(end) => PartitionEnd { index, end: end.0 as i64, expired_end, ..Default::default() },
             Err((error_code, error_message)) => PartitionEnd { index, error_code, error_message, ..Default::default() },
         });
     }

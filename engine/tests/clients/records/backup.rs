@@ -145,6 +145,7 @@ fn an_unfinished_restore_rejects_producers_and_other_backups_and_is_resumed() {
 
     cli.fails("produce partial other", "", "being restored");
     cli.fails(&format!("topic backup partial --to {dir}/second"), "", "is unfinished");
+    cli.fails("mirror promote partial --without-source", "", "no unpromoted mirror");
     let warnings = cli.command("topic list").output().unwrap().stderr;
     assert_eq!(String::from_utf8_lossy(&warnings).matches("is an unfinished copy").count(), 1);
     cli.run(&format!("topic backup a --to {dir}/second"));

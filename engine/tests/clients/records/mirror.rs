@@ -120,3 +120,36 @@ fn a_copy_never_mixes_the_records_of_two_topics() {
     new.feed("produce orders", "late\n");
     assert_eq!(new.records("orders").len(), 101);
 }
+
+#[test]
+fn the_status_shows_a_write_to_the_source_after_the_promotion() {
+    let pair = Pair::start();
+    let Pair { old, new, .. } = &pair;
+    old.run("put orders/1 text");
+    pair.mirror("run orders --once");
+    pair.mirror("promote orders --idle-for 0s");
+    new.run("produce orders --partition 1 moved");
+    assert_eq!(pair.mirror("status orders")[0]["state"], "promoted");
+    old.run("produce orders --partition 0 forgotten");
+    pair.refuses("status orders", "last records of orders/0");
+    // Now the ends no longer show it.
+    new.feed("produce orders --partition 0", "one\ntwo\n");
+    pair.refuses("status orders", "last records of orders/0");
+}
+
+#[test]
+fn a_promotion_does_not_let_unread_records_expire() {
+    let pair = Pair::start();
+    let old = &pair.old;
+    // The source keeps its only segment, but the copy gets one for each batch.
+    old.run("topic create small --partitions 1");
+    for _ in 0..4 {
+        old.feed("produce small -K :", keyed_lines(1, 100_000));
+    }
+    old.run("topic alter small --config retention.bytes=150000");
+    old.run("consume small --group slow --count 1");
+    old.run("consume small --group fast --count 3");
+    pair.mirror("run small --once");
+    pair.refuses("promote small --idle-for 0s", "have not read: slow in small;");
+    pair.mirror("promote small --idle-for 0s --allow-expiry");
+}

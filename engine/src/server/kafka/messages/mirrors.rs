@@ -55,5 +55,7 @@ message! {
         error_message: String,
         /// The offset at which the next batch must begin. Everything before it is committed.
         end: i64 = -1,
+        /// The offset before which retention would delete the records after a promotion. 0 if the request had batches.
+        expired_end: i64,
     }
 }

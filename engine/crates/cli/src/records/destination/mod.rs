@@ -55,11 +55,18 @@ pub(super) struct MirrorTopic {
     batch_bytes_max: usize,
     starts: Vec<i64>,
     ends: Vec<i64>,
+    expired_ends: Vec<i64>,
     /// Empty after an error, until the metadata has been read again.
     leaders: Vec<Option<Leader>>,
 }
 
 impl MirrorTopic {
+    /// Returns true if the mirror had `offset` when it was opened, but would lose it to retention once promoted.
+    pub(super) fn would_expire(&self, partition: i32, offset: i64) -> bool {
+        let index = partition as usize;
+        self.starts.get(index).is_some_and(|&start| (start..self.expired_ends[index]).contains(&offset))
+    }
+
     /// Returns the offset up to which each partition has been copied.
     pub(super) fn ends(&self) -> &[i64] {
         &self.ends
@@ -127,6 +134,7 @@ impl Destination {
             batch_bytes_max: found.batch_bytes_max as usize,
             starts: Vec::new(),
             ends: vec![0; partitions as usize],
+            expired_ends: vec![0; partitions as usize],
             leaders: Vec::new(),
         };
         self.send(&mut topic, (0..count).map(|partition| (partition, Pending::default())).collect())?;

@@ -129,6 +129,9 @@ impl Destination {
             )));
         }
         topic.ends[partition as usize] = end;
+        if rest.batches.is_empty() {
+            topic.expired_ends[partition as usize] = reported.expired_end;
+        }
         if end >= rest.end {
             return Ok(true);
         }

@@ -62,6 +62,13 @@ impl Groups {
         moved.map(|(name, _)| name).chain(&self.active).collect()
     }
 
+    /// Returns the groups that have an offset in `topic` for which `test`, given the partition and the offset, is true.
+    pub(super) fn with_offset(&self, topic: &str, test: impl Fn(i32, i64) -> bool) -> Vec<&String> {
+        let matches = |offsets: &Offsets| offsets.iter().any(|(&partition, it)| test(partition, it.offset));
+        let found = self.offsets.iter().filter(|(_, by_topic)| by_topic.get(topic).is_some_and(matches));
+        found.map(|(name, _)| name).collect()
+    }
+
     /// Commits the offsets in Walrus, and returns warnings. Never moves a group back.
     pub(super) fn commit(&self, cluster: &mut Cluster, topics: &Topics) -> Result<Vec<String>, Failure> {
         let mut ranges = BTreeMap::new();

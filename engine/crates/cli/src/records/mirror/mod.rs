@@ -10,6 +10,7 @@ mod properties;
 mod run;
 mod settings;
 mod source;
+mod spot_check;
 mod status;
 mod tombstones;
 mod topics;

@@ -36,8 +36,11 @@ pub(crate) struct PromoteArgs {
     /// How long the source's topics and groups must stay unchanged
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = units::duration)]
     idle_for: Duration,
+    /// Promote even if retention will at once delete records that a group has not read
+    #[arg(long)]
+    allow_expiry: bool,
     /// Promote the copies as they are, without the remaining records and the groups, for when the source is lost
-    #[arg(long, conflicts_with_all = ["from", "from_config", "idle_for"])]
+    #[arg(long, conflicts_with_all = ["from", "from_config", "idle_for", "allow_expiry"])]
     without_source: bool,
 }
 
@@ -73,6 +76,9 @@ impl PromoteArgs {
             let after = Snapshot::take(&self.selection, &mut source, &mut destination)?;
             after.require_idle_since(&before)?;
             after.require_complete()?;
+            if !self.allow_expiry {
+                after.require_unread_retained(&mut destination)?;
+            }
             if session.interrupted.load(Ordering::Relaxed) {
                 return Err(Failure::Refused("interrupted; nothing was promoted".into()));
             }
@@ -172,6 +178,22 @@ impl Snapshot {
         } else {
             Err(Failure::Refused(format!("the source is in use, so nothing was promoted. {reasons}")))
         }
+    }
+
+    /// Fails if the promotion would cost a group records. Both clusters delete whole segments, but Kafka's are usually
+    /// larger, so it can hold far more than the topic's limits.
+    fn require_unread_retained(&self, destination: &mut Destination) -> Result<(), Failure> {
+        let mut behind = Vec::new();
+        for (name, topic) in &self.topics {
+            let mirror = topic.open(destination, None)?;
+            let groups = self.groups.with_offset(name, |partition, offset| mirror.would_expire(partition, offset));
+            behind.extend(groups.into_iter().map(|group| format!("{group} in {name}")));
+        }
+        let Some(names) = list(&behind) else { return Ok(()) };
+        Err(Failure::Refused(format!(
+            "nothing was promoted, because retention would at once delete records that these groups have not read: \
+             {names}; raise retention.ms or retention.bytes in the source, let them catch up, or add --allow-expiry"
+        )))
     }
 
     fn require_complete(&self) -> Result<(), Failure> {

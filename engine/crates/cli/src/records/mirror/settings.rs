@@ -11,6 +11,8 @@ use crate::kafka::{Cluster, KafkaError};
 
 /// The source of a value that is set neither on the topic nor on the broker.
 const SOURCE_DEFAULT: i8 = 5;
+/// Before Kafka 4.0, this limits timestamps in each direction that has no limit of its own (KIP-937).
+const TIME_DIFFERENCE: &str = "message.timestamp.difference.max.ms";
 
 /// These decide which records a topic accepts and keeps, so even Kafka's defaults are copied.
 const ALWAYS: [&str; 11] = [
@@ -54,18 +56,35 @@ impl Settings {
                 Some(value) if ALWAYS.contains(&name) || setting.config_source != SOURCE_DEFAULT => {
                     *value = setting.value.as_deref().map(str::to_owned);
                 }
-                None if setting.config_source == SOURCE_TOPIC => omitted.push(name.to_owned()),
+                None if setting.config_source == SOURCE_TOPIC && name != TIME_DIFFERENCE => {
+                    omitted.push(name.to_owned())
+                }
                 _ => {}
+            }
+        }
+        if let Some(difference) = described.iter().find(|setting| setting.name.as_str() == TIME_DIFFERENCE) {
+            for name in ["message.timestamp.after.max.ms", "message.timestamp.before.max.ms"] {
+                if values[name].as_ref().is_none_or(|value| value.parse::<i64>() == Ok(i64::MAX)) {
+                    values.insert(name, difference.value.as_deref().map(str::to_owned));
+                }
             }
         }
         omitted.sort();
         Settings { values, omitted }
     }
 
+    pub(super) fn is_compacted(&self) -> bool {
+        self.values["cleanup.policy"].as_ref().is_some_and(|policy| policy.contains("compact"))
+    }
+
     /// Returns `delete.retention.ms` if the topic is compacted.
     pub(super) fn tombstone_retention(&self) -> Option<Duration> {
-        self.values["cleanup.policy"].as_ref().filter(|policy| policy.contains("compact"))?;
-        self.values["delete.retention.ms"].as_ref()?.parse().ok().map(Duration::from_millis)
+        self.values["delete.retention.ms"]
+            .as_ref()
+            .filter(|_| self.is_compacted())?
+            .parse()
+            .ok()
+            .map(Duration::from_millis)
     }
 
     /// Changes the copy's settings, and returns warnings about those that it did not get.
@@ -87,5 +106,21 @@ impl Settings {
             warnings.push(format!("`{topic}`: these settings have no effect in Walrus, and are not copied: {names}"));
         }
         Ok(warnings)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kafka::text;
+
+    #[test]
+    fn the_timestamp_limit_of_an_older_kafka_applies_in_both_directions() {
+        let described = [(TIME_DIFFERENCE, "9"), ("message.timestamp.before.max.ms", "5")].map(|(name, value)| {
+            DescribeConfigsResourceResult::default().with_name(text(name)).with_value(Some(text(value)))
+        });
+        let values = Settings::new(&described).values;
+        assert_eq!(values["message.timestamp.after.max.ms"].as_deref(), Some("9"));
+        assert_eq!(values["message.timestamp.before.max.ms"].as_deref(), Some("5"));
     }
 }

@@ -1,10 +1,15 @@
 //! `mirror status`: compares the ends of the copies with those of the source, and changes nothing.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 
+use super::settings::Settings;
 use super::source::{Source, SourceArgs};
+use super::spot_check::find_difference;
 use super::topics::{Selection, Stage, Topic};
 use crate::failure::Failure;
+use crate::kafka::settings::describe_one;
 use crate::kafka::{EARLIEST, LATEST};
 use crate::output::table::{Table, or_dash};
 use crate::output::thousands;
@@ -83,11 +88,57 @@ pub(super) fn orphaned(topic: &str) -> String {
 fn status(topic: &Topic, source: &mut Source, destination: &mut Destination) -> Result<TopicStatus, Failure> {
     let (state, partitions) = match topic.stage(destination)? {
         Stage::Missing => ("missing", compare(topic, &[], source)?),
-        Stage::Mirror => ("mirror", partitions(topic, source, destination)?),
-        Stage::Promoted => ("promoted", Vec::new()),
+        Stage::Mirror => {
+            let compared = partitions(topic, source, destination)?;
+            let ends: BTreeMap<i32, i64> = compared.iter().map(|it| (it.partition, it.next_offset)).collect();
+            if let Some(partition) = differing(topic, &ends, source, destination)? {
+                return Err(topic.diverged(partition));
+            }
+            ("mirror", compared)
+        }
+        Stage::Promoted => {
+            require_no_late_records(topic, source, destination)?;
+            ("promoted", Vec::new())
+        }
     };
     let lag = partitions.iter().map(|it| it.lag).reduce(u64::saturating_add);
     Ok(TopicStatus { topic: topic.name.clone(), state, lag, partitions, problem: None })
+}
+
+/// Fails if the source has records that its promoted copy lacks.
+fn require_no_late_records(topic: &Topic, source: &mut Source, destination: &mut Destination) -> Result<(), Failure> {
+    let name = &topic.name;
+    let partitions = topic.partitions();
+    let ends = source.query(|cluster| cluster.offsets(name, &partitions, LATEST))?;
+    let ends: BTreeMap<i32, i64> = partitions.into_iter().zip(ends).collect();
+    let copied = ends_of_copy(topic, destination)?;
+    let mut late = ends.keys().copied().find(|index| ends[index] > copied.get(*index as usize).copied().unwrap_or(0));
+    if late.is_none() {
+        late = differing(topic, &ends, source, destination)?;
+    }
+    let Some(partition) = late else { return Ok(()) };
+    Err(Failure::Refused(format!(
+        "`{name}` has been promoted, but Walrus lacks the source's last records of {name}/{partition}; move their \
+         producer to Walrus, and send them again"
+    )))
+}
+
+/// Returns a partition that differs from its copy just before its offset in `ends`.
+fn differing(
+    topic: &Topic,
+    ends: &BTreeMap<i32, i64>,
+    source: &mut Source,
+    destination: &mut Destination,
+) -> Result<Option<i32>, Failure> {
+    let name = &topic.name;
+    let described = [source.query(|cluster| describe_one(cluster, name))?, describe_one(destination.cluster(), name)?];
+    let is_compacted = described.iter().any(|settings| Settings::new(settings).is_compacted());
+    find_difference(source, destination.cluster(), name, ends, is_compacted)
+}
+
+fn ends_of_copy(topic: &Topic, destination: &mut Destination) -> Result<Vec<i64>, Failure> {
+    let partitions = all_partitions(&destination.cluster().topic(&topic.name)?);
+    Ok(destination.cluster().offsets(&topic.name, &partitions, LATEST)?)
 }
 
 /// Compares each partition with its copy. Fails with [`Failure::Refused`] if the source has lost records.
@@ -97,8 +148,7 @@ pub(super) fn partitions(
     destination: &mut Destination,
 ) -> Result<Vec<PartitionStatus>, Failure> {
     // The copy is read first. Otherwise a running mirror could make it seem ahead of the source.
-    let copied = all_partitions(&destination.cluster().topic(&topic.name)?);
-    compare(topic, &destination.cluster().offsets(&topic.name, &copied, LATEST)?, source)
+    compare(topic, &ends_of_copy(topic, destination)?, source)
 }
 
 fn compare(topic: &Topic, copied: &[i64], source: &mut Source) -> Result<Vec<PartitionStatus>, Failure> {

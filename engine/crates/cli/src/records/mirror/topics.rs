@@ -65,6 +65,8 @@ impl Selection {
             let name = name_of(topic);
             if self.contains(name)
                 && let TopicState::Mirror { source } = destination.state(name)?
+                // An unfinished restore is a mirror too. Once promoted, it would pass for a finished one.
+                && source.starts_with("topic ")
             {
                 copies.insert(name.to_owned(), source);
             }
@@ -146,6 +148,15 @@ impl Topic {
         Failure::Refused(format!(
             "the source has lost records of {}/{partition}: its log was truncated to offset {offset}, but the copy ends \
              at {copied}; {START_OVER}",
+            self.name
+        ))
+    }
+
+    /// Returns the error for a copy whose last record is not the one that the source has at that offset.
+    pub(super) fn diverged(&self, partition: i32) -> Failure {
+        Failure::Refused(format!(
+            "the source has lost records of {}/{partition} that were already copied, and has given their offsets to \
+             others; {START_OVER}",
             self.name
         ))
     }

@@ -17,6 +17,7 @@ use crate::kafka::{EARLIEST, LATEST, check};
 use crate::records::destination::{Destination, MirrorTopic};
 use crate::records::mirror::run::{Planned, Shared};
 use crate::records::mirror::source::Source;
+use crate::records::mirror::spot_check::find_difference;
 use crate::records::mirror::tombstones::{self, TimeLag};
 use crate::records::mirror::topics::{self, Topic};
 use crate::records::offsets::{self, Offsets};
@@ -123,6 +124,7 @@ impl TopicCopy {
         let mut starts = BTreeMap::new();
         let mut last_stable = Vec::new();
         let mut out_of_range = Vec::new();
+        let mut unconfirmed = BTreeMap::new();
         let mut result = Ok(());
         fetched.retain(|data| self.partitions.contains_key(&data.partition_index));
         for data in fetched {
@@ -137,10 +139,19 @@ impl TopicCopy {
             } else if data.error_code != 0 || data.high_watermark < end {
                 out_of_range.push(index);
             } else {
+                if self.needs_spot_check(&data) {
+                    unconfirmed.insert(index, end);
+                }
                 starts.insert(index, data.log_start_offset.max(0));
                 last_stable.push((index, data.last_stable_offset));
                 chunks.extend(self.chunk(data, sent_ms, shared)?);
             }
+        }
+        let topic = &self.planned.topic;
+        let is_compacted = self.planned.settings.is_compacted();
+        if let Some(index) = find_difference(source, destination.cluster(), &topic.name, &unconfirmed, is_compacted)? {
+            self.confirm_identity(source)?;
+            return Err(topic.diverged(index));
         }
         // The times go first. Otherwise a kill could leave a new copy with records, but of an unknown age.
         self.save_times(destination)?;
@@ -155,6 +166,14 @@ impl TopicCopy {
             self.planned.set_lag(index, offset - self.end(index));
         }
         result
+    }
+
+    /// Returns true if a response is the first one or has records, and its request had no leader epoch by which the
+    /// source could tell whether it still has the copy's last batch.
+    fn needs_spot_check(&self, data: &PartitionData) -> bool {
+        let partition = &self.partitions[&data.partition_index];
+        let has_epoch = partition.last_batch.is_some_and(|(end, _)| end == self.end(data.partition_index));
+        !has_epoch && (partition.goal.is_none() || data.records.as_ref().is_some_and(|records| !records.is_empty()))
     }
 
     /// Returns the committed batches of a response, still compressed, and the offsets that it accounts for.
