@@ -146,7 +146,7 @@ async fn secure(socket: TcpStream, host: IpAddr, slot: &LoginSlot, https: Option
     if first != HANDSHAKE_BYTE && https.is_optional {
         return Some(socket.into());
     }
-    slot.wait_for_turn().await;
+    slot.wait_for_turn(|| net::has_peer_closed(&socket)).await?;
     let secured = https.tls.accept_client(socket).await;
     if let Err(error) = &secured {
         audit::login_failed(None, host, format_args!("the TLS handshake on the admin port failed: {error}"));

@@ -65,7 +65,7 @@ impl Transport {
         if first != HANDSHAKE_BYTE && self.is_half_open() {
             return Ok(socket.into());
         }
-        slot.wait_for_turn().await;
+        slot.wait_for_turn(|| net::has_peer_closed(&socket)).await.ok_or(io::ErrorKind::UnexpectedEof)?;
         let stream = tls.accept_peer(socket).await?;
         slot.refund();
         self.remember(&stream);

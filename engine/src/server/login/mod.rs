@@ -136,7 +136,7 @@ async fn secure(
     if !port.is_plaintext || anonymous.is_none() {
         // Health checks connect and close without a word, which is worth neither a turn nor a log line.
         net::peek_byte(&socket).await?;
-        slot.wait_for_turn().await;
+        slot.wait_for_turn(|| net::has_peer_closed(&socket)).await?;
     }
     if port.is_plaintext {
         return Some((socket.into(), anonymous));

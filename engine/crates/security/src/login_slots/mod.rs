@@ -14,6 +14,8 @@ mod tests;
 use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -28,7 +30,8 @@ use self::pace::{Pace, Turn};
 
 /// Maximum number of descriptors that are set aside for the slots of a port.
 pub const SLOTS: usize = 1024;
-/// The time for the TLS handshake and the login together. The wait for a turn may take as long again.
+/// The time for the TLS handshake and the login together. The wait for a turn may take as long again, or longer while
+/// other connections of the source log in.
 pub const TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a connection that has begun to log in is safe from sources that hold about as many slots as its own.
 /// Without it, a crowd behind one address would evict each of its clients before that could finish.
@@ -60,6 +63,7 @@ pub struct LoginSlot {
     number: u64,
     holder: Arc<Holder>,
     deadline: Mutex<Instant>,
+    is_queued: AtomicBool,
     turn: Mutex<Option<Turn>>,
     slots: LoginSlots,
     _permit: OwnedSemaphorePermit,
@@ -111,7 +115,16 @@ impl LoginSlots {
         }
         let number = holders.insert(source, Arc::clone(&holder));
         let deadline = Mutex::new(Instant::now() + TIMEOUT);
-        Ok(LoginSlot { source, number, holder, deadline, turn: Mutex::new(None), slots: self.clone(), _permit: permit })
+        Ok(LoginSlot {
+            source,
+            number,
+            holder,
+            deadline,
+            is_queued: AtomicBool::new(false),
+            turn: Mutex::new(None),
+            slots: self.clone(),
+            _permit: permit,
+        })
     }
 
     async fn make_room(&self, source: IpAddr) -> Result<OwnedSemaphorePermit, SlotLost> {
@@ -127,19 +140,30 @@ impl LoginSlots {
 
 impl LoginSlot {
     /// Waits until the pace allows the connection's cryptography. Call it once the first byte has arrived, so that a
-    /// connection that sends nothing costs no turn.
-    pub async fn wait_for_turn(&self) {
-        *self.holder.began.lock() = Some(Instant::now());
+    /// connection that sends nothing costs no turn. Returns `None` if the client `has_closed` after a long wait.
+    pub async fn wait_for_turn(&self, has_closed: impl FnOnce() -> bool) -> Option<()> {
+        let asked = Instant::now();
+        *self.holder.began.lock() = Some(asked);
+        self.is_queued.store(true, Relaxed);
         let turn = self.slots.pace.wait(self.source).await;
+        self.is_queued.store(false, Relaxed);
+        // Otherwise the clients of a crowd that time out and reconnect would spend all turns on their old connections.
+        // After a short wait, the client has more likely ended only its output, and still wants the reply.
+        if asked.elapsed() >= GRACE && has_closed() {
+            self.slots.pace.refund(&turn);
+            return None;
+        }
         *self.turn.lock() = Some(turn);
         // Otherwise every turn of a long queue would go to a connection that is about to time out.
         *self.holder.began.lock() = Some(Instant::now());
         *self.deadline.lock() = Instant::now() + TIMEOUT;
+        Some(())
     }
 
     /// Gives back the turn, if any, of a connection that has logged in, so that the pace limits only those that fail.
     pub fn refund(&self) {
         if let Some(turn) = self.turn.lock().take() {
+            turn.record_login();
             self.slots.pace.refund(&turn);
         }
     }
@@ -147,9 +171,12 @@ impl LoginSlot {
     /// Completes when the connection must be closed.
     pub async fn lost(&self) -> SlotLost {
         loop {
-            let deadline = *self.deadline.lock();
+            let mut deadline = *self.deadline.lock();
             if deadline <= Instant::now() {
-                return SlotLost::TimedOut;
+                if !self.is_in_moving_queue() {
+                    return SlotLost::TimedOut;
+                }
+                deadline = Instant::now() + GRACE;
             }
             tokio::select! {
                 biased;
@@ -157,6 +184,12 @@ impl LoginSlot {
                 () = sleep_until(deadline) => {}
             }
         }
+    }
+
+    /// Returns true if the connection waits for its turn behind others that log in, as in a crowd on a busy node.
+    fn is_in_moving_queue(&self) -> bool {
+        let is_queued = self.is_queued.load(Relaxed);
+        is_queued && self.slots.pace.last_login(self.source).is_some_and(|at| at.elapsed() < TIMEOUT)
     }
 
     /// Completes when a newer connection needs the slot. Unlike [`LoginSlot::lost`], it has no timeout.

@@ -38,11 +38,18 @@ struct Bucket {
     queue: Queue<()>,
     full_at: Mutex<Instant>,
     refunded: Notify,
+    /// When a connection of this source last logged in.
+    last_login: Mutex<Option<Instant>>,
 }
 
 impl Default for Bucket {
     fn default() -> Self {
-        Bucket { queue: Queue::new(()), full_at: Mutex::new(Instant::now()), refunded: Notify::new() }
+        Bucket {
+            queue: Queue::new(()),
+            full_at: Mutex::new(Instant::now()),
+            refunded: Notify::new(),
+            last_login: Mutex::new(None),
+        }
     }
 }
 
@@ -86,7 +93,18 @@ pub(super) struct Pace {
 #[derive(Debug)]
 pub(super) struct Turn(Arc<Bucket>);
 
+impl Turn {
+    pub(super) fn record_login(&self) {
+        *self.0.last_login.lock() = Some(Instant::now());
+    }
+}
+
 impl Pace {
+    pub(super) fn last_login(&self, source: IpAddr) -> Option<Instant> {
+        let own = self.sources.get(source);
+        *own.last_login.lock()
+    }
+
     pub(super) async fn wait(&self, source: IpAddr) -> Turn {
         let own = self.sources.get(source);
         let _head = own.take(SOURCE_RATE).await;

@@ -13,7 +13,7 @@ fn host(number: u32) -> IpAddr {
 
 async fn begin(slots: &LoginSlots, number: u32) -> LoginSlot {
     let slot = slots.acquire(host(number)).await.unwrap();
-    slot.wait_for_turn().await;
+    slot.wait_for_turn(|| false).await.unwrap();
     slot
 }
 
@@ -81,6 +81,40 @@ async fn one_failing_source_delays_only_itself() {
     let late = begin(&slots, 0).await;
     assert!(start.elapsed() > SOURCE_RATE.interval * 700);
     assert_eq!(late.run(sleep(TIMEOUT / 2)).await, Ok(()), "the timeout starts again with the turn");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_queue_outlasts_the_timeout_only_if_its_source_logs_in() {
+    for is_honest in [true, false] {
+        let slots = LoginSlots::new(4000);
+        let connect = |_| {
+            let slots = slots.clone();
+            async move {
+                let slot = slots.acquire(host(1)).await.unwrap();
+                let has_turn = slot.run(slot.wait_for_turn(|| false)).await.is_ok();
+                sleep(TIMEOUT / 4).await;
+                if is_honest {
+                    slot.refund();
+                }
+                has_turn
+            }
+        };
+        let crowd: JoinSet<bool> = (0..4000).map(connect).collect();
+        assert_eq!(crowd.join_all().await.contains(&false), !is_honest);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn connections_whose_clients_have_given_up_cost_no_turn() {
+    let slots = LoginSlots::new(2000);
+    for _ in 0..1000 {
+        let slot = slots.acquire(host(1)).await.unwrap();
+        tokio::spawn(async move { slot.wait_for_turn(|| true).await });
+    }
+    sleep(GRACE * 2).await;
+    let start = Instant::now();
+    let _retry = begin(&slots, 1).await;
+    assert_eq!(start.elapsed(), Duration::ZERO);
 }
 
 #[tokio::test(start_paused = true)]
