@@ -99,7 +99,8 @@ impl BrokerError {
     }
 
     pub fn unknown_topic(name: &str) -> Self {
-        BrokerError::new(ErrorKind::UnknownTopic, format!("there is no topic {name}"))
+        // A client can send a name of any length, and a response may repeat this text for each partition.
+        BrokerError::new(ErrorKind::UnknownTopic, format!("there is no topic {name:.260}"))
     }
 
     /// Returns the error for a request that arrives while the broker shuts down.

@@ -26,15 +26,19 @@ pub enum Queue {
     /// Pauses between attempts to reserve memory. Without turns, 10,000 waiting connections would make a million
     /// attempts per second.
     MemoryRetries,
+    /// Requests that may wait while they hold a response of megabytes, whose size the request does not tell.
+    Descriptions,
+    /// The same for `CreateTopics`, which may also wait for a quota.
+    Creations,
 }
 
 /// The turns of one user, by [`Queue`].
-pub struct Turns([Arc<Semaphore>; 6]);
+pub struct Turns([Arc<Semaphore>; 8]);
 
 impl Default for Turns {
     /// Allows half of the node's reads. It allows all small decoders, because fewer would leave cores idle.
     fn default() -> Self {
-        Turns([32, 32, 8, 2, 1, 64].map(|turns| Arc::new(Semaphore::new(turns))))
+        Turns([32, 32, 8, 2, 1, 64, 4, 4].map(|turns| Arc::new(Semaphore::new(turns))))
     }
 }
 

@@ -23,6 +23,7 @@ use super::request::{Header, Request, peek_client_id};
 use super::wire::Encode;
 use super::{frame_bytes, frame_bytes_max, request_size};
 use crate::access::quotas::QuotaKind;
+use crate::budget::turns;
 use crate::connection_number::ConnectionNumber;
 use crate::error::{BrokerError, ErrorKind};
 use crate::server::connection::{Channel, Close, End, Event, PendingResponses, close_gracefully};
@@ -267,6 +268,10 @@ impl Connection {
         if request.header.api != Api::Fetch {
             self.wait_for_readers().await?;
         }
+        let _turn = match request_size::queue_of(request.header.api) {
+            Some(queue) => self.channel.send_while(Box::pin(turns::take(queue))).await?,
+            None => None,
+        };
         if request.header.api != Api::Versions {
             self.pass_gate().await?;
         }

@@ -3,12 +3,13 @@
 //! Such a request is copied out of the read buffer, because it may wait a long time. Large copies have a budget of
 //! their own. If they used that of the read buffers, a few waiting fetches could keep every producer from being read.
 
-use super::apis;
+use super::apis::{self, Api};
 use super::connection::Connection;
 use super::request::Request;
 use super::wire::ELEMENTS_ALLOWED;
 use crate::broker::ConnectionMemory;
 use crate::budget::Reservation;
+use crate::budget::turns::Queue;
 use crate::config::Config;
 use crate::error::{BrokerError, ErrorKind};
 use crate::server::connection::Close;
@@ -39,6 +40,22 @@ pub(super) fn copy_bytes_max(config: &Config) -> usize {
 pub(super) fn elements_max(config: &Config, bytes: usize) -> usize {
     let for_partitions = config.max_partitions.saturating_mul(ELEMENTS_PER_PARTITION);
     ELEMENTS_ALLOWED.max(for_partitions.min(bytes / size_of::<i32>()))
+}
+
+/// Returns the queue of an API whose response can be far larger than [`MEMORY_PER_ELEMENT`] allows for, and whose
+/// handler may wait while it builds it. Each of a user's connections could otherwise hold one.
+pub(super) fn queue_of(api: Api) -> Option<Queue> {
+    match api {
+        Api::OffsetFetch
+        | Api::DescribeGroups
+        | Api::ConsumerGroupDescribe
+        | Api::ListGroups
+        | Api::DescribeProducers
+        | Api::DescribeTransactions
+        | Api::ListTransactions => Some(Queue::Descriptions),
+        Api::CreateTopics => Some(Queue::Creations),
+        _ => None,
+    }
 }
 
 impl Connection {

@@ -1,11 +1,13 @@
 //! One user takes all that it can get of a budget, and another must still be served.
 
+use kafka_protocol::messages::create_topics_request::CreatableTopic;
+use kafka_protocol::messages::describe_producers_request::TopicRequest;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_protocol::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
 use kafka_protocol::messages::{
-    DeleteTopicsRequest, FetchRequest, FindCoordinatorRequest, GroupId, InitProducerIdRequest, JoinGroupRequest,
-    OffsetCommitRequest, TransactionalId,
+    CreateTopicsRequest, DeleteTopicsRequest, DescribeProducersRequest, FetchRequest, FindCoordinatorRequest, GroupId,
+    InitProducerIdRequest, JoinGroupRequest, OffsetCommitRequest, TransactionalId,
 };
 use kafka_protocol::protocol::StrBytes;
 use kafka_protocol::records::Compression;
@@ -210,6 +212,18 @@ fn a_waiting_request_is_charged_for_its_array_elements() {
     let mut wire = node.kafka("greedy");
     wire.send(&frame(&request, 11, 1));
     eventually("60 kB of request hold 2 MB", || held(&node, "request-bytes") > 2_000_000);
+}
+
+#[test]
+fn a_response_repeats_neither_a_long_name_nor_the_settings_without_a_limit() {
+    let node = start(&[]);
+    let mut wire = node.kafka("greedy");
+    let topic = TopicRequest::default().with_name(name(&"n".repeat(30_000))).with_partition_indexes(vec![0]);
+    let described = wire.kafka(&DescribeProducersRequest::default().with_topics(vec![topic]), 0);
+    assert!(described.topics[0].partitions[0].error_message.as_ref().is_some_and(|text| text.len() < 300));
+    let topic = CreatableTopic::default().with_name(name("t")).with_num_partitions(1).with_replication_factor(1);
+    let request = CreateTopicsRequest::default().with_validate_only(true).with_topics(vec![topic; 10_001]);
+    assert_eq!(wire.kafka(&request, 7).topics[0].error_code, POLICY_VIOLATION);
 }
 
 #[test]

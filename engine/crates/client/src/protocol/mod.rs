@@ -24,7 +24,7 @@ pub use walrus_common::types::{SeekTo, TopicSettings};
 pub use self::command::{Request, RequestError};
 pub use self::error_code::{ErrorCode, Retry};
 pub use self::frame::{CLIENT_FRAME_BYTES_MAX, DEFAULT_MAX_FRAME_BYTES, FrameError, Frames};
-pub use self::name::{valid_name, valid_partition};
+pub use self::name::{MAX_NAME_BYTES, valid_name, valid_partition};
 pub use self::reply::Reply;
 pub use self::verb::Verb;
 

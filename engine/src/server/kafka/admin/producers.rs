@@ -20,6 +20,8 @@ use crate::server::kafka::messages::transactions::{
 
 /// A response lists no further partitions once it has this many producers. A request may repeat a partition.
 const PRODUCERS_MAX: usize = 200_000;
+/// An error counts as this many producers, because its message can take as much memory.
+const PRODUCERS_PER_ERROR: usize = 8;
 
 /// Lists the producers of the partitions that this node leads.
 pub async fn describe_producers<'a>(
@@ -41,7 +43,7 @@ pub async fn describe_producers<'a>(
                 Err(denial) => Err(denial.clone()),
             };
             let active_producers = described.as_mut().map(std::mem::take).unwrap_or_default();
-            listed += active_producers.len();
+            listed += if described.is_ok() { active_producers.len() } else { PRODUCERS_PER_ERROR };
             let (error_code, error_message) = code_and_message(described.map(drop));
             partitions.push(DescribeProducersPartitionResponse {
                 partition_index,

@@ -24,6 +24,10 @@ use crate::server::kafka::messages::topics::{
 use crate::server::kafka::topic_ids::{find_topic, topic_id};
 use crate::server::kafka::wire::Uuid;
 
+/// Maximum number of topics that one request validates. Each takes kilobytes of the response, and unlike for real
+/// topics, the limit on partitions does not bound their number.
+const VALIDATED_MAX: usize = 10_000;
+
 impl CreatableTopic<'_> {
     fn settings(&self, broker: &Broker) -> Result<TopicSettings, ApiError> {
         // The cluster places replicas itself, so assignments only determine the numbers of partitions and replicas.
@@ -90,7 +94,11 @@ pub async fn create_topics<'a>(
     let mut quota = MutationQuota::new(context, CREATE_TOPICS_VERSION, validate_only);
     for wanted in &all {
         let name = wanted.name.echo();
-        let created = quota.run(create(broker, session, wanted, validate_only)).await;
+        let created = if validate_only && all.len() > VALIDATED_MAX {
+            Err((Code::PolicyViolation, format!("validate at most {VALIDATED_MAX} topics per request")))
+        } else {
+            quota.run(create(broker, session, wanted, validate_only)).await
+        };
         topics.push(match created {
             Ok((topic_id, _)) if !session.allows(Operation::DescribeConfigs, Resource::Topic(name)) => {
                 let topic_config_error_code = Code::TopicAuthorizationFailed;
