@@ -82,7 +82,7 @@ pub struct Broker {
     pub startup_log: String,
     later_lines: Receiver<String>,
     // Declared last, so that the directory outlives the process.
-    _temp_dir: Option<TempDir>,
+    temp_dir: Option<TempDir>,
 }
 
 impl Broker {
@@ -95,7 +95,7 @@ impl Broker {
     pub fn start_with(flags: &[&str]) -> Self {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let broker = Self::start_in(dir.path(), flags);
-        Broker { _temp_dir: Some(dir), ..broker }
+        Broker { temp_dir: Some(dir), ..broker }
     }
 
     /// Like [`Broker::start_with`], in secure mode. `flags` may include `--listener`.
@@ -130,7 +130,16 @@ impl Broker {
                 break rest.split_whitespace().next().and_then(|word| word.parse().ok()).expect("an address");
             }
         };
-        Broker { process, address, startup_log, later_lines: lines, _temp_dir: None }
+        Broker { process, address, startup_log, later_lines: lines, temp_dir: None }
+    }
+
+    /// Kills the broker and starts it with `flags` on its temporary directory. Its address changes.
+    pub fn restart_with(&mut self, flags: &[&str]) {
+        self.process.signal(libc::SIGKILL);
+        self.process.wait();
+        let dir = self.temp_dir.take().expect("the broker has a temporary directory");
+        *self = Self::start_in(dir.path(), flags);
+        self.temp_dir = Some(dir);
     }
 
     /// Waits for the next log line that contains `text`, and returns it.

@@ -127,7 +127,7 @@ fn a_coordinator_that_replays_its_log_knows_the_owners() {
     };
     let claim = |wire: &mut Wire, key: &str| [commit(wire, key) == 0, init_producer(wire, key) == 0];
     assert_eq!(claim(&mut node.kafka("greedy"), "first"), [true; 2]);
-    node.broker.restart();
+    node.restart();
     // State without an owner would become this user's.
     assert_eq!(claim(&mut node.kafka("modest"), "first"), [true; 2]);
     assert_eq!(claim(&mut node.kafka("greedy"), "second"), [false; 2]);

@@ -37,6 +37,13 @@ impl Node {
         Node { broker, files, admin }
     }
 
+    /// Kills the node and starts it again with default settings.
+    pub fn restart(&mut self) {
+        let dir = self.files.node_dir(1, "127.0.0.1");
+        self.broker.restart_with(&["--security-dir", dir.to_str().expect("the path is UTF-8")]);
+        self.admin = log_in(Wire::tls(self.broker.address, &self.files.client_tls()), "admin", ADMIN_PASSWORD);
+    }
+
     pub fn kafka(&self, user: &str) -> Wire {
         log_in(Wire::tls(self.broker.address, &self.files.client_tls()), user, PASSWORD)
     }
