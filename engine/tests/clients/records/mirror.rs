@@ -144,7 +144,7 @@ fn a_promotion_does_not_let_unread_records_expire() {
     // The source keeps its only segment, but the copy gets one for each batch.
     old.run("topic create small --partitions 1");
     for _ in 0..4 {
-        old.feed("produce small -K :", keyed_lines(1, 100_000));
+        old.feed("produce small", "x".repeat(100_000));
     }
     old.run("topic alter small --config retention.bytes=150000");
     old.run("consume small --group slow --count 1");
