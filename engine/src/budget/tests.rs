@@ -56,3 +56,16 @@ fn a_user_without_a_turn_delays_only_itself() {
     assert_eq!(held.len(), 8);
     assert!(take(Some(Arc::default())).is_some() && take(None).is_some());
 }
+
+#[test]
+fn long_work_needs_its_users_turn_to_run_but_not_to_wait() {
+    let user = Some(Arc::new(Turns::default()));
+    let (sender, receiver) = tokio::sync::oneshot::channel::<u8>();
+    let mut work = Box::pin(turns::scope(user.clone(), turns::on_one_thread(receiver)));
+    assert!(work.as_mut().now_or_never().is_none());
+    let turn = turns::scope(user, turns::take(Queue::Threads)).now_or_never().expect("the turn is free");
+    sender.send(1).expect("the receiver exists");
+    assert!(work.as_mut().now_or_never().is_none());
+    drop(turn);
+    assert_eq!(work.now_or_never(), Some(Ok(1)));
+}

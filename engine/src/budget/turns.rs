@@ -5,7 +5,10 @@
 //!
 //! The turns belong to the connection's task, so that the read path does not have to know who is reading.
 
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::Poll;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -30,15 +33,17 @@ pub enum Queue {
     Descriptions,
     /// The same for `CreateTopics`, which may also wait for a quota.
     Creations,
+    /// See [`on_one_thread`].
+    Threads,
 }
 
 /// The turns of one user, by [`Queue`].
-pub struct Turns([Arc<Semaphore>; 8]);
+pub struct Turns([Arc<Semaphore>; 9]);
 
 impl Default for Turns {
     /// Allows half of the node's reads. It allows all small decoders, because fewer would leave cores idle.
     fn default() -> Self {
-        Turns([32, 32, 8, 2, 1, 64, 4, 4].map(|turns| Arc::new(Semaphore::new(turns))))
+        Turns([32, 32, 8, 2, 1, 64, 4, 4, 1].map(|turns| Arc::new(Semaphore::new(turns))))
     }
 }
 
@@ -53,4 +58,19 @@ pub async fn take(queue: Queue) -> Option<OwnedSemaphorePermit> {
     let turns = CURRENT.try_with(|turns| turns.as_ref().map(|turns| Arc::clone(&turns.0[queue as usize]))).ok()??;
     // The semaphores are never closed.
     turns.acquire_owned().await.ok()
+}
+
+/// Runs `work`, whose polls may take long, such that all such work of the current user occupies one thread at most.
+/// A few large requests could otherwise stop all of the runtime's threads. `work` holds no turn while it waits.
+pub async fn on_one_thread<F: Future + Unpin>(mut work: F) -> F::Output {
+    loop {
+        let turn = take(Queue::Threads).await;
+        if let Poll::Ready(output) = poll_fn(|cx| Poll::Ready(Pin::new(&mut work).poll(cx))).await {
+            return output;
+        }
+        drop(turn);
+        // `work` has registered the task's waker.
+        let mut is_woken = false;
+        poll_fn(|_| if std::mem::replace(&mut is_woken, true) { Poll::Ready(()) } else { Poll::Pending }).await;
+    }
 }

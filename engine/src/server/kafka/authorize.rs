@@ -4,6 +4,8 @@
 //! [`Requirement`]. And requests declare the names of topics and groups as [`Guarded`], which yields the name only
 //! through a check.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash, Hasher};
+
 use super::errors::{ApiError, Code, api_error};
 use super::handler::RequestContext;
 use super::wire::{Decode, Malformed, Reader};
@@ -109,18 +111,29 @@ impl<'a> Guarded<'a> {
 }
 
 /// A [`Guarded`] name that outlives its request.
-#[derive(PartialEq, Eq, Hash)]
-pub(super) struct OwnedGuarded(Box<str>);
+#[derive(PartialEq, Eq)]
+pub(super) struct OwnedGuarded {
+    /// Computed once, because a name can have 32 KiB, and is part of the key of each of its partitions.
+    hash: u64,
+    name: Box<str>,
+}
+
+impl Hash for OwnedGuarded {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        state.write_u64(self.hash);
+    }
+}
 
 impl OwnedGuarded {
     pub(super) fn get(&self) -> Guarded<'_> {
-        Guarded(&self.0)
+        Guarded(&self.name)
     }
 }
 
 impl From<Guarded<'_>> for OwnedGuarded {
     fn from(name: Guarded<'_>) -> Self {
-        OwnedGuarded(name.0.into())
+        // This needs no secret key, because the table hashes the result again with its own.
+        OwnedGuarded { hash: BuildHasherDefault::<DefaultHasher>::default().hash_one(name.0), name: name.0.into() }
     }
 }
 

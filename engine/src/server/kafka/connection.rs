@@ -175,7 +175,7 @@ impl Connection {
             } else {
                 // The request may wait a long time, so copy it and release the read buffer.
                 let request = request.with_limits(&self.channel.broker.context.config, end);
-                let _memory = self.reserve_request(request, bytes.len()).await?;
+                let memory = self.reserve_request(request, bytes.len()).await?;
                 if request.header.api == Api::AppendToMirror {
                     self.channel.charge(QuotaKind::Produce, end);
                 }
@@ -188,7 +188,12 @@ impl Connection {
                     Box::pin(self.channel.pause(QuotaKind::Consume, input)).await?;
                 }
                 let request = Request::parse(&bytes)?.with_limits(&self.channel.broker.context.config, end);
-                Box::pin(self.dispatch(request)).await?;
+                let dispatching = Box::pin(self.dispatch(request));
+                if memory.as_ref().is_some_and(|memory| request_size::has_many_elements(memory, bytes.len())) {
+                    Box::pin(turns::on_one_thread(dispatching)).await?;
+                } else {
+                    dispatching.await?;
+                }
             }
             // This covers the encoding of the response, and the requests whose responses announce no pause.
             self.channel.charge_time();

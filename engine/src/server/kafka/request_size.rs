@@ -22,6 +22,7 @@ const MEMORY_PER_BYTE: usize = 2;
 pub(super) const MEMORY_PER_ELEMENT: usize = 256;
 /// Memory that a user's request may take without a reservation, so that heartbeats and commits never wait.
 pub(super) const UNRESERVED_BYTES: usize = 64 << 10;
+const MANY_ELEMENTS: usize = 2000;
 /// Array elements that a request may have for each partition, such as a topic, a partition, replicas or config names.
 const ELEMENTS_PER_PARTITION: usize = 16;
 
@@ -40,6 +41,11 @@ pub(super) fn copy_bytes_max(config: &Config) -> usize {
 pub(super) fn elements_max(config: &Config, bytes: usize) -> usize {
     let for_partitions = config.max_partitions.saturating_mul(ELEMENTS_PER_PARTITION);
     ELEMENTS_ALLOWED.max(for_partitions.min(bytes / size_of::<i32>()))
+}
+
+/// Returns true if the reservation for a request of `bytes` covers so many array elements that it takes long to handle.
+pub(super) fn has_many_elements(memory: &Reservation, bytes: usize) -> bool {
+    memory.amount() > MEMORY_PER_BYTE * bytes + MEMORY_PER_ELEMENT * MANY_ELEMENTS
 }
 
 /// Returns the queue of an API whose response can be far larger than [`MEMORY_PER_ELEMENT`] allows for, and whose
