@@ -251,6 +251,8 @@ impl Bench {
             let errors = row.errors(&response);
             let is_denied = match row.shows {
                 Some(text) => !response.contains(text) && errors.iter().all(|error| error == row.denial(missing.1)),
+                // The periodic cleanup removes a group whose only topic was deleted: GROUP_ID_NOT_FOUND.
+                None if !topic_exists && errors == ["69", "29"] => true,
                 // As in Kafka, an id that belongs to no topic is UNKNOWN_TOPIC_ID for everyone.
                 None => errors == [row.denial(missing.1)] || !topic_exists && errors == ["100"],
             };
