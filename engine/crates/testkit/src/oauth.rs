@@ -50,9 +50,18 @@ impl SigningKey {
     }
 
     pub fn p256(id: &str) -> Self {
-        let pair = EcdsaKeyPair::generate(&signature::ECDSA_P256_SHA256_FIXED_SIGNING).expect("a key");
-        let (x, y) = pair.public_key().as_ref()[1..].split_at(32);
-        let jwk = json!({"kid": id, "alg": "ES256", "kty": "EC", "crv": "P-256", "x": encode(x), "y": encode(y)});
+        Self::ecdsa(id, &signature::ECDSA_P256_SHA256_FIXED_SIGNING, 256)
+    }
+
+    pub fn p384(id: &str) -> Self {
+        Self::ecdsa(id, &signature::ECDSA_P384_SHA384_FIXED_SIGNING, 384)
+    }
+
+    fn ecdsa(id: &str, algorithm: &'static signature::EcdsaSigningAlgorithm, bits: usize) -> Self {
+        let pair = EcdsaKeyPair::generate(algorithm).expect("a key");
+        let (x, y) = pair.public_key().as_ref()[1..].split_at(bits / 8);
+        let (name, curve) = (format!("ES{bits}"), format!("P-{bits}"));
+        let jwk = json!({"kid": id, "alg": name, "kty": "EC", "crv": curve, "x": encode(x), "y": encode(y)});
         let sign = move |message: &[u8]| pair.sign(&SystemRandom::new(), message).expect("signs").as_ref().to_vec();
         SigningKey { jwk, sign: Box::new(sign) }
     }

@@ -86,6 +86,8 @@ fn a_node_is_decommissioned() {
 #[test]
 fn a_segment_moves_to_a_new_node() {
     under_compaction(2, 1, 3 * KEYS, |cluster| {
+        // Each move holds compaction back. If segments appeared faster than they move, it would never get a turn.
+        set(cluster, 1, "max.compaction.lag.ms", "400");
         cluster.start_node(2);
         let moved_bytes = || cluster.node(2).metrics()?["walrus"]["balance"]["moved_bytes"].as_u64();
         eventually("a full segment has moved", || moved_bytes() >= Some(KEYS * VALUE_BYTES as u64));

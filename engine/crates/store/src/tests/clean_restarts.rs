@@ -69,6 +69,17 @@ fn a_clean_restart_finds_the_records_and_the_summary_without_a_scan() {
 }
 
 #[test]
+fn a_removed_segment_is_not_saved_again() {
+    let stopped = Stopped::new(Durability::PageCache);
+    let saved_bytes = || std::fs::metadata(stopped.dir.path().join("open-segments")).unwrap().len();
+    let before = saved_bytes();
+    let (store, _) = store_on(stopped.dir.path());
+    store.remove(stopped.spec.uid).unwrap();
+    store.shutdown();
+    assert!(saved_bytes() < before);
+}
+
+#[test]
 fn a_segment_that_was_sealed_while_the_node_was_down_needs_no_scan_either() {
     let stopped = Stopped::new(Durability::PageCache);
     let (store, disk) = store_on(stopped.dir.path());

@@ -32,7 +32,7 @@ fn with(mut object: Value, name: &str, value: Value) -> Value {
 
 #[tokio::test]
 async fn every_type_of_key_accepts_only_its_own_signatures() {
-    for generate in [SigningKey::ed25519, SigningKey::p256, SigningKey::rsa] {
+    for generate in [SigningKey::ed25519, SigningKey::p256, SigningKey::p384, SigningKey::rsa] {
         let [key, other] = ["k", "k"].map(generate);
         let logins = logins(&[json!({"kty": "future"}), key.jwk()], &[other.jwk()]);
         assert_eq!(verdict(&logins, &key.token(&claims("a", "alice", HOUR))).await, "User:a:alice");
