@@ -1,7 +1,7 @@
 //! Limits how often addresses may begin a login, and serves them in turn.
 //!
 //! Each source has a token bucket with a queue, and so has the port. Only the head of a source's queue waits in the
-//! port's. That is first in, first out, so the port serves the sources round-robin without a scheduler.
+//! port's. Both queues are first in, first out, so the port serves the sources round-robin without a scheduler.
 
 use std::net::IpAddr;
 use std::num::NonZeroU64;
@@ -19,9 +19,6 @@ pub(super) const SOURCE_RATE: Rate = Rate { interval: Duration::from_millis(20),
 /// The failed logins of one port. A shorter interval gives strangers more CPU time, and a longer one makes a client
 /// wait longer for each hostile source.
 pub(super) const PORT_RATE: Rate = Rate { interval: Duration::from_millis(5), burst: 500 };
-/// The wait after which a connection lets newer ones of its source pass. In strict order, an overloaded node would give
-/// every turn to a client that is about to time out and reconnect, and none of a crowd would ever get in.
-const YIELD_AFTER: Duration = Duration::from_millis(250);
 /// How long a connection waits for its address's quota, as in Kafka (KIP-612).
 const QUOTA_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -39,8 +36,6 @@ pub(super) struct Rate {
 #[derive(Debug)]
 struct Bucket {
     queue: Queue<()>,
-    /// Those that have waited for [`YIELD_AFTER`]. Only the first of them is also in `queue`.
-    overdue: Queue<()>,
     full_at: Mutex<Instant>,
     refunded: Notify,
     /// When a connection of this source last logged in.
@@ -51,7 +46,6 @@ impl Default for Bucket {
     fn default() -> Self {
         Bucket {
             queue: Queue::new(()),
-            overdue: Queue::new(()),
             full_at: Mutex::new(Instant::now()),
             refunded: Notify::new(),
             last_login: Mutex::new(None),
@@ -60,25 +54,13 @@ impl Default for Bucket {
 }
 
 impl Bucket {
-    /// Waits for a token, in the order of arrival.
-    async fn take(&self, rate: Rate) {
-        let _head = self.queue.lock().await;
-        self.take_as_head(rate).await;
-    }
-
-    /// Waits to become the head of the queue, and lets newer callers pass after [`YIELD_AFTER`].
-    async fn become_head(&self) -> MutexGuard<'_, ()> {
-        if let Ok(head) = timeout(YIELD_AFTER, self.queue.lock()).await {
-            return head;
-        }
-        let _first_overdue = self.overdue.lock().await;
-        self.queue.lock().await
-    }
-
-    async fn take_as_head(&self, rate: Rate) {
+    /// Waits for a token. The caller stays the head of the queue until it drops the guard.
+    async fn take(&self, rate: Rate) -> MutexGuard<'_, ()> {
+        let head = self.queue.lock().await;
         while let Err(due) = self.try_take(rate) {
             let _ = timeout_at(due, self.refunded.notified()).await;
         }
+        head
     }
 
     /// Takes a token, or returns when there will be one.
@@ -125,9 +107,8 @@ impl Pace {
 
     pub(super) async fn wait(&self, source: IpAddr) -> Turn {
         let own = self.sources.get(source);
-        let _head = own.become_head().await;
-        own.take_as_head(SOURCE_RATE).await;
-        self.port.take(PORT_RATE).await;
+        let _head = own.take(SOURCE_RATE).await;
+        drop(self.port.take(PORT_RATE).await);
         Turn(Arc::clone(&own))
     }
 

@@ -78,9 +78,9 @@ async fn one_failing_source_delays_only_itself() {
         begin(&slots, 1).await.refund();
     }
     assert_eq!(start.elapsed(), Duration::ZERO);
-    let _newest = begin(&slots, 0).await;
-    let few_turns = SOURCE_RATE.interval..=SOURCE_RATE.interval * 4;
-    assert!(few_turns.contains(&start.elapsed()), "it is paced, but passes those that have waited long");
+    let late = begin(&slots, 0).await;
+    assert!(start.elapsed() > SOURCE_RATE.interval * 700);
+    assert_eq!(late.run(sleep(TIMEOUT / 2)).await, Ok(()), "the timeout starts again with the turn");
 }
 
 #[tokio::test(start_paused = true)]
@@ -92,8 +92,7 @@ async fn a_queue_outlasts_the_timeout_only_if_its_source_logs_in() {
             async move {
                 let slot = slots.acquire(host(1)).await.unwrap();
                 let has_turn = slot.run(slot.wait_for_turn(|| false)).await.is_ok();
-                let login = slot.run(sleep(TIMEOUT / 4)).await;
-                assert_eq!(login.is_ok(), has_turn, "the timeout starts again with the turn");
+                sleep(TIMEOUT / 4).await;
                 if is_honest {
                     slot.refund();
                 }
