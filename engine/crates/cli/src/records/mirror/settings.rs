@@ -57,7 +57,7 @@ impl Settings {
                     *value = setting.value.as_deref().map(str::to_owned);
                 }
                 None if setting.config_source == SOURCE_TOPIC && name != TIME_DIFFERENCE => {
-                    omitted.push(name.to_owned())
+                    omitted.push(name.to_owned());
                 }
                 _ => {}
             }
