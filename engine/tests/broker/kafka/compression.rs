@@ -143,11 +143,23 @@ fn a_varint_wider_than_32_bits_is_rejected_except_for_the_timestamp() {
 #[ignore = "slow"]
 fn concurrent_readers_of_a_highly_compressed_record_stay_within_the_budgets() {
     use walrus_testkit::eventually;
-    use walrus_testkit::process::Broker;
+    use walrus_testkit::process::{Broker, binary};
     use walrus_testkit::text::RawClient;
 
     const RECORD_BYTES: usize = 40 << 20;
-    let broker = Broker::start_with(&["--request-memory-bytes", "50000000", "--request-timeout-ms", "60000"]);
+    // Otherwise glibc keeps freed buffers in the arena of each thread, and the peak depends on how many threads ran.
+    let mut command = std::process::Command::new(binary());
+    command.env("MALLOC_MMAP_THRESHOLD_", "131072");
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let flags = ["--request-memory-bytes", "50000000", "--request-timeout-ms", "60000"];
+    let broker = Broker::start_by(command, dir.path(), &flags);
+    let peak_mib = || {
+        let status =
+            std::fs::read_to_string(format!("/proc/{}/status", broker.process.pid())).expect("the broker runs");
+        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB"));
+        peak.and_then(|peak| peak.parse::<usize>().ok()).expect("a number") >> 10
+    };
+    let idle_mib = peak_mib();
     let address = broker.address;
     let mut producer = Client::over(RawClient::connect(address));
     eventually("the topic is created", || RawClient::connect(address).call("REGISTER t") == "OK");
@@ -168,9 +180,7 @@ fn concurrent_readers_of_a_highly_compressed_record_stay_within_the_budgets() {
             });
         }
     });
-    let status = std::fs::read_to_string(format!("/proc/{}/status", broker.process.pid())).expect("the broker runs");
-    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB"));
-    let peak_mib = peak.and_then(|peak| peak.parse::<usize>().ok()).expect("a number") >> 10;
-    // 48 MiB for replies, 144 MiB for decompression, and the idle process.
-    assert!(peak_mib < 300, "the broker used {peak_mib} MiB");
+    // 48 MiB for replies and 144 MiB for decompression.
+    let added_mib = peak_mib() - idle_mib;
+    assert!(added_mib < 48 + 144, "the broker grew by {added_mib} MiB");
 }
