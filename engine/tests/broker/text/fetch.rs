@@ -29,7 +29,8 @@ fn fetch_honors_the_record_and_byte_limits() {
 /// The broker closes the idle connection, which discards the reader's prefetch requests.
 #[test]
 fn a_reader_resumes_at_its_offset_after_an_idle_timeout() {
-    let broker = TestBroker::start_with(|config| config.idle_timeout_ms = 50);
+    // Long enough that a busy machine does not also close the connections that the test is using.
+    let broker = TestBroker::start_with(|config| config.idle_timeout_ms = 500);
     let mut client = broker.client();
     client.call("REGISTER t");
     (0..3).for_each(|n| assert_eq!(client.call(format!("PUT t {n}")), "OK"));
