@@ -43,6 +43,7 @@ const SECURITY: &str = "Security";
 const TOPICS: &str = "Topics";
 const GROUPS: &str = "Consumer groups";
 const STORAGE: &str = "Storage";
+const TIERING: &str = "Tiered storage";
 const MEMORY: &str = "Memory";
 const LIMITS: &str = "Request limits and timeouts";
 
@@ -224,10 +225,23 @@ pub struct Config {
     #[arg(long, value_name = "BYTES", help_heading = TOPICS)]
     #[arg(default_value_t = Config::default().compaction_bytes_per_second)]
     pub compaction_bytes_per_second: u64,
-    /// Interval between the checks for retention and compaction.
+    /// Interval between the checks for retention, compaction and offloading.
     #[arg(long, visible_alias = "retention-check-ms", value_name = "MS")]
     #[arg(default_value_t = Config::default().monitor_check_ms, help_heading = TOPICS)]
     pub monitor_check_ms: u64,
+
+    /// Bucket for the topics with `remote.storage.enable=true`: `s3://bucket/prefix`, with the `AWS_*` variables, or
+    /// `file:///directory` on a single node. Use the same value on all nodes.
+    #[arg(long, value_name = "URL", help_heading = TIERING)]
+    pub remote_storage: Option<String>,
+    /// Maximum rate at which this node uploads segments. It reads them back at the same rate before it evicts them.
+    #[arg(long, value_name = "BYTES", help_heading = TIERING)]
+    #[arg(default_value_t = Config::default().offload_bytes_per_second)]
+    pub offload_bytes_per_second: u64,
+    /// Minimum time for which an unused object stays in the bucket. A compacted partition is uploaded again at most this
+    /// often.
+    #[arg(long, value_name = "MS", default_value_t = Config::default().remote_delete_delay_ms, help_heading = TIERING)]
+    pub remote_delete_delay_ms: u64,
 
     /// Delete cursors and committed offsets that have been unused for this long, like `offsets.retention.minutes` in
     /// Kafka; 0 keeps them forever.
@@ -370,6 +384,9 @@ impl Default for Config {
             max_partitions: 50_000,
             compaction_bytes_per_second: 200_000_000,
             monitor_check_ms: 10_000,
+            remote_storage: None,
+            offload_bytes_per_second: 100_000_000,
+            remote_delete_delay_ms: 3_600_000,
             group_retention_ms: 7 * 24 * 3_600_000,
             group_min_session_timeout_ms: 6_000,
             group_max_session_timeout_ms: 1_800_000,

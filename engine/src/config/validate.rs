@@ -33,6 +33,18 @@ impl Config {
         let partitions = 1..=PARTITIONS_MAX;
         require(partitions.contains(&self.kafka_partitions), "--kafka-partitions", "must be 1 to 10,000")?;
         require(self.max_partitions >= 1, "--max-partitions", "must be at least 1")?;
+        require(
+            !(self.has_peers() && self.remote_storage.as_ref().is_some_and(|url| url.starts_with("file:"))),
+            "--remote-storage",
+            "a directory works only on a single node, because every node reads what the others offload; use s3://",
+        )?;
+        require(self.offload_bytes_per_second >= 1, "--offload-bytes-per-second", "must be at least 1")?;
+        require(
+            (self.monitor_check_ms..=30 * 24 * 3_600_000).contains(&self.remote_delete_delay_ms)
+                || self.remote_storage.is_none(),
+            "--remote-delete-delay-ms",
+            "must be at least --monitor-check-ms, so that the nodes detect a copy of the cluster first, and at most 30 days",
+        )?;
         require(self.producer_state_bytes >= 64 << 10, "--producer-state-bytes", "must be at least 65536")?;
         require(self.group_state_bytes >= 1 << 20, "--group-state-bytes", "must be at least 1 MiB (1048576)")?;
         require(self.group_member_bytes >= 1 << 20, "--group-member-bytes", "must be at least 1 MiB (1048576)")?;

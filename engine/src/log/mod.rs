@@ -3,7 +3,7 @@
 //! ```text
 //! append ──▶ partition ──▶ store::Segment ──▶ disk
 //!                              └─▶ replication ──▶ followers
-//! read ────▶ partition ──▶ the local replica, or rpc ──▶ a remote replica
+//! read ────▶ partition ──▶ the local replica, or rpc ──▶ a remote replica, or remote_storage ──▶ the bucket
 //!
 //! lifecycle: opens, seals, recovers, repairs and deletes segments according to the metadata
 //! ```
@@ -16,8 +16,10 @@ pub mod compaction;
 mod golden;
 pub mod in_sync;
 pub mod lifecycle;
+pub mod offload;
 pub mod partition;
 pub mod read;
+pub mod remote_storage;
 pub mod replication;
 pub mod rpc;
 pub mod schedule;
@@ -29,6 +31,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use tokio::sync::watch;
+use walrus_bucket::Bucket;
 use walrus_common::histogram::Histogram;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
@@ -44,6 +47,7 @@ use self::partition::producer_budget::{self, ProducerBudget};
 use self::partition::registry::PartitionRegistry;
 use self::partition::{Offsets, Partition, Route};
 use self::read::budget::ReadBudget;
+use self::remote_storage::RemoteStorage;
 use self::replication::follower;
 use self::replication::leader::LedSegments;
 use self::replication::liveness::Liveness;
@@ -70,6 +74,8 @@ pub struct Log {
     /// Tracks the nodes that do not respond to requests.
     liveness: Liveness,
     reads: ReadBudget,
+    /// `None` without `--remote-storage`.
+    remote_storage: Option<RemoteStorage>,
     /// The metadata index up to which the reconciler has updated the partitions.
     applied_here: watch::Sender<u64>,
     /// Set once the startup cleanup has deleted obsolete segment files.
@@ -83,7 +89,7 @@ pub struct Log {
 
 impl Log {
     /// Creates the log. No task runs yet.
-    pub fn new(context: Arc<Context>, store: Store) -> Self {
+    pub fn new(context: Arc<Context>, store: Store, bucket: Option<&Bucket>) -> Self {
         let Context { config, metadata, .. } = &*context;
         let applied_here = watch::Sender::new(0);
         metadata.track_reconciler(applied_here.subscribe());
@@ -99,6 +105,7 @@ impl Log {
             led: Arc::default(),
             liveness: Liveness::default(),
             reads: ReadBudget::default(),
+            remote_storage: bucket.map(|bucket| RemoteStorage::new(bucket.folder(&metadata.member().cluster_id))),
             applied_here,
             cleaned: AtomicBool::new(false),
             catching_up: CatchUp::default(),
@@ -116,6 +123,11 @@ impl Log {
     /// Returns the local segment storage, for its health and its disk usage.
     pub fn store(&self) -> &Store {
         &self.store
+    }
+
+    /// Returns the bucket of tiered storage, if this node has one.
+    pub fn remote_storage(&self) -> Option<&RemoteStorage> {
+        self.remote_storage.as_ref()
     }
 
     /// Returns the partitions that this node knows.

@@ -1,6 +1,7 @@
 //! The buffers into which connections read their requests.
 
 pub mod decompression;
+pub mod lru;
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;

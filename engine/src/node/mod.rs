@@ -29,6 +29,7 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
+use walrus_bucket::Bucket;
 use walrus_client::protocol::metrics::HALF_OPEN_NOTICE;
 use walrus_common::address::host_port;
 use walrus_common::platform::net::DetachedListener;
@@ -47,11 +48,11 @@ use crate::config::{Config, ConfigError};
 use crate::context::Context;
 use crate::cursors::checkpoint::{Committer, commit_moved};
 use crate::cursors::expiry;
-use crate::log::Log;
 use crate::log::lifecycle::claim;
 use crate::log::lifecycle::{
     balancer, disk_full, producer_replay, readiness, reconciler, removal, repair, retention, rollover, watchdog,
 };
+use crate::log::{Log, offload};
 use crate::server::{Listener, LoginThread, peers};
 use crate::{admin, broker, server};
 
@@ -124,6 +125,18 @@ impl Node {
 
     /// Like [`Node::start`], but with the given disk and clock, so that tests can inject faults.
     pub async fn start_on(config: Config, platform: Platform) -> Result<Node, NodeError> {
+        let unusable =
+            |error: walrus_bucket::BucketError| ConfigError { flag: "--remote-storage", problem: error.to_string() };
+        let bucket = config.remote_storage.as_deref().map(Bucket::open).transpose().map_err(unusable)?;
+        Self::start_with_bucket(config, platform, bucket).await
+    }
+
+    /// Like [`Node::start_on`], but with the given bucket in place of the one that `--remote-storage` names.
+    pub async fn start_with_bucket(
+        config: Config,
+        platform: Platform,
+        bucket: Option<Bucket>,
+    ) -> Result<Node, NodeError> {
         config.validate()?;
         let topic_defaults = defaults::from_flags(&config)?;
         let security = Security::load(&config)?;
@@ -144,7 +157,7 @@ impl Node {
             }
         };
         let (broker, data_connections) = tokio::select! {
-            opened = open(config, security, platform, &listeners, peer_listener, login_runtime.clone()) => opened?,
+            opened = open(config, security, platform, bucket, &listeners, peer_listener, login_runtime.clone()) => opened?,
             never = starting => match never {},
         };
         let broker = Arc::new(broker);
@@ -198,6 +211,7 @@ impl Node {
             supervisor.spawn(Committer::run(Arc::clone(&broker.cursors))),
             supervisor.spawn(retention::run(Arc::clone(&broker.log))),
             supervisor.spawn(Arc::clone(&broker.cleaner).run()),
+            supervisor.spawn(offload::run(Arc::clone(&broker.log))),
             supervisor.spawn(expiry::run(Arc::clone(&broker.log))),
             supervisor.spawn(Arc::clone(&broker.groups).run()),
             supervisor.spawn(Arc::clone(&broker.transactions).run()),
@@ -362,6 +376,7 @@ async fn open(
     config: Config,
     security: Option<Security>,
     platform: Platform,
+    bucket: Option<Bucket>,
     listeners: &[Listener],
     peer_listener: Option<DetachedListener>,
     listener_runtime: Handle,
@@ -407,7 +422,8 @@ async fn open(
     let (metadata, data_connections) = Metadata::open(setup).await?;
     let (begun, member) = (store.clone(), metadata.member());
     exec::spawn_blocking(move || begun.begun(Some(member))).await.map_err(|_| NodeError::Aborted)?;
-    Ok((Broker::new(Log::new(Arc::new(Context::new(config, metadata)), store), security), data_connections))
+    let log = Log::new(Arc::new(Context::new(config, metadata)), store, bucket.as_ref());
+    Ok((Broker::new(log, security), data_connections))
 }
 
 /// Runs [`initialize`] and logs the result, unless the node is stopped first.

@@ -9,6 +9,16 @@ use std::cell::Cell;
 pub enum Bug {
     /// A leader acknowledges records that only it has stored.
     AckedByOne,
+    /// A reader continues at the first local segment when the bucket fails.
+    BucketErrorSkips,
+    /// A segment is evicted although its object has not been read back.
+    EvictedUnverified,
+    /// A node goes on using the bucket although it has found the token of a copy of its cluster.
+    ForeignTokenIgnored,
+    /// A new leader does not look for producers in evicted segments.
+    ReplaySkipsEvicted,
+    /// A sweep deletes the objects of an attempt that may still succeed.
+    SweepIgnoresAttempts,
     /// A recovery picks new nodes to copy to before all existing replicas have replied.
     CopiedBeforeAllReplied,
     /// A replica that may have lost its tail in a power failure does not become suspect.

@@ -24,6 +24,7 @@
 //! | | Mirrors, which keep the offsets of another log |
 //! | | Segment files that were another segment's before |
 //! | | Owners of topics, groups and transactional ids; quotas on what a user holds |
+//! | | Tiered storage: manifests, evicted segments and owner tokens |
 //! | | Quotas for client ids, addresses, request time and metadata changes |
 //!
 //! CONTRIBUTING.md describes how to put a feature behind a level.
@@ -87,6 +88,8 @@ impl Level {
     pub const FILE_REUSE: Level = Level(3);
     /// Quotas can name client ids and addresses, and limit request time, metadata changes and new connections.
     pub const KAFKA_QUOTAS: Level = Level(3);
+    /// Segments can be offloaded and evicted, and the metadata holds the cluster's tokens for its bucket.
+    pub const TIERED_STORAGE: Level = Level(3);
     /// Stored state names the user that it counts against, and quotas can limit what a user holds.
     pub const OWNERS: Level = Level(3);
 }

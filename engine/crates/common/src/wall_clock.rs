@@ -32,6 +32,11 @@ impl WallClock {
         }
     }
 
+    /// Returns the wall time, whether or not it is trusted.
+    pub fn now_ms(&self) -> u64 {
+        self.now_ms
+    }
+
     /// Returns the wall time if the clock has been steady for long enough to enforce a retention of `limit_ms`.
     pub fn trusted(&self, limit_ms: u64) -> Option<u64> {
         (self.steady_for_ms >= STEADY_MS_MAX.min(limit_ms / 8)).then_some(self.now_ms)

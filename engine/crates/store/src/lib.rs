@@ -35,6 +35,7 @@ pub mod format;
 pub mod inspect;
 mod recovery;
 mod replica;
+pub mod sealed;
 mod segment;
 mod waiters;
 mod write;

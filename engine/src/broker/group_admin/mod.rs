@@ -135,7 +135,7 @@ impl Broker {
     ) -> Result<Option<Offset>, BrokerError> {
         let time_ms = i64::try_from(time_ms).unwrap_or(i64::MAX);
         let mut search = Search::begin(&self.log, partition, time_ms..=time_ms, high_watermark);
-        while let Some(request) = search.next_read().await {
+        while let Some(request) = search.next_read().await? {
             search.scan(self.fetch(partition, request).await?).await;
         }
         Ok(search.found().map(|(_, offset)| offset))

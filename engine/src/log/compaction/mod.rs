@@ -24,7 +24,6 @@ mod rewriter;
 mod space;
 mod swap;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -33,17 +32,15 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::token_bucket::TokenBucket;
-use walrus_common::types::{Offset, PartitionId};
+use walrus_common::types::Offset;
 use walrus_common::wall_clock::WallClock;
 use walrus_metadata::state::{Compaction, PartitionIndex, PartitionInfo};
 
+pub(super) use self::swap::Claim;
 use super::Log;
 use super::partition::Partition;
 use super::partition::activity::Watcher;
-use super::schedule::Schedule;
-
-/// Maximum number of check intervals between the attempts for a partition whose passes keep failing.
-const RETRY_INTERVALS_MAX: u32 = 32;
+use super::schedule::{Retries, Schedule};
 
 /// Compacts the partitions that this node leads.
 pub struct Cleaner {
@@ -71,12 +68,6 @@ pub struct Counts {
     pub read_bytes: u64,
     /// Bytes written, counted once for all replicas.
     pub written_bytes: u64,
-}
-
-/// Delays the next attempt after a failure, because every attempt may read the whole partition.
-struct Retry {
-    intervals: u32,
-    at: Instant,
 }
 
 impl Cleaner {
@@ -120,7 +111,8 @@ impl Cleaner {
 
     async fn check_periodically(&self) {
         let interval = Duration::from_millis(self.log.context.config.monitor_check_ms);
-        let (mut clock, mut retries) = (WallClock::default(), BTreeMap::<PartitionId, Retry>::new());
+        let mut clock = WallClock::default();
+        let mut retries = Retries::new(interval);
         clock.observe(now_ms(), Instant::now());
         // Retention rolls segments over at the same interval, and a partition has no leader meanwhile.
         tokio::time::sleep(interval / 2).await;
@@ -135,20 +127,11 @@ impl Cleaner {
                 schedule.due(&self.log, now_ms(), |partition, at_ms| self.has_work(partition, at_ms, assumed_bytes));
             self.roll_over_urgent(&due).await;
             let passes = self.counts().passes;
-            retries.retain(|id, _| self.log.partitions.by_id(*id).is_some());
+            retries.forget_deleted(&self.log);
             for partition in due {
                 clock.observe(now_ms(), Instant::now());
-                let retry = retries.get(&partition.id);
-                if retry.is_some_and(|retry| Instant::now() < retry.at)
-                    || !self.is_due(&partition, Offset(u64::MAX), &clock)
-                {
-                    continue;
-                }
-                let intervals = retry.map_or(1, |retry| RETRY_INTERVALS_MAX.min(2 * retry.intervals));
-                if self.compact(&partition, &clock).await {
-                    retries.remove(&partition.id);
-                } else {
-                    retries.insert(partition.id, Retry { intervals, at: Instant::now() + interval * intervals });
+                if retries.allows(partition.id) && self.is_due(&partition, Offset(u64::MAX), &clock) {
+                    retries.record(partition.id, self.compact(&partition, &clock).await);
                 }
             }
             // A pass whose key map was full leaves work for the next one.
@@ -200,7 +183,10 @@ impl Cleaner {
 }
 
 fn is_pass_due(info: &PartitionInfo, settings: &Compaction, settled_end: Offset, clock: &WallClock) -> bool {
-    info.compaction.claim.is_none() && plan::plan(info, settings, settled_end, clock).is_some()
+    // A cluster default can make a topic compacted although it has evicted segments. The metadata rejects such passes.
+    info.compaction.claim.is_none()
+        && info.evicted().is_none()
+        && plan::plan(info, settings, settled_end, clock).is_some()
 }
 
 #[cfg(all(test, not(feature = "sim")))]

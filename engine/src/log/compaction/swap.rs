@@ -27,12 +27,15 @@ use crate::log::lifecycle::claim::{ClaimUse, incarnation, interrupted, not_ready
 use crate::log::partition::Partition;
 use crate::log::read::{ReadRequest, Records};
 
-/// This incarnation's right to replace the sealed segments of a partition. Drop it after any error.
+/// This incarnation's right to replace or to offload the sealed segments of a partition. Drop it after any error.
 pub struct Claim {
     /// The partition when it was claimed. Swaps do not update it.
     pub info: PartitionInfo,
     /// The topic's settings when the partition was claimed.
     pub config: TopicConfig,
+    /// The [version](walrus_metadata::state::TopicInfo::configured) of `config`.
+    pub configured: u64,
+    pub topic_id: PartitionId,
     log: Arc<Log>,
     partition: Arc<Partition>,
     _in_use: ClaimUse,
@@ -58,20 +61,26 @@ impl Claim {
         propose(log, id, steps, CompactionStep::Claim { holder: incarnation(log) }).await?;
         let claimed = log.context.metadata.view(|state| {
             let info = state.partition_by_id(id).filter(|info| info.compaction.steps == steps + 1)?;
-            let config = state.topic_of(info).config.clone();
-            Some((info.clone(), state.sync_quorum(&config), config))
+            let topic = state.topic_of(info);
+            Some(Claim {
+                info: info.clone(),
+                config: topic.config.clone(),
+                configured: topic.configured,
+                topic_id: topic.id,
+                log: Arc::clone(log),
+                partition: Arc::clone(partition),
+                _in_use: in_use,
+                steps: steps + 1,
+                quorum: state.sync_quorum(&topic.config),
+            })
         });
-        let (info, quorum, config) = claimed.ok_or_else(interrupted)?;
         log.wait_reconciled().await;
-        Ok(Claim {
-            info,
-            config,
-            log: Arc::clone(log),
-            partition: Arc::clone(partition),
-            _in_use: in_use,
-            steps: steps + 1,
-            quorum,
-        })
+        claimed.ok_or_else(interrupted)
+    }
+
+    /// Returns the number of steps so far, which no other claim of the partition shares.
+    pub fn steps(&self) -> u64 {
+        self.steps
     }
 
     /// Returns the end of the leading sealed segments that a quorum has fsynced. Asks only about those that start below
@@ -132,8 +141,13 @@ impl Claim {
     }
 
     /// Records a complete pass, and ends the claim. See [`walrus_metadata::state::CompactionState`].
-    pub async fn finish(mut self, cleaned_end: Offset, cleaned: Vec<Cleaned>) -> Result<(), BrokerError> {
-        self.step(CompactionStep::Finish { cleaned_end, cleaned }).await
+    pub async fn finish(self, cleaned_end: Offset, cleaned: Vec<Cleaned>) -> Result<(), BrokerError> {
+        self.end_with(CompactionStep::Finish { cleaned_end, cleaned }).await
+    }
+
+    /// Takes a step that ends the claim.
+    pub async fn end_with(mut self, step: CompactionStep) -> Result<(), BrokerError> {
+        self.step(step).await
     }
 
     /// Returns true if the claim has been released, which happens when a change of a replica set takes priority.

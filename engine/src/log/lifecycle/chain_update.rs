@@ -10,7 +10,7 @@ use walrus_metadata::state::{PartitionInfo, Phase, SegmentInfo};
 use walrus_store::Segment;
 
 use crate::log::Log;
-use crate::log::partition::{Partition, SegmentEntry};
+use crate::log::partition::{Evicted, Partition, SegmentEntry};
 
 /// How long the leader keeps replicating a sealed segment to lagging followers.
 const LINGER: Duration = Duration::from_secs(5);
@@ -29,6 +29,7 @@ pub(super) fn follow(
     let mut unwanted: Vec<SegmentUid> = Vec::new();
     partition.change(|chain| {
         chain.log_start_offset = info.first_offset();
+        chain.evicted = Evicted::of(info);
         (chain.transactions, chain.losses, chain.swaps) = (info.transactions, info.losses, info.compaction.swaps);
         let trimmed = chain.segments.partition_point(|entry| entry.number < info.segments[0].number);
         removed.extend(chain.segments.drain(..trimmed));

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use walrus_metadata::state::segment_spec::segment_spec;
-use walrus_metadata::state::{Command, Outcome, Phase, SegmentInfo};
+use walrus_metadata::state::{Command, Outcome, Phase, SegmentInfo, State};
 
 use crate::log::Log;
 use crate::log::partition::Partition;
@@ -44,7 +44,14 @@ pub async fn record(log: &Arc<Log>, partition: &Partition, info: &SegmentInfo) -
     let command = Command::RecordLoss { uid, replicas: info.replicas.clone(), count, left };
     let outcome = log.context.metadata.propose(command).await;
     // Stale: the replicas were deleted, moved or compacted since the repair was planned.
-    if !matches!(outcome, Ok(Outcome::Stale)) {
+    let is_evicted = |state: &State| {
+        state
+            .partition_by_id(partition.id)
+            .is_some_and(|info| info.evicted().is_some() && info.records_between(from, next) > 0)
+    };
+    if matches!(outcome, Ok(Outcome::Applied(_))) && log.context.metadata.view(is_evicted) {
+        tracing::warn!(partition = %partition.name, segment = %uid, "no replica is complete; reading the segment from remote storage");
+    } else if !matches!(outcome, Ok(Outcome::Stale)) {
         tracing::error!(partition = %partition.name, segment = %uid, %from, %next, "acknowledged records are lost: no replica holds them");
     }
     outcome.map_err(io::Error::other)?;

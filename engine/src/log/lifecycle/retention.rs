@@ -11,7 +11,7 @@ use walrus_common::types::Offset;
 use walrus_common::wall_clock::WallClock;
 use walrus_metadata::state::seal_times::SealTimes;
 use walrus_metadata::state::segment_spec::record_bytes;
-use walrus_metadata::state::{Command, PartitionInfo, Phase, TopicInfo};
+use walrus_metadata::state::{Command, PartitionInfo, Phase, TopicConfig, TopicInfo};
 use walrus_store::Segment;
 
 use super::{early_rollovers, rollover};
@@ -114,11 +114,11 @@ fn plan(log: &Log, partition: &Partition, clock: Option<&WallClock>) -> Option<P
         let applies = |_: &u64| !config.is_mirror();
         let by_size =
             config.effective_retention_bytes().filter(applies).and_then(|limit| too_large(info, limit, open_bytes));
-        let max_ahead_ms = config.append.max_ahead_ms.unwrap_or(TIME_AHEAD_MS_MAX as u64);
         let timed = config.effective_retention_ms().filter(applies).zip(now_ms);
-        let upto = by_size
-            .max(timed.and_then(|(limit, now_ms)| too_old(info, limit, max_ahead_ms, now_ms)))
-            .max(deleted(info));
+        // A trim would take the evicted segments with it, and those may have later timestamps. They expire first.
+        let by_age = timed.filter(|_| info.evicted().is_none());
+        let by_age = by_age.and_then(|(limit, now_ms)| too_old(info, limit, max_ahead_ms(config), now_ms));
+        let upto = by_size.max(by_age).max(deleted(info));
         // `configured` voids the trim if the retention settings change before it is applied.
         let trim = upto.map(|upto| Command::Trim { partition_id: partition.id, upto, configured: Some(*configured) });
         let is_deleted = info.last().base_offset + open.committed() <= info.log_start_offset;
@@ -141,8 +141,7 @@ pub fn expired_end(log: &Log, partition: &Partition, open: &Segment) -> Option<O
         let config = &state.topic_of(info).config;
         let by_size = config.effective_retention_bytes().and_then(|limit| too_large(info, limit, open_bytes));
         let Some(limit) = config.effective_retention_ms() else { return by_size };
-        let max_ahead_ms = config.append.max_ahead_ms.unwrap_or(TIME_AHEAD_MS_MAX as u64);
-        let sealed_end = by_size.max(too_old(info, limit, max_ahead_ms, now_ms));
+        let sealed_end = by_size.max(too_old(info, limit, max_ahead_ms(config), now_ms));
         let base_offset = info.last().base_offset;
         let is_oldest = sealed_end.unwrap_or_default().max(info.first_offset()) >= base_offset;
         if is_oldest && age(info, limit, open_time_ms, now_ms) == Age::Old {
@@ -154,7 +153,7 @@ pub fn expired_end(log: &Log, partition: &Partition, open: &Segment) -> Option<O
 }
 
 /// Returns the offset up to which segments can be trimmed while at least `limit` bytes remain.
-fn too_large(info: &PartitionInfo, limit: u64, open_bytes: u64) -> Option<Offset> {
+pub fn too_large(info: &PartitionInfo, limit: u64, open_bytes: u64) -> Option<Offset> {
     let sealed = info.segments.iter().filter_map(|segment| match segment.phase {
         Phase::Sealed { count, bytes, .. } => Some((segment.base_offset + count, record_bytes(bytes))),
         Phase::Open | Phase::Sealing { .. } => None,
@@ -168,22 +167,38 @@ fn too_large(info: &PartitionInfo, limit: u64, open_bytes: u64) -> Option<Offset
 }
 
 /// Returns the end offset of the last of the leading segments whose records are all older than `limit` milliseconds.
+pub fn too_old(info: &PartitionInfo, limit: u64, max_ahead_ms: u64, now_ms: u64) -> Option<Offset> {
+    let expired = ages(info, limit, max_ahead_ms, now_ms).take_while(|age| now_ms.saturating_sub(age.from_ms) > limit);
+    expired.last().map(|age| age.end_offset)
+}
+
+/// Returns how far ahead of the leader's clock the topic's timestamps may be.
+pub fn max_ahead_ms(config: &TopicConfig) -> u64 {
+    config.append.max_ahead_ms.unwrap_or(TIME_AHEAD_MS_MAX as u64)
+}
+
+/// The times of a sealed segment, in milliseconds since the Unix epoch.
+pub struct SegmentAge {
+    end_offset: Offset,
+    pub sealed_ms: u64,
+    /// The time from which its age counts.
+    pub from_ms: u64,
+}
+
+/// Returns the age of each sealed segment. See [`SealTimes::of`] for `limit` and `now_ms`.
 ///
 /// As in Kafka, age follows from the timestamps of the records. The seal time is used instead if they are unknown, or
 /// if a leader's clock was wrong, because that clock dates text records. For the same reason, a timestamp counts as at
 /// most `max_ahead_ms` after the seal.
-fn too_old(info: &PartitionInfo, limit: u64, max_ahead_ms: u64, now_ms: u64) -> Option<Offset> {
-    let (mut upto, mut previous_ms) = (None, 0);
-    for (segment, (end_offset, sealed_ms)) in info.segments.iter().zip(SealTimes::of(info, now_ms, limit).ended) {
+pub fn ages(info: &PartitionInfo, limit: u64, max_ahead_ms: u64, now_ms: u64) -> impl Iterator<Item = SegmentAge> {
+    let mut previous_ms = 0;
+    info.segments.iter().zip(SealTimes::of(info, now_ms, limit).ended).map(move |(segment, (end_offset, sealed_ms))| {
         let was_clock_right = segment.opened_at_ms >= previous_ms
             && matches!(segment.phase, Phase::Sealed { at_ms, .. } if at_ms == sealed_ms);
         let newest_ms = known_time(segment.max_time_ms).filter(|_| was_clock_right).unwrap_or(sealed_ms);
-        if now_ms.saturating_sub(newest_ms.min(sealed_ms.saturating_add(max_ahead_ms))) <= limit {
-            break;
-        }
-        (upto, previous_ms) = (Some(end_offset), sealed_ms);
-    }
-    upto
+        previous_ms = sealed_ms;
+        SegmentAge { end_offset, sealed_ms, from_ms: newest_ms.min(sealed_ms.saturating_add(max_ahead_ms)) }
+    })
 }
 
 /// Discards the bounds that stand for records without a timestamp, or for a batch that does not state its maximum.

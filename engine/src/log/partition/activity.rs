@@ -22,13 +22,15 @@ pub enum Watcher {
     FailedReplicas,
     Retention,
     Compaction,
+    Offload,
     Load,
     CursorExpiry,
 }
 
 impl Watcher {
     const COUNT: usize = Watcher::CursorExpiry as usize + 1;
-    const WRITES: u8 = Self::Commits.bit() | Self::Retention.bit() | Self::Compaction.bit() | Self::Load.bit();
+    const WRITES: u8 =
+        Self::Commits.bit() | Self::Retention.bit() | Self::Compaction.bit() | Self::Offload.bit() | Self::Load.bit();
 
     const fn bit(self) -> u8 {
         1 << self as u8

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use tokio::time::Instant;
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
-use walrus_metadata::state::{AppendRules, TransactionBounds};
+use walrus_metadata::state::{AppendRules, Loss, Offloaded, PartitionInfo, TransactionBounds};
 use walrus_store::Segment;
 
 use super::producer_state::Opened;
@@ -39,6 +39,33 @@ impl SegmentEntry {
     pub fn end_offset(&self) -> Offset {
         let open_end = || self.segment.as_ref().map_or(0, Segment::readable_end);
         self.base_offset + self.sealed_count.unwrap_or_else(open_end)
+    }
+}
+
+/// The records before the chain, which only the bucket has.
+pub struct Evicted {
+    pub manifest: Offloaded,
+    /// The gaps that start before the chain, in order.
+    gaps: Vec<Loss>,
+    /// The offset after the last evicted record. Only a gap can lie between it and the chain.
+    end: Offset,
+}
+
+impl Evicted {
+    /// Returns `None` if the partition has no evicted record.
+    pub fn of(info: &PartitionInfo) -> Option<Box<Self>> {
+        let manifest = *info.evicted()?;
+        let first_local = info.segments[0].base_offset;
+        let gaps: Vec<Loss> = info.lost.iter().copied().take_while(|gap| gap.from < first_local).collect();
+        let end = gaps.iter().rev().fold(first_local, |end, gap| if gap.next >= end { gap.from } else { end });
+        Some(Box::new(Evicted { manifest, gaps, end }))
+    }
+
+    /// Returns `offset`, or the end of the gaps that it is in.
+    pub fn skip_gaps(&self, offset: Offset) -> Offset {
+        self.gaps
+            .iter()
+            .fold(offset, |offset, gap| if (gap.from..gap.next).contains(&offset) { gap.next } else { offset })
     }
 }
 
@@ -107,6 +134,7 @@ pub struct LastSegment {
 pub struct Chain {
     /// Never empty, and all but the last are sealed. A gap between two segments means that records were lost.
     pub segments: VecDeque<SegmentEntry>,
+    pub evicted: Option<Box<Evicted>>,
     pub log_start_offset: Offset,
     pub writing: AppendState,
     /// This node may move the partition's cursors. Cleared when a rollover collects their final positions.
@@ -156,7 +184,7 @@ impl Chain {
         // Both only grow, so in this order the readable end cannot be past the high watermark.
         let readable_end = last.end_offset();
         let committed = last.segment.as_ref().map_or(0, Segment::committed);
-        let sealed_end = self.segments.iter().nth_back(1).map(SegmentEntry::end_offset).unwrap_or_default();
+        let sealed_end = self.end_before(self.segments.len() - 1).unwrap_or_default();
         Offsets {
             log_start_offset: self.log_start_offset,
             high_watermark: readable_end.max(last.base_offset + committed),
@@ -173,15 +201,28 @@ impl Chain {
 
     pub(super) fn opened_at(&self, index: usize) -> Opened {
         let entry = &self.segments[index];
-        let before = index.checked_sub(1).map(|before| self.segments[before].end_offset());
-        let after_loss = before.is_some_and(|end| end < entry.base_offset);
+        let after_loss = self.end_before(index).is_some_and(|end| end < entry.base_offset);
         Opened { number: entry.number, base_offset: entry.base_offset, after_loss }
     }
 
+    /// Returns the end of the segment that precedes the one at `index`, unless that was deleted.
+    fn end_before(&self, index: usize) -> Option<Offset> {
+        match index.checked_sub(1) {
+            Some(before) => Some(self.segments[before].end_offset()),
+            None => self.evicted.as_ref().map(|evicted| evicted.end),
+        }
+    }
+
+    /// Returns the offset of the first record at or after `offset`, if that record is evicted and not deleted.
+    pub fn evicted_record(&self, offset: Offset) -> Option<Offset> {
+        let evicted = self.evicted.as_ref().filter(|evicted| (self.log_start_offset..evicted.end).contains(&offset))?;
+        Some(evicted.skip_gaps(offset))
+    }
+
     /// Returns the segment and offset of the first record at or after `offset`, skipping gaps. Offsets at or past the
-    /// high watermark map to the last segment. Returns `None` before the log start offset.
+    /// high watermark map to the last segment. Returns `None` before the log start offset, and if that record is evicted.
     pub fn locate(&self, offset: Offset) -> Option<(&SegmentEntry, Offset)> {
-        if offset < self.log_start_offset {
+        if offset < self.log_start_offset || self.evicted_record(offset).is_some() {
             return None;
         }
         let next = self.segments.partition_point(|entry| entry.base_offset <= offset);

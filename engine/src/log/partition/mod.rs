@@ -27,7 +27,7 @@ use walrus_store::{Segment, Summary};
 
 use self::activity::{Activities, Activity};
 pub use self::chain::{AppendState, LastSegment, Offsets, Route};
-pub(super) use self::chain::{Chain, SegmentEntry};
+pub(super) use self::chain::{Chain, Evicted, SegmentEntry};
 use self::cursors::Cursors;
 use self::producer_state::Producers;
 use self::traffic::Traffic;
@@ -90,6 +90,7 @@ impl Partition {
             activity: activities.register(info.id),
             chain: RwLock::new(Chain {
                 segments: VecDeque::from([entry]),
+                evicted: Evicted::of(info),
                 log_start_offset: info.first_offset(),
                 writing: AppendState::RollingOver,
                 cursors_here: false,
@@ -255,7 +256,13 @@ impl Partition {
     /// Returns the offset at which a read from `offset` starts, which is a later one if `offset` is in a gap. Returns
     /// `None` before the log start offset.
     pub fn skip_gap(&self, offset: Offset) -> Option<Offset> {
-        self.chain().locate(offset).map(|(_, start)| start)
+        let chain = self.chain();
+        chain.evicted_record(offset).or_else(|| chain.locate(offset).map(|(_, start)| start))
+    }
+
+    /// Returns true if a read from `offset` starts at a record that only the bucket has.
+    pub fn is_evicted(&self, offset: Offset) -> bool {
+        self.chain().evicted_record(offset).is_some()
     }
 
     pub fn last_segment(&self) -> LastSegment {

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! Log::read ─▶ may_serve ─▶ sources ─┬─▶ local: this node's replicas
-//!                  │           ▲     └─▶ remote: a sealed segment on another node
+//!                  │           ▲     ├─▶ remote: a sealed segment on another node
+//!                  │           │     └─▶ evicted: a segment that only the bucket has
 //!                  └─────▶ committed ──▶ last_stable: the transaction indexes
 //! ```
 //!
@@ -12,6 +13,7 @@
 pub(super) mod budget;
 mod committed;
 pub mod corruption;
+pub(super) mod evicted;
 pub(super) mod for_peers;
 pub(super) mod last_stable;
 mod local;
@@ -166,13 +168,18 @@ async fn read_sources(
         // The response is full and needs only the offsets, so no other node should be asked.
         return Ok(Records::none(request.offset));
     }
-    match local::read(&log.reads, partition, request).await {
+    let result = match local::read(&log.reads, partition, request).await {
         // A forwarding node reads a sealed segment itself, unless it has to wait here for an open transaction in it.
         Err(SourceError::Elsewhere { sealed: Some(number), rejection })
             if request.reader != Reader::Forwarded || partition.is_transactional() =>
         {
             Box::pin(remote::read(log, partition, number, request, rejection)).await
         }
+        result => result,
+    };
+    match result {
+        // Checking afterwards also covers a segment that was evicted during the read.
+        Err(_) if partition.is_evicted(request.offset) => Box::pin(evicted::read(log, partition, request)).await,
         result => result,
     }
 }

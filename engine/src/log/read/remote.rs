@@ -10,7 +10,7 @@ use walrus_metadata::state::State;
 use walrus_store::Summary;
 
 use super::local::SourceError;
-use super::{ReadRequest, Records};
+use super::{ReadRequest, Records, evicted};
 use crate::budget::turns::{self, Queue};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
@@ -127,8 +127,8 @@ pub enum Needs {
     Transactions,
 }
 
-/// Returns a summary of a segment's first `count` records from any replica. If no replica that responds has one, the
-/// result describes fewer records or none, and the caller must read the rest.
+/// Returns a summary of a segment's first `count` records from any replica, or from the bucket if it is evicted.
+/// If none that responds has one, the result describes fewer records or none, and the caller must read the rest.
 pub async fn summary_anywhere(
     log: &Arc<Log>,
     partition: &Partition,
@@ -161,6 +161,11 @@ pub async fn summary_anywhere(
                 Err(_) => log.liveness.record(node_id, false),
             }
         }
+    }
+    if best.end() < count
+        && let Some(summary) = Box::pin(evicted::summary(log, partition, uid)).await
+    {
+        return usable(summary);
     }
     best
 }

@@ -19,10 +19,10 @@ use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::exec;
 use walrus_common::records::kafka;
 use walrus_common::types::{Offset, SegmentUid};
-use walrus_metadata::state::{Phase, seal_times};
+use walrus_metadata::state::{Offloaded, Phase, seal_times};
 
 use super::remote::{Needs, summary_anywhere};
-use super::{ReadRequest, Records};
+use super::{ReadRequest, Records, evicted};
 use crate::error::BrokerError;
 use crate::log::Log;
 use crate::log::partition::Partition;
@@ -54,7 +54,7 @@ async fn search_here(
     times: RangeInclusive<i64>,
 ) -> Result<Option<Found>, BrokerError> {
     let mut search = Search::begin(log, partition, times, partition.offsets().high_watermark);
-    while let Some(request) = search.next_read().await {
+    while let Some(request) = search.next_read().await? {
         match log.read(partition, request).await {
             Ok(read) => search.scan(read.records).await,
             // The next read skips the records that were deleted meanwhile.
@@ -74,8 +74,17 @@ struct Candidate {
     /// No record in the range is better. Includes the start of the range.
     rank: Rank,
     end: Offset,
-    /// The segment's file, if the range is an entire one whose summary has not been consulted yet.
-    segment: Option<SegmentUid>,
+    kind: Kind,
+}
+
+/// What tells more about a range.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Kind {
+    Records,
+    /// The range is an entire segment, whose summary has not been consulted yet.
+    Segment(SegmentUid),
+    /// The range has all evicted segments, which the manifest lists.
+    Evicted,
 }
 
 /// A search whose caller reads the records, so that they can come from another node.
@@ -84,6 +93,8 @@ pub struct Search<'a> {
     partition: &'a Partition,
     times: RangeInclusive<i64>,
     candidates: BinaryHeap<Candidate>,
+    /// The manifest for [`Kind::Evicted`].
+    evicted: Option<Offloaded>,
     best: Option<Found>,
     /// Holds a decoder only while a read that needed one is repeated.
     permit: DecoderPermit,
@@ -99,42 +110,54 @@ impl<'a> Search<'a> {
         high_watermark: Offset,
     ) -> Self {
         let (candidates, permit) = (BinaryHeap::new(), DecoderPermit::default());
-        let mut search = Search { log, partition, times, candidates, best: None, permit };
+        let mut search = Search { log, partition, times, candidates, evicted: None, best: None, permit };
         log.context.metadata.view(|state| {
             let Some(info) = state.partition_by_id(partition.id) else { return };
+            if let Some(evicted) = info.evicted() {
+                search.evicted = Some(*evicted);
+                search.add(evicted.start..info.segments[0].base_offset, evicted.max_time_ms, Kind::Evicted);
+            }
             for (segment, max_ms) in info.segments.iter().zip(seal_times::max_times(info, now_ms())) {
                 let end = match segment.phase {
                     Phase::Sealed { count, .. } => high_watermark.min(segment.base_offset + count),
                     Phase::Open | Phase::Sealing { .. } => high_watermark,
                 };
-                search.add(segment.base_offset..end, max_ms, Some(segment.uid(info.id)));
+                search.add(segment.base_offset..end, max_ms, Kind::Segment(segment.uid(info.id)));
             }
         });
         search
     }
 
     /// Returns the next read, whose result must be passed to [`Search::scan`], or `None` if the search is complete.
-    pub async fn next_read(&mut self) -> Option<ReadRequest> {
-        loop {
-            let &Candidate { rank: (max_ms, Reverse(start)), end, segment } = self.candidates.peek()?;
-            if !self.beats(self.best, (max_ms, start)) {
-                return None;
-            }
+    /// Fails with a retriable error if it needs the manifest, and the bucket does not return it.
+    pub async fn next_read(&mut self) -> Result<Option<ReadRequest>, BrokerError> {
+        while let Some(&Candidate { rank: (max_ms, Reverse(start)), end, kind }) = self.candidates.peek()
+            && self.beats(self.best, (max_ms, start))
+        {
             let log_start = self.partition.offsets().log_start_offset;
-            if segment.is_none() && start >= log_start {
-                return Some(ReadRequest::batches(start, end - start, READ_BYTES));
+            if kind == Kind::Records && start >= log_start {
+                return Ok(Some(ReadRequest::batches(start, end - start, READ_BYTES)));
             }
             self.candidates.pop();
-            if let Some(uid) = segment {
-                let summary = summary_anywhere(self.log, self.partition, uid, end - start, Needs::Times).await;
-                for (block, max_ms) in summary.time_blocks() {
-                    self.add(start + block.start..start + block.end, max_ms, None);
+            match kind {
+                Kind::Records => self.add(log_start..end, max_ms, Kind::Records),
+                Kind::Segment(uid) => {
+                    let summary = summary_anywhere(self.log, self.partition, uid, end - start, Needs::Times).await;
+                    for (block, max_ms) in summary.time_blocks() {
+                        self.add(start + block.start..start + block.end, max_ms, Kind::Records);
+                    }
+                    self.add(start + summary.end()..end, max_ms, Kind::Records);
                 }
-                self.add(start + summary.end()..end, max_ms, None);
-            } else {
-                self.add(log_start..end, max_ms, None);
+                Kind::Evicted => {
+                    let offloaded = self.evicted.expect("the candidate came with its manifest");
+                    let manifest = evicted::manifest(self.log, self.partition, &offloaded).await?;
+                    for segment in manifest.segments_from(log_start).iter().take_while(|it| it.base_offset < end) {
+                        self.add(segment.offsets(), segment.max_time_ms, Kind::Segment(segment.uid(self.partition.id)));
+                    }
+                }
             }
         }
+        Ok(None)
     }
 
     /// Examines the result of the read that [`Search::next_read`] returned.
@@ -152,7 +175,7 @@ impl<'a> Search<'a> {
         self.best = best;
         self.candidates.pop();
         if read.count > 0 {
-            self.add(read.next_offset..end, max_ms, None);
+            self.add(read.next_offset..end, max_ms, Kind::Records);
         }
     }
 
@@ -161,9 +184,9 @@ impl<'a> Search<'a> {
         self.best
     }
 
-    fn add(&mut self, offsets: Range<Offset>, max_ms: i64, segment: Option<SegmentUid>) {
+    fn add(&mut self, offsets: Range<Offset>, max_ms: i64, kind: Kind) {
         if !offsets.is_empty() && max_ms >= *self.times.start() {
-            self.candidates.push(Candidate { rank: self.rank((max_ms, offsets.start)), end: offsets.end, segment });
+            self.candidates.push(Candidate { rank: self.rank((max_ms, offsets.start)), end: offsets.end, kind });
         }
     }
 
@@ -232,7 +255,7 @@ mod tests {
         let (log, partition) = (node.log(), node.log().partitions.get("t").expect("is there"));
         node.runtime.block_on(async {
             let (mut search, mut reads) = (Search::begin(log, &partition, times, partition.offsets().readable_end), 0);
-            while let Some(request) = search.next_read().await {
+            while let Some(request) = search.next_read().await.expect("needs no bucket") {
                 search.scan(log.read(&partition, request).await.expect("is readable").records).await;
                 reads += 1;
             }

@@ -1,4 +1,5 @@
-//! Decides which partitions a periodic task must visit. Retention, compaction and cursor expiry each have a schedule.
+//! Decides which partitions a periodic task must visit. Retention, compaction, offloading and cursor expiry each have a
+//! schedule.
 //!
 //! A partition that this node leads is *awake*, and is checked in every round, until the task has no work for it. It
 //! then sleeps until its metadata changes, it [is used](super::partition::activity), or its deadline comes.
@@ -10,7 +11,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
+use tokio::time::Instant;
 use walrus_common::types::PartitionId;
 use walrus_metadata::state::PartitionsVersion;
 
@@ -20,6 +23,8 @@ use super::partition::activity::Watcher;
 
 /// All partitions wake up at this interval, which bounds the harm of a missed event. Later deadlines are not stored.
 const SWEEP_INTERVAL_MS: u64 = 3_600_000;
+/// Maximum number of rounds between the attempts for a partition whose passes keep failing.
+const RETRY_ROUNDS_MAX: u32 = 32;
 
 /// The partitions that one task has to visit. Times are in milliseconds since the Unix epoch.
 pub struct Schedule {
@@ -126,6 +131,35 @@ impl Schedule {
         let halve = |span_ms: &u64| Some(span_ms / 2).filter(|half| *half > log.context.config.monitor_check_ms);
         let spans = std::iter::successors(Some(self.next_sweep_ms - now_ms), halve);
         spans.map(|span_ms| now_ms + span_ms).find(|at_ms| !has_work(*at_ms))
+    }
+}
+
+/// Delays the next pass over a partition after a failure, because every attempt may read much of the partition.
+pub struct Retries {
+    round: Duration,
+    /// The length of the current delay in rounds, and its end.
+    delays: BTreeMap<PartitionId, (u32, Instant)>,
+}
+
+impl Retries {
+    /// `round` is the first delay. Each further failure doubles it.
+    pub fn new(round: Duration) -> Self {
+        Retries { round, delays: BTreeMap::new() }
+    }
+
+    pub fn allows(&self, id: PartitionId) -> bool {
+        self.delays.get(&id).is_none_or(|(_, end)| Instant::now() >= *end)
+    }
+
+    pub fn record(&mut self, id: PartitionId, has_succeeded: bool) {
+        let rounds = self.delays.remove(&id).map_or(1, |(rounds, _)| RETRY_ROUNDS_MAX.min(2 * rounds));
+        if !has_succeeded {
+            self.delays.insert(id, (rounds, Instant::now() + self.round * rounds));
+        }
+    }
+
+    pub fn forget_deleted(&mut self, log: &Log) {
+        self.delays.retain(|id, _| log.partitions.by_id(*id).is_some());
     }
 }
 

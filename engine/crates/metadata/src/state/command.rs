@@ -8,7 +8,9 @@ use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
 use walrus_security::Secret;
 use walrus_security::access::Change;
 
-use super::{CompactionStep, CursorInfo, Incarnation, NodeInfo, Replica, SecurityMode, SettingValues, TopicConfig};
+use super::{
+    CompactionStep, CursorInfo, Incarnation, NodeInfo, OwnerToken, Replica, SecurityMode, SettingValues, TopicConfig,
+};
 
 /// Identifies a segment at an epoch. A command that names an outdated epoch is stale.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -225,7 +227,8 @@ pub enum Command {
         /// The new replica set. Each replica is complete, verified and fsynced.
         to: Vec<Replica>,
     },
-    /// Records that no replica of a sealed segment holds more than its first `left` records.
+    /// Records that no replica of a sealed segment holds more than its first `left` records. If the bucket has the
+    /// segment, nothing is lost: it is evicted instead, with the segments before it.
     RecordLoss {
         uid: SegmentUid,
         /// The replicas that were inspected. Must equal the segment's replica set.
@@ -235,24 +238,26 @@ pub enum Command {
         /// Number of surviving records, counted from the start of the segment.
         left: u64,
     },
-    /// Removes the sealed segments that end at or below an offset.
+    /// Deletes the sealed or evicted segments that end at or below an offset.
     Trim {
         #[serde(rename = "topic_id")]
         partition_id: PartitionId,
-        /// First offset to keep (rounded down to a segment's start).
+        /// First offset to keep (rounded down to a segment's start, unless that segment is evicted).
         upto: Offset,
         /// Version of the settings on which the decision was based. The command is stale if they have changed since,
         /// because the new retention may keep the segments. `None` trims unconditionally.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         configured: Option<u64>,
     },
-    /// Takes one step of a compaction pass.
+    /// Takes one step of a pass that compacts or offloads a partition.
     Compact {
         partition_id: PartitionId,
         /// The expected [`CompactionState::steps`](crate::state::CompactionState::steps).
         steps: u64,
         step: CompactionStep,
     },
+    /// Commits the next token that the cluster writes to its bucket. Stale unless it follows the current one.
+    RenewOwnerToken { token: OwnerToken },
     /// Advances cursors within their current generation.
     CommitCursors { commits: Vec<CursorCommit> },
     /// Deletes consumer groups. A group whose cursor differs from the given one has been used since, and is kept.

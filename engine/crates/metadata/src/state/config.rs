@@ -23,6 +23,8 @@ pub const OWNER: &str = "walrus.owner";
 const SEGMENTS_KEPT_MIN: u64 = 8;
 /// Compaction never reaches the open segment. Unless a topic chooses an age, that rolls over after a week, as in Kafka.
 const COMPACTED_SEGMENT_MS: u64 = 7 * 24 * 3_600_000;
+/// Only sealed segments are offloaded. Unless a topic chooses an age, the bucket lacks about this much of a quiet one.
+const TIERED_SEGMENT_MS: u64 = 3_600_000;
 
 /// Settings of a topic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -127,6 +129,15 @@ pub struct Compaction {
     pub max_lag_ms: Option<u64>,
 }
 
+/// The settings of a topic whose sealed segments are offloaded to the bucket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Tiering {
+    /// Offloaded segments whose records are older than this are evicted. `None`: no limit.
+    pub local_retention_ms: Option<u64>,
+    /// The oldest offloaded segments are evicted while the chain is larger than this. `None`: no limit.
+    pub local_retention_bytes: Option<u64>,
+}
+
 fn one() -> u32 {
     1
 }
@@ -225,7 +236,28 @@ impl TopicConfig {
         })
     }
 
-    fn has_compact_policy(&self) -> bool {
+    /// Returns the tiering settings, or `None` if no segments are offloaded or evicted. Those that are in the bucket
+    /// stay readable all the same. `remote.storage.enable` is rejected below [`Level::TIERED_STORAGE`].
+    pub fn tiering(&self) -> Option<Tiering> {
+        // A negative limit parses to `None`. That is right for −2 too: what the total limit deletes needs no eviction.
+        let limit = |name| self.parsed(name).filter(|_| !self.has_compact_policy());
+        (self.is_true("remote.storage.enable") && !self.is_true("remote.log.copy.disable")).then(|| Tiering {
+            local_retention_ms: limit("local.retention.ms"),
+            local_retention_bytes: limit("local.retention.bytes"),
+        })
+    }
+
+    /// Returns true if tiering is off, and the user has agreed that this deletes what is in the bucket.
+    pub fn discards_offloaded(&self) -> bool {
+        !self.is_true("remote.storage.enable") && self.is_true("remote.log.delete.on.disable")
+    }
+
+    fn is_true(&self, name: &str) -> bool {
+        self.value(name) == Some("true")
+    }
+
+    /// Returns true if the cleanup policy has `compact`.
+    pub fn has_compact_policy(&self) -> bool {
         self.value("cleanup.policy").is_some_and(|policy| policy.split(',').any(|item| item == "compact"))
     }
 
@@ -238,12 +270,13 @@ impl TopicConfig {
     }
 
     /// Returns the size at which a segment rolls over. A size that comes from `--max-segment-bytes` shrinks to a
-    /// fraction of `retention_bytes`.
+    /// fraction of the size that stays on disk.
     pub fn effective_segment_bytes(&self) -> u64 {
         if let Some(bytes) = self.inherited.get(SEGMENT_BYTES).and_then(|bytes| bytes.parse().ok()) {
             return bytes;
         }
-        match self.effective_retention_bytes() {
+        let local = self.tiering().and_then(|tiering| tiering.local_retention_bytes);
+        match local.into_iter().chain(self.effective_retention_bytes()).min() {
             Some(kept) if !self.overrides.contains_key(SEGMENT_BYTES) => {
                 // Otherwise a user could make each of its batches cost a rollover and a trim.
                 let floor = if self.owner.is_some() { Self::SMALL_SEGMENT_BYTES } else { 1 };
@@ -253,11 +286,16 @@ impl TopicConfig {
         }
     }
 
-    /// Returns the age at which a segment rolls over. The default is a fraction of the retention time, and at most
-    /// a week with the policy `compact`.
+    /// Returns the age at which a segment rolls over. The default is a fraction of the time that records stay on disk,
+    /// at most a week with the policy `compact`, and at most an hour with tiering.
     pub fn effective_segment_ms(&self) -> Option<u64> {
         let for_compaction = || self.has_compact_policy().then_some(COMPACTED_SEGMENT_MS);
-        self.segment_ms.or_else(|| self.retention_step_ms().into_iter().chain(for_compaction()).min())
+        let for_tiering = || {
+            let kept_ms = self.tiering()?.local_retention_ms.unwrap_or(u64::MAX);
+            Some((kept_ms / SEGMENTS_KEPT_MIN).clamp(1, TIERED_SEGMENT_MS))
+        };
+        self.segment_ms
+            .or_else(|| [self.retention_step_ms(), for_compaction(), for_tiering()].into_iter().flatten().min())
     }
 
     /// Returns how much time a segment may span without delaying the deletion of its first records too long, or `None`

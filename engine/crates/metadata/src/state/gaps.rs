@@ -51,13 +51,19 @@ impl TopicConfig {
 impl State {
     pub(super) fn record_loss(&mut self, uid: SegmentUid, replicas: &[Replica], count: u64, left: u64) -> Outcome {
         let changed = self.commands;
-        let Some(partition) = self.partitions.get_mut(&uid.partition_id) else { return Outcome::Stale };
+        let Some(partition) = self.partition_by_id(uid.partition_id) else { return Outcome::Stale };
+        let evictable = partition.segments_below(partition.evictable_end(&self.topic_of(partition).config));
+        let partition = self.partitions.get_mut(&uid.partition_id).expect("the partition was just found");
         let meant = partition.segments.index_of_file(uid).filter(|index| {
             let segment = &partition.segments[*index];
             matches!(segment.phase, Phase::Sealed { count: is, .. } if is == count) && segment.replicas == replicas
         });
         let Some(index) = meant.filter(|_| left < count) else { return Outcome::Stale };
-        partition.truncate_sealed(index, left);
+        if index < evictable {
+            partition.segments.trim(index + 1);
+        } else {
+            partition.truncate_sealed(index, left);
+        }
         partition.changed = changed;
         Outcome::Applied(vec![true])
     }
@@ -66,7 +72,7 @@ impl State {
 impl PartitionInfo {
     /// Returns the first offset that retention has not deleted. Data loss does not advance it.
     pub fn first_offset(&self) -> Offset {
-        let first = self.segments[0].base_offset;
+        let first = self.stored_from();
         self.lost.first().map_or(first, |loss| loss.from.min(first)).max(self.log_start_offset)
     }
 
@@ -114,7 +120,7 @@ impl PartitionInfo {
     /// Drops the gaps that retention has passed. A gap that ends where the first segment begins is kept: a consumer
     /// that had read everything is positioned at its start, and must still be able to continue.
     pub(crate) fn drop_passed_gaps(&mut self) {
-        let mut first = self.segments[0].base_offset;
+        let mut first = self.stored_from();
         let passed = self.lost.iter().rposition(|loss| {
             let is_passed = loss.next < first;
             first = first.min(loss.from);

@@ -19,6 +19,7 @@ pub mod fixtures;
 mod gaps;
 pub(crate) mod level;
 mod nodes;
+mod offload;
 mod owners;
 mod partition;
 mod partitions;
@@ -41,11 +42,12 @@ use walrus_security::access::Access;
 
 pub use self::command::{Closing, Command, ConfigChange, CursorCommit, CursorMove, Outcome, Placement, SegmentAt};
 pub use self::compaction::{CLEANED_MAX, Cleaned, CompactionClaim, CompactionState, CompactionStep};
-pub use self::config::{AppendRules, Compaction, Mirror, OWNER, SEGMENT_BYTES, TopicConfig};
+pub use self::config::{AppendRules, Compaction, Mirror, OWNER, SEGMENT_BYTES, Tiering, TopicConfig};
 pub use self::cursors::CursorInfo;
 pub use self::defaults::{INTERNAL_TOPICS, REPLICATION_FACTOR, SettingValues, TopicDefaults};
 pub use self::gaps::Loss;
 pub use self::nodes::{DEFAULT_LISTENER, NodeInfo};
+pub use self::offload::{Attempt, Offloaded, OldestSegment, OwnerToken, OwnerTokens};
 pub use self::owners::{Held, OwnerIndex};
 use self::partition::open_segment;
 pub use self::partition::{PartitionInfo, Phase, Replica, SegmentInfo};
@@ -104,6 +106,9 @@ pub struct State {
     pub access: Access,
     #[serde(default, skip_serializing_if = "is_default")]
     pub topic_defaults: TopicDefaults,
+    /// Identifies this cluster in its bucket.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub owner_tokens: OwnerTokens,
 }
 
 impl State {
@@ -161,6 +166,7 @@ impl State {
                 }
             }
             Command::Compact { partition_id, steps, step } => self.compact(*partition_id, *steps, step),
+            Command::RenewOwnerToken { token } => self.renew_owner_token(*token),
             Command::CommitCursors { commits } => {
                 Outcome::Applied(commits.iter().map(|commit| self.commit_cursors(commit)).collect())
             }

@@ -9,8 +9,8 @@ use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid, parti
 use super::cursors::{CursorInfo, move_cursors};
 use super::survivor::SEGMENTS_SKIPPED;
 use super::{
-    Closing, CompactionState, Incarnation, Loss, Outcome, Placement, SegmentAt, Segments, State, TopicConfig,
-    TransactionBounds,
+    Closing, CompactionState, Incarnation, Loss, Offloaded, Outcome, Placement, SegmentAt, Segments, State,
+    TopicConfig, TransactionBounds,
 };
 
 /// The location of one replica. It includes the disk id, because a node that returns with a new disk no longer has the
@@ -98,6 +98,11 @@ impl SegmentInfo {
         SegmentUid::rewritten(partition_id, self.number, self.rewrite)
     }
 
+    /// Returns the offset after the last record, or `None` if the segment is not sealed.
+    pub fn sealed_end(&self) -> Option<Offset> {
+        if let Phase::Sealed { count, .. } = self.phase { Some(self.base_offset + count) } else { None }
+    }
+
     pub fn is_sealed(&self) -> bool {
         matches!(self.phase, Phase::Sealed { .. })
     }
@@ -121,7 +126,8 @@ pub struct PartitionInfo {
     /// commit for a deleted group has no effect.
     #[serde(default)]
     pub first_generation: u64,
-    /// Records below this offset were deleted by `DeleteRecords`, although their segment may still exist.
+    /// Records below this offset are deleted, although their segment may still exist. `DeleteRecords` raises it, and so
+    /// does retention once the partition has a manifest.
     #[serde(default)]
     #[serde(rename = "kept_from")]
     pub log_start_offset: Offset,
@@ -141,6 +147,9 @@ pub struct PartitionInfo {
     /// The last segment dates from before a forced recovery, and may have had successors that only lost nodes knew.
     #[serde(default, skip_serializing_if = "is_default")]
     pub skips_ahead: bool,
+    /// The current manifest in the bucket. `None` if nothing was offloaded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub offloaded: Option<Box<Offloaded>>,
 }
 
 impl PartitionInfo {
@@ -159,7 +168,8 @@ impl PartitionInfo {
     #[must_use]
     pub fn with_segments(&self, segments: Segments) -> Self {
         let (topic, cursors, lost) = (self.topic.clone(), self.cursors.clone(), self.lost.clone());
-        PartitionInfo { topic, segments, cursors, lost, compaction: self.compaction.clone(), ..*self }
+        let compaction = self.compaction.clone();
+        PartitionInfo { topic, segments, cursors, lost, compaction, offloaded: self.offloaded.clone(), ..*self }
     }
 
     /// Returns the cursor of a group, or the initial cursor if the group is new.

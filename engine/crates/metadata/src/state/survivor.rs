@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use walrus_common::types::{Epoch, NodeId, PartitionId, SegmentUid};
 
-use super::{Closing, Loss, NodeInfo, PartitionInfo, Phase, Placement, Replica, SegmentAt, State};
+use super::{Closing, Loss, NodeInfo, OwnerTokens, PartitionInfo, Phase, Placement, Replica, SegmentAt, State};
 
 /// Offsets that are skipped beyond the last known segment. The old cluster may have written any number of further
 /// segments, and skipped a billion offsets after each possible loss.
@@ -55,6 +55,7 @@ impl State {
         self.declared_dead = self.nodes.keys().copied().filter(|node_id| !kept.contains(node_id)).collect();
         self.leaving = self.declared_dead.clone();
         self.commands += COMMANDS_SKIPPED;
+        self.leave_bucket();
         let ids: Vec<PartitionId> = self.partitions.keys().copied().collect();
         for id in ids {
             let partition = self.partitions.get_mut(&id).expect("the id was just listed");
@@ -68,6 +69,15 @@ impl State {
                 // The failure detector names a recoverer.
                 last.phase = Phase::Sealing { recoverer: NodeId::NONE, recoverer_incarnation: 0 };
             });
+        }
+    }
+
+    /// Forgets what the old cluster has offloaded. The new one has another id, and so another folder in the bucket.
+    fn leave_bucket(&mut self) {
+        self.owner_tokens = OwnerTokens::default();
+        let offloaded = self.partitions.values().filter(|partition| partition.offloaded.is_some());
+        for id in offloaded.map(|partition| partition.id).collect::<Vec<_>>() {
+            self.partitions.get_mut(&id).expect("the id was just listed").drop_offloaded();
         }
     }
 
@@ -85,6 +95,7 @@ impl State {
         self.nodes = BTreeMap::from([(node_id, info)]);
         self.leaving.clear();
         self.declared_dead.clear();
+        self.leave_bucket();
         // The traces are sorted, so each partition ends up with its highest segment number.
         let traces = held.files.keys().chain(&held.fenced).map(|uid| (uid.partition_id, uid.position()));
         let highest: BTreeMap<PartitionId, u64> = traces.collect::<BTreeSet<_>>().into_iter().collect();

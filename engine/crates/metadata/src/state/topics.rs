@@ -6,7 +6,7 @@ use std::iter;
 use serde::{Deserialize, Serialize};
 use walrus_common::types::{Offset, PartitionId};
 
-use super::{ConfigChange, Outcome, PartitionInfo, Phase, Placement, State, TopicConfig, open_segment};
+use super::{ConfigChange, Outcome, PartitionInfo, Placement, State, TopicConfig, open_segment};
 
 /// A topic: its settings and its partitions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,15 +92,15 @@ impl State {
     pub(crate) fn trim(&mut self, partition_id: PartitionId, upto: Offset) -> Outcome {
         let changed = self.commands;
         let Some(partition) = self.partitions.get_mut(&partition_id) else { return Outcome::Stale };
-        let expired = partition
-            .segments
-            .iter()
-            .take_while(
-                |segment| matches!(segment.phase, Phase::Sealed { count, .. } if segment.base_offset + count <= upto),
-            )
-            .count();
-        if expired == 0 {
-            return Outcome::Stale;
+        let expired = partition.segments_below(upto);
+        let end = match expired.checked_sub(1).map(|last| &partition.segments[last]) {
+            Some(last) => last.sealed_end().expect("only sealed segments expire"),
+            None if partition.evicted().is_some() => upto.min(partition.segments[0].base_offset),
+            None => return Outcome::Stale,
+        };
+        if partition.offloaded.is_some() {
+            // Otherwise the segments would count as evicted for as long as the manifest lists them.
+            partition.log_start_offset = partition.log_start_offset.max(end);
         }
         partition.segments.trim(expired);
         partition.drop_passed_gaps();
@@ -124,6 +124,7 @@ impl State {
                 lost: Vec::new(),
                 losses: 0,
                 skips_ahead: false,
+                offloaded: None,
                 transactions: None,
                 compaction: super::CompactionState::default(),
                 changed: number,
@@ -174,7 +175,11 @@ impl State {
         topic.config.inherit(&self.topic_defaults.for_topic(name));
         topic.configured = self.commands;
         for id in &topic.partitions {
-            self.partitions.get_mut(id).expect("a topic's partitions exist").changed = self.commands;
+            let partition = self.partitions.get_mut(id).expect("a topic's partitions exist");
+            partition.changed = self.commands;
+            if partition.offloaded.is_some() && topic.config.discards_offloaded() {
+                partition.drop_offloaded();
+            }
         }
     }
 

@@ -144,14 +144,14 @@ fn corrupt(segment: &Inner, first_index: u64, end_index: u64, reason: &str) -> S
 }
 
 /// Trims batches to the requested range and limits.
-pub(super) struct Cut {
+pub(crate) struct Cut {
     from: u64,
     /// The index after the last record that was added.
     next: u64,
     limit: u64,
     records_left: u64,
     bytes_left: usize,
-    pub(super) out: Vec<ReadBatch>,
+    pub(crate) out: Vec<ReadBatch>,
     /// The part of the file that holds the verified batches.
     pub(super) verified: Option<Range<u64>>,
     /// The record index and position of the batch at which the next read will start.
@@ -159,6 +159,20 @@ pub(super) struct Cut {
 }
 
 impl Cut {
+    /// Starts a read at the record `from`, which returns no record at or past `limit`.
+    pub(crate) fn new(from: u64, limit: u64, max_records: u64, max_bytes: usize) -> Self {
+        Cut {
+            from,
+            next: from,
+            verified: None,
+            limit,
+            records_left: max_records,
+            bytes_left: max_bytes,
+            out: Vec::new(),
+            bookmark: None,
+        }
+    }
+
     /// Starts a read, and returns the range of the file that it needs.
     pub(super) fn plan(
         segment: &Inner,
@@ -172,16 +186,7 @@ impl Cut {
         if let Some(range) = state.corrupt_ranges().iter().find(|range| range.contains(&from)) {
             return Err(corrupt(segment, from, range.end, "detected when the segment was opened"));
         }
-        let cut = Cut {
-            from,
-            next: from,
-            verified: None,
-            limit,
-            records_left: max_records,
-            bytes_left: max_bytes,
-            out: Vec::new(),
-            bookmark: None,
-        };
+        let cut = Cut::new(from, limit, max_records, max_bytes);
         Ok((cut, state.read_range(state.position_before(from), max_bytes)))
     }
 
@@ -248,16 +253,16 @@ impl Cut {
         Ok(self.out)
     }
 
-    pub(super) fn next_index(&self) -> u64 {
+    pub(crate) fn next_index(&self) -> u64 {
         self.next
     }
 
-    pub(super) fn wants_more(&self) -> bool {
+    pub(crate) fn wants_more(&self) -> bool {
         self.records_left > 0 && self.next_index() < self.limit
     }
 
     /// Adds the requested part of a batch. Returns false if the read ends with this batch.
-    fn add(&mut self, header: &BatchHeader, records: &Bytes) -> bool {
+    pub(crate) fn add(&mut self, header: &BatchHeader, records: &Bytes) -> bool {
         match header.form {
             RecordFormat::Plain => self.add_records(header, records),
             RecordFormat::Kafka => self.add_record_batches(header, records),

@@ -21,6 +21,7 @@ use crate::log::partition::producer_state::{Producers, RETRY_WINDOW};
 use crate::log::partition::{Partition, Route, SegmentEntry};
 use crate::log::read::ReadRequest;
 use crate::log::read::corruption::offset_after_corruption;
+use crate::log::read::evicted;
 use crate::log::read::remote::{Needs, summary_anywhere};
 
 /// [`RETRY_WINDOW`] in milliseconds.
@@ -146,9 +147,13 @@ async fn ends_with_idempotent_batch(log: &Arc<Log>, partition: &Arc<Partition>, 
 /// the budget covers it meanwhile. The caller holds `partition.loading_producers`.
 async fn read_sealed(log: &Arc<Log>, partition: &Arc<Partition>, end: Offset) -> Result<(), BrokerError> {
     let recent = first_recent(log, partition).unwrap_or(end);
-    // If the start of the log is recent, the deleted records before it may be recent too.
-    let fresh_start = if recent <= partition.offsets().log_start_offset { Offset::default() } else { recent };
-    let mut offset = partition.resume_producers(recent).unwrap_or(fresh_start);
+    let mut offset = if let Some(resumed) = partition.resume_producers(recent) {
+        resumed
+    } else {
+        let recent = first_recent_evicted(log, partition).await?.map_or(recent, |evicted| evicted.min(recent));
+        // If the start of the log is recent, the deleted records before it may be recent too.
+        if recent <= partition.offsets().log_start_offset { Offset::default() } else { recent }
+    };
     let written_at = write_times(log, partition, offset.max(partition.offsets().log_start_offset), end);
     // The last segment whose summary was consulted.
     let mut consulted = None;
@@ -197,7 +202,11 @@ async fn from_summary(
     offset: Offset,
     consulted: &mut Option<SegmentUid>,
 ) -> Option<Stretch> {
-    let (uid, base_offset, count) = {
+    let evicted_record = partition.chain().evicted_record(offset);
+    let (uid, base_offset, count) = if let Some(first) = evicted_record {
+        let object = evicted::segment_at(log, partition, first).await.ok()?;
+        (object.uid(partition.id), object.base_offset, object.count)
+    } else {
         let chain = partition.chain();
         let (entry, _) = chain.locate(offset)?;
         (entry.uid(partition.id), entry.base_offset, entry.sealed_count?)
@@ -271,6 +280,22 @@ fn first_recent(log: &Log, partition: &Partition) -> Option<Offset> {
         let is_recent = |phase: &Phase| matches!(phase, Phase::Sealed { at_ms, .. } if *at_ms >= since_ms);
         info.segments.iter().find(|segment| is_recent(&segment.phase)).map(|segment| segment.base_offset)
     })
+}
+
+/// Returns the start of the oldest evicted segment that was sealed within the retry window. That needs the bucket only if
+/// the local retention is shorter than the window.
+///
+/// The window ends now, unlike that of [`first_recent`]. Otherwise it would not move on while the bucket is unreachable,
+/// and producers would wait for as long as that lasts.
+async fn first_recent_evicted(log: &Log, partition: &Partition) -> Result<Option<Offset>, BrokerError> {
+    let since_ms = now_ms().saturating_sub(RETRY_WINDOW_MS);
+    let recent = log.context.metadata.view(|state| {
+        let info = state.partition_by_id(partition.id)?;
+        info.evicted().copied().filter(|_| info.segments[0].opened_at_ms >= since_ms)
+    });
+    let Some(offloaded) = recent.filter(|_| !injected_bugs::is_on(Bug::ReplaySkipsEvicted)) else { return Ok(None) };
+    let manifest = evicted::manifest(log, partition, &offloaded).await?;
+    Ok(manifest.segments.iter().find(|segment| segment.sealed_ms >= since_ms).map(|segment| segment.base_offset))
 }
 
 #[cfg(all(test, not(feature = "sim")))]

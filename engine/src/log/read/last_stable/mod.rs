@@ -19,6 +19,7 @@ use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
 use crate::log::partition::transactions::{OpenTransactions, try_last_stable_offset};
 use crate::log::partition::{Chain, Partition, Route};
+use crate::log::read::evicted;
 use crate::log::rpc::transactions::{Outcomes, Request, Response};
 
 /// Like [`try_last_stable_offset`], but loads the indexes that it needs. Fails with a retriable error if no replica of
@@ -99,6 +100,8 @@ async fn load_inherited(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<()
                 walk.open.clear();
                 offset = next;
             }
+            // Only records below `stable_before` are evicted, so that has moved on, and the caller starts again.
+            Part::Evicted => return Ok(()),
             Part::Open => break,
         }
     }
@@ -159,9 +162,10 @@ pub async fn outcomes_here(
         let segment = {
             let chain = partition.chain();
             match part_at(partition.id, &chain, offset) {
-                Part::Sealed(segment) => segment,
+                Part::Sealed(segment) => Some(segment),
+                Part::Evicted => None,
                 // The caller has read records that are gone now, and their outcome is gone with them.
-                Part::Gap { .. } if offset < chain.segments[0].base_offset || offset == start => {
+                Part::Gap { .. } if offset < stored_from(&chain) || offset == start => {
                     return Err(BrokerError::new(ErrorKind::NotReady, "the records were just removed; try again"));
                 }
                 Part::Gap { next } if offset >= end && injected_bugs::is_on(Bug::LookupCrossesGap) => {
@@ -182,6 +186,12 @@ pub async fn outcomes_here(
                 }
             }
         };
+        let segment = if let Some(segment) = segment {
+            segment
+        } else {
+            let object = Box::pin(evicted::segment_at(log, partition, offset)).await?;
+            Sealed { uid: object.uid(partition.id), base_offset: object.base_offset, count: object.count }
+        };
         walk.add_segment(&*indexes::load(log, partition, segment).await?, segment.base_offset, segment.count);
         offset = segment.base_offset + segment.count;
         if offset >= end && injected_bugs::is_on(Bug::LookupStopsAtSegment) {
@@ -194,6 +204,8 @@ pub async fn outcomes_here(
 /// What a chain has at an offset.
 enum Part {
     Sealed(Sealed),
+    /// A segment that only the manifest lists.
+    Evicted,
     /// The records before `next` were lost, or their segments were deleted.
     Gap {
         next: Offset,
@@ -201,8 +213,17 @@ enum Part {
     Open,
 }
 
+/// Returns the base offset of the oldest segment, whether it is evicted or not.
+fn stored_from(chain: &Chain) -> Offset {
+    chain.evicted.as_ref().map_or(chain.segments[0].base_offset, |evicted| evicted.manifest.start)
+}
+
 /// Unlike [`Chain::locate`], this ignores the log start offset, because a batch may begin before it.
 fn part_at(partition_id: PartitionId, chain: &Chain, offset: Offset) -> Part {
+    if let Some(evicted) = chain.evicted.as_ref().filter(|_| offset < chain.segments[0].base_offset) {
+        let next = evicted.skip_gaps(offset.max(evicted.manifest.start));
+        return if next == offset { Part::Evicted } else { Part::Gap { next } };
+    }
     let next = chain.segments.partition_point(|entry| entry.base_offset <= offset);
     match next.checked_sub(1).map(|at| &chain.segments[at]) {
         Some(entry) if entry.sealed_count.is_none() => Part::Open,

@@ -15,7 +15,7 @@ use crate::log::read::request::{ReadRequest, Records};
 impl Records {
     /// Adds a batch, converted to the requested format. Returns false if only part of it was added. `base_offset` is
     /// the segment's.
-    pub(super) fn add(
+    pub(in crate::log::read) fn add(
         &mut self,
         batch: ReadBatch<RecordBytes>,
         base_offset: Offset,

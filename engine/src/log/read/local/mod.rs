@@ -101,13 +101,23 @@ pub(super) async fn read(
         request.reader != Reader::Internal && (entry.sealed_count.is_some() || lag_bytes > BACKFILL_LAG_BYTES);
     drop(entry);
     let access = if request.zero_copy { Access::ZeroCopy } else { Access::Blocking };
+    let partition = Arc::clone(partition);
+    read_on_pool(budget, is_backfill, move |decoder| read_local(&partition, request, access, decoder)).await
+}
+
+/// Runs a read on the blocking thread pool, once the budget allows it. Repeats it if it needs a larger decoder.
+pub(super) async fn read_on_pool(
+    budget: &ReadBudget,
+    is_backfill: bool,
+    read: impl Fn(&mut Decoder) -> Result<Records, SourceError> + Clone + Send + 'static,
+) -> Result<Records, SourceError> {
     let turn = turns::take(Queue::LocalReads).await;
     let backfill = if is_backfill { budget.backfills.acquire().await.ok() } else { None };
     let mut slot = Some((turn, backfill, budget.local.acquire().await.ok()));
     let mut permit = DecoderPermit::default();
     loop {
-        let partition = Arc::clone(partition);
-        let work = move || (read_local(&partition, request, access, permit.decoder()), permit);
+        let attempt = read.clone();
+        let work = move || (attempt(permit.decoder()), permit);
         let attempt = exec::spawn_blocking(work).await;
         let read;
         (read, permit) = attempt
@@ -277,6 +287,9 @@ fn read_segment(
 fn locate(chain: &Chain, offset: Offset) -> Result<(SegmentEntry, Offset), SourceError> {
     let end = chain.last().end_offset();
     let out_of_range = || BrokerError::out_of_range(chain.log_start_offset, end);
+    if chain.evicted_record(offset).is_some() {
+        return Err(SourceError::Rejected(BrokerError::new(ErrorKind::NotReady, "the records were just evicted")));
+    }
     // The log start offset only grows, so any node may reject an offset below it.
     let Some((entry, offset)) = chain.locate(offset) else { return Err(SourceError::Rejected(out_of_range())) };
     if entry.segment.is_none() {

@@ -14,7 +14,7 @@
 use serde::{Deserialize, Serialize};
 use walrus_common::types::{NodeId, Offset, PartitionId, SegmentUid};
 
-use super::{Incarnation, Outcome, PartitionInfo, Phase, Replica, SegmentInfo, State, TopicConfig};
+use super::{Incarnation, Offloaded, Outcome, PartitionInfo, Phase, Replica, SegmentInfo, State, TopicConfig};
 
 /// Maximum length of [`CompactionState::cleaned`].
 pub const CLEANED_MAX: usize = 16;
@@ -45,7 +45,7 @@ pub struct Cleaned {
     pub at_ms: u64,
 }
 
-/// The right of one incarnation to replace the sealed segments of a partition.
+/// The right of one incarnation to replace or to offload the sealed segments of a partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CompactionClaim {
@@ -77,6 +77,9 @@ pub enum CompactionStep {
     },
     /// Records a complete pass, and ends the claim.
     Finish { cleaned_end: Offset, cleaned: Vec<Cleaned> },
+    /// Installs a manifest, evicts the segments that end at or below `evict_before`, and ends the claim. Follows `Claim`
+    /// directly, and needs feature level 3.
+    Offload { offloaded: Box<Offloaded>, evict_before: Offset },
     /// Ends the claim of a pass that has failed.
     Release,
 }
@@ -116,7 +119,7 @@ impl State {
                 // A value returns only after hundreds of millions of steps.
                 let rewrite = (steps % u64::from(SegmentUid::REWRITE_MAX)) as u32 + 1;
                 let output = SegmentInfo { rewrite, replicas: self.existing(&first.replicas), ..first.clone() };
-                let valid = valid.filter(|_| rewrite != first.rewrite)?;
+                let valid = valid.filter(|_| rewrite != first.rewrite && partition.evicted().is_none())?;
                 next.claim = Some(Box::new(CompactionClaim { output: Some(output), ..*valid }));
             }
             CompactionStep::Swap { end, bytes, synced } => {
@@ -128,6 +131,7 @@ impl State {
                 valid.filter(|_| cleaned.len() <= CLEANED_MAX)?;
                 (next.cleaned_end, next.cleaned) = (*cleaned_end, cleaned.clone());
             }
+            CompactionStep::Offload { offloaded, .. } => _ = valid.filter(|_| offloaded.attempt.version == steps)?,
             CompactionStep::Release => _ = claim?,
         }
         let partition = self.partitions.get_mut(&partition_id)?;
@@ -135,6 +139,12 @@ impl State {
             partition.changed = self.commands;
         }
         partition.compaction = next;
+        if let CompactionStep::Offload { offloaded, evict_before } = step {
+            partition.offload(offloaded);
+            let evictable_end = partition.evictable_end(&self.topics[&partition.topic].config);
+            partition.segments.trim(partition.segments_below(evictable_end.min(*evict_before)));
+            partition.changed = self.commands;
+        }
         if let Some((output, inputs)) = swap {
             let first = partition.segments.index_of(output.number).expect("the inputs were just found");
             partition.segments.edit(first, |segment| *segment = output);

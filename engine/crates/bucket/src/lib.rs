@@ -1,0 +1,196 @@
+//! The bucket of tiered storage. It is a complete copy of the offloaded records, and can be read without a cluster.
+//!
+//! ```text
+//! <cluster id>/<partition id>/<version>-<nonce>.manifest         lists a partition's segments, with its topic's settings
+//! <cluster id>/<partition id>/<version>-<nonce>-<number>.seg     a segment, in the format of a sealed file
+//! <cluster id>/owner/<sequence>-<nonce>                          empty; shows which cluster uses the folder
+//! ```
+//! No key of a manifest or a segment is written twice, so the store needs neither conditional writes nor ordered lists.
+//! `docs/decisions/038-tiered-storage.md` gives the reasons.
+
+mod keys;
+mod manifest;
+pub mod memory;
+#[cfg(feature = "object-store")]
+mod real;
+
+use std::ops::Range;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use walrus_common::types::PartitionId;
+use walrus_metadata::state::Attempt;
+use walrus_store::sealed::{Extent, Trailer};
+
+pub use self::keys::ObjectName;
+pub use self::manifest::{Manifest, SegmentObject};
+
+/// The reason why a request to the bucket failed. The text names the object.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum BucketError {
+    /// The URL or the environment does not describe a usable bucket.
+    #[error("{0}")]
+    Invalid(String),
+    /// The store has no such object. That does not prove a loss, because stores say the same about a missing bucket.
+    #[error("the object {0} is missing")]
+    NotFound(String),
+    /// The object is not what was written.
+    #[error("the object {key} is corrupt: {reason}")]
+    Corrupt { key: String, reason: String },
+    /// The store has rejected the request, or has not responded. The request may have taken effect.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+/// The response to a request, which does not borrow the store.
+pub type Response<T> = Pin<Box<dyn Future<Output = Result<T, BucketError>> + Send>>;
+
+/// The requests that Walrus makes of an object store. Each one completes or fails within a bounded time.
+pub trait Objects: Send + Sync {
+    /// Stores an object that consists of `pieces`.
+    fn put(&self, key: &str, pieces: Vec<Bytes>) -> Response<()>;
+    /// Starts an object that is uploaded in parts.
+    fn begin_upload(&self, key: &str) -> Response<Box<dyn Upload>>;
+    /// Returns an object, or a range of its bytes. The result is shorter if the object ends within the range.
+    fn get(&self, key: &str, range: Option<Range<u64>>) -> Response<Bytes>;
+    /// Returns the names of the objects and folders directly in `folder`, in any order. `""` is the root.
+    fn list(&self, folder: &str) -> Response<Vec<String>>;
+    /// Deletes an object. Succeeds if it is missing.
+    fn delete(&self, key: &str) -> Response<()>;
+}
+
+/// An object that becomes visible once it is complete. Dropping it abandons the upload.
+pub trait Upload: Send {
+    /// Uploads the next part. Several may be in flight. All but the last must have the same size, of at least 5 MiB.
+    fn put_part(&mut self, pieces: Vec<Bytes>) -> Response<()>;
+    /// Completes the object, after all its parts have succeeded.
+    fn complete(self: Box<Self>) -> Response<()>;
+}
+
+/// A bucket, or a prefix in one. It holds one folder per cluster.
+#[derive(Clone)]
+pub struct Bucket {
+    objects: Arc<dyn Objects>,
+    url: Arc<str>,
+}
+
+impl Bucket {
+    /// Opens `s3://bucket/prefix`, with the settings in the `AWS_*` variables, or `file:///directory`. Sends no request.
+    /// The requests run on a thread of the bucket's own.
+    ///
+    /// # Errors
+    ///
+    /// [`BucketError::Invalid`] if the URL or a variable is invalid, if the directory does not exist, or if this build
+    /// lacks the Cargo feature `remote-storage`.
+    pub fn open(url: &str) -> Result<Self, BucketError> {
+        #[cfg(feature = "object-store")]
+        return Ok(Bucket::new(url, Arc::new(real::RealObjects::open(url)?)));
+        #[cfg(not(feature = "object-store"))]
+        Err(BucketError::Invalid(format!(
+            "this build cannot open {url}; build with the Cargo feature `remote-storage`"
+        )))
+    }
+
+    /// Wraps any store. `url` appears only in messages.
+    pub fn new(url: &str, objects: Arc<dyn Objects>) -> Self {
+        Bucket { objects, url: url.trim_end_matches('/').into() }
+    }
+
+    pub fn url(&self) -> &str {
+        &self.url
+    }
+
+    /// Returns the names of the folders, which are cluster ids unless something else uses the bucket too.
+    pub async fn clusters(&self) -> Result<Vec<String>, BucketError> {
+        self.objects.list("").await
+    }
+
+    /// Returns the folder of a cluster.
+    pub fn folder(&self, cluster_id: &str) -> Folder {
+        Folder { bucket: self.clone(), cluster_id: cluster_id.into() }
+    }
+}
+
+/// The objects of one cluster.
+#[derive(Clone)]
+pub struct Folder {
+    bucket: Bucket,
+    cluster_id: Arc<str>,
+}
+
+impl Folder {
+    /// Returns the store, for requests with the keys that this folder gives out.
+    pub fn objects(&self) -> &dyn Objects {
+        &*self.bucket.objects
+    }
+
+    pub fn url(&self) -> String {
+        format!("{}/{}", self.bucket.url, self.cluster_id)
+    }
+
+    /// Returns the key of a manifest or a segment.
+    pub fn key(&self, partition_id: PartitionId, name: ObjectName) -> String {
+        format!("{}/{name}", self.partition_folder(partition_id))
+    }
+
+    /// Returns the folder of the owner tokens.
+    pub fn owner_folder(&self) -> String {
+        format!("{}/owner", self.cluster_id)
+    }
+
+    fn partition_folder(&self, partition_id: PartitionId) -> String {
+        format!("{}/{:016x}", self.cluster_id, partition_id.0)
+    }
+
+    /// Returns the partitions that have objects, in ascending order.
+    pub async fn partitions(&self) -> Result<Vec<PartitionId>, BucketError> {
+        let names = self.objects().list(&self.cluster_id).await?;
+        let mut ids: Vec<_> = names.iter().filter_map(|name| keys::parse_hex(name).map(PartitionId)).collect();
+        ids.sort_unstable();
+        Ok(ids)
+    }
+
+    /// Returns a partition's objects in ascending order: the manifests, oldest first, and then the segments. Leaves out
+    /// the names that Walrus does not write.
+    pub async fn list(&self, partition_id: PartitionId) -> Result<Vec<ObjectName>, BucketError> {
+        let names = self.objects().list(&self.partition_folder(partition_id)).await?;
+        let mut names: Vec<_> = names.iter().filter_map(|name| ObjectName::parse(name)).collect();
+        names.sort_unstable();
+        Ok(names)
+    }
+
+    /// Reads and verifies a manifest. Returns it with its checksum.
+    pub async fn manifest(&self, partition_id: PartitionId, attempt: Attempt) -> Result<(Manifest, u32), BucketError> {
+        let key = self.key(partition_id, ObjectName::Manifest(attempt));
+        let bytes = self.objects().get(&key, None).await?;
+        match walrus_common::platform::exec::block_in_place(|| Manifest::decode(&bytes)) {
+            Ok((manifest, _)) if (manifest.partition_id, manifest.attempt) != (partition_id, attempt) => {
+                Err(corrupt(key, &"it belongs under another key"))
+            }
+            decoded => decoded.map_err(|reason| corrupt(key, &reason)),
+        }
+    }
+
+    /// Reads and verifies the index and the summary of a segment.
+    pub async fn trailer(&self, partition_id: PartitionId, segment: &SegmentObject) -> Result<Trailer, BucketError> {
+        let key = self.key(partition_id, segment.name());
+        let bytes = self.objects().get(&key, Some(segment.data_end..segment.size)).await?;
+        Trailer::decode(&bytes, segment.uid(partition_id), segment.count, segment.data_end)
+            .map_err(|defect| corrupt(key, &defect))
+    }
+
+    /// Returns the bytes of some batches of a segment. [`Extent::read`] verifies them.
+    pub fn extent(&self, partition_id: PartitionId, segment: &SegmentObject, extent: &Extent) -> Response<Bytes> {
+        self.objects().get(&self.key(partition_id, segment.name()), Some(extent.bytes.clone()))
+    }
+
+    /// Returns the error for a segment whose bytes have a defect.
+    pub fn corrupt(&self, partition_id: PartitionId, name: ObjectName, reason: &dyn ToString) -> BucketError {
+        corrupt(self.key(partition_id, name), reason)
+    }
+}
+
+fn corrupt(key: String, reason: &dyn ToString) -> BucketError {
+    BucketError::Corrupt { key, reason: reason.to_string() }
+}

@@ -1,0 +1,145 @@
+//! The manifest, which lists a partition's offloaded segments and all that is needed to restore them.
+//!
+//! It consists of two lines of JSON: the format and the CRC32C of the second line, and the [`Manifest`].
+//!
+//! *Invariant:* a manifest states only committed facts, and names only its predecessor's objects and those of its own
+//! attempt. Even one that the cluster never installs therefore describes a state that the partition once had.
+
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+use walrus_common::level::is_default;
+use walrus_common::types::{Offset, PartitionId, SegmentUid};
+use walrus_metadata::state::segment_spec::record_bytes;
+use walrus_metadata::state::{Attempt, Loss, Offloaded, OldestSegment, TopicConfig};
+use walrus_store::format::Crc;
+
+use crate::ObjectName;
+
+const FORMAT: u32 = 1;
+
+#[derive(Serialize, Deserialize)]
+struct FirstLine {
+    format: u32,
+    checksum: u32,
+}
+
+/// The offloaded part of a partition at one time.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Manifest {
+    pub partition_id: PartitionId,
+    pub attempt: Attempt,
+    /// When it was written, in milliseconds since the Unix epoch.
+    pub at_ms: u64,
+    pub topic: String,
+    /// Distinguishes the topic from others with its name. A topic that was created later has a higher id.
+    pub topic_id: PartitionId,
+    /// The partition's index in the topic.
+    pub index: u32,
+    pub config: TopicConfig,
+    /// The [version](walrus_metadata::state::TopicInfo::configured) of `config`.
+    pub configured: u64,
+    /// The records below this offset are deleted, although the first segment may hold some.
+    pub log_start_offset: Offset,
+    /// The offset after the last record that was ever offloaded.
+    pub end: Offset,
+    /// The offsets that were lost. A gap aborts the transactions that are open at its start.
+    pub gaps: Vec<Loss>,
+    /// How often compaction had replaced a file.
+    pub swaps: u64,
+    /// In the order of their offsets. Only `gaps` lie between them.
+    pub segments: Vec<SegmentObject>,
+}
+
+/// One segment in the bucket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SegmentObject {
+    /// The attempt that has uploaded it.
+    pub attempt: Attempt,
+    pub number: u64,
+    /// See [`SegmentUid::rewrite`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub rewrite: u32,
+    pub base_offset: Offset,
+    /// Number of offsets that it spans.
+    pub count: u64,
+    /// The position in the object at which the batches end.
+    pub data_end: u64,
+    /// Size of the object in bytes.
+    pub size: u64,
+    /// When the segment was sealed. All times are in milliseconds since the Unix epoch.
+    pub sealed_ms: u64,
+    /// The time from which its age counts for retention.
+    pub age_from_ms: u64,
+    /// Upper bound of the record timestamps.
+    pub max_time_ms: i64,
+}
+
+impl SegmentObject {
+    pub fn name(&self) -> ObjectName {
+        ObjectName::Segment(self.attempt, self.number)
+    }
+
+    /// Returns the identity that its batches carry.
+    pub fn uid(&self, partition_id: PartitionId) -> SegmentUid {
+        SegmentUid::rewritten(partition_id, self.number, self.rewrite)
+    }
+
+    pub fn offsets(&self) -> Range<Offset> {
+        self.base_offset..self.base_offset + self.count
+    }
+
+    /// Returns what retention needs to know about it.
+    pub fn for_retention(&self) -> OldestSegment {
+        OldestSegment { end: self.offsets().end, bytes: record_bytes(self.data_end), age_from_ms: self.age_from_ms }
+    }
+}
+
+impl Manifest {
+    /// Returns the bytes of the object, and their checksum.
+    pub fn encode(&self) -> (Vec<u8>, u32) {
+        let mut body = serde_json::to_vec(self).expect("a manifest has only string keys");
+        body.push(b'\n');
+        let checksum = Crc::of(&body);
+        let first = serde_json::to_vec(&FirstLine { format: FORMAT, checksum }).expect("has only numbers");
+        ([&first[..], b"\n", &body].concat(), checksum)
+    }
+
+    /// Verifies and decodes an object. Returns the manifest and its checksum, or the reason why it is invalid.
+    pub fn decode(bytes: &[u8]) -> Result<(Self, u32), String> {
+        let (first, body) = bytes.split_at(bytes.iter().position(|byte| *byte == b'\n').map_or(0, |end| end + 1));
+        let FirstLine { format, checksum } = serde_json::from_slice(first).map_err(|_| "it is not a manifest")?;
+        if format != FORMAT {
+            return Err(format!("it has format {format}, which needs a newer version of Walrus"));
+        }
+        if Crc::of(body) != checksum {
+            return Err("checksum mismatch".to_owned());
+        }
+        Ok((serde_json::from_slice(body).map_err(|error| error.to_string())?, checksum))
+    }
+
+    /// Returns the segments that end after `offset`.
+    pub fn segments_from(&self, offset: Offset) -> &[SegmentObject] {
+        &self.segments[self.segments.partition_point(|segment| segment.offsets().end <= offset)..]
+    }
+
+    /// Returns the description for the metadata.
+    pub fn describe(&self, checksum: u32) -> Offloaded {
+        Offloaded {
+            attempt: self.attempt,
+            checksum,
+            start: self.segments.first().map_or(self.end, |first| first.base_offset),
+            end: self.end,
+            segments: self.segments.len() as u64,
+            bytes: self.segments.iter().map(|segment| segment.for_retention().bytes).sum(),
+            oldest: self.segments.first().map(SegmentObject::for_retention),
+            max_time_ms: self.segments.iter().map(|segment| segment.max_time_ms).max().unwrap_or(i64::MIN),
+            log_start_offset: self.log_start_offset,
+            swaps: self.swaps,
+            configured: self.configured,
+            at_ms: self.at_ms,
+        }
+    }
+}
