@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 
 use tokio::runtime::Runtime;
+use walrus_bucket::Bucket;
 use walrus_client::Client;
 use walrus_common::level::Levels;
 use walrus_common::platform::Platform;
@@ -39,19 +40,19 @@ impl Running {
     }
 
     fn start_on(platform: Platform, levels: Levels, node_id: u64, dir: &Path, join: &[&Running]) -> Self {
+        let join = join.iter().map(|running| running.node.peer_address().to_owned()).collect();
+        Running::launch(Config { node_id: NodeId(node_id), join, levels, ..config_in(dir) }, platform, None)
+    }
+
+    /// Starts a single node that offloads to `bucket`, and sweeps it, many times per second.
+    pub(crate) fn start_tiered(dir: &Path, bucket: Bucket) -> Self {
+        let config = Config { monitor_check_ms: 20, remote_delete_delay_ms: 200, ..config_in(dir) };
+        Running::launch(config, Platform::default(), Some(bucket))
+    }
+
+    fn launch(config: Config, platform: Platform, bucket: Option<Bucket>) -> Self {
         let runtime = Runtime::new().expect("a runtime");
-        let config = Config {
-            node_id: NodeId(node_id),
-            data_dir: dir.to_owned(),
-            client_port: 0,
-            raft_port: 0,
-            join: join.iter().map(|running| running.node.peer_address().to_owned()).collect(),
-            levels,
-            segment_entries: RECORDS,
-            default_durability: Durability::Synced,
-            ..Config::default()
-        };
-        let node = runtime.block_on(Node::start_on(config, platform)).expect("the node starts");
+        let node = runtime.block_on(Node::start_with_bucket(config, platform, bucket)).expect("the node starts");
         Running { node, runtime }
     }
 
@@ -106,6 +107,17 @@ impl Running {
         });
         stops.recv().expect("the metadata thread runs");
         release
+    }
+}
+
+fn config_in(dir: &Path) -> Config {
+    Config {
+        data_dir: dir.to_owned(),
+        client_port: 0,
+        raft_port: 0,
+        segment_entries: RECORDS,
+        default_durability: Durability::Synced,
+        ..Config::default()
     }
 }
 

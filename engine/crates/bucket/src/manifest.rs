@@ -143,3 +143,34 @@ impl Manifest {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Buckets outlive releases, so this file must stay readable.
+    const GOLDEN: &[u8] = include_bytes!("golden/level3/partition.manifest");
+
+    #[test]
+    fn a_manifest_survives_a_round_trip_and_is_described_by_its_segments() {
+        let (manifest, checksum) = Manifest::decode(GOLDEN).expect("is intact");
+        let (encoded, new_checksum) = manifest.encode();
+        assert_eq!(Manifest::decode(&encoded), Ok((manifest.clone(), new_checksum)));
+        let described = manifest.describe(checksum);
+        assert_eq!((described.start.0, described.end.0, described.bytes, described.max_time_ms), (10, 40, 6000, 15));
+        assert_eq!(described.oldest, Some(OldestSegment { end: Offset(20), bytes: 2000, age_from_ms: 7 }));
+        assert_eq!([19, 20, 40].map(|offset| manifest.segments_from(Offset(offset)).len()), [2, 1, 0]);
+    }
+
+    #[test]
+    fn every_change_and_truncation_is_detected() {
+        for position in 0..GOLDEN.len() {
+            let mut changed = GOLDEN.to_vec();
+            changed[position] ^= 1;
+            assert!(
+                Manifest::decode(&changed).is_err() && Manifest::decode(&GOLDEN[..position]).is_err(),
+                "{position}"
+            );
+        }
+    }
+}

@@ -152,12 +152,18 @@ impl Trailer {
             next += entries.len();
             let end = self.index.get(next).copied().unwrap_or((self.footer.count, self.footer.data_end));
             let index = SparseIndex::from_entries(entries.to_vec());
-            Extent { bytes: entries[0].1..end.1, records: entries[0].0..end.0, uid: self.footer.uid, index }
+            Extent { index, ..Extent::new(self.footer.uid, entries[0].0..end.0, entries[0].1..end.1) }
         })
     }
 }
 
 impl Extent {
+    /// Describes the batches that hold `records` and are at the positions `bytes`.
+    pub fn new(uid: SegmentUid, records: Range<u64>, bytes: Range<u64>) -> Self {
+        let index = SparseIndex::from_entries(vec![(records.start, bytes.start)]);
+        Extent { bytes, records, uid, index }
+    }
+
     /// Like [`crate::Segment::read`], but reads from the extent's `bytes`. `from` must be one of its records. The result
     /// is not empty, and shares the memory of `bytes`.
     ///

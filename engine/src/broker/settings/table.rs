@@ -144,7 +144,10 @@ pub(super) static SETTINGS: &[Setting] = &[
     setting("remote.log.delete.on.disable", "", Kind::Boolean, "false"),
     setting("remote.storage.enable", "", Kind::Boolean, "false")
         .effect("None. `true` is rejected, because there is no tiered storage.")
-        .check(|value, _| if value == "true" { Err("tiered storage is not supported".into()) } else { Ok(()) }),
+        .check(|value, config| match &config.remote_storage {
+            None if value == "true" => Err("start the nodes with --remote-storage".into()),
+            _ => Ok(()),
+        }),
     setting("segment.index.bytes", "log.index.size.max.bytes", int(4), "10485760"),
     setting("segment.jitter.ms", "log.roll.jitter.ms", Kind::Long(0), "0"),
     setting("unclean.leader.election.enable", "unclean.leader.election.enable", Kind::Boolean, "false")

@@ -22,6 +22,8 @@ use crate::error::BrokerError;
 pub const CHUNK_BYTES: u64 = if cfg!(feature = "sim") { 512 } else { 4 << 20 };
 /// Memory for all chunks. A single chunk that is larger takes all of it.
 pub(super) const BYTES_MAX: usize = if cfg!(feature = "sim") { 32 << 10 } else { 48 << 20 };
+/// The least that a chunk is charged. It also bounds their number, and so the cost of choosing one to drop.
+const OVERHEAD_BYTES: u64 = CHUNK_BYTES / 64;
 /// How long a chunk waits for its consumer while others need the memory.
 const PROTECTION: Duration = Duration::from_secs(1);
 /// A chunk or a failure that no reader has asked for in this time is dropped.
@@ -206,5 +208,66 @@ impl Chunks {
     }
 }
 
-/// The least that a chunk is charged. It also bounds their number, and so the cost of choosing one to drop.
-const OVERHEAD_BYTES: u64 = CHUNK_BYTES / 64;
+#[cfg(all(test, not(feature = "sim")))]
+mod tests {
+    use futures_util::FutureExt;
+    use walrus_common::types::SegmentUid;
+
+    use super::*;
+    use crate::error::ErrorKind;
+
+    const ID: PartitionId = PartitionId(1);
+    const HALF: u64 = BYTES_MAX as u64 / 2;
+
+    /// Loads a chunk of ten records that takes half of the memory.
+    async fn load(chunks: &Chunks, first: u64) {
+        let key = (ID, Offset(first));
+        assert!(matches!(chunks.find(key), Lookup::Missing) && matches!(chunks.find(key), Lookup::Loading));
+        let extent = Extent::new(SegmentUid { partition_id: ID, number: 1 }, 0..10, 0..HALF);
+        let memory = chunks.reserve(HALF).await;
+        let chunk = Chunk { base_offset: key.1, extent, bytes: Bytes::new(), ahead: Vec::new(), _memory: memory };
+        chunks.finish_load(key, Ok(Some(chunk)));
+    }
+
+    fn cached(chunks: &Chunks) -> Vec<u64> {
+        chunks.contents.lock().ready.keys().map(|(_, offset)| offset.0).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_chunk_keeps_its_memory_until_it_is_read_or_has_waited_long_enough() {
+        let chunks = Chunks::default();
+        let start = Instant::now();
+        load(&chunks, 0).await;
+        load(&chunks, 10).await;
+        assert!(chunks.try_reserve(HALF).is_none() && chunks.reserve(HALF).now_or_never().is_none());
+        assert!(matches!(chunks.find((PartitionId(2), Offset(19))), Lookup::Missing));
+
+        chunks.release((ID, Offset(19)));
+        load(&chunks, 20).await;
+        assert_eq!((cached(&chunks), start.elapsed()), (vec![0, 20], Duration::ZERO));
+
+        tokio::time::advance(PROTECTION / 2).await;
+        assert!(matches!(chunks.find((ID, Offset(9))), Lookup::Ready(_)));
+        load(&chunks, 30).await;
+        assert!((PROTECTION..PROTECTION + 2 * MEMORY_CHECK).contains(&start.elapsed()));
+        assert_eq!(cached(&chunks), [0, 30], "the least recently used one goes");
+        assert!(!chunks.begin_prefetch((ID, Offset(35))) && chunks.begin_prefetch((ID, Offset(40))));
+
+        tokio::time::advance(IDLE_MAX / 2).await;
+        assert!(chunks.try_reserve(HALF).is_some());
+        chunks.drop_idle();
+        assert_eq!(cached(&chunks), [30]);
+        tokio::time::advance(IDLE_MAX / 2).await;
+        chunks.drop_idle();
+        assert_eq!(chunks.memory.available_permits(), BYTES_MAX);
+    }
+
+    #[test]
+    fn a_failure_is_reported_once_and_then_the_load_is_repeated() {
+        let chunks = Chunks::default();
+        let key = (ID, Offset(0));
+        assert!(matches!(chunks.find(key), Lookup::Missing));
+        chunks.finish_load(key, Err(BrokerError::new(ErrorKind::Timeout, "")));
+        assert!(matches!(chunks.find(key), Lookup::Failed(_)) && matches!(chunks.find(key), Lookup::Missing));
+    }
+}

@@ -19,6 +19,7 @@ fn commands() {
         include_str!("level3/index_limits.json"),
         include_str!("level3/quota_commands.json"),
         include_str!("level3/defaults_commands.json"),
+        include_str!("level3/offload_commands.json"),
     ));
 }
 
@@ -105,6 +106,12 @@ fn transactional_and_compacted_partition() {
 fn mirror() {
     golden::check_except::<TopicConfig>(include_str!("level3/mirror_config.json"), &["balance", "synced", "all"]);
     golden::check_except::<SegmentInfo>(include_str!("level3/mirrored_segment.json"), &["Sealed"]);
+}
+
+#[test]
+fn tiered_storage() {
+    golden::check::<PartitionInfo>(include_str!("level3/offloaded_partition.json"));
+    golden::check::<State>(include_str!("level3/owner_tokens_state.json"));
 }
 
 #[test]
