@@ -15,12 +15,16 @@
 (* its transactions in t, which no node sees; the coordinator counts them in n. The two can differ,     *)
 (* because a delayed Add starts a transaction of its own. No committed entry is lost here: StableReads  *)
 (* covers losses.                                                                                       *)
+(*                                                                                                      *)
+(* In version 2 (KIP-890) the client sends no Add: the verification adds the participant. EndTxn raises *)
+(* the epoch, which keeps delayed requests out of the next transaction without the connection rule.     *)
 (********************************************************************************************************)
 EXTENDS Integers, Sequences, FiniteSets
 
 CONSTANTS
     Partitions, Groups,
-    Careless,           \* whether the client may abort with a write in flight and keep its epoch
+    Version,            \* the client's transaction version, 1 or 2
+    Careless,           \* whether the client may abort with a write in flight, without InitProducerId
     MaxTransactions,    \* bound on the client's transactions
     MaxReconnects,      \* bound on connections that the client abandons with a request in flight
     MaxTimeouts,        \* bound on aborts that bump the epoch: a timeout, or InitProducerId of a new instance
@@ -51,8 +55,8 @@ Max(S) == CHOOSE x \in S : \A y \in S : y <= x
 Min(S) == CHOOSE x \in S : \A y \in S : x <= y
 Uses(fault, bound) == used[fault] < bound /\ used' = [used EXCEPT ![fault] = @ + 1]
 
-\* `by` is history: the t of the EndTxn that decided, or 0.
-Empty == [n |-> 0, epoch |-> 0, phase |-> "Empty", participants |-> {}, outcome |-> "none", by |-> 0]
+\* `by` is history: the t of the EndTxn that decided, or 0. `ended` is the epoch and outcome of an EndTxn of version 2.
+Empty == [n |-> 0, epoch |-> 0, phase |-> "Empty", participants |-> {}, outcome |-> "none", by |-> 0, ended |-> <<>>]
 StateAt(i) == IF i = 0 THEN Empty ELSE log[i]
 State == StateAt(Len(log))
 IsCommitted == committed = Len(log)
@@ -85,8 +89,14 @@ IsStored(p, t) == \E i \in 1..part[p].committed : part[p].log[i].kind = "batch" 
 ----------------------------------------------------------------------------
 (* The client. It has one request to the coordinator in flight, and repeats it on a new connection. *)
 
+NewWrites == {[to |-> p, t |-> client.t, epoch |-> client.epoch, segment |-> 0, n |-> 0] : p \in Participants}
+SkipsAdd ==
+    /\ Version = 2 /\ client.step = "add"
+    /\ client' = [client EXCEPT !.step = "write"] /\ writes' = writes \cup NewWrites
+    /\ UNCHANGED <<requests, responses, coordinator, markers, part, told, used>>
+
 Sends ==
-    /\ client.step \in {"add", "end"} /\ ~client.pending
+    /\ client.step \in (IF Version = 1 THEN {"add", "end"} ELSE {"end"}) /\ ~client.pending
     /\ requests' = requests \cup {[kind |-> client.step, t |-> client.t, epoch |-> client.epoch, checked |-> FALSE,
                                    outcome |-> client.outcome, connection |-> client.connection]}
     /\ client' = [client EXCEPT !.pending = TRUE]
@@ -118,11 +128,8 @@ Responds(r) ==
     /\ IF r.connection # client.connection THEN UNCHANGED <<client, writes>>
        ELSE /\ client' = IF ~r.ok THEN Begins(StateAt(committed).epoch)
                          ELSE IF client.step = "add" THEN [client EXCEPT !.step = "write", !.pending = FALSE]
-                         ELSE Begins(client.epoch)
-            /\ writes' = IF r.ok /\ client.step = "add"
-                         THEN writes \cup {[to |-> p, t |-> client.t, epoch |-> client.epoch, segment |-> 0, n |-> 0] :
-                                           p \in Participants}
-                         ELSE writes
+                         ELSE Begins(IF Version = 1 THEN client.epoch ELSE StateAt(r.after).epoch)
+            /\ writes' = IF r.ok /\ client.step = "add" THEN writes \cup NewWrites ELSE writes
     \* A response counts on any connection, because Flink repeats a commit that has been answered. An error does not
     \* deny a commit that an earlier attempt has achieved, but it denies any later one.
     /\ told' = IF r.outcome = "none" THEN told
@@ -152,14 +159,14 @@ HandlesAdd(r) ==
 \* The connection rule: the connection of the latest Add, or one that was accepted after it.
 IsCurrent(r) == r.connection = memory.connection \/ r.connection > memory.newest
 Closes(r) ==
-    /\ r.kind = "end" /\ State.phase = "Ongoing" /\ ~IsCurrent(r)
+    /\ Version = 1 /\ r.kind = "end" /\ State.phase = "Ongoing" /\ ~IsCurrent(r)
     /\ requests' = requests \ {r}
     /\ client' = IF r.connection = client.connection THEN Reconnected ELSE client
     /\ UNCHANGED <<responses, coordinator, markers, writes, part, told, used>>
 
 \* The handler can wait for any time after this first check, for instance for a write buffer.
 BeginsEnd(r) ==
-    /\ r.kind = "end" /\ ~r.checked /\ (State.phase = "Ongoing" => IsCurrent(r))
+    /\ Version = 1 /\ r.kind = "end" /\ ~r.checked /\ (State.phase = "Ongoing" => IsCurrent(r))
     /\ requests' = (requests \ {r}) \cup {[r EXCEPT !.checked = TRUE]}
     /\ UNCHANGED <<client, responses, coordinator, markers, writes, part, told, used>>
 
@@ -179,6 +186,24 @@ HandlesEnd(r) ==
             /\ log' = Append(log, [State EXCEPT !.epoch = r.epoch])
             /\ Finishes(r, TRUE)
        ELSE UNCHANGED log /\ Finishes(r, r.epoch = State.epoch /\ r.outcome = State.outcome)
+    /\ UNCHANGED <<client, committed, memory, named, markers, writes, part, told, used>>
+
+\* Version 2. An abort raises the epoch even without a transaction, because the first write may still be in flight.
+EpochAfterDecision == State.epoch + 1
+EpochAfterEmptyAbort == State.epoch + 1
+IsRepeat(r) == State.ended = <<r.epoch, r.outcome>>
+HandlesEnd2(r) ==
+    /\ Version = 2
+    /\ LET ended == [State EXCEPT !.ended = <<r.epoch, r.outcome>>] IN
+       IF r.epoch = State.epoch /\ State.phase = "Ongoing"
+       THEN /\ log' = Append(log, [ended EXCEPT !.phase = "Decided", !.outcome = r.outcome, !.by = r.t,
+                                                !.epoch = EpochAfterDecision])
+            /\ Finishes(r, TRUE)
+       ELSE IF r.epoch = State.epoch /\ r.outcome = "abort"
+       THEN MarkersDone /\ log' = Append(log, [ended EXCEPT !.epoch = EpochAfterEmptyAbort]) /\ Finishes(r, TRUE)
+       ELSE IF FollowsTimeout(r) /\ State.ended = <<>>
+       THEN MarkersDone /\ log' = Append(log, ended) /\ Finishes(r, TRUE)
+       ELSE UNCHANGED log /\ Finishes(r, IsRepeat(r))
     /\ UNCHANGED <<client, committed, memory, named, markers, writes, part, told, used>>
 
 TimesOut ==
@@ -223,11 +248,21 @@ Confirms(p) ==
     /\ named' = [named EXCEPT ![p] = 0]
     /\ UNCHANGED <<client, requests, responses, log, committed, markers, writes, part, told, used>>
 
+IsAdded(w) == State.phase = "Ongoing" /\ w.to \in State.participants
+MayAdd(w) == w.epoch = State.epoch /\ MarkersDone
+AddsForWrite(w) ==
+    /\ Version = 2 /\ w.segment # 0 /\ w.n = 0 /\ ~IsAdded(w) /\ MayAdd(w)
+    /\ log' = Append(log, IF State.phase = "Ongoing" THEN [State EXCEPT !.participants = @ \cup {w.to}]
+                          ELSE [Empty EXCEPT !.n = State.n + 1, !.epoch = State.epoch, !.phase = "Ongoing",
+                                             !.participants = {w.to}])
+    /\ memory' = [memory EXCEPT !.confirmed = {}] /\ named' = Unnamed
+    /\ UNCHANGED <<client, requests, responses, committed, markers, writes, part, told, used>>
+
 MayVerify == IsCommitted
 Verifies(w) ==
     /\ w.segment # 0 /\ w.n = 0 /\ MayVerify
     /\ writes' = (writes \ {w}) \cup
-                 IF State.phase = "Ongoing" /\ State.epoch = w.epoch THEN {[w EXCEPT !.n = State.n]} ELSE {}
+                 IF IsAdded(w) /\ State.epoch = w.epoch THEN {[w EXCEPT !.n = State.n]} ELSE {}
     /\ UNCHANGED <<client, requests, responses, coordinator, markers, part, told, used>>
 
 ----------------------------------------------------------------------------
@@ -286,11 +321,11 @@ Rewrites(g) ==
     /\ UNCHANGED <<client, requests, responses, coordinator, markers, writes, told>>
 
 Next ==
-    \/ Sends \/ Reconnects \/ TimesOut \/ Commits \/ Changes
+    \/ SkipsAdd \/ Sends \/ Reconnects \/ TimesOut \/ Commits \/ Changes
     \/ \E outcome \in Outcomes : Ends(outcome)
     \/ \E r \in responses : Responds(r)
-    \/ \E r \in requests : HandlesAdd(r) \/ Closes(r) \/ BeginsEnd(r) \/ HandlesEnd(r)
-    \/ \E w \in writes : Receives(w) \/ Verifies(w) \/ AppendsVerified(w)
+    \/ \E r \in requests : HandlesAdd(r) \/ Closes(r) \/ BeginsEnd(r) \/ HandlesEnd(r) \/ HandlesEnd2(r)
+    \/ \E w \in writes : Receives(w) \/ AddsForWrite(w) \/ Verifies(w) \/ AppendsVerified(w)
     \/ \E m \in markers : AppendsMarker(m)
     \/ \E p \in Participants : ReadsSegment(p) \/ SendsMarker(p) \/ Confirms(p) \/ Replicates(p) \/ RollsOver(p)
     \/ \E g \in Groups : Rewrites(g)
@@ -312,6 +347,14 @@ ResponsesHold == \A said \in told : IsCommit(said[1]) <=> said[2] = "commit"
 \* An EndTxn ends only its own transaction.
 EndsOwn == \A p \in Participants : \A i \in Ended(p) : MarkerOf(p, i).t \in {0, part[p].log[i].t}
 
+\* A write joins only its own transaction: no two of the client's transactions share one of the coordinator's.
+JoinsOwn ==
+    \A p, q \in Participants : \A i \in Batches(p), j \in Batches(q) :
+        part[p].log[i].n = part[q].log[j].n => part[p].log[i].t = part[q].log[j].t
+
+\* A commit can be repeated until the client begins its next transaction. Flink does so after it has restarted.
+CommitRepeats == \A r \in responses : r.outcome = "commit" /\ r.t = client.t /\ IsCommit(r.t) => r.ok
+
 \* A marker ends only its own transaction.
 MarksOwn == \A p \in Participants : \A i \in Ended(p) : MarkerOf(p, i).n = part[p].log[i].n
 
@@ -330,6 +373,8 @@ ReachLateBatch == ~\E w \in writes : w.n # 0 /\ w.segment = part[w.to].segment /
 \* Deliberately false: a delayed commit arrives while the next transaction has records.
 ReachLateEnd ==
     ~\E r \in requests : \E p \in Participants : \E i \in Open(p) : r.outcome = "commit" /\ r.t < part[p].log[i].t
+\* Deliberately false: a write is still in flight while the next transaction has records.
+ReachLateWrite == ~\E w \in writes : \E i \in Open(w.to) : w.segment = 0 /\ w.t < part[w.to].log[i].t
 \* Deliberately false: a marker is written twice.
 ReachMarkerTwice ==
     ~\E p \in Participants : \E i \in Visible(p) : \E j \in MarkersAfter(p, i) :
