@@ -4,12 +4,14 @@
 A producer keeps writing 1, 2, 3, ... for each key, and the application writes one result for each record. Meanwhile
 each node is killed and stays down for a while, then the application is killed, then each node is killed and restarted
 at once, and then all nodes together. Two read_committed consumers must see exactly the expected results, in order:
-one that follows the output during the faults, and one that reads it afterwards.
+one that follows the output during the faults, and one that reads it afterwards. The nodes' request
+counts must show that the application used transaction version 2.
 """
 
 import argparse
 import os
 import random
+import re
 import shutil
 import signal
 import sys
@@ -181,16 +183,28 @@ class Run:
             self.wait("the end of the output", lambda: output.poll() or len(output.ended) == PARTITIONS)
             return output.counts.total()
 
+    def check_transaction_version(self) -> None:
+        """Fails unless the nodes have ended transactions without being asked to add a participant."""
+        counts = Counter()
+        for node in self.processes:
+            for api, count in re.findall(r'^walrus_requests_total{.*api="(\w+)".*} (\d+)', node.get("/metrics"), re.M):
+                counts[api] += int(count)
+        added = counts["AddPartitionsToTxn"] + counts["AddOffsetsToTxn"]
+        if added or not counts["EndTxn"]:
+            raise Failure(f"expected transaction version 2, but {counts['EndTxn']} EndTxn came with {added} adds")
+
     def run(self) -> None:
         nodes = self.nodes.nodes()
         self.application.start()
         self.wait_for_progress()
         for node in nodes:
             self.crash_nodes([node], stay_down=True)
+        self.check_transaction_version()
         self.crash_application()
         for node in nodes:
             self.crash_nodes([node], stay_down=False)
         self.crash_nodes(nodes, stay_down=False)
+        self.check_transaction_version()
         self.input.stopped = True
         self.wait("the last results", lambda: self.output.has(self.input.last))
         written, committed = self.input.last * len(KEYS), self.count_output("read_committed")

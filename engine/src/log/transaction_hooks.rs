@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use walrus_common::level::{Level, is_default};
 use walrus_common::records::kafka::{Decision, Producer};
 use walrus_common::types::PartitionId;
 use walrus_metadata::state::PartitionIndex;
@@ -30,7 +31,7 @@ pub type TransactionKey = (i64, TransactionNumber);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Marker {
-    /// The producer. Its epoch is higher than that of the batches if the coordinator has fenced it.
+    /// The producer. Its epoch is higher than that of the batches after a forced abort, and in transaction version 2.
     pub producer: Producer,
     pub number: TransactionNumber,
     pub decision: Decision,
@@ -45,6 +46,16 @@ pub struct MarkerRequest {
     pub marker: Marker,
 }
 
+/// The sender of a transactional write.
+#[derive(Debug, Clone, Copy)]
+pub struct Writer<'a> {
+    /// The id that the request was authorized for.
+    pub transactional_id: &'a str,
+    pub producer: Producer,
+    /// The write adds its partitions to the transaction, as in transaction version 2 (KIP-890).
+    pub adds: bool,
+}
+
 /// Asks a coordinator whether partitions are part of a producer's ongoing transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -52,6 +63,9 @@ pub struct Verification {
     pub transactional_id: String,
     pub producer: Producer,
     pub partitions: Vec<PartitionId>,
+    /// The coordinator first adds the partitions, and begins a transaction if none is ongoing.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub adds: bool,
 }
 
 /// The reason why a partition was not verified.
@@ -65,6 +79,8 @@ pub enum VerifyError {
     NotInTransaction,
     /// The coordinator did not respond. A retry may succeed.
     Unavailable,
+    /// The coordinator has no memory to add the partitions, or the id's owner has used up its share.
+    Full,
 }
 
 /// Reaches the coordinator of a transactional id, on any node.
@@ -121,9 +137,28 @@ impl Log {
         assert!(self.transactions.offset_markers.set(offset_markers).is_ok(), "the coordinators are set once");
     }
 
-    /// Asks the coordinator. Returns one result for each partition of the request.
-    pub async fn verify_transaction(&self, request: Verification) -> Vec<Result<TransactionNumber, VerifyError>> {
-        let count = request.partitions.len();
+    /// Returns true if the cluster's feature level allows transaction version 2, or `None` if that is not known. The
+    /// client may have learned of the level from another node, before this one has applied it.
+    pub async fn has_transaction_version_2(&self) -> Option<bool> {
+        let is_reached = || self.context.metadata.level() >= Level::TRANSACTION_VERSION_2;
+        if !is_reached() {
+            self.context.metadata.catch_up().await.ok()?;
+        }
+        Some(is_reached())
+    }
+
+    /// Asks the coordinator about all partitions in one call, and returns a result for each. Below the feature level
+    /// of transaction version 2, a write adds no partition.
+    pub async fn verify_transaction(
+        &self,
+        writer: Writer<'_>,
+        partitions: Vec<PartitionId>,
+    ) -> Vec<Result<TransactionNumber, VerifyError>> {
+        let count = partitions.len();
+        let adds = if writer.adds { self.has_transaction_version_2().await } else { Some(false) };
+        let Some(adds) = adds else { return vec![Err(VerifyError::Unavailable); count] };
+        let transactional_id = writer.transactional_id.to_owned();
+        let request = Verification { transactional_id, producer: writer.producer, partitions, adds };
         let mut results = match self.transactions.verifier.get().and_then(Weak::upgrade) {
             Some(verifier) => verifier.verify(request).await,
             None => Vec::new(),

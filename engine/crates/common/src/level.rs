@@ -25,6 +25,7 @@
 //! | | Segment files that were another segment's before |
 //! | | Owners of topics, groups and transactional ids; quotas on what a user holds |
 //! | | Quotas for client ids, addresses, request time and metadata changes |
+//! | | Transaction version 2 |
 //!
 //! CONTRIBUTING.md describes how to put a feature behind a level.
 
@@ -89,6 +90,8 @@ impl Level {
     pub const KAFKA_QUOTAS: Level = Level(3);
     /// Stored state names the user that it counts against, and quotas can limit what a user holds.
     pub const OWNERS: Level = Level(3);
+    /// Transaction version 2: a verification can add participants, and a record names the last `EndTxn`.
+    pub const TRANSACTION_VERSION_2: Level = Level(3);
 }
 
 impl Default for Level {

@@ -23,8 +23,7 @@ use super::{Coordinators, GroupError};
 use crate::coordinators::internal_topic::GROUPS;
 use crate::log::partition::Partition;
 use crate::log::transactions::{
-    BoxFuture, Decision, Marker, MarkerRequest, OffsetMarkers, Producer, TransactionKey, TransactionNumber,
-    Verification, VerifyError,
+    BoxFuture, Decision, Marker, MarkerRequest, OffsetMarkers, TransactionKey, TransactionNumber, VerifyError, Writer,
 };
 
 /// The pending offsets of an internal partition's groups. No map or list in it is empty.
@@ -157,14 +156,13 @@ impl Coordinator {
         &self,
         name: &str,
         member: Option<(&str, Option<&str>, i32)>,
-        (transactional_id, producer): (&str, Producer),
+        writer: Writer<'_>,
         offsets: &[(PartitionId, Committed)],
         user: Option<&str>,
     ) -> Result<(), GroupError> {
+        let producer = writer.producer;
         let (segment, write) = (self.partition.last_at(), self.verifying.begin(producer.id));
-        let partitions = vec![self.partition.id];
-        let verification = Verification { transactional_id: transactional_id.to_owned(), producer, partitions };
-        let verified = self.log.verify_transaction(verification).await.pop();
+        let verified = self.log.verify_transaction(writer, vec![self.partition.id]).await.pop();
         let number = verified.unwrap_or(Err(VerifyError::Unavailable)).map_err(GroupError::Transaction)?;
         let time_ms = now_ms();
         let offsets =

@@ -8,13 +8,14 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use walrus_common::injected_bugs::{self, Bug};
+use walrus_common::level::Level;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::types::PartitionId;
 use walrus_metadata::state::Phase as SegmentPhase;
 use walrus_security::quota::QuotaKind;
 
-use super::record::{Participants, Phase, Record};
-use super::state::{Connections, Event, State};
+use super::record::{End, Participants, Phase, Record, Version};
+use super::state::{Adder, Connections, Event, State};
 use super::{Shared, TransactionError};
 use crate::budget::Ledger;
 use crate::connection_number::ConnectionNumber;
@@ -26,6 +27,14 @@ use crate::log::transactions::{Decision, Marker, Producer, TransactionNumber, Ve
 /// How long `EndTxn` waits for the markers. The outcome is final without them, but a client expects to be able to read
 /// what it has committed.
 const MARKERS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The result of [`Coordinator::change`].
+struct Changed {
+    /// The new record, unless the request has changed nothing.
+    stored: Option<Record>,
+    /// The id's identity after the request.
+    producer: Producer,
+}
 
 /// Coordinates the transactional ids of one internal partition.
 pub struct Coordinator {
@@ -91,7 +100,7 @@ impl Coordinator {
                 record.owner = record.owner.or_else(|| owner.clone());
                 Ok(Some(record))
             });
-            let record = record.await?.expect("the step always returns a record");
+            let record = record.await?.stored.expect("the step always returns a record");
             if record.phase == Phase::Empty {
                 return Ok(record.producer);
             }
@@ -108,47 +117,65 @@ impl Coordinator {
         partitions: &[PartitionId],
         connection: ConnectionNumber,
     ) -> Result<(), TransactionError> {
+        self.add_by(id, producer, partitions, Adder::Connection(connection), self.deadline()).await
+    }
+
+    /// Commits participants in one record. Waits until `deadline` for the markers of the previous transaction.
+    async fn add_by(
+        &self,
+        id: &str,
+        producer: Producer,
+        partitions: &[PartitionId],
+        adder: Adder,
+        deadline: Instant,
+    ) -> Result<(), TransactionError> {
         let added: Participants = self.shared.context.metadata.view(|metadata| {
             partitions.iter().map(|id| (*id, metadata.partition_by_id(*id).map_or(0, |info| info.losses))).collect()
         });
-        let record = self.change(id, self.deadline(), |state| {
+        let record = self.change(id, deadline, |state| {
             let known = state.get(id)?;
             let record = known.record.add(producer, &added, now_ms())?;
-            known.connections =
-                Connections { adder: Some(connection), first_newer: self.shared.context.connections.upcoming() };
+            known.connections = Connections { adder, first_newer: self.shared.context.connections.upcoming() };
             Ok(record)
         });
-        if let Some(record) = record.await? {
+        if let Some(record) = record.await?.stored {
             self.state.peek(|state| state.get(id).map(|known| known.is_committed |= known.record == record).ok());
         }
         Ok(())
     }
 
-    /// Handles `EndTxn`. A commit fails with [`TransactionError::Fenced`] if a participant has lost records.
+    /// Handles `EndTxn`, and returns the identity with which the producer continues. A commit fails with
+    /// [`TransactionError::Fenced`] if a participant has lost records. Version 2 needs its feature level.
     pub async fn end(
         &self,
         id: &str,
-        producer: Producer,
-        decision: Decision,
+        end: End,
+        version: Version,
         connection: ConnectionNumber,
-    ) -> Result<(), TransactionError> {
+    ) -> Result<Producer, TransactionError> {
+        let decision = end.decision;
+        let may_store_end = self.shared.context.metadata.level() >= Level::TRANSACTION_VERSION_2;
+        assert!(may_store_end || version == Version::One, "the caller checks the feature level");
         let (deadline, mut applied) = (self.deadline(), self.shared.log.reconciled());
         let step = |state: &mut State| {
             let known = state.get(id)?;
-            let Some(decided) = known.record.end(producer, decision)? else { return Ok(None) };
-            if !known.connections.contains(connection) && !injected_bugs::is_on(Bug::DelayedEndAccepted) {
+            let Some(mut decided) = known.record.end(end, version)? else { return Ok(None) };
+            decided.ended = decided.ended.filter(|_| may_store_end);
+            // In version 2, a delayed request has an old epoch.
+            let may_be_delayed = version == Version::One && !known.connections.contains(connection);
+            if may_be_delayed && !injected_bugs::is_on(Bug::DelayedEndAccepted) {
                 return Err(TransactionError::OldConnection);
             }
             let must_abort = decision == Decision::Commit && self.has_lost_records(&decided.participants)?;
             Ok(Some(if must_abort { known.record.abort_by_force() } else { decided }))
         };
-        let decided = loop {
+        let Changed { stored, producer } = loop {
             match self.change(id, deadline, &step).await {
                 Err(TransactionError::Recovering) if self.wait(deadline, applied.changed()).await => {}
                 result => break result?,
             }
         };
-        if let Some(Marker { decision: made, .. }) = decided.as_ref().and_then(Record::marker) {
+        if let Some(Marker { decision: made, .. }) = stored.as_ref().and_then(Record::marker) {
             let counters = &self.shared.counters;
             if made == Decision::Commit { &counters.committed } else { &counters.aborted }
                 .fetch_add(1, Ordering::Relaxed);
@@ -158,7 +185,7 @@ impl Coordinator {
             }
         }
         self.wait_for_markers(id, Instant::now() + MARKERS_TIMEOUT).await;
-        Ok(())
+        Ok(producer)
     }
 
     /// Tells a partition leader to which transaction the producer's writes belong, for each partition.
@@ -166,13 +193,22 @@ impl Coordinator {
         &self,
         request: &Verification,
     ) -> Result<Vec<Result<TransactionNumber, VerifyError>>, TransactionError> {
-        let found = self.state.read(|state, _| {
+        let Verification { transactional_id: id, producer, partitions, adds } = request;
+        let look_up = |state: &mut State, _| {
             state.check_intact()?;
-            let known = state.get(&request.transactional_id)?;
-            let verified = request.partitions.iter().map(|id| known.record.verify(request.producer, *id));
-            Ok((verified.collect(), known.is_committed))
-        });
-        let ((verified, is_committed), last) = found.await?;
+            let known = state.get(id)?;
+            let verified = partitions.iter().map(|partition| known.record.verify(*producer, *partition));
+            Ok((verified.collect::<Vec<_>>(), known.is_committed))
+        };
+        let mut found = self.state.read(look_up).await?;
+        let ((verified, _), _) = &found;
+        if *adds && verified.contains(&Err(VerifyError::NotInTransaction)) {
+            // `EndTxn` has already waited for the previous markers. If they are stuck, another wait would hold up the
+            // other producers in the leader's call, so the client retries instead.
+            self.add_by(id, *producer, partitions, Adder::Write, Instant::now()).await?;
+            found = self.state.read(look_up).await?;
+        }
+        let ((verified, is_committed), last) = found;
         // Usually the write need not wait for the fsyncs of other transactions.
         self.state.confirm(if is_committed { last.already_committed() } else { last }).await?;
         Ok(verified)
@@ -202,20 +238,23 @@ impl Coordinator {
         Ok(found)
     }
 
-    /// Commits and returns the record that `step` returns. If the previous transaction is in the way, waits for its
-    /// markers and runs `step` again.
+    /// Commits the record that `step` returns. If the previous transaction is in the way, waits for its markers and
+    /// runs `step` again.
     async fn change(
         &self,
         id: &str,
         deadline: Instant,
         step: impl Fn(&mut State) -> Result<Option<Record>, TransactionError>,
-    ) -> Result<Option<Record>, TransactionError> {
+    ) -> Result<Changed, TransactionError> {
         loop {
             let changed = self.state.change(|state, _| {
                 state.check_intact()?;
-                let Some(record) = step(state)? else { return Ok((Vec::new(), None)) };
+                let Some(record) = step(state)? else {
+                    return Ok((Vec::new(), Changed { stored: None, producer: state.get(id)?.record.producer }));
+                };
                 state.check_capacity(id, &record)?;
-                Ok((vec![Event::Set(id.to_owned(), Some(record.clone()))], Some(record)))
+                let event = Event::Set(id.to_owned(), Some(record.clone()));
+                Ok((vec![event], Changed { producer: record.producer, stored: Some(record) }))
             });
             match changed.await {
                 Err(TransactionError::Concurrent) if self.wait_for_markers(id, deadline).await => {}

@@ -119,7 +119,7 @@ impl Coordinators {
 
     /// Handles [`Request::Unfinished`].
     pub(super) async fn unfinished_here(&self, partition: u32) -> Option<Vec<TransactionKey>> {
-        let unfinished = |_: &str, record: &Record| (!record.is_idle()).then_some((record.producer.id, record.number));
+        let unfinished = |_: &str, record: &Record| (!record.is_idle()).then_some((record.writer().id, record.number));
         self.all().get(partition as usize)?.list(unfinished).await.ok()
     }
 

@@ -34,7 +34,7 @@ use self::background::WriteMarkers;
 use self::batcher::Batcher;
 pub use self::coordinator::Coordinator;
 use self::peers::{Verified, Verify};
-pub use self::record::{Phase, Record};
+pub use self::record::{End, Phase, Record, Version};
 use super::internal_topic::TRANSACTIONS;
 use crate::budget::Budget;
 use crate::context::Context;
@@ -79,6 +79,7 @@ impl From<TransactionError> for VerifyError {
         match error {
             TransactionError::UnknownProducer => VerifyError::UnknownProducer,
             TransactionError::Fenced => VerifyError::Fenced,
+            TransactionError::Full => VerifyError::Full,
             _ => VerifyError::Unavailable,
         }
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use walrus_common::level::Level;
 use walrus_common::types::{NodeId, PartitionId};
@@ -45,6 +46,7 @@ impl Request {
     /// Returns the feature level from which the request may be sent.
     pub(super) fn level(&self) -> Level {
         match self {
+            Request::Verify(requests) if requests.iter().any(|request| request.adds) => Level::TRANSACTION_VERSION_2,
             Request::Verify(_) | Request::AcceptLoss { .. } => Level::TRANSACTIONS,
             Request::Unfinished { .. } | Request::PendingOffsets { .. } => Level::ORPHANED_OFFSETS,
         }
@@ -104,11 +106,8 @@ impl Coordinators {
     pub(super) async fn answer(&self, request: Request) -> Response {
         match request {
             Request::Verify(requests) => {
-                let mut verified = Vec::with_capacity(requests.len());
-                for request in &requests {
-                    verified.push(self.verify_here(request).await);
-                }
-                Response::Verified(verified)
+                // They run concurrently, so that those that add participants share an fsync.
+                Response::Verified(join_all(requests.iter().map(|request| self.verify_here(request))).await)
             }
             Request::AcceptLoss { partition } => Response::LossAccepted(self.accept_loss_here(partition).await),
             Request::Unfinished { partition } => Response::Transactions(self.unfinished_here(partition).await),

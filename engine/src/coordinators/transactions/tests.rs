@@ -9,7 +9,7 @@ use crate::broker::topics;
 use crate::connection_number::ConnectionNumber;
 use crate::coordinators::groups::Committed;
 use crate::coordinators::internal_topic::GROUPS;
-use crate::log::transactions::{Decision, Producer};
+use crate::log::transactions::{Decision, Producer, Writer};
 use crate::node::test_nodes::{RECORDS, Running, eventually};
 
 const ID: &str = "x";
@@ -17,6 +17,10 @@ const ID: &str = "x";
 fn coordinator(node: &Running) -> Arc<Coordinator> {
     node.runtime.block_on(topics::create_transaction_log(node.broker())).expect("is created");
     node.broker().transactions.of(ID).expect("exists")
+}
+
+fn commit_of(producer: Producer) -> End {
+    End { producer, decision: Decision::Commit }
 }
 
 /// Begins a transaction in the topic `t`. Returns its producer, and a connection that may end it.
@@ -56,7 +60,7 @@ fn a_commit_becomes_an_abort_if_a_participant_has_lost_records() {
     let coordinator = coordinator(&node);
     node.runtime.block_on(async {
         for _retry in 0..2 {
-            let committed = coordinator.end(ID, producer, Decision::Commit, connection).await;
+            let committed = coordinator.end(ID, commit_of(producer), Version::One, connection).await;
             assert_eq!(committed, Err(TransactionError::Fenced));
         }
         assert_eq!(coordinator.init(ID, Some(producer), 1000, 8, None).await, Ok(Producer { id: 7, epoch: 1 }));
@@ -70,10 +74,23 @@ fn a_transaction_ends_although_its_topic_is_deleted() {
     let (producer, _, connection) = begin(&node);
     node.client().delete("t").expect("is deleted");
     let coordinator = coordinator(&node);
-    assert_eq!(node.runtime.block_on(coordinator.end(ID, producer, Decision::Commit, connection)), Ok(()));
+    assert_eq!(node.runtime.block_on(coordinator.end(ID, commit_of(producer), Version::One, connection)), Ok(producer));
     eventually("the transaction is completed", || {
         node.runtime.block_on(coordinator.describe(ID)).is_ok_and(|record| record.is_some_and(|it| it.is_idle()))
     });
+}
+
+#[test]
+fn the_partitions_that_a_write_adds_count_against_the_memory_of_transactions() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let node = Running::start(1, dir.path(), &[]);
+    let (producer, partition, _) = begin(&node);
+    let writer = Writer { transactional_id: ID, producer, adds: true };
+    let verify = |partitions| node.runtime.block_on(node.log().verify_transaction(writer, partitions));
+    // A participant is charged 64 bytes.
+    let too_many = TRANSACTIONS.share_of(node.context().config.transaction_state_bytes) as u64 / 64;
+    assert_eq!(verify((0..too_many).map(PartitionId).collect())[0], Err(VerifyError::Full));
+    assert!(verify(vec![partition, PartitionId(too_many)]).iter().all(Result::is_ok));
 }
 
 #[test]
@@ -110,9 +127,10 @@ fn leave_offset_pending(nodes: &[Running], id: &str) {
         coordinator.add(id, producer, &[group], node.context().connections.accept()).await.ok()?;
         Some(producer)
     });
+    let writer = Writer { transactional_id: id, producer, adds: false };
     let offsets = [(topic, Committed { offset: 1, metadata: String::new() })];
     on_any(nodes, async |node| {
-        node.broker().groups.of(id).ok()?.commit_in_transaction(id, None, (id, producer), &offsets, None).await.ok()
+        node.broker().groups.of(id).ok()?.commit_in_transaction(id, None, writer, &offsets, None).await.ok()
     });
 }
 

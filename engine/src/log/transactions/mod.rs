@@ -31,7 +31,7 @@ pub use super::partition::transactions::TransactionNumber;
 use super::partition::transactions::try_last_stable_offset;
 use super::read::last_stable::{last_stable_offset, open_transactions};
 pub use super::transaction_hooks::{
-    BoxFuture, Marker, MarkerRequest, OffsetMarkers, TransactionKey, Verification, Verifier, VerifyError,
+    BoxFuture, Marker, MarkerRequest, OffsetMarkers, TransactionKey, Verification, Verifier, VerifyError, Writer,
 };
 use crate::error::BrokerError;
 
@@ -73,15 +73,15 @@ async fn make_transactional(log: &Arc<Log>, partitions: &[&Arc<Partition>]) -> R
 }
 
 /// Prepares partitions for a producer's transactional batches, and asks the coordinator about those in which the
-/// producer has no open transaction that is verified for `transactional_id`. Returns a result for each of the latter.
+/// producer has no open transaction that is verified for its transactional id. Returns a result for each of the latter.
 pub async fn verify_writes(
     log: &Arc<Log>,
-    transactional_id: &str,
-    producer: Producer,
+    writer: Writer<'_>,
     partitions: &[Arc<Partition>],
 ) -> Result<Vec<(PartitionId, Result<Verified, VerifyError>)>, BrokerError> {
     prepare(log, partitions).await?;
-    let id = log.names.hash(transactional_id);
+    let producer = writer.producer;
+    let id = log.names.hash(writer.transactional_id);
     let unverified = partitions.iter().filter_map(|partition| {
         let state = partition.used_transactions()?;
         let mut writes = state.writes();
@@ -94,8 +94,7 @@ pub async fn verify_writes(
         return Ok(Vec::new());
     }
     let partitions = segments.keys().copied().collect();
-    let request = Verification { transactional_id: transactional_id.to_owned(), producer, partitions };
-    let results = segments.into_iter().zip(log.verify_transaction(request).await);
+    let results = segments.into_iter().zip(log.verify_transaction(writer, partitions).await);
     let results: Vec<_> =
         results.map(|((id, segment), number)| (id, number.map(|number| Verified { segment, number }))).collect();
     #[cfg(feature = "sim")]

@@ -1,5 +1,7 @@
 //! `ApiVersions`: lists the supported APIs, and the cluster's feature level.
 
+use walrus_common::level::Level;
+
 use super::admin::features;
 use super::apis::{Api, SERVED, Served};
 use super::errors::Code;
@@ -25,17 +27,18 @@ pub(super) fn describe(
 ) -> ApiVersionsResponse<'static> {
     let is_supported = Api::find(Api::Versions as i16, version).is_some();
     let error_code = if is_supported { check_address(node, request) } else { Code::UnsupportedVersion };
-    let describe = |served: &Served| ApiVersion {
-        api_key: served.api as i16,
-        min_version: *served.versions.start(),
-        max_version: *served.versions.end(),
-    };
     let level = node.metadata.level();
+    let describe = |served: &Served| {
+        let is_usable =
+            |version: &i16| level >= Level::TRANSACTION_VERSION_2 || !served.api.is_transaction_version_2(*version);
+        let max_version = served.versions.clone().rfind(is_usable).expect("the oldest version needs no level");
+        ApiVersion { api_key: served.api as i16, min_version: *served.versions.start(), max_version }
+    };
     // Other clients guess Kafka's version from the list, and need not cope with keys that Kafka does not have.
     let is_listed =
         |served: &&Served| level >= served.level && (!served.api.is_extension() || client_id == Some("walrus-cli"));
     let api_keys = SERVED.iter().filter(is_listed).map(describe).collect();
-    ApiVersionsResponse { error_code, api_keys, ..features::describe(node) }
+    ApiVersionsResponse { error_code, api_keys, ..features::describe(node, level) }
 }
 
 /// Checks that the client has reached the node that it expects. Another one may have taken over the address.

@@ -86,15 +86,14 @@ macro_rules! apis {
 }
 
 apis! {
-    /// Versions below 3 are rejected, but some clients disable compression unless they are listed. Version 12 tells
-    /// clients that `Produce` adds a partition to a transaction.
-    Produce = 0, versions 0..=11, flexible from 9;
+    /// Versions below 3 are rejected, but some clients disable compression unless they are listed.
+    Produce = 0, versions 0..=12, flexible from 9;
     Fetch = 1, versions 4..=18, flexible from 12;
     ListOffsets = 2, versions 1..=11, flexible from 6, needs PerResource => list_offsets::list_offsets;
     Metadata = 3, versions 0..=13, flexible from 9, needs PerResource => metadata::metadata;
     OffsetCommit = 8, versions 1..=9, flexible from 8, needs PerResource => offsets::offset_commit;
     OffsetFetch = 9, versions 1..=9, flexible from 6, needs PerResource => offsets::offset_fetch;
-    FindCoordinator = 10, versions 0..=5, flexible from 3, needs PerResource => find_coordinator::find_coordinator;
+    FindCoordinator = 10, versions 0..=6, flexible from 3, needs PerResource => find_coordinator::find_coordinator;
     JoinGroup = 11, versions 0..=9, flexible from 6, needs PerResource => classic::join_group;
     Heartbeat = 12, versions 0..=4, flexible from 4, needs PerResource => classic::heartbeat;
     LeaveGroup = 13, versions 0..=5, flexible from 4, needs PerResource => classic::leave_group;
@@ -112,13 +111,13 @@ apis! {
     /// Later versions are for brokers.
     AddPartitionsToTxn = 24, versions 0..=3, flexible from 3, level TRANSACTIONS,
         needs PerResource => transactions::add_partitions_to_txn;
-    AddOffsetsToTxn = 25, versions 0..=3, flexible from 3, level TRANSACTIONS,
+    AddOffsetsToTxn = 25, versions 0..=4, flexible from 3, level TRANSACTIONS,
         needs PerResource => transactions::add_offsets_to_txn;
-    EndTxn = 26, versions 0..=3, flexible from 3, level TRANSACTIONS, needs PerResource => transactions::end_txn;
+    EndTxn = 26, versions 0..=5, flexible from 3, level TRANSACTIONS, needs PerResource => transactions::end_txn;
     /// Only for aborts by an operator.
     WriteTxnMarkers = 27, versions 1..=1, flexible from 1, level TRANSACTIONS,
         needs OnCluster(Alter) => producers::write_txn_markers;
-    TxnOffsetCommit = 28, versions 0..=3, flexible from 3, level TRANSACTIONS,
+    TxnOffsetCommit = 28, versions 0..=5, flexible from 3, level TRANSACTIONS,
         needs PerResource => offsets::txn_offset_commit;
     DescribeAcls = 29, versions 0..=3, flexible from 2, needs OnSecureCluster(Describe) => acls::describe_acls;
     CreateAcls = 30, versions 0..=3, flexible from 2, level ACCESS, needs OnSecureCluster(Alter) => acls::create_acls;
@@ -170,6 +169,12 @@ impl Api {
     /// Returns true if Kafka does not have this API.
     pub(super) fn is_extension(self) -> bool {
         self as i16 >= Api::CreateMirror as i16
+    }
+
+    /// Returns true if this version belongs to transaction version 2 (KIP-890). `ApiVersions` omits those below their
+    /// feature level, because a client may take them as the sign that it need not add its partitions.
+    pub(super) fn is_transaction_version_2(self, version: i16) -> bool {
+        matches!((self, version), (Api::Produce, 12..) | (Api::EndTxn | Api::TxnOffsetCommit, 5..))
     }
 
     /// Returns the API and encoding for a key and version, or `None` if they are not supported.

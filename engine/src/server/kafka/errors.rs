@@ -207,6 +207,7 @@ impl From<&GroupError> for Code {
             GroupError::Transaction(VerifyError::Fenced) => Code::InvalidProducerEpoch,
             GroupError::Transaction(VerifyError::UnknownProducer) => Code::InvalidProducerIdMapping,
             GroupError::Transaction(VerifyError::NotInTransaction) => Code::InvalidTxnState,
+            GroupError::Transaction(VerifyError::Full) => Code::PolicyViolation,
         }
     }
 }

@@ -5,8 +5,10 @@ use std::sync::Arc;
 
 use walrus_common::level::Level;
 use walrus_common::platform::clock::now_ms;
+use walrus_common::platform::random::random_u64;
 use walrus_common::types::{PartitionId, split_partition};
 
+use super::apis::Api;
 use super::authorize::Guarded;
 use super::errors::Code;
 use super::groups::create_offsets_topic;
@@ -21,7 +23,7 @@ use super::messages::transactions::{
 use crate::access::{Operation, Resource};
 use crate::broker::{Broker, topics};
 use crate::coordinators::internal_topic::is_internal;
-use crate::coordinators::transactions::{Coordinator, Phase, Record, TransactionError};
+use crate::coordinators::transactions::{Coordinator, End, Phase, Record, TransactionError, Version};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::Route;
 use crate::log::transactions::{Decision, Producer};
@@ -191,19 +193,43 @@ pub async fn end_txn(context: &RequestContext<'_>, request: EndTxnRequest<'_>) -
     let producer = Producer { id: request.producer_id, epoch: request.producer_epoch };
     let decision = if request.committed { Decision::Commit } else { Decision::Abort };
     let ended = match transaction_coordinator(context, request.transactional_id, Operation::Write) {
-        Ok((coordinator, id)) => {
-            let ended = coordinator.end(id, producer, decision, context.connection).await;
-            if ended == Err(TransactionError::OldConnection) {
-                // After an error, a client would retry on the same connection.
-                let text = "EndTxn arrived on a connection that is older than the transaction; it may be delayed";
-                return Err(Close::Rejected(BrokerError::new(ErrorKind::BadRequest, text)));
-            }
-            ended.map_err(Code::from)
-        }
+        Ok((coordinator, id)) => end(context, &coordinator, id, End { producer, decision }).await?,
         Err(code) => Err(code),
     };
     let error_code = code(&ended, context.version >= FENCED_VERSION);
-    Ok(EndTxnResponse { error_code, ..Default::default() })
+    let Producer { id: producer_id, epoch: producer_epoch } = ended.unwrap_or(Producer { id: -1, epoch: -1 });
+    Ok(EndTxnResponse { error_code, producer_id, producer_epoch, ..Default::default() })
+}
+
+/// Ends a transaction in the transaction version of the request. Returns the producer's next identity, or its error.
+async fn end(
+    context: &RequestContext<'_>,
+    coordinator: &Coordinator,
+    id: &str,
+    end: End,
+) -> Result<Result<Producer, Code>, Close> {
+    let version = if Api::EndTxn.is_transaction_version_2(context.version) {
+        match context.broker.log.has_transaction_version_2().await {
+            Some(true) => Version::Two { spare_id: random_producer_id()? },
+            Some(false) => return Ok(Err(Code::UnsupportedVersion)),
+            None => return Ok(Err(Code::CoordinatorNotAvailable)),
+        }
+    } else {
+        Version::One
+    };
+    match coordinator.end(id, end, version, context.connection).await {
+        // After an error, a client would retry on the same connection.
+        Err(TransactionError::OldConnection) => {
+            let text = "EndTxn arrived on a connection that is older than the transaction; it may be delayed";
+            Err(Close::Rejected(BrokerError::new(ErrorKind::BadRequest, text)))
+        }
+        ended => Ok(ended.map_err(Code::from)),
+    }
+}
+
+/// Returns a random 63-bit producer id.
+pub(super) fn random_producer_id() -> Result<i64, Close> {
+    Ok((random_u64()? >> 1) as i64)
 }
 
 pub async fn describe_transactions<'a>(
@@ -242,8 +268,8 @@ fn describe_transaction(context: &RequestContext<'_>, record: &Record) -> Descri
         transaction_state: state_name(record.phase),
         transaction_timeout_ms: record.timeout_ms as i32,
         transaction_start_time_ms: if record.phase == Phase::Empty { -1 } else { record.started_ms as i64 },
-        producer_id: record.producer.id,
-        producer_epoch: record.producer.epoch,
+        producer_id: record.writer().id,
+        producer_epoch: record.writer().epoch,
         topics: topics.into_iter().map(|(topic, partitions)| DescribedTransactionTopic { topic, partitions }).collect(),
         ..Default::default()
     }
@@ -260,7 +286,7 @@ pub async fn list_transactions<'a>(
     let RequestContext { broker, session, .. } = context;
     let now_ms = now_ms();
     let select = |id: &str, record: &Record| {
-        let (transaction_state, producer_id) = (state_name(record.phase), record.producer.id);
+        let (transaction_state, producer_id) = (state_name(record.phase), record.writer().id);
         let running_ms = if record.is_idle() { -1 } else { now_ms.saturating_sub(record.started_ms) as i64 };
         let is_listed = (states.is_empty() || states.contains(transaction_state))
             && (producer_ids.is_empty() || producer_ids.contains(&producer_id))

@@ -55,11 +55,7 @@ fn every_version_of_the_core_apis_works() {
         assert_eq!(found.brokers[0].port, i32::from(broker.address().port()), "version {version}");
         assert_eq!((found.topics[0].error_code, *found.topics[0].partitions[0].leader_id), (0, 1), "version {version}");
     }
-    assert_eq!(
-        client.versions::<ProduceRequest>(),
-        3..=11,
-        "version 12 would add partitions to transactions implicitly"
-    );
+    assert_eq!(client.versions::<ProduceRequest>(), 3..=12);
     for (index, version) in client.versions::<ProduceRequest>().enumerate() {
         let request = produce_request("t", batch(&["a"], Compression::None), 1);
         let answer = client.call(&request, version);
@@ -69,13 +65,13 @@ fn every_version_of_the_core_apis_works() {
     fetch.topics[0].topic_id = client.call(&metadata, 12).topics[0].topic_id;
     for version in client.versions::<FetchRequest>() {
         let found = client.call(&fetch, version);
-        assert_eq!(records(&found.responses[0].partitions[0]).len(), 9, "version {version}");
+        assert_eq!(records(&found.responses[0].partitions[0]).len(), 10, "version {version}");
     }
     for version in client.versions::<ListOffsetsRequest>() {
         let partition = ListOffsetsPartition::default().with_timestamp(-1);
         let topic = ListOffsetsTopic::default().with_name(name("t")).with_partitions(vec![partition]);
         let found = client.call(&ListOffsetsRequest::default().with_topics(vec![topic]), version);
-        assert_eq!(found.topics[0].partitions[0].offset, 9, "version {version}");
+        assert_eq!(found.topics[0].partitions[0].offset, 10, "version {version}");
     }
     for version in client.versions::<CreateTopicsRequest>() {
         let topic = CreatableTopic::default().with_name(name(&format!("made-by-{version}")));

@@ -4,6 +4,7 @@
 pub mod cli;
 mod offsets;
 mod records;
+mod version_2;
 
 use bytes::Bytes;
 use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
@@ -96,12 +97,16 @@ impl Producer {
         code
     }
 
-    fn try_end(&mut self, committed: bool) -> i16 {
-        let end = EndTxnRequest::default()
+    fn end_request(&self, committed: bool) -> EndTxnRequest {
+        EndTxnRequest::default()
             .with_transactional_id(self.name.clone())
             .with_producer_id(self.id.into())
             .with_producer_epoch(self.epoch)
-            .with_committed(committed);
+            .with_committed(committed)
+    }
+
+    fn try_end(&mut self, committed: bool) -> i16 {
+        let end = self.end_request(committed);
         retry(|| self.client.call(&end, 3).error_code)
     }
 

@@ -16,7 +16,7 @@ use super::{Producer, TOPIC, retry, start, text};
 use crate::kafka::client::Client;
 use crate::support::TestBroker;
 
-const GROUP: &str = "g";
+pub(super) const GROUP: &str = "g";
 const UNSTABLE: Result<i64, i16> = Err(88);
 
 impl Producer {
@@ -32,17 +32,20 @@ impl Producer {
         self
     }
 
-    fn try_send_offset(&mut self, offset: i64, generation: i32) -> i16 {
+    pub(super) fn offset_request(&self, offset: i64) -> TxnOffsetCommitRequest {
         let partition = TxnOffsetCommitRequestPartition::default().with_committed_offset(offset);
-        let request = TxnOffsetCommitRequest::default()
+        TxnOffsetCommitRequest::default()
             .with_transactional_id(self.name.clone())
             .with_producer_id(self.id.into())
             .with_producer_epoch(self.epoch)
             .with_group_id(text(GROUP).into())
-            .with_generation_id(generation)
             .with_topics(vec![
                 TxnOffsetCommitRequestTopic::default().with_name(name(TOPIC)).with_partitions(vec![partition]),
-            ]);
+            ])
+    }
+
+    fn try_send_offset(&mut self, offset: i64, generation: i32) -> i16 {
+        let request = self.offset_request(offset).with_generation_id(generation);
         retry(|| self.client.call(&request, 3).topics[0].partitions[0].error_code)
     }
 
@@ -59,7 +62,7 @@ fn commit_plainly(client: &mut Client, index: i32, offset: i64) {
     assert_eq!(retry(|| client.call(&request, 7).topics[0].partitions[0].error_code), 0);
 }
 
-fn committed(broker: &TestBroker, require_stable: bool) -> Result<i64, i16> {
+pub(super) fn committed(broker: &TestBroker, require_stable: bool) -> Result<i64, i16> {
     let topic = OffsetFetchRequestTopic::default().with_name(name(TOPIC)).with_partition_indexes(vec![0]);
     let request = OffsetFetchRequest::default()
         .with_group_id(text(GROUP).into())

@@ -15,7 +15,7 @@ use crate::kafka::fetch_sessions::Followers;
 
 type Values = Vec<(u64, String)>;
 
-fn fetch(client: &mut Client, offset: u64, max_bytes: i32) -> PartitionData {
+pub(super) fn fetch(client: &mut Client, offset: u64, max_bytes: i32) -> PartitionData {
     let mut request = fetch_request(TOPIC, offset as i64, 0).with_isolation_level(1);
     request.topics[0].partitions[0].partition_max_bytes = max_bytes;
     let mut fetch = || client.call(&request, 11).responses.remove(0).partitions.remove(0);
@@ -25,7 +25,7 @@ fn fetch(client: &mut Client, offset: u64, max_bytes: i32) -> PartitionData {
 }
 
 /// Reads to the end as Kafka's clients do: the aborted list applies only to the response that carries it.
-fn consume(client: &mut Client, mut offset: u64, max_bytes: i32) -> Values {
+pub(super) fn consume(client: &mut Client, mut offset: u64, max_bytes: i32) -> Values {
     let mut values = Vec::new();
     loop {
         let (found, start) = (fetch(client, offset, max_bytes), offset);

@@ -7,6 +7,9 @@
 //!   └───────────────────┴──────────────────── init ────────────────────────────────────────┘
 //! ```
 //! *Invariant:* a decided record changes only by being completed, so all markers of a transaction are the same.
+//!
+//! *Invariant:* after an `EndTxn` of transaction version 2 (KIP-890), no request with its epoch changes a transaction.
+//! `tla/Transactions.tla` specifies both versions.
 
 #[cfg(test)]
 mod tests;
@@ -37,6 +40,23 @@ pub enum Phase {
 /// The partitions of a transaction, each with its number of data losses at the time it was added.
 pub type Participants = BTreeMap<PartitionId, u64>;
 
+/// What an `EndTxn` asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct End {
+    pub producer: Producer,
+    pub decision: Decision,
+}
+
+/// The transaction version of an `EndTxn`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Version {
+    /// The producer keeps its epoch.
+    One,
+    /// The producer gets the next epoch, or the random producer id `spare_id` if its epochs are used up.
+    Two { spare_id: i64 },
+}
+
 /// The whole state of a transactional id, stored as one record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -57,6 +77,10 @@ pub struct Record {
     /// The first user who initialized the id, whose limits it counts against. Needs `Level::OWNERS`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
+    /// The last `EndTxn`, until a transaction begins or another instance takes over. Its sender may repeat it, or ask
+    /// for the current identity, although the epoch has risen. Needs `Level::TRANSACTION_VERSION_2`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ended: Option<End>,
 }
 
 impl Record {
@@ -71,6 +95,7 @@ impl Record {
             participants: Participants::new(),
             started_ms: 0,
             owner: None,
+            ended: None,
             used_ms: now_ms,
         }
     }
@@ -86,7 +111,11 @@ impl Record {
         spare_id: i64,
         now_ms: u64,
     ) -> Result<Record, TransactionError> {
-        let is_retry = claimed.is_some() && claimed == self.previous;
+        // A Java producer that has just learned of version 2 calls this after its `EndTxn`. Flink's recovering producer
+        // is always in that position, and repeats its commit if it fails again.
+        let ended = self.ended.filter(|end| Some(end.producer) == claimed);
+        let is_behind = ended.is_some_and(|end| end.producer != self.producer);
+        let is_retry = is_behind || claimed.is_some() && claimed == self.previous;
         if !is_retry && claimed.is_some_and(|claimed| claimed != self.producer) {
             return Err(TransactionError::Fenced);
         }
@@ -94,14 +123,9 @@ impl Record {
             Phase::Ongoing => Ok(Record { previous: claimed, ..self.abort_by_force() }),
             Phase::Decided(_) => Err(TransactionError::Concurrent),
             Phase::Empty | Phase::Completed(_) => {
-                let epoch = self.producer.epoch.saturating_add(i16::from(!is_retry));
-                let producer = if epoch > EPOCH_MAX {
-                    Producer { id: spare_id, epoch: 0 }
-                } else {
-                    Producer { id: self.producer.id, epoch }
-                };
+                let producer = if is_retry { usable(self.producer, spare_id) } else { self.successor(spare_id) };
                 let (previous, phase) = (claimed, Phase::Empty);
-                Ok(Record { producer, previous, timeout_ms, phase, used_ms: now_ms, ..self.clone() })
+                Ok(Record { producer, previous, ended, timeout_ms, phase, used_ms: now_ms, ..self.clone() })
             }
         }
     }
@@ -124,6 +148,7 @@ impl Record {
             }
             Phase::Empty | Phase::Completed(_) => Ok(Some(Record {
                 previous: None,
+                ended: None,
                 number: TransactionNumber(self.number.0 + 1),
                 phase: Phase::Ongoing,
                 participants: added.clone(),
@@ -136,21 +161,43 @@ impl Record {
     }
 
     /// Decides `EndTxn`. Returns `None` if it repeats the last decision.
-    pub(super) fn end(&self, producer: Producer, decision: Decision) -> Result<Option<Record>, TransactionError> {
+    pub(super) fn end(&self, end: End, version: Version) -> Result<Option<Record>, TransactionError> {
+        let End { producer, decision } = end;
+        // The versions need not match: Flink repeats in version 1 a commit that it has made in version 2.
+        if let Some(last) = self.ended.filter(|last| last.producer == producer && producer != self.producer) {
+            return if last.decision == decision { Ok(None) } else { Err(TransactionError::InvalidState) };
+        }
+        let ended =
+            |producer, phase| Some(Record { producer, phase, previous: None, ended: Some(end), ..self.clone() });
         // A forced abort raises the epoch only because the producer does not know of it. Once the producer has aborted
-        // too, it may have its epoch back. The response cannot carry a new one, and a client may not ask for it.
+        // too, it may continue. In version 1 it gets its epoch back, because the response cannot carry a new one, and a
+        // client may not ask for it.
         if decision == Decision::Abort && self.previous == Some(producer) {
-            match self.phase {
-                Phase::Decided(_) => return Err(TransactionError::Concurrent),
-                Phase::Completed(_) => return Ok(Some(Record { producer, previous: None, ..self.clone() })),
+            match (self.phase, version) {
+                (Phase::Decided(_), _) => return Err(TransactionError::Concurrent),
+                (Phase::Completed(_), Version::One) => return Ok(ended(producer, self.phase)),
+                (Phase::Completed(_), Version::Two { spare_id }) => {
+                    return Ok(ended(usable(self.producer, spare_id), self.phase));
+                }
                 // The producer has asked for the new epoch since, so this request was delayed.
-                Phase::Empty | Phase::Ongoing => {}
+                (Phase::Empty | Phase::Ongoing, _) => {}
             }
         }
         self.check(producer)?;
-        match self.phase {
-            Phase::Ongoing => Ok(Some(Record { phase: Phase::Decided(decision), ..self.clone() })),
-            Phase::Decided(made) | Phase::Completed(made) if made == decision => Ok(None),
+        let Version::Two { spare_id } = version else {
+            return match self.phase {
+                Phase::Ongoing => Ok(ended(producer, Phase::Decided(decision))),
+                Phase::Decided(made) | Phase::Completed(made) if made == decision => Ok(None),
+                _ => Err(TransactionError::InvalidState),
+            };
+        };
+        let successor = self.successor(spare_id);
+        match (self.phase, decision) {
+            (Phase::Ongoing, _) => Ok(ended(successor, Phase::Decided(decision))),
+            (Phase::Decided(_), _) => Err(TransactionError::Concurrent),
+            // An abort may have overtaken the transaction's first write, which would join the next transaction under
+            // the same epoch. A commit repeats one in version 1. Either way, the client restarts its sequence numbers.
+            (_, Decision::Abort) | (Phase::Completed(Decision::Commit), _) => Ok(ended(successor, self.phase)),
             _ => Err(TransactionError::InvalidState),
         }
     }
@@ -166,7 +213,18 @@ impl Record {
     /// Returns the marker that the participants need, if the transaction is decided.
     pub(super) fn marker(&self) -> Option<Marker> {
         let Phase::Decided(decision) = self.phase else { return None };
-        Some(Marker { producer: self.producer, number: self.number, decision })
+        Some(Marker { producer: self.writer(), number: self.number, decision })
+    }
+
+    /// Returns the identity that the participants know. It differs from `producer` only while markers must end the
+    /// last transaction of a producer id whose epochs are used up.
+    pub fn writer(&self) -> Producer {
+        match (self.phase, self.ended) {
+            (Phase::Decided(_), Some(End { producer, .. })) if producer.id != self.producer.id => {
+                Producer { epoch: producer.epoch + 1, ..producer }
+            }
+            _ => self.producer,
+        }
     }
 
     /// Returns the record after all markers are committed.
@@ -196,11 +254,10 @@ impl Record {
     pub(super) fn may_become(&self, next: &Record) -> bool {
         let is_same_producer = next.producer == self.producer;
         let is_next_epoch = next.producer == Producer { epoch: self.producer.epoch.saturating_add(1), ..self.producer };
+        let is_successor = next.producer == self.successor(next.producer.id);
         let begins = self.is_idle() && next.phase == Phase::Ongoing;
         let is_legal = match (self.phase, next.phase) {
-            (Phase::Empty | Phase::Completed(_), Phase::Empty) => {
-                is_same_producer || is_next_epoch || self.producer.epoch >= EPOCH_MAX && next.producer.epoch == 0
-            }
+            (Phase::Empty | Phase::Completed(_), Phase::Empty) => is_same_producer || is_successor,
             (Phase::Empty | Phase::Completed(_), Phase::Ongoing) => is_same_producer,
             // A participant that was dropped would get no marker, and one with a newer count would hide a loss.
             (Phase::Ongoing, Phase::Ongoing) => {
@@ -208,16 +265,23 @@ impl Record {
                     && self.participants.iter().all(|(id, losses)| next.participants.get(id) == Some(losses))
             }
             (Phase::Ongoing, Phase::Decided(decision)) => {
-                (is_same_producer || is_next_epoch && decision == Decision::Abort)
+                let is_ended = next.ended == Some(End { producer: self.producer, decision });
+                (is_same_producer || is_next_epoch && decision == Decision::Abort || is_successor && is_ended)
                     && next.participants == self.participants
             }
             (Phase::Decided(made), Phase::Completed(decision)) => is_same_producer && decision == made,
-            (Phase::Completed(Decision::Abort), Phase::Completed(Decision::Abort)) => {
-                self.previous == Some(next.producer)
+            (Phase::Completed(made), Phase::Completed(decision)) => {
+                let is_given_back = made == Decision::Abort && self.previous == Some(next.producer);
+                decision == made && (is_given_back || next.ended.is_some() && (is_same_producer || is_successor))
             }
             _ => false,
         };
         is_legal && next.number.0 == self.number.0 + u64::from(begins)
+    }
+
+    /// Returns the identity that follows the current one.
+    fn successor(&self, spare_id: i64) -> Producer {
+        usable(Producer { epoch: self.producer.epoch.saturating_add(1), ..self.producer }, spare_id)
     }
 
     fn check(&self, producer: Producer) -> Result<(), TransactionError> {
@@ -227,4 +291,9 @@ impl Record {
         let is_current = producer.epoch == self.producer.epoch && producer.epoch <= EPOCH_MAX;
         if is_current { Ok(()) } else { Err(TransactionError::Fenced) }
     }
+}
+
+/// Returns `producer`, or the first epoch of `spare_id` if its epoch is the one that is reserved for markers.
+fn usable(producer: Producer, spare_id: i64) -> Producer {
+    if producer.epoch > EPOCH_MAX { Producer { id: spare_id, epoch: 0 } } else { producer }
 }

@@ -32,21 +32,31 @@ const RETENTION_MS: u64 = 7 * 24 * 3_600_000;
 /// When memory is short, an id may be deleted after this long. Flink takes a new id for every checkpoint.
 pub(super) const RETENTION_MS_MIN: u64 = 2 * 3_600_000;
 
-/// The connections that may end the ongoing transaction.
+/// What last added a participant to a transaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Adder {
+    /// A request to an earlier coordinator.
+    Inherited,
+    /// `AddPartitionsToTxn` or `AddOffsetsToTxn` on this connection.
+    Connection(ConnectionNumber),
+    /// A write in transaction version 2.
+    Write,
+}
+
+/// The connections that may end the ongoing transaction in transaction version 1.
 ///
 /// `EndTxn` does not say which transaction it means, so one that was delayed could end the next. A client retries only
 /// on a new connection, so a delayed request is on a connection that is older than the next transaction's requests.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Connections {
-    /// The connection that last added a participant, if this coordinator handled that.
-    pub(super) adder: Option<ConnectionNumber>,
+    pub(super) adder: Adder,
     /// The first connection that was accepted after that request, or after the replay began.
     pub(super) first_newer: ConnectionNumber,
 }
 
 impl Connections {
     pub(super) fn contains(self, connection: ConnectionNumber) -> bool {
-        self.adder == Some(connection) || connection >= self.first_newer
+        self.adder == Adder::Connection(connection) || connection >= self.first_newer
     }
 }
 
@@ -258,14 +268,14 @@ impl State {
     fn set(&mut self, id: String, record: Record, now: Instant) -> &mut Transaction {
         let was_inherited = !self.inherited.is_empty() && self.inherited.contains(&(record.timeout_ms, id.clone()));
         let before = self.remove(&id);
-        let inherited = Connections { adder: None, first_newer: self.first_connection };
+        let inherited = Connections { adder: Adder::Inherited, first_newer: self.first_connection };
         let connections = before.as_ref().map_or(inherited, |before| before.connections);
         let running = before.filter(|before| before.record.number == record.number).and_then(|before| before.deadline);
         let deadline = (record.phase == Phase::Ongoing)
             .then(|| running.unwrap_or(now + Duration::from_millis(record.timeout_ms.into())));
         if let Some(deadline) = deadline {
             // A transaction begins with a request that adds a participant.
-            let is_inherited = if running.is_some() { was_inherited } else { connections.adder.is_none() };
+            let is_inherited = if running.is_some() { was_inherited } else { connections.adder == Adder::Inherited };
             if is_inherited {
                 self.inherited.insert((record.timeout_ms, id.clone()));
             }

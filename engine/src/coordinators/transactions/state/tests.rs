@@ -5,6 +5,7 @@ use walrus_common::types::PartitionId;
 use super::*;
 use crate::coordinators::state_log::StateMachine;
 use crate::coordinators::transactions::record::Participants;
+use crate::coordinators::transactions::{End, Version};
 use crate::log::transactions::Decision;
 
 fn state(bytes_max: usize) -> State {
@@ -50,7 +51,7 @@ fn an_inherited_timeout_counts_from_the_start_once_the_clock_is_trusted() {
         let mut state = state(1 << 20);
         let begun = with_partition(&Record::new(7, 8000, 100_000), 1);
         set(&mut state, "a", &begun, replayed);
-        state.get("a").unwrap().connections.adder = Some(ConnectionNumber(10));
+        state.get("a").unwrap().connections.adder = Adder::Connection(ConnectionNumber(10));
         set(&mut state, "a", &with_partition(&begun, 2), replayed);
         assert!(state.backdate(&clock(now_ms, 999), now));
         assert_eq!(state.set_timer(), Some(replayed + Duration::from_secs(8)));
@@ -69,7 +70,7 @@ fn the_wall_clock_does_not_affect_a_transaction_that_began_here() {
     set(&mut state, "a", &inherited, now);
     let ended = inherited.abort_by_force().complete();
     set(&mut state, "a", &ended, now);
-    state.get("a").unwrap().connections.adder = Some(ConnectionNumber(10));
+    state.get("a").unwrap().connections.adder = Adder::Connection(ConnectionNumber(10));
     let begun = with_partition(&ended, 1);
     set(&mut state, "a", &begun, now);
     set(&mut state, "a", &with_partition(&begun, 2), now);
@@ -81,7 +82,8 @@ fn the_wall_clock_does_not_affect_a_transaction_that_began_here() {
 fn markers_are_sent_once_and_the_completion_is_recorded_later() {
     let (mut state, now) = (state(1 << 20), Instant::now());
     let begun = with_partition(&Record::new(7, 2000, 0), 1);
-    let decided = begun.end(begun.producer, Decision::Commit).unwrap().unwrap();
+    let commit = End { producer: begun.producer, decision: Decision::Commit };
+    let decided = begun.end(commit, Version::One).unwrap().unwrap();
     set(&mut state, "a", &decided, now);
     assert_eq!(state.take_decided(), [("a".to_owned(), decided.clone())]);
     let completion = state.completion("a").unwrap();

@@ -1,5 +1,5 @@
-//! Kafka's feature flags, of which Walrus has one: `metadata.version` is the cluster's feature level. Both fix the
-//! formats that nodes exchange and store, and both are raised after a rolling upgrade.
+//! Kafka's feature flags. `metadata.version` is the cluster's feature level: both fix the formats that nodes exchange
+//! and store, and both are raised after a rolling upgrade. `transaction.version` follows from that level.
 
 use walrus_common::level::Level;
 
@@ -16,23 +16,35 @@ use crate::server::kafka::messages::cluster::{
 };
 
 const FEATURE: &str = "metadata.version";
+/// Clients use transaction version 2 (KIP-890) once this feature is finalized with that level.
+const TRANSACTION_FEATURE: &str = "transaction.version";
+const TRANSACTION_VERSION: i16 = 2;
 /// The `upgrade_type` that raises a level. The others lower it.
 const UPGRADE: i8 = 1;
 
-/// Returns the feature fields of an `ApiVersions` response.
-pub(in crate::server::kafka) fn describe(node: &Context) -> ApiVersionsResponse<'static> {
+/// Returns the feature fields of an `ApiVersions` response at this feature level.
+pub(in crate::server::kafka) fn describe(node: &Context, level: Level) -> ApiVersionsResponse<'static> {
     let supported = node.config.levels;
-    let level = node.metadata.level().0 as i16;
+    let has_transaction_feature = level >= Level::TRANSACTION_VERSION_2;
+    let level = level.0 as i16;
     let (min_version, max_version) = (supported.min.0 as i16, supported.max.0 as i16);
+    let finalized = |name, level| FinalizedFeatureKey { name, max_version_level: level, min_version_level: level };
+    let mut supported_features = vec![SupportedFeatureKey { name: FEATURE, min_version, max_version }];
+    let mut finalized_features = vec![finalized(FEATURE, level)];
+    if has_transaction_feature {
+        let version = TRANSACTION_VERSION;
+        supported_features.push(SupportedFeatureKey {
+            name: TRANSACTION_FEATURE,
+            min_version: version,
+            max_version: version,
+        });
+        finalized_features.push(finalized(TRANSACTION_FEATURE, version));
+    }
     ApiVersionsResponse {
-        supported_features: vec![SupportedFeatureKey { name: FEATURE, min_version, max_version }],
+        supported_features,
         // Clients trust the response with the highest epoch, and the level only rises.
         finalized_features_epoch: level.into(),
-        finalized_features: vec![FinalizedFeatureKey {
-            name: FEATURE,
-            max_version_level: level,
-            min_version_level: level,
-        }],
+        finalized_features,
         ..Default::default()
     }
 }
@@ -68,11 +80,16 @@ async fn update(
     validate_only: bool,
 ) -> Result<(), ApiError> {
     let invalid = |text: &str| (Code::InvalidUpdateVersion, text.to_owned());
-    // Level 0 disables a feature, and all others are disabled already.
-    let mut changes = updates.iter().filter(|update| update.feature == FEATURE || update.max_version_level != 0);
+    let has_transaction_feature = broker.context.metadata.level() >= Level::TRANSACTION_VERSION_2;
+    let mut changes = updates.iter().filter(|update| match update.feature {
+        FEATURE => true,
+        TRANSACTION_FEATURE if has_transaction_feature => update.max_version_level != TRANSACTION_VERSION,
+        // Level 0 disables a feature, and all others are disabled already.
+        _ => update.max_version_level != 0,
+    });
     let Some(update) = changes.next() else { return Ok(()) };
     if update.feature != FEATURE || changes.next().is_some() {
-        return Err(invalid("Walrus has one feature, its feature level; use --feature metadata.version=LEVEL"));
+        return Err(invalid("only the feature level can be set; use --feature metadata.version=LEVEL"));
     }
     if update.allow_downgrade || update.upgrade_type != UPGRADE {
         return Err(invalid("a feature level cannot be lowered"));

@@ -8,7 +8,8 @@ use walrus_common::types::{PartitionId, split_partition};
 use super::{code, coordinator};
 use crate::access::{Operation, Resource, audit};
 use crate::coordinators::groups::{Committed, GroupError};
-use crate::log::transactions::Producer;
+use crate::log::transactions::{Producer, Writer};
+use crate::server::kafka::apis::Api;
 use crate::server::kafka::authorize::Guarded;
 use crate::server::kafka::errors::Code;
 use crate::server::kafka::handler::RequestContext;
@@ -23,6 +24,8 @@ use crate::server::kafka::messages::transactions::{TxnOffsetCommitRequest, TxnOf
 
 /// Maximum size of the metadata string of a committed offset, as in Kafka.
 const METADATA_BYTES_MAX: usize = 4096;
+/// From this version of `TxnOffsetCommit` on, clients know the error `TRANSACTION_ABORTABLE`.
+const ABORTABLE_VERSION: i16 = 4;
 
 pub async fn offset_commit<'a>(
     context: &RequestContext<'_>,
@@ -87,11 +90,22 @@ pub async fn txn_offset_commit<'a>(
         let member =
             (generation >= 0 || !member_id.is_empty()).then_some((member_id, request.group_instance_id, generation));
         let producer = Producer { id: request.producer_id, epoch: request.producer_epoch };
+        let adds = Api::TxnOffsetCommit.is_transaction_version_2(context.version);
         let done = coordinator
-            .commit_in_transaction(group, member, (transactional_id, producer), &offsets, context.session.owner())
+            .commit_in_transaction(
+                group,
+                member,
+                Writer { transactional_id, producer, adds },
+                &offsets,
+                context.session.owner(),
+            )
             .await
             .map_err(without_member_epochs);
-        record_outcome(&mut topics, code(&done));
+        let outcome = match code(&done) {
+            Code::InvalidTxnState if context.version >= ABORTABLE_VERSION => Code::TransactionAbortable,
+            outcome => outcome,
+        };
+        record_outcome(&mut topics, outcome);
     }
     TxnOffsetCommitResponse { topics, ..Default::default() }
 }

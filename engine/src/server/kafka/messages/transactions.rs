@@ -53,6 +53,8 @@ message! {
     response EndTxnResponse {
         throttle_time_ms: i32,
         error_code: Code,
+        producer_id: i64 [5..] = -1,
+        producer_epoch: i16 [5..] = -1,
     }
 }
 

@@ -1,7 +1,5 @@
 //! `InitProducerId`: assigns an id to an idempotent or transactional producer.
 
-use walrus_common::platform::random::random_u64;
-
 use crate::access::{Operation, Resource, ResourceType, Session};
 use crate::log::transactions::Producer;
 use crate::server::connection::Close;
@@ -9,7 +7,7 @@ use crate::server::kafka::authorize::Guarded;
 use crate::server::kafka::errors::Code;
 use crate::server::kafka::handler::RequestContext;
 use crate::server::kafka::messages::records::{InitProducerIdRequest, InitProducerIdResponse};
-use crate::server::kafka::transactions::{code, transaction_coordinator};
+use crate::server::kafka::transactions::{code, random_producer_id, transaction_coordinator};
 
 /// The first version that has `PRODUCER_FENCED`.
 const FENCED_VERSION: i16 = 4;
@@ -21,7 +19,7 @@ pub async fn init_producer_id(
     context: &RequestContext<'_>,
     request: InitProducerIdRequest<'_>,
 ) -> Result<InitProducerIdResponse, Close> {
-    let new_id = (random_u64()? >> 1) as i64;
+    let new_id = random_producer_id()?;
     let assigned = if let Some(id) = request.transactional_id {
         init_transactional(context, id, &request, new_id).await
     } else {

@@ -2,6 +2,8 @@
 //!
 //! The connection reads no further request meanwhile, so its batches stay in order, while the responses to earlier
 //! requests are still sent. Only the first batch of a transaction in each segment waits.
+//!
+//! In transaction version 2, the verification adds the partitions. Those of one request share a call and a commit.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +14,8 @@ use walrus_common::types::PartitionId;
 use crate::log::Log;
 use crate::log::partition::name_hash::NameHash;
 use crate::log::partition::{AppendState, Partition};
-use crate::log::transactions::{self, Producer, Verified, VerifyError};
+use crate::log::transactions::{self, Producer, Verified, VerifyError, Writer};
+use crate::server::kafka::apis::Api;
 use crate::server::kafka::errors::Code;
 use crate::server::kafka::internal_name;
 
@@ -64,7 +67,9 @@ impl<'a> Transaction<'a> {
     /// Prepares the partitions, and verifies those in which the producer has no verified transaction.
     pub(super) async fn verify(&mut self, log: &Arc<Log>, producer: Producer, partitions: Vec<Arc<Partition>>) {
         let version = self.version;
-        match transactions::verify_writes(log, self.id, producer, &partitions).await {
+        let writer =
+            Writer { transactional_id: self.id, producer, adds: Api::Produce.is_transaction_version_2(version) };
+        match transactions::verify_writes(log, writer, &partitions).await {
             Ok(results) => self.results.extend(
                 results.into_iter().map(|(id, result)| ((id, producer), result.map_err(|error| code(error, version)))),
             ),
@@ -83,6 +88,7 @@ fn code(error: VerifyError, version: i16) -> Code {
         VerifyError::UnknownProducer => Code::InvalidProducerIdMapping,
         VerifyError::NotInTransaction if version >= ABORTABLE_VERSION => Code::TransactionAbortable,
         VerifyError::NotInTransaction => Code::InvalidTxnState,
+        VerifyError::Full => Code::PolicyViolation,
         // As in Kafka: producers retry this code, whereas some treat a coordinator's error as fatal here.
         VerifyError::Unavailable => Code::NotEnoughReplicas,
     }

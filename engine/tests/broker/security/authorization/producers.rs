@@ -5,7 +5,8 @@ use kafka_protocol::messages::txn_offset_commit_request::{
     TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
 };
 use kafka_protocol::messages::{
-    AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, EndTxnRequest, InitProducerIdRequest, TxnOffsetCommitRequest,
+    AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, DescribeTransactionsRequest, EndTxnRequest,
+    InitProducerIdRequest, TxnOffsetCommitRequest,
 };
 use walrus_security::acl::Operation::{Read, Write};
 use walrus_security::acl::Resource::{Group, Topic, TransactionalId};
@@ -112,6 +113,26 @@ fn a_batch_joins_only_a_transaction_of_its_own_transactional_id() {
     assert_eq!(write(&mut users.owner, Some("x"), producer, 2), Ok(2));
     assert_eq!(write(&mut users.other, Some("y"), producer, 3), Err(INVALID_PRODUCER_ID_MAPPING));
     assert_eq!(write(&mut users.owner, Some("x"), producer, 2), Ok(2), "a retry is still recognized");
+}
+
+#[test]
+fn a_write_in_transaction_version_2_adds_only_what_its_user_may_add() {
+    let mut users = Users::start();
+    Admin::connect(users.broker.address()).run(&["REGISTER u"]);
+    let own = init(&mut users.other, "y");
+    let mut write = |topic, id, (producer_id, epoch)| {
+        let request = produce_request(topic, transactional_batch(&["x"], (producer_id, epoch, 0)), -1);
+        let request = request.with_transactional_id(Some(text(id).into()));
+        retry(|| users.other.call(&request, 12).responses[0].partition_responses[0].error_code)
+    };
+    assert_eq!(write("t", "x", users.producer), 53, "TRANSACTIONAL_ID_AUTHORIZATION_FAILED");
+    assert_eq!(write("t", "y", users.producer), INVALID_PRODUCER_ID_MAPPING);
+    assert_eq!(write("u", "y", own), TOPIC_AUTHORIZATION_FAILED);
+    assert_ne!(write("__consumer_offsets", "y", own), 0);
+    let ids = vec![text("x").into(), text("y").into()];
+    let described = users.owner.call(&DescribeTransactionsRequest::default().with_transactional_ids(ids), 0);
+    assert!(described.transaction_states.iter().all(|it| &*it.transaction_state == "Empty"), "{described:?}");
+    assert_eq!(write("t", "y", own), 0);
 }
 
 #[test]
