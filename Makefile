@@ -187,6 +187,15 @@ test-kafka-clients: build ## Run librdkafka during failovers, and the test suite
 	  $(KAFKA_CLIENTS)/python/bin/python interop/kafka_failover.py $$scenario --walrus $(TARGET)/release/walrus || exit 1; done
 	python3 interop/kafka_suites.py --walrus $(TARGET)/release/walrus --work $(KAFKA_CLIENTS)
 
+.PHONY: test-leader-changes
+LEADER_CHANGES := $(abspath $(TARGET))/leader-changes
+test-leader-changes: build ## Run three Kafka clients through handovers, and time the Java producer (needs Python, Java, Maven, Go)
+	python3 -m venv $(LEADER_CHANGES)/python
+	$(LEADER_CHANGES)/python/bin/pip install -q confluent-kafka==2.16.2
+	rm -rf $(LEADER_CHANGES)/jars
+	mvn -q -B -f interop/secure_clients/pom.xml dependency:copy-dependencies -DoutputDirectory=$(LEADER_CHANGES)/jars
+	$(LEADER_CHANGES)/python/bin/python interop/leader_changes/run.py --walrus $(TARGET)/release/walrus --jars $(LEADER_CHANGES)/jars
+
 SECURE_CLIENTS := $(TARGET)/secure-clients
 test-secure-clients: ## Run four Kafka clients and Kafka's tools against a secure cluster (needs Python, Java, Maven, OpenSSL 3)
 	$(PLAIN) build --bin walrus --bin walrus-cli

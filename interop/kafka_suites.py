@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs the integration test suites of Kafka client libraries against a Walrus node.
 
-    kafka_suites.py [librdkafka] [librdkafka-kip848] [franz-go]
+    kafka_suites.py [librdkafka] [librdkafka-kip848] [librdkafka-offsets] [franz-go]
                                                fails if a test that kafka_suites.toml lists as passing fails
     kafka_suites.py librdkafka --only 0103     runs only the tests whose names start like this
 
@@ -81,11 +81,15 @@ def build_librdkafka(work: Path) -> Path:
     return built / "tests"
 
 
-def librdkafka(work: Path, walrus: Path, only: list[str], log_path: Path, group_protocol: str = "classic") -> set[str]:
+def librdkafka(work: Path, walrus: Path, only: list[str], log_path: Path, group_protocol: str = "classic",
+               subtests: str | None = None) -> set[str]:
     """Runs librdkafka's tests that need a broker, in their quick form. Returns those that pass."""
     tests = build_librdkafka(work)
     libraries = os.pathsep.join(str(tests.parent / name) for name in ("src", "src-cpp"))
     environment = {**os.environ, "LD_LIBRARY_PATH": libraries, "TEST_CONSUMER_GROUP_PROTOCOL": group_protocol}
+    if subtests:
+        # The runner assumes Kafka 2.4 by default, and skips the parts that need more.
+        environment |= {"SUBTESTS": subtests, "TEST_KAFKA_VERSION": "3.5.0"}
     if only:
         # The runner selects tests by their numbers.
         environment["TESTS"] = ",".join(name[:4] for name in only)
@@ -100,6 +104,12 @@ def librdkafka(work: Path, walrus: Path, only: list[str], log_path: Path, group_
 def librdkafka_kip848(work: Path, walrus: Path, only: list[str], log_path: Path) -> set[str]:
     """Runs librdkafka's tests of consumer groups again, with `group.protocol=consumer`. Returns those that pass."""
     return librdkafka(work, walrus, only or expected()["librdkafka-kip848"]["passes"], log_path, "consumer")
+
+
+def librdkafka_offsets(work: Path, walrus: Path, only: list[str], log_path: Path) -> set[str]:
+    """Runs the parts of librdkafka's admin test that commit offsets with leader epochs. Other parts of it fail."""
+    is_wanted = not only or "0081_admin".startswith(tuple(only))
+    return librdkafka(work, walrus, ["0081"], log_path, subtests="ConsumerGroupOffsets") if is_wanted else set()
 
 
 def franz_go(work: Path, walrus: Path, only: list[str], log_path: Path) -> set[str]:
@@ -120,7 +130,8 @@ def franz_go(work: Path, walrus: Path, only: list[str], log_path: Path) -> set[s
     return set(re.findall(r"^--- PASS: (\w+)", done.stdout, re.MULTILINE))
 
 
-SUITES = {"librdkafka": librdkafka, "librdkafka-kip848": librdkafka_kip848, "franz-go": franz_go}
+SUITES = {"librdkafka": librdkafka, "librdkafka-kip848": librdkafka_kip848, "librdkafka-offsets": librdkafka_offsets,
+          "franz-go": franz_go}
 
 
 def expected() -> dict:

@@ -26,6 +26,7 @@
 //! | | Owners of topics, groups and transactional ids; quotas on what a user holds |
 //! | | Quotas for client ids, addresses, request time and metadata changes |
 //! | | Transaction version 2 |
+//! | | Leader epochs for Kafka clients, and in committed offsets |
 //!
 //! CONTRIBUTING.md describes how to put a feature behind a level.
 
@@ -84,6 +85,8 @@ impl Level {
     pub const FORWARDED_BATCHES: Level = Level(3);
     /// A topic can be a mirror, whose segments have holes although compaction has not written them.
     pub const MIRRORS: Level = Level(3);
+    /// Kafka clients get leader epochs and leader hints, and a committed offset can have a leader epoch.
+    pub const LEADER_EPOCHS: Level = Level(3);
     /// A segment file can have a reuse mark, and the bytes of an expired segment after it.
     pub const FILE_REUSE: Level = Level(3);
     /// Quotas can name client ids and addresses, and limit request time, metadata changes and new connections.

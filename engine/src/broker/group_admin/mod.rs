@@ -178,7 +178,7 @@ impl Broker {
         partition_id: PartitionId,
         offset: Offset,
     ) -> Result<(), CursorError> {
-        let committed = Committed { offset: offset.0 as i64, metadata: String::new() };
+        let committed = Committed { offset: offset.0 as i64, leader_epoch: None, metadata: String::new() };
         let coordinator = self.groups.for_partition(internal);
         coordinator.commit(group, None, &[(partition_id, committed)], None).await.map_err(cursor_error)
     }

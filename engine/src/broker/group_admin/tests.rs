@@ -76,7 +76,7 @@ impl TestCoordinator {
     }
 
     fn commit(&self, offset: i64) {
-        let committed = [(self.partition_id, Committed { offset, metadata: String::new() })];
+        let committed = [(self.partition_id, Committed { offset, leader_epoch: None, metadata: String::new() })];
         let coordinator = self.node.broker().groups.of("g").expect("is there");
         let commit = coordinator.commit("g", None, &committed, None);
         self.node.runtime.block_on(commit).expect("is stored");

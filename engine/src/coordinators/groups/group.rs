@@ -85,6 +85,11 @@ impl Group {
         if self.consumer.is_some() { None } else { self.classic.stable_assignment() }
     }
 
+    /// Returns true if a member may have been assigned the offset's partition after the offset was committed.
+    pub(super) fn may_resume_from(&self, offset: &StoredOffset) -> bool {
+        self.member_count() > 0 && (self.consumer.is_some() || offset.time_ms < self.classic.assigned_ms())
+    }
+
     pub(super) fn member_count(&self) -> usize {
         self.consumer.as_ref().map_or(self.classic.member_count(), |group| group.member_count())
     }

@@ -107,10 +107,17 @@ impl Coordinator {
     }
 
     /// Handles `OffsetFetch`: returns a group's committed offsets by partition id.
+    ///
+    /// An offset that members may resume from has no leader epoch. Their records have none, so franz-go and librdkafka
+    /// before 2.3 would take each new position for older than the committed one, and never commit it.
     pub async fn offsets(&self, name: &str) -> Result<HashMap<PartitionId, Committed>, GroupError> {
         let offsets = |state: &State| {
-            let offsets = state.groups.get(name).into_iter().flat_map(|group| group.offsets.values());
-            offsets.map(|offset| (offset.partition_id, offset.committed.clone())).collect()
+            let Some(group) = state.groups.get(name) else { return HashMap::new() };
+            let committed = |offset: &StoredOffset| {
+                let leader_epoch = offset.committed.leader_epoch.filter(|_| !group.may_resume_from(offset));
+                (offset.partition_id, Committed { leader_epoch, ..offset.committed.clone() })
+            };
+            group.offsets.values().map(committed).collect()
         };
         let (found, last) = self.state.read(|state, _| Ok(offsets(state))).await?;
         self.state.confirm(last).await?;

@@ -313,7 +313,11 @@ mod tests {
         let commit = |index| Event::Offset {
             group: "g".to_owned(),
             partition: TopicPartition { topic: "t".to_owned(), index },
-            offset: StoredOffset::new(PartitionId(1), Committed { offset: 1, metadata: "m".repeat(4000) }, 100),
+            offset: StoredOffset::new(
+                PartitionId(1),
+                Committed { offset: 1, leader_epoch: None, metadata: "m".repeat(4000) },
+                100,
+            ),
         };
         here.apply(commit(0), now);
         here.apply(Event::Owner { group: "g".to_owned(), owner: "a".to_owned() }, now);
@@ -338,7 +342,11 @@ mod tests {
         let shared = Shared { memory: Arc::clone(&budget), session, first_connection };
         let [mut here, mut next] = [(); 2].map(|()| State::new(shared.clone(), 1 << 20, Ledger::default()));
         let partition = TopicPartition { topic: "t".to_owned(), index: 0 };
-        let offset = StoredOffset::new(PartitionId(1), Committed { offset: 1, metadata: String::new() }, 100);
+        let offset = StoredOffset::new(
+            PartitionId(1),
+            Committed { offset: 1, leader_epoch: None, metadata: String::new() },
+            100,
+        );
         here.apply(Event::Offset { group: "g".to_owned(), partition, offset }, now);
         let request = JoinRequest {
             member_id: String::new(),

@@ -128,7 +128,7 @@ fn leave_offset_pending(nodes: &[Running], id: &str) {
         Some(producer)
     });
     let writer = Writer { transactional_id: id, producer, adds: false };
-    let offsets = [(topic, Committed { offset: 1, metadata: String::new() })];
+    let offsets = [(topic, Committed { offset: 1, leader_epoch: None, metadata: String::new() })];
     on_any(nodes, async |node| {
         node.broker().groups.of(id).ok()?.commit_in_transaction(id, None, writer, &offsets, None).await.ok()
     });

@@ -12,7 +12,7 @@
 //! The write quorum stays a majority, so recovery and reads continue while the minimum cannot be met.
 
 use walrus_common::level::Level;
-use walrus_common::records::kafka::{RecordBatch, TIME_AHEAD_MS_MAX};
+use walrus_common::records::kafka::{Contents, RecordBatch, TIME_AHEAD_MS_MAX};
 use walrus_common::types::Offset;
 use walrus_metadata::state::{AppendRules, Phase};
 use walrus_store::{Segment, SplitPolicy};
@@ -75,9 +75,7 @@ pub(super) fn check_batch(rules: &AppendRules, batch: &RecordBatch<'_>, now_ms: 
     if rules.log_append_time {
         return Ok(());
     }
-    let now_ms = now_ms as i64;
-    let from = rules.max_behind_ms.map_or(i64::MIN, |limit| now_ms.saturating_sub_unsigned(limit));
-    let to = now_ms.saturating_add_unsigned(rules.max_ahead_ms.unwrap_or(TIME_AHEAD_MS_MAX as u64));
+    let (from, to) = allowed_times(rules, now_ms);
     let (earliest, latest) = (batch.contents.earliest_ms, batch.contents.latest_ms.max(batch.times.about_ms()));
     if earliest >= from && latest <= to {
         return Ok(());
@@ -86,6 +84,31 @@ pub(super) fn check_batch(rules: &AppendRules, batch: &RecordBatch<'_>, now_ms: 
     let text =
         format!("timestamp {time_ms} exceeds message.timestamp.{side}.max.ms; the broker's clock is at {now_ms}");
     Err(BrokerError::new(ErrorKind::InvalidTimestamp, text))
+}
+
+/// Returns the lowest and the highest timestamp that a producer may send.
+fn allowed_times(rules: &AppendRules, now_ms: u64) -> (i64, i64) {
+    let now_ms = now_ms as i64;
+    let from = rules.max_behind_ms.map_or(i64::MIN, |limit| now_ms.saturating_sub_unsigned(limit));
+    (from, now_ms.saturating_add_unsigned(rules.max_ahead_ms.unwrap_or(TIME_AHEAD_MS_MAX as u64)))
+}
+
+/// Returns why a single record makes its batch fail with [`ErrorKind::InvalidTimestamp`], if it does.
+pub fn timestamp_problem(rules: &AppendRules, record: &Contents, now_ms: u64) -> Option<&'static str> {
+    let (from, to) = allowed_times(rules, now_ms);
+    if record.earliest_ms < from {
+        return Some("the record's timestamp exceeds message.timestamp.before.max.ms");
+    }
+    (record.latest_ms > to).then_some("the record's timestamp exceeds message.timestamp.after.max.ms")
+}
+
+/// Returns why a single record makes its batch fail with [`ErrorKind::InvalidRecord`], if it does.
+pub fn record_problem(rules: &AppendRules, record: &Contents, is_compressed: bool) -> Option<&'static str> {
+    if rules.requires_keys && !record.has_keys {
+        return Some("a compacted topic needs a key in every record");
+    }
+    let is_too_large = is_compressed && rules.max_decompressed_bytes.is_some_and(|limit| record.largest_bytes > limit);
+    is_too_large.then_some("the record exceeds the topic's max.decompressed.message.bytes")
 }
 
 /// Rejects an append if fewer than `minimum` replicas can store it. The open `segment` has `replicas` of them.

@@ -10,8 +10,8 @@ use std::ops::RangeInclusive;
 
 use walrus_common::level::Level;
 
-use super::access::{acls, quotas, users};
-use super::admin::{cluster, configs, features, partitions, producers, reassignments, topics};
+use super::access::{acls, delegation_tokens, quotas, users};
+use super::admin::{cluster, configs, features, partitions, producers, reassignments, topic_partitions, topics};
 use super::authorize::ClusterPermission::{OnCluster, OnSecureCluster};
 use super::authorize::NoClusterPermission::{Login, PerResource};
 use super::groups::{admin, classic, consumer, offsets};
@@ -22,7 +22,7 @@ use super::request::Request;
 #[cfg(test)]
 use super::wire::declared;
 use super::wire::{Encoding, Malformed};
-use super::{api_versions, find_coordinator, list_offsets, metadata, mirrors, transactions};
+use super::{api_versions, find_coordinator, list_offsets, metadata, mirrors, offset_for_leader_epoch, transactions};
 use crate::access::Operation::{Alter, AlterConfigs, Describe, DescribeConfigs};
 use crate::metrics::Label;
 
@@ -108,6 +108,10 @@ apis! {
     DeleteTopics = 20, versions 0..=6, flexible from 4, needs PerResource => topics::delete_topics;
     DeleteRecords = 21, versions 0..=2, flexible from 2, needs PerResource => partitions::delete_records;
     InitProducerId = 22, versions 0..=5, flexible from 2, needs PerResource => init_producer_id::init_producer_id;
+    /// Listed even below the level of leader epochs. franz-go ignores the epochs in `Metadata` unless it has seen this
+    /// API, but not those in hints, and the level can rise while it is connected.
+    OffsetForLeaderEpoch = 23, versions 2..=4, flexible from 4,
+        needs PerResource => offset_for_leader_epoch::offset_for_leader_epoch;
     /// Later versions are for brokers.
     AddPartitionsToTxn = 24, versions 0..=3, flexible from 3, level TRANSACTIONS,
         needs PerResource => transactions::add_partitions_to_txn;
@@ -124,9 +128,15 @@ apis! {
     DeleteAcls = 31, versions 0..=3, flexible from 2, level ACCESS, needs OnSecureCluster(Alter) => acls::delete_acls;
     DescribeConfigs = 32, versions 0..=4, flexible from 4, needs PerResource => configs::describe_configs;
     AlterConfigs = 33, versions 0..=2, flexible from 2, needs PerResource => configs::alter_configs;
+    AlterReplicaLogDirs = 34, versions 1..=2, flexible from 2,
+        needs OnCluster(Alter) => partitions::alter_replica_log_dirs;
     DescribeLogDirs = 35, versions 0..=5, flexible from 2, needs OnCluster(Describe) => partitions::describe_log_dirs;
     SaslAuthenticate = 36, versions 0..=2, flexible from 2;
     CreatePartitions = 37, versions 0..=3, flexible from 2, needs PerResource => partitions::create_partitions;
+    CreateDelegationToken = 38, versions 1..=3, flexible from 2, needs Login => delegation_tokens::create;
+    RenewDelegationToken = 39, versions 1..=2, flexible from 2, needs Login => delegation_tokens::renew;
+    ExpireDelegationToken = 40, versions 1..=2, flexible from 2, needs Login => delegation_tokens::expire;
+    DescribeDelegationToken = 41, versions 1..=3, flexible from 2, needs Login => delegation_tokens::describe;
     DeleteGroups = 42, versions 0..=3, flexible from 2, needs PerResource => admin::delete_groups;
     ElectLeaders = 43, versions 0..=2, flexible from 2, needs OnCluster(Alter) => reassignments::elect_leaders;
     IncrementalAlterConfigs = 44, versions 0..=1, flexible from 1,
@@ -158,6 +168,8 @@ apis! {
         needs PerResource => consumer::consumer_group_heartbeat;
     ConsumerGroupDescribe = 69, versions 0..=1, flexible from 0, level CONSUMER_GROUPS,
         needs PerResource => consumer::consumer_group_describe;
+    DescribeTopicPartitions = 75, versions 0..=0, flexible from 0,
+        needs PerResource => topic_partitions::describe_topic_partitions;
     /// The first of Walrus's own APIs. Keys must be below 256, because protocol detection relies on that.
     CreateMirror = 250, versions 0..=0, flexible from i16::MAX, level MIRRORS, needs PerResource => mirrors::create;
     DescribeMirror = 251, versions 0..=0, flexible from i16::MAX, level MIRRORS, needs PerResource => mirrors::describe;

@@ -51,6 +51,8 @@ pub(in crate::server) struct Connection {
     pub(super) leader_deadline: LeaderDeadline,
     pub(super) pending_retries: PendingRetries,
     pub(super) produced_to: ProducedPartitions,
+    /// True if the node has caught up with the cluster's metadata since the current requests were read.
+    pub(super) has_caught_up: bool,
     pub(super) redirect: Redirect,
     pub(super) validator: Validator,
     /// `None` until the first `Fetch`.
@@ -81,6 +83,7 @@ impl Connection {
             leader_deadline: LeaderDeadline::default(),
             pending_retries: PendingRetries::default(),
             produced_to: ProducedPartitions::default(),
+            has_caught_up: false,
             redirect: Redirect::default(),
             validator: Validator::default(),
             kept_fetch: None,
@@ -141,6 +144,7 @@ impl Connection {
     }
 
     async fn handle_input(&mut self) -> Result<(), Close> {
+        self.has_caught_up = false;
         let mut input = self.channel.take_input();
         let handled = self.handle_frames(&mut input).await;
         self.channel.restore_input(input, matches!(handled, Ok(true)));

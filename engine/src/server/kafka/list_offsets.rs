@@ -106,7 +106,7 @@ async fn find(
 }
 
 /// Returns the position of a consumer that has read all that it may.
-async fn end(
+pub(super) async fn end(
     broker: &Broker,
     partition: &Arc<Partition>,
     isolation: Isolation,

@@ -1,15 +1,17 @@
 //! `Metadata`: describes the brokers, the topics, and the leader and replicas of each partition.
 
 use std::collections::{BTreeSet, HashSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use walrus_common::types::{NodeId, Rotation, TopicSettings};
-use walrus_metadata::state::{PartitionInfo, State};
+use walrus_metadata::state::{NodeInfo, PartitionInfo, State};
 
 use super::admin::topics::check_name;
 use super::authorize::Guarded;
 use super::errors::Code;
 use super::handler::RequestContext;
+use super::leaders::{NO_EPOCH, leader_epoch};
 use super::lookup::Lookup;
 use super::messages::topics::{
     MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataResponseBroker, MetadataResponsePartition,
@@ -23,11 +25,11 @@ use crate::context::Context;
 use crate::coordinators::internal_topic::is_internal;
 use crate::error::ErrorKind;
 use crate::log::in_sync::ReplicaStates;
-use crate::log::partition::Route;
 use crate::server::connection::Close;
 
 /// From this version on, a request may name topics by id.
 const TOPIC_ID_VERSION: i16 = 12;
+const ALL_PARTITIONS: Range<usize> = 0..usize::MAX;
 
 /// A topic of the request.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -54,6 +56,11 @@ pub async fn metadata(context: &RequestContext<'_>, request: MetadataRequest<'_>
     let listener = &context.port.name;
     let mut unreachable = broker.unreachable.for_listener(&broker.log, listener).await;
     let mut topics = describe_all(broker, session, wanted, request.allow_auto_topic_creation, &mut unreachable).await;
+    if version < TOPIC_ID_VERSION {
+        // Such a client is too old for hints. If its address came to name another cluster, it would also lack the
+        // topic ids to notice that, and take the lower epochs for stale.
+        topics.iter_mut().flat_map(|topic| &mut topic.partitions).for_each(|it| it.leader_epoch = NO_EPOCH);
+    }
     if request.include_topic_authorized_operations {
         for topic in topics.iter_mut().filter(|topic| topic.error_code != Code::TopicAuthorizationFailed) {
             if let Some(name) = &topic.name {
@@ -81,11 +88,13 @@ pub(super) fn address_of(address: &str) -> (String, i32) {
 
 /// Returns the nodes that have `listener`, with its addresses.
 pub(super) fn nodes(state: &State, listener: &str) -> Vec<(NodeId, MetadataResponseBroker)> {
-    let nodes = state.nodes.iter().filter_map(|(node_id, node)| {
-        let (host, port) = address_of(node.address_of(listener)?);
-        Some((*node_id, MetadataResponseBroker { node_id: broker_id(*node_id), host, port, rack: node.rack.clone() }))
-    });
-    nodes.collect()
+    state.nodes.iter().filter_map(|(node_id, node)| Some((*node_id, endpoint(*node_id, node, listener)?))).collect()
+}
+
+/// Returns the address of a node's `listener`, if it has that one.
+pub(super) fn endpoint(node_id: NodeId, node: &NodeInfo, listener: &str) -> Option<MetadataResponseBroker> {
+    let (host, port) = address_of(node.address_of(listener)?);
+    Some(MetadataResponseBroker { node_id: broker_id(node_id), host, port, rack: node.rack.clone() })
 }
 
 /// Returns the node to which clients send admin requests. That is the Raft leader, but any node can serve them.
@@ -118,7 +127,7 @@ async fn describe_all(
         let mut all: Vec<String> = broker.context.metadata.view(|state| state.topics.keys().cloned().collect());
         all.retain(|name| session.allows(Operation::Describe, Resource::Topic(name)));
         let states = broker.recent_replica_lag(&all.iter().map(String::as_str).collect::<Vec<_>>(), unreachable).await;
-        return all.iter().filter_map(|name| describe(broker, name, unreachable, &states)).collect();
+        return all.iter().filter_map(|name| describe(broker, name, ALL_PARTITIONS, unreachable, &states)).collect();
     };
     // Repeating a large topic must not multiply the size of the response.
     let mut seen = HashSet::new();
@@ -134,7 +143,7 @@ async fn describe_all(
     let found: Vec<&str> = names.iter().flatten().map(Arc::as_ref).collect();
     let states = broker.recent_replica_lag(&found, unreachable).await;
     let described = wanted.into_iter().zip(names).map(|(topic, name)| {
-        let found = name.map(|name| describe(broker, &name, unreachable, &states));
+        let found = name.map(|name| describe(broker, &name, ALL_PARTITIONS, unreachable, &states));
         let failed = |error_code| MetadataResponseTopic { error_code, ..Default::default() };
         match topic {
             Wanted::Name(name) => found
@@ -161,7 +170,7 @@ async fn find_by_id(broker: &Broker, session: &Session, lookup: &mut Lookup, top
 
 /// Checks that the client may describe a topic and that it exists. Creates it if the client, the broker and the ACLs
 /// allow that. Returns its name.
-async fn find_or_create<'a>(
+pub(super) async fn find_or_create<'a>(
     broker: &Broker,
     session: &Session,
     lookup: &mut Lookup,
@@ -214,48 +223,41 @@ fn replicas_of(state: &State, info: &PartitionInfo) -> Vec<NodeId> {
     replicas
 }
 
-/// Returns `None` if the topic does not exist.
-fn describe(
+/// Describes the partitions of a topic that have these indexes. Returns `None` if the topic does not exist.
+pub(super) fn describe(
     broker: &Broker,
     name: &str,
+    indexes: Range<usize>,
     unreachable: &BTreeSet<NodeId>,
     states: &ReplicaStates,
 ) -> Option<MetadataResponseTopic> {
-    let (first, found) = broker.context.metadata.view(|state| {
+    let (first, partitions) = broker.context.metadata.view(|state| {
         let describe = |info: &PartitionInfo| {
             let replicas = replicas_of(state, info);
             let in_sync = states.in_sync(state, info).into_iter().filter(|id| !unreachable.contains(id));
             let offline = replicas.iter().copied().filter(|id| unreachable.contains(id));
-            let described = MetadataResponsePartition {
+            // The leader and its epoch come from one state: a client that got the new epoch with the old leader would
+            // ignore the hint. During a recovery this is the last leader, which redirects the client afterwards.
+            let leader = info.last().leader;
+            let has_leader = leader != NodeId::NONE && !unreachable.contains(&leader);
+            MetadataResponsePartition {
+                error_code: if has_leader { Code::None } else { Code::LeaderNotAvailable },
                 partition_index: info.index as i32,
+                leader_id: if has_leader { broker_id(leader) } else { -1 },
+                leader_epoch: leader_epoch(state, info).unwrap_or(NO_EPOCH),
                 isr_nodes: in_sync.map(broker_id).collect(),
                 offline_replicas: offline.map(broker_id).collect(),
                 replica_nodes: replicas.into_iter().map(broker_id).collect(),
-                ..Default::default()
-            };
-            (info.id, info.last().leader, described)
+            }
         };
-        Some((state.topics.get(name)?.id, state.partitions_of(name).map(describe).collect::<Vec<_>>()))
+        let partitions = state.partitions_of(name).take(indexes.end).skip(indexes.start);
+        Some((state.topics.get(name)?.id, partitions.map(describe).collect()))
     })?;
-    let partitions = found.into_iter().map(|(id, last_leader, described)| {
-        let route = broker.log.partitions().by_id(id).map(|partition| partition.route());
-        let leader = match route {
-            Some(Route::Here) => broker.context.config.node_id,
-            Some(Route::Node(node_id)) => node_id,
-            // Keep the last leader, which will redirect the client once there is a new one.
-            Some(Route::Wait | Route::Deleted) | None => last_leader,
-        };
-        if leader == NodeId::NONE || unreachable.contains(&leader) {
-            MetadataResponsePartition { error_code: Code::LeaderNotAvailable, leader_id: -1, ..described }
-        } else {
-            MetadataResponsePartition { leader_id: broker_id(leader), ..described }
-        }
-    });
     Some(MetadataResponseTopic {
         name: Some(name.to_owned()),
         topic_id: topic_id(broker, first),
         is_internal: is_internal(name),
-        partitions: partitions.collect(),
+        partitions,
         ..Default::default()
     })
 }

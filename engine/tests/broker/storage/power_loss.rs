@@ -9,6 +9,9 @@ use walrus_testkit::eventually;
 use walrus_testkit::process::{Broker, segment_files};
 use walrus_testkit::text::{RawClient, append_body, parse_fetched};
 
+use crate::kafka::client::Client;
+use crate::kafka::leaders::end_of_epoch;
+
 /// Disables the periodic fsync, so that only a rollover fsyncs a segment.
 const NO_PERIODIC_FSYNC: [&str; 2] = ["--flush-interval-ms", "3600000"];
 
@@ -50,6 +53,8 @@ fn a_caught_up_reader_gets_every_new_record_and_the_gap_is_reported() {
 
     let broker = Broker::start_in(dir.path(), &NO_PERIODIC_FSYNC);
     let mut client = RawClient::connect(broker.address);
+    let (code, _, end) = end_of_epoch(&mut Client::over(RawClient::connect(broker.address)), 0);
+    assert!(code == 0 && end >= 300, "a Kafka consumer at 300 would see a truncation to {end}, or error {code}");
     put_all(&mut client, "t", 300..400);
     (300..400).for_each(|record| assert_eq!(client.call("GET t g"), format!("OK {record}")));
     assert_eq!(client.call("GET t g"), "EMPTY");

@@ -97,6 +97,11 @@ impl ClassicGroup {
         self.members.is_empty() && self.is_occupied
     }
 
+    /// Returns the time of the last assignment in the log, in milliseconds since the Unix epoch.
+    pub(super) fn assigned_ms(&self) -> u64 {
+        self.assigned_ms
+    }
+
     pub(super) fn member_count(&self) -> usize {
         self.members.len()
     }

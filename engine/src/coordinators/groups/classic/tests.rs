@@ -334,7 +334,7 @@ fn offsets_expire_only_when_no_member_can_need_them() {
     let mut fixture = Fixture::new();
     let mut group = Group::default();
     for topic in ["t", "u"] {
-        let committed = Committed { offset: 1, metadata: String::new() };
+        let committed = Committed { offset: 1, leader_epoch: None, metadata: String::new() };
         let offset = StoredOffset { partition_id: PartitionId(1), committed, time_ms: 100 };
         group.offsets.insert(TopicPartition { topic: topic.to_owned(), index: 0 }, offset);
     }

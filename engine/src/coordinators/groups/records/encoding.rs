@@ -33,6 +33,8 @@ const VALUE_VERSION: i16 = 3;
 const NO_LEADER_EPOCH: i32 = -1;
 /// The record header that holds [`StoredOffset::partition_id`], for which Kafka's value has no field.
 const PARTITION_ID_HEADER: &[u8] = b"walrus.partition.id";
+/// The record header that holds the leader epoch of each pending offset, if any of them has one.
+const LEADER_EPOCHS_HEADER: &[u8] = b"walrus.leader.epochs";
 
 impl Event {
     /// Returns the record that stores the event.
@@ -59,6 +61,11 @@ impl Event {
             Event::Pending { partition, list, .. } => {
                 put_string(&mut key, Some(&partition.topic));
                 key.put_u32(partition.index);
+                let epochs = list.iter().map(|pending| pending.offset.committed.leader_epoch);
+                if epochs.clone().any(|epoch| epoch.is_some()) {
+                    let bytes = epochs.flat_map(|epoch| epoch.unwrap_or(NO_LEADER_EPOCH).to_be_bytes());
+                    headers.push((LEADER_EPOCHS_HEADER.to_vec(), bytes.collect()));
+                }
                 (!list.is_empty()).then(|| encode_pending(list))
             }
             Event::Assigned { assignment, .. } => Some(encode_assignment(assignment)),
@@ -89,7 +96,7 @@ impl Event {
             }
             (PENDING_KEY, value) => {
                 let partition = TopicPartition { topic: string(key)?, index: key.try_get_u32().ok()? };
-                Some(Event::Pending { group, partition, list: decode_pending(value.unwrap_or_default())? })
+                Some(Event::Pending { group, partition, list: decode_pending(value.unwrap_or_default(), entry)? })
             }
             (MEMBER_KEY, value) => {
                 let member = value.map(serde_json::from_slice).transpose().ok()?;
@@ -114,7 +121,7 @@ fn encode_offset(offset: &StoredOffset) -> Vec<u8> {
     let mut out = Vec::new();
     out.put_i16(VALUE_VERSION);
     out.put_i64(offset.committed.offset);
-    out.put_i32(NO_LEADER_EPOCH);
+    out.put_i32(offset.committed.leader_epoch.unwrap_or(NO_LEADER_EPOCH));
     put_string(&mut out, Some(&offset.committed.metadata));
     out.put_u64(offset.time_ms);
     out
@@ -123,8 +130,9 @@ fn encode_offset(offset: &StoredOffset) -> Vec<u8> {
 fn decode_offset(mut value: &[u8], entry: &Entry) -> Option<StoredOffset> {
     let (_, id) = entry.headers.iter().find(|(name, _)| name == PARTITION_ID_HEADER)?;
     let partition_id = PartitionId(str::from_utf8(id).ok()?.parse().ok()?);
-    let (offset, _leader_epoch) = (value.try_get_i64().ok()?, value.try_get_i32().ok()?);
-    let committed = Committed { offset, metadata: string(&mut value)? };
+    let offset = value.try_get_i64().ok()?;
+    let leader_epoch = Some(value.try_get_i32().ok()?).filter(|epoch| *epoch != NO_LEADER_EPOCH);
+    let committed = Committed { offset, leader_epoch, metadata: string(&mut value)? };
     Some(StoredOffset { partition_id, committed, time_ms: value.try_get_u64().ok()? })
 }
 
@@ -142,12 +150,15 @@ fn encode_pending(list: &[PendingOffset]) -> Vec<u8> {
     out
 }
 
-fn decode_pending(mut value: &[u8]) -> Option<Vec<PendingOffset>> {
+fn decode_pending(mut value: &[u8], entry: &Entry) -> Option<Vec<PendingOffset>> {
+    let header = entry.headers.iter().find(|(name, _)| name == LEADER_EPOCHS_HEADER);
+    let mut epochs = header.map_or(&[][..], |(_, epochs)| epochs);
     let mut list = Vec::new();
     while !value.is_empty() {
         let (producer_id, number) = (value.try_get_i64().ok()?, TransactionNumber(value.try_get_u64().ok()?));
         let partition_id = PartitionId(value.try_get_u64().ok()?);
-        let committed = Committed { offset: value.try_get_i64().ok()?, metadata: string(&mut value)? };
+        let leader_epoch = epochs.try_get_i32().ok().filter(|epoch| *epoch != NO_LEADER_EPOCH);
+        let committed = Committed { offset: value.try_get_i64().ok()?, leader_epoch, metadata: string(&mut value)? };
         let offset = StoredOffset { partition_id, committed, time_ms: value.try_get_u64().ok()? };
         list.push(PendingOffset { producer_id, number, offset });
     }
@@ -237,11 +248,33 @@ fn string(rest: &mut &[u8]) -> Option<String> {
 mod tests {
     use super::*;
 
+    #[test]
+    fn leader_epochs_are_stored_where_the_previous_release_skips_them() {
+        let partition = || TopicPartition { topic: "t".into(), index: 2 };
+        let offset = |leader_epoch| {
+            let committed = Committed { offset: 7, leader_epoch, metadata: String::new() };
+            StoredOffset { partition_id: PartitionId(40), committed, time_ms: 9 }
+        };
+        let committed = Event::Offset { group: "g".into(), partition: partition(), offset: Some(offset(Some(77))) };
+        assert_eq!(committed.encode().value.unwrap(), b"\0\x03\0\0\0\0\0\0\0\x07\0\0\0\x4d\0\0\0\0\0\0\0\0\0\x09");
+        assert_eq!(Event::decode(&committed.encode()), Some(committed));
+        let pending = |epochs: [Option<i32>; 2]| {
+            let list =
+                epochs.map(|it| PendingOffset { producer_id: 5, number: TransactionNumber(6), offset: offset(it) });
+            Event::Pending { group: "g".into(), partition: partition(), list: list.into() }
+        };
+        let with = pending([None, Some(77)]).encode();
+        let without = pending([None, None]).encode();
+        assert_eq!(with.headers, [(b"walrus.leader.epochs".to_vec(), b"\xff\xff\xff\xff\0\0\0\x4d".to_vec())]);
+        assert_eq!((&with.value, without.headers.len()), (&without.value, 0));
+        assert_eq!(Event::decode(&with), Some(pending([None, Some(77)])));
+    }
+
     /// The expected bytes follow the field order of Kafka's schemas.
     #[test]
     fn events_are_stored_in_the_format_of_kafka() {
         let (group, partition) = (|| "g".to_owned(), || TopicPartition { topic: "t".into(), index: 2 });
-        let committed = Committed { offset: 7, metadata: "m".into() };
+        let committed = Committed { offset: 7, leader_epoch: None, metadata: "m".into() };
         let offset = Some(StoredOffset { partition_id: PartitionId(40), committed, time_ms: 9 });
         let member = Assigned {
             id: "a".into(),

@@ -96,6 +96,9 @@ pub(super) struct PendingOffset {
 pub struct Committed {
     /// The next offset to read, or −1 to delete the committed offset.
     pub offset: i64,
+    /// The leader epoch that the client has sent with the offset (KIP-320). Needs `Level::LEADER_EPOCHS`.
+    #[serde(skip)]
+    pub leader_epoch: Option<i32>,
     /// Opaque client metadata, returned with the offset.
     #[serde(rename = "note")]
     pub metadata: String,

@@ -5,6 +5,7 @@
 //! The lists of users and quotas are then empty, as in a new Kafka cluster, because admin tools load them unasked.
 
 pub(super) mod acls;
+pub(super) mod delegation_tokens;
 pub(super) mod quotas;
 pub(super) mod users;
 

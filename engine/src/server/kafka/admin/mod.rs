@@ -7,4 +7,5 @@ mod mutation_quota;
 pub(super) mod partitions;
 pub(super) mod producers;
 pub(super) mod reassignments;
+pub(super) mod topic_partitions;
 pub(super) mod topics;

@@ -1,4 +1,4 @@
-//! The admin APIs for partitions: `DeleteRecords`, `CreatePartitions` and `DescribeLogDirs`.
+//! The admin APIs for partitions: `DeleteRecords`, `CreatePartitions`, `DescribeLogDirs` and `AlterReplicaLogDirs`.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -13,10 +13,11 @@ use crate::server::kafka::errors::{ApiError, Code, api_error, code_and_message};
 use crate::server::kafka::handler::RequestContext;
 use crate::server::kafka::internal_name;
 use crate::server::kafka::messages::partitions::{
-    CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopic, CreatePartitionsTopicResult,
-    DeleteRecordsPartitionResult, DeleteRecordsRequest, DeleteRecordsResponse, DeleteRecordsTopicResult,
-    DescribeLogDirsPartition, DescribeLogDirsRequest, DescribeLogDirsResponse, DescribeLogDirsResult,
-    DescribeLogDirsTopic,
+    AlterReplicaLogDirPartitionResult, AlterReplicaLogDirTopicResult, AlterReplicaLogDirsRequest,
+    AlterReplicaLogDirsResponse, CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopic,
+    CreatePartitionsTopicResult, DeleteRecordsPartitionResult, DeleteRecordsRequest, DeleteRecordsResponse,
+    DeleteRecordsTopicResult, DescribeLogDirsPartition, DescribeLogDirsRequest, DescribeLogDirsResponse,
+    DescribeLogDirsResult, DescribeLogDirsTopic,
 };
 
 /// The offset that requests the deletion of all records.
@@ -105,6 +106,43 @@ impl Reject<DescribeLogDirsResponse> for DescribeLogDirsRequest<'_> {
     /// Before version 3 the response has no error code, so the client sees an empty list.
     fn reject(self, (error_code, _): ApiError) -> DescribeLogDirsResponse {
         DescribeLogDirsResponse { error_code, ..Default::default() }
+    }
+}
+
+/// A node has one directory, so a replica is either in the requested one already, or that directory does not exist.
+pub async fn alter_replica_log_dirs<'a>(
+    context: &RequestContext<'_>,
+    request: AlterReplicaLogDirsRequest<'a>,
+) -> AlterReplicaLogDirsResponse<'a> {
+    let Broker { log, context: node, .. } = &*context.broker;
+    let directory = node.config.data_dir.display().to_string();
+    request.answer(|path, topic, index| {
+        match internal_name(topic, index).and_then(|name| log.partitions().get(&name)) {
+            _ if path != directory => Code::LogDirNotFound,
+            Some(_) => Code::None,
+            None => Code::UnknownTopicOrPartition,
+        }
+    })
+}
+
+impl<'a> AlterReplicaLogDirsRequest<'a> {
+    /// Builds the response from the code for each path, topic and partition.
+    fn answer(self, code_of: impl Fn(&str, &str, i32) -> Code) -> AlterReplicaLogDirsResponse<'a> {
+        let topics = self.dirs.iter().flat_map(|dir| dir.topics.iter().map(|topic| (dir.path, topic)));
+        let results = topics.map(|(path, topic)| {
+            let partitions = topic.partitions.iter().map(|&partition_index| AlterReplicaLogDirPartitionResult {
+                partition_index,
+                error_code: code_of(path, topic.name, partition_index),
+            });
+            AlterReplicaLogDirTopicResult { topic_name: topic.name, partitions: partitions.collect() }
+        });
+        AlterReplicaLogDirsResponse { results: results.collect(), ..Default::default() }
+    }
+}
+
+impl<'a> Reject<AlterReplicaLogDirsResponse<'a>> for AlterReplicaLogDirsRequest<'a> {
+    fn reject(self, (error_code, _): ApiError) -> AlterReplicaLogDirsResponse<'a> {
+        self.answer(|_, _, _| error_code)
     }
 }
 

@@ -10,6 +10,7 @@
 
 mod entry;
 mod find;
+mod hints;
 mod holes;
 mod min_bytes;
 mod read;
@@ -71,6 +72,7 @@ impl Connection {
         self.channel.session.refresh();
         let throttle_time_ms =
             self.channel.charge(QuotaKind::Consume, bytes_of(&found)).max(self.channel.charge_time());
+        let node_endpoints = hints::add(&self.channel, request.header.version, &kept.state, &mut found);
         let session_id = kept.session_id();
         let responses = match scope {
             Scope::Full(listed) => response::full(&mut kept.state, &sent, &listed, &mut found),
@@ -80,7 +82,7 @@ impl Connection {
             }
         };
         let served = found.iter().filter(|(_, found)| !found.records.is_empty()).map(|(slot, _)| *slot).collect();
-        let response = FetchResponse { throttle_time_ms, session_id, responses, ..Default::default() };
+        let response = FetchResponse { throttle_time_ms, session_id, responses, node_endpoints, ..Default::default() };
         let parts = response::encode(&broker.counters, request.header, &response, found);
         kept.finish(served);
         broker.counters.kafka.observe_fetch(started.elapsed(), waited);
@@ -141,6 +143,7 @@ impl<'a> Fetch<'a> {
         let counts_bytes = self.min_bytes > 1;
         let mut missing_bytes = self.min_bytes;
         let mut has_capacity = true;
+        let mut has_caught_up = false;
         loop {
             if missing_bytes > 1 {
                 let since = Instant::now();
@@ -148,6 +151,12 @@ impl<'a> Fetch<'a> {
                 self.waited += since.elapsed();
             }
             let found = channel.send_while(Box::pin(self.read_changed(has_capacity))).await?;
+            if !has_caught_up && hints::is_any_misdirected(self.state, &found) {
+                has_caught_up = true;
+                if channel.send_while(Box::pin(hints::has_gained_any(self.broker, self.state, &found))).await? {
+                    continue;
+                }
+            }
             // A read can take long, and the permission may have been revoked meanwhile.
             if self.state.apply_acls(self.finder.refresh()) {
                 continue;

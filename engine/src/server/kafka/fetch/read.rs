@@ -13,7 +13,7 @@ use crate::log::partition::{Partition, Route};
 use crate::log::read::{Isolation, ReadError, ReadRequest, ReadResult, Reader};
 use crate::server::kafka::errors::Code;
 use crate::server::kafka::leader_wait::LeaderWait;
-use crate::server::kafka::messages::records::{AbortedTransaction, FetchPartition};
+use crate::server::kafka::messages::records::{AbortedTransaction, FetchPartition, LeaderIdAndEpoch};
 use crate::server::stored_reply::Source;
 
 /// Maximum number of further reads that look for a record behind empty batches. The consumer continues after them.
@@ -47,6 +47,8 @@ pub(super) struct PartitionOffsets {
 pub(super) struct PartitionData {
     pub(super) code: Code,
     pub(super) offsets: PartitionOffsets,
+    /// Where the client should fetch instead.
+    pub(super) leader: Option<LeaderIdAndEpoch>,
     /// The aborted transactions in `records`, for a `read_committed` consumer.
     pub(super) aborted: Vec<AbortedTransaction>,
     pub(super) records: Vec<RecordBytes>,
@@ -58,7 +60,15 @@ pub(super) struct PartitionData {
 
 impl PartitionData {
     pub(super) fn idle(offsets: PartitionOffsets) -> Self {
-        PartitionData { code: Code::None, offsets, aborted: Vec::new(), records: Vec::new(), source: None, next: None }
+        PartitionData {
+            code: Code::None,
+            offsets,
+            leader: None,
+            aborted: Vec::new(),
+            records: Vec::new(),
+            source: None,
+            next: None,
+        }
     }
 
     pub(super) fn error(code: Code) -> Self {
@@ -93,6 +103,7 @@ impl PartitionData {
                 last_stable_offset: stable.map_or(-1, |stable| stable.min(high_watermark).0 as i64),
                 log_start_offset: offsets.log_start_offset.0 as i64,
             },
+            leader: None,
             aborted: aborted.collect(),
             records: read.chunks,
             source,

@@ -11,7 +11,7 @@ use crate::server::kafka::messages::records::{
     FetchRequest, FetchResponse, FetchablePartitionResponse, FetchableTopicResponse,
 };
 use crate::server::kafka::request::Header;
-use crate::server::kafka::wire::Records;
+use crate::server::kafka::wire::{Records, Tagged};
 use crate::server::stored_reply::Part;
 
 /// Answers every partition of a full request. `listed` has their slots.
@@ -80,6 +80,7 @@ fn idle_partition(index: i32, offsets: PartitionOffsets) -> FetchablePartitionRe
 fn read_partition(index: i32, found: &mut PartitionData) -> FetchablePartitionResponse {
     FetchablePartitionResponse {
         error_code: found.code,
+        current_leader: Tagged(found.leader.take()),
         aborted_transactions: std::mem::take(&mut found.aborted),
         records: Records { bytes: found.bytes() },
         ..idle_partition(index, found.offsets)

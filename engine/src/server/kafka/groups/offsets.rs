@@ -14,6 +14,7 @@ use crate::server::kafka::authorize::Guarded;
 use crate::server::kafka::errors::Code;
 use crate::server::kafka::handler::RequestContext;
 use crate::server::kafka::internal_name;
+use crate::server::kafka::leaders::{NO_EPOCH, current_epoch};
 use crate::server::kafka::messages::offsets::{
     OffsetCommitRequest, OffsetCommitResponse, OffsetCommitResponsePartition, OffsetCommitResponseTopic,
     OffsetDeleteRequest, OffsetDeleteResponse, OffsetDeleteResponsePartition, OffsetDeleteResponseTopic,
@@ -42,7 +43,8 @@ pub async fn offset_commit<'a>(
         };
         let partitions = topic.partitions.iter().map(|partition| {
             let (offset, metadata) = (partition.committed_offset, partition.committed_metadata);
-            let checked = check_offset(context, name, partition.partition_index, offset, metadata);
+            let epoch = partition.committed_leader_epoch;
+            let checked = check_offset(context, name, partition.partition_index, offset, epoch, metadata);
             let error_code = checked.map(|offset| offsets.push(offset)).err().unwrap_or_default();
             OffsetCommitResponsePartition { partition_index: partition.partition_index, error_code }
         });
@@ -77,7 +79,8 @@ pub async fn txn_offset_commit<'a>(
             allowed.as_ref().map_err(|code| *code).and_then(|_| check_topic(context, topic.name, Operation::Read));
         let partitions = topic.partitions.iter().map(|partition| {
             let (offset, metadata) = (partition.committed_offset, partition.committed_metadata);
-            let checked = check_offset(context, name, partition.partition_index, offset, metadata);
+            let epoch = partition.committed_leader_epoch;
+            let checked = check_offset(context, name, partition.partition_index, offset, epoch, metadata);
             let error_code = checked.map(|offset| offsets.push(offset)).err().unwrap_or_default();
             OffsetCommitResponsePartition { partition_index: partition.partition_index, error_code }
         });
@@ -122,6 +125,7 @@ fn check_offset(
     topic: Result<&str, Code>,
     index: i32,
     offset: i64,
+    leader_epoch: i32,
     metadata: Option<&str>,
 ) -> Result<(PartitionId, Committed), Code> {
     let id = partition_id(context, topic?, index).ok_or(Code::UnknownTopicOrPartition)?;
@@ -129,7 +133,10 @@ fn check_offset(
     if metadata.len() > METADATA_BYTES_MAX {
         return Err(Code::OffsetMetadataTooLarge);
     }
-    Ok((id, Committed { offset, metadata: metadata.into() }))
+    // A Java consumer that resumed from an epoch in the future would ignore `Metadata` until the partition reached it.
+    let is_past =
+        leader_epoch >= 0 && current_epoch(&context.broker.context, id).is_some_and(|now| leader_epoch <= now);
+    Ok((id, Committed { offset, leader_epoch: is_past.then_some(leader_epoch), metadata: metadata.into() }))
 }
 
 pub async fn offset_fetch<'a>(
@@ -208,9 +215,9 @@ async fn offsets_of<'a>(
             OffsetFetchResponsePartition {
                 partition_index,
                 committed_offset: committed.map_or(-1, |committed| committed.offset),
+                committed_leader_epoch: committed.and_then(|committed| committed.leader_epoch).unwrap_or(NO_EPOCH),
                 metadata: committed.map(|committed| committed.metadata.clone()).unwrap_or_default(),
                 error_code: if is_unstable { Code::UnstableOffsetCommit } else { allowed.err().unwrap_or_default() },
-                ..Default::default()
             }
         });
         OffsetFetchResponseTopic { partitions: partitions.collect(), name }

@@ -4,6 +4,7 @@
 pub(super) mod access;
 pub(super) mod cluster;
 pub(super) mod configs;
+pub(super) mod delegation_tokens;
 pub(super) mod groups;
 pub(super) mod mirrors;
 pub(super) mod offsets;

@@ -174,3 +174,29 @@ message! {
         removing_replicas: Vec<i32>,
     }
 }
+
+message! {
+    request AlterReplicaLogDirsRequest<'a> {
+        dirs: Vec<AlterReplicaLogDir<'a>>,
+    }
+    request AlterReplicaLogDir<'a> {
+        path: &'a str,
+        topics: Vec<AlterReplicaLogDirTopic<'a>>,
+    }
+    request AlterReplicaLogDirTopic<'a> {
+        name: &'a str,
+        partitions: Vec<i32>,
+    }
+    response AlterReplicaLogDirsResponse<'a> {
+        throttle_time_ms: i32,
+        results: Vec<AlterReplicaLogDirTopicResult<'a>>,
+    }
+    response AlterReplicaLogDirTopicResult<'a> {
+        topic_name: &'a str,
+        partitions: Vec<AlterReplicaLogDirPartitionResult>,
+    }
+    response AlterReplicaLogDirPartitionResult {
+        partition_index: i32,
+        error_code: Code,
+    }
+}

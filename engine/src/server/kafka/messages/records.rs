@@ -1,8 +1,9 @@
 //! The messages that write and read records.
 
+use super::topics::MetadataResponseBroker;
 use crate::server::kafka::authorize::Guarded;
 use crate::server::kafka::errors::Code;
-use crate::server::kafka::wire::{Records, Uuid, message};
+use crate::server::kafka::wire::{Records, Tagged, Uuid, message};
 
 message! {
     request ProduceRequest<'a> {
@@ -22,6 +23,7 @@ message! {
     response ProduceResponse<'a> {
         responses: Vec<TopicProduceResponse<'a>>,
         throttle_time_ms: i32 [1..],
+        node_endpoints: Vec<MetadataResponseBroker> [10.., tag 0],
     }
     response TopicProduceResponse<'a> {
         name: &'a str,
@@ -35,6 +37,11 @@ message! {
         log_start_offset: i64 [5..] = -1,
         record_errors: Vec<BatchIndexAndErrorMessage<'a>> [8..],
         error_message: Option<&'a str> [8..],
+        current_leader: Tagged<LeaderIdAndEpoch> [10.., tag 0],
+    }
+    response LeaderIdAndEpoch {
+        leader_id: i32 = -1,
+        leader_epoch: i32 = -1,
     }
     response BatchIndexAndErrorMessage<'a> {
         batch_index: i32,
@@ -93,6 +100,7 @@ message! {
         error_code: Code [7..],
         session_id: i32 [7..],
         responses: Vec<FetchableTopicResponse<'a>>,
+        node_endpoints: Vec<MetadataResponseBroker> [16.., tag 0],
     }
     response FetchableTopicResponse<'a> {
         topic: &'a str [..=12],
@@ -105,6 +113,7 @@ message! {
         high_watermark: i64,
         last_stable_offset: i64 = -1,
         log_start_offset: i64 [5..] = -1,
+        current_leader: Tagged<LeaderIdAndEpoch> [12.., tag 1],
         aborted_transactions: Vec<AbortedTransaction>,
         preferred_read_replica: i32 [11..] = -1,
         records: Records,
@@ -145,5 +154,35 @@ message! {
         timestamp: i64 = -1,
         offset: i64 = -1,
         leader_epoch: i32 [4..] = -1,
+    }
+}
+
+message! {
+    request OffsetForLeaderEpochRequest<'a> {
+        replica_id: i32 [3..] = -2,
+        topics: Vec<OffsetForLeaderTopic<'a>>,
+    }
+    request OffsetForLeaderTopic<'a> {
+        topic: Guarded<'a>,
+        partitions: Vec<OffsetForLeaderPartition>,
+    }
+    request OffsetForLeaderPartition {
+        partition: i32,
+        current_leader_epoch: i32 = -1,
+        leader_epoch: i32,
+    }
+    response OffsetForLeaderEpochResponse<'a> {
+        throttle_time_ms: i32,
+        topics: Vec<OffsetForLeaderTopicResult<'a>>,
+    }
+    response OffsetForLeaderTopicResult<'a> {
+        topic: &'a str,
+        partitions: Vec<EpochEndOffset>,
+    }
+    response EpochEndOffset {
+        error_code: Code,
+        partition: i32,
+        leader_epoch: i32 = -1,
+        end_offset: i64 = -1,
     }
 }

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use crate::server::kafka::authorize::Guarded;
 use crate::server::kafka::errors::Code;
-use crate::server::kafka::wire::{Uuid, message};
+use crate::server::kafka::wire::{NullableStruct, Uuid, message};
 
 message! {
     request MetadataRequest<'a> {
@@ -48,6 +48,50 @@ message! {
         replica_nodes: Vec<i32>,
         isr_nodes: Vec<i32>,
         offline_replicas: Vec<i32> [5..],
+    }
+}
+
+message! {
+    request DescribeTopicPartitionsRequest<'a> {
+        topics: Vec<DescribeTopicPartitionsRequestTopic<'a>>,
+        response_partition_limit: i32 = 2000,
+        cursor: NullableStruct<Cursor<'a>>,
+    }
+    request DescribeTopicPartitionsRequestTopic<'a> {
+        name: Guarded<'a>,
+    }
+    request Cursor<'a> {
+        topic_name: &'a str,
+        partition_index: i32,
+    }
+    response DescribeTopicPartitionsResponse {
+        throttle_time_ms: i32,
+        topics: Vec<DescribeTopicPartitionsResponseTopic>,
+        next_cursor: NullableStruct<NextCursor>,
+    }
+    response DescribeTopicPartitionsResponseTopic {
+        error_code: Code,
+        name: String,
+        topic_id: Uuid,
+        is_internal: bool,
+        partitions: Vec<DescribeTopicPartitionsResponsePartition>,
+        topic_authorized_operations: i32 = i32::MIN,
+    }
+    response DescribeTopicPartitionsResponsePartition {
+        error_code: Code,
+        partition_index: i32,
+        leader_id: i32,
+        leader_epoch: i32 = -1,
+        replica_nodes: Vec<i32>,
+        isr_nodes: Vec<i32>,
+        /// Never null, although the schema allows that: the Java client fails on it.
+        eligible_leader_replicas: Vec<i32>,
+        last_known_elr: Vec<i32>,
+        offline_replicas: Vec<i32>,
+    }
+    response NextCursor {
+        topic_name: String,
+        partition_index: i32,
     }
 }
 

@@ -13,13 +13,13 @@ use crate::coordinators::internal_topic::is_internal;
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
 use crate::log::append::{BatchOptions, Blocked, NotReady, Payload};
-use crate::log::partition::Partition;
+use crate::log::partition::{Partition, Route};
 use crate::log::transactions::{Producer, TransactionBlocked};
 use crate::server::connection::Close;
 use crate::server::kafka::connection::Connection;
 use crate::server::kafka::errors::Code;
-use crate::server::kafka::internal_name;
 use crate::server::kafka::leader_wait::ProducedPartitions;
+use crate::server::kafka::{internal_name, leaders};
 
 /// The oldest supported version. Older ones carry message formats that Walrus does not store.
 const VERSION_MIN: i16 = 3;
@@ -150,7 +150,12 @@ impl Connection {
                     return Ok(PartitionAppend::accepted(index, partition, accepted));
                 }
                 Err(Blocked::Duplicate(offset)) => return Ok(PartitionAppend::stored(index, offset)),
-                // The client refreshes its metadata and retries at the leader.
+                Err(Blocked::Elsewhere(_)) if !self.has_caught_up => {
+                    self.channel.send_while(Box::pin(leaders::catch_up(&log))).await?;
+                    self.channel.pending_responses.restart_failure_window();
+                    self.has_caught_up = true;
+                }
+                // The client retries at the leader that the response names, or refreshes its metadata.
                 Err(Blocked::Elsewhere(_)) => return rejected(Code::NotLeaderOrFollower),
                 Err(Blocked::NotReady(reason)) if reason.awaits_leader() && self.is_past_leader_deadline() => {
                     return rejected(Code::NotLeaderOrFollower);
@@ -203,6 +208,8 @@ impl Connection {
         }
         // Wait in short steps, because a rollover that cannot finish turns into a recovery.
         let _ = self.channel.send_while(Box::pin(timeout(RETRY_INTERVAL, partition.wait_writable()))).await?;
+        // This node has only just learned who leads the next segment, so catching up would merely delay the hint.
+        self.has_caught_up |= matches!(partition.route(), Route::Node(_));
         Ok(None)
     }
 

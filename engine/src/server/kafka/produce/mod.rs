@@ -7,6 +7,7 @@ mod append;
 pub(super) mod forward;
 pub(super) mod init_producer_id;
 pub(super) mod order;
+mod record_errors;
 mod transactional;
 pub(super) mod validation;
 
@@ -19,13 +20,21 @@ use walrus_common::types::Offset;
 
 use self::forward::Redirect;
 use self::order::FAILURE_WINDOW;
+use self::record_errors::{RECORD_ERRORS_MAX, RECORD_ERRORS_VERSION};
 use self::transactional::Transaction;
 use super::authorize::Guarded;
 use super::connection::Connection;
 use super::errors::Code;
-use super::messages::records::{PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceResponse};
+use super::internal_name;
+use super::leaders::Hints;
+use super::messages::records::{
+    BatchIndexAndErrorMessage, LeaderIdAndEpoch, PartitionProduceResponse, ProduceRequest, ProduceResponse,
+    TopicProduceData, TopicProduceResponse,
+};
+use super::messages::topics::MetadataResponseBroker;
 use super::request::{Header, Request};
 use super::request_size::{MEMORY_PER_ELEMENT, UNRESERVED_BYTES};
+use super::wire::Tagged;
 use crate::access::Operation;
 use crate::access::quotas::QuotaKind;
 use crate::broker::Broker;
@@ -36,7 +45,7 @@ use crate::log::Log;
 use crate::log::append::Accepted;
 use crate::log::partition::Partition;
 use crate::metrics::Counters;
-use crate::server::connection::{Close, PendingResponses};
+use crate::server::connection::{Channel, Close, PendingResponses};
 use crate::server::reply_memory::ReplyMemory;
 
 /// Maximum number of pending requests per connection.
@@ -62,6 +71,8 @@ struct Reply {
     /// The topic names in request order, each with its number of entries in `partitions`.
     topics: Vec<(Box<str>, usize)>,
     partitions: Vec<PartitionAppend>,
+    /// The addresses of the leaders that `partitions` name.
+    endpoints: Vec<MetadataResponseBroker>,
     /// Number of leading partitions that have completed.
     completed: usize,
     _memory: Option<Reservation>,
@@ -83,6 +94,9 @@ struct PartitionAppend {
     code: Code,
     /// Which of the topic's rules the batch has violated. The code alone does not tell.
     message: Option<Arc<str>>,
+    record_errors: Vec<BatchIndexAndErrorMessage<'static>>,
+    /// Where the client should retry.
+    leader: Option<LeaderIdAndEpoch>,
     /// Offset of the first record, or −1 if the batch was rejected.
     base_offset: i64,
     /// The timestamp that the records were given, or −1 if they keep the producer's.
@@ -91,13 +105,23 @@ struct PartitionAppend {
 
 impl PartitionAppend {
     fn rejected(index: i32, code: Code) -> Self {
-        PartitionAppend { index, accepted: None, code, message: None, base_offset: -1, append_time_ms: -1 }
+        PartitionAppend {
+            index,
+            accepted: None,
+            code,
+            message: None,
+            record_errors: Vec::new(),
+            leader: None,
+            base_offset: -1,
+            append_time_ms: -1,
+        }
     }
 
     /// Describes a batch that an earlier request has stored at `offset`.
     fn stored(index: i32, offset: Offset) -> Self {
-        let base_offset = offset.0 as i64;
-        PartitionAppend { index, accepted: None, code: Code::None, message: None, base_offset, append_time_ms: -1 }
+        let mut append = Self::rejected(index, Code::None);
+        append.base_offset = offset.0 as i64;
+        append
     }
 
     fn accepted(index: i32, partition: Arc<Partition>, accepted: Accepted) -> Self {
@@ -183,6 +207,12 @@ impl Connection {
                 });
             }
         }
+        let mut endpoints = Vec::new();
+        let is_any_rejected = partitions.iter().any(|partition| partition.code != Code::None);
+        if is_any_rejected && acks != 0 && request.header.version >= RECORD_ERRORS_VERSION {
+            endpoints = Box::pin(self.explain_rejections(&topic_data, &mut partitions)).await;
+        }
+        let has_record_errors = is_any_rejected && partitions.iter().any(|it| !it.record_errors.is_empty());
         let throttle_time_ms = self.channel.charge(QuotaKind::Produce, bytes).max(self.channel.charge_time());
         if acks == 0
             && let Some(failed) = partitions.iter().find(|partition| partition.code != Code::None)
@@ -200,11 +230,48 @@ impl Connection {
             is_acks_zero: acks == 0,
             topics,
             partitions,
+            endpoints,
             completed: 0,
             _memory: memory,
             unreserved_bytes,
         });
+        if has_record_errors {
+            // Their memory is not reserved, so only one response with them may be queued.
+            self.channel.drain().await?;
+            self.channel.pending_responses.restart_failure_window();
+        }
         Ok(())
+    }
+
+    /// Adds the invalid records or the current leader to each rejection. Returns the addresses of those leaders.
+    async fn explain_rejections(
+        &mut self,
+        topics: &[TopicProduceData<'_>],
+        partitions: &mut [PartitionAppend],
+    ) -> Vec<MetadataResponseBroker> {
+        let mut hints = Hints::default();
+        let mut errors_left = RECORD_ERRORS_MAX;
+        let mut partitions = partitions.iter_mut();
+        for topic in topics {
+            // These codes are only given once the client's permission for the name has been checked.
+            let name = topic.name.echo();
+            for (sent, append) in topic.partition_data.iter().zip(&mut partitions) {
+                if append.code == Code::NotLeaderOrFollower {
+                    let Channel { broker, session, port, .. } = &self.channel;
+                    let partition = internal_name(name, sent.index).and_then(|name| broker.log.partitions().get(&name));
+                    append.leader = partition.and_then(|it| hints.find(&broker.context, session, &port.name, it.id));
+                } else if matches!(append.code, Code::InvalidRecord | Code::InvalidTimestamp)
+                    && append.message.is_some()
+                    && errors_left > 0
+                {
+                    let batch = sent.records.unwrap_or_default();
+                    let found = self.find_record_errors(name, sent.index, batch, append.code, errors_left).await;
+                    append.record_errors = found.unwrap_or_default();
+                    errors_left -= append.record_errors.len();
+                }
+            }
+        }
+        hints.into_endpoints()
     }
 
     /// Waits until a [`Reply`] of `bytes` may be queued. A small one waits only for those before it, so that a user's
@@ -295,12 +362,14 @@ impl Drop for PartitionAppend {
 }
 
 impl Reply {
-    fn put(&self, counters: &Counters, out: &mut Vec<u8>) {
-        let mut partitions = self.partitions.iter().map(|partition| PartitionProduceResponse {
+    fn put(&mut self, counters: &Counters, out: &mut Vec<u8>) {
+        let mut partitions = self.partitions.iter_mut().map(|partition| PartitionProduceResponse {
             index: partition.index,
             error_code: partition.code,
             base_offset: partition.base_offset,
             log_append_time_ms: partition.append_time_ms,
+            record_errors: std::mem::take(&mut partition.record_errors),
+            current_leader: Tagged(partition.leader.take()),
             error_message: partition.message.as_deref(),
             ..Default::default()
         });
@@ -308,7 +377,11 @@ impl Reply {
             name,
             partition_responses: partitions.by_ref().take(*count).collect(),
         });
-        let response = ProduceResponse { responses: responses.collect(), throttle_time_ms: self.throttle_time_ms };
+        let response = ProduceResponse {
+            responses: responses.collect(),
+            throttle_time_ms: self.throttle_time_ms,
+            node_endpoints: std::mem::take(&mut self.endpoints),
+        };
         self.header.put_response(counters, out, &response);
     }
 }

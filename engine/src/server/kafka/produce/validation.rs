@@ -1,7 +1,7 @@
 //! Validates the records of compressed batches without stalling the other connections of a thread.
 
 use walrus_common::platform::exec;
-use walrus_common::records::kafka::{BadBatch, RecordBatch};
+use walrus_common::records::kafka::{BadBatch, Contents, RecordBatch};
 
 use crate::memory::decompression::{DecoderPermit, Decoders};
 
@@ -34,6 +34,17 @@ impl Validator {
         decoders: &Decoders,
         batch: &mut RecordBatch<'_>,
     ) -> Result<(), BadBatch> {
+        self.visit(decoders, batch, |_, _| {}).await
+    }
+
+    /// Like [`Validator::validate`], but for any batch, and passes each record to `visit` with its index. It starts
+    /// again at index 0 if the decoder turns out to be too small.
+    pub(super) async fn visit(
+        &mut self,
+        decoders: &Decoders,
+        batch: &mut RecordBatch<'_>,
+        mut visit: impl FnMut(i32, &Contents),
+    ) -> Result<(), BadBatch> {
         // One read from the socket may hold thousands of batches.
         if self.inline_bytes >= INLINE_OUTPUT_BYTES {
             self.inline_bytes = 0;
@@ -42,7 +53,7 @@ impl Validator {
         let mut permit = DecoderPermit::default();
         decoders.upgrade(&mut permit).await;
         if batch.total_bytes() <= INLINE_INPUT_BYTES {
-            let result = batch.validate_records(permit.decoder(), INLINE_OUTPUT_BYTES);
+            let result = batch.visit_records(permit.decoder(), INLINE_OUTPUT_BYTES, &mut visit);
             self.inline_bytes += batch.total_bytes() + result.unwrap_or(INLINE_OUTPUT_BYTES);
             if !permit.needs_upgrade() {
                 self.output_bytes = permit.decoder().output_bytes();
@@ -50,7 +61,7 @@ impl Validator {
             }
         }
         loop {
-            let result = exec::block_in_place(|| batch.validate_records(permit.decoder(), usize::MAX));
+            let result = exec::block_in_place(|| batch.visit_records(permit.decoder(), usize::MAX, &mut visit));
             if !permit.needs_upgrade() {
                 self.output_bytes = permit.decoder().output_bytes();
                 return result.map(drop);

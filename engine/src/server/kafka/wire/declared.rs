@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use super::{Lazy, Records, Uuid};
+use super::{Lazy, NullableStruct, Records, Tagged, Uuid};
 use crate::server::kafka::authorize::Guarded;
 use crate::server::kafka::errors::Code;
 use crate::server::kafka::handler::{Outcome, RequestContext};
@@ -84,5 +84,17 @@ impl<T: Declared> Declared for Vec<T> {
 impl<T: Declared> Declared for Lazy<'_, T> {
     fn declared() -> Type {
         T::declared()
+    }
+}
+
+impl<T: Declared> Declared for Tagged<T> {
+    fn declared() -> Type {
+        T::declared()
+    }
+}
+
+impl<T: Declared> Declared for NullableStruct<T> {
+    fn declared() -> Type {
+        Option::<T>::declared()
     }
 }

@@ -61,7 +61,8 @@ macro_rules! message {
                     }
                 )*
                 writer.end(&[$($($(
-                    ($versions).contains(&writer.version).then_some(($tag, &self.$field as &dyn Encode)),
+                    (($versions).contains(&writer.version) && !Encode::is_absent(&self.$field))
+                        .then_some(($tag, &self.$field as &dyn Encode)),
                 )?)?)*]);
             }
 

@@ -49,6 +49,11 @@ pub(super) trait Decode<'a>: Sized {
 pub(super) trait Encode {
     fn encode(&self, writer: &mut Writer<'_>);
 
+    /// Returns true if a tagged field with this value is left out.
+    fn is_absent(&self) -> bool {
+        false
+    }
+
     /// Raises the field `throttle_time_ms` to at least this, if there is one.
     fn throttle(&mut self, _time_ms: i32) {}
 }
@@ -174,7 +179,7 @@ impl<'a> Writer<'a> {
         self.out.put_slice(text.unwrap_or_default().as_bytes());
     }
 
-    /// Ends a structure with its tagged fields, in ascending order of tags. `None` is a field that this version lacks.
+    /// Ends a structure with its tagged fields, in ascending order of tags. `None` is a field that is left out.
     pub(super) fn end(&mut self, tagged: &[Option<(usize, &dyn Encode)>]) {
         if self.encoding == Encoding::Plain {
             return;
@@ -212,6 +217,47 @@ pub(super) struct Lazy<'a, T>(pub(super) Box<dyn Fn() -> T + Send + Sync + 'a>);
 impl<T: Encode> Encode for Lazy<'_, T> {
     fn encode(&self, writer: &mut Writer<'_>) {
         self.0().encode(writer);
+    }
+}
+
+/// A tagged field that most responses leave out.
+pub(super) struct Tagged<T>(pub(super) Option<T>);
+
+impl<T> Default for Tagged<T> {
+    fn default() -> Self {
+        Tagged(None)
+    }
+}
+
+impl<T: Encode> Encode for Tagged<T> {
+    fn encode(&self, writer: &mut Writer<'_>) {
+        self.0.as_ref().expect("an absent field is not encoded").encode(writer);
+    }
+
+    fn is_absent(&self) -> bool {
+        self.0.is_none()
+    }
+}
+
+/// A structure that may be null. It is preceded by a byte, which is negative for null.
+pub(super) struct NullableStruct<T>(pub(super) Option<T>);
+
+impl<T> Default for NullableStruct<T> {
+    fn default() -> Self {
+        NullableStruct(None)
+    }
+}
+
+impl<'a, T: Decode<'a>> Decode<'a> for NullableStruct<T> {
+    fn decode(reader: &mut Reader<'a>) -> Result<Self, Malformed> {
+        (reader.read::<i8>()? >= 0).then(|| reader.read()).transpose().map(NullableStruct)
+    }
+}
+
+impl<T: Encode> Encode for NullableStruct<T> {
+    fn encode(&self, writer: &mut Writer<'_>) {
+        writer.out.put_i8(if self.0.is_some() { 1 } else { -1 });
+        self.0.iter().for_each(|value| value.encode(writer));
     }
 }
 

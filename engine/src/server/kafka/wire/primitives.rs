@@ -119,4 +119,8 @@ impl<T: Encode> Encode for Vec<T> {
         writer.length(Some(self.len()));
         self.iter().for_each(|element| element.encode(writer));
     }
+
+    fn is_absent(&self) -> bool {
+        self.is_empty()
+    }
 }

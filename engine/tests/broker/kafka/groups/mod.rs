@@ -19,10 +19,12 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use kafka_protocol::records::Compression;
+use walrus_common::platform::clock::now_ms;
 use walrus_testkit::eventually;
 use walrus_testkit::frames::{batch, name};
 
 use super::client::{Client, fetch_request, records};
+use super::leaders::commit_and_fetch;
 use crate::support::TestBroker;
 
 fn text(text: &str) -> StrBytes {
@@ -441,4 +443,15 @@ fn an_abandoned_group_expires_and_leaves_tombstones_for_readers_of_the_internal_
     // The periodic maintenance may have recorded the departure too.
     kinds.dedup();
     assert_eq!(kinds, [(Some(2), true), (Some(1), true), (Some(2), true), (Some(1), false), (Some(2), false)]);
+}
+
+#[test]
+fn a_member_does_not_resume_from_a_leader_epoch() {
+    let broker = TestBroker::start();
+    broker.client().call("REGISTER t");
+    assert_eq!(commit_and_fetch(&broker, Some(77)), 77);
+    let committed_ms = now_ms();
+    eventually("the clock has advanced", || now_ms() > committed_ms);
+    Member::new(&broker, None).join_and_sync();
+    assert_eq!((commit_and_fetch(&broker, None), committed_offset(&broker)), (-1, 0));
 }

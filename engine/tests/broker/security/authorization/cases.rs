@@ -23,6 +23,7 @@ use walrus_testkit::text::{RawClient, append_body, frame};
 use super::{Admin, LISTENER, error_codes, start, start_node, text};
 use crate::kafka::client::{Client, fetch_request, records};
 use crate::kafka::fetch_sessions::Followers;
+use crate::kafka::leaders::{leader, produce_hint};
 use crate::support::TestBroker;
 
 fn codes(response: &impl Debug) -> Vec<i16> {
@@ -325,4 +326,18 @@ fn a_member_that_continues_as_another_user_loses_the_topics_that_this_user_may_n
     assert_eq!(assigned_topics(&mut admin.kafka), 1);
     let mut user = admin.kafka_user();
     eventually("the topic is revoked", || assigned_topics(&mut user) == 0);
+}
+
+#[test]
+fn only_a_client_that_may_describe_a_topic_is_told_its_leader() {
+    let ((first, files), mut admin) = start();
+    admin.run(&["REGISTER t replicas=1 rotate=balance"]);
+    let second = start_node(&files, 2, Some(&first));
+    let mut admin = Admin::connect(second.address());
+    let (_, epoch) = leader(&mut admin.kafka, 12);
+    admin.set_acls(&[(Write, Topic("t"))], &[]);
+    let expected = (1, epoch, vec![format!("1={}", first.address())]);
+    eventually("the leader is named", || produce_hint(&mut admin.kafka_user()) == expected);
+    admin.set_acls(&[(Write, Topic("t"))], &[(Describe, Topic("t"))]);
+    assert_eq!(produce_hint(&mut admin.kafka_user()), (-1, -1, Vec::new()));
 }

@@ -114,6 +114,11 @@ fn records() -> Vec<Row> {
             let topic = ListOffsetsTopic::default().with_name(name("t")).with_partitions(vec![partition]);
             m::ListOffsetsRequest::default().with_topics(vec![topic])
         }),
+        Row::kafka(&[(Describe, T)], |_| {
+            use m::offset_for_leader_epoch_request::{OffsetForLeaderPartition, OffsetForLeaderTopic};
+            let topic = OffsetForLeaderTopic::default().with_partitions(vec![OffsetForLeaderPartition::default()]);
+            m::OffsetForLeaderEpochRequest::default().with_topics(vec![topic.with_topic(name("t"))])
+        }),
         Row::kafka(&[(Delete, T)], |_| {
             let partition = DeleteRecordsPartition::default().with_offset(-1);
             let topic = DeleteRecordsTopic::default().with_name(name("t")).with_partitions(vec![partition]);
@@ -142,6 +147,11 @@ fn topics() -> Vec<Row> {
         Row::kafka(&[(Describe, T)], move |_| metadata(named("t"))),
         Row::kafka(&[(Describe, T)], move |at| metadata(at.topic.clone())).since(12),
         Row::kafka(&[(Describe, T)], |_| m::MetadataRequest::default().with_topics(None)).since(1).shows("\"t\""),
+        Row::kafka(&[(Describe, T)], |_| {
+            let topic = m::describe_topic_partitions_request::TopicRequest::default().with_name(name("t"));
+            m::DescribeTopicPartitionsRequest::default().with_topics(vec![topic])
+        }),
+        Row::kafka(&[(Describe, T)], |_| m::DescribeTopicPartitionsRequest::default()).shows("\"t\""),
         Row::kafka(&[(Describe, NEW), (Create, NEW)], move |_| metadata(named("new"))).or((Create, Cluster)),
         Row::kafka(&[(Create, NEW)], |_| {
             let topic =
@@ -289,6 +299,17 @@ fn cluster() -> Vec<Row> {
         Row::kafka(&[], |_| m::ApiVersionsRequest::default()).part_of_login(),
         Row::kafka(&[], |_| m::DescribeClusterRequest::default()),
         Row::kafka(&[(Describe, Cluster)], |_| m::DescribeLogDirsRequest::default()).shows("log_dir"),
+        Row::kafka(&[(Alter, Cluster)], |_| {
+            use m::alter_replica_log_dirs_request::{AlterReplicaLogDir, AlterReplicaLogDirTopic};
+            let topic = AlterReplicaLogDirTopic::default().with_name(name("t")).with_partitions(vec![0]);
+            let dir = AlterReplicaLogDir::default().with_path("/other".into()).with_topics(vec![topic]);
+            m::AlterReplicaLogDirsRequest::default().with_dirs(vec![dir])
+        })
+        .fails_with("57"),
+        Row::kafka(&[], |_| m::CreateDelegationTokenRequest::default()).fails_with("61"),
+        Row::kafka(&[], |_| m::RenewDelegationTokenRequest::default()).fails_with("61"),
+        Row::kafka(&[], |_| m::ExpireDelegationTokenRequest::default()).fails_with("61"),
+        Row::kafka(&[], |_| m::DescribeDelegationTokenRequest::default()).fails_with("61"),
         Row::kafka(&[(Describe, Cluster)], |_| {
             let topic = describe_quorum_request::TopicData::default()
                 .with_topic_name(name("__cluster_metadata"))

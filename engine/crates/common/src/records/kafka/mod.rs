@@ -273,7 +273,7 @@ impl<'a> RecordBatch<'a> {
         let contents = if header.is_compressed() {
             Contents::EMPTY
         } else {
-            read::validate(&bytes[HEADER_BYTES..], header.count, header.span(), header.times)
+            read::validate(&bytes[HEADER_BYTES..], header.count, header.span(), header.times, |_, _| {})
                 .map_err(|_| BadBatch::WrongRecords)?
         };
         Ok(RecordBatch { sequence: header.sequence, times: header.times, contents, bytes, count: header.span() })
@@ -287,13 +287,24 @@ impl<'a> RecordBatch<'a> {
     /// Decompresses at most `output_bytes` and checks that the batch holds exactly the declared records, with
     /// ascending offsets within its span. Returns their decompressed size.
     pub fn validate_records(&mut self, decoder: &mut Decoder, output_bytes: usize) -> Result<usize, BadBatch> {
+        self.visit_records(decoder, output_bytes, |_, _| {})
+    }
+
+    /// Like [`RecordBatch::validate_records`], and passes the index of each record to `visit`, with the contents of a
+    /// batch that has only that record.
+    pub fn visit_records(
+        &mut self,
+        decoder: &mut Decoder,
+        output_bytes: usize,
+        visit: impl FnMut(i32, &Contents),
+    ) -> Result<usize, BadBatch> {
         let records = decoder.open(i16_at(self.bytes, 21) & CODEC_MASK, &self.bytes[HEADER_BYTES..], output_bytes);
-        self.contents = read::validate(records, self.records() as i32, self.count, self.times).map_err(|error| {
-            match error.kind() {
+        self.contents = read::validate(records, self.records() as i32, self.count, self.times, visit).map_err(
+            |error| match error.kind() {
                 std::io::ErrorKind::OutOfMemory => BadBatch::TooLarge,
                 _ => BadBatch::WrongRecords,
-            }
-        })?;
+            },
+        )?;
         Ok(self.contents.bytes)
     }
 

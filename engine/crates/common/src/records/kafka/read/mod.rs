@@ -144,11 +144,17 @@ impl Contents {
 }
 
 /// Checks that `input` consists of exactly `count` well-formed records whose offset deltas ascend and are below
-/// `span`. If the two numbers are equal, the deltas therefore count up from 0.
-pub(super) fn validate(mut input: impl BufRead, count: i32, span: u64, times: Times) -> io::Result<Contents> {
+/// `span`. If the two numbers are equal, the deltas therefore count up from 0. Passes each record to `visit`.
+pub(super) fn validate(
+    mut input: impl BufRead,
+    count: i32,
+    span: u64,
+    times: Times,
+    mut visit: impl FnMut(i32, &Contents),
+) -> io::Result<Contents> {
     let mut contents = Contents::EMPTY;
     let mut deltas = 0..span as i64;
-    for _ in 0..count {
+    for index in 0..count {
         let length = read_length(&mut input)?;
         // Most records are contiguous in memory, and a slice is faster to parse.
         let (fields, unread) = if let Some(mut record) = input.fill_buf()?.get(..length as usize) {
@@ -164,7 +170,11 @@ pub(super) fn validate(mut input: impl BufRead, count: i32, span: u64, times: Ti
             return Err(io::ErrorKind::InvalidData.into());
         }
         deltas.start = fields.offset_delta + 1;
-        contents.add(length, times.base_ms.wrapping_add(fields.time_delta), fields.has_key);
+        let time_ms = times.base_ms.wrapping_add(fields.time_delta);
+        contents.add(length, time_ms, fields.has_key);
+        let mut record = Contents::EMPTY;
+        record.add(length, time_ms, fields.has_key);
+        visit(index, &record);
     }
     if input.fill_buf()?.is_empty() { Ok(contents) } else { Err(io::ErrorKind::InvalidData.into()) }
 }

@@ -1,0 +1,121 @@
+//! What clients learn about a partition's leader: its epoch, and the hints in `Produce` and `Fetch` responses (KIP-951).
+//!
+//! Clients use an epoch only to order what they hear about a leader, and ignore whatever has a lower one than they know.
+//!
+//! **Invariants:** a partition's epoch never falls, even if its topic is re-created, and each epoch has one leader. A
+//! client that can receive a hint also gets the epoch in `Metadata`; franz-go would otherwise ignore all `Metadata` after
+//! its first hint, and keep that leader when it dies. See `docs/decisions/036-leader-epochs.md`.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::time::timeout;
+use walrus_common::level::Level;
+use walrus_common::types::{Epoch, NodeId, PartitionId};
+use walrus_metadata::state::{PartitionInfo, Phase, State};
+
+use super::messages::records::LeaderIdAndEpoch;
+use super::messages::topics::MetadataResponseBroker;
+use super::metadata::endpoint;
+use crate::access::{Operation, Resource, Session};
+use crate::context::Context;
+use crate::log::Log;
+
+/// The leader epoch that stands for none.
+pub(super) const NO_EPOCH: i32 = -1;
+/// Added to every epoch, so that those from a Kafka cluster are older. A Java consumer that resumes from an offset with
+/// a newer epoch ignores `Metadata` until the partition has reached that epoch.
+const EPOCH_BASE: u64 = 1_000_000;
+/// Limits the delay of a connection's other partitions while Raft has no leader.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// Returns the epoch of the leader of a partition's last segment. Returns `None` as long as a node may run a release
+/// that has no epochs, because clients would ignore its `Metadata`.
+pub(super) fn leader_epoch(state: &State, partition: &PartitionInfo) -> Option<i32> {
+    (state.level >= Level::LEADER_EPOCHS).then(|| encode(partition.id, partition.last().epoch))
+}
+
+/// Like [`leader_epoch`]. Also returns `None` if the partition does not exist.
+pub(super) fn current_epoch(node: &Context, id: PartitionId) -> Option<i32> {
+    node.metadata.view(|state| leader_epoch(state, state.partition_by_id(id)?))
+}
+
+/// A partition's id is the number of metadata commands at its creation, and each new epoch takes a command. With the id
+/// added, a re-created topic therefore continues above the deleted one, whose leaders librdkafka would otherwise keep.
+///
+/// Saturates, because clients accept `Metadata` with an equal epoch. They then ignore only the hints.
+fn encode(id: PartitionId, epoch: Epoch) -> i32 {
+    i32::try_from(EPOCH_BASE.saturating_add(id.0).saturating_add(epoch.0)).unwrap_or(i32::MAX)
+}
+
+/// Applies the latest metadata, before a request is rejected because another node leads its partition.
+///
+/// The previous leader often learns of a handover first, and the client that it redirects can arrive before this node
+/// has. A second rejection would make the client back off.
+pub(super) async fn catch_up(log: &Log) {
+    if log.context().lease.is_valid() {
+        // After a failure the request is rejected, and the client retries.
+        let _ = timeout(CATCH_UP_TIMEOUT, log.catch_up()).await;
+    }
+}
+
+/// Collects the hints of one response.
+#[derive(Default)]
+pub(super) struct Hints {
+    /// Loaded for the first hint.
+    unreachable: Option<BTreeSet<NodeId>>,
+    endpoints: Vec<MetadataResponseBroker>,
+}
+
+impl Hints {
+    /// Returns the node that a client of `listener` should try instead of this one, if there is such a node and the
+    /// client may describe the topic. There is none during a recovery.
+    #[cold]
+    pub(super) fn find(
+        &mut self,
+        node: &Context,
+        session: &Session,
+        listener: &str,
+        id: PartitionId,
+    ) -> Option<LeaderIdAndEpoch> {
+        let unreachable = self.unreachable.get_or_insert_with(|| node.metadata.unreachable_nodes());
+        let (topic, leader_epoch, endpoint) = node.metadata.view(|state| {
+            let partition = state.partition_by_id(id)?;
+            let last = partition.last();
+            if last.phase != Phase::Open || last.leader == node.config.node_id || unreachable.contains(&last.leader) {
+                return None;
+            }
+            let endpoint = endpoint(last.leader, state.nodes.get(&last.leader)?, listener)?;
+            Some((partition.topic.clone(), leader_epoch(state, partition)?, endpoint))
+        })?;
+        // Write and Read imply Describe, but an ACL can still deny it.
+        if !session.allows(Operation::Describe, Resource::Topic(&topic)) {
+            return None;
+        }
+        let leader_id = endpoint.node_id;
+        // The Java client fails on a node that is listed twice.
+        if self.endpoints.iter().all(|listed| listed.node_id != leader_id) {
+            self.endpoints.push(endpoint);
+        }
+        Some(LeaderIdAndEpoch { leader_id, leader_epoch })
+    }
+
+    /// Returns the addresses of the nodes that [`Hints::find`] has returned.
+    pub(super) fn into_endpoints(self) -> Vec<MetadataResponseBroker> {
+        self.endpoints
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn epochs_start_above_those_of_kafka_and_never_wrap() {
+        let epochs = [Epoch::FIRST, Epoch(2), Epoch(1 << 31), Epoch(1 << 32), Epoch::MAX];
+        assert_eq!(
+            epochs.map(|epoch| encode(PartitionId(40), epoch)),
+            [1_000_041, 1_000_042, i32::MAX, i32::MAX, i32::MAX]
+        );
+    }
+}

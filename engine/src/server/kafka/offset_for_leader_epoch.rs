@@ -1,0 +1,65 @@
+//! `OffsetForLeaderEpoch` (KIP-320): tells a consumer where the log may differ from what it read in an earlier epoch.
+//!
+//! Offsets are never reused, so it differs nowhere, and every epoch ends at the end of the log. A lower answer, or
+//! Kafka's "undefined" for an epoch that the log lacks, would make the consumer report a truncation and move back.
+
+use std::time::Duration;
+
+use super::errors::Code;
+use super::handler::RequestContext;
+use super::internal_name;
+use super::leader_wait::LeaderWait;
+use super::leaders::current_epoch;
+use super::list_offsets::end;
+use super::lookup::Lookup;
+use super::messages::records::{
+    EpochEndOffset, OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse, OffsetForLeaderPartition,
+    OffsetForLeaderTopicResult,
+};
+use crate::access::Operation;
+use crate::broker::Broker;
+use crate::log::read::Isolation;
+
+pub async fn offset_for_leader_epoch<'a>(
+    context: &RequestContext<'_>,
+    request: OffsetForLeaderEpochRequest<'a>,
+) -> OffsetForLeaderEpochResponse<'a> {
+    let RequestContext { broker, session, .. } = context;
+    let timeout = Duration::from_millis(broker.context.config.request_timeout_ms);
+    let deadline = LeaderWait::new(timeout, request.topics.iter().map(|topic| topic.partitions.len()).sum());
+    let mut lookup = Lookup::default();
+    let mut topics = Vec::new();
+    for topic in &request.topics {
+        let name = topic.topic.topic(session, Operation::Describe).map_err(|(code, _)| code);
+        let mut partitions = Vec::new();
+        for wanted in &topic.partitions {
+            let found = async { end_of_epoch(broker, &mut lookup, name?, wanted, deadline).await }.await;
+            let failed = |error_code| EpochEndOffset { error_code, partition: wanted.partition, ..Default::default() };
+            partitions.push(found.unwrap_or_else(failed));
+        }
+        topics.push(OffsetForLeaderTopicResult { topic: topic.topic.echo(), partitions });
+    }
+    OffsetForLeaderEpochResponse { topics, ..Default::default() }
+}
+
+async fn end_of_epoch(
+    broker: &Broker,
+    lookup: &mut Lookup,
+    topic: &str,
+    wanted: &OffsetForLeaderPartition,
+    deadline: LeaderWait,
+) -> Result<EpochEndOffset, Code> {
+    let name = internal_name(topic, wanted.partition).ok_or(Code::UnknownTopicOrPartition)?;
+    let partition = lookup.partition(&broker.log, &name).await.map_err(|rejection| Code::from(rejection.kind))?;
+    if current_epoch(&broker.context, partition.id).is_some_and(|known| known < wanted.current_leader_epoch) {
+        // This node may be the new leader. librdkafka would wait 500 ms after an error.
+        let _ = lookup.catch_up(&broker.log).await;
+    }
+    // Only the leader knows the end. It is not the end of the records: the consumer may have read some that were lost
+    // since, and its position is then in the gap before the high watermark.
+    end(broker, &partition, Isolation::ReadUncommitted, deadline).await?;
+    let end_offset = partition.offsets().high_watermark.0 as i64;
+    let current = current_epoch(&broker.context, partition.id).unwrap_or(i32::MAX);
+    let leader_epoch = wanted.leader_epoch.min(current);
+    Ok(EpochEndOffset { error_code: Code::None, partition: wanted.partition, leader_epoch, end_offset })
+}

@@ -1,0 +1,144 @@
+#!/usr/bin/env python3
+"""Runs real clients against three nodes while the leaders of their partitions change.
+
+    run.py wait        measures how long the Java producer waits after a handover; fails if the median is 20 ms or more,
+                       or if a new leader rejects the retry
+    run.py java | librdkafka | franz-go
+                       a producer and its consumers go through handovers, the death of a leader that they know from a
+                       hint, and a re-created topic. The consumers start from an offset with the leader epoch of another
+                       cluster, and fail if they skip or repeat a record, reset their position, or do not commit
+    run.py version     prints the Kafka version that franz-go takes the broker for
+
+Needs Java, Go and the Python package confluent-kafka. `make test-leader-changes` runs all of them.
+"""
+
+import argparse
+import select
+import signal
+import statistics
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+sys.path += [str(HERE.parent), str(HERE.parents[1] / "scripts")]
+
+from confluent_kafka import Consumer, TopicPartition
+from kafka_failover import call, state_of
+from local_cluster import Cluster, Problem, down, start_all, wait_healthy
+
+SEGMENT_RECORDS = 50
+STEP_TIMEOUT_S = 90
+WAIT_MS_MAX = 20
+# The first handovers also pay for new connections and for the JIT compiler.
+WARM_UP_HANDOVERS = 10
+FOREIGN_EPOCH = 77
+SCENARIOS = ["wait", "java", "librdkafka", "franz-go", "version"]
+
+
+def command_of(client: str, options: argparse.Namespace, work: Path) -> list:
+    if client == "java":
+        return ["java", "-Xmx256m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Dorg.slf4j.simpleLogger.defaultLogLevel=error",
+                "-cp", f"{options.jars.resolve()}/*", HERE / "JavaClient.java"]
+    if client == "librdkafka":
+        return [sys.executable, HERE / "librdkafka_client.py"]
+    subprocess.run(["go", "build", "-buildvcs=false", "-o", work / "franz"], cwd=HERE / "franz", check=True)
+    return [work / "franz"]
+
+
+def create(cluster: Cluster, topic: str) -> None:
+    """Creates a topic whose leader changes with each segment."""
+    reply = call(cluster.node(1), f"REGISTER {topic} rotate=always segment_entries={SEGMENT_RECORDS}")
+    if reply != "OK":
+        raise Problem(f"failed to create {topic}: {reply}")
+
+
+def measure_wait(cluster: Cluster, command: list, handovers: int) -> None:
+    create(cluster, "wait")
+    records = (WARM_UP_HANDOVERS + handovers) * SEGMENT_RECORDS + 1
+    output = subprocess.run([*command, cluster.addresses(), "wait"], input=f"measure {records}\n", text=True,
+                            stdout=subprocess.PIPE, check=True).stdout
+    rows = [[float(word) for word in line.split()[1:]] for line in output.splitlines() if line.startswith("retried")]
+    if len(rows) <= WARM_UP_HANDOVERS:
+        raise Problem(f"only {len(rows)} records were retried, so the leader has hardly changed")
+    rejections, waits, totals = zip(*rows[WARM_UP_HANDOVERS:])
+    for name, values in (("from the rejection to the acknowledgement", waits), ("from send() to the acknowledgement", totals)):
+        print(f"{name}: min {min(values):.1f} ms, median {statistics.median(values):.1f} ms, max {max(values):.1f} ms")
+    repeated = sum(count > 1 for count in rejections)
+    print(f"{len(waits)} handovers; {repeated} retries were rejected again")
+    if repeated or statistics.median(waits) >= WAIT_MS_MAX:
+        raise Problem("the producer waits too long after a handover")
+
+
+def survive(cluster: Cluster, command: list, topic: str) -> None:
+    """Leads a client through the changes. See `librdkafka_client.py` for its commands."""
+    create(cluster, topic)
+    tools = [Consumer({"bootstrap.servers": cluster.addresses(), "group.id": f"{topic}-{kind}", "log_level": 2})
+             for kind in ("member", "assigned")]
+    for tool in tools:
+        tool.commit(offsets=[TopicPartition(topic, 0, 0, leader_epoch=FOREIGN_EPOCH)], asynchronous=False)
+        if tool.committed([TopicPartition(topic, 0)], STEP_TIMEOUT_S)[0].leader_epoch != FOREIGN_EPOCH:
+            raise Problem("the committed leader epoch was not stored")
+    client = subprocess.Popen([*command, cluster.addresses(), topic], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+
+    def step(what: str, line: str) -> None:
+        print(line, file=client.stdin, flush=True)
+        if not select.select([client.stdout], [], [], STEP_TIMEOUT_S)[0] or client.stdout.readline() != "done\n":
+            raise Problem(f"{topic} has failed or stalled {what}")
+        print(f"{topic}: passed {what}", flush=True)
+
+    try:
+        # Each step ends in the middle of a segment, so that the leader is one that a hint has named.
+        step("through handovers", "exchange 1020")
+        leader = cluster.node(state_of(cluster.nodes(), topic)["leader_node"])
+        leader.signal(signal.SIGKILL)
+        step("after the death of the leader", "exchange 220")
+        wait_healthy(cluster, {leader: cluster.start(leader)})
+        step("after its return", "exchange 220")
+        committed = tools[0].committed([TopicPartition(topic, 0)], STEP_TIMEOUT_S)[0].offset
+        if committed != (end := state_of(cluster.nodes(), topic)["next_offset"]):
+            raise Problem(f"{topic} has committed {committed} instead of {end}")
+        call(cluster.node(1), f"DELETE {topic}")
+        create(cluster, topic)
+        step("in a re-created topic", "produce 220")
+    finally:
+        client.kill()
+        client.wait()
+        for tool in tools:
+            tool.close()
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("scenarios", nargs="*", metavar="scenario", help=f"one of {', '.join(SCENARIOS)}; all, if none is named")
+    parser.add_argument("--walrus", type=Path, default=Path("target/release/walrus"), help="the server to run")
+    parser.add_argument("--jars", type=Path, default=Path("target/leader-changes/jars"), help="a folder with kafka-clients and SLF4J")
+    parser.add_argument("--handovers", type=int, default=100, help="how many `wait` measures")
+    parser.add_argument("--port-offset", type=int, default=13_400, help="added to every port, to avoid other clusters")
+    options = parser.parse_args()
+    if unknown := set(options.scenarios) - set(SCENARIOS):
+        parser.error(f"there is no scenario {', '.join(unknown)}")
+    failed = False
+    for scenario in options.scenarios or SCENARIOS:
+        with tempfile.TemporaryDirectory() as directory:
+            command = command_of({"wait": "java", "version": "franz-go"}.get(scenario, scenario), options, Path(directory))
+            cluster = Cluster(Path(directory) / "cluster", options.port_offset, options.walrus)
+            try:
+                wait_healthy(cluster, start_all(cluster, 3))
+                if scenario == "wait":
+                    measure_wait(cluster, command, options.handovers)
+                elif scenario == "version":
+                    subprocess.run([*command, cluster.addresses()], check=True)
+                else:
+                    survive(cluster, command, scenario)
+            except Problem as problem:
+                print(f"FAILED: {problem}")
+                failed = True
+            finally:
+                down(cluster)
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
