@@ -196,6 +196,15 @@ test-leader-changes: build ## Run three Kafka clients through handovers, and tim
 	mvn -q -B -f interop/secure_clients/pom.xml dependency:copy-dependencies -DoutputDirectory=$(LEADER_CHANGES)/jars
 	$(LEADER_CHANGES)/python/bin/python interop/leader_changes/run.py --walrus $(TARGET)/release/walrus --jars $(LEADER_CHANGES)/jars
 
+RACKS := $(TARGET)/racks
+.PHONY: test-racks
+test-racks: build ## Measure Java and librdkafka consumers that fetch from followers (needs Python, Java, Maven)
+	python3 -m venv $(RACKS)/python
+	$(RACKS)/python/bin/pip install -q -r interop/secure_clients/requirements.txt
+	rm -rf $(RACKS)/jars
+	mvn -q -B -f interop/secure_clients/pom.xml dependency:copy-dependencies -DoutputDirectory=$(RACKS)/jars
+	$(RACKS)/python/bin/python interop/racks/run.py --walrus $(TARGET)/release/walrus --jars $(RACKS)/jars
+
 SECURE_CLIENTS := $(TARGET)/secure-clients
 test-secure-clients: ## Run four Kafka clients and Kafka's tools against a secure cluster (needs Python, Java, Maven, OpenSSL 3)
 	$(PLAIN) build --bin walrus --bin walrus-cli

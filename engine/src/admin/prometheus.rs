@@ -26,6 +26,7 @@ use crate::broker::status::{self, ReplicationMetrics, TopicMetrics};
 use crate::coordinators::transactions::Coordinators;
 use crate::log::Log;
 use crate::log::compaction::{Cleaner, Counts};
+use crate::log::read::racks::{Distance, FetchedBytes, Hop};
 use crate::log::transactions::{Unstable, unstable};
 use crate::metrics::{Counters, ProtocolCounters};
 
@@ -135,6 +136,7 @@ fn render(broker: &Broker, session: &Session, replication: &ReplicationMetrics) 
     status.broker.consumers.retain(|row| shows_group(session, &row.group) && shows_topic(session, &row.topic));
     node(&mut out, &status.broker);
     requests(&mut out, &broker.counters);
+    fetched_bytes(&mut out, broker.log.fetched_bytes());
     connections(&mut out, &status.broker);
     certificates(&mut out, broker);
     access(&mut out, &broker.buckets);
@@ -194,6 +196,16 @@ fn requests(out: &mut Scrape, counters: &Counters) {
     by_protocol("walrus_produce_duration_seconds", "Time to append and commit a request's records", |of| &of.produce);
     by_protocol("walrus_fetch_duration_seconds", "Time to serve a fetch, without its long-poll wait", |of| &of.fetch);
     by_protocol("walrus_fetch_wait_seconds", "Time for which a fetch waited for new records", |of| &of.fetch_wait);
+}
+
+fn fetched_bytes(out: &mut Scrape, bytes: &FetchedBytes) {
+    let racks = [("same", Distance::SameRack), ("other", Distance::OtherRack), ("unknown", Distance::Unknown)];
+    let rows = [("client", Hop::Client), ("replica", Hop::Replica)].into_iter().flat_map(|(hop_name, hop)| {
+        racks.into_iter().map(move |(rack, distance)| {
+            (vec![("hop", hop_name.to_owned()), ("rack", rack.to_owned())], ConstCounter::new(bytes.get(hop, distance)))
+        })
+    });
+    out.series("walrus_fetch_bytes_total", "Records sent to Kafka consumers, or read remotely for clients", rows);
 }
 
 fn connections(out: &mut Scrape, broker: &BrokerMetrics) {

@@ -44,6 +44,7 @@ use self::partition::producer_budget::{self, ProducerBudget};
 use self::partition::registry::PartitionRegistry;
 use self::partition::{Offsets, Partition, Route};
 use self::read::budget::ReadBudget;
+use self::read::racks::FetchedBytes;
 use self::replication::follower;
 use self::replication::leader::LedSegments;
 use self::replication::liveness::Liveness;
@@ -70,6 +71,7 @@ pub struct Log {
     /// Tracks the nodes that do not respond to requests.
     liveness: Liveness,
     reads: ReadBudget,
+    fetched_bytes: FetchedBytes,
     /// The metadata index up to which the reconciler has updated the partitions.
     applied_here: watch::Sender<u64>,
     /// Set once the startup cleanup has deleted obsolete segment files.
@@ -99,6 +101,7 @@ impl Log {
             led: Arc::default(),
             liveness: Liveness::default(),
             reads: ReadBudget::default(),
+            fetched_bytes: FetchedBytes::default(),
             applied_here,
             cleaned: AtomicBool::new(false),
             catching_up: CatchUp::default(),

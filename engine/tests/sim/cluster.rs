@@ -17,6 +17,7 @@ use walrus_common::types::{NodeId, PartitionId};
 use walrus_engine::config::Config;
 use walrus_engine::node::Node;
 use walrus_engine::node::probe::Probe;
+use walrus_testkit::transactions::rack_of;
 
 use crate::client::PORT;
 use crate::clock::SimClock;
@@ -148,7 +149,7 @@ impl Host {
             // Short enough for handovers and moves to happen between faults.
             balance_delay_ms: 400,
             // Nodes 1 and 4 share a rack, so the fourth node takes its replicas from the first.
-            rack: Some(format!("rack-{}", self.id.0 % FOUNDERS)),
+            rack: Some(rack_of(self.id.0)),
             // Differs between nodes and between starts, so that the lease limit rises and falls.
             lease_timeout_ms: 800 + 200 * ((self.id.0 + self.crashes.get()) % 3),
             // Only the internal topics use this default. Their logs must roll over and be rewritten.

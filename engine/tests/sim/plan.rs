@@ -129,6 +129,7 @@ impl Plan {
         let needed: &[Feature] = match bug {
             Bug::BatchAfterMarker
             | Bug::DelayedEndAccepted
+            | Bug::FollowerRejectsOffset
             | Bug::LookupCrossesGap
             | Bug::LookupStopsAtSegment
             | Bug::MarkerInAnySegment

@@ -19,6 +19,8 @@ pub enum Bug {
     FewerWitnesses,
     /// A replica keeps its fence epoch only in memory and loses it on restart.
     FenceNotPersisted,
+    /// A follower tells a consumer that an offset past its own end is out of range.
+    FollowerRejectsOffset,
     /// A lease is timed from the arrival of the response instead of the sending of the request.
     LeaseFromReply,
     /// A leaving node is removed from replica sets without checking that the other replicas are complete.
@@ -73,13 +75,14 @@ pub enum Bug {
 }
 
 /// All bugs, with their command-line names.
-pub const ALL: [(&str, Bug); 31] = [
+pub const ALL: [(&str, Bug); 32] = [
     ("acked-by-one", Bug::AckedByOne),
     ("copied-before-all-replied", Bug::CopiedBeforeAllReplied),
     ("crash-forgotten", Bug::CrashForgotten),
     ("delayed-end-accepted", Bug::DelayedEndAccepted),
     ("fewer-witnesses", Bug::FewerWitnesses),
     ("fence-not-persisted", Bug::FenceNotPersisted),
+    ("follower-rejects-offset", Bug::FollowerRejectsOffset),
     ("lease-from-reply", Bug::LeaseFromReply),
     ("decommission-unchecked", Bug::DecommissionUnchecked),
     ("leases-forgotten", Bug::LeasesForgotten),

@@ -27,6 +27,7 @@
 //! | | Quotas for client ids, addresses, request time and metadata changes |
 //! | | Transaction version 2 |
 //! | | Leader epochs for Kafka clients, and in committed offsets |
+//! | | Followers that serve consumers, and tell their leader so |
 //!
 //! CONTRIBUTING.md describes how to put a feature behind a level.
 
@@ -87,6 +88,8 @@ impl Level {
     pub const MIRRORS: Level = Level(3);
     /// Kafka clients get leader epochs and leader hints, and a committed offset can have a leader epoch.
     pub const LEADER_EPOCHS: Level = Level(3);
+    /// Followers serve the Kafka consumers in their rack, and ask their leader not to delay the high watermark.
+    pub const FOLLOWER_READS: Level = Level(3);
     /// A segment file can have a reuse mark, and the bytes of an expired segment after it.
     pub const FILE_REUSE: Level = Level(3);
     /// Quotas can name client ids and addresses, and limit request time, metadata changes and new connections.

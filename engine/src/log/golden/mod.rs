@@ -53,4 +53,6 @@ fn replication_frames() {
     ];
     let encoded = messages.map(|message| golden::written(|out| message.encode(out)));
     golden::check_bytes(include_str!("level1/replication.hex"), encoded);
+    let has_consumers = golden::written(|out| Message::HasConsumers { at }.encode(out));
+    golden::check_bytes(include_str!("level3/replication.hex"), [has_consumers]);
 }

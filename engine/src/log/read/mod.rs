@@ -15,6 +15,7 @@ pub mod corruption;
 pub(super) mod for_peers;
 pub(super) mod last_stable;
 mod local;
+pub mod racks;
 pub(super) mod remote;
 mod request;
 pub mod time_search;
@@ -25,7 +26,7 @@ use std::sync::Arc;
 
 use walrus_common::records::RecordFormat;
 use walrus_common::types::Offset;
-use walrus_metadata::state::{PartitionInfo, Phase};
+use walrus_metadata::state::{PartitionInfo, Phase, SegmentAt};
 
 use self::last_stable::last_stable_offset;
 use self::local::SourceError;
@@ -43,6 +44,8 @@ enum Answer {
     Records,
     /// There is no record at the offset yet.
     End,
+    /// The offset is past the end of this segment, which was the last one before the read.
+    OutOfRange(SegmentAt),
 }
 
 impl Log {
@@ -60,16 +63,17 @@ impl Log {
         if !self.may_serve(partition, request.reader, Answer::Records) {
             return Err(SourceError::not_leader().into());
         }
+        let last = partition.last_at();
         let result = read_isolated(self, partition, request).await;
-        let is_at_end = match &result {
+        let denial = match &result {
             // The other readers continue behind the offsets that an empty read has skipped.
             Ok(ReadResult { records, .. }) => {
-                let is_last = records.next_offset == request.offset || request.reader == Reader::KafkaConsumer;
-                records.count == 0 && request.max_records > 0 && is_last
+                let is_last = records.next_offset == request.offset || request.reader.is_kafka_consumer();
+                (records.count == 0 && request.max_records > 0 && is_last).then_some(Answer::End)
             }
-            Err(error) => matches!(error, SourceError::PastEnd(_)),
+            Err(error) => matches!(error, SourceError::PastEnd(_)).then_some(Answer::OutOfRange(last)),
         };
-        if is_at_end && !self.may_serve(partition, request.reader, Answer::End) {
+        if denial.is_some_and(|answer| !self.may_serve(partition, request.reader, answer)) {
             return Err(SourceError::not_leader().into());
         }
         Ok(result?)
@@ -85,10 +89,22 @@ impl Log {
             (Reader::KafkaConsumer, Answer::Records) => {
                 self.leader_offsets(partition).is_some() || self.awaits_recovery_as_leader(partition)
             }
+            // A follower's end is a lower bound of the leader's. That is enough to let a consumer wait there, but an
+            // offset past it may well exist, and a consumer that gets that error resets its position.
+            (Reader::NearbyConsumer, Answer::Records | Answer::End) => {
+                self.serves_as_follower(partition) || self.may_serve(partition, Reader::KafkaConsumer, answer)
+            }
             // This must follow the read. If it came first, the node could pause in between, lose the partition, and
             // then deny records that its successor has acknowledged.
             (_, Answer::End) => self.knows_high_watermark(partition),
+            // A node that was deposed before the read may lead a later segment by now, in which the offset exists.
+            (_, Answer::OutOfRange(last)) => self.knows_high_watermark(partition) && partition.last_at() == last,
         }
+    }
+
+    /// Returns true if this node may still tell `reader` that there are no newer records than it has found.
+    pub fn may_report_end(&self, partition: &Partition, reader: Reader) -> bool {
+        self.may_serve(partition, reader, Answer::End)
     }
 
     /// Returns true if this incarnation led the segment that is being recovered. A recovery lasts for as long as replicas
@@ -130,7 +146,7 @@ async fn read_isolated(
         match read_sources(log, partition, request).await {
             Ok(records) => {
                 let offsets = partition.offsets();
-                let is_consumer = request.reader == Reader::KafkaConsumer;
+                let is_consumer = request.reader.is_kafka_consumer();
                 // Another node has read on into a segment that this one does not know. It may hold transactions.
                 if is_consumer && records.count > 0 && records.next_offset > offsets.high_watermark {
                     return Err(SourceError::not_leader());
@@ -162,7 +178,7 @@ async fn read_sources(
     partition: &Arc<Partition>,
     request: ReadRequest,
 ) -> Result<Records, SourceError> {
-    if request.max_records == 0 && request.reader == Reader::KafkaConsumer {
+    if request.max_records == 0 && request.reader.is_kafka_consumer() {
         // The response is full and needs only the offsets, so no other node should be asked.
         return Ok(Records::none(request.offset));
     }

@@ -10,7 +10,8 @@ use walrus_metadata::state::State;
 use walrus_store::Summary;
 
 use super::local::SourceError;
-use super::{ReadRequest, Records};
+use super::racks::{Distance, Hop};
+use super::{ReadRequest, Reader, Records};
 use crate::budget::turns::{self, Queue};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
@@ -89,7 +90,10 @@ async fn read_sealed(
     let fetch = ReplicaRequest::Records { partition_id: partition.id, limits, index, swaps };
     let mut to_ask = replicas.to_vec();
     // This node comes last. It can help only if the replica has just moved here.
-    to_ask.sort_by_cached_key(|node_id| (*node_id == log.context.config.node_id, log.is_unresponsive(*node_id)));
+    to_ask.sort_by_cached_key(|node_id| {
+        let is_distant = log.distance_to_node(*node_id) != Distance::SameRack;
+        (*node_id == log.context.config.node_id, log.is_unresponsive(*node_id), is_distant)
+    });
     // The second pass retries the slow nodes without the short timeout.
     for timeout in [FIRST_READ_TIMEOUT, Duration::MAX] {
         for node_id in std::mem::take(&mut to_ask) {
@@ -97,6 +101,9 @@ async fn read_sealed(
             let asked = call(log, node_id, fetch.clone(), &nothing);
             match tokio::time::timeout(timeout, asked).await {
                 Ok(Ok((ReplicaResponse::Records { next_offset, count }, records))) if count > 0 => {
+                    if request.reader != Reader::Internal {
+                        log.fetched_bytes.add(Hop::Replica, log.distance_to_node(node_id), records.len());
+                    }
                     return Ok(Some(Records { next_offset, count, chunks: vec![records.into()] }));
                 }
                 // Compaction has removed the records in between.

@@ -64,6 +64,14 @@ pub enum Reader {
     Forwarded,
     /// A Kafka consumer, whose response includes the high watermark and the last stable offset.
     KafkaConsumer,
+    /// A Kafka consumer in this node's rack. It accepts a follower's offsets, which may trail the leader's.
+    NearbyConsumer,
+}
+
+impl Reader {
+    pub fn is_kafka_consumer(self) -> bool {
+        matches!(self, Reader::KafkaConsumer | Reader::NearbyConsumer)
+    }
 }
 
 #[derive(Debug)]
@@ -71,7 +79,7 @@ pub struct ReadResult {
     pub records: Records,
     /// The partition's offsets after the read.
     pub offsets: Offsets,
-    /// For a [`Reader::KafkaConsumer`], unless this node has yet to load the transaction indexes.
+    /// For a Kafka consumer, unless this node has yet to load the transaction indexes.
     pub last_stable_offset: Option<Offset>,
     /// The aborted transactions that have batches in `records`, for a `read_committed` consumer.
     pub aborted: Vec<Aborted>,

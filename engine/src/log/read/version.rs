@@ -1,13 +1,15 @@
 //! Lets a consumer at the end of a partition reuse the result of its last read, and wait until that is out of date.
 //!
 //! *Invariant:* a read that has found no record would return the same again, as long as the [`PartitionVersion`] that
-//! was taken before it is current and [`Log::knows_high_watermark`] holds. The latter can only become false together
-//! with a change of [`Log::leadership_version`].
+//! was taken before it is current and [`Log::may_report_end`] holds. On a leader, the latter can only become false
+//! together with a change of [`Log::leadership_version`]. On a follower, that change may come a second later.
 
 use std::sync::Arc;
 
+use walrus_common::platform::clock;
 use walrus_store::Segment;
 
+use super::Reader;
 use crate::log::Log;
 use crate::log::partition::Partition;
 
@@ -74,14 +76,21 @@ impl PartitionVersion {
 
 /// Identifies the metadata by which a node with a valid lease leads its partitions.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct LeadershipVersion(u64);
+pub struct LeadershipVersion {
+    commands: u64,
+    /// For a [`Reader::NearbyConsumer`], the current second. No event tells a follower that its leader has gone silent.
+    second: Option<u64>,
+}
 
 impl Log {
     /// Returns `None` without a lease. While the result stays the same, this node leads every partition that it has led
     /// since the first call. The chains cannot tell: they follow the metadata with a delay, and ignore the lease.
-    pub fn leadership_version(&self) -> Option<LeadershipVersion> {
+    pub fn leadership_version(&self, reader: Reader) -> Option<LeadershipVersion> {
         // Check the lease first, like `knows_high_watermark`. Otherwise a lease that was renewed after a pause could
         // vouch for the metadata from before the pause.
-        self.context.lease.is_valid().then(|| LeadershipVersion(self.context.metadata.view(|state| state.commands)))
+        self.context.lease.is_valid().then(|| LeadershipVersion {
+            commands: self.context.metadata.view(|state| state.commands),
+            second: (reader == Reader::NearbyConsumer).then(|| clock::now_ms() / 1000),
+        })
     }
 }

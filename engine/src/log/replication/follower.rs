@@ -114,6 +114,7 @@ pub async fn serve(
                 match stream.read_into(&mut input) {
                     Ok((0, _)) => return Ok(()),
                     Ok((bytes, _)) => {
+                        outbox.note_heard();
                         bytes_since_yield += bytes;
                         let buffered = input.len();
                         incoming.handle_all(&mut input).await?;
@@ -151,7 +152,8 @@ impl ReplicaSession<'_> {
                 Message::Stored { .. }
                 | Message::Position { .. }
                 | Message::Rejected { .. }
-                | Message::Later { .. } => {}
+                | Message::Later { .. }
+                | Message::HasConsumers { .. } => {}
             }
         }
         self.write_touched();
@@ -331,6 +333,9 @@ impl ReplicaSession<'_> {
     fn acknowledge(&mut self) {
         for (at, stored) in self.outbox.take() {
             Message::Stored { at, stored }.encode(&mut self.out);
+        }
+        for at in self.outbox.take_consumed() {
+            Message::HasConsumers { at }.encode(&mut self.out);
         }
     }
 }

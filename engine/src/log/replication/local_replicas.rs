@@ -16,11 +16,16 @@ use walrus_metadata::state::{Replica, SegmentAt};
 use walrus_store::format::STORE_VERSION_LEVEL_3;
 use walrus_store::{Batch, Observer, Segment, SegmentSpec, Store, StoreError};
 
+use super::sender::PING_AFTER;
 use crate::log::partition::registry::PartitionRegistry;
 
 /// How long a replica must be unreadable before it counts as lost. This outlasts transient faults such as file
 /// descriptor exhaustion, a device reset or a late mount.
 pub const LOST_AFTER: Duration = Duration::from_secs(30);
+
+/// A follower sends its consumers back to a leader that has been silent for this long.
+const SILENCE_MAX: Duration = Duration::from_secs(5);
+const _: () = assert!(2 * PING_AFTER.as_millis() < SILENCE_MAX.as_millis());
 
 /// The open local replicas, by segment.
 pub struct LocalReplicas {
@@ -259,6 +264,8 @@ impl LocalReplicas {
 #[derive(Debug, Default)]
 pub struct Reports {
     to: Mutex<Option<Reported>>,
+    /// When a consumer first read the replica. Set under the lock of `to`, so that no stream misses it.
+    consumed_since: OnceLock<Instant>,
 }
 
 #[derive(Debug)]
@@ -275,7 +282,22 @@ impl Reports {
         let mut to = self.to.lock();
         if to.as_ref().is_none_or(|to| to.at != at || to.stream <= stream) {
             *to = Some(Reported { at, outbox: Arc::clone(outbox), stream });
+            if self.consumed_since.get().is_some() {
+                outbox.consumed(at);
+            }
         }
+    }
+
+    /// Tells the leader, once per stream, that a consumer reads the replica. Returns false if the leader has been silent
+    /// for [`SILENCE_MAX`]. A leader that has not connected yet, as after a rollover, gets that long from the first call.
+    pub fn note_consumer(&self) -> bool {
+        let to = self.to.lock();
+        let since = self.consumed_since.get_or_init(|| {
+            to.iter().for_each(|to| to.outbox.consumed(to.at));
+            Instant::now()
+        });
+        let heard_at = to.as_ref().and_then(|to| *to.outbox.heard_at.lock());
+        heard_at.unwrap_or(*since).elapsed() < SILENCE_MAX
     }
 
     /// Returns true if the leader of this epoch has connected to the replica.
@@ -303,6 +325,10 @@ impl Observer for Reports {
 #[derive(Debug, Default)]
 pub struct Outbox {
     stored: Mutex<HashMap<SegmentAt, u64>>,
+    /// The replicas whose consumers the leader has yet to be told of.
+    consumed: Mutex<Vec<SegmentAt>>,
+    /// When the stream last received anything.
+    heard_at: Mutex<Option<Instant>>,
     /// Notified when the outbox becomes non-empty.
     pub wake: Notify,
 }
@@ -317,6 +343,19 @@ impl Outbox {
         if was_empty {
             self.wake.notify_one();
         }
+    }
+
+    fn consumed(&self, at: SegmentAt) {
+        self.consumed.lock().push(at);
+        self.wake.notify_one();
+    }
+
+    pub fn take_consumed(&self) -> Vec<SegmentAt> {
+        std::mem::take(&mut *self.consumed.lock())
+    }
+
+    pub fn note_heard(&self) {
+        *self.heard_at.lock() = Some(Instant::now());
     }
 
     /// Takes all pending acknowledgements.

@@ -12,6 +12,7 @@
 //! Position     │ partition id │ number │ epoch │ next │ token │     resume at `next`; token ≠ 0: suspect
 //! Rejected     │ partition id │ number │ epoch │ fence epoch │
 //! Later        │ partition id │ number │ epoch │ 0 │                transient failure: send Open again
+//! HasConsumers │ partition id │ number │ epoch │ 0 │                level 3: do not delay this segment
 //! Ping         no body; the follower echoes it
 //! ```
 //! The fields of a body are little-endian `u64` values.
@@ -113,6 +114,8 @@ pub enum Message {
     },
     /// Follower to leader: the replica is temporarily unavailable, so retry later.
     Later { at: SegmentAt },
+    /// Follower to leader: consumers read this replica, so its batches and high watermarks must not be delayed.
+    HasConsumers { at: SegmentAt },
 }
 
 const OPEN: u8 = 1;
@@ -124,6 +127,7 @@ const POSITION: u8 = 6;
 const REJECTED: u8 = 7;
 const PING: u8 = 9;
 const LATER: u8 = 10;
+const HAS_CONSUMERS: u8 = 11;
 
 impl Message {
     /// Writes the message as one frame.
@@ -150,6 +154,7 @@ impl Message {
             Message::Position { at, next, token } => put_numbers(out, POSITION, *at, &[*next, *token]),
             Message::Rejected { at, fence_epoch } => put_numbers(out, REJECTED, *at, &[fence_epoch.0]),
             Message::Later { at } => put_numbers(out, LATER, *at, &[0]),
+            Message::HasConsumers { at } => put_numbers(out, HAS_CONSUMERS, *at, &[0]),
         }
     }
 
@@ -170,6 +175,7 @@ impl Message {
             POSITION => Message::Position { at, next: first, token: number(&mut body)? },
             REJECTED => Message::Rejected { at, fence_epoch: Epoch(first) },
             LATER => Message::Later { at },
+            HAS_CONSUMERS => Message::HasConsumers { at },
             _ => return Err(BadMessage),
         })
     }

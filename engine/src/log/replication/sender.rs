@@ -18,8 +18,8 @@ use super::messages::{Message, next_message};
 use super::queue::{Item, ReplicaQueue};
 use crate::shutdown::Shutdown;
 
-/// Delay before a high watermark is sent without a batch. It can be long, because tailing consumers read from the
-/// leader.
+/// Delay before a high watermark is sent without a batch. It can be long, because it does not apply to a follower
+/// that has consumers.
 const COMMIT_DELAY: Duration = Duration::from_millis(50);
 /// Idle time after which the follower is pinged.
 pub const PING_AFTER: Duration = Duration::from_secs(2);
@@ -195,7 +195,8 @@ impl Sender {
         let (Message::Stored { at, .. }
         | Message::Position { at, .. }
         | Message::Rejected { at, .. }
-        | Message::Later { at }) = *message
+        | Message::Later { at }
+        | Message::HasConsumers { at }) = *message
         else {
             return;
         };
@@ -215,6 +216,7 @@ impl Sender {
                     leading.pause_follower(self.queue.node_id());
                 }
             }
+            Message::HasConsumers { .. } => leading.has_consumers(&segment, self.queue.node_id()),
             Message::Later { .. } => {
                 leading.pause_follower(self.queue.node_id());
                 self.queue.waiting.lock().to_ask.insert(at.uid);

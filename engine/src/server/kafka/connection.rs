@@ -11,7 +11,7 @@ use std::time::Duration;
 use walrus_common::records::PREFIX_BYTES;
 
 use super::apis::{self, Api};
-use super::fetch::KeptFetch;
+use super::fetch::{KeptFetch, Referrals};
 use super::handler::RequestContext;
 use super::leader_wait::ProducedPartitions;
 use super::produce::PendingProduces;
@@ -57,6 +57,7 @@ pub(in crate::server) struct Connection {
     pub(super) validator: Validator,
     /// `None` until the first `Fetch`.
     pub(super) kept_fetch: Option<Box<KeptFetch>>,
+    pub(super) referrals: Referrals,
     /// `None` unless the client is logging in again.
     pub(super) exchange: Option<Box<Exchange>>,
     stage: Stage,
@@ -87,6 +88,7 @@ impl Connection {
             redirect: Redirect::default(),
             validator: Validator::default(),
             kept_fetch: None,
+            referrals: Referrals::default(),
             exchange: None,
             stage: Stage::New,
         }

@@ -6,4 +6,5 @@ mod fetch;
 mod kafka_admin;
 mod original_clients;
 mod partition_limit;
+mod racks;
 mod rotation;

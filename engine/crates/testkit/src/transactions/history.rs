@@ -16,6 +16,8 @@ pub struct History {
     pub reads: Vec<Read>,
     pub offset_reads: Vec<OffsetRead>,
     pub rejections: Vec<Rejection>,
+    /// The partition and the offset of each `OFFSET_OUT_OF_RANGE` for an offset that the log had already reached.
+    pub out_of_range: Vec<(usize, u64)>,
 }
 
 /// A partition, and its state after the clients have stopped.
@@ -113,6 +115,12 @@ impl History {
     /// Returns the number of acknowledged records in a partition.
     pub fn acked(&self, partition: usize) -> usize {
         self.writes.iter().filter(|write| write.partition == partition && write.offset.is_some()).count()
+    }
+
+    /// Returns the offset after the last acknowledged record of a partition.
+    pub fn acked_end(&self, partition: usize) -> u64 {
+        let acked = self.writes.iter().filter(|write| write.partition == partition).filter_map(|write| write.offset);
+        acked.max().map_or(0, |offset| offset + 1)
     }
 
     /// Returns the number of committed records that compaction had removed by the last read of their offset.

@@ -6,12 +6,14 @@
 mod consumer;
 mod history;
 mod producer;
+mod racks;
 mod records;
 
 use kafka_protocol::protocol::StrBytes;
 use parking_lot::{Mutex, MutexGuard};
 
 pub use self::history::{Decision, History, OffsetRead, Partition, Protocol, Read, Rejection, Transaction, Write};
+pub use self::racks::rack_of;
 use crate::environment::Environment;
 use crate::route::{Route, Target};
 
@@ -26,6 +28,8 @@ pub enum Role {
     Plain(usize),
     /// Reads the partition with this index, in both protocols.
     Consumer(usize),
+    /// Reads all partitions from followers, if the nodes are in the racks of [`rack_of`].
+    RackConsumer,
 }
 
 /// The settings of a compacted topic whose passes are frequent, and whose tombstones expire during a run.
@@ -58,12 +62,17 @@ impl<E: Environment> Clients<E> {
     /// Returns the roles, all of which the caller must [run](Clients::run) concurrently.
     pub fn roles(&self) -> Vec<Role> {
         let consumers = (0..self.partitions.len()).map(Role::Consumer);
-        (0..IDS).map(Role::Transactional).chain([Role::Rival(0), Role::Plain(0)]).chain(consumers).collect()
+        (0..IDS)
+            .map(Role::Transactional)
+            .chain([Role::Rival(0), Role::Plain(0), Role::RackConsumer])
+            .chain(consumers)
+            .collect()
     }
 
     /// Like [`Clients::roles`], with idempotent producers in place of the transactional ones.
     pub fn roles_without_transactions(&self) -> Vec<Role> {
-        (0..IDS).map(Role::Plain).chain((0..self.partitions.len()).map(Role::Consumer)).collect()
+        let consumers = (0..self.partitions.len()).map(Role::Consumer);
+        (0..IDS).map(Role::Plain).chain([Role::RackConsumer]).chain(consumers).collect()
     }
 
     /// Runs one client until the environment stops it. Call [`Clients::read_all`] when all have stopped.
@@ -73,6 +82,7 @@ impl<E: Environment> Clients<E> {
             Role::Rival(id) => drop(producer::transact(self, id, true).await),
             Role::Plain(number) => drop(producer::produce_plainly(self, number).await),
             Role::Consumer(partition) => consumer::follow(self, partition).await,
+            Role::RackConsumer => racks::roam(self).await,
         }
     }
 

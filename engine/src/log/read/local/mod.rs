@@ -6,6 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::platform::exec;
 use walrus_common::records::kafka::Decoder;
 use walrus_common::types::Offset;
@@ -84,7 +85,7 @@ pub(super) async fn read(
 ) -> Result<Records, SourceError> {
     wait_for_local_replica(partition, request.offset).await?;
     // Fast path: most consumers are at the high watermark, where there is nothing to read.
-    let (entry, next_offset) = locate(&partition.chain(), request.offset)?;
+    let (entry, next_offset) = locate(&partition.chain(), request.offset, request.reader)?;
     if entry.end_offset() == next_offset {
         return Ok(Records::none(next_offset));
     }
@@ -177,7 +178,7 @@ fn read_chain(
         if read.count >= request.max_records {
             break;
         }
-        let (entry, next_offset) = match locate(&partition.chain(), read.next_offset) {
+        let (entry, next_offset) = match locate(&partition.chain(), read.next_offset, request.reader) {
             Ok(located) => located,
             Err(_) if read.count > 0 => break,
             Err(error) => return Err(error),
@@ -274,7 +275,7 @@ fn read_segment(
 }
 
 /// Returns the local segment to read from, and the offset of its first record at or after `offset`.
-fn locate(chain: &Chain, offset: Offset) -> Result<(SegmentEntry, Offset), SourceError> {
+fn locate(chain: &Chain, offset: Offset, reader: Reader) -> Result<(SegmentEntry, Offset), SourceError> {
     let end = chain.last().end_offset();
     let out_of_range = || BrokerError::out_of_range(chain.log_start_offset, end);
     // The log start offset only grows, so any node may reject an offset below it.
@@ -283,8 +284,17 @@ fn locate(chain: &Chain, offset: Offset) -> Result<(SegmentEntry, Offset), Sourc
         let text = "the nodes that hold the records are unavailable; try again";
         return Err(redirect(entry, BrokerError::new(ErrorKind::NotReady, text)));
     }
-    // A follower's replica of the open segment may end before records that are acknowledged.
-    if offset >= end && chain.route() != Route::Here {
+    // A follower's replica of the open segment may end before records that are acknowledged. A consumer in its rack
+    // accepts that, unless the follower knows of such records: they are late, and may never come.
+    let is_end_usable = || match chain.route() {
+        Route::Here => true,
+        Route::Node(_) => reader == Reader::NearbyConsumer && chain.offsets().high_watermark == end && offset == end,
+        Route::Wait | Route::Deleted => false,
+    };
+    if offset > end && reader == Reader::NearbyConsumer && injected_bugs::is_on(Bug::FollowerRejectsOffset) {
+        return Err(SourceError::Rejected(out_of_range()));
+    }
+    if offset >= end && !is_end_usable() {
         return Err(SourceError::not_leader());
     }
     if offset <= end { Ok((entry.clone(), offset)) } else { Err(SourceError::PastEnd(out_of_range())) }

@@ -31,7 +31,7 @@ use super::quorum::committed_end;
 use crate::log::partition::activity::{Activity, Watcher};
 
 /// A follower that is at most this many bytes behind is expected to catch up shortly, and is not reported as lagging.
-const SOON_BYTES: u64 = 32 << 20;
+pub const SOON_BYTES: u64 = 32 << 20;
 /// A follower counts as connected for this long after losing its connection, or while the first one is being made.
 const RECONNECT_GRACE: Duration = Duration::from_secs(1);
 
@@ -120,6 +120,8 @@ struct ReplicaProgress {
     state: FollowerState,
     /// The follower has not been sent the latest high watermark.
     commit_due: bool,
+    /// Consumers have read the follower's replica, so nothing that it is sent is delayed.
+    has_consumers: bool,
     /// The token of a suspect follower, or 0. It is echoed once the follower holds every record that it could have
     /// acknowledged before.
     suspect_token: u64,
@@ -161,6 +163,7 @@ impl LedSegment {
             next: 0,
             state: FollowerState::Unavailable,
             commit_due: false,
+            has_consumers: false,
             suspect_token: 0,
             complete_at: 0,
             failed_since: None,
@@ -297,6 +300,13 @@ impl LedSegment {
         clears
     }
 
+    /// Handles a follower's `HasConsumers`, which holds until the segment is sealed.
+    pub fn has_consumers(&self, segment: &Segment, node_id: NodeId) {
+        let Some(index) = self.index_of(node_id) else { return };
+        self.progress.lock().followers[index].has_consumers = true;
+        self.queues[index].push_message(&Message::Commit { at: self.at, committed: segment.committed() });
+    }
+
     /// Returns true if the follower must be sent the high watermark, and clears that flag.
     pub fn take_commit_due(&self, node_id: NodeId) -> bool {
         let Some(index) = self.index_of(node_id) else { return false };
@@ -343,7 +353,7 @@ impl LedSegment {
     }
 
     /// Returns a bit mask of the followers that should get the next batch at once: the least lagging ones that complete
-    /// a quorum. The others get it after a short batching delay.
+    /// a quorum, and those with consumers. The others get it after a short batching delay.
     fn awaited(&self, progress: &Progress) -> u64 {
         let count = progress.followers.len();
         // Break ties by partition id to spread the load.
@@ -358,7 +368,7 @@ impl LedSegment {
         };
         let is_awaited = |index: usize| {
             let before = (0..count).filter(|other| rank(*other) < rank(index)).count();
-            before + 1 < self.needed
+            before + 1 < self.needed || progress.followers[index].has_consumers
         };
         (0..count).filter(|index| is_awaited(*index)).fold(0, |awaited, index| awaited | 1 << index)
     }
@@ -406,7 +416,12 @@ impl LedSegment {
             segment.trace_step(Step::Ack { to: high_watermark });
             for (index, queue) in self.queues.iter().enumerate() {
                 let follower = &mut progress.followers[index];
-                if follower.state != FollowerState::Unavailable && !std::mem::replace(&mut follower.commit_due, true) {
+                if follower.has_consumers && follower.state == FollowerState::Live {
+                    // These cannot pile up: each follows a batch, and a follower whose queue is full is no longer live.
+                    queue.push_message(&Message::Commit { at: self.at, committed: high_watermark });
+                } else if follower.state != FollowerState::Unavailable
+                    && !std::mem::replace(&mut follower.commit_due, true)
+                {
                     queue.push_commit(self.at);
                 }
             }

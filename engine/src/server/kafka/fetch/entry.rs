@@ -151,7 +151,7 @@ impl Entry {
 
     /// Notes an answer. Returns true if an incremental response must include it, by the rules of KIP-227.
     pub(super) fn report(&mut self, found: &PartitionData) -> bool {
-        let offsets = (found.code == Code::None).then_some(found.offsets);
+        let offsets = found.is_served().then_some(found.offsets);
         let before = std::mem::replace(&mut self.reported, offsets);
         offsets.is_none() || offsets != before || !found.records.is_empty()
     }

@@ -15,12 +15,12 @@ use super::read::Position;
 use super::state::Found;
 use crate::log::partition::transactions::try_last_stable_offset;
 use crate::log::partition::{LastSegment, Offsets, Partition, Route};
-use crate::log::read::Isolation;
+use crate::log::read::{Isolation, Reader};
 
 /// Pause after an append that was not enough. Each check visits all partitions that have changed during the request.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Counts the bytes from an offset in the open segment of a partition that this node leads.
+/// Counts the bytes from an offset in the open segment of a partition that this node serves.
 pub(super) struct Unread {
     partition: Arc<Partition>,
     offset: Offset,
@@ -48,7 +48,7 @@ impl Unread {
 
     /// Returns the unread bytes. Returns `None` if waiting longer is pointless: the partition's space is full, the
     /// records were deleted, or the segment or the leader has changed.
-    fn measure(&self, isolation: Isolation) -> Option<usize> {
+    fn measure(&self, isolation: Isolation, reader: Reader) -> Option<usize> {
         let Offsets { log_start_offset, readable_end: mut end, .. } = self.partition.offsets();
         if self.offset < log_start_offset {
             return None;
@@ -57,8 +57,12 @@ impl Unread {
             end = end.min(try_last_stable_offset(&self.partition)?);
         }
         let LastSegment { route, opened, replica } = self.partition.last_segment();
-        let is_led = matches!(route, Route::Here | Route::Wait);
-        if !is_led || replica.is_none() || opened.number != self.segment.spec().uid.number {
+        let is_served = match route {
+            Route::Here | Route::Wait => true,
+            Route::Node(_) => reader == Reader::NearbyConsumer,
+            Route::Deleted => false,
+        };
+        if !is_served || replica.is_none() || opened.number != self.segment.spec().uid.number {
             return None;
         }
         if end <= self.offset {
@@ -114,7 +118,7 @@ impl Fetch<'_> {
             if unread.is_none() {
                 *unread = Unread::new(partition, Offset(u64::try_from(offset).ok()?), max_bytes).map(Box::new);
             }
-            total_bytes += unread.as_ref()?.measure(isolation)?;
+            total_bytes += unread.as_ref()?.measure(isolation, self.reader)?;
         }
         Some(total_bytes)
     }

@@ -14,6 +14,7 @@ mod hints;
 mod holes;
 mod min_bytes;
 mod read;
+mod referral;
 mod response;
 mod session;
 mod state;
@@ -26,6 +27,8 @@ use tokio::time::Instant;
 use self::entry::Slot;
 use self::find::Finder;
 use self::read::{PartitionData, read};
+use self::referral::DistantClient;
+pub(super) use self::referral::Referrals;
 pub(super) use self::session::KeptFetch;
 use self::session::Scope;
 use self::state::{FetchState, Found};
@@ -39,6 +42,8 @@ use super::request::Request;
 use crate::access::quotas::QuotaKind;
 use crate::broker::Broker;
 use crate::budget::Budget;
+use crate::log::read::Reader;
+use crate::log::read::racks::{Distance, Hop};
 use crate::server::connection::{Channel, Close};
 use crate::server::reply_memory::ReplyMemory;
 
@@ -64,10 +69,22 @@ impl Connection {
                 return Ok(());
             }
         };
+        let port = Arc::clone(&self.channel.port);
+        let distance = broker.log.distance_to(sent.rack_id);
         let mut fetch = Fetch::new(&broker, &self.channel, &mut kept.state, &sent, has_topic_ids);
+        match distance {
+            Distance::SameRack => fetch.reader = Reader::NearbyConsumer,
+            Distance::OtherRack => {
+                let listener = &port.name;
+                fetch.distant = Some(DistantClient { rack: sent.rack_id, listener, referrals: &self.referrals });
+            }
+            Distance::Unknown => {}
+        }
         let mut found = fetch.run(&mut self.channel).await?;
         let Fetch { memory, waited, .. } = fetch;
         found.iter().for_each(|(_, found)| found.count_as_consumed());
+        self.referrals.record(&found);
+        broker.log.fetched_bytes().add(Hop::Client, distance, bytes_of(&found));
         // The quota may have changed during the wait.
         self.channel.session.refresh();
         let throttle_time_ms =
@@ -100,6 +117,9 @@ struct Fetch<'a> {
     max_bytes: usize,
     isolation: Isolation,
     zero_copy: bool,
+    reader: Reader,
+    /// Set if the client may be better served by a follower.
+    distant: Option<DistantClient<'a>>,
     /// The user's share of the reply memory.
     replies: Arc<Budget>,
     /// Covers the records that were read. A request reserves none while it waits for records.
@@ -132,6 +152,8 @@ impl<'a> Fetch<'a> {
             max_bytes,
             isolation: Isolation::from(request.isolation_level),
             zero_copy: channel.can_send_files(),
+            reader: Reader::KafkaConsumer,
+            distant: None,
             replies: Arc::clone(&channel.memory.replies),
             memory: ReplyMemory::default(),
             waited: Duration::ZERO,
@@ -166,7 +188,7 @@ impl<'a> Fetch<'a> {
             }
             let bytes = bytes_of(&found);
             let is_final = |(_, found): &(Slot, PartitionData)| {
-                found.code != Code::None || bytes > 0 && found.is_truncated(self.isolation)
+                !found.is_served() || bytes > 0 && found.is_truncated(self.isolation)
             };
             if bytes < self.min_bytes && !found.iter().any(is_final) && self.may_wait() {
                 drop(found);
@@ -198,7 +220,7 @@ impl<'a> Fetch<'a> {
     }
 
     fn collect_changes(&mut self) {
-        self.state.collect_changes(&self.broker.log);
+        self.state.collect_changes(&self.broker.log, self.reader);
         self.state.apply_acls(self.finder.refresh());
     }
 
@@ -251,7 +273,12 @@ impl<'a> Fetch<'a> {
         };
         self.state.watch(slot, &partition);
         let position = self.state.entry(slot).position();
-        let found = read(self.broker, &partition, position, capacity, leader_wait, self.zero_copy).await;
+        let follower = self.distant.and_then(|client| client.follower(&self.broker.log, &partition, position.offset));
+        // librdkafka drops any records that come with the name of a follower.
+        let capacity = capacity.filter(|_| follower.is_none());
+        let mut found =
+            read(self.broker, &partition, position, capacity, leader_wait, self.zero_copy, self.reader).await;
+        found.preferred_follower = follower.filter(|_| found.code == Code::None);
         self.state.entry_mut(slot).record_read(&found, capacity.is_some());
         found
     }

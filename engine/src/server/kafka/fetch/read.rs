@@ -1,16 +1,17 @@
 //! Reads one partition of a `Fetch`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 use walrus_common::records::RecordFormat;
-use walrus_common::types::Offset;
+use walrus_common::types::{NodeId, Offset};
 use walrus_store::RecordBytes;
 
 use crate::broker::Broker;
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::{Partition, Route};
-use crate::log::read::{Isolation, ReadError, ReadRequest, ReadResult, Reader};
+use crate::log::read::{Isolation, PartitionVersion, ReadError, ReadRequest, ReadResult, Reader};
 use crate::server::kafka::errors::Code;
 use crate::server::kafka::leader_wait::LeaderWait;
 use crate::server::kafka::messages::records::{AbortedTransaction, FetchPartition, LeaderIdAndEpoch};
@@ -18,6 +19,9 @@ use crate::server::stored_reply::Source;
 
 /// Maximum number of further reads that look for a record behind empty batches. The consumer continues after them.
 const SKIPS_MAX: usize = 16;
+/// How much longer than for a rollover a follower waits to catch up with a consumer. Sending the consumer back to the
+/// leader is no faster: librdkafka pauses the partition for half a second on each way.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// What a client wants from a partition.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -56,6 +60,8 @@ pub(super) struct PartitionData {
     pub(super) source: Option<Source>,
     /// The partition and the offset behind `records`. `None` unless a read has succeeded.
     pub(super) next: Option<(Arc<Partition>, Offset)>,
+    /// The node that the client should fetch from instead. There are no records then.
+    pub(super) preferred_follower: Option<NodeId>,
 }
 
 impl PartitionData {
@@ -68,6 +74,7 @@ impl PartitionData {
             records: Vec::new(),
             source: None,
             next: None,
+            preferred_follower: None,
         }
     }
 
@@ -108,7 +115,13 @@ impl PartitionData {
             records: read.chunks,
             source,
             next,
+            preferred_follower: None,
         }
+    }
+
+    /// Returns false for an error or a referral. The client must learn of those at once, and each time.
+    pub(super) fn is_served(&self) -> bool {
+        self.code == Code::None && self.preferred_follower.is_none()
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -137,13 +150,14 @@ pub(super) async fn read(
     capacity: Option<usize>,
     leader_wait: LeaderWait,
     zero_copy: bool,
+    reader: Reader,
 ) -> PartitionData {
     let Ok(offset) = u64::try_from(wanted.offset).map(Offset) else {
         return PartitionData::error(Code::OffsetOutOfRange);
     };
     let max_records = if capacity.is_some() { u64::MAX } else { 0 };
     let batches = ReadRequest::batches(offset, max_records, wanted.max_bytes.min(capacity.unwrap_or(0)));
-    let request = ReadRequest { isolation: wanted.isolation, reader: Reader::KafkaConsumer, zero_copy, ..batches };
+    let request = ReadRequest { isolation: wanted.isolation, reader, zero_copy, ..batches };
     let mut found = read_here(broker, partition, request, leader_wait).await;
     // Read on behind a lone empty batch. The last one stays if no record follows.
     let mut skips = 0;
@@ -160,8 +174,9 @@ pub(super) async fn read(
     found
 }
 
-/// Reads on this node, and waits briefly if it is about to lead the partition. The fetch is not forwarded to another
-/// leader, because the client would then learn neither the new leader nor its own lag.
+/// Reads on this node, and waits briefly if it is about to lead the partition, or to catch up as a follower in the
+/// client's rack. The fetch is not forwarded to another leader, because the client would then learn neither the new
+/// leader nor its own lag.
 async fn read_here(
     broker: &Broker,
     partition: &Arc<Partition>,
@@ -174,10 +189,20 @@ async fn read_here(
             && broker.context.lease.is_valid()
             && !leader_wait.is_over(&broker.log, partition)
     };
+    let catch_up_deadline = leader_wait.deadline + CATCH_UP_TIMEOUT;
+    let may_catch_up =
+        || broker.log.is_follower(partition) && broker.context.lease.is_valid() && Instant::now() < catch_up_deadline;
     loop {
         let observed = partition.route_and_last();
+        let version = (request.reader == Reader::NearbyConsumer).then(|| PartitionVersion::of(partition));
         match broker.log.read(partition, request).await {
             Ok(result) => return PartitionData::read(Arc::clone(partition), request, result),
+            Err(ReadError::NotHere(_))
+                if let Some(version) = version
+                    && may_catch_up() =>
+            {
+                let _ = timeout_at(catch_up_deadline, version.outdated()).await;
+            }
             Err(ReadError::NotHere(_)) if may_wait() => {
                 let _ = timeout_at(leader_wait.deadline, partition.changed_since(observed)).await;
             }
@@ -231,7 +256,15 @@ mod tests {
                 let wanted = Position { offset, max_bytes: 1, isolation };
                 let fetch = |at: usize| {
                     let leader_wait = LeaderWait::new(ROLLOVER_TIMEOUT, 1);
-                    let reading = read(nodes[at].broker(), &partitions[at], wanted, Some(1), leader_wait, false);
+                    let reading = read(
+                        nodes[at].broker(),
+                        &partitions[at],
+                        wanted,
+                        Some(1),
+                        leader_wait,
+                        false,
+                        Reader::KafkaConsumer,
+                    );
                     let found = nodes[at].runtime.block_on(reading);
                     (found.code, found.offsets.high_watermark, found.offsets.last_stable_offset)
                 };
@@ -262,7 +295,15 @@ mod tests {
         let wanted = Position { offset: 0, max_bytes: 1, isolation: Isolation::ReadUncommitted };
         let fetch = || {
             let leader_wait = LeaderWait::new(ROLLOVER_TIMEOUT, 1);
-            leader.runtime.block_on(read(leader.broker(), &partition, wanted, Some(1), leader_wait, false))
+            leader.runtime.block_on(read(
+                leader.broker(),
+                &partition,
+                wanted,
+                Some(1),
+                leader_wait,
+                false,
+                Reader::KafkaConsumer,
+            ))
         };
         eventually("the recovery begins", || leader.log().is_recovering(&partition));
         eventually("the leader serves the record", || fetch().offsets.high_watermark == 1);

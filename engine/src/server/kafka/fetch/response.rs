@@ -11,7 +11,7 @@ use crate::server::kafka::messages::records::{
     FetchRequest, FetchResponse, FetchablePartitionResponse, FetchableTopicResponse,
 };
 use crate::server::kafka::request::Header;
-use crate::server::kafka::wire::{Records, Tagged};
+use crate::server::kafka::wire::{Records, Tagged, broker_id};
 use crate::server::stored_reply::Part;
 
 /// Answers every partition of a full request. `listed` has their slots.
@@ -82,6 +82,7 @@ fn read_partition(index: i32, found: &mut PartitionData) -> FetchablePartitionRe
         error_code: found.code,
         current_leader: Tagged(found.leader.take()),
         aborted_transactions: std::mem::take(&mut found.aborted),
+        preferred_read_replica: found.preferred_follower.map_or(-1, broker_id),
         records: Records { bytes: found.bytes() },
         ..idle_partition(index, found.offsets)
     }

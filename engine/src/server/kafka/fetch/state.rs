@@ -19,7 +19,7 @@ use crate::broker::Broker;
 use crate::budget::{Budget, Reservation};
 use crate::log::Log;
 use crate::log::partition::Partition;
-use crate::log::read::{Isolation, LeadershipVersion};
+use crate::log::read::{Isolation, LeadershipVersion, Reader};
 use crate::server::kafka::authorize::Guarded;
 use crate::server::kafka::messages::records::FetchRequest;
 use crate::server::kafka::wire::Uuid;
@@ -186,15 +186,15 @@ impl FetchState {
         self.changed.values().copied().collect()
     }
 
-    /// Adds to the changed entries those that were woken, and those that this node may no longer lead.
-    pub(super) fn collect_changes(&mut self, log: &Log) {
+    /// Adds to the changed entries those that were woken, and those that this node may no longer serve.
+    pub(super) fn collect_changes(&mut self, log: &Log, reader: Reader) {
         while let Some(slot) = self.waits.try_next() {
             self.changed.insert(self.entry(slot).rank, slot);
         }
-        let version = log.leadership_version();
+        let version = log.leadership_version(reader);
         if version.is_none() || version != self.leadership_version {
             self.leadership_version = version;
-            self.invalidate_if(|partition| !log.knows_high_watermark(partition));
+            self.invalidate_if(|partition| !log.may_report_end(partition, reader));
         }
     }
 

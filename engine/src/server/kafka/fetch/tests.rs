@@ -6,7 +6,7 @@ use super::*;
 use crate::access::Session;
 use crate::node::test_nodes::{Running, eventually};
 use crate::server::kafka::messages::records::{FetchPartition, FetchTopic};
-use crate::server::kafka::wire::Reader;
+use crate::server::kafka::wire;
 
 /// Runs a full request for three partitions of `t` at offset 0. Returns the indexes and codes of those that it reads.
 fn read_partitions(node: &Running, state: &mut FetchState) -> Vec<(i32, Code)> {
@@ -18,7 +18,7 @@ fn read_partitions(node: &Running, state: &mut FetchState) -> Vec<(i32, Code)> {
         log_start_offset: -1,
         partition_max_bytes: 1000,
     };
-    let topic = Reader::new(b"\0\x01t").read().expect("a name");
+    let topic = wire::Reader::new(b"\0\x01t").read().expect("a name");
     let request = FetchRequest {
         replica_id: -1,
         max_wait_ms: 0,
@@ -41,6 +41,8 @@ fn read_partitions(node: &Running, state: &mut FetchState) -> Vec<(i32, Code)> {
         max_bytes: 1000,
         isolation: Isolation::ReadUncommitted,
         zero_copy: false,
+        reader: Reader::KafkaConsumer,
+        distant: None,
         replies: node.broker().memory.replies.share(None),
         memory: ReplyMemory::default(),
         waited: Duration::ZERO,

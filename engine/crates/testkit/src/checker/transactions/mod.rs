@@ -10,6 +10,7 @@
 //! | No transaction is known to be committed before its producer has asked for that | T2 |
 //! | No transaction is known to be committed if `EndTxn` has definitely said otherwise | T3 |
 //! | The last stable offset passes no open transaction, never goes back, and ends at the high watermark | T4 |
+//! | An offset is out of range only before the log start offset or past the end, on a follower too | protocol |
 //! | A producer gets a fatal error only if it was fenced or has timed out | protocol |
 //! | Compaction removes only a tombstone, or a record whose key has a later committed one | C1 |
 //! | Once a tombstone is gone, so are the earlier values of its key | C2 |
@@ -46,6 +47,7 @@ pub enum Violation {
     StableWentBack { partition: usize, from: u64, to: u64 },
     StablePassedOpen { partition: usize, offset: u64 },
     Stuck { partition: usize, at: u64 },
+    FalseOutOfRange { partition: usize, offset: u64 },
     Rejected(Rejection),
 }
 
@@ -107,6 +109,9 @@ impl fmt::Display for Violation {
             Violation::Stuck { partition, at } => {
                 write!(f, "T4: the last stable offset of partition {partition} is stuck at {at}")
             }
+            Violation::FalseOutOfRange { partition, offset } => {
+                write!(f, "a consumer got OFFSET_OUT_OF_RANGE for offset {offset} of partition {partition}")
+            }
             Violation::Rejected(rejection) => write!(f, "a producer got a fatal error without cause: {rejection:?}"),
         }
     }
@@ -128,6 +133,11 @@ pub fn check(history: &History) -> Vec<Violation> {
         // A loss also takes sequence numbers and markers with it.
         if rejection.partition.is_none_or(|partition| history.partitions[partition].lost.is_empty()) {
             checker.report(Violation::Rejected(*rejection));
+        }
+    }
+    for &(partition, offset) in &history.out_of_range {
+        if offset >= history.partitions[partition].log_start_offset {
+            checker.report(Violation::FalseOutOfRange { partition, offset });
         }
     }
     checker.violations

@@ -1,0 +1,220 @@
+//! Kafka consumers that name a rack read from a follower in it (KIP-392).
+
+use std::net::TcpStream;
+use std::time::Duration;
+
+use kafka_protocol::messages::FetchRequest;
+use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
+use kafka_protocol::messages::fetch_response::PartitionData;
+use kafka_protocol::protocol::StrBytes;
+use kafka_protocol::records::RecordBatchDecoder;
+use walrus_testkit::cluster::{Cluster, Network};
+use walrus_testkit::eventually;
+use walrus_testkit::frames::name;
+use walrus_testkit::transactions::rack_of;
+
+use crate::support::kafka_client::{call, connect};
+use crate::support::transactional_load::TransactionalLoad;
+
+const OFFSET_OUT_OF_RANGE: i16 = 1;
+const NOT_LEADER_OR_FOLLOWER: i16 = 6;
+
+fn three_racks(flags: &[&str]) -> Cluster {
+    start_in_racks(Cluster::prepare_here(3, flags))
+}
+
+fn start_in_racks(mut cluster: Cluster) -> Cluster {
+    for id in cluster.ids() {
+        cluster.node_mut(id).flags.extend(["--rack".to_owned(), rack_of(id)]);
+    }
+    cluster.start_all_fresh();
+    cluster
+}
+
+/// A connection that fetches partition 0 of a topic in a fetch session.
+struct Consumer {
+    stream: TcpStream,
+    topic: String,
+    rack: String,
+    session_id: i32,
+    epoch: i32,
+}
+
+impl Consumer {
+    fn new(cluster: &Cluster, node: u64, rack: &str) -> Self {
+        let stream = connect(&cluster.node(node).client_address()).expect("connects");
+        Consumer { stream, topic: "t".to_owned(), rack: rack.to_owned(), session_id: 0, epoch: 0 }
+    }
+
+    /// Returns `None` if the partition has no news.
+    fn poll(&mut self, offset: i64, wait_ms: i32) -> Option<PartitionData> {
+        let partition = FetchPartition::default().with_fetch_offset(offset).with_partition_max_bytes(1 << 20);
+        let request = FetchRequest::default()
+            .with_max_wait_ms(wait_ms)
+            .with_min_bytes(1)
+            .with_session_id(self.session_id)
+            .with_session_epoch(self.epoch)
+            .with_rack_id(StrBytes::from_string(self.rack.clone()))
+            .with_topics(vec![FetchTopic::default().with_topic(name(&self.topic)).with_partitions(vec![partition])]);
+        let mut response = call(&mut self.stream, &request, 11).expect("is answered");
+        assert_eq!(response.error_code, 0);
+        self.session_id = response.session_id;
+        self.epoch += 1;
+        response.responses.pop()?.partitions.pop()
+    }
+
+    /// Returns the error code, the preferred replica and the offsets of the records.
+    fn fetch(&mut self, offset: i64, wait_ms: i32) -> (i16, Option<u64>, Vec<i64>) {
+        let Some(data) = self.poll(offset, wait_ms) else { return (0, None, Vec::new()) };
+        let batches = RecordBatchDecoder::decode_all(&mut data.records.unwrap_or_default()).expect("batches");
+        let offsets = batches.iter().flat_map(|batch| &batch.records).map(|record| record.offset);
+        (data.error_code, data.preferred_read_replica.0.try_into().ok(), offsets.filter(|at| *at >= offset).collect())
+    }
+}
+
+fn put(cluster: &Cluster, node: u64) {
+    cluster.client(node).put("t", b"x").expect("is stored");
+}
+
+fn fetched_bytes(cluster: &Cluster, node: u64, hop: &str, rack: &str) -> u64 {
+    let (_, page) = cluster.node(node).admin_get("/metrics").expect("is served");
+    let series = format!("walrus_fetch_bytes_total{{hop=\"{hop}\",rack=\"{rack}\"}} ");
+    page.lines().find_map(|line| line.strip_prefix(&series)?.parse().ok()).expect("is exported")
+}
+
+#[test]
+fn the_leader_names_a_live_follower_in_the_rack_and_alone_rejects_offsets() {
+    let mut cluster = three_racks(&[]);
+    cluster.register("t", &[]);
+    put(&cluster, 1);
+    let leader = cluster.leader(1, "t");
+    let follower = cluster.other_than(&[leader, cluster.raft_leader()]);
+    let rack = rack_of(follower);
+    let served = (0, None, vec![0]);
+    let mut redirected = eventually("the follower is named", || {
+        let mut consumer = Consumer::new(&cluster, leader, &rack);
+        (consumer.fetch(0, 0) == (0, Some(follower), vec![])).then_some(consumer)
+    });
+    assert_eq!(fetched_bytes(&cluster, leader, "client", "other"), 0);
+    assert_eq!(redirected.fetch(0, 0), served, "a consumer that comes back without progress is served");
+    assert!(fetched_bytes(&cluster, leader, "client", "other") > 0);
+    assert_eq!(redirected.fetch(1, 60_000), (0, Some(follower), vec![]), "a redirect does not wait for records");
+    assert_eq!(redirected.fetch(2, 0).0, OFFSET_OUT_OF_RANGE);
+
+    for other in ["", "no-such-rack", &rack_of(leader)] {
+        assert_eq!(Consumer::new(&cluster, leader, other).fetch(0, 0), served);
+        assert_eq!(Consumer::new(&cluster, follower, other).fetch(0, 0).0, NOT_LEADER_OR_FOLLOWER);
+    }
+    let mut nearby = Consumer::new(&cluster, follower, &rack);
+    eventually("the follower serves", || (nearby.fetch(0, 1000) == served).then_some(()));
+    assert!(fetched_bytes(&cluster, follower, "client", "same") > 0);
+    assert_eq!(nearby.fetch(2, 0).0, NOT_LEADER_OR_FOLLOWER);
+
+    cluster.node_mut(follower).kill();
+    let is_served = || Consumer::new(&cluster, leader, &rack).fetch(0, 0) == served;
+    eventually("a dead follower is not named", || is_served().then_some(()));
+}
+
+#[test]
+fn a_consumer_stays_at_its_node_while_the_leader_rotates_until_the_topic_is_deleted() {
+    let cluster = three_racks(&["--max-segment-entries", "5"]);
+    cluster.register("t", &[]);
+    let mut consumer = Consumer::new(&cluster, 1, &rack_of(1));
+    let mut errors = 0;
+    for offset in 0..40 {
+        // The entry is idle first, so the record must end a wait.
+        errors += usize::from(consumer.fetch(offset, 0).0 != 0);
+        put(&cluster, 2);
+        eventually("the record arrives", || {
+            let (code, preferred, offsets) = consumer.fetch(offset, 1000);
+            assert!(matches!(code, 0 | NOT_LEADER_OR_FOLLOWER) && preferred.is_none(), "{code}, {preferred:?}");
+            errors += usize::from(code != 0);
+            (offsets == [offset]).then_some(())
+        });
+    }
+    // A rollover on a busy machine can outlast a fetch's wait for it.
+    assert!(errors < 4, "8 rollovers sent the consumer away {errors} times");
+
+    eventually("the consumer is idle", || consumer.poll(40, 0).is_none().then_some(()));
+    cluster.client(2).delete("t").expect("is deleted");
+    eventually("the consumer gets an error", || (consumer.fetch(40, 1000).0 == 3).then_some(()));
+}
+
+#[test]
+fn a_follower_gets_each_high_watermark_at_once_while_it_has_consumers() {
+    let cluster = three_racks(&[]);
+    cluster.register("t", &[]);
+    let leader = cluster.leader(1, "t");
+    let follower = cluster.other_than(&[leader]);
+    let mut consumer = Consumer::new(&cluster, follower, &rack_of(follower));
+    let mut producer = cluster.client(leader);
+    let delays = (0..30).map(|offset| {
+        producer.put("t", b"x").expect("is stored");
+        let acknowledged = std::time::Instant::now();
+        eventually("the record arrives", || (consumer.fetch(offset, 1000).2 == [offset]).then_some(()));
+        acknowledged.elapsed()
+    });
+    let mut delays: Vec<Duration> = delays.collect();
+    delays.sort_unstable();
+    // Otherwise a lone record takes 50 ms. The slowest are left out, because a busy machine delays some.
+    assert!(delays[5] < Duration::from_millis(25), "{delays:?}");
+}
+
+#[test]
+fn a_follower_that_is_cut_off_from_the_leader_sends_its_idle_consumer_back() {
+    let Some(network) = Network::build(3) else { return };
+    let cluster = start_in_racks(Cluster::prepare_on(&network, 3, &[]));
+    let controller = cluster.raft_leader();
+    let topic = cluster.register_led_by(&[], |leader| leader != controller);
+    let leader = cluster.leader(1, &topic);
+    // Both keep their leases, so only the silence can tell the follower.
+    let follower = cluster.other_than(&[leader, controller]);
+    let mut consumer = Consumer { topic, ..Consumer::new(&cluster, follower, &rack_of(follower)) };
+    eventually("the consumer is idle", || consumer.poll(0, 0).is_none().then_some(()));
+    network.cut(leader, follower);
+    eventually("it is sent back", || (consumer.fetch(0, 500).0 == NOT_LEADER_OR_FOLLOWER).then_some(()));
+    network.heal();
+    eventually("it is served again", || (consumer.fetch(0, 0).0 == 0).then_some(()));
+}
+
+#[test]
+fn below_its_feature_level_the_leader_serves_every_rack() {
+    let cluster = three_racks(&["--test-levels", "1-2"]);
+    cluster.register("t", &[]);
+    put(&cluster, 1);
+    let leader = cluster.leader(1, "t");
+    let follower = cluster.other_than(&[leader]);
+    assert_eq!(Consumer::new(&cluster, leader, &rack_of(follower)).fetch(0, 0), (0, None, vec![0]));
+    assert_eq!(Consumer::new(&cluster, follower, &rack_of(follower)).fetch(0, 0).0, NOT_LEADER_OR_FOLLOWER);
+}
+
+#[test]
+fn a_sealed_segment_that_is_read_from_another_rack_counts_as_crossing() {
+    let cluster = three_racks(&["--max-segment-entries", "5"]);
+    cluster.register("t", &["replicas=1"]);
+    let first = cluster.leader(1, "t");
+    (0..6).for_each(|_| put(&cluster, 1));
+    let leader = cluster.leader(first, "t");
+    assert_ne!(leader, first, "the leader rotates");
+    let mut consumer = Consumer::new(&cluster, leader, &rack_of(leader));
+    eventually("the old records are read", || consumer.fetch(0, 0).2.contains(&0).then_some(()));
+    assert!(fetched_bytes(&cluster, leader, "replica", "other") > 0);
+    assert_eq!(fetched_bytes(&cluster, leader, "client", "other"), 0);
+}
+
+#[test]
+fn followers_serve_only_committed_transactions_through_compaction_and_a_kill() {
+    let mut cluster = three_racks(&["--max-segment-entries", "40", "--monitor-check-ms", "200"]);
+    cluster.register("t", &[]);
+    cluster.register("c", &[]);
+    let load = TransactionalLoad::start(&cluster, &["t", "c"], "c");
+    load.wait_committed(20);
+    let leader = cluster.leader(1, "t");
+    cluster.node_mut(leader).kill();
+    load.wait_committed(10);
+    cluster.start_node(leader);
+    load.wait_compacted();
+    cluster.wait_healthy();
+    assert_eq!(load.finish(&cluster), []);
+    assert!(cluster.ids().into_iter().any(|id| fetched_bytes(&cluster, id, "client", "same") > 0));
+}

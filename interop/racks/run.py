@@ -1,0 +1,196 @@
+#!/usr/bin/env python3
+"""Runs three nodes in three racks, with a Java or a librdkafka consumer in each rack, at 1,000 records/s.
+
+    tail       one leader: under 5 % of the fetched bytes cross racks, and a follower's median latency is at most twice
+               the leader's
+    rotation   the leader changes at every rollover: under 5 % cross racks
+    kills      the nodes are killed in turn
+
+In each, every consumer must get every record once and in order. `make test-racks` installs the clients.
+"""
+
+import argparse
+import re
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+sys.path += [str(HERE.parent), str(HERE.parents[1] / "scripts")]
+
+from confluent_kafka import Producer
+from kafka_failover import LOG_LEVEL, TIMEOUT_S, call, kill_and_restart, state_of
+from local_cluster import POLL_S, Cluster, Node, Problem, down, start_all, wait_healthy
+
+RECORDS_PER_S = 1000
+RECORD_BYTES = 100
+CROSSING_MAX = 0.05
+SLOWDOWN_MAX = 2
+SETTINGS = {
+    "tail": "rotate=balance segment_entries=1000000",
+    "rotation": "rotate=always segment_entries=3000",
+    "kills": "rotate=balance segment_entries=3000",
+}
+
+
+class Racks(Cluster):
+    def flags(self, node: Node) -> list[str]:
+        return [*super().flags(node), "--rack", f"rack-{node.number}"]
+
+
+class Reader:
+    """A consumer process in the rack of one node."""
+
+    def __init__(self, command: list[str], nodes: Cluster, topic: str, node: Node):
+        self.node = node
+        self.path = nodes.dir / f"{topic}-{node.number}"
+        with self.path.open("w") as out:
+            self.process = subprocess.Popen([*command, nodes.addresses(), topic, f"rack-{node.number}"], stdout=out)
+
+    def records(self) -> list[tuple[int, ...]]:
+        """Returns each record's number, and when it was sent and received, in microseconds."""
+        return [tuple(map(int, line.split())) for line in self.path.read_text().split("\n")[:-1]]
+
+    def wait_for(self, number: int) -> None:
+        deadline = time.monotonic() + TIMEOUT_S
+        while not any(record[0] == number for record in self.records()[-1:]):
+            if self.process.poll() is not None or time.monotonic() > deadline:
+                raise Problem(f"the consumer in rack {self.node.number} has failed, or is stuck before record {number}")
+            time.sleep(POLL_S)
+
+
+class Writer:
+    """An idempotent producer of numbered records."""
+
+    def __init__(self, nodes: Cluster, topic: str):
+        self.topic, self.sent, self.errors = topic, 0, []
+        self.producer = Producer({"bootstrap.servers": nodes.addresses(), "enable.idempotence": True, "linger.ms": 0,
+                                  "log_level": LOG_LEVEL, "on_delivery": self.delivered})
+
+    def delivered(self, error, _record) -> None:
+        if error:
+            self.errors.append(error)
+
+    def write_until(self, is_done) -> None:
+        began, first = time.monotonic(), self.sent
+        while not is_done():
+            time.sleep(max(0, began + (self.sent - first) / RECORDS_PER_S - time.monotonic()))
+            value = f"{self.sent} {time.time_ns() // 1000}".ljust(RECORD_BYTES)
+            self.producer.produce(self.topic, value, partition=0)
+            self.producer.poll(0)
+            self.sent += 1
+        if self.producer.flush(TIMEOUT_S) or self.errors:
+            raise Problem(f"the producer has failed: {self.errors[:1]}")
+
+    def write(self, count: int) -> None:
+        end = self.sent + count
+        self.write_until(lambda: self.sent == end)
+
+
+def fetched_bytes(nodes: Cluster) -> tuple[int, int]:
+    """Returns the bytes that have crossed racks on any hop, and those that consumers have received."""
+    pattern = r'^walrus_fetch_bytes_total\{hop="(\w+)",rack="(\w+)"\} (\d+)'
+    rows = [row for node in nodes.nodes() for row in re.findall(pattern, node.get("/metrics"), re.MULTILINE)]
+    crossed = sum(int(count) for _, rack, count in rows if rack == "other")
+    return crossed, sum(int(count) for hop, _, count in rows if hop == "client")
+
+
+def kill_in_turn(nodes: Cluster, kills: int) -> None:
+    for kill in range(kills):
+        kill_and_restart(nodes, kill % 3 + 1, down_s=3)
+        wait_healthy(nodes, {})
+        # Let the consumer return to this node before the next one dies.
+        time.sleep(2)
+
+
+def measure(scenario: str, nodes: Cluster, writer: Writer, readers: list[Reader], seconds: int) -> list[str]:
+    first, before = writer.sent, fetched_bytes(nodes)
+    writer.write(seconds * RECORDS_PER_S)
+    for reader in readers:
+        reader.wait_for(writer.sent - 1)
+    crossed, received = (after - earlier for after, earlier in zip(fetched_bytes(nodes), before))
+    print(f"  {crossed:,} of {received:,} fetched bytes crossed racks: {crossed / received:.2%}")
+    problems = ["too many bytes crossed racks"] if crossed / received >= CROSSING_MAX else []
+    medians_ms = {reader.node.number: statistics.median(at - sent for _, sent, at in reader.records()[first:]) / 1000
+                  for reader in readers}
+    print("  end-to-end p50:", ", ".join(f"{ms:.2f} ms in rack {rack}" for rack, ms in medians_ms.items()))
+    if scenario == "tail":
+        leader = state_of(nodes.nodes(), writer.topic)["leader_node"]
+        slowdown = max(ms for rack, ms in medians_ms.items() if rack != leader) / medians_ms[leader]
+        print(f"  the slower follower / the leader in rack {leader}: {slowdown:.2f}")
+        problems += ["a follower is too slow"] if slowdown > SLOWDOWN_MAX else []
+    return problems
+
+
+def run(scenario: str, client: str, command: list[str], nodes: Cluster, options: argparse.Namespace) -> list[str]:
+    print(f"{scenario}, {client}:", flush=True)
+    topic = f"{scenario}-{client}"
+    call(nodes.node(1), f"REGISTER {topic} partitions=1 {SETTINGS[scenario]}")
+    writer = Writer(nodes, topic)
+    readers = [Reader(command, nodes, topic, node) for node in nodes.nodes()]
+    try:
+        # The first record waits for the consumers to start, and the next ones warm them up.
+        for count in (1, 5 * RECORDS_PER_S):
+            writer.write(count)
+            for reader in readers:
+                reader.wait_for(writer.sent - 1)
+        problems = []
+        if scenario == "kills":
+            with ThreadPoolExecutor(1) as killer:
+                killing = killer.submit(kill_in_turn, nodes, options.kills)
+                writer.write_until(killing.done)
+                killing.result()
+            print(f"  {options.kills} kills; afterwards:")
+        problems += measure(scenario, nodes, writer, readers, options.seconds)
+        for reader in readers:
+            numbers = [record[0] for record in reader.records()]
+            skipped, repeated = writer.sent - len(set(numbers)), len(numbers) - len(set(numbers))
+            print(f"  rack {reader.node.number}: {skipped} of {writer.sent:,} records skipped, {repeated} repeated")
+            if numbers != list(range(writer.sent)):
+                problems.append(f"the consumer in rack {reader.node.number} did not get each record once and in order")
+    finally:
+        for reader in readers:
+            reader.process.kill()
+            reader.process.wait()
+    return [f"{scenario}, {client}: {problem}" for problem in problems]
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--walrus", type=Path, default=Path("target/release/walrus"), help="the server to run")
+    parser.add_argument("--jars", type=Path, required=True, help="a folder with kafka-clients and its dependencies")
+    parser.add_argument("--scenario", action="append", choices=SETTINGS, help="default: all")
+    parser.add_argument("--client", action="append", choices=["java", "librdkafka"], help="default: both")
+    parser.add_argument("--seconds", type=int, default=20, help="the length of each measurement")
+    parser.add_argument("--kills", type=int, default=6)
+    parser.add_argument("--port-offset", type=int, default=400, help="added to every port, to avoid other clusters")
+    options = parser.parse_args()
+    problems = []
+    with tempfile.TemporaryDirectory() as directory:
+        class_path = f"{options.jars}/*:{directory}"
+        subprocess.run(["javac", "-proc:none", "-cp", class_path, "-d", directory, HERE / "JavaConsumer.java"], check=True)
+        commands = {
+            "java": ["java", "-Xmx128m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1",
+                     "-Dorg.slf4j.simpleLogger.defaultLogLevel=error", "-cp", class_path, "JavaConsumer"],
+            "librdkafka": [sys.executable, str(HERE / "consumer.py")],
+        }
+        nodes = Racks(Path(directory), options.port_offset, options.walrus)
+        try:
+            wait_healthy(nodes, start_all(nodes, 3))
+            for scenario in options.scenario or SETTINGS:
+                for client in options.client or commands:
+                    problems += run(scenario, client, commands[client], nodes, options)
+        except Problem as problem:
+            problems.append(str(problem))
+        finally:
+            down(nodes)
+    print("\n".join(f"FAILED: {problem}" for problem in problems) or "all checks passed")
+    return 1 if problems else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
