@@ -130,6 +130,7 @@ impl Plan {
             Bug::BatchAfterMarker
             | Bug::DelayedEndAccepted
             | Bug::FollowerRejectsOffset
+            | Bug::EmptyAbortKeepsEpoch
             | Bug::LookupCrossesGap
             | Bug::LookupStopsAtSegment
             | Bug::MarkerInAnySegment

@@ -15,6 +15,8 @@ pub enum Bug {
     CrashForgotten,
     /// A transaction coordinator accepts `EndTxn` on a connection that is older than the transaction.
     DelayedEndAccepted,
+    /// In transaction version 2, an abort that overtakes the transaction's first write does not raise the epoch.
+    EmptyAbortKeepsEpoch,
     /// A recovery accepts one fewer exact fence response than it needs.
     FewerWitnesses,
     /// A replica keeps its fence epoch only in memory and loses it on restart.
@@ -80,6 +82,7 @@ pub const ALL: [(&str, Bug); 32] = [
     ("copied-before-all-replied", Bug::CopiedBeforeAllReplied),
     ("crash-forgotten", Bug::CrashForgotten),
     ("delayed-end-accepted", Bug::DelayedEndAccepted),
+    ("empty-abort-keeps-epoch", Bug::EmptyAbortKeepsEpoch),
     ("fewer-witnesses", Bug::FewerWitnesses),
     ("fence-not-persisted", Bug::FenceNotPersisted),
     ("follower-rejects-offset", Bug::FollowerRejectsOffset),

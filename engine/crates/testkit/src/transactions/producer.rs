@@ -1,7 +1,8 @@
 //! Producers that commit, abort, stall, give up and fence each other. Functions return `None` once they must stop.
 //!
-//! The old protocol cannot keep a delayed `Produce` or `TxnOffsetCommit` out of the producer's next transaction. As
-//! `docs/transactions.md` advises, a producer therefore takes a new epoch if such a request could do harm.
+//! Transaction version 1 cannot keep a delayed `Produce` or `TxnOffsetCommit` out of the producer's next transaction. As
+//! `docs/transactions.md` advises, a producer therefore takes a new epoch if such a request could do harm. In version 2
+//! it just continues. Each producer draws its version again with every `InitProducerId`, if the cluster offers both.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use kafka_protocol::messages::txn_offset_commit_request::{
     TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
 };
 use kafka_protocol::messages::{
-    AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, DescribeTransactionsRequest, EndTxnRequest,
+    AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, ApiVersionsRequest, DescribeTransactionsRequest, EndTxnRequest,
     InitProducerIdRequest, ProduceRequest, ProduceResponse, TransactionalId, TxnOffsetCommitRequest,
 };
 use walrus_common::types::split_partition;
@@ -21,9 +22,8 @@ use super::records::{self, Identity};
 use super::{Clients, Decision, Rejection, Transaction, Write, id_name};
 use crate::environment::Environment;
 use crate::frames::{name, produce_to};
-use crate::route::{Route, Target};
+use crate::route::{DELAY_MAX_MS, Route, Target};
 
-const PRODUCE_VERSION: i16 = 7;
 /// `INVALID_PRODUCER_EPOCH` and `PRODUCER_FENCED`.
 const FENCED: [i16; 2] = [47, 90];
 /// Few keys, so that most records are superseded soon. Rare keys keep old records alive.
@@ -35,11 +35,31 @@ const LONG_TIMEOUT_MS: u64 = 3000;
 /// Number of producer ids that each idempotent producer may use up.
 const PLAIN_IDS: i64 = 10_000;
 
+/// A transaction version.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Version {
+    One,
+    Two,
+}
+
+impl Version {
+    /// Returns the version of `Produce`.
+    fn of_produce(self) -> i16 {
+        if self == Version::One { 7 } else { 12 }
+    }
+
+    /// Returns the version of `EndTxn` and `TxnOffsetCommit`.
+    fn of_others(self) -> i16 {
+        if self == Version::One { 3 } else { 5 }
+    }
+}
+
 /// Writes batches with sequence numbers.
 struct Writer<'a, E: Environment> {
     clients: &'a Clients<E>,
     transactional_id: Option<TransactionalId>,
     identity: Identity,
+    version: Version,
     /// The route to each partition, and its next sequence number.
     partitions: Vec<(Route<E>, i32)>,
 }
@@ -48,7 +68,13 @@ impl<'a, E: Environment> Writer<'a, E> {
     fn new(clients: &'a Clients<E>, transactional_id: Option<TransactionalId>) -> Self {
         let partitions =
             clients.partitions.iter().map(|name| (clients.route(Target::Leader(name.clone())), 0)).collect();
-        Writer { clients, transactional_id, identity: Identity { id: -1, epoch: -1 }, partitions }
+        Writer {
+            clients,
+            transactional_id,
+            identity: Identity { id: -1, epoch: -1 },
+            version: Version::One,
+            partitions,
+        }
     }
 
     fn restart_as(&mut self, identity: Identity) {
@@ -82,15 +108,16 @@ impl<'a, E: Environment> Writer<'a, E> {
     /// Writes a batch. Returns whether a copy of the request may yet arrive, or the fatal error.
     async fn write(&mut self, transaction: usize, partition: usize) -> Option<Result<bool, Rejection>> {
         let (writes, request) = self.prepare(transaction, partition);
+        let version = self.version.of_produce();
         let route = &mut self.partitions[partition].0;
         let code_of = |response: &ProduceResponse| response.responses[0].partition_responses[0].error_code;
         // Act as if a response was lost, and retry much later. Compaction may have removed the batch's records by then,
         // and the leader must still recognize the duplicate.
         if self.transactional_id.is_none() && self.clients.environment.one_in(12) {
-            route.call(&request, PRODUCE_VERSION, code_of).await?;
+            route.call(&request, version, code_of).await?;
             self.clients.environment.pause(500, 2000).await;
         }
-        let answer = route.call(&request, PRODUCE_VERSION, code_of).await?;
+        let answer = route.call(&request, version, code_of).await?;
         if answer.code != 0 {
             return Some(Err(Rejection { api: "Produce", code: answer.code, partition: Some(partition) }));
         }
@@ -168,6 +195,9 @@ impl<E: Environment> Producer<'_, E> {
     /// Takes a new epoch, either as the same instance or as a new one.
     async fn init(&mut self) -> Option<()> {
         self.timeout_ms = if self.clients.environment.one_in(3) { SHORT_TIMEOUT_MS } else { LONG_TIMEOUT_MS };
+        let offered = self.coordinator.call(&ApiVersionsRequest::default(), 3, |it| it.error_code).await?.response;
+        let has_two = offered.finalized_features.iter().any(|feature| &*feature.name == "transaction.version");
+        self.writer.version = if has_two && self.clients.environment.one_in(2) { Version::Two } else { Version::One };
         let mut claimed = Some(self.writer.identity).filter(|_| self.clients.environment.one_in(2));
         loop {
             let request = InitProducerIdRequest::default()
@@ -195,7 +225,7 @@ impl<E: Environment> Producer<'_, E> {
         let transaction = begin(clients, Transaction { group, ..Transaction::default() });
         // Only a transaction's first write to a partition is verified.
         if environment.one_in(10) {
-            return self.abort_during_write(transaction).await.map(|()| false);
+            return self.abort_during_write(transaction).await;
         }
         let strays = match self.fill(transaction, group.is_some()).await? {
             Ok(strays) => strays,
@@ -204,29 +234,46 @@ impl<E: Environment> Producer<'_, E> {
                 if self.has_current_epoch().await? {
                     self.report(rejection);
                 }
-                self.end(transaction, Decision::Abort).await?;
-                return Some(false);
+                return self.abort(transaction).await;
             }
         };
         match environment.below(12) {
             0 => return Some(false),
-            1 => return self.abort_during_write(transaction).await.map(|()| false),
+            1 => return self.abort_during_write(transaction).await,
             2 | 3 if self.timeout_ms == SHORT_TIMEOUT_MS => {
                 environment.pause(SHORT_TIMEOUT_MS / 2, SHORT_TIMEOUT_MS).await;
             }
             _ => {}
         }
         let decision = if environment.one_in(3) { Decision::Abort } else { Decision::Commit };
-        let mut is_current = self.end(transaction, decision).await?;
-        // Flink repeats commits, also after a failover.
-        if environment.one_in(if is_current { 6 } else { 2 }) {
-            environment.pause(0, if is_current { 50 } else { 1500 }).await;
-            is_current &= self.end(transaction, decision).await?;
+        let mut next = self.end(transaction, decision, self.writer.version).await?;
+        // Flink repeats commits in version 1, also after a failover.
+        if environment.one_in(if next.is_some() { 6 } else { 2 }) {
+            environment.pause(0, if next.is_some() { 50 } else { 1500 }).await;
+            next = self.end(transaction, decision, Version::One).await?.and(next);
         }
         if group.is_some() {
             read_offset(clients, &mut self.group, self.id).await;
         }
-        Some(is_current && !strays.offsets && (!strays.batches || decision == Decision::Commit))
+        Some(self.continue_as(next, strays.offsets || strays.batches && decision == Decision::Abort))
+    }
+
+    /// Prepares the next transaction after [`Producer::end`]. Returns false if the producer needs a new epoch first.
+    fn continue_as(&mut self, next: Option<Identity>, has_harmful_strays: bool) -> bool {
+        match (next, self.writer.version) {
+            (None, _) => false,
+            (Some(_), Version::One) => !has_harmful_strays,
+            (Some(next), Version::Two) => {
+                self.writer.restart_as(next);
+                true
+            }
+        }
+    }
+
+    /// Aborts while a write may be in flight. Returns false if the producer needs a new epoch.
+    async fn abort(&mut self, transaction: usize) -> Option<bool> {
+        let next = self.end(transaction, Decision::Abort, self.writer.version).await?;
+        Some(self.continue_as(next, true))
     }
 
     /// Writes the offset and the records of a transaction.
@@ -254,18 +301,26 @@ impl<E: Environment> Producer<'_, E> {
         Some(Ok(strays))
     }
 
-    /// Aborts without waiting for the last write, so that its verification races with the marker.
-    async fn abort_during_write(&mut self, transaction: usize) -> Option<()> {
+    /// Aborts without waiting for the last write, so that its verification races with the marker. In version 2, the
+    /// write may also arrive during the next transaction.
+    async fn abort_during_write(&mut self, transaction: usize) -> Option<bool> {
+        let environment = &self.clients.environment;
+        let version = self.writer.version;
+        let is_late = version == Version::Two && environment.one_in(2);
+        let delay = Duration::from_millis(if is_late { environment.below(DELAY_MAX_MS) } else { 0 });
         let partition = self.writer.any_partition();
         if self.add(partition).await?.is_ok() {
             let (_, request) = self.writer.prepare(transaction, partition);
-            self.writer.partitions[partition].0.abandon(&request, PRODUCE_VERSION, Duration::ZERO).await;
+            self.writer.partitions[partition].0.abandon(&request, version.of_produce(), delay).await;
             self.clients.environment.pause(0, 20).await;
         }
-        self.end(transaction, Decision::Abort).await.map(drop)
+        self.abort(transaction).await
     }
 
     async fn add(&mut self, partition: usize) -> Option<Result<(), Rejection>> {
+        if self.writer.version == Version::Two {
+            return Some(Ok(()));
+        }
         let (topic, index) = split_partition(&self.clients.partitions[partition]);
         let topic = AddPartitionsToTxnTopic::default().with_name(name(topic)).with_partitions(vec![index as i32]);
         let request = AddPartitionsToTxnRequest::default()
@@ -287,9 +342,12 @@ impl<E: Environment> Producer<'_, E> {
             .with_producer_id(id.into())
             .with_producer_epoch(epoch)
             .with_group_id(id_name(self.id).into());
-        let added = self.coordinator.call(&add, 3, |it| it.error_code).await?;
-        if let Err(rejection) = result_of("AddOffsetsToTxn", added.code) {
-            return Some(Err(rejection));
+        let version = self.writer.version;
+        if version == Version::One {
+            let added = self.coordinator.call(&add, 3, |it| it.error_code).await?;
+            if let Err(rejection) = result_of("AddOffsetsToTxn", added.code) {
+                return Some(Err(rejection));
+            }
         }
         let (topic, index) = split_partition(&self.clients.partitions[0]);
         let partition = TxnOffsetCommitRequestPartition::default()
@@ -302,12 +360,12 @@ impl<E: Environment> Producer<'_, E> {
             .with_producer_epoch(epoch)
             .with_group_id(add.group_id)
             .with_topics(vec![topic]);
-        let answer = self.group.call(&commit, 3, |it| it.topics[0].partitions[0].error_code).await?;
+        let answer = self.group.call(&commit, version.of_others(), |it| it.topics[0].partitions[0].error_code).await?;
         Some(result_of("TxnOffsetCommit", answer.code).map(|()| answer.has_strays))
     }
 
-    /// Sends `EndTxn`, and returns true if it succeeds.
-    async fn end(&mut self, transaction: usize, decision: Decision) -> Option<bool> {
+    /// Sends `EndTxn`, and returns the identity in the response if it succeeds. Only version 2 has a valid one.
+    async fn end(&mut self, transaction: usize, decision: Decision, version: Version) -> Option<Option<Identity>> {
         let environment = &self.clients.environment;
         let is_first_commit = decision == Decision::Commit && {
             let sent_at = &mut self.clients.history().transactions[transaction].commit_sent_at;
@@ -320,7 +378,7 @@ impl<E: Environment> Producer<'_, E> {
             .with_producer_id(self.writer.identity.id.into())
             .with_producer_epoch(self.writer.identity.epoch)
             .with_committed(decision == Decision::Commit);
-        let answer = self.coordinator.call(&request, 3, |it| it.error_code).await?;
+        let answer = self.coordinator.call(&request, version.of_others(), |it| it.error_code).await?;
         let made = match answer.code {
             0 => Some(decision),
             // An earlier attempt may have committed before the producer was fenced.
@@ -331,7 +389,8 @@ impl<E: Environment> Producer<'_, E> {
             }
         };
         self.clients.history().transactions[transaction].answers.extend(made.map(|made| (environment.now(), made)));
-        Some(answer.code == 0)
+        let next = Identity { id: answer.response.producer_id.0, epoch: answer.response.producer_epoch };
+        Some((answer.code == 0).then_some(next))
     }
 
     async fn has_current_epoch(&mut self) -> Option<bool> {

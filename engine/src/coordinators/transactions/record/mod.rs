@@ -17,6 +17,7 @@ mod tests;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::types::PartitionId;
 
 use super::TransactionError;
@@ -195,6 +196,7 @@ impl Record {
         match (self.phase, decision) {
             (Phase::Ongoing, _) => Ok(ended(successor, Phase::Decided(decision))),
             (Phase::Decided(_), _) => Err(TransactionError::Concurrent),
+            (_, Decision::Abort) if injected_bugs::is_on(Bug::EmptyAbortKeepsEpoch) => Ok(None),
             // An abort may have overtaken the transaction's first write, which would join the next transaction under
             // the same epoch. A commit repeats one in version 1. Either way, the client restarts its sequence numbers.
             (_, Decision::Abort) | (Phase::Completed(Decision::Commit), _) => Ok(ended(successor, self.phase)),
