@@ -47,6 +47,7 @@ use self::partition::producer_budget::{self, ProducerBudget};
 use self::partition::registry::PartitionRegistry;
 use self::partition::{Offsets, Partition, Route};
 use self::read::budget::ReadBudget;
+use self::read::racks::FetchedBytes;
 use self::remote_storage::RemoteStorage;
 use self::replication::follower;
 use self::replication::leader::LedSegments;
@@ -76,6 +77,7 @@ pub struct Log {
     reads: ReadBudget,
     /// `None` without `--remote-storage`.
     remote_storage: Option<RemoteStorage>,
+    fetched_bytes: FetchedBytes,
     /// The metadata index up to which the reconciler has updated the partitions.
     applied_here: watch::Sender<u64>,
     /// Set once the startup cleanup has deleted obsolete segment files.
@@ -106,6 +108,7 @@ impl Log {
             liveness: Liveness::default(),
             reads: ReadBudget::default(),
             remote_storage: bucket.map(|bucket| RemoteStorage::new(bucket.folder(&metadata.member().cluster_id))),
+            fetched_bytes: FetchedBytes::default(),
             applied_here,
             cleaned: AtomicBool::new(false),
             catching_up: CatchUp::default(),

@@ -129,6 +129,8 @@ impl Plan {
         let needed: &[Feature] = match bug {
             Bug::BatchAfterMarker
             | Bug::DelayedEndAccepted
+            | Bug::FollowerRejectsOffset
+            | Bug::EmptyAbortKeepsEpoch
             | Bug::LookupCrossesGap
             | Bug::LookupStopsAtSegment
             | Bug::MarkerInAnySegment

@@ -25,10 +25,14 @@ pub enum Bug {
     CrashForgotten,
     /// A transaction coordinator accepts `EndTxn` on a connection that is older than the transaction.
     DelayedEndAccepted,
+    /// In transaction version 2, an abort that overtakes the transaction's first write does not raise the epoch.
+    EmptyAbortKeepsEpoch,
     /// A recovery accepts one fewer exact fence response than it needs.
     FewerWitnesses,
     /// A replica keeps its fence epoch only in memory and loses it on restart.
     FenceNotPersisted,
+    /// A follower tells a consumer that an offset past its own end is out of range.
+    FollowerRejectsOffset,
     /// A lease is timed from the arrival of the response instead of the sending of the request.
     LeaseFromReply,
     /// A leaving node is removed from replica sets without checking that the other replicas are complete.
@@ -83,13 +87,15 @@ pub enum Bug {
 }
 
 /// All bugs, with their command-line names.
-pub const ALL: [(&str, Bug); 31] = [
+pub const ALL: [(&str, Bug); 32] = [
     ("acked-by-one", Bug::AckedByOne),
     ("copied-before-all-replied", Bug::CopiedBeforeAllReplied),
     ("crash-forgotten", Bug::CrashForgotten),
     ("delayed-end-accepted", Bug::DelayedEndAccepted),
+    ("empty-abort-keeps-epoch", Bug::EmptyAbortKeepsEpoch),
     ("fewer-witnesses", Bug::FewerWitnesses),
     ("fence-not-persisted", Bug::FenceNotPersisted),
+    ("follower-rejects-offset", Bug::FollowerRejectsOffset),
     ("lease-from-reply", Bug::LeaseFromReply),
     ("decommission-unchecked", Bug::DecommissionUnchecked),
     ("leases-forgotten", Bug::LeasesForgotten),

@@ -26,6 +26,9 @@
 //! | | Owners of topics, groups and transactional ids; quotas on what a user holds |
 //! | | Tiered storage: manifests, evicted segments and owner tokens |
 //! | | Quotas for client ids, addresses, request time and metadata changes |
+//! | | Transaction version 2 |
+//! | | Leader epochs for Kafka clients, and in committed offsets |
+//! | | Followers that serve consumers, and tell their leader so |
 //!
 //! CONTRIBUTING.md describes how to put a feature behind a level.
 
@@ -84,6 +87,10 @@ impl Level {
     pub const FORWARDED_BATCHES: Level = Level(3);
     /// A topic can be a mirror, whose segments have holes although compaction has not written them.
     pub const MIRRORS: Level = Level(3);
+    /// Kafka clients get leader epochs and leader hints, and a committed offset can have a leader epoch.
+    pub const LEADER_EPOCHS: Level = Level(3);
+    /// Followers serve the Kafka consumers in their rack, and ask their leader not to delay the high watermark.
+    pub const FOLLOWER_READS: Level = Level(3);
     /// A segment file can have a reuse mark, and the bytes of an expired segment after it.
     pub const FILE_REUSE: Level = Level(3);
     /// Quotas can name client ids and addresses, and limit request time, metadata changes and new connections.
@@ -92,6 +99,8 @@ impl Level {
     pub const TIERED_STORAGE: Level = Level(3);
     /// Stored state names the user that it counts against, and quotas can limit what a user holds.
     pub const OWNERS: Level = Level(3);
+    /// Transaction version 2: a verification can add participants, and a record names the last `EndTxn`.
+    pub const TRANSACTION_VERSION_2: Level = Level(3);
 }
 
 impl Default for Level {

@@ -63,7 +63,7 @@ pub(super) async fn read(
             Lookup::Missing => spawn_load(log, partition, offset, Need::Now),
             Lookup::Loading => {}
         }
-        if request.reader == Reader::KafkaConsumer {
+        if request.reader.is_kafka_consumer() {
             return Ok(Records::none(request.offset));
         }
         let changed = partition.wait_for(|_| (partition.chain_changes() != changes).then_some(()));

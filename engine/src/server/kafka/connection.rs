@@ -11,7 +11,7 @@ use std::time::Duration;
 use walrus_common::records::PREFIX_BYTES;
 
 use super::apis::{self, Api};
-use super::fetch::KeptFetch;
+use super::fetch::{KeptFetch, Referrals};
 use super::handler::RequestContext;
 use super::leader_wait::ProducedPartitions;
 use super::produce::PendingProduces;
@@ -51,10 +51,13 @@ pub(in crate::server) struct Connection {
     pub(super) leader_deadline: LeaderDeadline,
     pub(super) pending_retries: PendingRetries,
     pub(super) produced_to: ProducedPartitions,
+    /// True if the node has caught up with the cluster's metadata since the current requests were read.
+    pub(super) has_caught_up: bool,
     pub(super) redirect: Redirect,
     pub(super) validator: Validator,
     /// `None` until the first `Fetch`.
     pub(super) kept_fetch: Option<Box<KeptFetch>>,
+    pub(super) referrals: Referrals,
     /// `None` unless the client is logging in again.
     pub(super) exchange: Option<Box<Exchange>>,
     stage: Stage,
@@ -81,9 +84,11 @@ impl Connection {
             leader_deadline: LeaderDeadline::default(),
             pending_retries: PendingRetries::default(),
             produced_to: ProducedPartitions::default(),
+            has_caught_up: false,
             redirect: Redirect::default(),
             validator: Validator::default(),
             kept_fetch: None,
+            referrals: Referrals::default(),
             exchange: None,
             stage: Stage::New,
         }
@@ -141,6 +146,7 @@ impl Connection {
     }
 
     async fn handle_input(&mut self) -> Result<(), Close> {
+        self.has_caught_up = false;
         let mut input = self.channel.take_input();
         let handled = self.handle_frames(&mut input).await;
         self.channel.restore_input(input, matches!(handled, Ok(true)));

@@ -62,7 +62,9 @@ pub(super) enum Code {
     SecurityDisabled = 54,
     OperationNotAttempted = 55,
     StorageError = 56,
+    LogDirNotFound = 57,
     SaslAuthenticationFailed = 58,
+    DelegationTokenAuthDisabled = 61,
     NonEmptyGroup = 68,
     GroupIdNotFound = 69,
     FetchSessionIdNotFound = 70,
@@ -207,6 +209,7 @@ impl From<&GroupError> for Code {
             GroupError::Transaction(VerifyError::Fenced) => Code::InvalidProducerEpoch,
             GroupError::Transaction(VerifyError::UnknownProducer) => Code::InvalidProducerIdMapping,
             GroupError::Transaction(VerifyError::NotInTransaction) => Code::InvalidTxnState,
+            GroupError::Transaction(VerifyError::Full) => Code::PolicyViolation,
         }
     }
 }

@@ -8,11 +8,13 @@ use walrus_common::types::{PartitionId, split_partition};
 use super::{code, coordinator};
 use crate::access::{Operation, Resource, audit};
 use crate::coordinators::groups::{Committed, GroupError};
-use crate::log::transactions::Producer;
+use crate::log::transactions::{Producer, Writer};
+use crate::server::kafka::apis::Api;
 use crate::server::kafka::authorize::Guarded;
 use crate::server::kafka::errors::Code;
 use crate::server::kafka::handler::RequestContext;
 use crate::server::kafka::internal_name;
+use crate::server::kafka::leaders::{NO_EPOCH, current_epoch};
 use crate::server::kafka::messages::offsets::{
     OffsetCommitRequest, OffsetCommitResponse, OffsetCommitResponsePartition, OffsetCommitResponseTopic,
     OffsetDeleteRequest, OffsetDeleteResponse, OffsetDeleteResponsePartition, OffsetDeleteResponseTopic,
@@ -23,6 +25,8 @@ use crate::server::kafka::messages::transactions::{TxnOffsetCommitRequest, TxnOf
 
 /// Maximum size of the metadata string of a committed offset, as in Kafka.
 const METADATA_BYTES_MAX: usize = 4096;
+/// From this version of `TxnOffsetCommit` on, clients know the error `TRANSACTION_ABORTABLE`.
+const ABORTABLE_VERSION: i16 = 4;
 
 pub async fn offset_commit<'a>(
     context: &RequestContext<'_>,
@@ -39,7 +43,8 @@ pub async fn offset_commit<'a>(
         };
         let partitions = topic.partitions.iter().map(|partition| {
             let (offset, metadata) = (partition.committed_offset, partition.committed_metadata);
-            let checked = check_offset(context, name, partition.partition_index, offset, metadata);
+            let epoch = partition.committed_leader_epoch;
+            let checked = check_offset(context, name, partition.partition_index, offset, epoch, metadata);
             let error_code = checked.map(|offset| offsets.push(offset)).err().unwrap_or_default();
             OffsetCommitResponsePartition { partition_index: partition.partition_index, error_code }
         });
@@ -74,7 +79,8 @@ pub async fn txn_offset_commit<'a>(
             allowed.as_ref().map_err(|code| *code).and_then(|_| check_topic(context, topic.name, Operation::Read));
         let partitions = topic.partitions.iter().map(|partition| {
             let (offset, metadata) = (partition.committed_offset, partition.committed_metadata);
-            let checked = check_offset(context, name, partition.partition_index, offset, metadata);
+            let epoch = partition.committed_leader_epoch;
+            let checked = check_offset(context, name, partition.partition_index, offset, epoch, metadata);
             let error_code = checked.map(|offset| offsets.push(offset)).err().unwrap_or_default();
             OffsetCommitResponsePartition { partition_index: partition.partition_index, error_code }
         });
@@ -87,11 +93,22 @@ pub async fn txn_offset_commit<'a>(
         let member =
             (generation >= 0 || !member_id.is_empty()).then_some((member_id, request.group_instance_id, generation));
         let producer = Producer { id: request.producer_id, epoch: request.producer_epoch };
+        let adds = Api::TxnOffsetCommit.is_transaction_version_2(context.version);
         let done = coordinator
-            .commit_in_transaction(group, member, (transactional_id, producer), &offsets, context.session.owner())
+            .commit_in_transaction(
+                group,
+                member,
+                Writer { transactional_id, producer, adds },
+                &offsets,
+                context.session.owner(),
+            )
             .await
             .map_err(without_member_epochs);
-        record_outcome(&mut topics, code(&done));
+        let outcome = match code(&done) {
+            Code::InvalidTxnState if context.version >= ABORTABLE_VERSION => Code::TransactionAbortable,
+            outcome => outcome,
+        };
+        record_outcome(&mut topics, outcome);
     }
     TxnOffsetCommitResponse { topics, ..Default::default() }
 }
@@ -108,6 +125,7 @@ fn check_offset(
     topic: Result<&str, Code>,
     index: i32,
     offset: i64,
+    leader_epoch: i32,
     metadata: Option<&str>,
 ) -> Result<(PartitionId, Committed), Code> {
     let id = partition_id(context, topic?, index).ok_or(Code::UnknownTopicOrPartition)?;
@@ -115,7 +133,10 @@ fn check_offset(
     if metadata.len() > METADATA_BYTES_MAX {
         return Err(Code::OffsetMetadataTooLarge);
     }
-    Ok((id, Committed { offset, metadata: metadata.into() }))
+    // A Java consumer that resumed from an epoch in the future would ignore `Metadata` until the partition reached it.
+    let is_past =
+        leader_epoch >= 0 && current_epoch(&context.broker.context, id).is_some_and(|now| leader_epoch <= now);
+    Ok((id, Committed { offset, leader_epoch: is_past.then_some(leader_epoch), metadata: metadata.into() }))
 }
 
 pub async fn offset_fetch<'a>(
@@ -194,9 +215,9 @@ async fn offsets_of<'a>(
             OffsetFetchResponsePartition {
                 partition_index,
                 committed_offset: committed.map_or(-1, |committed| committed.offset),
+                committed_leader_epoch: committed.and_then(|committed| committed.leader_epoch).unwrap_or(NO_EPOCH),
                 metadata: committed.map(|committed| committed.metadata.clone()).unwrap_or_default(),
                 error_code: if is_unstable { Code::UnstableOffsetCommit } else { allowed.err().unwrap_or_default() },
-                ..Default::default()
             }
         });
         OffsetFetchResponseTopic { partitions: partitions.collect(), name }
