@@ -26,7 +26,7 @@ use crate::broker::status::{self, ReplicationMetrics, TopicMetrics};
 use crate::coordinators::transactions::Coordinators;
 use crate::log::Log;
 use crate::log::compaction::{Cleaner, Counts};
-use crate::log::read::racks::{Distance, FetchedBytes, Hop};
+use crate::log::fetched_bytes::{Distance, FetchedBytes, Hop};
 use crate::log::transactions::{Unstable, unstable};
 use crate::metrics::{Counters, ProtocolCounters};
 

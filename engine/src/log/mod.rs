@@ -12,6 +12,7 @@ pub mod append;
 pub mod balance;
 pub mod catch_up;
 pub mod compaction;
+pub mod fetched_bytes;
 #[cfg(test)]
 mod golden;
 pub mod in_sync;
@@ -39,12 +40,12 @@ use walrus_store::Store;
 
 use self::balance::Balance;
 use self::catch_up::CatchUp;
+use self::fetched_bytes::FetchedBytes;
 use self::partition::name_hash::{NameHash, NameHasher};
 use self::partition::producer_budget::{self, ProducerBudget};
 use self::partition::registry::PartitionRegistry;
 use self::partition::{Offsets, Partition, Route};
 use self::read::budget::ReadBudget;
-use self::read::racks::FetchedBytes;
 use self::replication::follower;
 use self::replication::leader::LedSegments;
 use self::replication::liveness::Liveness;

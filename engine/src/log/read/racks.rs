@@ -1,51 +1,18 @@
-//! Lets a Kafka consumer read from a follower in its own rack (KIP-392), and counts the bytes that cross racks.
+//! Lets a Kafka consumer read from a follower in its own rack (KIP-392).
 //!
 //! *Invariant* (`FollowerReads.tla`): a follower returns only records that it knows to be committed, reports a high
 //! watermark that is at most the leader's, and never calls an offset past its end out of range.
 //!
 //! The other conditions here only keep a consumer from waiting at a follower that gets no records.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-
 use walrus_common::level::Level;
 use walrus_common::types::{NodeId, Offset};
 use walrus_metadata::state::{Phase, State};
 
 use crate::log::Log;
+use crate::log::fetched_bytes::{Distance, FetchedBytes};
 use crate::log::partition::{Partition, Route};
 use crate::log::replication::leader::SOON_BYTES;
-
-/// Where a client or another node is, as seen from this node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Distance {
-    SameRack,
-    OtherRack,
-    /// One of the two has no rack.
-    Unknown,
-}
-
-/// The part of a record's way to its consumer.
-#[derive(Debug, Clone, Copy)]
-pub enum Hop {
-    /// From this node to a Kafka consumer.
-    Client,
-    /// From another node's replica of a sealed segment to this node, for a consumer of either protocol.
-    Replica,
-}
-
-/// The bytes of records that were fetched, by [`Hop`] and [`Distance`].
-#[derive(Debug, Default)]
-pub struct FetchedBytes([[AtomicU64; 3]; 2]);
-
-impl FetchedBytes {
-    pub fn add(&self, hop: Hop, distance: Distance, bytes: usize) {
-        self.0[hop as usize][distance as usize].fetch_add(bytes as u64, Ordering::Relaxed);
-    }
-
-    pub fn get(&self, hop: Hop, distance: Distance) -> u64 {
-        self.0[hop as usize][distance as usize].load(Ordering::Relaxed)
-    }
-}
 
 impl Log {
     pub fn fetched_bytes(&self) -> &FetchedBytes {

@@ -10,11 +10,11 @@ use walrus_metadata::state::State;
 use walrus_store::Summary;
 
 use super::local::SourceError;
-use super::racks::{Distance, Hop};
 use super::{ReadRequest, Reader, Records};
 use crate::budget::turns::{self, Queue};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
+use crate::log::fetched_bytes::{Distance, Hop};
 use crate::log::partition::Partition;
 use crate::log::rpc::call;
 use crate::log::rpc::messages::{Limits, ReplicaRequest, ReplicaResponse};

@@ -42,8 +42,8 @@ use super::request::Request;
 use crate::access::quotas::QuotaKind;
 use crate::broker::Broker;
 use crate::budget::Budget;
+use crate::log::fetched_bytes::{Distance, Hop};
 use crate::log::read::Reader;
-use crate::log::read::racks::{Distance, Hop};
 use crate::server::connection::{Channel, Close};
 use crate::server::reply_memory::ReplyMemory;
 
