@@ -346,6 +346,13 @@ cluster-scale: ## Chart the costs of up to 45 nodes and 100,000 partitions, or O
 	$(SCALE)/python/bin/python scripts/cluster_scale --walrus $(TARGET)/measure/walrus --harness $(TARGET)/measure/harness \
 	  $(if $(ONLY),--only $(ONLY)) $(if $(SYSTEMS),--systems $(SYSTEMS)) $(if $(OUT),--out $(OUT)) $(if $(BENCH_DIR),--bench-dir $(BENCH_DIR))
 
+.PHONY: measure-tiering
+TIERED_COSTS := $(TARGET)/tiered-costs
+measure-tiering: build seaweedfs ## Measure what tiered storage costs, or ONLY=catch-up (needs Linux, Python, kcat, micromamba)
+	python3 -m venv $(TIERED_COSTS)/python
+	$(TIERED_COSTS)/python/bin/pip install -q -r interop/tiered_costs/requirements.txt
+	$(TIERED_COSTS)/python/bin/python interop/tiered_costs/run.py --walrus $(TARGET)/release/walrus --work $(TIERED_COSTS) $(if $(ONLY),--only $(ONLY))
+
 bench-micro: ## Run the engine's micro-benchmarks
 	$(PLAIN) bench -p walrus-engine
 
