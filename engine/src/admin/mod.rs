@@ -32,7 +32,7 @@ use hyper::http::uri::Authority;
 use hyper::{Method, Request, Response, StatusCode};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
-use walrus_client::protocol::metrics::DAMAGE_NOTICE;
+use walrus_client::protocol::metrics::{DAMAGE_NOTICE, TIERING_NOTICE};
 use walrus_common::platform::net;
 use walrus_common::platform::net::TcpListener;
 use walrus_security::PasswordCache;
@@ -129,14 +129,19 @@ impl Admin {
     }
 
     async fn readiness(&self) -> Reply {
-        match status::readiness_problem(&self.broker).await {
-            // Failing would take nodes that serve everything else out of service, and hide them from the remedy.
-            None if self.broker.transactions.damaged() > 0 => {
-                text(StatusCode::OK, format!("ready\nwarning: this node {DAMAGE_NOTICE}\n"))
-            }
-            None => text(StatusCode::OK, "ready\n"),
-            Some(reason) => text(StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")),
-        }
+        let (code, verdict) = match status::readiness_problem(&self.broker).await {
+            None => (StatusCode::OK, "ready\n".to_owned()),
+            Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")),
+        };
+        // Failing for these would take nodes that serve everything else out of service, and hide them from the remedy.
+        let damage = (self.broker.transactions.damaged() > 0).then(|| format!("warning: this node {DAMAGE_NOTICE}\n"));
+        let tiering = status::tiering_metrics(&self.broker).problem.map(|problem| {
+            // In secure mode, the answer goes to clients that have not logged in, and the problem names the bucket.
+            let is_public = self.broker.security.is_none();
+            let problem = if is_public { problem.as_str() } else { "`walrus-cli cluster status` gives the reason" };
+            format!("warning: this node {TIERING_NOTICE}: {problem}\n")
+        });
+        text(code, [verdict].into_iter().chain(damage).chain(tiering).collect::<String>())
     }
 
     /// Identifies the sender of `request`, and checks that it may use the route that the request names.

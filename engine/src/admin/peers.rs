@@ -75,6 +75,9 @@ pub(super) struct NodeSummary {
     pub stalled_ms: u64,
     /// Number of transaction coordinators that have lost records.
     pub damaged_coordinators: u64,
+    /// Why the node cannot use remote storage. `None` below [`Level::TIERED_STORAGE`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tiering_problem: Option<String>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -189,6 +192,9 @@ fn summary(broker: &Broker) -> NodeSummary {
         disk_write_blocked: log.store().health().write_error().is_some(),
         stalled_ms: crate::log::transactions::unstable(log).stalled_for.as_millis() as u64,
         damaged_coordinators: broker.transactions.damaged(),
+        tiering_problem: status::tiering_metrics(broker)
+            .problem
+            .filter(|_| broker.context.metadata.level() >= Level::TIERED_STORAGE),
     }
 }
 
@@ -250,7 +256,10 @@ mod tests {
     #[test]
     fn the_messages_keep_their_format() {
         golden::check::<Request>(include_str!("golden/level2/requests.json"));
-        golden::check::<Response>(include_str!("golden/level2/responses.json"));
+        golden::check::<Response>(concat!(
+            include_str!("golden/level2/responses.json"),
+            include_str!("golden/level3/responses.json")
+        ));
     }
 
     #[test]

@@ -9,6 +9,7 @@
 //! ```
 
 mod budgets;
+mod decommission;
 mod fetch;
 pub mod forward;
 #[cfg(test)]
@@ -95,6 +96,7 @@ pub struct Broker {
     /// The last reports of all nodes on their replicas.
     replica_states: replica_states::Cache,
     degraded: status::DegradedPartitions,
+    tiered: status::TieredPartitions,
     /// The open client connections. The limit is `--max-connections`, or less if the file descriptor limit requires it.
     pub connections: Arc<Budget>,
     pub memory: ConnectionMemory,
@@ -193,6 +195,7 @@ impl Broker {
             partition_limit: PartitionLimit::new(&context),
             replica_states: replica_states::Cache::default(),
             degraded: status::DegradedPartitions::default(),
+            tiered: status::TieredPartitions::default(),
             security,
             connections: Arc::new(Budget::new(connections_max)),
             memory: ConnectionMemory::new(&context.config),

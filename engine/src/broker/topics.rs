@@ -1,4 +1,4 @@
-//! Handles the requests that change cluster metadata: creating, changing and deleting topics, and removing nodes.
+//! Handles the requests that create, change and delete topics.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -118,6 +118,9 @@ pub async fn create(
     let defaults = broker.setting_defaults();
     let requested = settings::alter(defaults.new_topic(settings), changes, &defaults)?;
     let requested = TopicConfig { owner: broker.context.owners.to_store(user), ..requested };
+    if is_internal(name) {
+        settings::tiering::check_internal(name, &requested)?;
+    }
     let config = if name == GROUPS.name { config_of(node, GROUPS.settings(&broker.context)) } else { requested };
     let exists = || BrokerError::new(ErrorKind::TopicExists, format!("topic {name} already exists"));
     if broker.log.partitions().get(name).is_some() {
@@ -268,6 +271,7 @@ pub async fn configure(
         .view(|state| state.topics.get(name).map(|topic| (topic.id, Some(topic.configured), topic.config.clone())));
     let (id, configured, current) = found.ok_or_else(|| BrokerError::unknown_topic(name))?;
     let config = super::owner::alter(broker, current.clone(), changes)?;
+    settings::tiering::check_change(broker, name, &current, &config)?;
     if validate_only {
         return Ok(());
     }
@@ -421,31 +425,6 @@ pub async fn find_or_create(broker: &Broker, session: &Session, name: &str) -> R
             register_for(broker, session, name, TopicSettings::default()).await
         }
         Err(rejection) => Err(rejection),
-    }
-}
-
-impl Broker {
-    /// Starts removing a node, which leaves the cluster once other nodes hold its data. `lost` declares its disk lost
-    /// too, so that the cluster does not wait for it. Fails if the node rejoins with a new generation during the
-    /// request.
-    pub async fn decommission(&self, node_id: NodeId, lost: bool) -> Result<(), BrokerError> {
-        let generation = || self.context.metadata.view(|state| state.nodes.get(&node_id).map(|node| node.generation));
-        let initial_generation = generation();
-        self.context.metadata.catch_up().await?;
-        let stays = |state: &State| state.members() > usize::from(!state.leaving.contains(&node_id));
-        let Some(generation) = generation().filter(|_| self.context.metadata.view(stays)) else {
-            let text = format!("node {node_id} does not exist, or is the last node of the cluster");
-            return Err(BrokerError::new(ErrorKind::BadRequest, text));
-        };
-        let command = Command::LeaveNode { node_id, generation, lost };
-        if initial_generation == Some(generation) {
-            tracing::info!(node = %node_id, disk_lost = lost, "decommissioning a node at a client's request");
-        }
-        if initial_generation != Some(generation) || self.context.metadata.propose(command).await? == Outcome::Stale {
-            let text = "the node has just rejoined with a new generation, or all other nodes are leaving";
-            return Err(BrokerError::new(ErrorKind::NotReady, text));
-        }
-        Ok(())
     }
 }
 

@@ -18,4 +18,5 @@ mod security;
 mod status;
 mod storage;
 mod text;
+mod tiering;
 mod transaction_coordinator;

@@ -23,12 +23,12 @@ fn broker() -> TestBroker {
     broker
 }
 
-fn scrape(broker: &TestBroker) -> String {
+pub fn scrape(broker: &TestBroker) -> String {
     get(broker.admin_address().expect("an admin port"), "/metrics").2
 }
 
 /// Returns the value of a series, which is given without the prefix `walrus_` and without quotes.
-fn value(scrape: &str, series: &str) -> Option<f64> {
+pub fn value(scrape: &str, series: &str) -> Option<f64> {
     let start = format!("walrus_{series} ");
     scrape.replace('"', "").lines().find_map(|line| line.strip_prefix(&start)?.parse().ok())
 }
@@ -170,6 +170,7 @@ const SECTIONS: &[(&str, &str)] = &[
     ("walrus_topics", "Partitions and replication"),
     ("walrus_disk_size_bytes", "Storage"),
     ("walrus_compaction_dirty_bytes", "Compaction"),
+    ("walrus_offload_pending_bytes", "Tiered storage"),
     ("walrus_raft_term", "Raft"),
     ("walrus_balance_handovers_total", "Balancing"),
     ("walrus_connection_buffer_bytes", "Memory and process"),

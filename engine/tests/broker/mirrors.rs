@@ -24,7 +24,7 @@ const INVALID_RECORD: i16 = 87;
 /// An offset that neither 32 bits nor one segment can hold.
 const FAR: i64 = (1 << 40) + (1 << 33);
 
-fn creation(register: &str, settings: &[(&str, &str)]) -> CreateMirrorRequest {
+pub fn creation(register: &str, settings: &[(&str, &str)]) -> CreateMirrorRequest {
     let settings = settings.iter().map(|&(name, value)| MirrorSetting { name: name.into(), value: value.into() });
     CreateMirrorRequest {
         topic: "t".into(),
@@ -61,7 +61,7 @@ fn append_from(client: &mut Client, source: &str, batches: Vec<u8>) -> Result<i6
     if answer.error_code == 0 { Ok(answer.end) } else { Err(answer.error_code) }
 }
 
-fn append(client: &mut Client, range: Range<i64>, offsets: &[i64]) -> Result<i64, i16> {
+pub fn append(client: &mut Client, range: Range<i64>, offsets: &[i64]) -> Result<i64, i16> {
     append_from(client, "s", copies(range, offsets))
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use walrus_client::protocol::metrics::{DAMAGE_NOTICE, HALF_OPEN_NOTICE};
+use walrus_client::protocol::metrics::{DAMAGE_NOTICE, HALF_OPEN_NOTICE, TIERING_NOTICE};
 use walrus_common::types::NodeId;
 use walrus_metadata::state::{NodeInfo, PartitionInfo, Phase, State};
 use walrus_metadata::{RaftMetrics, node_of};
@@ -73,6 +73,7 @@ impl Api {
             "topics_total": visible().count(),
             "partitions_total": visible().map(|topic| topic.partitions).sum::<usize>(),
             "bytes_total": visible().map(|topic| topic.bytes).sum::<u64>(),
+            "remote_bytes_total": visible().map(|topic| topic.remote_bytes).sum::<u64>(),
             "segments_total": total(snapshot, |topic| topic.segments),
             "under_replicated": total(snapshot, |topic| topic.under_replicated_segments),
             "under_replicated_partitions": total(snapshot, |topic| topic.under_replicated),
@@ -140,6 +141,9 @@ fn problems(snapshot: &Snapshot, me: NodeId, not_ready: Option<&str>) -> Vec<Val
         }
         if summary.is_some_and(|summary| summary.damaged_coordinators > 0) {
             add("critical", format!("Node {id} {DAMAGE_NOTICE}"));
+        }
+        if let Some(problem) = summary.and_then(|summary| summary.tiering_problem.as_ref()) {
+            add("warning", format!("Node {id} {TIERING_NOTICE}: {problem}"));
         }
         if let Some(minutes) = summary.map(|summary| summary.stalled_ms / 60_000).filter(|it| *it >= STALLED_MINUTES) {
             let remedy = "run `walrus-cli transaction list`";

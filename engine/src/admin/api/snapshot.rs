@@ -39,8 +39,10 @@ pub(super) struct TopicTotals {
     pub partitions: usize,
     pub segments: usize,
     pub records: u64,
-    /// Size of one replica.
+    /// Size of one replica, without the evicted segments.
     pub bytes: u64,
+    /// Size of the segments in the bucket.
+    pub remote_bytes: u64,
     pub under_replicated_segments: usize,
     pub under_replicated: usize,
     pub leaderless: usize,
@@ -76,6 +78,7 @@ impl Snapshot {
         topic.segments += info.segments.len();
         topic.records += info.records_between(info.first_offset(), end);
         topic.bytes += sealed_bytes + open_bytes;
+        topic.remote_bytes += info.offloaded.as_deref().map_or(0, |offloaded| offloaded.bytes);
         topic.under_replicated_segments += status::under_replicated_segments(state, info);
         topic.under_replicated += usize::from(is_under_replicated);
         topic.leaderless += usize::from(is_leaderless);

@@ -12,7 +12,7 @@ use crate::access::{Operation, Resource, Session};
 use crate::admin::routes::{Failure, List};
 use crate::admin::shows_topic;
 use crate::broker::settings::{self, Source};
-use crate::broker::status;
+use crate::broker::status::{self, RemoteStatus};
 use crate::coordinators::internal_topic::is_internal;
 
 /// Number of segments that are shown per partition, counted from the newest.
@@ -79,6 +79,8 @@ fn topic_row(state: &State, name: &str, totals: &TopicTotals) -> Value {
         "segments": totals.segments,
         "records": totals.records,
         "bytes": totals.bytes,
+        "remote_bytes": totals.remote_bytes,
+        "is_tiered": totals.remote_bytes > 0 || config.is_some_and(TopicConfig::has_remote_storage),
         "under_replicated": totals.under_replicated,
         "leaderless": totals.leaderless,
         "losses": totals.losses,
@@ -117,6 +119,7 @@ fn partition_row(snapshot: &Snapshot, state: &State, info: &PartitionInfo) -> Va
             "records": records,
             "bytes": bytes,
             "opened_at_ms": segment.opened_at_ms,
+            "is_offloaded": segment.sealed_end().is_some_and(|end| end <= info.offloaded_end()),
             "is_healthy": replicas.iter().filter(|(_, is_healthy)| *is_healthy).count() >= wanted,
             "replicas": replicas,
         })
@@ -137,6 +140,13 @@ fn partition_row(snapshot: &Snapshot, state: &State, info: &PartitionInfo) -> Va
         "has_open_transaction": stable.is_some() && stable < snapshot.states.high_watermark(info.id),
         "records": info.records_between(first, end),
         "bytes": info.segments.sealed_bytes() + snapshot.open_bytes(info),
+        "remote": RemoteStatus::of(info).map(|remote| json!({
+            "first_local_offset": remote.first_local_offset.to_string(),
+            "next_offset": remote.next_offset.to_string(),
+            "evicted_records": info.records_between(first, remote.first_local_offset),
+            "segments": remote.segments,
+            "bytes": remote.bytes,
+        })),
         "earlier_segments": earlier,
         "segments": (earlier..info.segments.len()).map(|index| describe(&info.segments[index])).collect::<Value>(),
     })

@@ -74,6 +74,7 @@ function summary(cluster) {
       Partitions: [count(cluster.partitions_total), internal > 0 && el("small", ` + ${count(internal)} internal`)],
       Segments: count(cluster.segments_total),
       "Size before replication": size(cluster.bytes_total),
+      ...(cluster.remote_bytes_total > 0 && { "In the bucket": size(cluster.remote_bytes_total) }),
     }),
   ];
 }

@@ -27,6 +27,8 @@ function retention({ is_compacted, retention_ms, retention_bytes }) {
 /** Counts are differences of offsets, and so only an upper bound after compaction. */
 const recordCount = ({ is_compacted, records }) => (is_compacted && records > 0 ? "≤ " : "") + count(records);
 
+const remoteSize = ({ is_tiered, remote_bytes }) => (is_tiered ? size(remote_bytes) : quiet("–"));
+
 function compactedTo({ first_offset, compacted_offset }) {
   if (compacted_offset === first_offset) return quiet("not yet");
   return el("span", { title: "Before this offset, each key has at most one record." }, compacted_offset);
@@ -61,6 +63,7 @@ export function topicsPage(view) {
         ["Replicas", "number", (topic) => count(topic.replicas)],
         ["Records", "number", recordCount],
         ["Size", "number", (topic) => size(topic.bytes)],
+        ...(topics.rows.some((topic) => topic.is_tiered) ? [["In the bucket", "number", remoteSize]] : []),
         ["Retention", "", retention],
         ["Durability", "", (topic) => topic.durability],
       ]),
@@ -88,24 +91,38 @@ export function topicHeader({ name, path }) {
   );
 }
 
-function chain(topic, { index, segments, earlier_segments, compacted_offset }) {
+/** Creates the block that stands for all evicted segments. */
+function evicted(topic, { index, first_offset, remote }) {
+  const title = [
+    `${counted(remote.evicted_records, "record")} from offset ${first_offset} are only in the bucket`,
+    `The disks have the records from offset ${remote.first_local_offset}`,
+    `The bucket has ${counted(remote.segments, "segment")} before offset ${remote.next_offset}, ${size(remote.bytes)}`,
+  ].join("\n");
+  const target = messagesHref(topic, { partition: index, offset: first_offset });
+  const range = `${first_offset}–${BigInt(remote.first_local_offset) - 1n}`;
+  return el("a.evicted", { href: target, title }, range);
+}
+
+function chain(topic, partition) {
+  const { index, segments, earlier_segments, compacted_offset, remote } = partition;
   const unit = compacted_offset ? "offset" : "record";
   const block = (segment) => {
     const replicas = segment.replicas.map(([node, isHealthy]) => (isHealthy ? node : `${node} (unhealthy)`));
     const title = [
       `Segment ${segment.number}, ${segment.phase}, led by node ${segment.leader}`,
       `${counted(segment.records, unit)} from offset ${segment.offset}, ${size(segment.bytes)}`,
-      `Replicas: ${replicas.join(", ")}`,
+      `Replicas: ${replicas.join(", ")}${segment.is_offloaded ? ", and the bucket" : ""}`,
       `Opened ${time(segment.opened_at_ms).slice(0, -4)}`,
     ].join("\n");
-    const classes = [color(segment.leader), segment.phase, segment.is_healthy ? "" : "unhealthy"].join(".");
+    const marks = [segment.is_healthy ? "" : "unhealthy", segment.is_offloaded ? "offloaded" : ""];
+    const classes = [color(segment.leader), segment.phase, ...marks].join(".");
     const target = messagesHref(topic, { partition: index, offset: segment.offset });
     return el(`a.segment.${classes}`, { href: target, title }, segment.leader);
   };
   const earlier =
     earlier_segments > 0 &&
     el("span.quiet", { title: counted(earlier_segments, "earlier segment") }, `+${count(earlier_segments)}`);
-  return el("div.chain", earlier, segments.map(block));
+  return el("div.chain", remote?.evicted_records > 0 && evicted(topic, partition), earlier, segments.map(block));
 }
 
 function replicas({ leader, segments }, wanted) {
@@ -136,13 +153,17 @@ function lastStable({ last_stable_offset, has_open_transaction }) {
   return [pill("c0", "open transaction", help), " ", last_stable_offset];
 }
 
-function legend(partitions) {
+function legend(partitions, isTiered) {
   const leaders = new Set(partitions.flatMap((partition) => partition.segments.map((segment) => segment.leader)));
   return [
     "Segment led by",
     [...leaders].sort((a, b) => a - b).map((node) => el("span", el(`i.${color(node)}`), `node ${node}`)),
     el("span", el("i.neutral.open"), "open"),
     el("span", el("i.critical"), "lacks a replica"),
+    isTiered && [
+      el("span", el("i.neutral.offloaded"), "also in the bucket"),
+      el("span", el("i.evicted"), "only in the bucket"),
+    ],
   ];
 }
 
@@ -161,7 +182,9 @@ export function topicPage(view) {
       totals,
       tiles({
         Records: recordCount(topic),
-        Size: size(topic.bytes),
+        ...(topic.is_tiered
+          ? { "Size on disk": size(topic.bytes), "In the bucket": size(topic.remote_bytes) }
+          : { Size: size(topic.bytes) }),
         Partitions: count(topic.partitions),
         Segments: count(topic.segments),
         Replicas: count(topic.replicas),
@@ -169,7 +192,7 @@ export function topicPage(view) {
         Durability: topic.durability,
       }),
     );
-    show(colors, partitions.length > 0 && legend(partitions));
+    show(colors, partitions.length > 0 && legend(partitions, topic.is_tiered));
     show(
       list,
       table(partitions, "All partitions are healthy.", [
@@ -181,7 +204,8 @@ export function topicPage(view) {
         ...(topic.is_compacted ? [["Compacted to", "number", compactedTo]] : []),
         ...(partitions.some((it) => it.last_stable_offset) ? [["Last stable offset", "number", lastStable]] : []),
         ["Next offset", "number", (partition) => partition.next_offset],
-        ["Size", "number", (partition) => size(partition.bytes)],
+        [topic.is_tiered ? "On disk" : "Size", "number", (partition) => size(partition.bytes)],
+        ...(topic.is_tiered ? [["In the bucket", "number", ({ remote }) => size(remote?.bytes ?? 0)]] : []),
       ]),
       pager(topic.partition_list, view),
     );

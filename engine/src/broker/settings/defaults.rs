@@ -23,7 +23,7 @@ const CHECKS_PER_WARNING: u64 = 600;
 /// Returns the setting that can have a default, by its name as a topic setting or as a broker setting.
 fn find(name: &str) -> Option<&'static Setting> {
     let mut settings = SETTINGS.iter().chain([&REPLICAS]).filter(|setting| setting.has_effect());
-    settings.find(|setting| setting.name == name || setting.broker_name == name)
+    settings.find(|setting| setting.name == name || (setting.broker_name == name && !name.is_empty()))
 }
 
 /// Returns `values` with all changes applied, or fails if any of them is invalid. `fallback` has the values that apply
@@ -42,6 +42,9 @@ fn alter(
             let reason = "not a topic setting that has an effect; see docs/topic-settings.md";
             return reject_unless_reset(change, reason);
         };
+        if setting.is_only_per_topic {
+            return reject_unless_reset(change, "it cannot have a default; set it on each topic");
+        }
         let current = values.get(setting.name).or(fallback.get(setting.name)).map_or(setting.default, String::as_str);
         match setting.changed(change, || current.to_owned(), node)? {
             Some(value) => values.insert(setting.name.to_owned(), value),

@@ -9,9 +9,11 @@
 pub mod defaults;
 mod kind;
 mod table;
+pub(super) mod tiering;
 
 use std::collections::HashSet;
 
+use walrus_common::level::Level;
 use walrus_common::types::{Durability, REPLICAS_DEFAULT, TopicSettings};
 use walrus_metadata::state::{REPLICATION_FACTOR, SEGMENT_BYTES, SettingValues, TopicConfig, TopicDefaults};
 
@@ -86,6 +88,7 @@ pub struct Defaults<'a> {
     /// Number of nodes in the cluster.
     members: usize,
     cluster: TopicDefaults,
+    level: Level,
 }
 
 impl Broker {
@@ -95,6 +98,7 @@ impl Broker {
             node,
             members: state.members(),
             cluster: state.topic_defaults.clone(),
+            level: state.level,
         })
     }
 }
@@ -138,6 +142,7 @@ pub fn alter(
     changes: &[Change<'_>],
     defaults: &Defaults<'_>,
 ) -> Result<TopicConfig, BrokerError> {
+    let known_conflicts = tiering::conflicts(&config, defaults.level);
     apply_each(changes, |change| {
         let Some(setting) = SETTINGS.iter().find(|setting| setting.name == change.name) else {
             return reject_unless_reset(change, "unknown topic setting; see docs/topic-settings.md");
@@ -148,7 +153,11 @@ pub fn alter(
     })?;
     check_lags(&config.overrides)?;
     config.inherit(&defaults.cluster.inheritable());
-    Ok(config)
+    // A conflict that a change of the cluster's defaults has caused must not block the topic's other changes.
+    match tiering::conflicts(&config, defaults.level).into_iter().find(|it| !known_conflicts.contains(it)) {
+        Some(conflict) => Err(BrokerError::new(ErrorKind::InvalidConfig, conflict)),
+        None => Ok(config),
+    }
 }
 
 /// Calls `apply` for each change, and adds the setting's name to its error. Rejects a setting that occurs twice.
@@ -250,7 +259,7 @@ impl Setting {
             let mut without = config.clone();
             self.store(&mut without, None, defaults.node);
             fallback = self.value(&without, defaults);
-            synonyms.extend(defaults.of_cluster(self.name, name));
+            synonyms.extend(defaults.of_cluster(self.name, if name.is_empty() { self.name } else { name }));
         }
         if !name.is_empty() {
             let default = Value { name, text: self.default.to_owned(), source: Source::Default };

@@ -32,12 +32,23 @@ pub(super) struct Setting {
     pub(super) check: Check,
     /// Returns the value of a topic that does not override the setting, if it may differ from `default`.
     pub(super) derive: Derive,
+    /// The cluster cannot have a default for it.
+    pub(super) is_only_per_topic: bool,
 }
 
 /// Declares a setting that is stored and reported, but has no effect.
 const fn setting(name: &'static str, broker_name: &'static str, kind: Kind, default: &'static str) -> Setting {
     let effect = NO_EFFECT;
-    Setting { name, broker_name, kind, default, effect, check: |_, _| Ok(()), derive: |_, _| None }
+    Setting {
+        name,
+        broker_name,
+        kind,
+        default,
+        effect,
+        check: |_, _| Ok(()),
+        derive: |_, _| None,
+        is_only_per_topic: false,
+    }
 }
 
 impl Setting {
@@ -47,6 +58,10 @@ impl Setting {
 
     pub(super) fn has_effect(&self) -> bool {
         !self.effect.starts_with(NO_EFFECT)
+    }
+
+    const fn only_per_topic(self) -> Self {
+        Setting { is_only_per_topic: true, ..self }
     }
 
     const fn check(self, check: Check) -> Self {
@@ -83,10 +98,13 @@ pub(super) static SETTINGS: &[Setting] = &[
         .effect("Deletes the oldest segments while this much remains in the partition.")
         .derive(|topic, _| registered(topic.retention_bytes)),
     setting(SEGMENT_BYTES, "log.segment.bytes", int(1 << 20), "1073741824")
-        .effect("Size of a segment. Unless set, at most an eighth of `retention.bytes`.")
+        .effect("Size of a segment. Unless set, at most an eighth of `retention.bytes` and of `local.retention.bytes`.")
         .derive(|topic, defaults| Some(segment_bytes(topic, defaults.node))),
     setting("segment.ms", "log.roll.ms", Kind::Long(1), UNLIMITED)
-        .effect("Age at which a segment rolls over. Unless set, an eighth of `retention.ms`, or 7 days with `compact`.")
+        .effect(
+            "Age at which a segment rolls over. Unless set, an eighth of `retention.ms` or `local.retention.ms`; at \
+             most 7 days with `compact`, and an hour with tiering.",
+        )
         .derive(|topic, _| Some((topic.effective_segment_ms()?.to_string(), Source::Default))),
     setting("min.insync.replicas", "min.insync.replicas", int(1), "2")
         .effect("Replicas that must store an `acks=all` write. A majority always must.")
@@ -124,6 +142,19 @@ pub(super) static SETTINGS: &[Setting] = &[
         .effect("With `compact`: share of new data at which a partition is compacted."),
     setting("min.compaction.lag.ms", "log.cleaner.min.compaction.lag.ms", Kind::Long(0), "0")
         .effect("With `compact`: how long a sealed segment stays untouched."),
+    setting("remote.storage.enable", "", Kind::Boolean, "false")
+        .effect("Turns on tiering: sealed segments are offloaded to the bucket of `--remote-storage`.")
+        .check(has_bucket),
+    setting("local.retention.ms", "log.local.retention.ms", Kind::Long(-2), "-2")
+        .effect("With tiering: evicts a segment once all its records are this old. -2 stands for `retention.ms`."),
+    setting("local.retention.bytes", "log.local.retention.bytes", Kind::Long(-2), "-2")
+        .effect("With tiering: evicts segments while this much remains on disk. -2 stands for `retention.bytes`."),
+    setting("remote.log.copy.disable", "", Kind::Boolean, "false")
+        .effect("With tiering: stops offloading and evicting. The records in the bucket stay readable.")
+        .only_per_topic(),
+    setting("remote.log.delete.on.disable", "", Kind::Boolean, "false")
+        .effect("Allows turning tiering off, which deletes the evicted records.")
+        .only_per_topic(),
     setting("compression.gzip.level", "compression.gzip.level", Kind::Int(-1, 9), "-1")
         .check(|value, _| if value == "0" { Err("expected 1 to 9, or -1 for the default".into()) } else { Ok(()) }),
     setting("compression.lz4.level", "compression.lz4.level", Kind::Int(1, 17), "9"),
@@ -135,19 +166,11 @@ pub(super) static SETTINGS: &[Setting] = &[
     setting("follower.replication.throttled.replicas", "", Kind::Replicas, ""),
     setting("index.interval.bytes", "log.index.interval.bytes", int(0), "4096"),
     setting("leader.replication.throttled.replicas", "", Kind::Replicas, ""),
-    setting("local.retention.bytes", "log.local.retention.bytes", Kind::Long(-2), "-2"),
-    setting("local.retention.ms", "log.local.retention.ms", Kind::Long(-2), "-2"),
     setting("preallocate", "log.preallocate", Kind::Boolean, "false"),
-    setting("remote.copy.lag.bytes", "log.remote.copy.lag.bytes", Kind::Long(-1), "-1"),
-    setting("remote.copy.lag.ms", "log.remote.copy.lag.ms", Kind::Long(-1), "0"),
-    setting("remote.log.copy.disable", "", Kind::Boolean, "false"),
-    setting("remote.log.delete.on.disable", "", Kind::Boolean, "false"),
-    setting("remote.storage.enable", "", Kind::Boolean, "false")
-        .effect("None. `true` is rejected, because there is no tiered storage.")
-        .check(|value, config| match &config.remote_storage {
-            None if value == "true" => Err("start the nodes with --remote-storage".into()),
-            _ => Ok(()),
-        }),
+    setting("remote.copy.lag.bytes", "log.remote.copy.lag.bytes", Kind::Long(-1), "-1")
+        .effect("None. With tiering, other values are rejected."),
+    setting("remote.copy.lag.ms", "log.remote.copy.lag.ms", Kind::Long(-1), "0")
+        .effect("None. With tiering, other values are rejected."),
     setting("segment.index.bytes", "log.index.size.max.bytes", int(4), "10485760"),
     setting("segment.jitter.ms", "log.roll.jitter.ms", Kind::Long(0), "0"),
     setting("unclean.leader.election.enable", "unclean.leader.election.enable", Kind::Boolean, "false")
@@ -174,6 +197,13 @@ fn segment_bytes(topic: &TopicConfig, node: &Config) -> (String, Source) {
         Source::Topic
     };
     (effective.to_string(), source)
+}
+
+fn has_bucket(value: &str, node: &Config) -> Result<(), String> {
+    if value == "true" && node.remote_storage.is_none() {
+        return Err("this node has no bucket; start all nodes with --remote-storage, or leave the setting out".into());
+    }
+    Ok(())
 }
 
 fn fits_in_memory(value: &str, node: &Config) -> Result<(), String> {

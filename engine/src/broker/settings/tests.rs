@@ -8,7 +8,7 @@ fn new_topic() -> TopicConfig {
 }
 
 fn of(node: &Config) -> Defaults<'_> {
-    Defaults { node, members: 3, cluster: TopicDefaults::default() }
+    Defaults { node, members: 3, cluster: TopicDefaults::default(), level: Level::TIERED_STORAGE }
 }
 
 fn changed(config: TopicConfig, name: &str, operation: Operation, value: &str) -> Result<TopicConfig, BrokerError> {

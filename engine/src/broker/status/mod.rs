@@ -2,6 +2,7 @@
 
 mod degraded;
 pub mod history;
+mod tiering;
 mod topic_metrics;
 mod types;
 
@@ -16,8 +17,9 @@ use walrus_metadata::state::{PartitionInfo, Phase, Replica, SegmentInfo, State};
 
 pub use self::degraded::DegradedPartitions;
 use self::degraded::Totals;
+pub use self::tiering::{TieredPartitions, tiering_metrics};
 pub use self::topic_metrics::{TopicMetrics, topic_metrics};
-pub use self::types::{NodeStatus, PartitionPhase, PartitionStatus, ReplicationMetrics};
+pub use self::types::{NodeStatus, PartitionPhase, PartitionStatus, RemoteStatus, ReplicationMetrics};
 use super::Broker;
 use crate::access::{Operation, Resource, Session, topic_of};
 use crate::error::BrokerError;
@@ -71,6 +73,7 @@ fn describe(state: &State, partition: &Partition, info: &PartitionInfo) -> Parti
         first_offset: offsets.log_start_offset,
         next_offset: offsets.high_watermark,
         bytes,
+        remote: RemoteStatus::of(info),
         possible_loss: info.lost.clone(),
         losses: info.losses,
         cursors: info.cursors.iter().map(|(group, cursor)| (group.clone(), cursor.offset)).collect(),
@@ -240,6 +243,7 @@ pub fn check_indexes(broker: &Broker) {
         own_leaders(&broker.log, state);
         broker.degraded.replication_metrics(state, &states, broker.context.config.node_id, true, |_| false);
     });
+    tiering_metrics(broker);
 }
 
 /// Counts the partitions whose last segment a node leads.
@@ -327,5 +331,6 @@ fn broker_metrics(broker: &Broker, totals: &Totals) -> BrokerMetrics {
         produce_latency: counters.protocols().iter().map(|(_, protocol)| protocol.produce.snapshot()).sum(),
         fetch_latency: counters.protocols().iter().map(|(_, protocol)| protocol.fetch.snapshot()).sum(),
         balance: balance_metrics(broker),
+        tiering: tiering_metrics(broker),
     }
 }

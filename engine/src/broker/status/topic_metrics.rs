@@ -18,7 +18,7 @@ pub struct TopicMetrics {
     pub bytes_in: u64,
     pub records_out: u64,
     pub bytes_out: u64,
-    /// The size of one replica of each partition that this node leads, as retention measures it.
+    /// The size of one replica of each partition that this node leads, without the evicted segments.
     pub size_bytes: u64,
 }
 

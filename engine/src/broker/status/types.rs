@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use walrus_client::protocol::metrics::BrokerMetrics;
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId};
 use walrus_metadata::RaftMetrics;
-use walrus_metadata::state::{Loss, TopicConfig};
+use walrus_metadata::state::{Loss, PartitionInfo, TopicConfig};
 
 /// The `STATE` response. Its first five fields are those of the original Walrus.
 #[derive(Debug, Serialize, Deserialize)]
@@ -34,7 +34,10 @@ pub struct PartitionStatus {
     pub first_offset: Offset,
     /// The high watermark. It is reliable only if `from_leader` is set.
     pub next_offset: Offset,
+    /// Size of one replica of the segments on disk.
     pub bytes: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remote: Option<RemoteStatus>,
     pub possible_loss: Vec<Loss>,
     pub losses: u64,
     pub cursors: BTreeMap<String, Offset>,
@@ -46,6 +49,29 @@ pub struct PartitionStatus {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub partition_leaders: Option<Vec<NodeId>>,
     pub from_leader: bool,
+}
+
+/// The part of a partition that is in the bucket.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RemoteStatus {
+    /// The records before this offset are evicted.
+    pub first_local_offset: Offset,
+    /// The offset after the last record that was offloaded.
+    pub next_offset: Offset,
+    pub segments: u64,
+    pub bytes: u64,
+}
+
+impl RemoteStatus {
+    /// Returns `None` if nothing was offloaded.
+    pub fn of(info: &PartitionInfo) -> Option<Self> {
+        info.offloaded.as_deref().map(|offloaded| RemoteStatus {
+            first_local_offset: info.first_local_offset(),
+            next_offset: offloaded.end,
+            segments: offloaded.segments,
+            bytes: offloaded.bytes,
+        })
+    }
 }
 
 /// The state of a partition's last segment.

@@ -131,7 +131,8 @@ fn plan(log: &Log, partition: &Partition, clock: Option<&WallClock>) -> Option<P
     (trim.is_some() || roll_over.is_some()).then_some(Plan { trim, roll_over })
 }
 
-/// Returns the offset before which a mirror would lose its records if it were promoted now. `open` is its last segment.
+/// Returns the offset before which a mirror would lose the records of its chain if it were promoted now. `open` is its
+/// last segment.
 pub fn expired_end(log: &Log, partition: &Partition, open: &Segment) -> Option<Offset> {
     let open_bytes = open.size_bytes();
     let open_time_ms = Some(open.max_time_ms(open.committed()));
@@ -143,7 +144,7 @@ pub fn expired_end(log: &Log, partition: &Partition, open: &Segment) -> Option<O
         let Some(limit) = config.effective_retention_ms() else { return by_size };
         let sealed_end = by_size.max(too_old(info, limit, max_ahead_ms(config), now_ms));
         let base_offset = info.last().base_offset;
-        let is_oldest = sealed_end.unwrap_or_default().max(info.first_offset()) >= base_offset;
+        let is_oldest = sealed_end.unwrap_or_default().max(info.first_local_offset()) >= base_offset;
         if is_oldest && age(info, limit, open_time_ms, now_ms) == Age::Old {
             Some(base_offset + open.committed())
         } else {

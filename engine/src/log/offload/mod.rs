@@ -24,6 +24,7 @@ use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::wall_clock::WallClock;
 
+pub use self::pass::expired_after_promotion;
 pub use self::plan::pending_segments;
 use self::transfer::Transfers;
 use super::Log;

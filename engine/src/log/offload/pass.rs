@@ -9,7 +9,7 @@ use walrus_common::platform::{exec, random};
 use walrus_common::types::Offset;
 use walrus_common::wall_clock::WallClock;
 use walrus_metadata::state::segment_spec::segment_spec;
-use walrus_metadata::state::{Attempt, Command, CompactionStep, Outcome, Phase, SegmentInfo, seal_times};
+use walrus_metadata::state::{Attempt, Command, CompactionStep, Outcome, Phase, SegmentInfo, TopicConfig, seal_times};
 
 use super::plan::{Facts, Plan};
 use super::transfer::Transfers;
@@ -18,6 +18,7 @@ use crate::log::Log;
 use crate::log::compaction::Claim;
 use crate::log::lifecycle::retention;
 use crate::log::partition::Partition;
+use crate::log::read::evicted;
 
 /// Returns true if this node leads the partition, and a pass would change it.
 pub(super) fn is_due(log: &Log, partition: &Partition, clock: &WallClock) -> bool {
@@ -96,6 +97,24 @@ async fn expire(transfers: &Transfers<'_>, partition: &Partition, clock: &WallCl
     });
     let Some(trim) = trim.flatten() else { return Ok(false) };
     Ok(log.context.metadata.propose(trim).await? != Outcome::Stale)
+}
+
+/// Returns the offset before which a mirror would lose its evicted records if it were promoted now. If the bucket does
+/// not tell, all of them count.
+pub async fn expired_after_promotion(log: &Log, partition: &Partition) -> Option<Offset> {
+    let clock = WallClock::steady_at(now_ms());
+    let promoted = |facts: &Facts<'_>| TopicConfig { mirror: None, ..facts.config.clone() };
+    let due = with_facts(log, partition, &clock, |facts| {
+        let is_due = may_expire(&Facts { config: &promoted(facts), ..*facts });
+        facts.info.evicted().copied().filter(|_| is_due)
+    });
+    let offloaded = due.flatten()?;
+    let manifest = evicted::manifest(log, partition, &offloaded).await;
+    with_facts(log, partition, &clock, |facts| {
+        let Ok(manifest) = &manifest else { return Some(facts.info.first_local_offset()) };
+        let segments = manifest.segments.iter().map(SegmentObject::for_retention);
+        Facts { config: &promoted(facts), ..*facts }.expired_end(segments)
+    })?
 }
 
 struct Pass<'a> {

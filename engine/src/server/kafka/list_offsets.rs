@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use walrus_common::types::Offset;
+
 use super::errors::Code;
 use super::handler::RequestContext;
 use super::leader_wait::LeaderWait;
@@ -23,9 +25,11 @@ const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 /// The timestamp that requests the first record with the largest timestamp.
 const MAX_TIMESTAMP: i64 = -3;
-/// The timestamps that ask about tiered storage. Without it, all records are local and none is waiting for an upload.
+/// The timestamp that requests the first offset that is not evicted (KIP-405).
 const EARLIEST_LOCAL: i64 = -4;
+/// The timestamp that requests the last offset that was ever offloaded (KIP-1005).
 const LATEST_TIERED: i64 = -5;
+/// The timestamp that requests the first record of a tiered topic that is not offloaded yet (KIP-1023).
 const EARLIEST_PENDING_UPLOAD: i64 = -6;
 
 pub async fn list_offsets<'a>(
@@ -86,9 +90,12 @@ async fn find(
     let code = |rejection: BrokerError| Code::from(rejection.kind);
     let partition = lookup.partition(&broker.log, name).await.map_err(code)?;
     match time_ms {
-        EARLIEST | EARLIEST_LOCAL => return Ok((-1, partition.offsets().log_start_offset.0 as i64)),
+        EARLIEST => return Ok((-1, partition.offsets().log_start_offset.0 as i64)),
         LATEST => return end(broker, &partition, isolation, deadline).await.map(|end| (-1, end)),
-        LATEST_TIERED | EARLIEST_PENDING_UPLOAD => return Ok((-1, -1)),
+        EARLIEST_LOCAL | LATEST_TIERED | EARLIEST_PENDING_UPLOAD => {
+            let found = find_tiered(broker, &partition, time_ms, deadline).await?;
+            return Ok((-1, found.map_or(-1, |offset| offset.0 as i64)));
+        }
         MAX_TIMESTAMP | 0.. => {}
         _ => return Err(Code::InvalidRequest),
     }
@@ -103,6 +110,29 @@ async fn find(
     let is_visible =
         isolation == Isolation::ReadUncommitted || offset < end(broker, &partition, isolation, deadline).await?;
     Ok(if is_visible { (time_ms, offset) } else { (-1, -1) })
+}
+
+/// Returns the offset that one of the timestamps of tiered storage requests, or `None` if there is none.
+async fn find_tiered(
+    broker: &Broker,
+    partition: &Arc<Partition>,
+    time_ms: i64,
+    deadline: LeaderWait,
+) -> Result<Option<Offset>, Code> {
+    let written_end = if time_ms == EARLIEST_PENDING_UPLOAD && partition.config().has_remote_storage() {
+        Offset(end(broker, partition, Isolation::ReadUncommitted, deadline).await? as u64)
+    } else {
+        Offset(0)
+    };
+    broker.context.metadata.view(|state| {
+        let info = state.partition_by_id(partition.id).ok_or(Code::UnknownTopicOrPartition)?;
+        let offloaded_end = info.offloaded.as_deref().map_or(Offset(0), |offloaded| offloaded.end);
+        Ok(match time_ms {
+            EARLIEST_LOCAL => Some(info.first_local_offset()),
+            LATEST_TIERED => offloaded_end.0.checked_sub(1).map(Offset),
+            _ => Some(offloaded_end.max(info.first_offset())).filter(|first| *first < written_end),
+        })
+    })
 }
 
 /// Returns the position of a consumer that has read all that it may.

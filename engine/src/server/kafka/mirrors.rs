@@ -23,6 +23,7 @@ use crate::broker::{Broker, mirrors};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::append::{Accepted, Blocked};
 use crate::log::lifecycle::retention;
+use crate::log::offload;
 use crate::log::partition::Partition;
 use crate::server::connection::Close;
 
@@ -113,7 +114,9 @@ pub async fn append(
     for (copies, append) in request.partitions.iter().zip(appends) {
         let expired_end = match &append {
             Ok((partition, accepted)) if copies.batches.is_empty() => {
-                retention::expired_end(&broker.log, partition, &accepted.segment).map_or(0, |end| end.0 as i64)
+                let evicted = offload::expired_after_promotion(&broker.log, partition).await;
+                let local = retention::expired_end(&broker.log, partition, &accepted.segment);
+                evicted.max(local).map_or(0, |end| end.0 as i64)
             }
             _ => 0,
         };

@@ -11,7 +11,7 @@ use walrus_common::types::{NodeId, SegmentUid};
 use walrus_metadata::RecoveryPlan;
 use walrus_metadata::state::{PartitionInfo, SegmentInfo, State};
 
-use super::{Options, check_all_stopped, confirm, read_metadata};
+use super::{LeftInBucket, Options, check_all_stopped, confirm, read_metadata};
 use crate::coordinators::internal_topic::TRANSACTIONS;
 use crate::tools::report::name_of;
 use crate::tools::{Outcome, ToolError, open_store};
@@ -32,6 +32,7 @@ struct Report {
     /// Files of segments that the plan does not list.
     orphans: Vec<String>,
     stops_transactions: bool,
+    left_in_bucket: Option<LeftInBucket>,
 }
 
 /// Writes a plan for the `kept` nodes to `path` or, if there are none, adopts the plan in that file.
@@ -71,6 +72,7 @@ pub(in crate::tools) fn run(
         incomplete_partitions: state.partitions.values().filter(|it| lacks_segment(state, it)).map(name_of).collect(),
         orphans: orphans.iter().map(|uid| store.orphan_path(*uid).display().to_string()).collect(),
         stops_transactions: state.topics.contains_key(TRANSACTIONS.name),
+        left_in_bucket: LeftInBucket::of(&metadata),
     };
     if !options.json {
         report.print(out)?;
@@ -124,6 +126,6 @@ impl Report {
         if self.stops_transactions {
             writeln!(out, "Transactions resume only after `walrus-cli cluster accept-transaction-loss`.")?;
         }
-        Ok(())
+        self.left_in_bucket.iter().try_for_each(|left| left.print(out))
     }
 }

@@ -7,6 +7,7 @@
 
 pub(super) mod keep_nodes;
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::path::Path;
 
@@ -49,6 +50,38 @@ struct Report {
     problems: Vec<Problem>,
     /// The transaction coordinators will find a gap in their logs, and wait for `accept-transaction-loss`.
     stops_transactions: bool,
+    left_in_bucket: Option<LeftInBucket>,
+}
+
+/// What the old cluster has offloaded. The new one has another folder in the bucket, and never touches the old one.
+#[derive(Debug, Serialize)]
+struct LeftInBucket {
+    /// The old cluster's id.
+    folder: String,
+    /// The topics with evicted records, which the new cluster lacks.
+    evicted_topics: BTreeSet<String>,
+}
+
+impl LeftInBucket {
+    /// Returns `None` if nothing was offloaded. `metadata` must still be that of the old cluster.
+    fn of(metadata: &StoppedMetadata) -> Option<Self> {
+        let partitions = || metadata.state.partitions.values();
+        let evicted = partitions().filter(|info| info.evicted().is_some());
+        partitions().any(|info| info.offloaded.is_some()).then(|| LeftInBucket {
+            folder: metadata.cluster_id(),
+            evicted_topics: evicted.map(|info| info.topic.clone()).collect(),
+        })
+    }
+
+    fn print(&self, out: &mut impl Write) -> io::Result<()> {
+        let LeftInBucket { folder, evicted_topics } = self;
+        writeln!(out, "The new cluster forgets what is in the bucket, and never deletes the old folder, {folder}.")?;
+        for topic in evicted_topics {
+            writeln!(out, "  ONLY IN THE BUCKET: the evicted records of {topic}")?;
+        }
+        writeln!(out, "To restore a topic from there under a new name, run this with the URL of --remote-storage:")?;
+        writeln!(out, "  walrus-cli topic restore TOPIC --remote URL/{folder} --as NEW_NAME")
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -77,6 +110,7 @@ pub(super) fn run(out: &mut impl Write, dir: &Path, options: Options<'_>) -> Res
     let held = holdings(&store)?;
     let is_orphan = |uid: &SegmentUid| held.files[uid].0 > 0 && metadata.state.is_older_than(*uid);
     let orphans: Vec<SegmentUid> = held.files.keys().copied().filter(is_orphan).collect();
+    let left_in_bucket = LeftInBucket::of(&metadata);
     let remains = metadata.keep_only_this_node(record.disk_id, &held).ok_or_else(no_metadata)?;
     let mut report = Report {
         ok: true,
@@ -91,6 +125,7 @@ pub(super) fn run(out: &mut impl Write, dir: &Path, options: Options<'_>) -> Res
         orphans: orphans.iter().map(|uid| store.orphan_path(*uid).display().to_string()).collect(),
         problems: store.verify_control_files().into_iter().map(|finding| Problem::new(finding, None)).collect(),
         stops_transactions: metadata.state.topics.contains_key(TRANSACTIONS.name),
+        left_in_bucket,
     };
     report.partitions.sort_by(|a, b| a.partition.cmp(&b.partition));
     if !options.json {
@@ -206,6 +241,6 @@ impl Report {
         if self.stops_transactions {
             writeln!(out, "Transactions resume only after `walrus-cli cluster accept-transaction-loss`.")?;
         }
-        Ok(())
+        self.left_in_bucket.iter().try_for_each(|left| left.print(out))
     }
 }

@@ -9,7 +9,7 @@ use walrus_testkit::eventually;
 use super::{start, write_mixed};
 use crate::support::TestBroker;
 
-fn command(broker: &TestBroker, line: &str) -> Command {
+pub fn command(broker: &TestBroker, line: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_walrus-cli"));
     command.args(["--addr", &broker.address().to_string()]).args(line.split(' ')).stdin(Stdio::null());
     command

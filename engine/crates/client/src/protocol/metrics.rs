@@ -14,7 +14,10 @@ pub const DAMAGE_NOTICE: &str = "has a transaction coordinator that has lost rec
 pub const HALF_OPEN_NOTICE: &str = "is STILL OPEN to anyone who can connect; to finish turning security on, restart \
                                     every node without --migrate-security";
 
-/// The metrics that a node knows without asking another. Its `admin/prometheus.rs` has a help text for each.
+/// What health checks say about a node with a [problem of tiered storage](TieringMetrics::problem), after "node N".
+pub const TIERING_NOTICE: &str = "cannot use remote storage";
+
+/// The metrics that a node knows without asking another. Its `admin/prometheus/` has a help text for each.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BrokerMetrics {
@@ -77,6 +80,29 @@ pub struct BrokerMetrics {
     /// The same for fetch requests, without the time spent waiting for new records.
     pub fetch_latency: HistogramSnapshot,
     pub balance: BalanceMetrics,
+    pub tiering: TieringMetrics,
+}
+
+/// One node's part in tiered storage. The sizes and the age cover the partitions that it leads, and the counters the
+/// time since it started.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TieringMetrics {
+    /// Why the node neither offloads nor evicts, with the remedy.
+    pub problem: Option<String>,
+    /// The problem is that a copy of the cluster uses the same bucket.
+    pub has_conflict: bool,
+    /// Size of the segments in the bucket.
+    pub remote_bytes: u64,
+    /// Size of the sealed segments that are not offloaded yet.
+    pub pending_bytes: u64,
+    /// Time since the oldest of those was sealed, or 0 if there is none.
+    pub pending_age_ms: u64,
+    pub uploaded_bytes: u64,
+    pub downloaded_bytes: u64,
+    pub deleted_objects: u64,
+    pub offload_failures: u64,
+    pub read_failures: u64,
 }
 
 /// How much of a shared resource one user holds.

@@ -241,15 +241,20 @@ impl TopicConfig {
     pub fn tiering(&self) -> Option<Tiering> {
         // A negative limit parses to `None`. That is right for −2 too: what the total limit deletes needs no eviction.
         let limit = |name| self.parsed(name).filter(|_| !self.has_compact_policy());
-        (self.is_true("remote.storage.enable") && !self.is_true("remote.log.copy.disable")).then(|| Tiering {
+        (self.has_remote_storage() && !self.is_true("remote.log.copy.disable")).then(|| Tiering {
             local_retention_ms: limit("local.retention.ms"),
             local_retention_bytes: limit("local.retention.bytes"),
         })
     }
 
+    /// Returns true if tiering is on, even if `remote.log.copy.disable` has paused it.
+    pub fn has_remote_storage(&self) -> bool {
+        self.is_true("remote.storage.enable")
+    }
+
     /// Returns true if tiering is off, and the user has agreed that this deletes what is in the bucket.
     pub fn discards_offloaded(&self) -> bool {
-        !self.is_true("remote.storage.enable") && self.is_true("remote.log.delete.on.disable")
+        !self.has_remote_storage() && self.is_true("remote.log.delete.on.disable")
     }
 
     fn is_true(&self, name: &str) -> bool {

@@ -171,13 +171,20 @@ impl State {
     /// Changes a topic's settings, and marks its partitions as changed so that the nodes pick the settings up.
     pub(super) fn configure(&mut self, name: &str, change: impl FnOnce(&mut TopicConfig)) {
         let topic = self.topics.get_mut(name).expect("the caller found the topic");
+        let own_switches = |config: &TopicConfig| {
+            ["remote.storage.enable", "remote.log.delete.on.disable"].map(|name| config.overrides.get(name).cloned())
+        };
+        let switches = own_switches(&topic.config);
         change(&mut topic.config);
         topic.config.inherit(&self.topic_defaults.for_topic(name));
+        // Only a change of the topic's own settings counts. Otherwise removing a default that has tiered the
+        // topic, or any change of the topic after that, would delete its evicted records.
+        let discards = topic.config.discards_offloaded() && own_switches(&topic.config) != switches;
         topic.configured = self.commands;
         for id in &topic.partitions {
             let partition = self.partitions.get_mut(id).expect("a topic's partitions exist");
             partition.changed = self.commands;
-            if partition.offloaded.is_some() && topic.config.discards_offloaded() {
+            if discards && partition.offloaded.is_some() {
                 partition.drop_offloaded();
             }
         }

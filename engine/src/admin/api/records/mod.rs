@@ -152,7 +152,8 @@ impl Api {
             let info = state.partition(topic, index)?;
             let average = match info.segments.iter().nth_back(1).map(|segment| &segment.phase) {
                 Some(Phase::Sealed { count, bytes, .. }) => bytes / count.max(&1),
-                _ => 0,
+                // Otherwise a page of large evicted records would be planned as if they had one byte each.
+                _ => info.evicted().map_or(0, |all| all.bytes / info.records_between(all.start, all.end).max(1)),
             };
             Some((info.id, info.first_offset(), info.lost.clone(), average, snapshot.is_reachable(info.last().leader)))
         })?;

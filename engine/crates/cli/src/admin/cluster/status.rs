@@ -5,7 +5,7 @@ use std::io::{self, Write};
 
 use serde::Serialize;
 use walrus_client::protocol::ErrorCode;
-use walrus_client::protocol::metrics::{BrokerMetrics, DAMAGE_NOTICE, HALF_OPEN_NOTICE};
+use walrus_client::protocol::metrics::{BrokerMetrics, DAMAGE_NOTICE, HALF_OPEN_NOTICE, TIERING_NOTICE};
 use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 use walrus_metadata::node_of;
@@ -25,7 +25,7 @@ use crate::units::show_size;
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Health {
     Healthy,
-    /// All partitions are served, but a node or a replica is missing.
+    /// All partitions are served, but a node, a replica or the bucket is missing.
     Degraded,
     /// Some partitions or transactional ids are not served.
     Unavailable,
@@ -144,6 +144,9 @@ impl Status {
             }
             if metrics.is_some_and(|metrics| metrics.damaged_coordinators > 0) {
                 self.report(Health::Unavailable, format!("node {id} {DAMAGE_NOTICE}"));
+            }
+            if let Some(problem) = metrics.and_then(|metrics| metrics.tiering.problem.as_ref()) {
+                self.report(Health::Degraded, format!("node {id} {TIERING_NOTICE}: {problem}"));
             }
             if member.leaving {
                 self.notes.push(format!("node {id} is being removed; `cluster decommission {id}` shows the progress"));

@@ -61,6 +61,46 @@ struct Description {
     settings: Settings,
     partition_details: Vec<PartitionRow>,
     open_transactions: Vec<Open>,
+    /// Absent unless the topic has `remote.storage.enable=true`, of its own or by default.
+    tiering: Option<Tiering>,
+}
+
+#[derive(Debug, Serialize)]
+struct Tiering {
+    /// False with `remote.log.copy.disable=true`.
+    offloads: bool,
+    /// Absent if that limit evicts nothing.
+    local_retention_ms: Option<u64>,
+    local_retention_bytes: Option<u64>,
+}
+
+impl Tiering {
+    fn new(settings: &Settings) -> Option<Self> {
+        let has = |name: &str, word: &str| settings.get(name).is_some_and(|setting| setting.value.contains(word));
+        let offloads = !has("remote.log.copy.disable", "true");
+        let evicts = offloads && !has(CLEANUP_POLICY, "compact");
+        let limit = |name: &str| settings.get(name).filter(|_| evicts).and_then(Setting::limit);
+        has("remote.storage.enable", "true").then(|| Tiering {
+            offloads,
+            local_retention_ms: limit("local.retention.ms"),
+            local_retention_bytes: limit("local.retention.bytes"),
+        })
+    }
+
+    fn describe(&self) -> String {
+        let limits = limits(self.local_retention_ms, self.local_retention_bytes);
+        match (self.offloads, limits.is_empty()) {
+            (false, _) => "paused".into(),
+            (true, true) => "on; the disks keep all records".into(),
+            (true, false) => format!("on; the disks keep {}", limits.join(" or ")),
+        }
+    }
+}
+
+/// Returns the limits of a retention in readable units.
+fn limits(ms: Option<u64>, bytes: Option<u64>) -> Vec<String> {
+    let time = ms.map(|ms| show_duration(Duration::from_millis(ms)));
+    time.into_iter().chain(bytes.map(|bytes| format!("{} per partition", show_size(bytes)))).collect()
 }
 
 impl Summary {
@@ -87,9 +127,7 @@ impl Summary {
         if self.durability.is_none() {
             return "-".into();
         }
-        let time = self.retention_ms.map(|ms| show_duration(Duration::from_millis(ms)));
-        let size = self.retention_bytes.map(|bytes| format!("{} per partition", show_size(bytes)));
-        let limits: Vec<String> = time.into_iter().chain(size).collect();
+        let limits = limits(self.retention_ms, self.retention_bytes);
         match (self.compacted, limits.is_empty()) {
             (false, true) => "unlimited".into(),
             (false, false) => limits.join(" or "),
@@ -187,19 +225,20 @@ pub(super) fn describe(session: &mut Session, topic: &str, all_settings: bool) -
              already upgraded, set the topic's cleanup.policy again"
         ));
     }
+    let tiering = Tiering::new(&settings);
     settings.retain(|_, setting| all_settings || setting.source == "topic");
     let open_transactions = open_in(&mut cluster, topic, &partitions.unstable(topic)).unwrap_or_else(|error| {
         session.output.note(&format!("the open transactions are not shown: {error}"));
         Vec::new()
     });
-    let description = Description { summary, settings, partition_details, open_transactions };
+    let description = Description { summary, settings, partition_details, open_transactions, tiering };
     Ok(if session.output.is_json() { session.output.json(&description) } else { description.print(&session.output) }?)
 }
 
 impl Description {
     fn print(&self, output: &Output) -> io::Result<()> {
         let summary = &self.summary;
-        let fields = [
+        let mut fields = vec![
             ("TOPIC", summary.topic.clone()),
             ("PARTITIONS", summary.partitions.to_string()),
             ("REPLICAS", summary.replicas.to_string()),
@@ -208,6 +247,7 @@ impl Description {
             ("RETENTION", summary.retention()),
             ("DURABILITY", or_dash(summary.durability)),
         ];
+        fields.extend(self.tiering.as_ref().map(|tiering| ("TIERING", tiering.describe())));
         print_fields(output, &fields)?;
         if !self.settings.is_empty() {
             let mut table = Table::new(&["SETTING", "VALUE", "SOURCE"]);

@@ -103,7 +103,10 @@ impl Settings {
         }
         if !self.omitted.is_empty() {
             let names = self.omitted.join(", ");
-            warnings.push(format!("`{topic}`: these settings have no effect in Walrus, and are not copied: {names}"));
+            warnings.push(format!(
+                "`{topic}`: these settings have no effect in Walrus or concern tiered storage, and are not \
+                 copied: {names}"
+            ));
         }
         Ok(warnings)
     }

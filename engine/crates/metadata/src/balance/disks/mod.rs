@@ -82,8 +82,8 @@ impl Layout {
         let now_ms = state.partitions.values().map(|partition| partition.last().opened_at_ms).max().unwrap_or(0);
         for partition in state.partitions.values() {
             let (config, oldest) = (&state.topic_of(partition).config, &partition.segments[0]);
-            let is_trimmed =
-                (config.retention_ms.is_some() || config.retention_bytes.is_some()) && oldest.base_offset.0 > 0;
+            let has_limit = config.retention_ms.is_some() || config.retention_bytes.is_some();
+            let is_trimmed = has_limit && oldest.base_offset.0 > 0 || partition.evicted().is_some();
             let is_short_lived = is_trimmed && now_ms.saturating_sub(oldest.opened_at_ms) < SHORT_LIFE_MS;
             for segment in &partition.segments {
                 let Phase::Sealed { bytes, .. } = segment.phase else { continue };

@@ -1,5 +1,7 @@
 //! Renders a node's metrics for Prometheus. `docs/reference/metrics.md` is generated from the help texts.
 
+mod tiering;
+
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -145,6 +147,7 @@ fn render(broker: &Broker, session: &Session, replication: &ReplicationMetrics) 
     partitions(&mut out, &status.broker, replication);
     storage(&mut out, &status.broker, &broker.log);
     compaction(&mut out, &broker.cleaner);
+    tiering::add(&mut out, &status.broker.tiering);
     raft(&mut out, &status.raft);
     balance(&mut out, node_of(status.raft.id), &status.broker.balance);
     memory(&mut out, &status.broker);
@@ -249,7 +252,7 @@ fn topics(out: &mut Scrape, log: &Log, session: &Session) {
     counter("walrus_topic_records_out_total", "Records delivered to consumers", |topic| topic.records_out);
     counter("walrus_topic_bytes_out_total", "Bytes of records delivered to consumers", |topic| topic.bytes_out);
     let sizes = rows.map(|(labels, topic)| (labels, ConstGauge::new(topic.size_bytes)));
-    out.series("walrus_topic_size_bytes", "Size of one replica of the partitions that this node leads", sizes);
+    out.series("walrus_topic_size_bytes", "Disk space of one replica of the partitions that this node leads", sizes);
     out.gauge("walrus_topics_omitted", "Topics left out of the metrics by topic, because of the limit", omitted);
 }
 

@@ -1,0 +1,82 @@
+//! The rules of tiered storage that involve several settings. They are Kafka's (KIP-405, KIP-950), except that a
+//! compacted topic may be tiered, and that no upload can be delayed.
+
+use walrus_common::level::Level;
+use walrus_metadata::state::{PartitionInfo, TopicConfig};
+
+use super::table::number;
+use crate::broker::Broker;
+use crate::error::{BrokerError, ErrorKind};
+
+/// The local limit that stands for the total one.
+const SAME_AS_TOTAL: i64 = -2;
+
+/// Returns the reasons why a topic's settings cannot be followed, each with its remedy.
+///
+/// Only the topic's own values can conflict. An inherited local limit applies where it can, so that one default suits
+/// compacted topics and those with a short retention too.
+pub(super) fn conflicts(config: &TopicConfig, level: Level) -> Vec<String> {
+    let mut found = Vec::new();
+    if !config.has_remote_storage() {
+        return found;
+    }
+    if level < Level::TIERED_STORAGE {
+        let needed = Level::TIERED_STORAGE;
+        found.push(format!("remote.storage.enable: it needs feature level {needed}; run `walrus-cli cluster upgrade`"));
+    }
+    let own = |name: &str| number::<i64>(config.overrides.get(name).map(String::as_str));
+    for (total_name, total) in [("retention.ms", config.retention_ms), ("retention.bytes", config.retention_bytes)] {
+        let name = format!("local.{total_name}");
+        // From here on, `None` means no limit.
+        let Some(local) = own(&name).filter(|local| *local != SAME_AS_TOTAL).map(|local| u64::try_from(local).ok())
+        else {
+            continue;
+        };
+        let problem = if local == total {
+            continue;
+        } else if let Some(total) = total.filter(|total| local.is_none_or(|local| local > *total)) {
+            format!("it must not exceed {total_name}, which is {total}; lower it, or set it to -2")
+        } else if config.has_compact_policy() {
+            "a compacted topic keeps all its segments on disk; set it to -2, or remove `compact` from cleanup.policy"
+                .to_owned()
+        } else if config.tiering().is_none() {
+            "nothing is evicted with remote.log.copy.disable=true; set it to -2".to_owned()
+        } else {
+            continue;
+        };
+        found.push(format!("{name}: {problem}"));
+    }
+    for (name, default) in [("remote.copy.lag.ms", 0), ("remote.copy.lag.bytes", -1)] {
+        if own(name).is_some_and(|lag| lag != default) {
+            found.push(format!("{name}: every segment is offloaded as soon as it is sealed; set it to {default}"));
+        }
+    }
+    found
+}
+
+/// Rejects tiering for an internal topic, because its coordinators must be able to start while the bucket is down.
+pub fn check_internal(name: &str, requested: &TopicConfig) -> Result<(), BrokerError> {
+    if requested.overrides.get("remote.storage.enable").is_some_and(|value| value == "true") {
+        let text = format!("remote.storage.enable: the internal topic {name} cannot be tiered; leave the setting out");
+        return Err(BrokerError::new(ErrorKind::InvalidConfig, text));
+    }
+    Ok(())
+}
+
+/// Rejects the changes that an existing topic's records in the bucket do not allow.
+pub fn check_change(broker: &Broker, name: &str, old: &TopicConfig, new: &TopicConfig) -> Result<(), BrokerError> {
+    let is_evicted = |info: &PartitionInfo| info.evicted().is_some();
+    let text = if old.has_remote_storage() && !new.has_remote_storage() && !new.discards_offloaded() {
+        "remote.storage.enable: turning it off deletes the records that only the bucket has; to agree, also set \
+         remote.log.delete.on.disable=true, or to keep them, set remote.log.copy.disable=true instead"
+    } else if new.has_compact_policy()
+        && !old.has_compact_policy()
+        && broker.context.metadata.view(|state| state.partitions_of(name).any(is_evicted))
+    {
+        "cleanup.policy: compaction needs all records on disk, but some are only in the bucket; copy them to a new \
+         topic, or delete them with `walrus-cli topic trim`"
+    } else {
+        return Ok(());
+    };
+    Err(BrokerError::new(ErrorKind::InvalidConfig, text))
+}
