@@ -150,6 +150,39 @@ groups:
           summary: "An fsync on {{ $labels.instance }} takes {{ $value | humanizeDuration }} on average."
           runbook: docs/runbooks.md#a-node-is-overloaded
 
+  - name: walrus-tiered-storage
+    rules:
+      - alert: WalrusOffloadBehind
+        expr: walrus_offload_pending_age_seconds > 1800
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "A sealed segment on {{ $labels.instance }} is not offloaded after {{ $value | humanizeDuration }}."
+          runbook: docs/runbooks.md#data-is-not-offloaded
+
+      - alert: WalrusRemoteStorageUnusable
+        expr: walrus_remote_storage_unusable == 1 unless walrus_remote_storage_conflict == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot use the bucket; `walrus-cli cluster status` gives the reason."
+          runbook: docs/runbooks.md#the-bucket-is-unusable
+
+      - alert: WalrusRemoteStorageConflict
+        expr: max by (job) (walrus_remote_storage_conflict) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "A copy of this cluster uses its bucket, so neither offloads or evicts."
+          runbook: docs/runbooks.md#two-clusters-use-one-folder
+
+      - alert: WalrusRemoteReadsFailing
+        expr: increase(walrus_remote_read_failures_total[5m]) > 0
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} fails to read evicted records, so their consumers are stuck."
+          runbook: docs/runbooks.md#an-object-is-missing-or-corrupt
+
   - name: walrus-clients
     rules:
       - alert: WalrusGroupLagGrowing
