@@ -1,7 +1,5 @@
 //! `ApiVersions`: lists the supported APIs, and the cluster's feature level.
 
-use walrus_common::level::Level;
-
 use super::admin::features;
 use super::apis::{Api, SERVED, Served};
 use super::errors::Code;
@@ -27,13 +25,12 @@ pub(super) fn describe(
 ) -> ApiVersionsResponse<'static> {
     let is_supported = Api::find(Api::Versions as i16, version).is_some();
     let error_code = if is_supported { check_address(node, request) } else { Code::UnsupportedVersion };
-    let level = node.metadata.level();
-    let describe = |served: &Served| {
-        let is_usable =
-            |version: &i16| level >= Level::TRANSACTION_VERSION_2 || !served.api.is_transaction_version_2(*version);
-        let max_version = served.versions.clone().rfind(is_usable).expect("the oldest version needs no level");
-        ApiVersion { api_key: served.api as i16, min_version: *served.versions.start(), max_version }
+    let describe = |served: &Served| ApiVersion {
+        api_key: served.api as i16,
+        min_version: *served.versions.start(),
+        max_version: *served.versions.end(),
     };
+    let level = node.metadata.level();
     // Other clients guess Kafka's version from the list, and need not cope with keys that Kafka does not have.
     let is_listed =
         |served: &&Served| level >= served.level && (!served.api.is_extension() || client_id == Some("walrus-cli"));

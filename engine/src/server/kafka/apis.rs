@@ -183,8 +183,8 @@ impl Api {
         self as i16 >= Api::CreateMirror as i16
     }
 
-    /// Returns true if this version belongs to transaction version 2 (KIP-890). `ApiVersions` omits those below their
-    /// feature level, because a client may take them as the sign that it need not add its partitions.
+    /// Returns true if this version belongs to transaction version 2 (KIP-890). `ApiVersions` lists those even below
+    /// their feature level: a client that learns of the feature on a new connection also uses it on its older ones.
     pub(super) fn is_transaction_version_2(self, version: i16) -> bool {
         matches!((self, version), (Api::Produce, 12..) | (Api::EndTxn | Api::TxnOffsetCommit, 5..))
     }

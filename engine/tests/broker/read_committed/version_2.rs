@@ -173,7 +173,8 @@ fn a_producer_changes_to_version_2_once_the_feature_level_is_raised() {
         (feature.map(|feature| feature.max_version_level), apis.map(|versions| *versions.end()))
     };
     let mut producer = Producer::new(&broker, "a");
-    assert_eq!(offered(&mut producer.client), (None, [11, 4, 4]));
+    // A client keeps these versions for the life of the connection, even if another one announces the feature.
+    assert_eq!(offered(&mut producer.client), (None, [12, 5, 5]));
     let early = producer.next_write("early");
     assert_eq!(producer.deliver(&early), TRANSACTION_ABORTABLE);
     let abort = producer.end_request(false);
