@@ -51,16 +51,22 @@ async fn check_periodically(log: &Arc<Log>) {
     }
 }
 
-/// Returns true if this node leads the partition, and its open segment has records and has reached its age limit.
+/// Returns true if this node leads the partition, and its open segment has reached its age limit. An empty one stays
+/// open, unless it delays offloading.
 fn has_aged(log: &Log, partition: &Partition, clock: &WallClock) -> bool {
     let config = partition.config();
     let max_lag_ms = config.compaction(log.context.metadata.level()).and_then(|compaction| compaction.max_lag_ms);
     let Some(limit) = config.effective_segment_ms().into_iter().chain(max_lag_ms).min() else { return false };
-    if partition.led_segment().is_none_or(|open| open.committed() == 0) {
-        return false;
-    }
-    let opened_at_ms =
-        log.context.metadata.view(|state| Some(state.partition_by_id(partition.id)?.last().opened_at_ms));
+    let Some(open) = partition.led_segment() else { return false };
+    let is_empty = open.committed() == 0;
+    let opened_at_ms = log.context.metadata.view(|state| {
+        let info = state.partition_by_id(partition.id)?;
+        // Only a rollover moves the stable end, and a recovery leaves it behind. Without one, the last segments of a
+        // partition that stays idle would never be offloaded.
+        let delays_offload =
+            || config.tiering().is_some() && info.segments_below(info.stable_end()) + 1 < info.segments.len();
+        (!is_empty || delays_offload()).then_some(info.last().opened_at_ms)
+    });
     // An opening time in the future comes from a wrong clock, and must not keep the segment open.
     opened_at_ms.zip(clock.trusted(limit)).is_some_and(|(opened_at_ms, now_ms)| now_ms.abs_diff(opened_at_ms) > limit)
 }

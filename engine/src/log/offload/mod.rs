@@ -3,6 +3,7 @@
 //! ```text
 //! every node      owner::check       is this the cluster's bucket, and does no copy of the cluster use it?
 //! leaders         pass::run          claim ─▶ upload ─▶ read back ─▶ write the manifest ─▶ install it and evict
+//! replicas        rescue::run        evict a segment that has lost its replicas, if its object is intact
 //! Raft leader     sweep::run         delete what no manifest can name again
 //! ```
 //! *Invariant:* a segment is evicted only by the command that installs a manifest which lists it, and only after its
@@ -13,6 +14,7 @@
 mod owner;
 mod pass;
 mod plan;
+mod rescue;
 mod sweep;
 mod transfer;
 
@@ -67,6 +69,7 @@ async fn offload_periodically(log: &Arc<Log>, storage: &RemoteStorage) {
     let mut retries = Retries::new(check_interval(log));
     let mut clock = WallClock::default();
     loop {
+        rescue::run(&transfers).await;
         clock.observe(now_ms(), Instant::now());
         let has_work_at = |partition: &Partition, at_ms| pass::is_due(log, partition, &WallClock::steady_at(at_ms));
         let mut due = schedule.due(log, now_ms(), has_work_at);

@@ -76,9 +76,14 @@ pub(super) async fn run(
         recapture_ms: log.context.config.remote_delete_delay_ms,
     };
     let Some(plan) = facts.plan() else { return Ok(has_expired) };
+    execute(transfers, claim, plan).await.map(|()| true)
+}
+
+/// Carries out a plan for the claimed partition.
+pub(super) async fn execute(transfers: &Transfers<'_>, claim: Claim, plan: Plan) -> Result<(), BrokerError> {
     let nonce = random::random_u64().map_err(|error| BrokerError::new(ErrorKind::Internal, error.to_string()))?;
     let attempt = Attempt { version: claim.steps(), nonce };
-    Pass { transfers, claim, attempt }.run(plan).await.map(|()| true)
+    Pass { transfers, claim, attempt }.run(plan).await
 }
 
 /// Applies the topic's retention to the evicted segments. Returns true if that has moved the log start offset.
@@ -279,7 +284,7 @@ struct Times {
 }
 
 /// Returns true if asking again would not help, so that the object must be replaced.
-fn is_damage(error: &BucketError) -> bool {
+pub(super) fn is_damage(error: &BucketError) -> bool {
     matches!(error, BucketError::NotFound(_) | BucketError::Corrupt { .. })
 }
 

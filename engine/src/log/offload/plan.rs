@@ -39,6 +39,14 @@ pub(super) enum Plan {
     },
 }
 
+impl Plan {
+    /// Returns a plan that evicts offloaded segments up to `upto`, or as many as fit in one pass, and adds none.
+    pub(super) fn evicting(info: &PartitionInfo, upto: Offset) -> Self {
+        let end = info.offloaded_end();
+        Plan::Upload { required_end: end, end, evict_before: limited_end(info, Offset(0), upto) }
+    }
+}
+
 impl Facts<'_> {
     /// Returns `None` if the current manifest is up to date, and no segment is due for eviction.
     pub(super) fn plan(&self) -> Option<Plan> {

@@ -99,6 +99,9 @@ pub async fn offset_after_corruption(
     }
     match exec::spawn_blocking(move || segment.read(index, 1, 1)).await {
         Ok(Err(StoreError::Corrupt { end_index, .. })) => Some((base_offset + end_index).max(offset + 1)),
+        // Repair will evict the segment or record its loss. After an eviction the records are back, and a replay that
+        // had skipped them would have missed their producers and aborted transactions.
+        _ if log.context.metadata.view(|state| state.is_evictable(uid)) => None,
         _ => Some(offset + 1),
     }
 }

@@ -4,12 +4,13 @@
 
 pub(super) mod chunks;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use walrus_bucket::{BucketError, Folder, Manifest, ObjectName, SegmentObject};
-use walrus_common::types::PartitionId;
-use walrus_metadata::state::Offloaded;
+use walrus_common::types::{PartitionId, SegmentUid};
+use walrus_metadata::state::{Offloaded, SegmentInfo};
 use walrus_store::sealed::Trailer;
 
 use self::chunks::Chunks;
@@ -39,7 +40,16 @@ pub struct RemoteStorage {
     manifests: Mutex<Lru<PartitionId, Arc<Manifest>>>,
     trailers: Mutex<Lru<(PartitionId, ObjectName), Arc<Trailer>>>,
     chunks: Chunks,
+    /// Repair adds a segment again after each of its attempts, so the offloader may drop one after a failure.
+    lost: Mutex<BTreeMap<SegmentUid, LostSegment>>,
     status: Mutex<Status>,
+}
+
+/// An offloaded segment of which no replica is complete.
+pub(super) struct LostSegment {
+    pub info: SegmentInfo,
+    /// Number of records in the longest replica.
+    pub left: u64,
 }
 
 /// What a node has done with the bucket since it started, and whether it can go on.
@@ -68,6 +78,7 @@ impl RemoteStorage {
             manifests: Mutex::new(Lru::new(MANIFEST_BYTES_MAX)),
             trailers: Mutex::new(Lru::new(TRAILER_BYTES_MAX)),
             chunks: Chunks::default(),
+            lost: Mutex::default(),
             status: Mutex::default(),
         }
     }
@@ -78,6 +89,16 @@ impl RemoteStorage {
 
     pub(super) fn chunks(&self) -> &Chunks {
         &self.chunks
+    }
+
+    /// Asks this node's offloader to evict a segment, or to record its loss if the bucket lacks it too.
+    pub(super) fn report_lost(&self, uid: SegmentUid, segment: LostSegment) {
+        self.lost.lock().insert(uid, segment);
+    }
+
+    /// Returns the segments that were reported since the last call.
+    pub(super) fn take_lost(&self) -> BTreeMap<SegmentUid, LostSegment> {
+        std::mem::take(&mut self.lost.lock())
     }
 
     pub fn status(&self) -> Status {

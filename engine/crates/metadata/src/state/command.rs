@@ -227,8 +227,7 @@ pub enum Command {
         /// The new replica set. Each replica is complete, verified and fsynced.
         to: Vec<Replica>,
     },
-    /// Records that no replica of a sealed segment holds more than its first `left` records. If the bucket has the
-    /// segment, nothing is lost: it is evicted instead, with the segments before it.
+    /// Records that no replica of a sealed segment holds more than its first `left` records.
     RecordLoss {
         uid: SegmentUid,
         /// The replicas that were inspected. Must equal the segment's replica set.

@@ -51,19 +51,13 @@ impl TopicConfig {
 impl State {
     pub(super) fn record_loss(&mut self, uid: SegmentUid, replicas: &[Replica], count: u64, left: u64) -> Outcome {
         let changed = self.commands;
-        let Some(partition) = self.partition_by_id(uid.partition_id) else { return Outcome::Stale };
-        let evictable = partition.segments_below(partition.evictable_end(&self.topic_of(partition).config));
-        let partition = self.partitions.get_mut(&uid.partition_id).expect("the partition was just found");
+        let Some(partition) = self.partitions.get_mut(&uid.partition_id) else { return Outcome::Stale };
         let meant = partition.segments.index_of_file(uid).filter(|index| {
             let segment = &partition.segments[*index];
             matches!(segment.phase, Phase::Sealed { count: is, .. } if is == count) && segment.replicas == replicas
         });
         let Some(index) = meant.filter(|_| left < count) else { return Outcome::Stale };
-        if index < evictable {
-            partition.segments.trim(index + 1);
-        } else {
-            partition.truncate_sealed(index, left);
-        }
+        partition.truncate_sealed(index, left);
         partition.changed = changed;
         Outcome::Applied(vec![true])
     }

@@ -11,9 +11,9 @@
 //! a recorded gap. `tla/Offload.tla` specifies the protocol.
 
 use serde::{Deserialize, Serialize};
-use walrus_common::types::Offset;
+use walrus_common::types::{Offset, SegmentUid};
 
-use super::{Outcome, PartitionInfo, Phase, State, TopicConfig};
+use super::{Outcome, PartitionInfo, Phase, SegmentInfo, State, TopicConfig};
 
 /// Identifies one attempt to write a manifest, and so the objects that it has uploaded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -87,6 +87,14 @@ pub struct OwnerTokens {
 }
 
 impl State {
+    /// Returns true if the segment is in the chain, and a pass could evict it without a replica.
+    pub fn is_evictable(&self, uid: SegmentUid) -> bool {
+        self.partition_by_id(uid.partition_id).is_some_and(|partition| {
+            let end = partition.segments.by_file(uid).and_then(SegmentInfo::sealed_end);
+            end.is_some_and(|end| end <= partition.evictable_end(&self.topic_of(partition).config))
+        })
+    }
+
     /// Makes `token` the current one. Stale unless it directly follows the current one.
     pub(super) fn renew_owner_token(&mut self, token: OwnerToken) -> Outcome {
         let previous = self.owner_tokens.current;

@@ -146,13 +146,13 @@ fn a_gap_among_evicted_segments_stays_until_the_log_start_has_passed_it() {
 }
 
 #[test]
-fn an_offloaded_segment_without_replicas_is_evicted_instead_of_lost() {
+fn a_loss_evicts_nothing_because_no_object_was_read_back_for_it() {
     let mut fixture = Fixture::new();
-    fixture.offload(30, 0);
+    fixture.offload(30, 10);
+    let is_evictable = |number| fixture.state.is_evictable(SegmentUid { partition_id: fixture.id, number });
+    assert_eq!([1, 2, 3, 4].map(is_evictable), [false, true, true, false]);
     fixture.lose(3, 0);
-    assert_eq!((fixture.offsets(), fixture.info().losses), ((0, 30, true), 0));
-    fixture.lose(4, 0);
-    assert_eq!((fixture.offsets(), fixture.info().losses), ((0, 40, true), 1));
+    assert_eq!((fixture.offsets(), fixture.info().losses), ((0, 10, true), 1));
 }
 
 #[test]
