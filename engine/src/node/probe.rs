@@ -23,6 +23,11 @@ impl Probe {
         Probe(Arc::downgrade(broker))
     }
 
+    /// Calls `read` with the node's metadata, unless the node has stopped.
+    pub fn view<R>(&self, read: impl FnOnce(&State) -> R) -> Option<R> {
+        Some(self.0.upgrade()?.context.metadata.view(read))
+    }
+
     /// Returns true if the node believes that it is the Raft leader.
     pub fn leads_raft(&self) -> bool {
         self.0.upgrade().is_some_and(|broker| broker.context.metadata.leader() == Some(broker.context.config.node_id))
@@ -160,6 +165,33 @@ impl Probe {
                 let is_too_large = config.effective_retention_bytes().is_some_and(|limit| later_bytes >= limit);
                 is_too_large.then_some("it exceeds retention.bytes")
             }
+        })
+    }
+
+    /// Describes the first tiered partition that has a record on the disks, unless it is compacted and the bucket has its
+    /// files, or whose manifest is outdated.
+    pub fn pending_offload(&self) -> Option<String> {
+        self.first_pending(|log, state, info| {
+            let topic = state.topic_of(info);
+            topic.config.tiering()?;
+            let sealed = info.segments.len() - 1;
+            let partition = log.partitions().by_id(info.id);
+            if partition.is_none_or(|partition| partition.offsets().readable_end > info.last().base_offset) {
+                return Some("its open segment has records");
+            } else if info.segments_below(info.offloaded_end()) < sealed {
+                return Some("a sealed segment is not offloaded");
+            } else if sealed > 0 && !topic.config.has_compact_policy() {
+                return Some("an offloaded segment is not evicted");
+            }
+            let offloaded = info.offloaded.as_deref()?;
+            let later_bytes = offloaded.bytes - offloaded.oldest.map_or(0, |oldest| oldest.bytes);
+            if offloaded.configured != topic.configured
+                || offloaded.log_start_offset < info.first_offset().min(offloaded.end)
+            {
+                return Some("its manifest is outdated");
+            }
+            let is_too_large = topic.config.effective_retention_bytes().is_some_and(|limit| later_bytes >= limit);
+            is_too_large.then_some("its objects exceed retention.bytes")
         })
     }
 

@@ -18,6 +18,7 @@ use walrus_engine::config::Config;
 use walrus_engine::node::Node;
 use walrus_engine::node::probe::Probe;
 
+use crate::bucket::{self, DELETE_DELAY, SimBucket};
 use crate::client::PORT;
 use crate::clock::SimClock;
 use crate::disk::SimDisk;
@@ -59,6 +60,7 @@ pub struct Host {
     /// The last disk is in use. Lost disks stay allocated, because the fence check identifies a disk by its address.
     disks: RefCell<Vec<Arc<SimDisk>>>,
     clock: SimClock,
+    bucket: Option<Arc<SimBucket>>,
     probe: RefCell<Option<Probe>>,
     stopping: Notify,
     pub up: Cell<bool>,
@@ -70,7 +72,7 @@ pub struct Host {
 }
 
 impl Host {
-    pub fn new(id: u64, plan: &Plan, root: PathBuf) -> Rc<Self> {
+    pub fn new(id: u64, plan: &Plan, root: PathBuf, bucket: Option<Arc<SimBucket>>) -> Rc<Self> {
         Rc::new(Host {
             id: NodeId(id),
             features: plan.features,
@@ -79,6 +81,7 @@ impl Host {
             crashes: Cell::new(0),
             disks: RefCell::new(vec![Arc::new(SimDisk::new(id))]),
             clock: SimClock { rate: plan.rates[id as usize - 1] },
+            bucket,
             probe: RefCell::new(None),
             stopping: Notify::new(),
             up: Cell::new(false),
@@ -127,7 +130,7 @@ impl Host {
         // The founders are the seeds, and the nodes that are added later use `--join`.
         let founders: Vec<String> = (1..=FOUNDERS).map(|id| format!("n{id}:6000")).collect();
         let (seeds, join) = if self.id <= NodeId(FOUNDERS) { (founders, Vec::new()) } else { (Vec::new(), founders) };
-        let is_cleaned = self.features.has_any([Feature::Compaction, Feature::Retention]);
+        let is_cleaned = self.features.has_any([Feature::Compaction, Feature::Retention, Feature::Tiering]);
         // Without compaction, there is so much to copy that a slow repair would dominate the run.
         let is_repair_slow =
             self.features.has(Feature::Compaction) && self.features.has_any([Feature::Repair, Feature::Decommission]);
@@ -153,13 +156,15 @@ impl Host {
             lease_timeout_ms: 800 + 200 * ((self.id.0 + self.crashes.get()) % 3),
             // Only the internal topics use this default. Their logs must roll over and be rewritten.
             segment_entries: 12,
-            // The interval at which a node looks for partitions to compact or to trim.
+            // The interval at which a node looks for partitions to compact, to trim or to offload.
             monitor_check_ms: if is_cleaned { 200 } else { defaults.monitor_check_ms },
             repair_bytes_per_second: if is_repair_slow {
                 SLOW_REPAIR_BYTES_PER_SECOND
             } else {
                 defaults.repair_bytes_per_second
             },
+            remote_storage: self.bucket.as_ref().map(|_| bucket::URL.to_owned()),
+            remote_delete_delay_ms: DELETE_DELAY.as_millis() as u64,
             group_min_session_timeout_ms: SESSION_TIMEOUT_MS,
             group_consumer_session_timeout_ms: SESSION_TIMEOUT_MS,
             flush_interval_ms: FLUSH_INTERVAL_MS,
@@ -176,7 +181,8 @@ impl Host {
         steps::plug_in(self.disk_address(), self.id);
         steps::node(self.id, Step::Start);
         let platform = Platform { clock: Arc::new(self.clock), disk: self.disk() };
-        let node = match Node::start_on(self.config(), platform).await {
+        let bucket = self.bucket.as_ref().map(|bucket| bucket.connect(self.id));
+        let node = match Node::start_with_bucket(self.config(), platform, bucket).await {
             Err(error) if self.disk().has_fault() => {
                 // `Faults` plays the operator, who repairs the disk and restarts the node.
                 trace::note(self.name(), format!("the node failed to start: {error}"));

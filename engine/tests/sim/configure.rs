@@ -10,10 +10,16 @@ use walrus_testkit::transactions::COMPACTION_SETTINGS;
 
 use crate::client::Client;
 use crate::features::Feature;
-use crate::load::{Shared, Topic, pause};
+use crate::load::{Shared, pause};
+use crate::mirror;
 
 /// About 30 records. The topic's segments shrink to an eighth of that.
 const RETENTION_BYTES: &str = "6000";
+/// Evicts a segment in the pass that uploads it.
+pub const KEEP_NOTHING: (&str, &str) = ("local.retention.ms", "1");
+/// The local retention of each topic in a run with tiering. With the later two, a later pass evicts the segment.
+const LOCAL_LIMITS: [(&str, &str); 3] =
+    [KEEP_NOTHING, ("local.retention.bytes", "4000"), ("local.retention.ms", "900")];
 /// Settings that affect open segments or passes, and that the checks allow with and without their value.
 const TOGGLED: [(&str, &str); 4] =
     [("flush.messages", "1"), ("min.insync.replicas", "1"), ("segment.ms", "400"), ("min.compaction.lag.ms", "150")];
@@ -21,21 +27,39 @@ const TOGGLED: [(&str, &str); 4] =
 /// Gives the topics the settings of the run's features.
 pub async fn set_up(shared: &Shared) {
     let is_compacted = shared.features.has(Feature::Compaction);
-    for topic in &shared.topics {
+    for (index, topic) in shared.topics.iter().enumerate() {
         for (setting, value) in COMPACTION_SETTINGS.into_iter().filter(|_| is_compacted) {
-            set(shared, topic, setting, value).await;
+            set(shared, &topic.name, setting, value).await;
         }
         if topic.has_retention {
-            set(shared, topic, "cleanup.policy", if is_compacted { "compact,delete" } else { "delete" }).await;
-            set(shared, topic, "retention.bytes", RETENTION_BYTES).await;
+            set(shared, &topic.name, "cleanup.policy", if is_compacted { "compact,delete" } else { "delete" }).await;
+            set(shared, &topic.name, "retention.bytes", RETENTION_BYTES).await;
         }
+        if shared.features.has(Feature::Tiering) {
+            let limit = LOCAL_LIMITS[index % LOCAL_LIMITS.len()];
+            if !topic.has_retention && topic.segment_bytes.is_none() {
+                // Otherwise the segments would shrink with the local limit, and nearly every batch would fill one.
+                set(shared, &topic.name, "segment.bytes", "1073741824").await;
+            }
+            enable_tiering(shared, &topic.name, limit).await;
+        }
+    }
+}
+
+/// Makes a topic offload its segments, and evict them according to `limit`.
+pub async fn enable_tiering(shared: &Shared, partition: &str, limit: (&str, &str)) {
+    set(shared, partition, "segment.ms", "400").await;
+    set(shared, partition, "remote.storage.enable", "true").await;
+    // A compacted topic rejects a local limit.
+    if !shared.features.has(Feature::Compaction) || partition == mirror::TOPIC {
+        set(shared, partition, limit.0, limit.1).await;
     }
 }
 
 /// Makes every record due for compaction, including those in the open segments.
 pub async fn compact_everything(shared: &Shared) {
     for topic in &shared.topics {
-        set(shared, topic, "max.compaction.lag.ms", "200").await;
+        set(shared, &topic.name, "max.compaction.lag.ms", "200").await;
     }
 }
 
@@ -49,11 +73,11 @@ pub async fn change_constantly(shared: Rc<Shared>) {
         }
         let topic = &shared.topics[shared.any_topic()];
         // Failures do not matter.
-        let _ = alter(shared.any_node(), topic, "segment.bytes", Some(&segment_bytes.to_string())).await;
+        let _ = alter(shared.any_node(), &topic.name, "segment.bytes", Some(&segment_bytes.to_string())).await;
         if segment_bytes % 32 == 31 {
             for value in [Some("1"), None] {
                 pause(10, 100).await;
-                let _ = alter(shared.any_node(), topic, "flush.messages", value).await;
+                let _ = alter(shared.any_node(), &topic.name, "flush.messages", value).await;
             }
         }
         pause(10, 100).await;
@@ -66,19 +90,19 @@ pub async fn change_occasionally(shared: Rc<Shared>) {
         let (setting, value) = TOGGLED[random::next() as usize % TOGGLED.len()];
         let value = random::next().is_multiple_of(2).then_some(value);
         // Failures do not matter.
-        let _ = alter(shared.any_node(), &shared.topics[shared.any_topic()], setting, value).await;
+        let _ = alter(shared.any_node(), &shared.topics[shared.any_topic()].name, setting, value).await;
         pause(50, 600).await;
     }
 }
 
-async fn set(shared: &Shared, topic: &Topic, setting: &str, value: &str) {
-    while !alter(shared.any_node(), topic, setting, Some(value)).await.unwrap_or(false) {
+async fn set(shared: &Shared, partition: &str, setting: &str, value: &str) {
+    while !alter(shared.any_node(), partition, setting, Some(value)).await.unwrap_or(false) {
         pause(20, 50).await;
     }
 }
 
 /// Returns true if the node confirms the change.
-async fn alter(node: u64, topic: &Topic, setting: &str, value: Option<&str>) -> io::Result<bool> {
-    let request = alter_request(split_partition(&topic.name).0, setting, value);
+async fn alter(node: u64, partition: &str, setting: &str, value: Option<&str>) -> io::Result<bool> {
+    let request = alter_request(split_partition(partition).0, setting, value);
     Ok(Client::connect(node).await?.request(&request, 0).await?.responses[0].error_code == 0)
 }

@@ -23,10 +23,12 @@ pub enum Feature {
     Decommission,
     /// An admin client keeps changing the settings of topics.
     Settings,
+    /// All topics are offloaded to a bucket with faults of its own, and keep little on the disks.
+    Tiering,
 }
 
 /// Each feature, and the percentage of seeds that have it.
-const SHARES: [(Feature, u64); 8] = [
+const SHARES: [(Feature, u64); 9] = [
     (Feature::Transactions, 35),
     (Feature::Compaction, 35),
     (Feature::Retention, 20),
@@ -35,15 +37,18 @@ const SHARES: [(Feature, u64); 8] = [
     (Feature::Repair, 30),
     (Feature::Decommission, 25),
     (Feature::Settings, 50),
+    (Feature::Tiering, 20),
 ];
 
 /// A set of features.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Features(u8);
+pub struct Features(u16);
 
 impl Features {
-    pub fn draw(rng: &mut Rng) -> Self {
-        let drawn = SHARES.into_iter().filter(|(_, percent)| rng.below(100) < *percent);
+    /// Tiering has a generator of its own, so that a seed has the same plan and faults with and without it.
+    pub fn draw(seed: u64, rng: &mut Rng) -> Self {
+        let mut roll = |feature| if feature == Feature::Tiering { Rng::new(!seed).below(100) } else { rng.below(100) };
+        let drawn = SHARES.into_iter().filter(|(feature, percent)| roll(*feature) < *percent);
         Features::of(drawn.map(|(feature, _)| feature))
     }
 
@@ -65,10 +70,10 @@ impl Features {
         self.has_any([Feature::Transactions, Feature::Compaction, Feature::Retention])
     }
 
-    /// Returns true if the specifications describe the run. They have no segments that are trimmed or replaced, which
-    /// also rules out the logs of coordinators.
+    /// Returns true if the specifications describe the run. They have no segments that are trimmed, evicted or replaced,
+    /// which also rules out the logs of coordinators.
     pub fn is_specified(self) -> bool {
-        !self.is_keyed() && !self.has_any([Feature::ClassicGroup, Feature::ConsumerGroup])
+        !self.is_keyed() && !self.has_any([Feature::ClassicGroup, Feature::ConsumerGroup, Feature::Tiering])
     }
 }
 

@@ -18,7 +18,7 @@ use crate::configure;
 use crate::consume::{final_state, read_all, read_by_cursor, read_by_offset};
 use crate::features::{Feature, Features};
 use crate::groups::Group;
-use crate::mirror::Mirror;
+use crate::mirror::{self, Mirror};
 use crate::plan::Plan;
 use crate::produce::{append, produce_idempotently, put};
 use crate::transactions::{self, Clients};
@@ -182,6 +182,13 @@ pub async fn run(shared: Rc<Shared>, keyed: Option<Rc<Clients>>, groups: Vec<Rc<
         shared.awaited.set(Some("the mirror cannot be written to or read"));
         mirror.check().await;
     }
+    if shared.features.has(Feature::Tiering) {
+        shared.awaited.set(Some("a setting cannot be changed"));
+        // Every topic has now had a new setting. Its manifest makes the sweeper look again, and find any late write.
+        for name in shared.topics.iter().map(|topic| &*topic.name).chain(shared.has_mirror.then_some(mirror::TOPIC)) {
+            configure::enable_tiering(&shared, name, ("local.retention.ms", "2")).await;
+        }
+    }
     shared.awaited.set(None);
 }
 
@@ -202,8 +209,10 @@ fn start_record_clients(shared: &Rc<Shared>) {
     }
     work(shared, append(Rc::clone(shared), PRODUCERS + 1));
     work(shared, produce_idempotently(Rc::clone(shared), IDEMPOTENT_PRODUCER));
-    if shared.features.has(Feature::Settings) {
-        work(shared, configure::change_constantly(Rc::clone(shared)));
+    match (shared.features.has(Feature::Settings), shared.features.has(Feature::Tiering)) {
+        (true, false) => work(shared, configure::change_constantly(Rc::clone(shared))),
+        (true, true) => work(shared, configure::change_occasionally(Rc::clone(shared))),
+        (false, _) => {}
     }
     for reader in 0..READERS {
         work(shared, read_by_offset(Rc::clone(shared), reader));

@@ -13,6 +13,7 @@
 //! sim --steps DIR --seeds 20  write the traces that `make trace-check` validates against the specification
 //! ```
 
+mod bucket;
 mod client;
 mod clock;
 mod cluster;

@@ -19,10 +19,12 @@ use walrus_testkit::frames::{at_offset, batch, name};
 use walrus_testkit::route::{Route, Target};
 
 use crate::client::Client;
+use crate::configure;
 use crate::environment::Simulated;
+use crate::features::Feature;
 use crate::load::{Shared, now, pause, work};
 
-const TOPIC: &str = "mirror";
+pub const TOPIC: &str = "mirror";
 const SOURCE: &str = "source";
 /// The source has a batch of [`BATCH_RECORDS`] at each multiple of this offset.
 const STRIDE: i64 = 3 << 30;
@@ -52,6 +54,9 @@ impl Mirror {
         let create = CreateMirrorRequest { topic: TOPIC.into(), source: SOURCE.into(), register, settings: Vec::new() };
         while mirror.route(Target::AnyNode).try_call(&create, 0, |it| it.error_code).await.is_none() {
             pause(20, 50).await;
+        }
+        if shared.features.has(Feature::Tiering) {
+            configure::enable_tiering(shared, TOPIC, configure::KEEP_NOTHING).await;
         }
         work(shared, Rc::clone(&mirror).copy());
         work(shared, Rc::clone(&mirror).copy());

@@ -63,7 +63,7 @@ impl Plan {
 
     pub fn draw(seed: u64, rng: &mut Rng) -> Self {
         let is_large = seed % LARGE_EVERY == LARGE_EVERY - 1;
-        let features = Features::draw(rng);
+        let features = Features::draw(seed, rng);
         let is_keyed = features.is_keyed();
         let is_compacted = features.has(Feature::Compaction);
         let replaces_disk = features.has(Feature::Repair);
@@ -143,6 +143,11 @@ impl Plan {
             Bug::CompactionStarvesRepair => &[Feature::Compaction, Feature::Repair],
             Bug::DecommissionUnchecked => &[Feature::Settings, Feature::Decommission],
             Bug::UnfetchedReplicaListed => &[Feature::Settings, Feature::Repair],
+            Bug::BucketErrorSkips
+            | Bug::EvictedUnverified
+            | Bug::ForeignTokenIgnored
+            | Bug::ReplaySkipsEvicted
+            | Bug::SweepIgnoresAttempts => &[Feature::Tiering],
             _ => &[Feature::Settings],
         };
         let can_show = match bug {

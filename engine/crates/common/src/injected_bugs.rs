@@ -83,7 +83,7 @@ pub enum Bug {
 }
 
 /// All bugs, with their command-line names.
-pub const ALL: [(&str, Bug); 31] = [
+pub const ALL: [(&str, Bug); 36] = [
     ("acked-by-one", Bug::AckedByOne),
     ("copied-before-all-replied", Bug::CopiedBeforeAllReplied),
     ("crash-forgotten", Bug::CrashForgotten),
@@ -115,6 +115,11 @@ pub const ALL: [(&str, Bug); 31] = [
     ("marker-in-any-segment", Bug::MarkerInAnySegment),
     ("recovery-advances-stable", Bug::RecoveryAdvancesStable),
     ("verification-outlives-segment", Bug::VerificationOutlivesSegment),
+    ("bucket-error-skips", Bug::BucketErrorSkips),
+    ("evicted-unverified", Bug::EvictedUnverified),
+    ("foreign-token-ignored", Bug::ForeignTokenIgnored),
+    ("replay-skips-evicted", Bug::ReplaySkipsEvicted),
+    ("sweep-ignores-attempts", Bug::SweepIgnoresAttempts),
 ];
 
 #[cfg(feature = "sim")]

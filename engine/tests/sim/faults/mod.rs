@@ -33,7 +33,7 @@ impl Rng {
         (word ^ (word >> 31)) % end
     }
 
-    fn ms(&mut self, from: u64, to: u64) -> Duration {
+    pub fn ms(&mut self, from: u64, to: u64) -> Duration {
         Duration::from_millis(from + self.below(to - from))
     }
 }

@@ -1,5 +1,6 @@
 //! Runs one seed, from bootstrapping the cluster to the final check.
 
+mod tiering;
 mod voters;
 
 use std::collections::BTreeMap;
@@ -20,6 +21,7 @@ use walrus_testkit::checker::{self, Violation};
 use walrus_testkit::idempotent::OUT_OF_ORDER_ERROR;
 use walrus_testkit::transactions::Decision;
 
+use self::tiering::Tiering;
 use crate::Options;
 use crate::cluster::{CLIENTS, FOUNDERS, Host, Loss, network};
 use crate::faults::{Faults, Rng};
@@ -123,6 +125,7 @@ struct Run {
     keyed: Option<Rc<Clients>>,
     groups: Vec<Rc<Group>>,
     faults: Faults,
+    tiering: Option<Tiering>,
     /// For each host as of the last tick: whether it is the Raft leader, and the segments that it appends to.
     seen: Vec<(bool, Vec<(PartitionId, u64)>)>,
     /// For each running node, when its disk began to stall.
@@ -135,8 +138,9 @@ impl Run {
         let plan = Plan::draw(seed, &mut rng);
         trace::note("plan", format!("{plan:?}"));
         let mut sim = network(seed, TICK, plan.slowest);
-        let hosts: Vec<Rc<Host>> =
-            (1..=plan.rates.len() as u64).map(|id| Host::new(id, &plan, root.to_owned())).collect();
+        let tiering = plan.features.has(Feature::Tiering).then(|| Tiering::new(seed, &plan));
+        let host = |id| Host::new(id, &plan, root.to_owned(), tiering.as_ref().map(Tiering::bucket));
+        let hosts: Vec<Rc<Host>> = (1..=plan.rates.len() as u64).map(host).collect();
         for host in hosts.iter().filter(|host| host.id <= NodeId(plan.first_nodes)) {
             host.add_to(&mut sim);
         }
@@ -147,7 +151,7 @@ impl Run {
         let groups = groups.map(|(_, protocol)| Rc::new(Group::new(protocol, &shared))).collect();
         let faults = Faults::new(rng, hosts.clone(), plan.limits, plan.fragile);
         let (seen, stalled_since) = (vec![(false, Vec::new()); hosts.len()], vec![None; hosts.len()]);
-        Run { sim, plan, hosts, shared, keyed, groups, faults, seen, stalled_since }
+        Run { sim, plan, hosts, shared, keyed, groups, faults, tiering, seen, stalled_since }
     }
 
     fn go(mut self, shows_history: bool) -> Result<String, Vec<String>> {
@@ -187,6 +191,7 @@ impl Run {
         self.wait_for_nodes("every partition is fully replicated", Probe::pending_repair)?;
         self.wait_for_nodes("every node has its files", Probe::missing_file)?;
         self.wait_for_nodes("the voters are complete", Probe::pending_voter_change)?;
+        self.finish_tiering()?;
         self.verdict(shows_history)
     }
 
@@ -196,6 +201,7 @@ impl Run {
         let run_for = |run: &mut Run, time: Duration| {
             run.run_until(time + TICK, "a fault phase ends", true, |run| run.sim.elapsed() >= began + time)
         };
+        self.tiering.iter().for_each(Tiering::begin_faults);
         run_for(self, IDLE_AFTER)?;
         if let Some(last) = self.shared.topics.last().filter(|_| self.plan.has_idle_topic) {
             last.is_idle.set(true);
@@ -206,6 +212,7 @@ impl Run {
             self.faults.decommission(&mut self.sim, began + LEAVE_AFTER);
         }
         run_for(self, FAULT_DURATION)?;
+        self.tiering.iter_mut().for_each(Tiering::heal);
         self.faults.heal(&mut self.sim);
         if self.plan.features.has(Feature::Repair) {
             self.faults.replace_disk(&mut self.sim);
@@ -328,6 +335,7 @@ impl Run {
         sim::set_elapsed(self.sim.elapsed());
         self.shared.nodes.set(self.hosts.iter().filter(|host| host.has_started()).count() as u64);
         self.shared.leaving.set(self.faults.leaving());
+        self.step_bucket()?;
         self.check_invariants()
     }
 

@@ -1,0 +1,248 @@
+//! The object store of a run with tiered storage. While faults are injected, its requests are slow, fail, lose their
+//! response or take effect late, it has outages, and it damages some objects.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use walrus_bucket::memory::MemoryObjects;
+use walrus_bucket::{Bucket, BucketError, Objects, Response, Upload};
+use walrus_common::sim::{self, trace};
+use walrus_common::types::NodeId;
+use walrus_store::format::DATA_START;
+
+use crate::faults::Rng;
+use crate::features::Feature;
+use crate::plan::Plan;
+
+pub const URL: &str = "s3://simulated";
+/// The nodes' `--remote-delete-delay-ms`.
+pub const DELETE_DELAY: Duration = Duration::from_secs(1);
+
+/// What happens to a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Fate {
+    Served,
+    Refused,
+    /// It fails after a long time.
+    TimesOut,
+    /// It takes effect, and then fails.
+    ResponseLost,
+    /// It fails, and takes effect later, even if its node has crashed.
+    Late,
+    /// The store answers as if it had no such bucket: objects are missing, and folders are empty.
+    NoBucket,
+}
+
+struct Outage {
+    until: Duration,
+    /// `None`: all nodes.
+    node: Option<NodeId>,
+    fate: Fate,
+}
+
+type Effect = Box<dyn FnOnce(&SimBucket) + Send>;
+
+struct State {
+    rng: Rng,
+    has_faults: bool,
+    outage: Option<Outage>,
+    next_outage: Duration,
+    late: Vec<(Duration, Effect)>,
+    damaged: BTreeSet<String>,
+}
+
+/// The store that all nodes share.
+pub struct SimBucket {
+    pub memory: MemoryObjects,
+    /// Segments of compacted topics are never read back, so damage to them would stay.
+    damages_segments: bool,
+    nodes: u64,
+    state: Mutex<State>,
+}
+
+impl SimBucket {
+    pub fn new(seed: u64, plan: &Plan) -> Arc<Self> {
+        let state = State {
+            rng: Rng::new(seed.rotate_left(32)),
+            has_faults: false,
+            outage: None,
+            next_outage: Duration::ZERO,
+            late: Vec::new(),
+            damaged: BTreeSet::new(),
+        };
+        Arc::new(SimBucket {
+            memory: MemoryObjects::default(),
+            damages_segments: !plan.features.has(Feature::Compaction),
+            nodes: plan.first_nodes,
+            state: Mutex::new(state),
+        })
+    }
+
+    /// Returns the bucket as a node sees it.
+    pub fn connect(self: &Arc<Self>, node: NodeId) -> Bucket {
+        Bucket::new(URL, Arc::new(Connection { bucket: Arc::clone(self), node }))
+    }
+
+    /// Starts or ends the faults. Late requests still take effect afterwards.
+    pub fn set_faults(&self, has_faults: bool) {
+        let mut state = self.state.lock();
+        state.has_faults = has_faults;
+        state.next_outage = sim::elapsed() + state.rng.ms(0, 4000);
+    }
+
+    /// Returns true if the store has not kept what was written under this key.
+    pub fn is_damaged(&self, key: &str) -> bool {
+        self.state.lock().damaged.contains(key)
+    }
+
+    /// Applies the late requests that are due, and starts the next outage if that is due.
+    pub fn step(&self, now: Duration) {
+        let mut state = self.state.lock();
+        if state.has_faults && state.next_outage <= now {
+            let until = now + state.rng.ms(100, 1500);
+            let node = Some(NodeId(1 + state.rng.below(2 * self.nodes))).filter(|node| node.0 <= self.nodes);
+            let fate = [Fate::Refused, Fate::TimesOut, Fate::NoBucket][state.rng.below(3) as usize];
+            trace::note("bucket", format!("outage until {until:?} for {node:?}: {fate:?}"));
+            state.outage = Some(Outage { until, node, fate });
+            state.next_outage = until + state.rng.ms(1000, 4000);
+        }
+        let due: Vec<_> = state.late.extract_if(.., |(at, _)| *at <= now).collect();
+        drop(state);
+        for (_, effect) in due {
+            effect(self);
+        }
+    }
+
+    /// Returns what happens to a node's next request, and after how long.
+    fn draw(&self, node: NodeId) -> (Fate, Duration) {
+        let mut state = self.state.lock();
+        let State { rng, has_faults, outage, .. } = &mut *state;
+        let usual = rng.ms(0, 4);
+        if !*has_faults {
+            return (Fate::Served, usual);
+        }
+        let outage = outage.as_ref().filter(|it| sim::elapsed() < it.until && it.node.is_none_or(|only| only == node));
+        // A pass makes dozens of requests, and most passes should succeed.
+        match (outage.map(|outage| outage.fate), rng.below(300)) {
+            (Some(Fate::TimesOut), _) => (Fate::TimesOut, rng.ms(500, 2000)),
+            (Some(fate), _) => (fate, usual),
+            (None, 0) => (Fate::Refused, usual),
+            (None, 1) => (Fate::ResponseLost, usual),
+            (None, 2) => (Fate::Late, usual),
+            (None, 3..6) => (Fate::Served, rng.ms(50, 600)),
+            (None, _) => (Fate::Served, usual),
+        }
+    }
+
+    /// Stores an object, and sometimes damages it. That precedes any read-back, so the node must notice it in time.
+    fn store(&self, key: &str, pieces: &[Bytes]) -> Response<()> {
+        let mut bytes = pieces.concat();
+        let mut state = self.state.lock();
+        let intact_start = match key.rsplit('.').next() {
+            // No reader uses the header of a segment's file.
+            Some("seg") if self.damages_segments => Some(DATA_START),
+            Some("manifest") => Some(0),
+            _ => None,
+        };
+        if let Some(start) = intact_start.filter(|_| state.has_faults && state.rng.below(20) == 0) {
+            trace::note("bucket", format!("{key} is damaged"));
+            state.damaged.insert(key.to_owned());
+            let position = (start + state.rng.below(bytes.len() as u64 - start)) as usize;
+            match state.rng.below(3) {
+                0 => bytes[position] ^= 1,
+                1 => bytes.truncate(position),
+                _ => return Box::pin(std::future::ready(Ok(()))),
+            }
+        }
+        self.memory.put(key, vec![bytes.into()])
+    }
+}
+
+#[derive(Clone)]
+struct Connection {
+    bucket: Arc<SimBucket>,
+    node: NodeId,
+}
+
+fn unavailable<T>() -> Result<T, BucketError> {
+    Err(BucketError::Unavailable("a simulated failure".to_owned()))
+}
+
+impl Connection {
+    /// `serve` takes effect when it is called. `without_bucket` is the answer of a store that lacks the bucket.
+    fn request<T: Send + 'static>(
+        &self,
+        key: &str,
+        without_bucket: Result<T, BucketError>,
+        serve: impl FnOnce(&SimBucket, &str) -> Response<T> + Send + 'static,
+    ) -> Response<T> {
+        let (fate, delay) = self.bucket.draw(self.node);
+        trace::event("bucket", &[self.node.0, fate as u64], key.as_bytes());
+        let bucket = Arc::clone(&self.bucket);
+        let key = key.to_owned();
+        Box::pin(async move {
+            tokio::time::sleep(delay).await;
+            match fate {
+                Fate::Served => {
+                    let response = serve(&bucket, &key).await;
+                    tokio::time::sleep(delay / 2).await;
+                    return response;
+                }
+                Fate::NoBucket => return without_bucket,
+                Fate::Refused | Fate::TimesOut => {}
+                Fate::ResponseLost => drop(serve(&bucket, &key)),
+                Fate::Late => {
+                    let mut state = bucket.state.lock();
+                    let at = sim::elapsed() + state.rng.ms(10, 3000);
+                    state.late.push((at, Box::new(move |bucket: &SimBucket| drop(serve(bucket, &key)))));
+                }
+            }
+            unavailable()
+        })
+    }
+}
+
+impl Objects for Connection {
+    fn put(&self, key: &str, pieces: Vec<Bytes>) -> Response<()> {
+        self.request(key, unavailable(), move |bucket, key| bucket.store(key, &pieces))
+    }
+
+    fn begin_upload(&self, key: &str) -> Response<Box<dyn Upload>> {
+        let upload: Box<dyn Upload> =
+            Box::new(SimUpload { connection: self.clone(), key: key.to_owned(), pieces: Vec::new() });
+        self.request(key, unavailable(), move |_, _| Box::pin(std::future::ready(Ok(upload))))
+    }
+
+    fn get(&self, key: &str, range: Option<Range<u64>>) -> Response<Bytes> {
+        self.request(key, Err(BucketError::NotFound(key.to_owned())), move |bucket, key| bucket.memory.get(key, range))
+    }
+
+    fn list(&self, folder: &str) -> Response<Vec<String>> {
+        self.request(folder, Ok(Vec::new()), |bucket, folder| bucket.memory.list(folder))
+    }
+
+    fn delete(&self, key: &str) -> Response<()> {
+        self.request(key, Ok(()), |bucket, key| bucket.memory.delete(key))
+    }
+}
+
+struct SimUpload {
+    connection: Connection,
+    key: String,
+    pieces: Vec<Bytes>,
+}
+
+impl Upload for SimUpload {
+    fn put_part(&mut self, pieces: Vec<Bytes>) -> Response<()> {
+        self.pieces.extend(pieces);
+        self.connection.request(&self.key, unavailable(), |_, _| Box::pin(std::future::ready(Ok(()))))
+    }
+
+    fn complete(self: Box<Self>) -> Response<()> {
+        self.connection.put(&self.key, self.pieces)
+    }
+}
