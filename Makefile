@@ -68,9 +68,12 @@ comma := ,
 BUILT := $(if $(BOOTSTRAP),walrus-kafka,$(SYSTEMS))
 chosen = $(if $(BUILT),$(findstring $(comma)$(1),$(comma)$(BUILT)),yes)
 speaks_kafka = $(shell grep -ls '^protocol = "kafka"' $(patsubst %,drivers/systems/%/system.toml,$(subst $(comma), ,$(SYSTEMS))))
-# The TLS libraries take minutes to compile, so only a run of the workload `typical-tls` gets them, or TLS=1.
-wants_tls = $(if $(WORKLOAD),$(findstring typical-tls,$(WORKLOAD)),$(shell grep -ls typical-tls harness/profiles/$(PROFILE).toml $(PROFILE)))
-TLS := $(if $(BOOTSTRAP),,$(if $(call chosen,kafka)$(call chosen,walrus-kafka),$(wants_tls)))
+# The libraries for TLS and for S3 take minutes to compile, so only a run of the workload that needs them gets them.
+# TLS=1 or TIERED=1 adds them to any other.
+wanted = $(if $(WORKLOAD),$(findstring $(1),$(WORKLOAD)),$(shell grep -ls $(1) harness/profiles/$(PROFILE).toml $(PROFILE)))
+runs = $(if $(BOOTSTRAP),,$(if $(call chosen,kafka)$(call chosen,walrus-kafka),$(call wanted,$(1))))
+TLS := $(call runs,typical-tls)
+TIERED := $(call runs,typical-tiered)
 FEATURES := $(strip $(if $(call chosen,kafka)$(call chosen,walrus-kafka)$(if $(SYSTEMS),$(speaks_kafka)),kafka) $(if $(call chosen,rocksdb),rocksdb) $(if $(TLS),tls))
 
 PACKAGED := $(TARGET)/$(HOST)/packaged
@@ -362,7 +365,7 @@ measure: ## Measure a cluster: NAME=idle, many_segments, raft_entries, rollover_
 	$(SCENARIOS) --ignored --nocapture measurements::$(or $(filter $(MEASUREMENTS),$(NAME)),$(error which one? NAME is one of: $(MEASUREMENTS)))::
 
 # Kafka's jars are downloaded during the build. If that fails, the harness reports Kafka as missing.
-WITH_JARS = $(if $(call chosen,kafka),scripts/download.sh kafka & trap wait EXIT;)
+WITH_JARS = $(if $(call chosen,kafka),scripts/download.sh kafka $(if $(TIERED),tiered) & trap wait EXIT;)
 # The harness runs the broker binary that it finds in its own directory.
 harness: $(if $(call chosen,rocksdb),$(ROCKSDB_LIB)) | setup
 ifneq ($(QUOTED),)
@@ -370,7 +373,7 @@ ifneq ($(QUOTED),)
 	$(WITH_JARS) $(TUNED) build --release -p walrus-harness --no-default-features --features "png $(FEATURES)"
 	$(if $(BOOTSTRAP),,@cp $(TARGET)/release/walrus $(NATIVE)/release/walrus)
 else
-	$(WITH_JARS) $(PLAIN) build --profile measure $(if $(BOOTSTRAP),,-p walrus-engine --bin walrus) -p walrus-harness --bin harness --no-default-features $(if $(FEATURES),--features "$(patsubst %,walrus-harness/%,$(FEATURES))$(if $(TLS), walrus-engine/security)")
+	$(WITH_JARS) $(PLAIN) build --profile measure $(if $(BOOTSTRAP),,-p walrus-engine --bin walrus) -p walrus-harness --bin harness --no-default-features $(if $(FEATURES),--features "$(patsubst %,walrus-harness/%,$(FEATURES))$(if $(TLS), walrus-engine/security)$(if $(TIERED), walrus-engine/remote-storage)")
 endif
 
 publish: harness ## Add RUN=results/latest to results/machines and regenerate results/index.html

@@ -102,6 +102,10 @@ pub struct Setup {
     /// that starts creates it. Only `kafka` and `walrus-kafka` support this.
     #[serde(default)]
     pub security_dir: Option<PathBuf>,
+    /// Whether the broker has tiered storage, in [`Setup::bucket_dir`]. Only single nodes of `kafka` and `walrus-kafka`
+    /// support this.
+    #[serde(default)]
+    pub has_bucket: bool,
     #[serde(default)]
     pub usage: Usage,
 }
@@ -159,6 +163,12 @@ impl Setup {
     /// Returns the replication factor.
     pub fn replicas(&self) -> u32 {
         self.nodes.min(3)
+    }
+
+    /// Returns the directory that stands in for a bucket, if the broker has tiered storage. It is within `data_dir`, so
+    /// that it is on the same device, and is measured and removed with the broker's other files.
+    pub fn bucket_dir(&self) -> Option<PathBuf> {
+        self.has_bucket.then(|| self.data_dir.join("bucket"))
     }
 
     /// Returns true if records have keys, which spread every producer's records over all partitions. Such a setup needs
@@ -296,6 +306,11 @@ pub trait Session: Send + Sync {
     /// Turns compaction on for the topics of the setup, and returns without waiting for it.
     fn start_compaction(&self) -> Result<(), DriverError> {
         Err(needs_librdkafka("compaction needs"))
+    }
+    /// Turns tiering on for the topics of the setup, and waits until the broker has all their records only in its
+    /// bucket. The setup must have one, and the topics must get no more records.
+    fn move_to_bucket(&self, _timeout: Duration) -> Result<(), DriverError> {
+        Err(needs_librdkafka("tiered storage needs"))
     }
     /// Deletes the setup's topics from a server that outlives the run (`System::needs_warmup`). Returns false if the
     /// system does not support that.

@@ -29,6 +29,7 @@ fn setup(data_dir: &Path) -> Setup {
         retention_bytes: None,
         segment_bytes: None,
         security_dir: None,
+        has_bucket: false,
         usage: Usage::Plain,
     }
 }

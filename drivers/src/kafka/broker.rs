@@ -23,6 +23,14 @@ const READY_TIMEOUT: Duration = Duration::from_mins(2);
 /// Timeouts of a day, so that brokers are not fenced and controllers do not resign when a suspended cluster continues.
 const NO_FAILURE_DETECTION: [&str; 2] =
     ["broker.session.timeout.ms=86400000", "controller.quorum.fetch.timeout.ms=86400000"];
+/// Tiered storage in a directory. Kafka lists its remote segments in an internal topic, which gets one replica.
+const TIERED_STORAGE: [(&str, &str); 5] = [
+    ("remote.log.storage.system.enable", "true"),
+    ("remote.log.storage.manager.class.name", "org.apache.kafka.server.log.remote.storage.LocalTieredStorage"),
+    ("rlmm.config.remote.log.metadata.topic.num.partitions", "1"),
+    ("rlmm.config.remote.log.metadata.topic.replication.factor", "1"),
+    ("rlmm.config.remote.log.metadata.topic.min.isr", "1"),
+];
 
 /// A KRaft cluster on loopback. Each process is both broker and controller.
 pub(super) struct Broker {
@@ -133,7 +141,8 @@ fn node_dir(setup: &Setup, node_id: usize) -> PathBuf {
 /// Formats a node's directory and returns the command that starts the node.
 fn prepare(setup: &Setup, settings: &Settings, ports: &[Ports], node_id: usize) -> Result<Launch, DriverError> {
     let dir = node_dir(setup, node_id);
-    let properties = write_properties(&dir, settings, ports, node_id)?;
+    let properties = write_properties(&dir, settings, ports, node_id, setup.bucket_dir().as_deref())?;
+    let class_path = if setup.has_bucket { libs::tiered_class_path } else { libs::class_path };
     let mut launch = Launch::new(libs::java()?, dir.join("broker.log"));
     for flag in settings.jvm_flags()? {
         launch = launch.arg(flag);
@@ -144,7 +153,7 @@ fn prepare(setup: &Setup, settings: &Settings, ports: &[Ports], node_id: usize) 
         .arg(libs::QUIET_FLAG)
         .arg("-Dorg.slf4j.simpleLogger.showDateTime=true")
         .arg("-cp")
-        .arg(libs::class_path(&setup.tools)?);
+        .arg(class_path(&setup.tools)?);
     format_storage(&launch, &properties, settings.tls.as_ref())?;
     Ok(launch.arg("kafka.Kafka").arg(&properties))
 }
@@ -189,7 +198,13 @@ impl Server for Broker {
 }
 
 /// Writes a node's `server.properties` into its directory and returns the file's path.
-fn write_properties(dir: &Path, settings: &Settings, ports: &[Ports], node_id: usize) -> Result<PathBuf, DriverError> {
+fn write_properties(
+    dir: &Path,
+    settings: &Settings,
+    ports: &[Ports],
+    node_id: usize,
+    bucket_dir: Option<&Path>,
+) -> Result<PathBuf, DriverError> {
     std::fs::create_dir_all(dir).map_err(|source| io_error(&format!("creating {}", dir.display()), source))?;
     let Ports { client, controller } = ports[node_id - 1];
     let voters = (1..).zip(ports).map(|(id, ports): (u32, _)| format!("{id}@127.0.0.1:{}", ports.controller));
@@ -205,6 +220,11 @@ fn write_properties(dir: &Path, settings: &Settings, ports: &[Ports], node_id: u
         ("log.dirs", dir.join("logs").display().to_string()),
     ];
     fixed.extend(settings.tls.iter().flat_map(Tls::kafka_properties));
+    if let Some(bucket_dir) = bucket_dir {
+        fixed.extend(TIERED_STORAGE.map(|(name, value)| (name, value.to_owned())));
+        fixed.push(("remote.log.metadata.manager.listener.name", protocol.into()));
+        fixed.push(("rsm.config.dir", bucket_dir.display().to_string()));
+    }
     let text = settings.server_properties(&fixed);
     let path = dir.join("server.properties");
     std::fs::write(&path, text).map_err(|source| io_error(&format!("writing {}", path.display()), source))?;

@@ -52,6 +52,23 @@ pub(super) fn class_path(tools: &Tools) -> Result<OsString, DriverError> {
     })
 }
 
+/// Returns the class path of a broker with tiered storage. Kafka has a storage plugin only among its test fixtures.
+/// Their jar is in a subdirectory, so that no other broker loads it.
+pub(super) fn tiered_class_path(tools: &Tools) -> Result<OsString, DriverError> {
+    let dir = tools.kafka_libs.clone().unwrap_or_else(default_libs_dir).join("tiered");
+    let jar = dir.join(format!("kafka-storage-{KAFKA_VERSION}-test-fixtures.jar"));
+    if !jar.is_file() {
+        return Err(DriverError::Unavailable {
+            cause: format!("Kafka's plugin for tiered storage is missing ({})", jar.display()),
+            remedy: "run `make harness WORKLOAD=typical-tiered` to download it".into(),
+        });
+    }
+    let mut path = class_path(tools)?;
+    path.push(":");
+    path.push(jar);
+    Ok(path)
+}
+
 /// Returns a description such as `Apache Kafka 4.4.0 on Java 17.0.15`.
 pub(super) fn broker_version() -> String {
     let java = java().and_then(|program| java_version(&program));

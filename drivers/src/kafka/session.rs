@@ -49,6 +49,10 @@ const COMPACTION_PRODUCER: [(&str, &str); 2] = [("enable.idempotence", "true"), 
 /// The topic settings that start compaction. Replaced segments are deleted at once, which shows when it has ended.
 const COMPACTED_TOPIC: [(&str, &str); 2] = [("cleanup.policy", "compact"), ("file.delete.delay.ms", "0")];
 
+/// The topic settings that move all records to the bucket. Both brokers end an idle segment because of its local
+/// retention, so the open segment is offloaded too.
+const TIERED_TOPIC: [(&str, &str); 2] = [("remote.storage.enable", "true"), ("local.retention.ms", "1000")];
+
 /// A member of a consumer group, likewise for every broker. Offsets are committed every 5 s, librdkafka's default.
 const GROUP_MEMBER: [(&str, &str); 4] = [
     ("auto.offset.reset", "earliest"),
@@ -148,6 +152,22 @@ impl KafkaSession {
         config.create().map_err(|error| kafka_error("creating the admin client", &error))
     }
 
+    /// Adds settings to the topics of the setup. `what` describes that in an error.
+    fn alter_topics(&self, what: &str, added: &[(&'static str, &'static str)]) -> Result<(), DriverError> {
+        // The request resets every setting that it does not name.
+        let kept = self.topic_config.iter().map(|(name, value)| (*name, value.as_str()));
+        let settings = kept.chain(added.iter().copied());
+        let changes: Vec<AlterConfig<'_>> = (self.topics.iter())
+            .map(|name| AlterConfig { specifier: ResourceSpecifier::Topic(name), entries: settings.clone().collect() })
+            .collect();
+        let results = block_on(self.admin()?.alter_configs(&changes, &AdminOptions::new()))
+            .map_err(|error| kafka_error(what, &error))?;
+        match results.into_iter().find_map(Result::err) {
+            Some((topic, code)) => Err(DriverError::System(format!("{what} for {topic:?}: {code}"))),
+            None => Ok(()),
+        }
+    }
+
     /// Returns the replica sets that partitions use in turn, leader first. This spreads leaders evenly, which Kafka's
     /// random assignment does not do for a handful of topics.
     fn replica_sets(&self) -> Vec<Vec<i32>> {
@@ -240,17 +260,26 @@ impl Session for KafkaSession {
     }
 
     fn start_compaction(&self) -> Result<(), DriverError> {
-        // The request resets every setting that it does not name.
-        let settings = self.topic_config.iter().map(|(name, value)| (*name, value.as_str())).chain(COMPACTED_TOPIC);
-        let changes: Vec<AlterConfig<'_>> = (self.topics.iter())
-            .map(|name| AlterConfig { specifier: ResourceSpecifier::Topic(name), entries: settings.clone().collect() })
-            .collect();
-        let results = block_on(self.admin()?.alter_configs(&changes, &AdminOptions::new()))
-            .map_err(|error| kafka_error("turning compaction on", &error))?;
-        match results.into_iter().find_map(Result::err) {
-            Some((topic, code)) => Err(DriverError::System(format!("turning compaction on for {topic:?}: {code}"))),
-            None => Ok(()),
+        self.alter_topics("turning compaction on", &COMPACTED_TOPIC)
+    }
+
+    fn move_to_bucket(&self, timeout: Duration) -> Result<(), DriverError> {
+        self.alter_topics("turning tiering on", &TIERED_TOPIC)?;
+        let deadline = Instant::now() + timeout;
+        let client = client(&self.config(&[]), RDKafkaType::RD_KAFKA_CONSUMER, 0)?;
+        for index in 0..self.topics.len() * self.partitions {
+            let (topic, partition) = self.partition(index);
+            let (_, end) = watermarks(&client, (topic, partition))?;
+            while light::earliest_local(&self.endpoint, topic, partition)? < end {
+                if Instant::now() >= deadline {
+                    let problem =
+                        format!("{topic}/{partition} still has records on the broker's disk after {timeout:?}");
+                    return Err(DriverError::System(problem));
+                }
+                std::thread::sleep(Duration::from_millis(100));
+            }
         }
+        Ok(())
     }
 
     fn remove_topics(&self) -> Result<bool, DriverError> {
@@ -402,6 +431,7 @@ pub(super) mod tests {
             retention_bytes: None,
             segment_bytes: None,
             security_dir: None,
+            has_bucket: false,
             usage: Usage::Plain,
         }
     }

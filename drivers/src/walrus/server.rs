@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::cluster::Cluster;
-use crate::process::Launch;
+use crate::process::{Launch, io_error};
 use crate::server_process::ServerProcess;
 use crate::{DriverError, Durability, Server, Setup, Tools};
 
@@ -42,12 +42,18 @@ pub(crate) fn start_alone(
 /// Builds a node's command line, without its ports.
 pub(crate) fn launch(setup: &Setup, node_id: u32) -> Result<Launch, DriverError> {
     let dir = if setup.nodes > 1 { setup.data_dir.join(format!("node{node_id}")) } else { setup.data_dir.clone() };
-    let launch = Launch::new(binary(&setup.tools)?, dir.join("server.log"))
+    let mut launch = Launch::new(binary(&setup.tools)?, dir.join("server.log"))
         .arg("--node-id")
         .arg(node_id.to_string())
         .arg("--data-dir")
         .arg(dir.join("data"))
         .env("RUST_LOG", "warn");
+    if let Some(bucket) = setup.bucket_dir() {
+        let failed = |source| io_error(&format!("creating {}", bucket.display()), source);
+        std::fs::create_dir_all(&bucket).map_err(failed)?;
+        let absolute = bucket.canonicalize().map_err(failed)?;
+        launch = launch.arg("--remote-storage").arg(format!("file://{}", absolute.display()));
+    }
     Ok(flags(setup)?.iter().fold(launch, Launch::arg))
 }
 

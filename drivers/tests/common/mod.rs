@@ -41,6 +41,7 @@ pub fn setup(data_dir: &Path, variant: &[&str]) -> Setup {
         retention_bytes: None,
         segment_bytes: None,
         security_dir: None,
+        has_bucket: false,
         usage: Usage::Plain,
     }
 }

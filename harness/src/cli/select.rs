@@ -107,6 +107,7 @@ fn obstacle(case: &Case) -> Option<&'static str> {
         Kind::Compaction => Some("the harness cannot see when a remote broker has finished compacting"),
         _ if case.durability == Durability::Synced => Some("a Kafka client can neither request nor observe an fsync"),
         _ if case.has_tls => Some("the harness has no certificate or login for a remote broker"),
+        _ if case.has_bucket => Some("the harness cannot give a remote broker a bucket"),
         _ if case.nodes > 1 => Some("its three-node cases would repeat other rows, which all use REPLICAS"),
         _ => None,
     }

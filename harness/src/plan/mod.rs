@@ -76,14 +76,20 @@ pub struct Block {
 
 impl Block {
     /// Returns a key that is equal for the runs that can share a warm broker.
-    pub fn broker<'a>(&self, row: &'a RowName) -> (&'a str, Durability, u32, [bool; 4]) {
+    pub fn broker<'a>(&self, row: &'a RowName) -> (&'a str, Durability, u32, [bool; 5]) {
         let case = &self.case;
         let system = row.system.trim_end_matches("-java");
         (
             system,
             case.durability,
             case.nodes,
-            [row.variant.contains("vanilla"), case.kind == Kind::Failover, case.kind == Kind::Compaction, case.has_tls],
+            [
+                row.variant.contains("vanilla"),
+                case.kind == Kind::Failover,
+                case.kind == Kind::Compaction,
+                case.has_tls,
+                case.has_bucket,
+            ],
         )
     }
 }

@@ -153,10 +153,21 @@ fn the_baseline_profile_runs_no_ceilings() {
 
 #[test]
 fn the_optional_workloads_are_in_the_reference_run_but_not_in_the_default_one() {
-    for (name, cases) in [("transactions", 2), ("compaction", 2), ("quiet-partitions", 2), ("codecs", 4)] {
+    let all = [("transactions", 2), ("compaction", 2), ("quiet-partitions", 2), ("codecs", 4), ("typical-tiered", 1)];
+    for (name, cases) in all {
         let count = |profile| plan(profile, &[], &[]).blocks.iter().filter(|block| block.workload == name).count();
         assert_eq!((count("quick"), count("reference")), (0, cases), "{name}");
     }
+}
+
+#[test]
+fn the_tiered_workload_differs_from_the_local_backlog_only_in_its_bucket() {
+    let plan = plan("quick", &["typical-backlog", "typical-tiered"], &["walrus-kafka", "kafka", "nisshi"]);
+    let [local, tiered] = &plan.blocks[..] else { panic!("{} blocks", plan.blocks.len()) };
+    assert_eq!(Case { has_bucket: true, systems: tiered.case.systems.clone(), ..local.case.clone() }, tiered.case);
+    let systems: Vec<&str> = tiered.rows.iter().map(|row| row.system.as_str()).collect();
+    assert_eq!(systems, ["walrus-kafka", "kafka"], "other systems cannot be given a bucket");
+    assert_ne!(local.broker(&tiered.rows[1]), tiered.broker(&tiered.rows[1]));
 }
 
 #[test]

@@ -15,6 +15,7 @@
 //! partitions = 16           # with keys, lz4, idempotence and retention (default: 1)
 //! groups = 1                # consumer groups that follow the writes (default: none)
 //! tls = true                # with TLS and a login (default: false)
+//! tiered = true             # the backlog is in a bucket; backlog only (default: false)
 //! transactional_ids = 2     # that each producer uses in turn; transactions only (default: 1)
 //! zstd = true               # compressed values that resemble JSON; compaction only (default: false)
 //! codecs = ["gzip"]         # compressed batches of values that resemble JSON (default: none)
@@ -30,7 +31,7 @@ use crate::worker::load::OPEN_LOOP_BYTES_MAX;
 use crate::worker::record::{COMPRESSION_RATIO, JSON_COMPRESSION_RATIO_MAX, RecordBytes};
 
 /// The built-in workloads.
-const TEXTS: [(&str, &str); 17] = [
+const TEXTS: [(&str, &str); 18] = [
     ("writes-burst", include_str!("../../workloads/writes-burst.toml")),
     ("sustained", include_str!("../../workloads/sustained.toml")),
     ("writes-synced", include_str!("../../workloads/writes-synced.toml")),
@@ -39,6 +40,7 @@ const TEXTS: [(&str, &str); 17] = [
     ("typical-backlog", include_str!("../../workloads/typical-backlog.toml")),
     ("typical-replicated", include_str!("../../workloads/typical-replicated.toml")),
     ("typical-tls", include_str!("../../workloads/typical-tls.toml")),
+    ("typical-tiered", include_str!("../../workloads/typical-tiered.toml")),
     ("latency", include_str!("../../workloads/latency.toml")),
     ("read", include_str!("../../workloads/read.toml")),
     ("scaling", include_str!("../../workloads/scaling.toml")),
@@ -126,6 +128,8 @@ pub struct Case {
     pub groups: u32,
     /// Whether clients use TLS and log in.
     pub has_tls: bool,
+    /// Whether the broker has tiered storage, and the backlog is read from its bucket.
+    pub has_bucket: bool,
     /// Bytes to keep per partition. Set by the plan, because it depends on the machine.
     pub retention_bytes: Option<u64>,
     /// Volume of the backlog, if there is one. Set by the plan.
@@ -279,6 +283,7 @@ struct File {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
+#[allow(clippy::struct_excessive_bools)] // They are the keys of the file.
 struct Cases {
     kind: Kind,
     producers: Vec<u32>,
@@ -300,6 +305,8 @@ struct Cases {
     groups: u32,
     #[serde(default)]
     tls: bool,
+    #[serde(default)]
+    tiered: bool,
     #[serde(default = "one")]
     transactional_ids: u32,
     #[serde(default)]
@@ -366,6 +373,7 @@ impl Cases {
                                 partitions: self.partitions,
                                 groups: self.groups,
                                 has_tls: self.tls,
+                                has_bucket: self.tiered,
                                 retention_bytes: None,
                                 backlog_bytes: 0,
                                 usage,

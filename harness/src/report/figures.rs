@@ -38,7 +38,7 @@ impl Figures {
             }
             match case.workload.as_str() {
                 "sustained" => all.latency.extend([Measure::GapMs, Measure::QuietP99Us].into_iter().filter_map(chart)),
-                "typical-backlog" => all.throughput.extend(chart(Measure::DrainPerS)),
+                "typical-backlog" | "typical-tiered" => all.throughput.extend(chart(Measure::DrainPerS)),
                 "transactions" => all.latency.extend(chart(Measure::P99Us).map(|it| with_percentiles(it, view, case))),
                 "compaction" => {
                     let measures = [Measure::CompactedMbPerCpuS, Measure::AddedMemoryMb, Measure::SizeAfterMb];

@@ -19,12 +19,13 @@ const COLUMNS_MAX: usize = 4;
 /// The workloads that can supply a line at a fixed rate, in order of preference.
 const FIXED_RATE: &[&str] = &["typical", "latency", "everyday"];
 const TLS: &[&str] = &["typical-tls"];
+const TIERED: &[&str] = &["typical-tiered"];
 const TRANSACTIONS: &[&str] = &["transactions"];
 const COMPACTION: &[&str] = &["compaction"];
 const QUIET_PARTITIONS: &[&str] = &["quiet-partitions"];
 const CODECS: &[&str] = &["codecs"];
 /// The default run leaves these workloads out, so the scorecard does not list their lines as missing.
-const OPTIONAL: [&[&str]; 5] = [TLS, TRANSACTIONS, COMPACTION, QUIET_PARTITIONS, CODECS];
+const OPTIONAL: [&[&str]; 6] = [TLS, TIERED, TRANSACTIONS, COMPACTION, QUIET_PARTITIONS, CODECS];
 /// The README's lines. They are fixed, so that the choice does not depend on which system wins.
 const HEADLINES: [&str; 5] =
     ["Burst writes", "Sustained writes", "End-to-end p99 latency", "Peak memory", "Restart after a crash"];
@@ -32,7 +33,7 @@ const HEADLINES: [&str; 5] =
 /// A line's label, the workloads that can supply it, the cases that qualify, and the measure.
 type Source = (&'static str, &'static [&'static str], fn(&RowKey) -> bool, Measure);
 
-const SOURCES: [Source; 31] = [
+const SOURCES: [Source; 33] = [
     ("Burst writes", &["writes-burst"], is_closed, Measure::RecordsPerS),
     ("Sustained writes", &["sustained"], is_closed, Measure::RecordsPerS),
     ("Typical workload", &["typical"], is_closed, Measure::RecordsPerS),
@@ -45,6 +46,8 @@ const SOURCES: [Source; 31] = [
     ("Broker CPU over TLS", TLS, is_closed, Measure::CpuPerMillion),
     ("Peak memory", FIXED_RATE, |case| case.offered_per_s > 0, Measure::MemoryMb),
     ("Failover time", &["failover"], |_| true, Measure::GapMs),
+    ("Catching up from the bucket", TIERED, |_| true, Measure::DrainPerS),
+    ("p99 latency beside catching up", TIERED, |_| true, Measure::P99Us),
     ("Transactions", TRANSACTIONS, |case| case.phase.is_empty(), Measure::CommitsPerS),
     ("Transactions, two ids each", TRANSACTIONS, |case| case.phase == ALTERNATING, Measure::CommitsPerS),
     ("Commit p99 latency, two ids", TRANSACTIONS, |case| case.phase == ALTERNATING, Measure::P99Us),

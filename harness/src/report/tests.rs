@@ -155,6 +155,18 @@ fn tls_follows_plaintext_and_is_never_listed_as_missing() {
 }
 
 #[test]
+fn catching_up_from_the_bucket_is_shown_with_the_latency_beside_it() {
+    let mut f = fixture::full();
+    assert!(!card(&f).missing.iter().any(|label| label.contains("atching up")));
+    for (system, drained_per_s, p99_us) in [("walrus-kafka", 600e3, 30e3), ("kafka", 300e3, 20e3)] {
+        let row = tail_row("typical-tiered", system, "tuned", 20e3, p99_us);
+        f.add(&row, |row| row.add_flag(&format!("drain_per_s={drained_per_s}")));
+    }
+    assert_eq!(ratio(&line(&f, "Catching up from the bucket")).as_deref(), Some("2.00 better"));
+    assert_eq!(ratio(&line(&f, "p99 latency beside catching up")).as_deref(), Some("1.50 worse"));
+}
+
+#[test]
 fn the_overview_folds_optional_workloads_unless_the_run_has_no_others() {
     for (mut f, is_folded) in [(fixture::full(), true), (Fixture::default(), false)] {
         for (system, per_s) in [("walrus-kafka", 60e3), ("kafka", 120e3)] {

@@ -45,6 +45,7 @@ pub(crate) fn workload(workload: &str) -> (&str, &'static str) {
         "typical" => ("Typical workload", "16 partitions, keys, lz4, idempotence, retention and a consumer group."),
         "typical-fanout" => ("Typical with fan-out", "Ten consumer groups read every record."),
         "typical-backlog" => ("Typical with a backlog", "A consumer group drains a backlog beside the writes."),
+        "typical-tiered" => ("Typical with a bucket", "Consumers catch up from tiered storage beside the writes."),
         "typical-replicated" => ("Typical workload", "The typical workload with replicated partitions."),
         "typical-tls" => ("Typical workload over TLS", "The typical workload with TLS 1.3, AES-256-GCM and SCRAM."),
         "latency" => ("Fixed rate", "Records are sent on a fixed schedule."),

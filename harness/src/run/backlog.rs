@@ -1,5 +1,7 @@
 //! The backlog of `typical-backlog`: a second topic that is written and verified beforehand, and then read from the
-//! device beside the measured load.
+//! device beside the measured load. In `typical-tiered` it is first moved to the broker's bucket.
+
+use std::time::Duration;
 
 use walrus_drivers::Setup;
 
@@ -9,6 +11,9 @@ use crate::error::RunError;
 use crate::results::csv::SummaryRow;
 use crate::worker::process::Worker;
 use crate::worker::protocol::{Drained, Event, Job, Load, Spec};
+
+/// Time limit for moving the backlog to the bucket. A slow disk needs minutes for its gigabytes.
+const OFFLOAD_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// A stored backlog, with a reader that is connected to every partition.
 pub(super) struct Backlog<'a> {
@@ -32,6 +37,12 @@ impl<'a> Backlog<'a> {
         writer.send("go")?;
         let Drained { acked_sets, records, .. } = drained(&writer)?;
         drop(writer);
+
+        // This precedes the verification, which then checks what the bucket returns, and warms a JVM up for that.
+        if case.has_bucket {
+            let offloader = spawn(Job::Offload { timeout: OFFLOAD_TIMEOUT })?;
+            offloader.receive(OFFLOAD_TIMEOUT + WORKER_TIMEOUT, "moving the backlog to the bucket")?;
+        }
 
         let verifier = spawn(Job::Verify { acked_sets, threads: run.env.cores, kept_min: None })?;
         let Event::Verified { verification, .. } = verifier.receive(4 * WORKER_TIMEOUT, "verifying the backlog")?

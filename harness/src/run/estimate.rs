@@ -130,7 +130,8 @@ pub fn of_row(plan: &Plan, block: &Block, row: &RowName) -> Estimate {
         _ => 1.0,
     };
     let read_s = reads * (0.5 + (bytes.min(kept.unwrap_or(bytes)) + backlog) / READ_BYTES_PER_S);
-    let written_bytes = (bytes + backlog) * compressed * model.amplification;
+    let offloaded = if case.has_bucket { backlog } else { 0.0 };
+    let written_bytes = (bytes + backlog + offloaded) * compressed * model.amplification;
     let writeback_s = written_bytes.min(CACHE_BYTES) / DEVICE_BYTES_PER_S / 2.0;
     let load_warm_up_s = if is_jvm(row) { warm_up.likely_s() / f64::from(block.repeats) } else { 0.0 };
     let warming_s = page_cache_bytes(case, &load) as f64 / WARMED_BYTES_PER_S + load_warm_up_s;
@@ -224,7 +225,7 @@ mod tests {
         assert!(quick.seconds < 900.0, "{} s", quick.seconds);
         assert!(quick.written_bytes > 1e9);
         assert!(estimate("smoke").seconds < 600.0, "{} s", estimate("smoke").seconds);
-        assert!(estimate("reference").seconds < 6600.0, "{} s", estimate("reference").seconds);
+        assert!(estimate("reference").seconds < 6900.0, "{} s", estimate("reference").seconds);
     }
 
     #[test]

@@ -22,6 +22,7 @@ pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {
     words.extend((task.case.nodes > 1).then(|| "cluster".to_owned()));
     words.extend(matches!(task.case.kind, Kind::ReadCold | Kind::ReadWarm).then(|| "read".to_owned()));
     words.extend((task.case.kind == Kind::Compaction).then(|| "compaction".to_owned()));
+    words.extend(task.case.has_bucket.then(|| "tiered".to_owned()));
     let dir = env.tools.systems_dir.as_deref();
     let mut settings = match best_raw {
         Some(table) => table.clone(),
@@ -48,6 +49,7 @@ pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {
         retention_bytes: task.case.retention_bytes,
         segment_bytes: task.case.segment_bytes(),
         security_dir: task.case.has_tls.then(|| env.bench_dir.join("security")),
+        has_bucket: task.case.has_bucket,
         usage: task.case.usage,
     })
 }

@@ -100,6 +100,7 @@ fn setup(env: &Env, system: &str, trial: Trial, dir: &Path) -> Result<Setup, Run
         retention_bytes: None,
         segment_bytes: None,
         security_dir: None,
+        has_bucket: false,
         usage: Usage::Plain,
     })
 }

@@ -155,6 +155,11 @@ fn run_job(spec: &Spec, session: &dyn Session, opening: Instant) -> Result<(), W
             }
             settle(session)
         }
+        Job::Offload { timeout } => {
+            let started = Instant::now();
+            session.move_to_bucket(*timeout)?;
+            Ok(send_event(&Event::Settled { seconds: started.elapsed().as_secs_f64() })?)
+        }
         Job::Remove => {
             let started = Instant::now();
             if !session.remove_topics()? {

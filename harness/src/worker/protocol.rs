@@ -1,6 +1,7 @@
 //! The messages between the harness and its workers. [`crate::worker`] describes the protocol.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use walrus_drivers::{Deployment, Setup};
@@ -49,6 +50,11 @@ pub enum Job {
     },
     /// After `go`, turn compaction on for the topics of the setup.
     Compact,
+    /// Move all records of the setup's topics to the broker's bucket.
+    Offload {
+        /// How long the broker may take.
+        timeout: Duration,
+    },
     /// Remove the topics of the setup from the running server.
     Remove,
     /// After a crash, write one record to each topic and verify the surviving records.
@@ -117,7 +123,7 @@ pub enum Event {
     Ramped,
     /// The last acknowledgement has arrived (or the last record was read).
     Drained(Box<Drained>),
-    /// The response to `settle`, and the end of a `compact` or `remove` job.
+    /// The response to `settle`, and the end of a `compact`, `offload` or `remove` job.
     Settled {
         /// Seconds that it took.
         seconds: f64,

@@ -85,7 +85,8 @@ impl<'a> Link<'a> {
     }
 }
 
-fn call<T>(
+/// Sends a request and waits for the response, without retries.
+pub(super) fn call<T>(
     socket: &mut Socket,
     request: &[u8],
     parse: impl Fn(Reader<'_>) -> Result<T, Failure>,

@@ -8,6 +8,7 @@
 //! link.rs  the connection to a topic's leader     producer.rs  idempotent, pipelined `Produce`
 //! wire.rs  the protocol's primitive types         consumer.rs  `ListOffsets` and `Fetch`
 //! codecs.rs  checks the codec of batches that librdkafka wrote
+//! tiering.rs  asks which records are still on the broker's disk
 //! ```
 //! The messages are specified at <https://kafka.apache.org/protocol>.
 
@@ -15,6 +16,7 @@ mod codecs;
 mod consumer;
 mod link;
 mod producer;
+mod tiering;
 mod wire;
 
 use std::time::Duration;
@@ -22,6 +24,7 @@ use std::time::Duration;
 pub(super) use self::codecs::count_compressed;
 pub(super) use self::consumer::LightConsumer;
 pub(super) use self::producer::LightProducer;
+pub(super) use self::tiering::earliest_local;
 
 /// The client's settings.
 #[derive(Debug, Clone, Copy)]
