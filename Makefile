@@ -142,12 +142,19 @@ test: ## Run the quick unit tests and single-node tests (needs only Rust)
 	$(ENGINE_TESTS)
 
 # `make test` skips the tests marked `#[ignore = "slow"]`, and the programs with `test = false` in engine/Cargo.toml.
-test-slow: ## Run the slow and multi-node tests, the simulation and the small TLA+ models (needs Python 3.11 and Java)
+test-slow: seaweedfs ## Run the slow and multi-node tests, the simulation and the small TLA+ models (needs Python 3.11, Java, micromamba)
 	$(ENGINE_TESTS) --lib --test broker --test clients -- --ignored
 	$(ENGINE_TESTS) --test metadata --test cluster
 	@$(MAKE) --no-print-directory test-sim
 	@if python3 -c 'import tomllib' 2> /dev/null; then $(MAKE) --no-print-directory test-tla; \
 	else echo "SKIPPED: the TLA+ specifications need Python 3.11"; fi
+
+.PHONY: test-tiering seaweedfs
+test-tiering: seaweedfs ## Run only the tests of tiered storage, against a real S3 server (needs micromamba)
+	$(ENGINE_TESTS) --test cluster tiering::
+
+seaweedfs:
+	@scripts/install-seaweedfs.sh
 
 # The simulated disk resolves file names through /proc.
 test-sim:

@@ -18,3 +18,4 @@ mod replication;
 mod security;
 mod soak;
 mod status;
+mod tiering;

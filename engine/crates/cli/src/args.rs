@@ -35,7 +35,7 @@ Examples:
   walrus-cli cluster status
 
 Exit codes: 0 success, 1 failure, 2 usage error, 3 `get` or a search found no record,
-4 the cluster is degraded, 5 it is unavailable, 6 a backup omits deleted records.";
+4 the cluster is degraded, 5 it is unavailable, 6 a backup or a read from a bucket omits records.";
 
 /// Command-line client for Walrus. Without a command, it opens an interactive shell.
 #[derive(Debug, Parser)]

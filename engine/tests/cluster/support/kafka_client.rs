@@ -8,7 +8,7 @@ use bytes::Bytes;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::fetch_response::PartitionData;
 use kafka_protocol::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
-use kafka_protocol::messages::{FetchRequest, GroupId, OffsetCommitRequest};
+use kafka_protocol::messages::{FetchRequest, GroupId, OffsetCommitRequest, TransactionalId};
 use kafka_protocol::protocol::StrBytes;
 use kafka_protocol::records::RecordBatchDecoder;
 use walrus_testkit::WAIT_TIMEOUT;
@@ -43,7 +43,12 @@ impl KafkaClient {
 
     /// Appends a batch and returns its base offset.
     pub fn produce(&mut self, batch: Bytes) -> Option<u64> {
-        let request = produce_request(&self.topic, batch, -1);
+        self.produce_in(None, batch)
+    }
+
+    /// Like [`KafkaClient::produce`], with the transactional id of a transactional batch.
+    pub fn produce_in(&mut self, transactional_id: Option<TransactionalId>, batch: Bytes) -> Option<u64> {
+        let request = produce_request(&self.topic, batch, -1).with_transactional_id(transactional_id);
         let response =
             block_on(self.leader().try_call(&request, 7, |it| it.responses[0].partition_responses[0].error_code))?;
         Some(response.responses[0].partition_responses[0].base_offset as u64)

@@ -9,6 +9,7 @@ use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 
 use super::consumer::{Consumer, Options};
 use super::offsets::{self, Committed, Offsets};
+use super::origin::Origin;
 use super::printer::Printer;
 use super::reader::{ENDLESS, Ranges, all_partitions, stored_ranges};
 use crate::args::ShellLine;
@@ -87,8 +88,8 @@ impl ConsumerArgs {
                 reads_new_partitions: true,
             };
             let printer = Printer::like_kafka(&self.topic, output, separator);
-            let mut consumer = Consumer::new(&session, topic, printer, options);
-            consumer.print_ranges(&mut cluster, ranges)?;
+            let mut consumer = Consumer::new(&session, Origin::Cluster(Box::new(cluster), topic), printer, options);
+            consumer.print_ranges(ranges)?;
             count = consumer.printed();
         }
         output.note(&format!("Processed a total of {count} messages"));

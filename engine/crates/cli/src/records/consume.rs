@@ -2,13 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::sync::Arc;
 
 use walrus_common::records::kafka::Filter;
 
 use super::consumer::{Consumer, Options};
-use super::offsets;
+use super::origin::Origin;
 use super::printer::Printer;
-use super::reader::{ENDLESS, Ranges, all_partitions, stored_ranges};
+use super::reader::{ENDLESS, Ranges};
+use super::remote::Catalog;
 use crate::failure::Failure;
 use crate::kafka::Cluster;
 use crate::output::count;
@@ -19,7 +21,8 @@ const EXAMPLES: &str = "\
 Examples:
   walrus-cli consume orders --last 10 --follow
   walrus-cli consume orders --key order-17 --last 1
-  walrus-cli consume orders --grep timeout --since 2h --until 1h";
+  walrus-cli consume orders --grep timeout --since 2h --until 1h
+  walrus-cli consume orders --remote s3://bucket/prefix --since 2026-03-01";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -59,6 +62,9 @@ pub(crate) struct ConsumeArgs {
     /// Print time, partition, offset, key and headers even into a pipe, which otherwise gets only the values
     #[arg(long, short, conflicts_with_all = ["json", "raw"])]
     verbose: bool,
+    /// Read the offloaded records from a bucket, without a cluster; give the value of its --remote-storage
+    #[arg(long, value_name = "URL", conflicts_with_all = ["group", "follow"])]
+    remote: Option<String>,
     #[command(flatten)]
     _defaults: Defaults,
 }
@@ -97,13 +103,33 @@ impl ConsumeArgs {
         if self.since.zip(self.until).is_some_and(|(since, until)| until <= since) {
             return Err(Failure::Usage("--until must be later than --since, as in --since 2h --until 1h".into()));
         }
-        let mut cluster = Cluster::connect(&session.config)?;
-        let topic = cluster.topic(&self.topic)?;
-        let partitions = if self.partition.is_empty() { all_partitions(&topic) } else { self.partition.clone() };
-        let mut ranges = stored_ranges(&mut cluster, &self.topic, &partitions)?;
-        self.seek(&mut cluster, &partitions, &mut ranges)?;
+        let Some(url) = &self.remote else {
+            let mut cluster = Cluster::connect(&session.config)?;
+            let topic = cluster.topic(&self.topic)?;
+            return self.print(session, Origin::Cluster(Box::new(cluster), topic));
+        };
+        let topic = Catalog::open(url)?.select(std::slice::from_ref(&self.topic), &session.output)?.remove(0);
+        let origin = Origin::Bucket(Arc::clone(&topic));
+        let partitions = self.partitions(&origin);
+        topic.warn(&partitions, &session.output)?;
+        let printed = self.print(session, origin);
+        topic.warn_of_unfinished(&session.output);
+        match printed {
+            Ok(()) | Err(Failure::NoRecord) if topic.has_fallback(&partitions) => Err(Failure::OlderManifest),
+            printed => printed,
+        }
+    }
+
+    fn partitions(&self, origin: &Origin) -> Vec<i32> {
+        if self.partition.is_empty() { origin.partitions() } else { self.partition.clone() }
+    }
+
+    fn print(&self, session: &Session, mut origin: Origin) -> Result<(), Failure> {
+        let partitions = self.partitions(&origin);
+        let mut ranges = origin.ranges(&partitions)?;
+        self.seek(&mut origin, &partitions, &mut ranges)?;
         if let Some(time_ms) = self.until {
-            for (partition, end) in partitions.iter().zip(cluster.offsets(&self.topic, &partitions, time_ms)?) {
+            for (partition, end) in partitions.iter().zip(origin.offsets_at(&partitions, time_ms)?) {
                 ranges.entry(*partition).and_modify(|range| range.end = range.end.min(end));
             }
         }
@@ -116,7 +142,7 @@ impl ConsumeArgs {
             reads_new_partitions: self.follow && self.partition.is_empty(),
         };
         let printer = Printer::new(&self.topic, &session.output, self.verbose);
-        let mut consumer = Consumer::new(session, topic, printer, options);
+        let mut consumer = Consumer::new(session, origin, printer, options);
         if let Some(last) = self.last {
             consumer.print_last(last, &ranges)?;
             ranges.values_mut().for_each(|range| range.start = range.end);
@@ -124,7 +150,7 @@ impl ConsumeArgs {
         if self.follow {
             ranges.values_mut().for_each(|range| range.end = ENDLESS);
         }
-        consumer.print_ranges(&mut cluster, ranges)?;
+        consumer.print_ranges(ranges)?;
         if self.is_search() && consumer.printed() == 0 && !consumer.should_stop() {
             let hint = if text.is_some() { "; --grep takes plain text, and case matters" } else { "" };
             session.output.note(&format!("searched {}{hint}", count(consumer.skipped(), "record")));
@@ -138,10 +164,10 @@ impl ConsumeArgs {
     }
 
     /// Moves the start of each range to where `--since`, `--offset` or `--group` says.
-    fn seek(&self, cluster: &mut Cluster, partitions: &[i32], ranges: &mut Ranges) -> Result<(), Failure> {
+    fn seek(&self, origin: &mut Origin, partitions: &[i32], ranges: &mut Ranges) -> Result<(), Failure> {
         let mut starts = BTreeMap::new();
         if let Some(time_ms) = self.since {
-            starts.extend(partitions.iter().copied().zip(cluster.offsets(&self.topic, partitions, time_ms)?));
+            starts.extend(partitions.iter().copied().zip(origin.offsets_at(partitions, time_ms)?));
         } else if let Some(Start::BeforeEnd(back)) = self.offset {
             starts.extend(ranges.iter().map(|(&partition, range)| (partition, range.start.max(range.end - back))));
         } else if let Some(Start::At(offset)) = self.offset {
@@ -154,8 +180,7 @@ impl ConsumeArgs {
             }
             starts.extend(ranges.iter().map(|(&partition, range)| (partition, offset.min(range.end))));
         } else if let Some(group) = &self.group {
-            offsets::require_idle(cluster, group)?;
-            let committed = offsets::fetch(cluster, group)?.remove(&self.topic).unwrap_or_default();
+            let committed = origin.committed(group)?;
             starts.extend(committed.into_iter().map(|(partition, committed)| (partition, committed.offset)));
         }
         for (partition, range) in ranges {

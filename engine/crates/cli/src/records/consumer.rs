@@ -5,14 +5,13 @@ use std::io::{self, Write};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use walrus_common::records::kafka::Filter;
 
-use super::offsets::{self, Committed, Offsets};
+use super::offsets::{Committed, Offsets};
+use super::origin::Origin;
 use super::printer::Printer;
-use super::reader::{ChunkDecoder, Event, Ranges, Reader};
+use super::reader::{ChunkDecoder, Event, Ranges};
 use crate::failure::Failure;
-use crate::kafka::{Cluster, name_of};
 use crate::output::is_stdout_closed;
 use crate::session::Session;
 
@@ -31,7 +30,7 @@ pub(super) struct Options<'a> {
 
 pub(super) struct Consumer<'a> {
     session: &'a Session,
-    topic: MetadataResponseTopic,
+    origin: Origin,
     printer: Printer<'a>,
     options: Options<'a>,
     decoder: ChunkDecoder,
@@ -41,14 +40,9 @@ pub(super) struct Consumer<'a> {
 }
 
 impl<'a> Consumer<'a> {
-    pub(super) fn new(
-        session: &'a Session,
-        topic: MetadataResponseTopic,
-        printer: Printer<'a>,
-        options: Options<'a>,
-    ) -> Self {
+    pub(super) fn new(session: &'a Session, origin: Origin, printer: Printer<'a>, options: Options<'a>) -> Self {
         let left = options.records_max.unwrap_or(u64::MAX);
-        Consumer { session, topic, printer, options, decoder: ChunkDecoder::new(), skipped: 0, left }
+        Consumer { session, origin, printer, options, decoder: ChunkDecoder::new(), skipped: 0, left }
     }
 
     pub(super) fn printed(&self) -> u64 {
@@ -64,8 +58,8 @@ impl<'a> Consumer<'a> {
         self.left == 0 || self.session.interrupted.load(Ordering::Relaxed)
     }
 
-    pub(super) fn print_ranges(&mut self, cluster: &mut Cluster, ranges: Ranges) -> Result<(), Failure> {
-        let reader = Reader::start(&self.session.config, &self.topic, ranges, self.options.reads_new_partitions);
+    pub(super) fn print_ranges(&mut self, ranges: Ranges) -> Result<(), Failure> {
+        let reader = self.origin.read(&self.session.config, ranges, self.options.reads_new_partitions);
         let mut stdout = io::stdout().lock();
         let mut out = Vec::new();
         let idle_timeout = self.options.idle_timeout.unwrap_or(Duration::MAX);
@@ -124,7 +118,7 @@ impl<'a> Consumer<'a> {
             stdout.flush()?;
             out.clear();
             if let Some(group) = self.options.group {
-                offsets::commit(cluster, group, name_of(&self.topic), &printed)?;
+                self.origin.commit(group, &printed)?;
             }
             formatted?;
             idle_since = Instant::now();
@@ -163,7 +157,7 @@ impl<'a> Consumer<'a> {
 
     /// Returns the newest `count` records of `ranges` as they are printed, and how many records each partition had.
     fn read_newest(&mut self, count: usize, ranges: Ranges) -> Result<(Newest, BTreeMap<i32, usize>), Failure> {
-        let reader = Reader::start(&self.session.config, &self.topic, ranges, false);
+        let reader = self.origin.read(&self.session.config, ranges, false);
         let (mut newest, mut found, mut times) = (Newest::new(), BTreeMap::new(), BTreeMap::new());
         while let Some(event) = reader.next_event()?.filter(|_| !self.should_stop()) {
             let Event::Chunks(chunks) = event else { continue };

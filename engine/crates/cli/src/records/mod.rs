@@ -1,4 +1,5 @@
-//! The commands that move records over the Kafka protocol: `produce`, `consume`, `topic backup` and `topic restore`.
+//! The commands that move records over the Kafka protocol, or from a bucket: `produce`, `consume`, `topic backup` and
+//! `topic restore`.
 
 mod backup;
 pub(crate) mod console_scripts;
@@ -8,9 +9,11 @@ mod destination;
 mod input;
 mod mirror;
 mod offsets;
+mod origin;
 mod printer;
 mod produce;
 mod reader;
+mod remote;
 mod writer;
 
 pub(crate) use backup::{BackupArgs, RestoreArgs};

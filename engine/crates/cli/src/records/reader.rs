@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
@@ -14,6 +15,7 @@ use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use walrus_client::ClientConfig;
 use walrus_common::records::kafka::{Decoder, DecoderLimits, Header, RecordView, batches, has_checksum, views};
 
+use super::remote::RemoteTopic;
 use crate::failure::Failure;
 use crate::kafka::{Backoff, Cluster, EARLIEST, KafkaError, LATEST, READ_COMMITTED, To, check, name_of, topic_name};
 
@@ -140,6 +142,20 @@ impl Reader {
                 }
                 .run(config.request_timeout)
             });
+            let _ = events.send(result.map(|()| None));
+        });
+        Reader(receiver)
+    }
+
+    /// Starts to read from a bucket, one partition after the other.
+    pub(super) fn start_remote(topic: Arc<RemoteTopic>, ranges: Ranges) -> Self {
+        let (events, receiver) = sync_channel(QUEUE_LENGTH);
+        std::thread::spawn(move || {
+            let send = |chunk| {
+                let sent = events.send(Ok(Some(Event::Chunks(vec![chunk]))));
+                sent.map(|()| true).map_err(|_| Failure::Cancelled)
+            };
+            let result = ranges.into_iter().try_for_each(|(partition, offsets)| topic.read(partition, offsets, send));
             let _ = events.send(result.map(|()| None));
         });
         Reader(receiver)

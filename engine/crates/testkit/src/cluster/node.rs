@@ -43,6 +43,8 @@ pub struct Node {
     pub binary: PathBuf,
     /// Flags for the next start.
     pub flags: Vec<String>,
+    /// Environment variables for the next start.
+    pub variables: Vec<(String, String)>,
     /// `RUST_LOG` for the next start.
     pub log_filter: String,
 }
@@ -64,6 +66,7 @@ impl Node {
             security_dir: None,
             binary: binary(),
             flags,
+            variables: Vec::new(),
             log_filter,
         }
     }
@@ -131,6 +134,7 @@ impl Node {
             command.args(["--join", &join.join(",")]);
         }
         command.args(&self.flags).env("NO_COLOR", "1").env("RUST_LOG", &self.log_filter).stderr(log);
+        command.envs(self.variables.iter().cloned());
         if let Some(machine) = &self.machine {
             machine.host(&mut command);
         }

@@ -43,7 +43,7 @@ pub(crate) enum TopicCommand {
     Trim(trim::TrimArgs),
     /// Copy topics, with their settings and their groups' offsets, to a directory
     Backup(BackupArgs),
-    /// Create topics from a backup, or resume an interrupted restore
+    /// Create topics from a backup or a bucket, or resume an interrupted restore
     Restore(RestoreArgs),
 }
 

@@ -182,6 +182,25 @@ fn describe(
         )));
     }
     let mut settings = settings::overrides(cluster, name)?;
+    let register = register_pairs(&config, &mut settings);
+    let indexes = all_partitions(&topic);
+    let starts = cluster.offsets(name, &indexes, EARLIEST)?;
+    let ends = cluster.offsets(name, &indexes, LATEST)?;
+    let ranges = starts.into_iter().zip(ends).map(|(start, end)| start..end);
+    groups.values_mut().for_each(|offsets| offsets.retain(|partition, _| (*partition as usize) < indexes.len()));
+    Ok(Topic {
+        name: name.into(),
+        id: topic.topic_id.to_string(),
+        register,
+        settings,
+        groups,
+        partitions: ranges.map(|offsets| Partition { offsets, file: Summary::default() }).collect(),
+    })
+}
+
+/// Returns the settings that Kafka has no names for, as in `REGISTER`. Moves a `segment.bytes` that Kafka would reject
+/// from `settings` to them.
+pub(super) fn register_pairs(config: &TopicConfig, settings: &mut BTreeMap<String, String>) -> String {
     let segment_bytes = settings.get("segment.bytes").and_then(|bytes| bytes.parse().ok());
     let segment_bytes = segment_bytes.filter(|&bytes| bytes < KAFKA_SEGMENT_BYTES_MIN);
     if segment_bytes.is_some() {
@@ -196,19 +215,7 @@ fn describe(
         segment_bytes,
         ..TopicSettings::default()
     };
-    let indexes = all_partitions(&topic);
-    let starts = cluster.offsets(name, &indexes, EARLIEST)?;
-    let ends = cluster.offsets(name, &indexes, LATEST)?;
-    let ranges = starts.into_iter().zip(ends).map(|(start, end)| start..end);
-    groups.values_mut().for_each(|offsets| offsets.retain(|partition, _| (*partition as usize) < indexes.len()));
-    Ok(Topic {
-        name: name.into(),
-        id: topic.topic_id.to_string(),
-        register: register.to_string().trim().into(),
-        settings,
-        groups,
-        partitions: ranges.map(|offsets| Partition { offsets, file: Summary::default() }).collect(),
-    })
+    register.to_string().trim().into()
 }
 
 /// Summarizes the files of earlier runs, and returns the offsets that are still missing. Returns `None` if some are

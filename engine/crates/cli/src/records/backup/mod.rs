@@ -2,7 +2,9 @@
 
 mod create;
 mod files;
+mod from_bucket;
 mod manifest;
+mod pace;
 mod restore;
 mod stable;
 mod target;

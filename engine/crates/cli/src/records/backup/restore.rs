@@ -10,7 +10,7 @@ use walrus_common::records::kafka::batches;
 
 use super::manifest::{COMPLETE, INCOMPLETE, Manifest, Topic};
 use super::target::Target;
-use super::{Progress, corrupt, files};
+use super::{Progress, corrupt, files, from_bucket};
 use crate::failure::Failure;
 use crate::output;
 use crate::records::destination::Destination;
@@ -20,28 +20,34 @@ use crate::units::{now_ms, show_time};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct RestoreArgs {
-    /// The topics to restore; by default, all in the backup
+    /// The topics to restore; by default, all in the backup or the bucket
     #[arg(value_name = "TOPIC")]
-    topics: Vec<String>,
+    pub(super) topics: Vec<String>,
     /// The directory of a complete backup
-    #[arg(long, value_name = "DIR")]
-    from: PathBuf,
+    #[arg(long, value_name = "DIR", required_unless_present = "remote")]
+    from: Option<PathBuf>,
+    /// The bucket of tiered storage: the old cluster's --remote-storage, or that followed by its cluster id
+    #[arg(long, value_name = "URL", conflicts_with_all = ["from", "no_groups"])]
+    remote: Option<String>,
+    /// With --remote: how many offsets new records skip, because the old cluster may have used them; by default 10^9
+    #[arg(long, value_name = "N", conflicts_with_all = ["from", "check"])]
+    pub(super) skip_offsets: Option<u32>,
     /// Restore a single topic under this name
     #[arg(long = "as", value_name = "NAME")]
-    rename: Option<String>,
+    pub(super) rename: Option<String>,
     /// Required if a topic's retention would delete restored records at once
     #[arg(long, value_enum)]
-    retention: Option<Retention>,
+    pub(super) retention: Option<Retention>,
     /// Do not restore the offsets of consumer groups
     #[arg(long)]
     no_groups: bool,
-    /// Only check that the backup is complete and intact; needs no cluster
+    /// Only check that the backup or the bucket is complete and intact; needs no cluster
     #[arg(long, conflicts_with_all = ["rename", "retention", "no_groups"])]
-    check: bool,
+    pub(super) check: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Retention {
+pub(super) enum Retention {
     /// Restore the retention settings, even if they delete records.
     Original,
     /// Restore the topics without retention limits.
@@ -50,8 +56,24 @@ enum Retention {
 
 impl RestoreArgs {
     pub(crate) fn run(&self, session: &mut Session) -> Result<(), Failure> {
-        let manifest = self.load()?;
-        let topics = self.select(&manifest)?;
+        match (&self.from, &self.remote) {
+            (Some(dir), _) => self.restore_backup(session, dir),
+            (None, Some(url)) => from_bucket::restore(self, session, url),
+            (None, None) => unreachable!("--from is required without --remote"),
+        }
+    }
+
+    /// Fails if `--as` is given for other than one topic.
+    pub(super) fn check_rename(&self, topics: usize) -> Result<(), Failure> {
+        if self.rename.is_some() && topics != 1 {
+            return Err(Failure::Usage("--as applies to a single topic; name the topic to restore".into()));
+        }
+        Ok(())
+    }
+
+    fn restore_backup(&self, session: &Session, dir: &Path) -> Result<(), Failure> {
+        let manifest = load(dir)?;
+        let topics = self.select(dir, &manifest)?;
         topics.iter().filter_map(|topic| topic.warning()).for_each(|warning| session.output.note(&warning));
         let records: u64 = topics.iter().map(|topic| topic.records()).sum();
         let contents =
@@ -62,7 +84,7 @@ impl RestoreArgs {
             let progress = Progress::new(session, "Checking", records);
             for topic in topics {
                 for index in 0..topic.partitions.len() {
-                    read_partition(&self.from, topic, index, |_, records| progress.advance(records))?;
+                    read_partition(dir, topic, index, |_, records| progress.advance(records))?;
                 }
             }
             drop(progress);
@@ -72,7 +94,7 @@ impl RestoreArgs {
 
         let mut destination = Destination::connect(&session.config)?;
         let progress = Progress::new(session, "Checking", records);
-        let targets = topics.iter().map(|topic| self.prepare(&mut destination, &manifest, topic, &progress));
+        let targets = topics.iter().map(|topic| self.prepare(&mut destination, dir, &manifest, topic, &progress));
         let targets = targets.collect::<Result<Vec<_>, _>>()?;
         drop(progress);
         let unfinished = |failure| {
@@ -84,7 +106,7 @@ impl RestoreArgs {
         let progress = Progress::new(session, "Restoring", records);
         let mut present = 0;
         for (target, mirror) in targets.iter().zip(mirrors) {
-            present += target.restore(&mut destination, mirror, &self.from, &progress).map_err(unfinished)?;
+            present += target.restore(&mut destination, mirror, dir, &progress).map_err(unfinished)?;
         }
         drop(progress);
         if present > 0 {
@@ -94,20 +116,9 @@ impl RestoreArgs {
         Ok(session.output.done(fields, &format!("restored {contents}"))?)
     }
 
-    fn load(&self) -> Result<Manifest, Failure> {
-        Manifest::load(&self.from, COMPLETE)?.ok_or_else(|| {
-            let dir = self.from.display();
-            Failure::Refused(if self.from.join(INCOMPLETE).exists() {
-                format!("the backup in {dir} is incomplete; run its `topic backup` command again to finish it")
-            } else {
-                format!("{dir} has no {COMPLETE}; give --from the directory that `topic backup` wrote")
-            })
-        })
-    }
-
-    fn select<'a>(&self, manifest: &'a Manifest) -> Result<Vec<&'a Topic>, Failure> {
+    fn select<'a>(&self, dir: &Path, manifest: &'a Manifest) -> Result<Vec<&'a Topic>, Failure> {
         if let Some(name) = self.topics.iter().find(|name| manifest.topics.iter().all(|topic| topic.name != **name)) {
-            let listing = self.from.join("topics");
+            let listing = dir.join("topics");
             return Err(Failure::Usage(format!(
                 "the backup has no topic `{name}`; {} lists its topics",
                 listing.display()
@@ -115,9 +126,7 @@ impl RestoreArgs {
         }
         let is_selected = |topic: &&Topic| self.topics.is_empty() || self.topics.contains(&topic.name);
         let topics: Vec<_> = manifest.topics.iter().filter(is_selected).collect();
-        if self.rename.is_some() && topics.len() != 1 {
-            return Err(Failure::Usage("--as applies to a single topic; name the topic to restore".into()));
-        }
+        self.check_rename(topics.len())?;
         Ok(topics)
     }
 
@@ -125,6 +134,7 @@ impl RestoreArgs {
     fn prepare<'a>(
         &'a self,
         destination: &mut Destination,
+        dir: &Path,
         manifest: &Manifest,
         topic: &'a Topic,
         progress: &Progress<'_>,
@@ -140,7 +150,7 @@ impl RestoreArgs {
         for (index, partition) in topic.partitions.iter().enumerate() {
             // Retention may have moved the start while the backup ran.
             let mut start = partition.offsets.end;
-            read_partition(&self.from, topic, index, |chunk, records| {
+            read_partition(dir, topic, index, |chunk, records| {
                 let times = batches(&chunk.batches).map(|(header, _)| header.times.about_ms());
                 oldest_ms = times.filter(|&time_ms| time_ms >= 0).fold(oldest_ms, i64::min);
                 start = start.min(chunk.offsets.start);
@@ -151,14 +161,30 @@ impl RestoreArgs {
         let source = format!("backup {} of topic {}", manifest.started_ms, topic.id);
         let target = Target::inspect(destination, name, source, topic, ranges, settings, !self.no_groups)?;
         if let Some(limit) = exceeded_retention(topic, oldest_ms).filter(|_| self.retention.is_none()) {
-            return Err(Failure::Refused(format!(
-                "`{}` has {limit}={}, which would delete restored records at once; add `--retention unlimited` to keep \
-                 them, or `--retention original` to let them expire",
-                topic.name, topic.settings[limit]
-            )));
+            return Err(would_expire(&topic.name, limit, &topic.settings[limit]));
         }
         Ok(target)
     }
+}
+
+fn load(dir: &Path) -> Result<Manifest, Failure> {
+    Manifest::load(dir, COMPLETE)?.ok_or_else(|| {
+        let is_incomplete = dir.join(INCOMPLETE).exists();
+        let dir = dir.display();
+        Failure::Refused(if is_incomplete {
+            format!("the backup in {dir} is incomplete; run its `topic backup` command again to finish it")
+        } else {
+            format!("{dir} has no {COMPLETE}; give --from the directory that `topic backup` wrote")
+        })
+    })
+}
+
+/// Returns the refusal to restore a topic whose setting `limit` has this `value`, unless `--retention` is given.
+pub(super) fn would_expire(topic: &str, limit: &str, value: &str) -> Failure {
+    Failure::Refused(format!(
+        "`{topic}` has {limit}={value}, which would delete restored records at once; add `--retention unlimited` to \
+         keep them, or `--retention original` to let them expire"
+    ))
 }
 
 /// Calls `visit` with each chunk of a partition and its number of records. Fails unless they match the manifest.

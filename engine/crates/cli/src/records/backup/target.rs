@@ -16,7 +16,7 @@ use crate::records::offsets::{self, Offsets};
 use crate::records::reader::{Chunk, ChunkDecoder};
 
 /// Chunks are collected up to this size, because each append waits for an fsync.
-const APPEND_BYTES: usize = 4 << 20;
+pub(super) const APPEND_BYTES: usize = 4 << 20;
 
 #[derive(Debug)]
 pub(super) struct Target<'a> {
@@ -49,18 +49,7 @@ impl<'a> Target<'a> {
                 other => other,
             })?;
         }
-        let state = destination.state(name)?;
-        let is_foreign = match &state {
-            TopicState::Missing => false,
-            TopicState::Ordinary => true,
-            TopicState::Mirror { source: found } | TopicState::Promoted { source: found } => *found != source,
-        };
-        if is_foreign {
-            return Err(Failure::Refused(format!(
-                "topic `{name}` exists and does not come from this backup; delete it, restore it under another name \
-                 with --as, or name only the other topics"
-            )));
-        }
+        let state = own_state(destination, name, &source, "this backup")?;
         Ok(Target { name, source, backup, ranges, settings, groups, state })
     }
 
@@ -68,12 +57,7 @@ impl<'a> Target<'a> {
     pub(super) fn begin(&self, destination: &mut Destination) -> Result<Option<MirrorTopic>, Failure> {
         match self.state {
             TopicState::Promoted { .. } => return Ok(None),
-            // This run may have another `--retention`.
-            TopicState::Mirror { .. } => {
-                let changes =
-                    ["retention.ms", "retention.bytes"].map(|name| (name, self.settings.get(name).map(String::as_str)));
-                settings::alter(destination.cluster(), self.name, &changes.into(), false)?;
-            }
+            TopicState::Mirror { .. } => update_retention(destination, self.name, &self.settings)?,
             TopicState::Missing | TopicState::Ordinary => {}
         }
         let spec = MirrorSpec {
@@ -154,4 +138,36 @@ impl<'a> Target<'a> {
         }
         Ok(())
     }
+}
+
+/// Returns the state of the topic `name`. Fails if it exists and does not come from `source`, which `origin` describes.
+pub(super) fn own_state(
+    destination: &mut Destination,
+    name: &str,
+    source: &str,
+    origin: &str,
+) -> Result<TopicState, Failure> {
+    let state = destination.state(name)?;
+    let is_foreign = match &state {
+        TopicState::Missing => false,
+        TopicState::Ordinary => true,
+        TopicState::Mirror { source: found } | TopicState::Promoted { source: found } => found != source,
+    };
+    if is_foreign {
+        return Err(Failure::Refused(format!(
+            "topic `{name}` exists and does not come from {origin}; delete it, restore it under another name with --as, \
+             or name only the other topics"
+        )));
+    }
+    Ok(state)
+}
+
+/// Gives an unfinished topic the retention in `settings`, because an earlier run may have had another `--retention`.
+pub(super) fn update_retention(
+    destination: &mut Destination,
+    name: &str,
+    settings: &BTreeMap<String, String>,
+) -> Result<(), Failure> {
+    let changes = ["retention.ms", "retention.bytes"].map(|name| (name, settings.get(name).map(String::as_str)));
+    Ok(settings::alter(destination.cluster(), name, &changes.into(), false)?)
 }

@@ -1,0 +1,240 @@
+//! `topic restore --remote`: creates each topic as a mirror of the bucket, and promotes it at the end.
+//!
+//! *Invariant:* a topic is restored from one state of the bucket, which its mirror's source identifies. Continuing from
+//! another state could revive the deleted keys of a compacted topic, or put the final hole in the place of records.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kafka_protocol::ResponseError;
+use serde_json::json;
+use walrus_bucket::{Manifest, SegmentObject};
+use walrus_metadata::state::TopicConfig;
+
+use super::create::register_pairs;
+use super::pace::Pace;
+use super::restore::{RestoreArgs, Retention, would_expire};
+use super::target::{APPEND_BYTES, own_state, update_retention};
+use super::{Progress, width};
+use crate::failure::Failure;
+use crate::output::{Output, count};
+use crate::records::destination::{Destination, MirrorSpec, MirrorTopic, TopicState};
+use crate::records::reader::{Chunk, ChunkDecoder};
+use crate::records::remote::{Catalog, RemoteTopic};
+use crate::session::Session;
+use crate::units::now_ms;
+
+/// Number of offsets between the last restored record and the first new one. The old cluster may have given them to
+/// records that it never offloaded, and a consumer that has stored such an offset would otherwise miss new records.
+const SKIPPED_OFFSETS: u32 = 1_000_000_000;
+
+pub(super) fn restore(args: &RestoreArgs, session: &Session, url: &str) -> Result<(), Failure> {
+    let output = &session.output;
+    let catalog = Catalog::open(url)?;
+    let topics = catalog.select(&args.topics, output)?;
+    args.check_rename(topics.len())?;
+    topics.iter().try_for_each(|topic| topic.warn(&topic.partitions(), output))?;
+    topics.iter().try_for_each(|topic| topic.require_objects())?;
+    let mut fields = json!({ "url": catalog.url, "topics": topics.len() });
+    let (verb, records) = if args.check {
+        ("verified", check(session, &topics)?)
+    } else {
+        let mut destination = Destination::connect(&session.config)?;
+        let targets = topics.iter().map(|topic| Target::inspect(args, &mut destination, &catalog, topic));
+        let targets = targets.collect::<Result<Vec<_>, _>>()?;
+        // The restored topics may be offloaded to the same bucket, whose URL is ambiguous from then on.
+        let records = copy_all(session, &mut destination, &targets).map_err(|failure| {
+            let url = &catalog.url;
+            Failure::Refused(format!("{failure}. The restore is incomplete; run it with --remote {url} to resume it"))
+        })?;
+        let next_offsets: BTreeMap<_, _> = targets.iter().map(|target| (target.name, &target.next_offsets)).collect();
+        fields["next_offsets"] = json!(next_offsets);
+        ("restored", records)
+    };
+    let has_fallback = topics.iter().any(|topic| topic.has_fallback(&topic.partitions()));
+    fields["records"] = records.into();
+    fields["unfinished_transactions"] = topics.iter().map(|topic| topic.warn_of_unfinished(output)).sum::<u64>().into();
+    fields["used_older_manifest"] = has_fallback.into();
+    let contents = format!("{} of {}", count(records, "record"), count(topics.len() as u64, "topic"));
+    output.done(fields, &format!("{verb} {contents} from {}", catalog.url))?;
+    if has_fallback { Err(Failure::OlderManifest) } else { Ok(()) }
+}
+
+/// Reads all objects, and returns the number of records.
+fn check(session: &Session, topics: &[Arc<RemoteTopic>]) -> Result<u64, Failure> {
+    let progress = Progress::new(session, "Checking", topics.iter().map(|topic| offset_count(topic)).sum());
+    let mut decoder = ChunkDecoder::new();
+    let mut records = 0;
+    for topic in topics {
+        for partition in topic.partitions() {
+            topic.read(partition, topic.range(partition), |chunk| {
+                records += decoder.count(&chunk)?;
+                progress.advance(width(&chunk.offsets)).map(|()| true)
+            })?;
+        }
+    }
+    Ok(records)
+}
+
+/// Returns the number of records that this run has written.
+fn copy_all(session: &Session, destination: &mut Destination, targets: &[Target<'_>]) -> Result<u64, Failure> {
+    // All topics are created first, so that no client creates an ordinary one with such a name meanwhile.
+    let mirrors = targets.iter().map(|target| target.begin(destination, &session.output));
+    let mirrors = mirrors.collect::<Result<Vec<_>, _>>()?;
+    let progress = Progress::new(session, "Restoring", targets.iter().map(|target| offset_count(target.topic)).sum());
+    let mut records = 0;
+    for (target, mirror) in targets.iter().zip(mirrors) {
+        match mirror {
+            Some(mirror) => records += target.copy(destination, mirror, &progress)?,
+            None => progress.advance(offset_count(target.topic))?,
+        }
+        destination.promote(target.name, &target.source)?;
+    }
+    Ok(records)
+}
+
+fn offset_count(topic: &RemoteTopic) -> u64 {
+    topic.partitions().into_iter().map(|partition| width(&topic.range(partition))).sum()
+}
+
+/// The topic that a restore writes to.
+struct Target<'a> {
+    name: &'a str,
+    topic: &'a RemoteTopic,
+    source: String,
+    register: String,
+    settings: BTreeMap<String, String>,
+    /// The offset of each partition's first new record.
+    next_offsets: Vec<i64>,
+    state: TopicState,
+}
+
+impl<'a> Target<'a> {
+    /// Fails if another topic has the name, or if retention would delete records and `--retention` is not given.
+    fn inspect(
+        args: &'a RestoreArgs,
+        destination: &mut Destination,
+        catalog: &Catalog,
+        topic: &'a RemoteTopic,
+    ) -> Result<Self, Failure> {
+        let name = args.rename.as_ref().unwrap_or(&topic.name);
+        let mut next_offsets = Vec::new();
+        let mut contents = Vec::new();
+        for partition in topic.partitions() {
+            let manifest = topic.manifest(partition);
+            let end = topic.range(partition).end;
+            let used_end = manifest.and_then(|manifest| manifest.gaps.last()).map_or(end, |gap| gap.next.0 as i64);
+            let next_offset = end.max(used_end) + i64::from(args.skip_offsets.unwrap_or(SKIPPED_OFFSETS));
+            next_offsets.push(next_offset);
+            let swaps = manifest.map_or(0, |manifest| manifest.swaps);
+            contents.extend([end.to_le_bytes(), next_offset.to_le_bytes(), swaps.to_le_bytes()].concat());
+        }
+        let checksum = crc_fast::crc32_iscsi(&contents);
+        let source = format!("bucket of cluster {}, topic {}, state {checksum:08x}", catalog.cluster_id, topic.id.0);
+        let state = own_state(destination, name, &source, "the bucket as it is now, with this --skip-offsets")?;
+
+        let mut settings = settings_of(&topic.config);
+        if args.retention == Some(Retention::Unlimited) {
+            settings.extend(["retention.ms", "retention.bytes"].map(|name| (name.into(), "-1".into())));
+        }
+        let mut manifests = topic.partitions().into_iter().filter_map(|partition| topic.manifest(partition));
+        let exceeded = manifests.find_map(|manifest| exceeded_retention(&topic.config, manifest));
+        if let Some(limit) = exceeded.filter(|_| args.retention.is_none()) {
+            return Err(would_expire(&topic.name, limit, &settings[limit]));
+        }
+        let register = register_pairs(&topic.config, &mut settings);
+        Ok(Target { name, topic, source, register, settings, next_offsets, state })
+    }
+
+    /// Creates or resumes the topic. Returns `None` if an earlier run has finished it.
+    fn begin(&self, destination: &mut Destination, output: &Output) -> Result<Option<MirrorTopic>, Failure> {
+        let name = self.name;
+        match self.state {
+            TopicState::Promoted { .. } => {
+                output.note(&format!("`{name}` has already been restored"));
+                return Ok(None);
+            }
+            TopicState::Mirror { .. } => {
+                output.note(&format!("resuming the restore of `{name}`"));
+                update_retention(destination, name, &self.settings)?;
+            }
+            TopicState::Missing | TopicState::Ordinary => {}
+        }
+        let partitions = self.next_offsets.len() as u32;
+        let spec =
+            MirrorSpec { name, source: &self.source, partitions, register: &self.register, settings: &self.settings };
+        match destination.open(&spec) {
+            // If another setting is the cause, the second attempt fails too.
+            Err(Failure::Kafka(error)) if error.code() == Some(ResponseError::InvalidConfig) => {
+                let mut settings = self.settings.clone();
+                settings.retain(|name, _| !name.starts_with("remote.") && !name.starts_with("local.retention."));
+                let mirror = destination.open(&MirrorSpec { settings: &settings, ..spec })?;
+                output
+                    .note(&format!("`{name}` is restored without its tiering settings, and must fit on disk: {error}"));
+                Ok(Some(mirror))
+            }
+            opened => opened.map(Some),
+        }
+    }
+
+    /// Writes the records that the mirror lacks, and returns their number.
+    fn copy(
+        &self,
+        destination: &mut Destination,
+        mut mirror: MirrorTopic,
+        progress: &Progress<'_>,
+    ) -> Result<u64, Failure> {
+        let partitions = self.topic.partitions();
+        let starts = partitions.iter().map(|&partition| (partition, self.topic.range(partition).start));
+        destination.trim(&mut mirror, &starts.collect())?;
+        let mut decoder = ChunkDecoder::new();
+        let mut records = 0;
+        let mut pace = Pace::new(self.name);
+        let mut chunks = Vec::new();
+        let mut bytes = 0;
+        for (partition, &next_offset) in partitions.into_iter().zip(&self.next_offsets) {
+            let range = self.topic.range(partition);
+            let resumed_at = mirror.ends()[partition as usize].clamp(range.start, range.end);
+            progress.advance(width(&(range.start..resumed_at)))?;
+            self.topic.read(partition, resumed_at..range.end, |chunk| {
+                records += decoder.count(&chunk)?;
+                progress.advance(width(&chunk.offsets))?;
+                bytes += chunk.batches.len();
+                chunks.push(chunk);
+                if bytes >= APPEND_BYTES {
+                    destination.append(&mut mirror, &std::mem::take(&mut chunks))?;
+                    pace.add(partition, std::mem::take(&mut bytes), progress)?;
+                }
+                Ok(true)
+            })?;
+            chunks.push(Chunk { partition, offsets: next_offset..next_offset, batches: Bytes::new() });
+        }
+        destination.append(&mut mirror, &chunks)?;
+        Ok(records)
+    }
+}
+
+/// Returns the Kafka settings that were in effect, also those from the old cluster's defaults. Those that delete records
+/// always get a value, so that the new cluster's defaults cannot delete what was restored.
+fn settings_of(config: &TopicConfig) -> BTreeMap<String, String> {
+    let set = config.inherited.iter().chain(&config.overrides);
+    let mut settings: BTreeMap<_, _> = set.map(|(name, value)| (name.clone(), value.clone())).collect();
+    let limit = |limit: Option<u64>| limit.map_or_else(|| "-1".to_owned(), |limit| limit.to_string());
+    let policy = if config.ignores_retention { "compact" } else { "delete" };
+    settings.entry("cleanup.policy".into()).or_insert_with(|| policy.into());
+    settings.insert("retention.ms".into(), limit(config.retention_ms));
+    settings.insert("retention.bytes".into(), limit(config.retention_bytes));
+    settings
+}
+
+/// Returns the name of a retention setting that a partition's records exceed.
+fn exceeded_retention(config: &TopicConfig, manifest: &Manifest) -> Option<&'static str> {
+    let segments = || manifest.segments.iter().map(SegmentObject::for_retention);
+    let age_ms = (now_ms() as u64).saturating_sub(segments().map(|segment| segment.age_from_ms).min()?);
+    let bytes: u64 = segments().map(|segment| segment.bytes).sum();
+    if config.effective_retention_ms().is_some_and(|limit| age_ms > limit) {
+        return Some("retention.ms");
+    }
+    config.effective_retention_bytes().is_some_and(|limit| bytes > limit).then_some("retention.bytes")
+}

@@ -1,0 +1,201 @@
+//! Finds the cluster's folder, its topics, and the manifest from which each partition is read.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use walrus_bucket::{Bucket, BucketError, Folder, Manifest, ObjectName, SegmentObject};
+use walrus_common::types::PartitionId;
+
+use super::{RemoteTopic, Requests, ahead, is_damage, unusable};
+use crate::failure::Failure;
+use crate::output::{Output, count};
+use crate::units::show_time;
+
+/// Number of partitions whose manifests are loaded at once.
+const PARTITIONS_AT_ONCE: usize = 16;
+/// Maximum number of topics that an error names for a cluster.
+const NAMED_MAX: usize = 10;
+/// Length of a cluster id, which is hexadecimal.
+const CLUSTER_ID_DIGITS: usize = 32;
+
+/// The topics in the folder of one cluster.
+pub(in crate::records) struct Catalog {
+    pub(in crate::records) cluster_id: String,
+    /// The URL of the folder.
+    pub(in crate::records) url: String,
+    /// Of the topics with one name, only the last one that was created.
+    topics: BTreeMap<String, Arc<RemoteTopic>>,
+    /// The errors of the partitions that have no intact manifest. Nothing else says which topic they belong to.
+    unreadable: Vec<BucketError>,
+    /// When the newest manifest was written, in milliseconds since the Unix epoch.
+    written_ms: u64,
+}
+
+/// What a partition's folder holds.
+enum Found {
+    /// No manifest. The first upload has not finished, or the last sweep of a deleted partition has not.
+    Nothing,
+    Manifest(Box<Choice>),
+    Unreadable(BucketError),
+}
+
+/// The manifest from which a partition is read.
+struct Choice {
+    manifest: Manifest,
+    /// What is wrong with the newest manifest, if that is another one.
+    defect: Option<BucketError>,
+    /// Its first segment whose object is missing.
+    missing: Option<SegmentObject>,
+}
+
+impl Catalog {
+    /// Reads the manifests under `url`, which is a value of `--remote-storage` or a cluster's folder in it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store is unusable, or unless exactly one cluster has manifests there.
+    pub(in crate::records) fn open(url: &str) -> Result<Self, Failure> {
+        let url = url.trim_end_matches('/');
+        let requests = Requests::new()?;
+        let load = || {
+            let bucket = Bucket::open(url)?;
+            let mut ids = requests.run(bucket.clusters())?;
+            ids.retain(|name| is_cluster_id(name));
+            ids.sort();
+            match url.rsplit_once('/') {
+                Some((parent, id)) if ids.is_empty() && is_cluster_id(id) => {
+                    Ok(vec![Catalog::load(&requests, &Bucket::open(parent)?, id)?])
+                }
+                _ => ids.iter().map(|id| Catalog::load(&requests, &bucket, id)).collect(),
+            }
+        };
+        let mut catalogs: Vec<Catalog> = load().map_err(|error: BucketError| unusable(url, &error))?;
+        catalogs.retain(|catalog| !catalog.topics.is_empty() || !catalog.unreadable.is_empty());
+        if catalogs.len() > 1 {
+            let listed: String = catalogs.iter().map(|catalog| format!("\n  {}", catalog.describe())).collect();
+            return Err(Failure::Usage(format!("{url} holds several clusters; give --remote one of these:{listed}")));
+        }
+        catalogs.pop().ok_or_else(|| {
+            Failure::Refused(format!(
+                "{url} holds no offloaded segments; give --remote the value of the cluster's --remote-storage"
+            ))
+        })
+    }
+
+    pub(super) fn load(requests: &Requests, bucket: &Bucket, cluster_id: &str) -> Result<Self, BucketError> {
+        let folder = bucket.folder(cluster_id);
+        let ids = requests.run(folder.partitions())?;
+        let mut by_name = BTreeMap::<String, Vec<Choice>>::new();
+        let mut unreadable = Vec::new();
+        let mut written_ms = 0;
+        for request in ahead(ids.into_iter().map(|id| requests.start(choose(folder.clone(), id))), PARTITIONS_AT_ONCE) {
+            match requests.wait(request)? {
+                Found::Nothing => {}
+                Found::Unreadable(error) => unreadable.push(error),
+                Found::Manifest(choice) => {
+                    written_ms = written_ms.max(choice.manifest.at_ms);
+                    by_name.entry(choice.manifest.topic.clone()).or_default().push(*choice);
+                }
+            }
+        }
+        let topics = by_name.into_iter().map(|(name, found)| (name, Arc::new(assemble(requests, &folder, found))));
+        let topics = topics.collect();
+        Ok(Catalog { cluster_id: cluster_id.to_owned(), url: folder.url(), topics, unreadable, written_ms })
+    }
+
+    /// Returns the topics with these names, or all if there are no names.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a topic is missing, or if a partition without an intact manifest may be one of those that are asked for.
+    pub(in crate::records) fn select(
+        &self,
+        names: &[String],
+        output: &Output,
+    ) -> Result<Vec<Arc<RemoteTopic>>, Failure> {
+        let is_selected = |topic: &&Arc<RemoteTopic>| names.is_empty() || names.contains(&topic.name);
+        let topics: Vec<_> = self.topics.values().filter(is_selected).cloned().collect();
+        let missing = names.iter().find(|name| !self.topics.contains_key(*name));
+        let lacks_partition = topics.iter().any(|topic| topic.manifests.iter().any(Option::is_none));
+        for error in &self.unreadable {
+            if names.is_empty() || missing.is_some() || lacks_partition {
+                return Err(Failure::Refused(format!(
+                    "{error}, and its partition has no other manifest; put an intact copy back in {}, or move the \
+                     partition's folder away to go on without it",
+                    self.url
+                )));
+            }
+            // It could still be of a newer topic with the same name.
+            output.note(&format!("warning: {error}, so the topic of its partition is unknown"));
+        }
+        match missing {
+            Some(name) => Err(Failure::Refused(format!("there is no topic `{name}` in {}", self.describe()))),
+            None => Ok(topics),
+        }
+    }
+
+    fn describe(&self) -> String {
+        let mut names: Vec<String> = self.topics.keys().take(NAMED_MAX).cloned().collect();
+        if self.topics.len() > NAMED_MAX {
+            names.push(format!("and {}", count((self.topics.len() - NAMED_MAX) as u64, "other")));
+        }
+        if names.is_empty() {
+            return format!("{} (no intact manifest)", self.url);
+        }
+        format!("{} (last written {}; topics: {})", self.url, show_time(self.written_ms as i64), names.join(", "))
+    }
+}
+
+fn is_cluster_id(name: &str) -> bool {
+    name.len() == CLUSTER_ID_DIGITS && name.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Chooses a partition's newest manifest that is intact and whose objects exist. If each one lacks an object, chooses
+/// the newest intact one, so that the records around that object can be read.
+async fn choose(folder: Folder, id: PartitionId) -> Result<Found, BucketError> {
+    let names = folder.list(id).await?;
+    let mut defect = None;
+    let mut incomplete = None;
+    for name in names.iter().rev().filter(|name| matches!(name, ObjectName::Manifest(_))) {
+        match folder.manifest(id, name.attempt()).await {
+            Ok((manifest, _)) => {
+                let missing = manifest.segments.iter().copied().find(|it| names.binary_search(&it.name()).is_err());
+                let found = Found::Manifest(Box::new(Choice { manifest, defect: defect.clone(), missing }));
+                let Some(missing) = missing else { return Ok(found) };
+                incomplete.get_or_insert(found);
+                defect.get_or_insert_with(|| BucketError::NotFound(folder.key(id, missing.name())));
+            }
+            Err(error) if is_damage(&error) => _ = defect.get_or_insert(error),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(incomplete.or(defect.map(Found::Unreadable)).unwrap_or(Found::Nothing))
+}
+
+/// Builds a topic from the manifests with its name, of which there is at least one.
+fn assemble(requests: &Requests, folder: &Folder, found: Vec<Choice>) -> RemoteTopic {
+    let newest = found.iter().map(|choice| &choice.manifest);
+    let newest = newest.max_by_key(|it| (it.topic_id, it.configured, it.config.partitions)).expect("has a manifest");
+    let mut topic = RemoteTopic {
+        name: newest.topic.clone(),
+        id: newest.topic_id,
+        config: newest.config.clone(),
+        manifests: vec![None; newest.config.partitions as usize],
+        fallbacks: BTreeMap::new(),
+        missing: BTreeMap::new(),
+        unfinished: Mutex::default(),
+        requests: requests.clone(),
+        folder: folder.clone(),
+    };
+    // The objects of a deleted topic stay until they are swept.
+    for Choice { manifest, defect, missing } in found.into_iter().filter(|it| it.manifest.topic_id == topic.id) {
+        let index = manifest.index as usize;
+        let partitions = topic.manifests.len().max(index + 1);
+        topic.manifests.resize(partitions, None);
+        topic.manifests[index] = Some(manifest);
+        topic.fallbacks.extend(defect.map(|defect| (index as i32, defect)));
+        topic.missing.extend(missing.map(|missing| (index as i32, missing)));
+    }
+    topic
+}

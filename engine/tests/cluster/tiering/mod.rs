@@ -1,0 +1,9 @@
+//! Tiered storage on three nodes, with a real S3 server. `make test-tiering` installs the server and runs these.
+
+mod copied_cluster;
+mod damage;
+mod outages;
+mod restore;
+mod seaweed;
+mod support;
+mod uploads;
