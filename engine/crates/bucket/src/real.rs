@@ -107,10 +107,17 @@ impl Objects for RealObjects {
     }
 
     fn list(&self, folder: &str) -> Response<Vec<String>> {
-        self.request(folder, async |store, path| {
+        let listed = self.request(folder, async |store, path| {
             let listed = store.list_with_delimiter(Some(&path)).await?;
             let paths = listed.common_prefixes.iter().chain(listed.objects.iter().map(|object| &object.location));
-            Ok(paths.filter_map(Path::filename).map(str::to_owned).collect())
+            Ok(paths.filter_map(Path::filename).map(str::to_owned).collect::<Vec<_>>())
+        });
+        // A missing folder is listed as empty.
+        Box::pin(async move {
+            match listed.await {
+                Err(BucketError::NotFound(_)) => Err(BucketError::Unavailable("the store has no such bucket".into())),
+                listed => listed,
+            }
         })
     }
 
