@@ -140,10 +140,14 @@ impl Seaweed {
             let lines = response.by_ref().lines().take_while(|line| !line.as_ref().is_ok_and(String::is_empty));
             let lines = lines.collect::<io::Result<Vec<_>>>()?;
             let status = lines[0].split(' ').nth(1).and_then(|code| code.parse().ok()).expect("a status code");
-            // After a listing, the server leaves the connection open for ten seconds.
-            let length = lines.iter().find_map(|line| line.strip_prefix("Content-Length: ")?.parse().ok());
+            // After a listing, the server leaves the connection open for ten seconds, and a long one has no length.
             let mut body = Vec::new();
-            response.take(length.unwrap_or(if status == 204 { 0 } else { u64::MAX })).read_to_end(&mut body)?;
+            if let Some(length) = lines.iter().find_map(|line| line.strip_prefix("Content-Length: ")?.parse().ok()) {
+                response.take(length).read_to_end(&mut body)?;
+            } else if status == 200 {
+                let listing = serde_json::Deserializer::from_reader(response).into_iter::<Value>().next();
+                body = listing.expect("there is a body")?.to_string().into_bytes();
+            }
             Ok((status, body))
         };
         exchange().expect("the server responds")
