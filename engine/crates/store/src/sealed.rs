@@ -223,7 +223,7 @@ mod tests {
     /// Returns a batch of two records of 20 kB, each filled with its index.
     fn batch(uid: SegmentUid, base_index: u64) -> Bytes {
         let mut records = Vec::new();
-        (base_index..base_index + 2).for_each(|index| put_record(&mut records, &[index as u8; 20_000]));
+        (base_index..base_index + 2).for_each(|index| put_record(&mut records, &vec![index as u8; 20_000]));
         let blank = BatchHeader::blank(uid, Epoch(1), 1000 + base_index);
         let header = BatchHeader { length: records.len() as u32, base_index, count: 2, ..blank };
         let mut crc = Crc::new();

@@ -277,6 +277,7 @@ impl Pass<'_> {
 
 /// See the fields of [`SegmentObject`].
 #[derive(Clone, Copy)]
+#[allow(clippy::struct_field_names, reason = "the suffix is the unit")]
 struct Times {
     sealed_ms: u64,
     age_from_ms: u64,

@@ -232,7 +232,7 @@ fn a_new_leader_recognises_the_retry_of_an_evicted_batch() {
     fixture.node.runtime.block_on(async {
         let (log, partition) = (fixture.node.log(), fixture.partition());
         let accepted = log.append(&partition, Payload::Batch { batch: batch(), options: BatchOptions::INTERNAL });
-        assert_eq!(accepted.ok().expect("is accepted").outcome(log, &partition).await.rejection, None);
+        assert_eq!(accepted.expect("is accepted").outcome(log, &partition).await.rejection, None);
     });
     fixture.wait_for(10, 10);
     let fixture = fixture.restart();

@@ -7,7 +7,7 @@
 
 use walrus_common::level::Level;
 use walrus_common::types::{NodeId, Offset};
-use walrus_metadata::state::{Phase, State};
+use walrus_metadata::state::{PartitionInfo, Phase, State};
 
 use crate::log::Log;
 use crate::log::fetched_bytes::{Distance, FetchedBytes};
@@ -71,7 +71,7 @@ impl Log {
     pub fn is_follower(&self, partition: &Partition) -> bool {
         self.context.metadata.view(|state| {
             state.level >= Level::FOLLOWER_READS
-                && state.partition_by_id(partition.id).map(|info| info.last()).is_some_and(|last| {
+                && state.partition_by_id(partition.id).map(PartitionInfo::last).is_some_and(|last| {
                     last.phase == Phase::Open
                         && last.leader != self.context.config.node_id
                         && self.replicas.is_named(&last.replicas)

@@ -39,7 +39,7 @@ fn records_without_a_key_are_named_and_nothing_is_stored() {
 fn a_response_names_at_most_a_thousand_records() {
     let broker = TestBroker::start();
     let mut client = with_setting(&broker, "cleanup.policy", "compact");
-    let mut request = produce_request("t", keyed_batch(&[(None, None); 600], Compression::Gzip, None, 1000), -1);
+    let mut request = produce_request("t", keyed_batch(&vec![(None, None); 600], Compression::Gzip, None, 1000), -1);
     request.topic_data = vec![request.topic_data[0].clone(); 3];
     let responses = client.call(&request, 9).responses;
     let counts = responses.iter().map(|topic| topic.partition_responses[0].record_errors.len());

@@ -4,9 +4,9 @@ use walrus_testkit::eventually;
 
 use super::support::{SEGMENT_RECORDS, Tiered, URL};
 
-/// A segment of such records has three parts, and is in flight for three seconds after the first one.
+/// A segment of such records has three parts, and is in flight for six seconds after the first one.
 const LARGE_BYTES: usize = 110_000;
-const FLAGS: [&str; 4] = ["--offload-bytes-per-second", "2000000", "--remote-delete-delay-ms", "500"];
+const FLAGS: [&str; 4] = ["--offload-bytes-per-second", "1000000", "--remote-delete-delay-ms", "500"];
 
 #[test]
 fn killing_the_uploader_loses_nothing_and_deleting_the_topic_leaves_no_object() {

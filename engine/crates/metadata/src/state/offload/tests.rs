@@ -53,9 +53,9 @@ impl Fixture {
     }
 
     /// Claims the partition, and returns a manifest up to `end` of the claim's attempt.
-    fn claim(&mut self, end: u64) -> Box<Offloaded> {
+    fn claim(&mut self, end: u64) -> Offloaded {
         assert!(self.step(CompactionStep::Claim { holder: Incarnation { node_id: NodeId(1), incarnation_id: 10 } }));
-        Box::new(Offloaded {
+        Offloaded {
             attempt: Attempt { version: self.info().compaction.steps, nonce: 1 },
             checksum: 0,
             start: self.info().stored_from(),
@@ -68,11 +68,11 @@ impl Fixture {
             swaps: self.info().compaction.swaps,
             configured: 0,
             at_ms: 0,
-        })
+        }
     }
 
     fn offload(&mut self, end: u64, evict_before: u64) {
-        let offloaded = self.claim(end);
+        let offloaded = Box::new(self.claim(end));
         assert!(self.step(CompactionStep::Offload { offloaded, evict_before: Offset(evict_before) }));
     }
 
@@ -111,7 +111,7 @@ fn a_manifest_is_rejected_after_a_change_of_settings_a_loss_or_under_another_cla
     ];
     for change in changes {
         let mut fixture = Fixture::new();
-        let offloaded = fixture.claim(20);
+        let offloaded = Box::new(fixture.claim(20));
         change(&mut fixture);
         assert!(!fixture.step(CompactionStep::Offload { offloaded, evict_before: Offset(20) }));
         assert_eq!((fixture.offsets(), &fixture.info().offloaded), ((0, 0, false), &None));
@@ -121,7 +121,7 @@ fn a_manifest_is_rejected_after_a_change_of_settings_a_loss_or_under_another_cla
 #[test]
 fn trimmed_records_stay_deleted_although_a_manifest_lists_them() {
     let mut fixture = Fixture::new();
-    let offloaded = fixture.claim(40);
+    let offloaded = Box::new(fixture.claim(40));
     assert!(fixture.trim(10));
     assert!(fixture.step(CompactionStep::Offload { offloaded, evict_before: Offset(0) }));
     assert_eq!(fixture.offsets(), (10, 10, false), "it was trimmed during the upload");
