@@ -28,6 +28,8 @@ use crate::units::now_ms;
 /// Number of offsets between the last restored record and the first new one. The old cluster may have given them to
 /// records that it never offloaded, and a consumer that has stored such an offset would otherwise miss new records.
 const SKIPPED_OFFSETS: u32 = 1_000_000_000;
+/// The local limit that stands for the total one.
+const SAME_AS_TOTAL: &str = "-2";
 
 pub(super) fn restore(args: &RestoreArgs, session: &Session, url: &str) -> Result<(), Failure> {
     let output = &session.output;
@@ -225,6 +227,16 @@ fn settings_of(config: &TopicConfig) -> BTreeMap<String, String> {
     settings.entry("cleanup.policy".into()).or_insert_with(|| policy.into());
     settings.insert("retention.ms".into(), limit(config.retention_ms));
     settings.insert("retention.bytes".into(), limit(config.retention_bytes));
+    // A default local limit is ignored where it cannot apply, but as the topic's own setting it would be rejected.
+    let is_inert = config.has_compact_policy() || config.tiering().is_none();
+    let totals = [("local.retention.ms", config.retention_ms), ("local.retention.bytes", config.retention_bytes)];
+    for (name, total) in totals {
+        let Some(value) = settings.get_mut(name) else { continue };
+        let exceeds = total.is_some_and(|total| value.parse::<u64>().unwrap_or(u64::MAX) > total);
+        if config.has_remote_storage() && (is_inert || exceeds) {
+            SAME_AS_TOTAL.clone_into(value);
+        }
+    }
     settings
 }
 
@@ -237,4 +249,27 @@ fn exceeded_retention(config: &TopicConfig, manifest: &Manifest) -> Option<&'sta
         return Some("retention.ms");
     }
     config.effective_retention_bytes().is_some_and(|limit| bytes > limit).then_some("retention.bytes")
+}
+
+#[cfg(test)]
+mod tests {
+    use walrus_metadata::state::fixtures::topic_config;
+
+    use super::*;
+
+    #[test]
+    fn a_default_local_limit_is_restored_only_where_it_applies() {
+        let restored = |retention_ms: Option<u64>, name: &str, value: &str| {
+            let defaults = [("remote.storage.enable", "true"), ("local.retention.ms", "10")];
+            let inherited = defaults.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+            let overrides = BTreeMap::from([(name.to_owned(), value.to_owned())]);
+            let config = TopicConfig { retention_ms, overrides, inherited, ..topic_config(1) };
+            settings_of(&config)["local.retention.ms"].clone()
+        };
+        assert_eq!(restored(None, "cleanup.policy", "delete"), "10");
+        assert_eq!(restored(Some(10), "retention.ms", "10"), "10");
+        assert_eq!(restored(Some(9), "retention.ms", "9"), "-2");
+        assert_eq!(restored(None, "cleanup.policy", "compact"), "-2");
+        assert_eq!(restored(None, "remote.log.copy.disable", "true"), "-2");
+    }
 }
