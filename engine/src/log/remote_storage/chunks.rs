@@ -2,7 +2,7 @@
 //!
 //! Consumers may want more chunks at once than fit. A plain LRU cache would then drop each chunk before its consumer
 //! came back for it, and no consumer would make progress. Loads therefore wait for memory in order, and a chunk keeps
-//! its memory for [`PROTECTION`], or until a read has reached its end.
+//! its memory while a consumer is working through it.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -24,8 +24,10 @@ pub const CHUNK_BYTES: u64 = if cfg!(feature = "sim") { 512 } else { 4 << 20 };
 pub(super) const BYTES_MAX: usize = if cfg!(feature = "sim") { 32 << 10 } else { 48 << 20 };
 /// The least that a chunk is charged. It also bounds their number, and so the cost of choosing one to drop.
 const OVERHEAD_BYTES: u64 = CHUNK_BYTES / 64;
-/// How long a chunk waits for its consumer while others need the memory.
+/// How long a chunk waits for its consumer's next read while others need the memory.
 const PROTECTION: Duration = Duration::from_secs(1);
+/// How long it can be protected in all. Otherwise a consumer that repeats its reads could keep the memory for good.
+const PROTECTION_MAX: Duration = Duration::from_secs(8);
 /// A chunk or a failure that no reader has asked for in this time is dropped.
 const IDLE_MAX: Duration = Duration::from_secs(10);
 /// Interval at which the first waiting load looks for chunks that are no longer protected.
@@ -68,9 +70,16 @@ pub enum Lookup {
 
 struct Cached {
     chunk: Arc<Chunk>,
-    /// Until then, only a read that reaches the end of the chunk allows its memory to be taken.
-    protected_until: Option<Instant>,
+    loaded: Instant,
     used: Instant,
+    /// A read has reached its end.
+    is_finished: bool,
+}
+
+impl Cached {
+    fn is_protected(&self) -> bool {
+        !self.is_finished && self.used.elapsed() < PROTECTION && self.loaded.elapsed() < PROTECTION_MAX
+    }
 }
 
 #[derive(Default)]
@@ -147,7 +156,7 @@ impl Chunks {
         match result {
             Ok(Some(chunk)) => {
                 let first = (key.0, chunk.offsets().start);
-                let cached = Cached { chunk: Arc::new(chunk), protected_until: Some(now + PROTECTION), used: now };
+                let cached = Cached { chunk: Arc::new(chunk), loaded: now, used: now, is_finished: false };
                 contents.ready.insert(first, cached);
             }
             Ok(None) => {}
@@ -158,7 +167,7 @@ impl Chunks {
     /// Records that a read has reached the end of the chunk with this record, so that its memory may be taken.
     pub fn release(&self, key: Key) {
         if let Some(cached) = self.contents.lock().holder(key) {
-            cached.protected_until = None;
+            cached.is_finished = true;
         }
     }
 
@@ -178,8 +187,7 @@ impl Chunks {
     pub async fn reserve(&self, bytes: u64) -> OwnedSemaphorePermit {
         let _first = self.waiting.lock().await;
         loop {
-            let now = Instant::now();
-            if let Some(memory) = self.take_memory(bytes, |cached| cached.protected_until < Some(now)) {
+            if let Some(memory) = self.take_memory(bytes, |cached| !cached.is_protected()) {
                 return memory;
             }
             tokio::time::sleep(MEMORY_CHECK).await;
@@ -189,7 +197,7 @@ impl Chunks {
     /// Returns the memory for a chunk that is loaded in advance, unless that would cost another one that is in use.
     pub fn try_reserve(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
         let _first = self.waiting.try_lock().ok()?;
-        self.take_memory(bytes, |cached| cached.protected_until.is_none() || cached.used.elapsed() > IDLE_MAX / 2)
+        self.take_memory(bytes, |cached| cached.is_finished || cached.used.elapsed() > IDLE_MAX / 2)
     }
 
     /// Drops chunks that `may_drop` until the memory is free: first those that were read to their end, and then the least
@@ -202,7 +210,7 @@ impl Chunks {
             }
             let mut contents = self.contents.lock();
             let candidates = contents.ready.iter().filter(|(_, cached)| may_drop(cached));
-            let victim = *candidates.min_by_key(|(_, cached)| (cached.protected_until.is_some(), cached.used))?.0;
+            let victim = *candidates.min_by_key(|(_, cached)| (!cached.is_finished, cached.used))?.0;
             contents.ready.remove(&victim);
         }
     }
@@ -260,6 +268,18 @@ mod tests {
         tokio::time::advance(IDLE_MAX / 2).await;
         chunks.drop_idle();
         assert_eq!(chunks.memory.available_permits(), BYTES_MAX);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reads_protect_a_chunk_only_for_a_limited_time() {
+        let chunks = Chunks::default();
+        let start = Instant::now();
+        load(&chunks, 0).await;
+        while chunks.reserve(2 * HALF).now_or_never().is_none() {
+            tokio::time::advance(PROTECTION / 2).await;
+            assert!(matches!(chunks.find((ID, Offset(0))), Lookup::Ready(_)) && start.elapsed() <= PROTECTION_MAX);
+        }
+        assert_eq!(start.elapsed(), PROTECTION_MAX);
     }
 
     #[test]

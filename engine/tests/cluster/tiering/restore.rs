@@ -143,7 +143,7 @@ fn write_table(tiered: &Tiered) {
 fn offloaded(tiered: &Tiered, topic: &str) -> Vec<Value> {
     let ends = [0, 1].map(|index| tiered.manifest(&format!("{topic}/{index}")).map(|manifest| manifest.end.0));
     let mut records = consume(tiered, topic, "");
-    records.retain(|record| record["offset"].as_u64() < ends[record["partition"].as_u64().unwrap() as usize]);
+    records.retain(|record| record["offset"].as_u64() < ends[record["partition"].as_u64().expect("exists") as usize]);
     // The marker of this transaction is not in the bucket.
     records.retain(|record| !record["value"].as_str().is_some_and(|value| value.starts_with("unknown")));
     assert!(records.len() > SEGMENT_RECORDS as usize / 2, "{topic} has {} records", records.len());
@@ -171,9 +171,9 @@ fn check_options(tiered: &Tiered, events: &[Value]) {
     assert!(read("--partition 1 --offset 95 --count 10") == second[95..105]);
     assert!(read("--partition 0 --last 3") == first[first.len() - 3..]);
     assert!(read("--grep text") == second);
-    let time_at = |position: usize| first[position]["timestamp"].as_i64().unwrap();
+    let time_at = |position: usize| first[position]["timestamp"].as_i64().expect("exists");
     let times = time_at(150)..time_at(450);
-    let between = first.iter().filter(|record| times.contains(&record["timestamp"].as_i64().unwrap()));
+    let between = first.iter().filter(|record| times.contains(&record["timestamp"].as_i64().expect("exists")));
     assert!(read(&format!("--partition 0 --since {} --until {}", times.start, times.end)).iter().eq(between));
 
     let run = |words: &str| tiered.cli(&format!("consume {words} --remote {URL}"));

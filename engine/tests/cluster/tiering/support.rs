@@ -237,7 +237,7 @@ impl Written {
                 (has_records || offset >= fetched.high_watermark).then_some(fetched)
             })
         });
-        let rows: Vec<_> = rows.into_iter().map(|(offset, _, value)| (offset as u64, value.unwrap())).collect();
+        let rows: Vec<_> = rows.into_iter().map(|(offset, _, value)| (offset as u64, value.expect("exists"))).collect();
         assert!(rows == self.rows(self.end()), "a Kafka consumer of {} got other records", self.topic);
         for id in cluster.running() {
             let mut offset = 0;
