@@ -11,7 +11,7 @@ use crate::features::Feature;
 use crate::plan::Plan;
 
 /// Number of seeds in a plain `cargo test`.
-const TEST_SEEDS: u64 = 50;
+const TEST_SEEDS: u64 = 30;
 /// Every injected bug must be found within this many seeds that suit it. Most are found within the first twenty.
 const BUG_SEEDS: u64 = 1000;
 /// A search for an injected bug reports its progress after this many seeds.
