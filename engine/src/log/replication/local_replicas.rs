@@ -325,7 +325,7 @@ impl Observer for Reports {
 #[derive(Debug, Default)]
 pub struct Outbox {
     stored: Mutex<HashMap<SegmentAt, u64>>,
-    /// The replicas whose consumers the leader has yet to be told of.
+    /// The replicas whose consumers have yet to be reported to the leader.
     consumed: Mutex<Vec<SegmentAt>>,
     /// When the stream last received anything.
     heard_at: Mutex<Option<Instant>>,
