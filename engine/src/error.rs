@@ -63,6 +63,9 @@ pub enum ErrorKind {
     /// The producer's transaction does not allow the request, which had no effect. Nodes never send this to each other.
     #[serde(skip)]
     InvalidTransactionState,
+    /// The member does not hold an acknowledged record. Nothing has changed. Nodes never send this to each other.
+    #[serde(skip)]
+    InvalidRecordState,
     /// The topic's cleanup policy does not allow the request, which had no effect. Nodes never send this to each other.
     #[serde(skip)]
     PolicyViolation,

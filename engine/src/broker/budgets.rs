@@ -1,5 +1,6 @@
 //! The budgets of a node's connections, and the report of what each user holds.
 
+use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
@@ -103,6 +104,11 @@ impl Broker {
                 }
             }
         }
+        let mut share_state = BTreeMap::<String, usize>::new();
+        for share in self.groups.share_budgets().iter().flat_map(|budget| budget.shares()) {
+            *share_state.entry(share.user().unwrap_or_default().to_owned()).or_default() += share.held();
+        }
+        share_state.iter().for_each(|(user, bytes)| add(user, "share-state-bytes", *bytes));
         for (user, held) in self.context.owners.all() {
             add(&user, flag(QuotaKind::Partitions), held.partitions);
             add(&user, flag(QuotaKind::StorageBytes), held.sealed_bytes as usize);

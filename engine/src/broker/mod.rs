@@ -21,6 +21,7 @@ mod mutation_limits;
 pub mod owner;
 mod partition_limit;
 mod partitions;
+pub mod queues;
 pub mod reassign;
 mod replica_states;
 pub mod route_appends;
@@ -53,7 +54,7 @@ use self::status::history::History;
 use self::unreachable::UnreachableNodes;
 use crate::access::quotas::Buckets;
 use crate::budget::turns::Turns;
-use crate::budget::{Budget, PerUser};
+use crate::budget::{Budget, WeakTable};
 use crate::context::Context;
 use crate::coordinators::groups::Coordinators;
 use crate::coordinators::transactions;
@@ -83,6 +84,7 @@ pub struct Broker {
     pub groups: Arc<Coordinators>,
     /// The coordinators of Kafka transactions.
     pub transactions: Arc<transactions::Coordinators>,
+    queues: queues::Queues,
     /// Compacts the partitions that this node leads.
     pub cleaner: Arc<Cleaner>,
     /// Forwards requests to other nodes.
@@ -101,7 +103,7 @@ pub struct Broker {
     pub connections: Arc<Budget>,
     pub memory: ConnectionMemory,
     /// Each user's turns at reading and decompressing.
-    pub turns: PerUser<Turns>,
+    pub turns: WeakTable<Turns>,
     /// What each user has used of its quotas.
     pub buckets: Buckets,
     pub counters: Counters,
@@ -188,6 +190,7 @@ impl Broker {
             cursors: Arc::new(NodeCursors::new(Arc::clone(&log), read_ahead)),
             groups: Arc::new(Coordinators::new(Arc::clone(&log))),
             transactions: Arc::new(transactions::Coordinators::new(Arc::clone(&log))),
+            queues: queues::Queues::new(&context),
             cleaner: Arc::new(Cleaner::new(Arc::clone(&log))),
             forwards: Forwards::new(context.peers.clone(), context.metadata.clone()),
             senders: Senders::default(),
@@ -199,7 +202,7 @@ impl Broker {
             security,
             connections: Arc::new(Budget::new(connections_max)),
             memory: ConnectionMemory::new(&context.config),
-            turns: PerUser::default(),
+            turns: WeakTable::default(),
             buckets: Buckets::default(),
             counters: Counters::default(),
             history: History::default(),

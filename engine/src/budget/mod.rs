@@ -18,34 +18,34 @@ pub use walrus_security::share::may_grow;
 
 pub use self::ledger::Ledger;
 
-/// One value for each user, for as long as something refers to it.
-pub struct PerUser<T>(Mutex<Table<T>>);
+/// One value for each name, such as a user's, for as long as something refers to it.
+pub struct WeakTable<T>(Mutex<Table<T>>);
 
 struct Table<T> {
-    by_user: BTreeMap<String, Weak<T>>,
+    by_name: BTreeMap<String, Weak<T>>,
     /// The size at which the entries of dropped values are next removed.
     prune_at: usize,
 }
 
-impl<T> Default for PerUser<T> {
+impl<T> Default for WeakTable<T> {
     fn default() -> Self {
-        PerUser(Mutex::new(Table { by_user: BTreeMap::new(), prune_at: 0 }))
+        WeakTable(Mutex::new(Table { by_name: BTreeMap::new(), prune_at: 0 }))
     }
 }
 
-impl<T> PerUser<T> {
-    /// Returns the user's value, which `new` creates if there is none.
-    pub fn get(&self, user: &str, new: impl FnOnce() -> T) -> Arc<T> {
+impl<T> WeakTable<T> {
+    /// Returns the value for a name, which `new` creates if there is none.
+    pub fn get(&self, name: &str, new: impl FnOnce() -> T) -> Arc<T> {
         let mut table = self.0.lock();
-        if let Some(value) = table.by_user.get(user).and_then(Weak::upgrade) {
+        if let Some(value) = table.by_name.get(name).and_then(Weak::upgrade) {
             return value;
         }
-        if table.by_user.len() >= table.prune_at {
-            table.by_user.retain(|_, value| value.strong_count() > 0);
-            table.prune_at = 2 * table.by_user.len();
+        if table.by_name.len() >= table.prune_at {
+            table.by_name.retain(|_, value| value.strong_count() > 0);
+            table.prune_at = 2 * table.by_name.len();
         }
         let value = Arc::new(new());
-        table.by_user.insert(user.to_owned(), Arc::downgrade(&value));
+        table.by_name.insert(name.to_owned(), Arc::downgrade(&value));
         value
     }
 }
@@ -63,12 +63,12 @@ pub struct Budget {
 struct Total {
     limit: usize,
     used: AtomicUsize,
-    shares: PerUser<Budget>,
+    shares: WeakTable<Budget>,
 }
 
 impl Budget {
     pub fn new(limit: usize) -> Self {
-        Self::of(Arc::new(Total { limit, used: AtomicUsize::new(0), shares: PerUser::default() }), None)
+        Self::of(Arc::new(Total { limit, used: AtomicUsize::new(0), shares: WeakTable::default() }), None)
     }
 
     fn of(total: Arc<Total>, user: Option<String>) -> Self {
@@ -83,7 +83,7 @@ impl Budget {
 
     /// Returns the shares that are in use, in the order of their users.
     pub fn shares(&self) -> Vec<Arc<Self>> {
-        self.total.shares.0.lock().by_user.values().filter_map(Weak::upgrade).collect()
+        self.total.shares.0.lock().by_name.values().filter_map(Weak::upgrade).collect()
     }
 
     /// Returns the user whose share this is.

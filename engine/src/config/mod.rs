@@ -300,6 +300,10 @@ pub struct Config {
     /// gets an equal share.
     #[arg(long, value_name = "BYTES", default_value_t = Config::default().group_state_bytes, help_heading = MEMORY)]
     pub group_state_bytes: usize,
+    /// Memory for share groups and their unfinished records. Each of the 16 partitions of `__consumer_offsets` gets an
+    /// equal share.
+    #[arg(long, value_name = "BYTES", default_value_t = Config::default().share_state_bytes, help_heading = MEMORY)]
+    pub share_state_bytes: usize,
     /// Memory for the members of the Kafka consumer groups that this node coordinates. A group may grow only while it
     /// holds less than what is still free, and to at most 64 MiB.
     #[arg(long, value_name = "BYTES", default_value_t = Config::default().group_member_bytes, help_heading = MEMORY)]
@@ -401,6 +405,7 @@ impl Default for Config {
             read_buffer_bytes: 256 << 10,
             producer_state_bytes: 64 << 20,
             group_state_bytes: 128 << 20,
+            share_state_bytes: 512 << 20,
             group_member_bytes: 128 << 20,
             transaction_state_bytes: 128 << 20,
             max_connections: 20_000,

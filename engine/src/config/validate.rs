@@ -46,6 +46,7 @@ impl Config {
             "must be at least --monitor-check-ms, so that the nodes detect a copy of the cluster first, and at most 30 days",
         )?;
         require(self.producer_state_bytes >= 64 << 10, "--producer-state-bytes", "must be at least 65536")?;
+        require(self.share_state_bytes >= 1 << 20, "--share-state-bytes", "must be at least 1 MiB (1048576)")?;
         require(self.group_state_bytes >= 1 << 20, "--group-state-bytes", "must be at least 1 MiB (1048576)")?;
         require(self.group_member_bytes >= 1 << 20, "--group-member-bytes", "must be at least 1 MiB (1048576)")?;
         require(

@@ -42,6 +42,7 @@ use walrus_store::{Store, StoreError};
 
 pub use self::process::run;
 use self::supervisor::Supervisor;
+use crate::broker::queues::dead_letters;
 use crate::broker::settings::defaults;
 use crate::broker::{Broker, Security, owner, status};
 use crate::config::{Config, ConfigError};
@@ -215,6 +216,7 @@ impl Node {
             supervisor.spawn(expiry::run(Arc::clone(&broker.log))),
             supervisor.spawn(Arc::clone(&broker.groups).run()),
             supervisor.spawn(Arc::clone(&broker.transactions).run()),
+            supervisor.spawn(dead_letters::run(Arc::clone(&broker))),
             supervisor.spawn(producer_replay::run(Arc::clone(&broker.log))),
             supervisor.spawn(defaults::run(Arc::clone(&broker), topic_defaults)),
         ];

@@ -29,6 +29,7 @@
 //! | | Transaction version 2 |
 //! | | Leader epochs for Kafka clients, and in committed offsets |
 //! | | Followers that serve consumers, and tell their leader so |
+//! | | Share groups |
 //!
 //! CONTRIBUTING.md describes how to put a feature behind a level.
 
@@ -101,6 +102,8 @@ impl Level {
     pub const OWNERS: Level = Level(3);
     /// Transaction version 2: a verification can add participants, and a record names the last `EndTxn`.
     pub const TRANSACTION_VERSION_2: Level = Level(3);
+    /// Share groups: their records in `__consumer_offsets`, and the requests between leaders and coordinators.
+    pub const SHARE_GROUPS: Level = Level(3);
 }
 
 impl Default for Level {

@@ -42,16 +42,19 @@ pub enum Purpose {
     Markers = b'M',
     /// Requests to transaction coordinators.
     Transactions = b'T',
+    /// Requests on behalf of share groups.
+    Queues = b'Q',
 }
 
 impl Purpose {
-    const ALL: [Purpose; 6] = [
+    const ALL: [Purpose; 7] = [
         Purpose::Replicate,
         Purpose::Forward,
         Purpose::Call,
         Purpose::Console,
         Purpose::Markers,
         Purpose::Transactions,
+        Purpose::Queues,
     ];
 
     /// Parses the first byte of a connection.
@@ -65,7 +68,7 @@ impl Purpose {
             Purpose::Replicate => 0,
             Purpose::Console => 2,
             Purpose::Call | Purpose::Transactions => 4,
-            Purpose::Markers => 16,
+            Purpose::Markers | Purpose::Queues => 16,
             Purpose::Forward => 64,
         }
     }

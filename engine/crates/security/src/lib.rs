@@ -33,7 +33,7 @@ pub mod token;
 
 pub use self::credential::{Credential, Scram};
 pub use self::password_cache::PasswordCache;
-pub use self::principal::{Principal, check_user_name};
+pub use self::principal::{Principal, StoredPrincipal, check_user_name};
 pub use self::secret::{Password, Secret};
 pub use self::tls::Stream;
 

@@ -4,6 +4,8 @@ use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 use crate::quota::{QuotaKind, Quotas};
 use crate::{SecurityError, require};
 
@@ -77,6 +79,27 @@ impl Principal {
     /// Returns true for the superuser. A certificate that would yield its name is rejected.
     pub fn is_admin(&self) -> bool {
         self.name() == Self::ADMIN
+    }
+}
+
+/// A principal on whose behalf the broker acts after its connection has ended. A later user with the same name is
+/// another principal.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct StoredPrincipal {
+    name: String,
+    user_id: Option<u64>,
+}
+
+impl From<&Principal> for StoredPrincipal {
+    fn from(principal: &Principal) -> Self {
+        StoredPrincipal { name: principal.name().to_owned(), user_id: principal.user_id }
+    }
+}
+
+impl From<&StoredPrincipal> for Principal {
+    fn from(stored: &StoredPrincipal) -> Self {
+        Principal::new(&stored.name, stored.user_id)
     }
 }
 

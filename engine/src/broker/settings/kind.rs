@@ -23,6 +23,8 @@ pub enum Kind {
     Words(&'static [&'static str]),
     /// A list of `partition:broker` pairs, or `*`.
     Replicas,
+    /// Any text. The setting has a check of its own.
+    Text,
 }
 
 impl Kind {
@@ -48,6 +50,7 @@ impl Kind {
             }
             Kind::Word(words) => words.contains(&value).then(|| value.to_owned()),
             Kind::Words(words) => items(value).all(|item| words.contains(&item)).then(list),
+            Kind::Text => Some(value.to_owned()),
             Kind::Replicas => (value == "*" || items(value).all(is_replica)).then(list),
         };
         normalized.ok_or_else(|| format!("expected {self}, not `{}`", clip(value)))
@@ -74,6 +77,7 @@ impl fmt::Display for Kind {
             Kind::Ratio => f.write_str("0.0 to 1.0"),
             Kind::Word(words) => write!(f, "one of {}", words.join(", ")),
             Kind::Words(words) => write!(f, "a list of {}", words.join(", ")),
+            Kind::Text => f.write_str("text"),
             Kind::Replicas => f.write_str("a list of partition:broker, or *"),
         }
     }

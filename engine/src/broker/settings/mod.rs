@@ -7,6 +7,7 @@
 //! ```
 
 pub mod defaults;
+pub mod groups;
 mod kind;
 mod table;
 pub(super) mod tiering;
@@ -29,6 +30,8 @@ use crate::error::{BrokerError, ErrorKind};
 pub enum Source {
     /// It is set on the topic.
     Topic,
+    /// It is set on the group.
+    Group,
     /// A client has set it for all brokers.
     Cluster,
     /// It follows from a command line flag.

@@ -19,7 +19,7 @@ const NO_EFFECT: &str = "None.";
 type Check = fn(&str, &Config) -> Result<(), String>;
 type Derive = fn(&TopicConfig, &Defaults<'_>) -> Option<(String, Source)>;
 
-/// One topic setting.
+/// One setting of a topic or a group.
 pub(super) struct Setting {
     pub(super) name: &'static str,
     /// The broker setting that provides the default in Kafka, or "" if there is none.
@@ -37,7 +37,12 @@ pub(super) struct Setting {
 }
 
 /// Declares a setting that is stored and reported, but has no effect.
-const fn setting(name: &'static str, broker_name: &'static str, kind: Kind, default: &'static str) -> Setting {
+pub(super) const fn setting(
+    name: &'static str,
+    broker_name: &'static str,
+    kind: Kind,
+    default: &'static str,
+) -> Setting {
     let effect = NO_EFFECT;
     Setting {
         name,
@@ -52,7 +57,7 @@ const fn setting(name: &'static str, broker_name: &'static str, kind: Kind, defa
 }
 
 impl Setting {
-    const fn effect(self, effect: &'static str) -> Self {
+    pub(super) const fn effect(self, effect: &'static str) -> Self {
         Setting { effect, ..self }
     }
 
@@ -64,7 +69,7 @@ impl Setting {
         Setting { is_only_per_topic: true, ..self }
     }
 
-    const fn check(self, check: Check) -> Self {
+    pub(super) const fn check(self, check: Check) -> Self {
         Setting { check, ..self }
     }
 
@@ -155,13 +160,14 @@ pub(super) static SETTINGS: &[Setting] = &[
     setting("remote.log.delete.on.disable", "", Kind::Boolean, "false")
         .effect("Allows turning tiering off, which deletes the evicted records.")
         .only_per_topic(),
+    setting("errors.deadletterqueue.group.enable", "", Kind::Boolean, "false")
+        .effect("Allows share groups to name the topic as their dead-letter topic."),
     setting("compression.gzip.level", "compression.gzip.level", Kind::Int(-1, 9), "-1")
         .check(|value, _| if value == "0" { Err("expected 1 to 9, or -1 for the default".into()) } else { Ok(()) }),
     setting("compression.lz4.level", "compression.lz4.level", Kind::Int(1, 17), "9"),
     setting("compression.type", "compression.type", CODECS, "producer")
         .effect("None. Batches keep the producer's compression."),
     setting("compression.zstd.level", "compression.zstd.level", Kind::Int(-131_072, 22), "3"),
-    setting("errors.deadletterqueue.group.enable", "", Kind::Boolean, "false"),
     setting("file.delete.delay.ms", "log.segment.delete.delay.ms", Kind::Long(0), "60000"),
     setting("follower.replication.throttled.replicas", "", Kind::Replicas, ""),
     setting("index.interval.bytes", "log.index.interval.bytes", int(0), "4096"),

@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::GroupError;
@@ -15,6 +16,7 @@ use super::group::Group;
 use super::messages::{Description, JoinRequest, Joined};
 use super::pending::{PendingOffsets, Verifying};
 use super::records::{Event, TopicPartition};
+use super::share::{Resources, ShareEvent};
 use super::state::{State, tombstones};
 use crate::budget::{Budget, Ledger};
 use crate::context::Context;
@@ -38,7 +40,13 @@ pub struct Coordinator {
 }
 
 impl Coordinator {
-    pub(super) fn new(log: Arc<Log>, partition: Arc<Partition>, memory: Arc<Budget>, owned: Arc<Budget>) -> Self {
+    pub(super) fn new(
+        log: Arc<Log>,
+        partition: Arc<Partition>,
+        memory: Arc<Budget>,
+        owned: Arc<Budget>,
+        has_dead: Arc<Notify>,
+    ) -> Self {
         let context = Arc::clone(log.context());
         let empty = {
             let context = Arc::clone(&context);
@@ -47,7 +55,10 @@ impl Coordinator {
                 let session = Duration::from_millis(context.config.group_consumer_session_timeout_ms);
                 let shared =
                     Shared { memory: Arc::clone(&memory), session, first_connection: context.connections.upcoming() };
-                State::new(shared, GROUPS.share_of(context.config.group_state_bytes), Ledger::new(Arc::clone(&owned)))
+                let resources =
+                    Resources::new(GROUPS.share_of(context.config.share_state_bytes), Arc::clone(&has_dead));
+                let owners = Ledger::new(Arc::clone(&owned));
+                State::new(shared, GROUPS.share_of(context.config.group_state_bytes), owners, resources)
             }
         };
         let state = Arc::new(StateLog::new(Arc::clone(&log), Arc::clone(&partition), CHECKPOINT_AFTER_BYTES, empty));
@@ -181,6 +192,9 @@ impl Coordinator {
     }
 
     fn description(&self, group: &Group, now: Instant) -> Description {
+        if let Some(share) = &group.share {
+            return share.listing();
+        }
         let description = match &group.consumer {
             Some(consumer) => self.context.metadata.view(|metadata| consumer.describe_as_classic(metadata)),
             None => group.classic.describe(),
@@ -217,7 +231,8 @@ impl Coordinator {
                 let is_unused = group.is_unused() && !state.pending.has_group(name);
                 let has_expired = group.consumer.as_ref().is_some_and(|it| it.has_expired_members(now));
                 let has_emptied = group.classic.has_unrecorded_departure();
-                (has_obsolete || has_expired || has_emptied || is_unused).then(|| name.clone())
+                let has_share_events = !self.share_maintenance(group, now).is_empty();
+                (has_obsolete || has_share_events || has_expired || has_emptied || is_unused).then(|| name.clone())
             });
             Ok(due.collect::<Vec<String>>())
         });
@@ -242,10 +257,16 @@ impl Coordinator {
             tracing::info!(group = ?name, offsets, "deleting expired offsets or those of deleted topics");
         }
         events.extend(group.consumer.iter().flat_map(|consumer| consumer.evict(name, now)));
+        events.extend(Event::of_share_group(name, self.share_maintenance(group, now)));
         if group.classic.has_unrecorded_departure() || group.is_unused() {
             events.extend(state.membership_event(name, now));
         }
         events
+    }
+
+    fn share_maintenance(&self, group: &Group, now: Instant) -> Vec<ShareEvent> {
+        let Some(share) = &group.share else { return Vec::new() };
+        self.context.metadata.view(|metadata| share.maintain(metadata, now))
     }
 
     /// Returns the partitions whose offsets have expired or that were deleted. May name a partition twice.

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use super::classic::ClassicGroup;
 use super::consumer::ConsumerGroup;
 use super::records::{Assignment, StoredOffset, TopicPartition};
+use super::share::ShareGroup;
 use super::{CONSUMER_PROTOCOL_TYPE, GroupError, GroupType, JoinRequest, new_member_id};
 use crate::budget::Budget;
 
@@ -32,6 +33,8 @@ pub(super) struct Group {
     pub(super) classic: ClassicGroup,
     /// Present if the group uses the consumer protocol.
     pub(super) consumer: Option<Box<ConsumerGroup>>,
+    /// Present if it is a share group. It then has no other members and no offsets, and stays until it is deleted.
+    pub(super) share: Option<Box<ShareGroup>>,
     pub(super) offsets: HashMap<TopicPartition, StoredOffset>,
     /// The user who is charged for the group and its offsets.
     pub(super) owner: Option<Arc<str>>,
@@ -50,6 +53,15 @@ impl Group {
         self.consumer.get_or_insert_default()
     }
 
+    /// Turns an unused group into a share group.
+    pub(super) fn make_share(&mut self) -> &mut ShareGroup {
+        if self.share.is_none() {
+            self.classic.clear();
+            self.consumer = None;
+        }
+        self.share.get_or_insert_default()
+    }
+
     /// Switches to the classic protocol, and applies an assignment from the log.
     pub(super) fn assign(&mut self, assignment: Assignment, budget: &Arc<Budget>, now: Instant) {
         self.consumer = None;
@@ -59,6 +71,9 @@ impl Group {
     /// Removes the classic members of these users, and ends the sessions of their other members.
     pub(super) fn evict_users(&mut self, users: &BTreeSet<String>, now: Instant) {
         self.classic.evict_users(users, now);
+        if let Some(share) = &mut self.share {
+            share.expire_users(users);
+        }
         if let Some(consumer) = &mut self.consumer {
             consumer.expire_users(users, now);
         }
@@ -82,7 +97,7 @@ impl Group {
 
     /// Returns the current assignment, or `None` during a rebalance and if the group is not a classic one.
     pub(super) fn stable_assignment(&self) -> Option<Assignment> {
-        if self.consumer.is_some() { None } else { self.classic.stable_assignment() }
+        if self.consumer.is_some() || self.share.is_some() { None } else { self.classic.stable_assignment() }
     }
 
     /// Returns true if a member may have been assigned the offset's partition after the offset was committed.
@@ -91,6 +106,9 @@ impl Group {
     }
 
     pub(super) fn member_count(&self) -> usize {
+        if let Some(share) = &self.share {
+            return share.member_count();
+        }
         self.consumer.as_ref().map_or(self.classic.member_count(), |group| group.member_count())
     }
 
@@ -98,13 +116,16 @@ impl Group {
         self.member_count() == 0
     }
 
-    /// Returns true if the group has no members, pending member ids or committed offsets.
+    /// Returns true if the group has no members, pending member ids or committed offsets, and is no share group.
     pub(super) fn is_unused(&self) -> bool {
-        self.has_no_members() && !self.classic.has_pending_ids() && self.offsets.is_empty()
+        self.has_no_members() && !self.classic.has_pending_ids() && self.offsets.is_empty() && self.share.is_none()
     }
 
     /// Returns the group's type, and Kafka's name for its state.
     pub(super) fn type_and_state(&self) -> (GroupType, &'static str) {
+        if let Some(share) = &self.share {
+            return (GroupType::Share, share.state());
+        }
         match &self.consumer {
             Some(consumer) => (GroupType::Consumer, consumer.state()),
             None => (GroupType::Classic, self.classic.state()),
@@ -141,6 +162,11 @@ impl Group {
         protocol_type: &str,
         now: Instant,
     ) -> Result<(), GroupError> {
+        if self.share.is_some() {
+            // These are Kafka's errors. A classic consumer does not expect the other one.
+            let is_classic = protocol == GroupType::Classic;
+            return Err(if is_classic { GroupError::NoCommonProtocol } else { GroupError::NotConsumerGroup });
+        }
         if !self.has_members_other_than(protocol) {
             self.waiting.take_if(|waiting| waiting.protocol == protocol);
             return Ok(());

@@ -66,14 +66,17 @@ pub enum GroupType {
     Classic,
     /// The consumer protocol of KIP-848.
     Consumer,
+    /// A share group (KIP-932).
+    Share,
 }
 
 impl GroupType {
-    /// Returns the value of `group.protocol` that selects it.
+    /// Returns Kafka's name for it.
     pub fn name(self) -> &'static str {
         match self {
             GroupType::Classic => "classic",
             GroupType::Consumer => "consumer",
+            GroupType::Share => "share",
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Kafka consumer groups: membership, partition assignment and committed offsets.
 //!
 //! ```text
-//! request ──▶ coordinator (leader of the group's internal partition) ──▶ classic, or consumer (KIP-848)
+//! request ──▶ coordinator (leader of the group's internal partition) ──▶ classic, consumer or share
 //!                 │ each durable change is an event in that partition's log
 //!                 ▼
 //!              state_log ──▶ committed ──▶ response       the next leader replays the log
@@ -20,6 +20,7 @@ mod offsets;
 mod owners;
 mod pending;
 mod records;
+pub mod share;
 mod state;
 
 use std::collections::{BTreeMap, HashMap};
@@ -28,13 +29,16 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::random::random_u64;
 use walrus_common::types::PartitionId;
 use walrus_common::wall_clock::WallClock;
 
-pub use self::consumer::{AWAY_EPOCH, ConsumerDescription, Heartbeat, HeartbeatReply, Identity, JOIN_EPOCH};
+pub use self::consumer::{
+    AWAY_EPOCH, ConsumerDescription, Heartbeat, HeartbeatReply, Identity, JOIN_EPOCH, LEAVE_EPOCH,
+};
 pub use self::coordinator::Coordinator;
 pub use self::messages::{Description, GroupType, JoinRequest, Joined, MemberDescription};
 pub use self::records::{Assignor, Committed, PartitionRef};
@@ -68,8 +72,9 @@ fn check_capacity(budget: &Budget, held: usize, growth: usize) -> Result<(), Gro
     if fits { Ok(()) } else { Err(GroupError::TooManyMembers) }
 }
 
-/// The reason why a group request was rejected. Each variant maps to a Kafka error code.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// The reason why a group request was rejected. Each variant maps to a Kafka error code. Nodes send those of share
+/// groups to each other.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GroupError {
     /// Another node coordinates the group, or soon will.
     NotCoordinator,
@@ -97,8 +102,12 @@ pub enum GroupError {
     TooManyOffsets,
     /// The session timeout is outside the configured bounds.
     InvalidSessionTimeout,
-    /// The group has members that are not consumers, such as the workers of Kafka Connect.
+    /// The group has members that are not consumers, such as the workers of Kafka Connect, or is a share group.
     NotConsumerGroup,
+    /// The name of a share group belongs to another kind of group.
+    NotShareGroup,
+    /// There is no memory for another share group or share partition.
+    ShareStateFull,
     /// The group has consumers that use the other protocol. The client retries until they have left.
     OtherProtocol,
     /// A heartbeat has an epoch that the member cannot have. The member must give up its partitions and rejoin.
@@ -140,6 +149,8 @@ pub struct Coordinators {
     log: Arc<Log>,
     memory: Arc<Budget>,
     owned: Arc<Budget>,
+    /// See [`Coordinators::dead_records_added`].
+    has_dead: Arc<Notify>,
     by_partition_id: Mutex<HashMap<PartitionId, Arc<Coordinator>>>,
 }
 
@@ -148,7 +159,7 @@ impl Coordinators {
         let context = Arc::clone(log.context());
         let memory = Arc::new(Budget::new(context.config.group_member_bytes));
         let owned = Arc::new(Budget::new(context.config.group_state_bytes));
-        Coordinators { context, log, memory, owned, by_partition_id: Mutex::default() }
+        Coordinators { context, log, memory, owned, has_dead: Arc::default(), by_partition_id: Mutex::default() }
     }
 
     /// Returns the internal partition that a group hashes to.
@@ -241,6 +252,7 @@ impl Coordinators {
                 Arc::clone(partition),
                 Arc::clone(&self.memory),
                 Arc::clone(&self.owned),
+                Arc::clone(&self.has_dead),
             ))
         };
         Arc::clone(self.by_partition_id.lock().entry(partition.id).or_insert_with(new))

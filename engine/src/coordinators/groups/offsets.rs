@@ -27,6 +27,7 @@ impl Coordinator {
         let offsets = self.name_partitions(stored)?;
         self.state
             .change(|state, now| {
+                state.check_takes_offsets(name)?;
                 match (member, state.group(name, now)) {
                     (Some(member), group) => self.check_commit(group.ok(), member, &offsets, now)?,
                     (None, Ok(group)) if !group.has_no_members() => return Err(GroupError::UnknownMember),

@@ -190,6 +190,7 @@ impl Coordinator {
                     growth += list_bytes(name, partition, &list).saturating_sub(list_bytes(name, partition, before));
                     events.push(pending(name, partition, list));
                 }
+                state.check_takes_offsets(name)?;
                 if !self.may_grow(state, name, user, growth) {
                     return Err(GroupError::TooManyOffsets);
                 }

@@ -4,16 +4,19 @@
 //! `--group-state-bytes`.
 
 use std::collections::{BTreeSet, HashMap};
+use std::ops::Range;
 use std::sync::Arc;
 
 use tokio::time::Instant;
 use walrus_common::records::kafka::Entry;
+use walrus_common::types::{Offset, PartitionId};
 use walrus_metadata::Metadata;
 
 use super::consumer::{ConsumerGroup, Shared};
 use super::group::Group;
 use super::pending::PendingOffsets;
 use super::records::{Event, LegacyEvent, StoredOffset, TopicPartition};
+use super::share::Resources;
 use super::{GroupError, Positions};
 use crate::budget::{Ledger, may_grow};
 use crate::coordinators::state_log::StateMachine;
@@ -34,6 +37,13 @@ pub(super) struct State {
     bytes_max: usize,
     /// The part of `bytes` that each owner is charged for.
     pub(super) owners: Ledger,
+    pub(super) share_resources: Resources,
+}
+
+/// What a checkpoint appends in one piece. All partitions of a share group together might not fit in a batch.
+pub(super) enum Key {
+    Group(String),
+    SharePartition(Arc<str>, PartitionId),
 }
 
 /// Each record repeats the group's name. Charging for it limits the size of an append to that of the budget.
@@ -59,8 +69,16 @@ pub(super) fn tombstones<'a>(group: &str, partitions: impl IntoIterator<Item = &
 
 impl State {
     /// Creates a state without groups.
-    pub(super) fn new(shared: Shared, bytes_max: usize, owners: Ledger) -> Self {
-        State { shared, groups: HashMap::new(), pending: PendingOffsets::default(), bytes: 0, bytes_max, owners }
+    pub(super) fn new(shared: Shared, bytes_max: usize, owners: Ledger, share_resources: Resources) -> Self {
+        State {
+            shared,
+            groups: HashMap::new(),
+            pending: PendingOffsets::default(),
+            bytes: 0,
+            bytes_max,
+            owners,
+            share_resources,
+        }
     }
 
     /// Returns the additional memory that committing these offsets needs.
@@ -125,6 +143,37 @@ impl State {
         group.stable_assignment().map(|assignment| Event::Assigned { group: name.to_owned(), assignment })
     }
 
+    /// Returns the events that recreate a group, apart from its share partitions.
+    pub(super) fn events_of_group(&mut self, name: &str, now: Instant) -> Vec<Event> {
+        let Some(group) = self.groups.get(name) else { return Vec::new() };
+        let event = |(partition, offset): (&TopicPartition, &StoredOffset)| Event::Offset {
+            group: name.to_owned(),
+            partition: partition.clone(),
+            offset: Some(offset.clone()),
+        };
+        // The owner comes first, because the members of a classic group are charged to it.
+        let owner = group.owner.iter().filter(|_| group.is_owner_stored);
+        let owner = owner.map(|owner| Event::Owner { group: name.to_owned(), owner: owner.to_string() });
+        let mut events: Vec<Event> = owner.chain(group.offsets.iter().map(event)).collect();
+        events.extend(self.pending.events_of(name));
+        if let Some(consumer) = &group.consumer {
+            events.extend(consumer.events(name));
+            return events;
+        }
+        if let Some(share) = &group.share {
+            events.extend(Event::of_share_group(name, share.events()));
+            return events;
+        }
+        let placeholder = Event::Assigned { group: name.to_owned(), assignment: group.classic.placeholder() };
+        events.push(self.membership_event(name, now).unwrap_or(placeholder));
+        events
+    }
+
+    /// Fails for a share group.
+    pub(super) fn check_takes_offsets(&self, name: &str) -> Result<(), GroupError> {
+        if self.share(name).is_some() { Err(GroupError::NotConsumerGroup) } else { Ok(()) }
+    }
+
     pub(super) fn positions(&mut self, only: Option<&str>, now: Instant) -> Vec<Positions> {
         let asked = self.groups.iter_mut().filter(|(name, _)| only.is_none_or(|only| *name == only));
         let positions = asked.map(|(name, group)| {
@@ -156,6 +205,7 @@ impl State {
 
 impl StateMachine for State {
     type Event = Event;
+    type Key = Key;
     type Error = GroupError;
 
     fn encode(event: &Event) -> Entry {
@@ -211,7 +261,13 @@ impl StateMachine for State {
                 }
             }
             Event::Epochs { group, epochs } => self.group_or_new(group).make_consumer().set_epochs(epochs, now),
+            Event::Share { group: name, event } => {
+                self.group_or_new(name.clone());
+                let share = self.groups.get_mut(&name).expect("the group was just created").make_share();
+                share.apply((&name, owner.as_deref()), event, &mut self.share_resources, &self.shared.memory, now);
+            }
             Event::Deleted { group } => {
+                self.share_resources.forget_group(&group);
                 // A replay that has skipped corrupt events may have missed the end of a transaction.
                 self.pending.remove_group(&group, &mut self.bytes);
                 if let Some(removed) = self.groups.remove(&group) {
@@ -223,8 +279,16 @@ impl StateMachine for State {
         self.owners.subtract(owner.as_deref(), bytes_before.saturating_sub(self.bytes), 0);
     }
 
-    fn keys(&self) -> Vec<String> {
-        self.groups.keys().cloned().collect()
+    fn keys(&self) -> Vec<Key> {
+        let mut keys = Vec::new();
+        for (name, group) in &self.groups {
+            keys.push(Key::Group(name.clone()));
+            if let Some(share) = &group.share {
+                let name = Arc::from(name.as_str());
+                keys.extend(share.partition_ids().map(|id| Key::SharePartition(Arc::clone(&name), id)));
+            }
+        }
+        keys
     }
 
     fn event_count(&self) -> u64 {
@@ -232,33 +296,30 @@ impl StateMachine for State {
             1 + usize::from(group.is_owner_stored)
                 + group.offsets.len()
                 + group.consumer.as_ref().map_or(0, |it| it.member_count())
+                + group.share.as_ref().map_or(0, |it| it.event_count())
         };
         self.groups.values().map(count).sum::<usize>() as u64 + self.pending.event_count()
     }
 
-    fn events_of(&mut self, name: &str, now: Instant) -> Vec<Event> {
-        let Some(group) = self.groups.get(name) else { return Vec::new() };
-        let event = |(partition, offset): (&TopicPartition, &StoredOffset)| Event::Offset {
-            group: name.to_owned(),
-            partition: partition.clone(),
-            offset: Some(offset.clone()),
-        };
-        // The owner comes first, because the members of a classic group are charged to it.
-        let owner = group.owner.iter().filter(|_| group.is_owner_stored);
-        let owner = owner.map(|owner| Event::Owner { group: name.to_owned(), owner: owner.to_string() });
-        let mut events: Vec<Event> = owner.chain(group.offsets.iter().map(event)).collect();
-        events.extend(self.pending.events_of(name));
-        if let Some(consumer) = &group.consumer {
-            events.extend(consumer.events(name));
-            return events;
+    fn events_of(&mut self, key: &Key, now: Instant) -> Vec<Event> {
+        match key {
+            Key::Group(name) => self.events_of_group(name, now),
+            Key::SharePartition(name, id) => {
+                Event::of_share_group(name, self.share(name).and_then(|it| it.snapshot_of(*id)))
+            }
         }
-        let placeholder = Event::Assigned { group: name.to_owned(), assignment: group.classic.placeholder() };
-        events.push(self.membership_event(name, now).unwrap_or(placeholder));
-        events
+    }
+
+    fn skip(&mut self, _: Range<Offset>) {
+        for (name, group) in &mut self.groups {
+            if let Some(share) = &mut group.share {
+                share.rewind(name, &mut self.share_resources);
+            }
+        }
     }
 
     fn bytes(&self) -> usize {
-        self.bytes + self.shared.memory.used()
+        self.bytes + self.shared.memory.used() + self.share_resources.budget().used()
     }
 
     fn check(&self) {
@@ -266,6 +327,9 @@ impl StateMachine for State {
         for (name, group) in &self.groups {
             bytes += group_bytes(name, group);
             group.classic.check();
+            if let Some(share) = &group.share {
+                share.check(name, &self.share_resources);
+            }
             if let Some(consumer) = &group.consumer {
                 assert_eq!(group.classic.state(), "Empty", "{name} uses both protocols");
                 consumer.check();
@@ -279,6 +343,12 @@ impl StateMachine for State {
     fn check_event(&self, event: &Event) {
         match event {
             Event::Offset { .. } | Event::Pending { .. } | Event::Owner { .. } => {}
+            Event::Share { group, .. } => {
+                assert!(
+                    self.groups.get(group).is_none_or(|it| it.share.is_some() || it.is_unused()),
+                    "{group} is in use"
+                );
+            }
             Event::Assigned { group, .. } => assert!(self.consumer(group).is_none(), "{group} is not a classic group"),
             Event::Member { group, id, member } => {
                 self.consumer(group).expect("the epochs come first").check_member(id, member.as_deref());
@@ -298,8 +368,6 @@ impl StateMachine for State {
 mod tests {
     use std::time::Duration;
 
-    use walrus_common::types::PartitionId;
-
     use super::*;
     use crate::budget::Budget;
     use crate::coordinators::groups::{Committed, JoinRequest};
@@ -309,7 +377,8 @@ mod tests {
         let now = Instant::now();
         let (session, first_connection) = Default::default();
         let shared = Shared { memory: Arc::new(Budget::new(1 << 20)), session, first_connection };
-        let [mut here, mut next] = [(); 2].map(|()| State::new(shared.clone(), 20_000, Ledger::default()));
+        let [mut here, mut next] =
+            [(); 2].map(|()| State::new(shared.clone(), 20_000, Ledger::default(), Resources::new(0, Arc::default())));
         let commit = |index| Event::Offset {
             group: "g".to_owned(),
             partition: TopicPartition { topic: "t".to_owned(), index },
@@ -322,7 +391,7 @@ mod tests {
         here.apply(commit(0), now);
         here.apply(Event::Owner { group: "g".to_owned(), owner: "a".to_owned() }, now);
         here.apply(commit(1), now);
-        here.events_of("g", now).into_iter().for_each(|event| next.apply(event, now));
+        here.events_of_group("g", now).into_iter().for_each(|event| next.apply(event, now));
         for mut state in [here, next] {
             state.check();
             let fits = [("g", "a", 0), ("g", "b", 1000), ("new", "a", 0), ("new", "b", 1000)];
@@ -340,7 +409,8 @@ mod tests {
         let (budget, now) = (Arc::new(Budget::new(1 << 20)), Instant::now());
         let (session, first_connection) = Default::default();
         let shared = Shared { memory: Arc::clone(&budget), session, first_connection };
-        let [mut here, mut next] = [(); 2].map(|()| State::new(shared.clone(), 1 << 20, Ledger::default()));
+        let [mut here, mut next] =
+            [(); 2].map(|()| State::new(shared.clone(), 1 << 20, Ledger::default(), Resources::new(0, Arc::default())));
         let partition = TopicPartition { topic: "t".to_owned(), index: 0 };
         let offset = StoredOffset::new(
             PartitionId(1),
@@ -360,7 +430,7 @@ mod tests {
             needs_id: false,
         };
         here.group("g", now).unwrap().join("g", &request, Duration::from_secs(1), &budget, now).unwrap();
-        for event in here.events_of("g", now) {
+        for event in here.events_of_group("g", now) {
             here.apply(event.clone(), now);
             next.apply(event, now);
         }

@@ -11,8 +11,11 @@ use super::NotLeader;
 
 /// A set of entries, each identified by a key.
 pub trait StateMachine: Send + 'static {
-    /// A durable change, stored as one record. A checkpoint repeats events, so each must carry a value, not a delta.
+    /// A durable change, stored as one record. A checkpoint repeats events, so those that
+    /// [`StateMachine::events_of`] returns must carry values, not deltas.
     type Event: Send;
+    /// Identifies an entry.
+    type Key: Send + Sync;
     /// The error of an operation on the state.
     type Error: From<NotLeader> + Send;
 
@@ -24,11 +27,11 @@ pub trait StateMachine: Send + 'static {
     /// Applies an event that was appended or replayed.
     fn apply(&mut self, event: Self::Event, now: Instant);
     /// Returns the keys of all entries.
-    fn keys(&self) -> Vec<String>;
+    fn keys(&self) -> Vec<Self::Key>;
     /// Returns the number of events that recreate all entries.
     fn event_count(&self) -> u64;
     /// Returns the events that recreate an entry, or none if it no longer exists. They are appended in one batch.
-    fn events_of(&mut self, key: &str, now: Instant) -> Vec<Self::Event>;
+    fn events_of(&mut self, key: &Self::Key, now: Instant) -> Vec<Self::Event>;
     /// Tells the state that a replay has skipped these offsets, because their records are lost, corrupt or unknown.
     fn skip(&mut self, _offsets: Range<Offset>) {}
     /// Returns true if the state must not be used because of skipped offsets. The log is then not checkpointed, which

@@ -40,6 +40,7 @@ impl From<NotLeader> for MapError {
 
 impl StateMachine for Map {
     type Event = (String, String);
+    type Key = String;
     type Error = MapError;
 
     fn encode((key, value): &Self::Event) -> Entry {
@@ -63,7 +64,7 @@ impl StateMachine for Map {
         self.values.len() as u64
     }
 
-    fn events_of(&mut self, key: &str, _: Instant) -> Vec<Self::Event> {
+    fn events_of(&mut self, key: &String, _: Instant) -> Vec<Self::Event> {
         vec![(key.to_owned(), self.values[key].clone())]
     }
 

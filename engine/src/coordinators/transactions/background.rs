@@ -15,10 +15,10 @@ use walrus_common::types::{NodeId, PartitionId};
 use walrus_common::wall_clock::WallClock;
 
 use super::TransactionError;
-use super::batcher::Call;
 use super::coordinator::Coordinator;
 use super::record::Record;
 use super::state::{Event, RETENTION_MS_MIN};
+use crate::coordinators::batcher::Call;
 use crate::log::Log;
 use crate::log::partition::Route;
 use crate::log::transactions::{MARKERS_MAX, MarkerRequest, MarkerTarget, marker_target, write_markers};

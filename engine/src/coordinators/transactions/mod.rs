@@ -11,7 +11,6 @@
 //! [`crate::log::transactions`] is the participants' side. `docs/transactions.md` describes the guarantees.
 
 mod background;
-mod batcher;
 mod coordinator;
 #[cfg(test)]
 mod golden;
@@ -31,13 +30,13 @@ use walrus_common::histogram::Histogram;
 use walrus_common::level::Level;
 
 use self::background::WriteMarkers;
-use self::batcher::Batcher;
 pub use self::coordinator::Coordinator;
 use self::peers::{Verified, Verify};
 pub use self::record::{End, Phase, Record, Version};
 use super::internal_topic::TRANSACTIONS;
 use crate::budget::Budget;
 use crate::context::Context;
+use crate::coordinators::batcher::Batcher;
 use crate::coordinators::state_log::NotLeader;
 use crate::log::Log;
 use crate::log::partition::{Partition, Route};

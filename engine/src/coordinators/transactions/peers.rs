@@ -14,8 +14,8 @@ use walrus_peer::service::{self, Purpose, Service};
 use walrus_security::Stream;
 
 use super::Coordinators;
-use super::batcher::Call;
 use crate::context::Context;
+use crate::coordinators::batcher::Call;
 use crate::log::transactions::{TransactionKey, TransactionNumber, Verification, VerifyError};
 
 /// Timeout for a response.

@@ -4,7 +4,7 @@
 //! and the handler. A version is listed only if Walrus has its semantics. Some clients ignore the minimum version, so
 //! none is dropped merely for its age. With a `level`, `ApiVersions` omits the API below that feature level.
 //!
-//! Four rows have no handler, because they need the state of the connection, which serves them itself.
+//! Six rows have no handler, because they need the state of the connection, which serves them itself.
 
 use std::ops::RangeInclusive;
 
@@ -17,12 +17,15 @@ use super::authorize::NoClusterPermission::{Login, PerResource};
 use super::groups::{admin, classic, consumer, offsets};
 use super::handler::{self, RequestContext, Running};
 use super::messages::records::FetchRequest;
+use super::messages::share::{ShareAcknowledgeRequest, ShareFetchRequest};
 use super::produce::init_producer_id;
 use super::request::Request;
 #[cfg(test)]
 use super::wire::declared;
 use super::wire::{Encoding, Malformed};
-use super::{api_versions, find_coordinator, list_offsets, metadata, mirrors, offset_for_leader_epoch, transactions};
+use super::{
+    api_versions, find_coordinator, list_offsets, metadata, mirrors, offset_for_leader_epoch, share, transactions,
+};
 use crate::access::Operation::{Alter, AlterConfigs, Describe, DescribeConfigs};
 use crate::metrics::Label;
 
@@ -70,6 +73,8 @@ macro_rules! apis {
             match request.header.api {
                 $($(Api::$api => handler::count_elements($handler, request),)?)*
                 Api::Fetch => request.count_elements::<FetchRequest<'_>>(),
+                Api::ShareFetch => request.count_elements::<ShareFetchRequest<'_>>(),
+                Api::ShareAcknowledge => request.count_elements::<ShareAcknowledgeRequest<'_>>(),
                 _ => Ok(0),
             }
         }
@@ -170,6 +175,18 @@ apis! {
         needs PerResource => consumer::consumer_group_describe;
     DescribeTopicPartitions = 75, versions 0..=0, flexible from 0,
         needs PerResource => topic_partitions::describe_topic_partitions;
+    ShareGroupHeartbeat = 76, versions 1..=1, flexible from 0, level SHARE_GROUPS,
+        needs PerResource => share::membership::heartbeat;
+    ShareGroupDescribe = 77, versions 1..=1, flexible from 0, level SHARE_GROUPS,
+        needs PerResource => share::membership::describe;
+    ShareFetch = 78, versions 1..=2, flexible from 0, level SHARE_GROUPS;
+    ShareAcknowledge = 79, versions 1..=2, flexible from 0, level SHARE_GROUPS;
+    DescribeShareGroupOffsets = 90, versions 0..=1, flexible from 0, level SHARE_GROUPS,
+        needs PerResource => share::offsets::describe;
+    AlterShareGroupOffsets = 91, versions 0..=0, flexible from 0, level SHARE_GROUPS,
+        needs PerResource => share::offsets::alter;
+    DeleteShareGroupOffsets = 92, versions 0..=0, flexible from 0, level SHARE_GROUPS,
+        needs PerResource => share::offsets::delete;
     /// The first of Walrus's own APIs. Keys must be below 256, because protocol detection relies on that.
     CreateMirror = 250, versions 0..=0, flexible from i16::MAX, level MIRRORS, needs PerResource => mirrors::create;
     DescribeMirror = 251, versions 0..=0, flexible from i16::MAX, level MIRRORS, needs PerResource => mirrors::describe;

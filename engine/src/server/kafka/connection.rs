@@ -20,6 +20,7 @@ use super::produce::order::{LeaderDeadline, PendingRetries};
 use super::produce::validation::Validator;
 use super::reauthentication::Exchange;
 use super::request::{Header, Request, peek_client_id};
+use super::share::KeptSession;
 use super::wire::Encode;
 use super::{frame_bytes, frame_bytes_max, request_size};
 use crate::access::quotas::QuotaKind;
@@ -58,6 +59,8 @@ pub(in crate::server) struct Connection {
     /// `None` until the first `Fetch`.
     pub(super) kept_fetch: Option<Box<KeptFetch>>,
     pub(super) referrals: Referrals,
+    /// `None` unless the client has opened a share session.
+    pub(super) share_session: Option<Box<KeptSession>>,
     /// `None` unless the client is logging in again.
     pub(super) exchange: Option<Box<Exchange>>,
     stage: Stage,
@@ -89,6 +92,7 @@ impl Connection {
             validator: Validator::default(),
             kept_fetch: None,
             referrals: Referrals::default(),
+            share_session: None,
             exchange: None,
             stage: Stage::New,
         }
@@ -185,7 +189,7 @@ impl Connection {
                 if request.header.api == Api::AppendToMirror {
                     self.channel.charge(QuotaKind::Produce, end);
                 }
-                let is_fetch = request.header.api == Api::Fetch;
+                let is_fetch = matches!(request.header.api, Api::Fetch | Api::ShareFetch);
                 let bytes = bytes.to_vec();
                 input.consume(end);
                 input.release_memory();
@@ -276,7 +280,7 @@ impl Connection {
     /// Serves any request but `Produce`.
     async fn dispatch(&mut self, request: Request<'_>) -> Result<(), Close> {
         self.watch_for_stalled_producer(request.header);
-        if request.header.api != Api::Fetch {
+        if !matches!(request.header.api, Api::Fetch | Api::ShareFetch) {
             self.wait_for_readers().await?;
         }
         let _turn = match request_size::queue_of(request.header.api) {
@@ -289,6 +293,8 @@ impl Connection {
         self.channel.session.refresh();
         match request.header.api {
             Api::Fetch => return self.fetch(request).await,
+            Api::ShareFetch => return Box::pin(self.share_fetch(request)).await,
+            Api::ShareAcknowledge => return Box::pin(self.share_acknowledge(request)).await,
             Api::SaslHandshake | Api::SaslAuthenticate => return Box::pin(self.reauthenticate(request)).await,
             _ => {}
         }

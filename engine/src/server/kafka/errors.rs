@@ -95,8 +95,12 @@ pub(super) enum Code {
     StaleMemberEpoch = 113,
     MismatchedEndpointType = 114,
     TransactionAbortable = 120,
+    InvalidRecordState = 121,
+    ShareSessionNotFound = 122,
+    InvalidShareSessionEpoch = 123,
     InvalidRegularExpression = 128,
     RebootstrapRequired = 129,
+    ShareSessionLimitReached = 133,
 }
 
 impl Encode for Code {
@@ -168,6 +172,7 @@ impl From<ErrorKind> for Code {
             ErrorKind::DuplicateSequence => Code::DuplicateSequenceNumber,
             ErrorKind::InvalidProducerEpoch => Code::InvalidProducerEpoch,
             ErrorKind::InvalidTransactionState => Code::InvalidTxnState,
+            ErrorKind::InvalidRecordState => Code::InvalidRecordState,
             ErrorKind::PolicyViolation => Code::PolicyViolation,
             ErrorKind::Timeout | ErrorKind::Overloaded => Code::RequestTimedOut,
             // These are usually disk errors. Clients retry this code, whereas an unknown error is fatal to a producer.
@@ -195,14 +200,16 @@ impl From<&GroupError> for Code {
             GroupError::Fenced => Code::FencedInstanceId,
             GroupError::NoCommonProtocol => Code::InconsistentGroupProtocol,
             GroupError::NotEmpty => Code::NonEmptyGroup,
-            GroupError::UnknownGroup | GroupError::NotConsumerGroup => Code::GroupIdNotFound,
+            GroupError::UnknownGroup | GroupError::NotConsumerGroup | GroupError::NotShareGroup => {
+                Code::GroupIdNotFound
+            }
             // Clients retry after this error without a limit, and without looking for another coordinator.
             GroupError::OtherProtocol => Code::CoordinatorLoadInProgress,
             GroupError::FencedMemberEpoch => Code::FencedMemberEpoch,
             GroupError::StaleMemberEpoch => Code::StaleMemberEpoch,
             GroupError::UnreleasedInstanceId => Code::UnreleasedInstanceId,
             GroupError::InvalidPattern(_) => Code::InvalidRegularExpression,
-            GroupError::TooManyMembers => Code::GroupMaxSizeReached,
+            GroupError::TooManyMembers | GroupError::ShareStateFull => Code::GroupMaxSizeReached,
             GroupError::TooManyOffsets => Code::InvalidCommitOffsetSize,
             GroupError::InvalidSessionTimeout => Code::InvalidSessionTimeout,
             GroupError::Forbidden => Code::GroupAuthorizationFailed,

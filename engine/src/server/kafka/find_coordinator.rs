@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use super::errors::Code;
-use super::groups::create_offsets_topic;
 use super::handler::RequestContext;
 use super::messages::groups::{Coordinator, FindCoordinatorRequest, FindCoordinatorResponse};
 use super::metadata::address_of;
@@ -38,7 +37,7 @@ pub async fn find_coordinator<'a>(
             match usable {
                 Some(usable) => usable?,
                 None if key_type == GROUP_KEY => {
-                    (*usable.insert(create_offsets_topic(broker).await.map_err(|code| (code, None))))?;
+                    (*usable.insert(broker.create_offsets_topic().await.map_err(|it| (Code::from(&it), None))))?;
                 }
                 None => (*usable.insert(create_transactions_topic(broker, context.version).await))?,
             }

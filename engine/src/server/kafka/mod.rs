@@ -33,6 +33,7 @@ mod reauthentication;
 mod request;
 mod request_size;
 mod sasl;
+mod share;
 mod topic_ids;
 mod transactions;
 mod wire;

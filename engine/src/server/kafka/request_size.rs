@@ -55,6 +55,8 @@ pub(super) fn queue_of(api: Api) -> Option<Queue> {
         Api::OffsetFetch
         | Api::DescribeGroups
         | Api::ConsumerGroupDescribe
+        | Api::ShareGroupDescribe
+        | Api::DescribeShareGroupOffsets
         | Api::ListGroups
         | Api::DescribeProducers
         | Api::DescribeTransactions

@@ -11,7 +11,6 @@ use walrus_common::types::{PartitionId, split_partition};
 use super::apis::Api;
 use super::authorize::Guarded;
 use super::errors::Code;
-use super::groups::create_offsets_topic;
 use super::handler::RequestContext;
 use super::internal_name;
 use super::messages::transactions::{
@@ -172,7 +171,7 @@ pub async fn add_offsets_to_txn(
     let adding = async {
         request.transactional_id.transactional_id(session, Operation::Write).map_err(|(code, _)| code)?;
         let group = request.group_id.group(session, Operation::Read).map_err(|error| Code::from(&error))?;
-        create_offsets_topic(broker).await?;
+        broker.create_offsets_topic().await.map_err(|error| Code::from(&error))?;
         let partition = broker.groups.partition_of(group).map_err(|error| Code::from(&error))?;
         add_to_transaction(context, request.transactional_id, producer, &[partition.id]).await
     };

@@ -13,7 +13,7 @@ use walrus_peer::{DataConnection, PeerListener};
 use walrus_security::Stream;
 
 use crate::admin;
-use crate::broker::Broker;
+use crate::broker::{Broker, queues};
 use crate::log::{rpc, transactions};
 
 /// Timeout for the first byte, which identifies the connection's purpose.
@@ -62,6 +62,10 @@ async fn serve(broker: Arc<Broker>, mut connection: DataConnection, number: u64)
         },
         Some(Purpose::Transactions) => tokio::select! {
             ended = broker.transactions.serve(connection.stream) => ended,
+            () = stopped => Ok(()),
+        },
+        Some(Purpose::Queues) => tokio::select! {
+            ended = queues::peers::serve(&broker, connection.stream) => ended,
             () = stopped => Ok(()),
         },
         Some(purpose) => tokio::select! {

@@ -33,6 +33,7 @@ pub(super) fn code(kind: ErrorKind) -> ErrorCode {
         ErrorKind::BadRequest
         | ErrorKind::MessageTooLarge
         | ErrorKind::InvalidRecord
+        | ErrorKind::InvalidRecordState
         // Only Kafka clients cause the remaining ones.
         | ErrorKind::InvalidConfig
         | ErrorKind::PolicyViolation

@@ -85,7 +85,7 @@ pub struct RecordIter<'a> {
 
 impl<'a> RecordIter<'a> {
     /// Iterates over a list that was validated elsewhere. Stops at a truncated record.
-    pub(super) fn of(list: &'a [u8]) -> Self {
+    pub fn of(list: &'a [u8]) -> Self {
         RecordIter { rest: list }
     }
 }

@@ -257,6 +257,11 @@ impl TopicConfig {
         !self.has_remote_storage() && self.is_true("remote.log.delete.on.disable")
     }
 
+    /// Returns true if share groups may name the topic as their dead-letter topic.
+    pub fn takes_dead_letters(&self) -> bool {
+        self.is_true("errors.deadletterqueue.group.enable")
+    }
+
     fn is_true(&self, name: &str) -> bool {
         self.value(name) == Some("true")
     }

@@ -46,7 +46,7 @@ use crate::connection_number::ConnectionNumber;
 /// The member epoch of a heartbeat that joins the group.
 pub const JOIN_EPOCH: i32 = 0;
 /// The member epoch of a heartbeat that leaves the group.
-const LEAVE_EPOCH: i32 = -1;
+pub const LEAVE_EPOCH: i32 = -1;
 /// The member epoch of a static member that has stopped, and whose partitions wait for its successor.
 pub const AWAY_EPOCH: i32 = -2;
 

@@ -6,6 +6,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::budget::Ledger;
 use crate::coordinators::groups::records::Subscription;
+use crate::coordinators::groups::share::Resources;
 use crate::coordinators::groups::state::State;
 use crate::coordinators::state_log::StateMachine;
 
@@ -44,7 +45,12 @@ struct World {
 
 fn empty_state(first_connection: u64) -> State {
     let (memory, first_connection) = (Arc::new(Budget::new(1 << 20)), ConnectionNumber(first_connection));
-    State::new(Shared { memory, session: Duration::from_hours(1), first_connection }, 1 << 20, Ledger::default())
+    State::new(
+        Shared { memory, session: Duration::from_hours(1), first_connection },
+        1 << 20,
+        Ledger::default(),
+        Resources::new(0, Arc::default()),
+    )
 }
 
 impl World {
@@ -113,7 +119,7 @@ impl World {
 
     fn fail_over(&mut self, checkpoints: bool) {
         if checkpoints {
-            self.log = self.state.events_of(GROUP, self.now);
+            self.log = self.state.events_of_group(GROUP, self.now);
         }
         self.state = empty_state(self.connections);
         self.log.iter().for_each(|event| self.state.apply(event.clone(), self.now));

@@ -8,16 +8,19 @@
 //! | member (KIP-848) | version 2001: group, member id | Walrus's own, or null once it is gone |
 //! | epochs (KIP-848) | version 2002: group | Walrus's own |
 //! | owner | version 2003: group | Walrus's own |
+//! | share group | version 2004: group, kind of entry, its name or id | Walrus's own, or null once it is gone |
 //!
 //! These are the last versions without tagged fields, which the most tools can read. Tools skip keys that they do not
 //! know, so they see the offset of a transaction only once it has committed.
 
 use bytes::{Buf, BufMut};
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use walrus_common::records::kafka::Entry;
 use walrus_common::types::PartitionId;
 
 use super::{Assigned, Assignment, Committed, Event, PendingOffset, StoredOffset, TopicPartition};
+use crate::coordinators::groups::share::ShareEvent;
 use crate::log::transactions::TransactionNumber;
 
 /// Maximum length of a string in a record.
@@ -29,6 +32,7 @@ const PENDING_KEY: i16 = 2000;
 const MEMBER_KEY: i16 = 2001;
 const EPOCHS_KEY: i16 = 2002;
 const OWNER_KEY: i16 = 2003;
+const SHARE_KEY: i16 = 2004;
 const VALUE_VERSION: i16 = 3;
 const NO_LEADER_EPOCH: i32 = -1;
 /// The record header that holds [`StoredOffset::partition_id`], for which Kafka's value has no field.
@@ -46,6 +50,7 @@ impl Event {
             Event::Member { group, .. } => (MEMBER_KEY, group),
             Event::Epochs { group, .. } => (EPOCHS_KEY, group),
             Event::Owner { group, .. } => (OWNER_KEY, group),
+            Event::Share { group, .. } => (SHARE_KEY, group),
             Event::Assigned { group, .. } | Event::Deleted { group } => (GROUP_KEY, group),
         };
         key.put_i16(kind);
@@ -75,6 +80,7 @@ impl Event {
             }
             Event::Epochs { epochs, .. } => Some(encode_json(epochs)),
             Event::Owner { owner, .. } => Some(encode_json(owner)),
+            Event::Share { event, .. } => encode_share(event, &mut key),
             Event::Deleted { .. } => None,
         };
         Entry { key: Some(key), value, headers }
@@ -104,6 +110,7 @@ impl Event {
             }
             (EPOCHS_KEY, Some(value)) => Some(Event::Epochs { group, epochs: serde_json::from_slice(value).ok()? }),
             (OWNER_KEY, Some(value)) => Some(Event::Owner { group, owner: serde_json::from_slice(value).ok()? }),
+            (SHARE_KEY, value) => Some(Event::Share { group, event: decode_share(key, value)? }),
             (GROUP_KEY, Some(value)) => Some(Event::Assigned { group, assignment: decode_assignment(value)? }),
             (GROUP_KEY, None) => Some(Event::Deleted { group }),
             _ => None,
@@ -115,6 +122,49 @@ fn encode_json(value: &impl Serialize) -> Vec<u8> {
     let mut out = VALUE_VERSION.to_be_bytes().to_vec();
     serde_json::to_writer(&mut out, value).expect("the stored types have a JSON form");
     out
+}
+
+/// Completes the key of a share group's event, and returns its value.
+fn encode_share(event: &ShareEvent, key: &mut Vec<u8>) -> Option<Vec<u8>> {
+    match event {
+        ShareEvent::Epoch(epoch) => {
+            key.put_u8(b'E');
+            Some(encode_json(epoch))
+        }
+        ShareEvent::Settings(settings) => {
+            key.put_u8(b'S');
+            Some(encode_json(settings))
+        }
+        ShareEvent::Member(id, member) => {
+            key.put_u8(b'M');
+            put_string(key, Some(id));
+            member.as_ref().map(encode_json)
+        }
+        ShareEvent::Topic(name, newest) => {
+            key.put_u8(b'T');
+            put_string(key, Some(name));
+            newest.as_ref().map(encode_json)
+        }
+        ShareEvent::Partition(id, change) => {
+            key.put_u8(b'P');
+            key.put_u64(id.0);
+            change.as_ref().map(encode_json)
+        }
+    }
+}
+
+fn decode_share(key: &mut &[u8], value: Option<&[u8]>) -> Option<ShareEvent> {
+    fn parse<T: DeserializeOwned>(value: Option<&[u8]>) -> Option<T> {
+        serde_json::from_slice(value.unwrap_or(b"null")).ok()
+    }
+    Some(match key.try_get_u8().ok()? {
+        b'E' => ShareEvent::Epoch(parse(value)?),
+        b'S' => ShareEvent::Settings(parse(value)?),
+        b'M' => ShareEvent::Member(string(key)?, parse(value)?),
+        b'T' => ShareEvent::Topic(string(key)?, parse(value)?),
+        b'P' => ShareEvent::Partition(PartitionId(key.try_get_u64().ok()?), parse(value)?),
+        _ => return None,
+    })
 }
 
 fn encode_offset(offset: &StoredOffset) -> Vec<u8> {

@@ -1,5 +1,6 @@
 //! The durable state of groups, stored as events in their internal partition. Each event carries a new value rather
-//! than a delta, so the latest one wins and repeating one is harmless.
+//! than a delta, so the latest one wins and repeating one is harmless. The exception is the patch of a share
+//! partition, which a checkpoint replaces with a snapshot.
 
 mod consumer;
 mod encoding;
@@ -15,6 +16,7 @@ pub use self::consumer::{Assignor, GroupEpochs, PartitionRef, PartitionsVersion,
 pub(super) use self::encoding::put_string;
 pub(super) use self::encoding::subscribed_topics;
 pub(super) use self::legacy::LegacyEvent;
+use super::share::ShareEvent;
 use crate::log::transactions::TransactionNumber;
 
 /// A durable change to a group. Each is one record.
@@ -32,11 +34,17 @@ pub(super) enum Event {
     Epochs { group: String, epochs: GroupEpochs },
     /// The group counts against this user until it is deleted. Needs `Level::OWNERS`.
     Owner { group: String, owner: String },
+    /// A share group has changed. Needs `Level::SHARE_GROUPS`.
+    Share { group: String, event: ShareEvent },
     /// The group was deleted.
     Deleted { group: String },
 }
 
 impl Event {
+    pub(super) fn of_share_group(name: &str, events: impl IntoIterator<Item = ShareEvent>) -> Vec<Event> {
+        events.into_iter().map(|event| Event::Share { group: name.to_owned(), event }).collect()
+    }
+
     /// Returns the name of the group that has changed.
     pub(super) fn group(&self) -> &str {
         match self {
@@ -46,6 +54,7 @@ impl Event {
             | Event::Member { group, .. }
             | Event::Epochs { group, .. }
             | Event::Owner { group, .. }
+            | Event::Share { group, .. }
             | Event::Deleted { group } => group,
         }
     }

@@ -26,6 +26,7 @@ pub(in crate::coordinators::transactions) enum Event {
 
 impl StateMachine for State {
     type Event = Event;
+    type Key = String;
     type Error = TransactionError;
 
     fn encode(event: &Event) -> Entry {
@@ -71,7 +72,7 @@ impl StateMachine for State {
         self.by_id.len() as u64 + 1
     }
 
-    fn events_of(&mut self, key: &str, _: Instant) -> Vec<Event> {
+    fn events_of(&mut self, key: &String, _: Instant) -> Vec<Event> {
         let event = if key == LOSS_KEY {
             // A gap can outlive the segments before it.
             (!self.accepted.is_empty()).then(|| Event::LossAccepted(self.accepted.clone()))

@@ -9,6 +9,7 @@ use crate::access::Operation::{AlterConfigs, DescribeConfigs};
 use crate::access::{Resource, Session, audit};
 use crate::broker::settings::{self, Change, Entry, Kind, Operation, Source, Value};
 use crate::broker::{Broker, topics};
+use crate::coordinators::groups::share::StoredSettings;
 use crate::server::connection::Close;
 use crate::server::kafka::authorize::Guarded;
 use crate::server::kafka::errors::{ApiError, Code, api_error, code_and_message};
@@ -20,18 +21,22 @@ use crate::server::kafka::messages::configs::{
     DescribeConfigsSynonym, IncrementalAlterConfigsRequest,
 };
 use crate::server::kafka::messages::topics::CreatableTopicConfigs;
+use crate::server::kafka::share;
 use crate::server::kafka::wire::{Lazy, Malformed};
 
 /// The resource type of a topic.
 const TOPIC: i8 = 2;
 /// The resource type of a broker.
 const NODE: i8 = 4;
+/// The resource type of a group.
+const GROUP: i8 = 32;
 
 /// A resource whose settings a client reads.
 #[derive(Clone)]
 enum Described {
     Topic(Arc<TopicConfig>),
     Node,
+    Group(Box<StoredSettings>),
 }
 
 /// The changes to one resource.
@@ -65,6 +70,7 @@ pub async fn describe_configs<'a>(
             let mut entries = match &described {
                 Ok(Described::Topic(config)) => settings::describe_topic(config, &defaults),
                 Ok(Described::Node) => settings::describe_broker(&defaults),
+                Ok(Described::Group(stored)) => settings::groups::describe(stored),
                 Err(_) => Vec::new(),
             };
             // No keys stand for all of them.
@@ -130,7 +136,7 @@ async fn alter<'a>(
 
 /// Returns what a resource stands for, if the client may read its settings.
 async fn find_described(
-    broker: &Broker,
+    broker: &Arc<Broker>,
     session: &Session,
     lookup: &mut Lookup,
     resource: &DescribeConfigsResource<'_>,
@@ -145,8 +151,14 @@ async fn find_described(
             let topic = lookup.partition(&broker.log, name).await.map_err(|rejection| api_error(&rejection))?;
             Ok(Described::Topic(topic.config()))
         }
+        GROUP => {
+            let name =
+                resource.resource_name.group(session, DescribeConfigs).map_err(|error| share::explain(&error))?;
+            let stored = settings::groups::load(broker, name).await.map_err(|rejection| api_error(&rejection))?;
+            Ok(Described::Group(Box::new(stored)))
+        }
         NODE if is_node(resource.resource_name.node(session, DescribeConfigs)?) => Ok(Described::Node),
-        _ => Err((Code::InvalidRequest, "only topics and the brokers of this cluster have configs".into())),
+        _ => Err((Code::InvalidRequest, "only topics, groups and the brokers of this cluster have configs".into())),
     }
 }
 
@@ -169,9 +181,17 @@ async fn alter_one(
     if resource_type == NODE && !replaces && changes.iter().all(|change| change.operation == Operation::Delete) {
         return Ok(());
     }
+    if resource_type == GROUP {
+        let name = resource_name.group(session, AlterConfigs).map_err(|error| share::explain(&error))?;
+        let done = settings::groups::configure(broker, session, name, &changes, replaces, validate_only).await;
+        if !validate_only {
+            audit::outcome(session, "changed a group's settings", name, &done);
+        }
+        return done.map_err(|rejection| api_error(&rejection));
+    }
     if resource_type != TOPIC {
-        let text = "only topics and their defaults for all brokers (--entity-default) can be altered; configure one \
-                    broker with its command line flags";
+        let text = "only groups, topics and their defaults for all brokers (--entity-default) can be altered; \
+                    configure one broker with its command line flags";
         return Err((Code::InvalidRequest, text.into()));
     }
     let name = resource_name.topic(session, AlterConfigs)?;
@@ -227,13 +247,14 @@ fn operation(code: i8) -> Result<Operation, Malformed> {
     }
 }
 
-/// Returns Kafka's `DYNAMIC_TOPIC_CONFIG`, `DYNAMIC_DEFAULT_BROKER_CONFIG`, `STATIC_BROKER_CONFIG` or `DEFAULT_CONFIG`.
+/// Returns the code of Kafka's `ConfigSource`.
 fn source_code(source: Source) -> i8 {
     match source {
         Source::Topic => 1,
         Source::Cluster => 3,
         Source::Broker => 4,
         Source::Default => 5,
+        Source::Group => 8,
     }
 }
 
@@ -241,7 +262,7 @@ fn source_code(source: Source) -> i8 {
 fn type_code(kind: Kind) -> i8 {
     match kind {
         Kind::Boolean => 1,
-        Kind::Word(_) => 2,
+        Kind::Word(_) | Kind::Text => 2,
         Kind::Int(..) => 3,
         Kind::Long(_) => 5,
         Kind::Ratio => 6,

@@ -1,5 +1,5 @@
 //! Kafka's feature flags. `metadata.version` is the cluster's feature level: both fix the formats that nodes exchange
-//! and store, and both are raised after a rolling upgrade. `transaction.version` follows from that level.
+//! and store, and both are raised after a rolling upgrade. The other features follow from that level.
 
 use walrus_common::level::Level;
 
@@ -16,29 +16,29 @@ use crate::server::kafka::messages::cluster::{
 };
 
 const FEATURE: &str = "metadata.version";
-/// Clients use transaction version 2 (KIP-890) once this feature is finalized with that level.
-const TRANSACTION_FEATURE: &str = "transaction.version";
-const TRANSACTION_VERSION: i16 = 2;
+/// The other features, each with its only version and the level that enables it. Clients use transaction version 2
+/// (KIP-890) once they see it.
+const DERIVED: [(&str, i16, Level); 2] =
+    [("transaction.version", 2, Level::TRANSACTION_VERSION_2), ("share.version", 1, Level::SHARE_GROUPS)];
 /// The `upgrade_type` that raises a level. The others lower it.
 const UPGRADE: i8 = 1;
+
+fn derived(level: Level) -> impl Iterator<Item = (&'static str, i16)> {
+    DERIVED.into_iter().filter(move |(.., needed)| level >= *needed).map(|(name, version, _)| (name, version))
+}
 
 /// Returns the feature fields of an `ApiVersions` response at this feature level.
 pub(in crate::server::kafka) fn describe(node: &Context, level: Level) -> ApiVersionsResponse<'static> {
     let supported = node.config.levels;
-    let has_transaction_feature = level >= Level::TRANSACTION_VERSION_2;
+    let derived = derived(level);
     let level = level.0 as i16;
     let (min_version, max_version) = (supported.min.0 as i16, supported.max.0 as i16);
     let finalized = |name, level| FinalizedFeatureKey { name, max_version_level: level, min_version_level: level };
     let mut supported_features = vec![SupportedFeatureKey { name: FEATURE, min_version, max_version }];
     let mut finalized_features = vec![finalized(FEATURE, level)];
-    if has_transaction_feature {
-        let version = TRANSACTION_VERSION;
-        supported_features.push(SupportedFeatureKey {
-            name: TRANSACTION_FEATURE,
-            min_version: version,
-            max_version: version,
-        });
-        finalized_features.push(finalized(TRANSACTION_FEATURE, version));
+    for (name, version) in derived {
+        supported_features.push(SupportedFeatureKey { name, min_version: version, max_version: version });
+        finalized_features.push(finalized(name, version));
     }
     ApiVersionsResponse {
         supported_features,
@@ -80,13 +80,11 @@ async fn update(
     validate_only: bool,
 ) -> Result<(), ApiError> {
     let invalid = |text: &str| (Code::InvalidUpdateVersion, text.to_owned());
-    let has_transaction_feature = broker.context.metadata.level() >= Level::TRANSACTION_VERSION_2;
-    let mut changes = updates.iter().filter(|update| match update.feature {
-        FEATURE => true,
-        TRANSACTION_FEATURE if has_transaction_feature => update.max_version_level != TRANSACTION_VERSION,
-        // Level 0 disables a feature, and all others are disabled already.
-        _ => update.max_version_level != 0,
-    });
+    let current = broker.context.metadata.level();
+    // Level 0 disables a feature, and all unknown ones are disabled already.
+    let version_of = |feature| derived(current).find(|(name, _)| *name == feature).map_or(0, |(_, version)| version);
+    let mut changes =
+        updates.iter().filter(|it| it.feature == FEATURE || it.max_version_level != version_of(it.feature));
     let Some(update) = changes.next() else { return Ok(()) };
     if update.feature != FEATURE || changes.next().is_some() {
         return Err(invalid("only the feature level can be set; use --feature metadata.version=LEVEL"));

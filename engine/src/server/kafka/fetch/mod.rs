@@ -26,6 +26,7 @@ use tokio::time::Instant;
 
 use self::entry::Slot;
 use self::find::Finder;
+pub(super) use self::read::code_of;
 use self::read::{PartitionData, read};
 use self::referral::DistantClient;
 pub(super) use self::referral::Referrals;

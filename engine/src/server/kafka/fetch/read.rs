@@ -212,7 +212,7 @@ async fn read_here(
 }
 
 /// Returns a code that is valid in a fetch response. Java consumers treat any other as fatal, even a retriable one.
-pub(super) fn code_of(kind: ErrorKind) -> Code {
+pub(in crate::server::kafka) fn code_of(kind: ErrorKind) -> Code {
     match kind.into() {
         code @ (Code::OffsetOutOfRange | Code::UnknownTopicOrPartition | Code::NotLeaderOrFollower) => code,
         _ => Code::StorageError,

@@ -93,11 +93,11 @@ pub async fn delete_groups<'a>(
 fn describe(group_id: &str, found: Result<Description, GroupError>, version: i16) -> DescribedGroup<'_> {
     let dead = DescribedGroup { group_id, group_state: "Dead", ..Default::default() };
     let group = match found {
-        Ok(group) => group,
+        Ok(group) if group.group_type != GroupType::Share => group,
         // Before version 6, an unknown group is not an error.
-        Err(GroupError::UnknownMember) if version < 6 => return dead,
-        Err(GroupError::UnknownMember) => {
-            let error_message = Some("the group does not exist");
+        Ok(_) | Err(GroupError::UnknownMember) if version < 6 => return dead,
+        Ok(_) | Err(GroupError::UnknownMember) => {
+            let error_message = Some("the group does not exist, or is a share group");
             return DescribedGroup { error_code: Code::GroupIdNotFound, error_message, ..dead };
         }
         Err(error) => return DescribedGroup { error_code: Code::from(&error), ..dead },
@@ -114,7 +114,7 @@ fn describe(group_id: &str, found: Result<Description, GroupError>, version: i16
         // The response has no other field for this. Clients ignore a message that comes without an error code.
         error_message: group.waiting.map(|protocol| match protocol {
             GroupType::Classic => "consumers with group.protocol=classic are waiting until all members have stopped",
-            GroupType::Consumer => "consumers with group.protocol=consumer are waiting until all members have stopped",
+            _ => "consumers with group.protocol=consumer are waiting until all members have stopped",
         }),
         group_state: group.state,
         protocol_type: group.protocol_type,

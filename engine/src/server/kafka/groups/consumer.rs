@@ -6,12 +6,15 @@ use walrus_common::level::Level;
 use walrus_common::types::PartitionId;
 
 use super::{client_host, coordinator};
-use crate::access::{Operation, Resource};
+use crate::access::{Operation, Resource, Session};
+use crate::broker::Broker;
 use crate::coordinators::groups::{
-    AWAY_EPOCH, Assignor, ConsumerDescription, GroupError, Heartbeat, Identity, JOIN_EPOCH, PartitionRef, new_member_id,
+    AWAY_EPOCH, Assignor, ConsumerDescription, GroupError, Heartbeat, HeartbeatReply, Identity, JOIN_EPOCH,
+    PartitionRef, new_member_id,
 };
 use crate::error::{BrokerError, ErrorKind};
 use crate::server::connection::Close;
+use crate::server::kafka::authorize::Guarded;
 use crate::server::kafka::errors::{ApiError, Code};
 use crate::server::kafka::handler::RequestContext;
 use crate::server::kafka::messages::groups::{
@@ -46,15 +49,34 @@ pub async fn consumer_group_heartbeat(
         }
         Err(error) => return failed(explain(&error)),
     };
-    let assigned = |(first, partitions)| AssignedPartitions { topic_id: topic_id(&context.broker, first), partitions };
+    Ok(heartbeat_response(&context.broker, heartbeat.member_id, &reply))
+}
+
+pub fn heartbeat_response(
+    broker: &Broker,
+    member_id: String,
+    reply: &HeartbeatReply,
+) -> ConsumerGroupHeartbeatResponse {
+    let assigned = |(first, partitions)| AssignedPartitions { topic_id: topic_id(broker, first), partitions };
     let assignment = reply.assignment.as_ref().map(|all| by_topic(all).into_iter().map(assigned).collect());
-    Ok(ConsumerGroupHeartbeatResponse {
-        member_id: Some(heartbeat.member_id),
+    ConsumerGroupHeartbeatResponse {
+        member_id: Some(member_id),
         member_epoch: reply.epoch,
         heartbeat_interval_ms: reply.interval.as_millis() as i32,
         assignment: assignment.map(|topic_partitions| Assignment { topic_partitions }),
         ..Default::default()
-    })
+    }
+}
+
+/// Returns the names in a subscription, if the client may describe all of them.
+pub fn subscribed_topics(
+    session: &Session,
+    names: Option<&[Guarded<'_>]>,
+) -> Result<Option<BTreeSet<String>>, ApiError> {
+    let Some(names) = names else { return Ok(None) };
+    let checked = names.iter().map(|name| name.topic(session, Operation::Describe).map(str::to_owned));
+    // A name that no topic can have must not keep the member from its other topics.
+    checked.filter(|name| !matches!(name, Err((Code::UnknownTopicOrPartition, _)))).collect::<Result<_, _>>().map(Some)
 }
 
 /// Checks a heartbeat's permissions and fields. Returns the group's name and the coordinator's request.
@@ -64,12 +86,7 @@ fn check_heartbeat<'a>(
 ) -> Result<(&'a str, Heartbeat), ApiError> {
     let session = &context.session;
     let group = sent.group_id.group(session, Operation::Read).map_err(|error| explain(&error))?;
-    let topics = sent.subscribed_topic_names.as_ref().map(|names| {
-        let checked = names.iter().map(|name| name.topic(session, Operation::Describe).map(str::to_owned));
-        // A name that no topic can have must not keep the member from its other topics.
-        checked.filter(|name| !matches!(name, Err((Code::UnknownTopicOrPartition, _)))).collect()
-    });
-    let topics: Option<BTreeSet<String>> = Option::<Result<_, ApiError>>::transpose(topics)?;
+    let topics = subscribed_topics(session, sent.subscribed_topic_names.as_deref())?;
     if context.broker.context.metadata.level() < Level::CONSUMER_GROUPS {
         let text = "group.protocol=consumer needs a higher feature level; run `walrus-cli cluster upgrade`, or use \
             group.protocol=classic";
@@ -138,19 +155,7 @@ pub async fn consumer_group_describe<'a>(
 
 /// Converts a description. Omits deleted topics from assignments, and all topics that the client may not describe.
 fn describe_consumers(context: &RequestContext<'_>, group: ConsumerDescription) -> DescribedConsumerGroup<'static> {
-    let broker = &context.broker;
     let is_shown = |topic: &String| context.session.allows(Operation::Describe, Resource::Topic(topic));
-    let assignment = |topics: Vec<(PartitionId, Vec<i32>)>| {
-        let named = topics.into_iter().filter_map(|(first, partitions)| {
-            let name = broker.context.metadata.view(|state| Some(state.partition_by_id(first)?.topic.clone()));
-            Some(DescribedPartitions {
-                topic_id: topic_id(broker, first),
-                topic_name: name.filter(is_shown)?,
-                partitions,
-            })
-        });
-        DescribedAssignment { topic_partitions: named.collect() }
-    };
     let members = group.members.into_iter().map(|(member_id, member)| DescribedConsumer {
         member_id,
         instance_id: member.instance_id,
@@ -160,8 +165,8 @@ fn describe_consumers(context: &RequestContext<'_>, group: ConsumerDescription) 
         client_host: client_host(member.address),
         subscribed_topic_names: member.subscription.names.iter().filter(|it| is_shown(it)).cloned().collect(),
         subscribed_topic_regex: Some(member.subscription.pattern.clone()).filter(|pattern| !pattern.is_empty()),
-        assignment: assignment(by_topic(member.assigned.keys())),
-        target_assignment: assignment(by_topic(&member.target)),
+        assignment: describe_assignment(context, member.assigned.keys()),
+        target_assignment: describe_assignment(context, &member.target),
         member_type: CONSUMER_MEMBER,
     });
     DescribedConsumerGroup {
@@ -172,6 +177,20 @@ fn describe_consumers(context: &RequestContext<'_>, group: ConsumerDescription) 
         members: members.collect(),
         ..Default::default()
     }
+}
+
+/// Converts sorted partitions. Omits deleted topics, and those that the client may not describe.
+pub fn describe_assignment<'a>(
+    context: &RequestContext<'_>,
+    partitions: impl IntoIterator<Item = &'a PartitionRef>,
+) -> DescribedAssignment {
+    let RequestContext { broker, session, .. } = context;
+    let named = by_topic(partitions).into_iter().filter_map(|(first, partitions)| {
+        let name = broker.context.metadata.view(|state| Some(state.partition_by_id(first)?.topic.clone()));
+        let topic_name = name.filter(|topic| session.allows(Operation::Describe, Resource::Topic(topic)))?;
+        Some(DescribedPartitions { topic_id: topic_id(broker, first), topic_name, partitions })
+    });
+    DescribedAssignment { topic_partitions: named.collect() }
 }
 
 /// Checks the fields of a heartbeat against each other.
@@ -217,7 +236,7 @@ fn by_topic<'a>(partitions: impl IntoIterator<Item = &'a PartitionRef>) -> Vec<(
 fn explain(error: &GroupError) -> ApiError {
     let text = match error {
         GroupError::InvalidPattern(cause) => &format!("the subscription is not a valid regular expression: {cause}"),
-        GroupError::NotConsumerGroup => "the members of this group are not consumers; use another group.id",
+        GroupError::NotConsumerGroup => "this is not a consumer group; use another group.id",
         GroupError::OtherProtocol => {
             "the group has members with group.protocol=classic; this consumer joins once all of them have stopped"
         }

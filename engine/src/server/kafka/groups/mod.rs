@@ -12,11 +12,8 @@ use super::authorize::Guarded;
 use super::errors::Code;
 use super::handler::RequestContext;
 use crate::access::Operation;
-use crate::broker::{Broker, topics};
 use crate::coordinators::groups;
 use crate::coordinators::groups::GroupError;
-use crate::coordinators::internal_topic::GROUPS;
-use crate::error::ErrorKind;
 
 fn code<T>(result: &Result<T, GroupError>) -> Code {
     result.as_ref().err().map_or(Code::None, Code::from)
@@ -33,17 +30,6 @@ fn coordinator<'a>(
 }
 
 /// Formats an address like a Java `InetAddress` without a host name.
-fn client_host(address: Option<IpAddr>) -> String {
+pub(super) fn client_host(address: Option<IpAddr>) -> String {
     address.map(|address| format!("/{address}")).unwrap_or_default()
-}
-
-/// Creates `__consumer_offsets` on first use.
-pub(super) async fn create_offsets_topic(broker: &Broker) -> Result<(), Code> {
-    if broker.log.partitions().get(GROUPS.name).is_none() {
-        let made = topics::register(broker, GROUPS.name, GROUPS.settings(&broker.context)).await;
-        if made.is_err_and(|rejection| rejection.kind != ErrorKind::TopicExists) {
-            return Err(Code::CoordinatorNotAvailable);
-        }
-    }
-    Ok(())
 }

@@ -11,6 +11,7 @@ pub(super) mod offsets;
 pub(super) mod partitions;
 pub(super) mod records;
 pub(super) mod sasl;
+pub(super) mod share;
 #[cfg(test)]
 mod tests;
 pub(super) mod topics;

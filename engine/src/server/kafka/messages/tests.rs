@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use super::{records, sasl};
+use super::{records, sasl, share};
 use crate::server::kafka::apis::{self, Api, SERVED};
 use crate::server::kafka::wire::declared::{Field, Type, pair};
 
@@ -22,6 +22,8 @@ fn declarations(api: Api) -> [Type; 2] {
     match api {
         Api::Produce => pair::<records::ProduceRequest<'_>, records::ProduceResponse<'_>>(),
         Api::Fetch => pair::<records::FetchRequest<'_>, records::FetchResponse<'_>>(),
+        Api::ShareFetch => pair::<share::ShareFetchRequest<'_>, share::ShareFetchResponse>(),
+        Api::ShareAcknowledge => pair::<share::ShareAcknowledgeRequest<'_>, share::ShareAcknowledgeResponse>(),
         Api::SaslHandshake => pair::<sasl::SaslHandshakeRequest<'_>, sasl::SaslHandshakeResponse<'_>>(),
         Api::SaslAuthenticate => pair::<sasl::SaslAuthenticateRequest<'_>, sasl::SaslAuthenticateResponse<'_>>(),
         _ => apis::declarations(api).expect("the connection serves only the APIs above"),

@@ -83,7 +83,7 @@ fn read_view<'a>(header: &Header, records: &mut &'a [u8]) -> io::Result<(i64, Re
     Ok((header.base_offset.wrapping_add(offset_delta), record))
 }
 
-/// Collects the records of one batch of an idempotent producer.
+/// Collects the records of one batch.
 #[derive(Debug, Default)]
 pub struct BatchBuilder {
     records: Vec<u8>,
@@ -129,6 +129,15 @@ impl BatchBuilder {
     /// Encodes the batch, which must not be empty. `sequence` is the number of records that the producer has sent to
     /// the partition before.
     pub fn finish(&self, producer_id: i64, epoch: i16, sequence: u64) -> Vec<u8> {
+        self.encode(producer_id, epoch, (sequence % SEQUENCE_END as u64) as i32)
+    }
+
+    /// Like [`BatchBuilder::finish`], for a writer that is not idempotent.
+    pub fn finish_without_producer(&self) -> Vec<u8> {
+        self.encode(-1, -1, -1)
+    }
+
+    fn encode(&self, producer_id: i64, epoch: i16, sequence: i32) -> Vec<u8> {
         assert!(self.count > 0, "a batch needs a record");
         let records = &self.records;
         let mut batch = Vec::with_capacity(HEADER_BYTES + records.len());
@@ -137,7 +146,7 @@ impl BatchBuilder {
         fields.put_i64(self.max_ms);
         fields.put_i64(producer_id);
         fields.put_i16(epoch);
-        fields.put_i32((sequence % SEQUENCE_END as u64) as i32);
+        fields.put_i32(sequence);
         batch.put_slice(records);
         end_batch(&mut batch, Offset(0));
         batch

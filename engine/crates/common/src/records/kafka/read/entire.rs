@@ -1,4 +1,4 @@
-//! Reads records with their keys and headers. The broker's own paths skip those, but offline tools show them.
+//! Reads records with their keys and headers. Most of the broker skips those, but dead letters and tools need them.
 
 use std::io::{self, BufRead};
 
@@ -20,14 +20,23 @@ pub struct EntireRecord {
 impl RecordReader<'_> {
     /// Reads the next record into memory. Returns `None` after the last one.
     pub fn next_entire(&mut self) -> io::Result<Option<EntireRecord>> {
-        let Some((delta, time_ms)) = self.advance_to_key()? else { return Ok(None) };
+        self.advance_to_key()?.map(|(delta, time_ms)| self.read_from_key(delta, time_ms)).transpose()
+    }
+
+    /// Returns the size of the rest of the current record.
+    pub fn unread_bytes(&self) -> usize {
+        self.input.limit() as usize
+    }
+
+    /// Reads the rest of the record for which [`RecordReader::advance_to_key`] has returned these values.
+    pub fn read_from_key(&mut self, delta: u64, time_ms: i64) -> io::Result<EntireRecord> {
         let input = &mut self.input;
         let (key, value) = (read_bytes(input)?, read_bytes(input)?);
         let mut headers = Vec::new();
         for _ in 0..read_length(input)? {
             headers.push((read_bytes(input)?.unwrap_or_default(), read_bytes(input)?));
         }
-        Ok(Some(EntireRecord { delta, time_ms, key, value, headers }))
+        Ok(EntireRecord { delta, time_ms, key, value, headers })
     }
 }
 

@@ -63,7 +63,7 @@ impl<'a> RecordReader<'a> {
     }
 
     /// Advances to the key of the next record, and returns its offset delta and its timestamp.
-    fn advance_to_key(&mut self) -> io::Result<Option<(u64, i64)>> {
+    pub fn advance_to_key(&mut self) -> io::Result<Option<(u64, i64)>> {
         if !self.advance()? {
             return Ok(None);
         }

@@ -13,7 +13,7 @@ use walrus_peer::service::Purpose;
 const CALLS_MAX: usize = Purpose::Transactions.idle_max();
 
 /// A call that carries several requests.
-pub(super) trait Call: Send + Sync + 'static {
+pub trait Call: Send + Sync + 'static {
     type Request: Send;
     type Response: Send;
 
@@ -31,22 +31,18 @@ struct Queue<C: Call> {
 }
 
 /// One queue of requests per node.
-pub(super) struct Batcher<C: Call> {
+pub struct Batcher<C: Call> {
     call: C,
     queues: Mutex<BTreeMap<NodeId, Queue<C>>>,
 }
 
 impl<C: Call> Batcher<C> {
-    pub(super) fn new(call: C) -> Arc<Self> {
+    pub fn new(call: C) -> Arc<Self> {
         Arc::new(Batcher { call, queues: Mutex::default() })
     }
 
     /// Queues requests, and returns a receiver for each response. It is closed if the call fails.
-    pub(super) fn submit(
-        self: &Arc<Self>,
-        node_id: NodeId,
-        requests: Vec<C::Request>,
-    ) -> Vec<oneshot::Receiver<C::Response>> {
+    pub fn submit(self: &Arc<Self>, node_id: NodeId, requests: Vec<C::Request>) -> Vec<oneshot::Receiver<C::Response>> {
         let (senders, receivers): (Vec<_>, Vec<_>) = requests.iter().map(|_| oneshot::channel()).unzip();
         let mut queues = self.queues.lock();
         let queue = queues.entry(node_id).or_insert_with(|| Queue { waiting: VecDeque::new(), callers: 0 });

@@ -1,0 +1,250 @@
+//! The rules of delivery. They edit a copy of a share partition, because the state itself changes only by events.
+//!
+//! ```text
+//!             acquire              accept
+//! Available ───────────▶ Locked ───────────▶ finished
+//!     ▲                   │  │                  ▲
+//!     └─ release, expiry ─┘  └──────▶ Dead ─────┘
+//!                 reject, or the last delivery    its dead letter is committed
+//! ```
+
+use std::ops::Range;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use walrus_common::types::Offset;
+
+use super::partition::{Cause, Change, MemberHash, Outcomes, RESERVED_RECORDS, RecordState, Run, SharePartition};
+use super::settings::Settings;
+use super::step::{Ack, AckError, AckType, Acquired, Token};
+
+const ALL_OFFSETS: Range<Offset> = Offset(0)..Offset(u64::MAX);
+
+/// What is left of a step's limits, across its partitions.
+pub(super) struct Allowance {
+    /// Offsets that the response can still take.
+    pub(super) records: u64,
+    /// Further unfinished records that the memory budget allows.
+    pub(super) growth: u64,
+    pub(super) is_response_empty: bool,
+}
+
+pub(super) struct Draft<'a> {
+    base: &'a SharePartition,
+    settings: &'a Settings,
+    now: Instant,
+    next: Offset,
+    runs: Vec<Run>,
+    outcomes: Outcomes,
+}
+
+impl<'a> Draft<'a> {
+    pub(super) fn new(base: &'a SharePartition, settings: &'a Settings, now: Instant) -> Self {
+        Draft { base, settings, now, next: base.next(), runs: base.runs().to_vec(), outcomes: Outcomes::default() }
+    }
+
+    /// Returns what must be stored, if anything has changed.
+    pub(super) fn into_change(self) -> Option<Change> {
+        self.base.change_to(self.next, self.runs, self.outcomes)
+    }
+
+    /// Undoes the locks that these requests of a session took from the offset `from` on.
+    pub(super) fn give_back(&mut self, session: u64, requests: &Range<u64>, from: Offset) {
+        let is_returned = |run: &Run| matches!(run.state, RecordState::Locked(_, it) if it.session == session && requests.contains(&it.request));
+        self.update(from..ALL_OFFSETS.end, is_returned, |run| {
+            Some(Run { state: RecordState::Available, deliveries: run.deliveries - 1, ..run })
+        });
+    }
+
+    /// Finishes offsets that have no record for the group.
+    pub(super) fn skip(&mut self, offsets: Range<Offset>) {
+        if offsets.contains(&self.next) {
+            self.next = offsets.end;
+        }
+        self.update(offsets, |_| true, |_| None);
+    }
+
+    /// Releases the locks whose time is up.
+    pub(super) fn expire(&mut self) {
+        let Draft { now, settings, .. } = *self;
+        let has_expired =
+            |run: &Run| matches!(run.state, RecordState::Locked(..)) && run.since + settings.lock_duration <= now;
+        self.outcomes.expired += self.set_state(ALL_OFFSETS, has_expired, RecordState::Available);
+    }
+
+    /// Applies all acknowledgements or none. Those of finished offsets have no effect.
+    ///
+    /// If the step `is_retry`, its first attempt may have released or rejected the records already.
+    pub(super) fn acknowledge(&mut self, member: MemberHash, acks: &[Ack], is_retry: bool) -> Result<(), AckError> {
+        let is_held = |run: &Run| matches!(run.state, RecordState::Locked(holder, _) if holder == member);
+        for Ack { offsets, kind } in acks {
+            let may_be_done = is_retry && matches!(kind, AckType::Release | AckType::Reject);
+            let foreign = self.runs[self.overlapping(offsets)].iter().find(|run| !is_held(run) && !may_be_done);
+            if let Some(first) = foreign.map(|run| run.first).or((offsets.end > self.next).then_some(self.next)) {
+                return Err(AckError::NotHeld(first.max(offsets.start)));
+            }
+            if *kind == AckType::Renew && !self.settings.may_renew {
+                return Err(AckError::RenewDisabled);
+            }
+        }
+        let since = self.now;
+        for Ack { offsets, kind } in acks.iter().cloned() {
+            match kind {
+                AckType::Accept => self.outcomes.accepted += self.update(offsets, is_held, |_| None),
+                AckType::Release => self.outcomes.released += self.set_state(offsets, is_held, RecordState::Available),
+                AckType::Reject => {
+                    self.outcomes.rejected += self.set_state(offsets, is_held, RecordState::Dead(Cause::Rejected));
+                }
+                AckType::Renew => drop(self.update(offsets, is_held, |run| Some(Run { since, ..run }))),
+            }
+        }
+        Ok(())
+    }
+
+    /// Releases the locks of a session. Those of its member's next session stay, even if this request was delayed.
+    pub(super) fn close(&mut self, session: u64) {
+        self.outcomes.released += self.set_state(ALL_OFFSETS, |run| is_locked_by(run, session), RecordState::Available);
+    }
+
+    pub(super) fn has_locks_of(&self, session: u64) -> bool {
+        self.runs.iter().any(|run| is_locked_by(run, session))
+    }
+
+    /// Ends the records that have had their last delivery. Without a dead-letter topic, discards the dead ones.
+    pub(super) fn retire(&mut self) {
+        let limit = self.settings.deliveries_max;
+        let is_exhausted = |run: &Run| run.state == RecordState::Available && run.deliveries >= limit;
+        self.outcomes.exhausted += self.set_state(ALL_OFFSETS, is_exhausted, RecordState::Dead(Cause::Exhausted));
+        if !self.settings.has_dead_letter_topic {
+            self.finish_dead(ALL_OFFSETS);
+        }
+    }
+
+    pub(super) fn finish_dead(&mut self, offsets: Range<Offset>) {
+        self.update(offsets, |run| matches!(run.state, RecordState::Dead(_)), |_| None);
+    }
+
+    /// Locks offsets below `end`: first those that wait for a redelivery, then new ones. Call [`Draft::retire`] first.
+    pub(super) fn acquire(
+        &mut self,
+        member: MemberHash,
+        token: Token,
+        end: Offset,
+        allowance: &mut Allowance,
+    ) -> Vec<Acquired> {
+        let state = RecordState::Locked(member, token);
+        let since = self.now;
+        let mut acquired = Vec::new();
+        for run in self.due_runs(end) {
+            // A last delivery is alone in its response. Otherwise a record that crashes its worker would use up the
+            // deliveries of its neighbours too.
+            let is_last = run.deliveries + 1 == self.settings.deliveries_max;
+            let count = if is_last { allowance.is_response_empty.into() } else { run.count() }.min(allowance.records);
+            if count > 0 {
+                Acquired { offsets: run.first..run.first + count, deliveries: run.deliveries + 1 }
+                    .append_to(&mut acquired);
+                allowance.records = if is_last { 0 } else { allowance.records - count };
+                allowance.is_response_empty = false;
+            }
+        }
+        for Acquired { offsets, deliveries } in acquired.iter().cloned() {
+            self.update(offsets, |_| true, |run| Some(Run { deliveries, state, since, ..run }));
+        }
+        let count = self.new_offsets(end, allowance.growth).min(allowance.records);
+        if count > 0 {
+            allowance.growth -= count.saturating_sub(self.already_charged());
+            allowance.records -= count;
+            allowance.is_response_empty = false;
+            let run = Run { first: self.next, end: self.next + count, deliveries: 1, state, since };
+            Acquired { offsets: run.offsets(), deliveries: 1 }.append_to(&mut acquired);
+            self.next = run.end;
+            self.runs.push(run);
+        }
+        acquired
+    }
+
+    /// Returns the number of offsets below `end` that could be locked now.
+    pub(super) fn available(&self, end: Offset, growth: u64) -> u64 {
+        self.due_runs(end).map(|run| run.count()).sum::<u64>() + self.new_offsets(end, growth)
+    }
+
+    /// Returns the time until the next lock or backoff ends.
+    pub(super) fn next_timeout(&self) -> Option<Duration> {
+        let next = self.runs.iter().filter_map(|run| self.deadline(run)).filter(|at| *at > self.now).min();
+        next.map(|at| at - self.now)
+    }
+
+    fn deadline(&self, run: &Run) -> Option<Instant> {
+        match run.state {
+            RecordState::Available => Some(run.since + self.settings.backoff_after(run.deliveries)),
+            RecordState::Locked(..) => Some(run.since + self.settings.lock_duration),
+            RecordState::Dead(_) => None,
+        }
+    }
+
+    /// Iterates over the available records below `end` whose backoff is over.
+    fn due_runs(&self, end: Offset) -> impl Iterator<Item = Run> {
+        let below = self.runs.iter().take_while(move |run| run.first < end);
+        let due = below.filter(|run| run.state == RecordState::Available && self.deadline(run) <= Some(self.now));
+        due.map(move |run| Run { end: run.end.min(end), ..*run })
+    }
+
+    /// Returns how many offsets from `next` on the limits allow.
+    fn new_offsets(&self, end: Offset, growth: u64) -> u64 {
+        let below_limit = self.settings.unfinished_max.saturating_sub(self.unfinished());
+        end.since(self.next).min(below_limit).min(self.already_charged() + growth)
+    }
+
+    /// Returns the number of further unfinished records that need no more memory than the partition has.
+    fn already_charged(&self) -> u64 {
+        self.base.unfinished().max(RESERVED_RECORDS).saturating_sub(self.unfinished())
+    }
+
+    fn unfinished(&self) -> u64 {
+        self.runs.iter().map(Run::count).sum()
+    }
+
+    /// Returns the indexes of the runs that have one of these offsets.
+    fn overlapping(&self, offsets: &Range<Offset>) -> Range<usize> {
+        let first = self.runs.partition_point(|run| run.end <= offsets.start);
+        if offsets.is_empty() { first..first } else { first..self.runs.partition_point(|run| run.first < offsets.end) }
+    }
+
+    fn set_state(&mut self, offsets: Range<Offset>, selects: impl Fn(&Run) -> bool, state: RecordState) -> u64 {
+        let since = self.now;
+        self.update(offsets, selects, |run| Some(Run { state, since, ..run }))
+    }
+
+    /// Replaces the parts of the selected runs that lie within `offsets`. `None` finishes a part. Returns the number
+    /// of records in those parts.
+    fn update(
+        &mut self,
+        offsets: Range<Offset>,
+        selects: impl Fn(&Run) -> bool,
+        replace: impl Fn(Run) -> Option<Run>,
+    ) -> u64 {
+        let indexes = self.overlapping(&offsets);
+        let runs = &self.runs[indexes.clone()];
+        if !runs.iter().any(&selects) {
+            return 0;
+        }
+        let mut count = 0;
+        let mut updated = Vec::with_capacity(runs.len() + 2);
+        for &run in runs {
+            if !selects(&run) {
+                updated.push(run);
+                continue;
+            }
+            let part = Run { first: run.first.max(offsets.start), end: run.end.min(offsets.end), ..run };
+            count += part.count();
+            let parts = [Some(Run { end: part.first, ..run }), replace(part), Some(Run { first: part.end, ..run })];
+            updated.extend(parts.into_iter().flatten().filter(|it| it.count() > 0));
+        }
+        self.runs.splice(indexes, updated);
+        count
+    }
+}
+
+fn is_locked_by(run: &Run, session: u64) -> bool {
+    matches!(run.state, RecordState::Locked(_, token) if token.session == session)
+}

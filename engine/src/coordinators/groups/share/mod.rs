@@ -1,0 +1,268 @@
+//! Share groups (KIP-932): members lock single records of any partition, and acknowledge them one by one.
+//!
+//! The coordinator has all delivery state, and a partition's leader has none, so a leader change cannot lose a lock.
+//! `tla/ShareGroup.tla` specifies this, and `docs/decisions/039-share-groups.md` gives the reasons.
+//!
+//! *Invariant:* a record goes to a client only under a committed lock, and has at most one lock.
+
+mod description;
+mod draft;
+mod membership;
+mod partition;
+mod requests;
+mod settings;
+mod step;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use tokio::sync::Notify;
+use tokio::time::Instant;
+use walrus_common::types::{Offset, PartitionId};
+use walrus_metadata::state::State as Metadata;
+
+pub use self::description::{LockDescription, ShareDescription, ShareMemberDescription, SharePartitionDescription};
+use self::draft::{Allowance, Draft};
+use self::membership::Member;
+pub use self::membership::{ShareHeartbeat, ShareMember, Unstarted};
+pub(super) use self::partition::Change;
+pub use self::partition::{Cause, Outcomes};
+use self::partition::{MemberHash, RECORD_BYTES, SharePartition};
+pub use self::requests::{Configure, DeadRecords};
+use self::settings::Settings;
+pub use self::settings::{Author, DELAY_MAX, Key, Start, StoredSettings};
+pub use self::step::{Ack, AckError, AckType, Acquired, Bounds, PartitionReply, PartitionStep, Step, StepReply, Token};
+use super::GroupError;
+use crate::budget::{Budget, Reservation};
+
+/// Memory charged for a group and its settings.
+const GROUP_BYTES: usize = 4096;
+/// Memory charged for each topic that a group has subscribed to, including its name.
+const TOPIC_BYTES: usize = 320;
+
+/// A durable change to a share group. `None` deletes an entry.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum ShareEvent {
+    Epoch(i32),
+    Settings(StoredSettings),
+    Member(String, Option<ShareMember>),
+    /// See [`ShareGroup::topics`].
+    Topic(String, Option<PartitionId>),
+    Partition(PartitionId, Option<Change>),
+}
+
+/// What the share groups of one internal partition have in common.
+pub(super) struct Resources {
+    /// The internal partition's part of `--share-state-bytes`.
+    budget: Arc<Budget>,
+    /// The share partitions that have dead records, by group.
+    dead: BTreeSet<(String, PartitionId)>,
+    /// Notified when `dead` grows.
+    has_dead: Arc<Notify>,
+}
+
+impl Resources {
+    pub(super) fn new(bytes_max: usize, has_dead: Arc<Notify>) -> Self {
+        Resources { budget: Arc::new(Budget::new(bytes_max)), dead: BTreeSet::new(), has_dead }
+    }
+
+    pub(super) fn budget(&self) -> &Arc<Budget> {
+        &self.budget
+    }
+
+    pub(super) fn forget_group(&mut self, name: &str) {
+        self.dead.retain(|(group, _)| group != name);
+    }
+}
+
+#[derive(Default)]
+pub(super) struct ShareGroup {
+    /// Rises whenever an assignment may have changed. A member's epoch is the last one that it was told.
+    epoch: i32,
+    stored_settings: StoredSettings,
+    settings: Settings,
+    members: BTreeMap<String, Member>,
+    /// The highest partition id in the cluster when the group first subscribed to each topic. A later partition is read
+    /// from its beginning; otherwise the records that precede the next heartbeat would be skipped.
+    topics: BTreeMap<String, PartitionId>,
+    partitions: BTreeMap<PartitionId, SharePartition>,
+    /// The sum of [`SharePartition::bytes`].
+    partition_bytes: usize,
+    /// Covers [`ShareGroup::bytes`]. `None` until the first event.
+    memory: Option<Reservation>,
+}
+
+impl ShareGroup {
+    /// Applies an event of the group `name`, which counts against `owner`.
+    pub(super) fn apply(
+        &mut self,
+        (name, owner): (&str, Option<&str>),
+        event: ShareEvent,
+        resources: &mut Resources,
+        member_budget: &Arc<Budget>,
+        now: Instant,
+    ) {
+        match event {
+            ShareEvent::Epoch(epoch) => self.epoch = epoch,
+            ShareEvent::Settings(stored) => {
+                self.settings = Settings::of(&stored);
+                self.stored_settings = stored;
+            }
+            ShareEvent::Member(id, Some(member)) => self.set_member(id, member, member_budget, now),
+            ShareEvent::Member(id, None) => drop(self.members.remove(&id)),
+            ShareEvent::Topic(topic, Some(newest)) => drop(self.topics.insert(topic, newest)),
+            ShareEvent::Topic(topic, None) => drop(self.topics.remove(&topic)),
+            ShareEvent::Partition(id, change) => {
+                self.partition_bytes -= self.partitions.get(&id).map_or(0, SharePartition::bytes);
+                match change {
+                    Some(change) => self.partitions.entry(id).or_default().apply(change),
+                    None => drop(self.partitions.remove(&id)),
+                }
+                let partition = self.partitions.get(&id);
+                self.partition_bytes += partition.map_or(0, SharePartition::bytes);
+                let key = (name.to_owned(), id);
+                if !partition.is_some_and(SharePartition::has_dead_records) {
+                    resources.dead.remove(&key);
+                } else if resources.dead.insert(key) {
+                    resources.has_dead.notify_one();
+                }
+            }
+        }
+        self.memory = Some(resources.budget.share(owner).force_reserve(self.bytes()));
+    }
+
+    /// Calls [`SharePartition::rewind`] on all partitions.
+    pub(super) fn rewind(&mut self, name: &str, resources: &mut Resources) {
+        resources.forget_group(name);
+        // The missed event may have been the only one of a partition, which must not start at `latest` again.
+        self.topics.values_mut().for_each(|newest| *newest = PartitionId(0));
+        self.partitions.values_mut().for_each(SharePartition::rewind);
+        self.partition_bytes = self.partitions.values().map(SharePartition::bytes).sum();
+        self.memory = self.memory.as_ref().map(|memory| memory.budget().force_reserve(self.bytes()));
+    }
+
+    fn bytes(&self) -> usize {
+        GROUP_BYTES + TOPIC_BYTES * self.topics.len() + self.partition_bytes
+    }
+
+    /// Returns by how much the group may grow. It must leave as much free as it then holds, and so must its owner,
+    /// whose share `budget` is. Otherwise one stalled queue would slow down all others.
+    fn spare_bytes(&self, budget: &Budget) -> usize {
+        budget.limit().saturating_sub(budget.used() + self.bytes().max(budget.held())) / 2
+    }
+
+    /// Fails unless the budget allows for the entries that `events` create.
+    fn check_growth(&self, events: &[ShareEvent], budget: &Budget) -> Result<(), GroupError> {
+        let growth = events.iter().map(|event| match event {
+            ShareEvent::Topic(_, Some(_)) => TOPIC_BYTES,
+            ShareEvent::Partition(id, Some(_)) if !self.partitions.contains_key(id) => {
+                SharePartition::default().bytes()
+            }
+            _ => 0,
+        });
+        let growth = growth.sum::<usize>() + if self.memory.is_none() { GROUP_BYTES } else { 0 };
+        if growth <= self.spare_bytes(budget) { Ok(()) } else { Err(GroupError::ShareStateFull) }
+    }
+
+    /// Returns the events and the reply of a step.
+    fn step(&self, step: &Step, now: Instant) -> (Vec<ShareEvent>, StepReply) {
+        let Settings { lock_duration, reads_committed, .. } = self.settings;
+        let member = MemberHash::of(&step.member);
+        let is_member = self.members.contains_key(&step.member);
+        let session = step.token.session;
+        let spare_bytes = self.memory.as_ref().map_or(0, |memory| self.spare_bytes(memory.budget()));
+        let growth = (spare_bytes / RECORD_BYTES) as u64;
+        let mut allowance = Allowance { records: step.max_records, growth, is_response_empty: true };
+        let mut events = Vec::new();
+        let replies = step.partitions.iter().map(|(id, asked)| {
+            let Some(partition) = self.partitions.get(id) else {
+                let ack_error = asked.acks.first().map(|ack| AckError::NotHeld(ack.offsets.start));
+                return PartitionReply { ack_error, ..PartitionReply::default() };
+            };
+            let mut draft = Draft::new(partition, &self.settings, now);
+            draft.give_back(session, &step.returned, asked.sent_end);
+            let deleted = asked.bounds.map(|bounds| Offset(0)..bounds.log_start);
+            asked.skipped.iter().cloned().chain(deleted).for_each(|offsets| draft.skip(offsets));
+            draft.expire();
+            let ack_error = draft.acknowledge(member, &asked.acks, !step.returned.is_empty()).err();
+            if step.closes {
+                draft.close(session);
+            }
+            draft.retire();
+            let end = asked.bounds.map_or(Offset(0), |bounds| bounds.end(reads_committed));
+            let acquires = asked.acquires && is_member;
+            let reply = PartitionReply {
+                ack_error,
+                acquired: if acquires { draft.acquire(member, step.token, end, &mut allowance) } else { Vec::new() },
+                has_locks: draft.has_locks_of(session),
+                available: draft.available(end, allowance.growth),
+                next_timeout: draft.next_timeout(),
+            };
+            events.extend(draft.into_change().map(|change| ShareEvent::Partition(*id, Some(change))));
+            reply
+        });
+        let partitions = replies.collect();
+        (events, StepReply { is_member, lock_duration, reads_committed, partitions })
+    }
+
+    /// Returns the events that evict members, expire locks and forget what was deleted, even if no client fetches.
+    pub(super) fn maintain(&self, metadata: &Metadata, now: Instant) -> Vec<ShareEvent> {
+        let mut events = self.evictions(now);
+        let is_obsolete = |topic: &&String| !metadata.topics.contains_key(*topic) && !self.has_subscriber(topic);
+        events.extend(self.topics.keys().filter(is_obsolete).map(|topic| ShareEvent::Topic(topic.clone(), None)));
+        let deleted = self.partitions.keys().filter(|id| metadata.is_deleted(**id));
+        events.extend(deleted.map(|id| ShareEvent::Partition(*id, None)));
+        let mut events = self.with_next_epoch(events);
+        for (id, partition) in &self.partitions {
+            let Some(info) = metadata.partition_by_id(*id) else { continue };
+            let mut draft = Draft::new(partition, &self.settings, now);
+            draft.skip(Offset(0)..info.first_offset());
+            draft.expire();
+            draft.retire();
+            events.extend(draft.into_change().map(|change| ShareEvent::Partition(*id, Some(change))));
+        }
+        events
+    }
+
+    /// Adds the event that makes the members' assignments outdated, if there are other events.
+    fn with_next_epoch(&self, mut events: Vec<ShareEvent>) -> Vec<ShareEvent> {
+        if !events.is_empty() {
+            events.push(ShareEvent::Epoch(self.epoch.checked_add(1).unwrap_or(1)));
+        }
+        events
+    }
+
+    pub(super) fn partition_ids(&self) -> impl Iterator<Item = PartitionId> {
+        self.partitions.keys().copied()
+    }
+
+    /// Returns the event that recreates a share partition.
+    pub(super) fn snapshot_of(&self, id: PartitionId) -> Option<ShareEvent> {
+        Some(ShareEvent::Partition(id, Some(self.partitions.get(&id)?.snapshot())))
+    }
+
+    /// Returns the events that recreate all but the share partitions.
+    pub(super) fn events(&self) -> Vec<ShareEvent> {
+        let mut events = vec![ShareEvent::Epoch(self.epoch), ShareEvent::Settings(self.stored_settings.clone())];
+        events.extend(self.members.iter().map(|(id, it)| ShareEvent::Member(id.clone(), Some(it.stored().clone()))));
+        events.extend(self.topics.iter().map(|(topic, newest)| ShareEvent::Topic(topic.clone(), Some(*newest))));
+        events
+    }
+
+    /// Returns about the number of events that recreate the group.
+    pub(super) fn event_count(&self) -> usize {
+        self.members.len() + self.topics.len() + self.partitions.len()
+    }
+
+    /// Panics if the state is inconsistent.
+    pub(super) fn check(&self, name: &str, resources: &Resources) {
+        for (id, partition) in &self.partitions {
+            partition.check();
+            assert_eq!(partition.has_dead_records(), resources.dead.contains(&(name.to_owned(), *id)));
+        }
+        assert_eq!(self.partition_bytes, self.partitions.values().map(SharePartition::bytes).sum::<usize>());
+        assert_eq!(self.memory.as_ref().map(Reservation::amount), Some(self.bytes()));
+    }
+}
