@@ -13,6 +13,7 @@ mod lifecycle;
 mod limits;
 mod metrics;
 mod mirrors;
+mod queues;
 mod read_committed;
 mod security;
 mod status;

@@ -10,12 +10,19 @@ use super::BrokerResponse;
 use super::forward::messages::{
     BrokerRequest, Remainder, WriteOutcome, put_batch_group, put_group, put_response, put_written,
 };
+use super::queues::peers;
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::read::Records;
 
 #[test]
 fn forwarded_requests() {
     golden::check::<BrokerRequest<'_>>(include_str!("level1/requests.json"));
+}
+
+#[test]
+fn requests_for_share_groups() {
+    golden::check::<peers::Request>(include_str!("level3/queue_requests.json"));
+    golden::check_except::<peers::Response>(include_str!("level3/queue_responses.json"), &["NotShareGroup"]);
 }
 
 #[test]

@@ -100,7 +100,8 @@ pub async fn configure(
     }
     let author = session.principal().zip(session.host()).map(|(it, host)| Author { principal: it.into(), host });
     let owner = broker.context.owners.to_store(session.owner());
-    let request = Configure { group: group.to_owned(), values, validate_only, author, owner };
+    let request =
+        Configure { group: group.to_owned(), values: values.into_iter().collect(), validate_only, author, owner };
     broker.configure_share_group(request).await.map(drop).map_err(|error| explain(&error))
 }
 

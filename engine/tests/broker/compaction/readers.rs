@@ -11,6 +11,7 @@ use walrus_testkit::text::parse_fetched;
 use super::{SPARSE, SPARSE_END, compact, rows_from, start, start_sparse, wait_for_offsets, write};
 use crate::admin::get;
 use crate::kafka::client::{fetch_request, records};
+use crate::queues::{Member, start_at_earliest, start_offset};
 
 #[test]
 fn a_fetch_at_a_removed_offset_gets_the_next_record() {
@@ -86,4 +87,13 @@ fn the_console_shows_the_remaining_records_and_the_progress() {
     assert_eq!(page("records?topic=t&offset=0"), SPARSE);
     eventually("one step searches the whole topic", || page("search?topic=t") == SPARSE);
     assert_eq!(page("records?topic=t"), [SPARSE[3], SPARSE[2], SPARSE[1], SPARSE[0]], "the newest come first");
+}
+
+#[test]
+fn a_share_group_is_given_only_the_offsets_that_remain() {
+    let (_broker, mut client) = start_sparse();
+    start_at_earliest(&mut client);
+    let mut member = Member::join(client, "a");
+    assert_eq!([member.drain(1, 1), member.drain(3, 1500)].concat(), SPARSE);
+    eventually("the removed offsets are finished", || start_offset(&mut member.client) == Some(SPARSE_END));
 }

@@ -123,6 +123,13 @@ fn every_version_of_the_other_apis_gets_a_well_formed_response() {
     check::<messages::AlterPartitionReassignmentsRequest>(client);
     check::<messages::ConsumerGroupDescribeRequest>(client);
     check::<messages::ConsumerGroupHeartbeatRequest>(client);
+    check::<messages::ShareGroupHeartbeatRequest>(client);
+    check::<messages::ShareGroupDescribeRequest>(client);
+    check::<messages::ShareFetchRequest>(client);
+    check::<messages::ShareAcknowledgeRequest>(client);
+    check::<messages::DescribeShareGroupOffsetsRequest>(client);
+    check::<messages::AlterShareGroupOffsetsRequest>(client);
+    check::<messages::DeleteShareGroupOffsetsRequest>(client);
     check::<messages::CreatePartitionsRequest>(client);
     check::<messages::DeleteGroupsRequest>(client);
     check::<messages::DeleteRecordsRequest>(client);

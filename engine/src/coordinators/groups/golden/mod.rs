@@ -19,3 +19,9 @@ fn consumer_groups() {
     golden::check::<GroupEpochs>(include_str!("level2/epochs.json"));
     golden::check::<StoredMember>(concat!(include_str!("level2/members.json"), include_str!("level3/members.json")));
 }
+
+/// The members and the settings of share groups are pinned with the requests that carry them.
+#[test]
+fn share_partitions() {
+    golden::check::<super::share::Change>(include_str!("level3/share_partitions.json"));
+}

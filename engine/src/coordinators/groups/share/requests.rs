@@ -25,8 +25,8 @@ static EMPTY: LazyLock<ShareGroup> = LazyLock::new(ShareGroup::default);
 #[serde(deny_unknown_fields)]
 pub struct Configure {
     pub group: String,
-    /// Valid values by name. `None` restores the default.
-    pub values: BTreeMap<String, Option<String>>,
+    /// Names and valid values, which are applied in order. `None` restores the default.
+    pub values: Vec<(String, Option<String>)>,
     pub validate_only: bool,
     pub author: Option<Author>,
     /// The user who is charged for a new group.
@@ -240,7 +240,10 @@ impl Configure {
         }
         let parsed = Settings::of(&settings);
         // Whoever decides that the records are copied must be allowed to read them, too.
-        if [Key::DEAD_LETTER_TOPIC, Key::COPIES_RECORD].iter().any(|key| self.values.contains_key(key.name)) {
+        if [Key::DEAD_LETTER_TOPIC, Key::COPIES_RECORD]
+            .iter()
+            .any(|key| self.values.iter().any(|(name, _)| name == key.name))
+        {
             settings.author = self.author.clone().filter(|_| parsed.has_dead_letter_topic);
         }
         if parsed.heartbeat_interval < parsed.session_timeout {

@@ -3,6 +3,7 @@
 mod cases;
 mod producers;
 mod rows;
+mod share_groups;
 mod table;
 
 use std::net::SocketAddr;

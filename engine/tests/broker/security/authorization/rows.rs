@@ -74,6 +74,7 @@ pub fn kafka() -> Vec<Row> {
     [records(), topics(), mirrors(), configs(), groups(), offsets(), coordinator(), cluster(), security()]
         .into_iter()
         .flatten()
+        .chain(super::share_groups::rows())
         .collect()
 }
 
