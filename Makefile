@@ -321,7 +321,7 @@ fuzz: ## Fuzz each parser for SECONDS=60, or ONLY=<target>; SAVE=1 updates the c
 
 mutants: ## Test the tests with random bugs in the lines changed SINCE=<revision>, for MINUTES=20 (needs cargo-mutants)
 	python3 scripts/mutants.py --since $(or $(SINCE),$(error since which revision? make mutants SINCE=main)) \
-	  --work $(TARGET)/mutants $(if $(MINUTES),--minutes $(MINUTES))
+	  --work $(TARGET)/mutants $(if $(MINUTES),--minutes $(MINUTES)) $(if $(AGAIN),--again)
 
 # Two stacked file systems ensure that only fsynced data survives a cut. See faults/src/machine.rs.
 power-cuts: needs-root ## Cut the power of real clusters CUTS=20 times (SEED=1, DURABILITY=synced; needs root)
