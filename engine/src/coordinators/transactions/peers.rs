@@ -117,3 +117,19 @@ impl Coordinators {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::transactions::Producer;
+
+    #[test]
+    fn only_a_verification_that_adds_partitions_needs_version_2() {
+        let level = |adds| {
+            let producer = Producer { id: 1, epoch: 0 };
+            let verification = Verification { transactional_id: "a".into(), producer, partitions: Vec::new(), adds };
+            Request::Verify(vec![verification]).level()
+        };
+        assert_eq!([false, true].map(level), [Level::TRANSACTIONS, Level::TRANSACTION_VERSION_2]);
+    }
+}

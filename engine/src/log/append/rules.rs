@@ -141,3 +141,18 @@ pub(super) fn check_sealed(log: &Log, partition: &Partition, offset: Offset, min
     let text = format!("the topic's min.insync.replicas is {minimum}, but only {holders} have stored the records");
     Err(BrokerError::new(ErrorKind::NotEnoughReplicasAfterAppend, text))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_compressed_record_above_the_limit_is_too_large() {
+        let rules = AppendRules { max_decompressed_bytes: Some(10), ..AppendRules::default() };
+        let is_too_large = |largest_bytes, is_compressed| {
+            let record = Contents { bytes: 0, largest_bytes, earliest_ms: 0, latest_ms: 0, has_keys: true };
+            record_problem(&rules, &record, is_compressed).is_some()
+        };
+        assert_eq!([is_too_large(10, true), is_too_large(11, true), is_too_large(11, false)], [false, true, false]);
+    }
+}

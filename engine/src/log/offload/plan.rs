@@ -123,3 +123,97 @@ fn limited_end(info: &PartitionInfo, from: Offset, upto: Offset) -> Offset {
 fn bytes_of(segment: &SegmentInfo) -> u64 {
     if let Phase::Sealed { bytes, .. } = segment.phase { record_bytes(bytes) } else { 0 }
 }
+
+#[cfg(test)]
+mod tests {
+    use walrus_metadata::state::{Attempt, Offloaded, fixtures};
+    use walrus_store::format::DATA_START;
+
+    use super::*;
+
+    const NOW_MS: u64 = 1000;
+
+    /// Returns a partition with segments of 10 records and `bytes`. The offsets below 30 are evicted, those below 40 are
+    /// offloaded, and the open segment begins at 60.
+    fn partition(bytes: u64) -> PartitionInfo {
+        let mut info = fixtures::partition();
+        let sealed = Phase::Sealed { count: 10, bytes: DATA_START + bytes, at_ms: 0 };
+        let segment = |number: u64| SegmentInfo {
+            number,
+            base_offset: Offset(10 * (number - 1)),
+            phase: if number < 7 { sealed.clone() } else { Phase::Open },
+            ..info.last().clone()
+        };
+        info.segments = (4..=7).map(segment).collect::<Vec<_>>().into();
+        info.offloaded = Some(Box::new(Offloaded {
+            attempt: Attempt { version: 0, nonce: 0 },
+            checksum: 0,
+            start: Offset(0),
+            end: Offset(40),
+            segments: 4,
+            bytes: 4 * bytes,
+            oldest: None,
+            max_time_ms: 0,
+            log_start_offset: Offset(0),
+            swaps: 0,
+            configured: 0,
+            at_ms: NOW_MS - 100,
+        }));
+        info
+    }
+
+    fn with_setting<R>(info: &PartitionInfo, name: &str, value: &str, decide: impl FnOnce(Facts<'_>) -> R) -> R {
+        let mut config = fixtures::topic_config(1);
+        config.set("remote.storage.enable", Some("true"));
+        config.set(name, Some(value));
+        let clock = &WallClock::steady_at(NOW_MS);
+        decide(Facts { info, config: &config, configured: 0, open_bytes: DATA_START + 50, clock, recapture_ms: 0 })
+    }
+
+    fn upload(required_end: u64, end: u64, evict_before: u64) -> Plan {
+        Plan::Upload { required_end: Offset(required_end), end: Offset(end), evict_before: Offset(evict_before) }
+    }
+
+    #[test]
+    fn retention_counts_each_segment_once_and_deletes_only_evicted_ones() {
+        let expired = |log_start_offset, name, limit| {
+            let mut info = partition(100);
+            info.log_start_offset = Offset(log_start_offset);
+            let listed = [10, 20, 30, 40].map(|end| OldestSegment { end: Offset(end), bytes: 100, age_from_ms: end });
+            with_setting(&info, name, limit, |facts| facts.expired_end(listed.into_iter())).map(|end| end.0)
+        };
+        let expected = [None, Some(10), Some(30)];
+        assert_eq!(["551", "550", "1"].map(|limit| expired(0, "retention.bytes", limit)), expected);
+        assert_eq!(["990", "989", "1"].map(|limit| expired(0, "retention.ms", limit)), expected);
+        assert_eq!(expired(10, "retention.bytes", "550"), None, "the segment is deleted already");
+    }
+
+    #[test]
+    fn a_pass_evicts_down_to_the_local_limit_and_is_limited_in_size() {
+        let plan = |bytes, limit| with_setting(&partition(bytes), "local.retention.bytes", limit, |facts| facts.plan());
+        assert_eq!(plan(100, "251"), Some(upload(40, 60, 0)));
+        assert_eq!(plan(100, "250"), Some(upload(40, 60, 40)));
+        assert_eq!(plan(PASS_BYTES_MAX - 1, "0"), Some(upload(40, 60, 50)));
+        assert_eq!(plan(PASS_BYTES_MAX, "0"), Some(upload(40, 50, 40)));
+    }
+
+    #[test]
+    fn after_a_compaction_the_whole_chain_is_uploaded_but_not_too_often() {
+        let mut info = partition(PASS_BYTES_MAX);
+        info.compaction.swaps = 1;
+        let plan = |recapture_ms| {
+            with_setting(&info, "cleanup.policy", "compact", |facts| Facts { recapture_ms, ..facts }.plan())
+        };
+        assert_eq!([101, 100].map(plan), [None, Some(upload(60, 60, 0))]);
+    }
+
+    #[test]
+    fn a_paused_partition_gets_a_manifest_only_for_deletions_and_settings() {
+        let plan = |log_start_offset, configured| {
+            let mut info = partition(100);
+            info.log_start_offset = Offset(log_start_offset);
+            with_setting(&info, "remote.log.copy.disable", "true", |facts| Facts { configured, ..facts }.plan())
+        };
+        assert_eq!([plan(0, 0), plan(1, 0), plan(0, 1)], [None, Some(Plan::Restate), Some(Plan::Restate)]);
+    }
+}

@@ -1,8 +1,10 @@
 //! Tests tiered storage on one node, with a bucket in memory.
 
+use bytes::Bytes;
+use parking_lot::Mutex;
 use tempfile::{TempDir, tempdir};
-use walrus_bucket::Bucket;
 use walrus_bucket::memory::MemoryObjects;
+use walrus_bucket::{Bucket, BucketError, Objects, Response, Upload};
 use walrus_common::records::kafka::{self, RecordBatch};
 use walrus_common::types::{Offset, SegmentUid, TopicSettings};
 use walrus_metadata::state::{Command, ConfigChange, OwnerToken, OwnerTokens, PartitionInfo};
@@ -15,7 +17,8 @@ use crate::error::{BrokerError, ErrorKind};
 use crate::log::append::{BatchOptions, Payload};
 use crate::log::lifecycle::producer_replay;
 use crate::log::partition::producer_state::BatchStatus;
-use crate::log::read::{Isolation, ReadRequest, Reader, time_search};
+use crate::log::read::{Isolation, ReadRequest, Reader, remote, time_search};
+use crate::log::remote_storage::{LostSegment, PART_BYTES};
 use crate::node::test_nodes::{RECORDS, Running, eventually};
 
 const EVICT_ALL: (&str, &str) = ("local.retention.bytes", "0");
@@ -29,9 +32,14 @@ struct Fixture {
 
 impl Fixture {
     fn start() -> Self {
-        let dir = tempdir().expect("a directory");
         let objects = MemoryObjects::default();
-        let node = Running::start_tiered(dir.path(), Bucket::new("memory:", Arc::new(objects.clone())));
+        Self::start_on(objects.clone(), Arc::new(objects))
+    }
+
+    /// Starts a node that reaches `objects` through `store`.
+    fn start_on(objects: MemoryObjects, store: Arc<dyn Objects>) -> Self {
+        let dir = tempdir().expect("a directory");
+        let node = Running::start_tiered(dir.path(), Bucket::new("memory:", store));
         node.client().register("t", TopicSettings::default()).expect("is registered");
         let fixture = Fixture { node, objects, dir };
         fixture.set(&[("remote.storage.enable", "true"), ("segment.bytes", "1048576")]);
@@ -212,7 +220,7 @@ fn retention_and_deletion_remove_the_objects() {
     assert_eq!((fixture.info().first_offset(), fixture.info().offloaded_end()), (Offset(40), Offset(40)));
 
     let manifest = fixture.keys(".manifest").pop().expect("the last manifest stays");
-    fixture.objects.contents().insert(format!("{manifest}.note"), bytes::Bytes::new());
+    fixture.objects.contents().insert(format!("{manifest}.note"), Bytes::new());
     fixture.propose(Command::DeleteTopic { name: "t".into(), id: fixture.info().id });
     eventually("the manifest is deleted", || fixture.keys(".manifest").is_empty());
     assert_eq!(fixture.keys(".note").len(), 1, "other objects are left alone");
@@ -247,7 +255,7 @@ fn a_foreign_token_stops_offloading_until_the_remedy_is_applied() {
     fixture.fill(1);
     fixture.wait_for(10, 0);
     let owner = fixture.node.log().remote_storage().expect("has a bucket").folder().owner_folder();
-    fixture.objects.contents().insert(format!("{owner}/9999999999-0000000000000001"), bytes::Bytes::new());
+    fixture.objects.contents().insert(format!("{owner}/9999999999-0000000000000001"), Bytes::new());
     eventually("the conflict is written", || fixture.problem().is_some() && fixture.keys("/conflict").len() == 1);
     fixture.set(&[EVICT_ALL]);
     fixture.fill(1);
@@ -256,7 +264,7 @@ fn a_foreign_token_stops_offloading_until_the_remedy_is_applied() {
     assert_eq!((fixture.info().offloaded_end(), fixture.info().evicted()), (Offset(10), None));
 
     let token = problem.rsplit('/').next().expect("the remedy ends with the token");
-    fixture.objects.contents().insert(format!("{owner}/{token}"), bytes::Bytes::new());
+    fixture.objects.contents().insert(format!("{owner}/{token}"), Bytes::new());
     fixture.wait_for(20, 20);
     eventually("the problem is gone", || fixture.problem().is_none());
 }
@@ -281,4 +289,130 @@ fn the_owner_folder_is_judged_by_the_last_two_tokens() {
     for (names, expected) in known {
         assert_eq!(verdict(names, token(5), token(4)), expected, "{names:?}");
     }
+}
+
+#[test]
+fn the_owner_folder_keeps_only_the_last_two_tokens() {
+    let fixture = Fixture::start();
+    let owner = fixture.node.log().remote_storage().expect("has a bucket").folder().owner_folder();
+    let sequence = |key: &String| key.strip_prefix(&owner)?[1..].split('-').next()?.parse::<u64>().ok();
+    eventually("the first token is deleted", || {
+        let kept: Vec<u64> = fixture.objects.contents().keys().filter_map(sequence).collect();
+        matches!(kept[..], [previous, current] if previous > 1 && current == previous + 1)
+    });
+}
+
+#[test]
+fn a_segment_without_a_replica_is_lost_only_if_its_object_is_damaged_too() {
+    let fixture = Fixture::start();
+    fixture.fill(3);
+    fixture.wait_for(30, 0);
+    let before = fixture.info();
+    let report = |index: usize| {
+        let info = before.segments[index].clone();
+        let storage = fixture.node.log().remote_storage().expect("has a bucket");
+        storage.report_lost(info.uid(before.id), LostSegment { info, left: 0 });
+    };
+    fixture.flip("2.seg", 4096 + 70);
+    report(1);
+    eventually("the loss is recorded", || !fixture.info().lost.is_empty());
+    report(2);
+    fixture.wait_for(30, 30);
+    assert_eq!(fixture.read(0), ([offsets(0..10), offsets(20..30)].concat(), None));
+}
+
+#[test]
+fn the_summary_of_an_evicted_segment_comes_from_the_bucket() {
+    let fixture = Fixture::start();
+    fixture.set(&[EVICT_ALL]);
+    fixture.fill(1);
+    fixture.wait_for(10, 10);
+    let partition = fixture.partition();
+    let summarised = |number| {
+        let uid = SegmentUid { partition_id: partition.id, number };
+        let summary = remote::summary_anywhere(fixture.node.log(), &partition, uid, RECORDS, remote::Needs::Times);
+        fixture.node.runtime.block_on(summary).end()
+    };
+    assert_eq!([1, 2].map(summarised), [RECORDS, 0]);
+}
+
+/// A bucket that denies deletions of segments, and notes the sizes of the parts that it gets.
+#[derive(Clone, Default)]
+struct WatchedObjects {
+    objects: MemoryObjects,
+    part_sizes: Arc<Mutex<Vec<usize>>>,
+}
+
+impl WatchedObjects {
+    fn start(&self) -> Fixture {
+        Fixture::start_on(self.objects.clone(), Arc::new(self.clone()))
+    }
+}
+
+impl Objects for WatchedObjects {
+    fn put(&self, key: &str, pieces: Vec<Bytes>) -> Response<()> {
+        self.objects.put(key, pieces)
+    }
+
+    fn begin_upload(&self, key: &str) -> Response<Box<dyn Upload>> {
+        let upload = self.objects.begin_upload(key);
+        let part_sizes = Arc::clone(&self.part_sizes);
+        Box::pin(async move { Ok(Box::new(WatchedUpload { upload: upload.await?, part_sizes }) as Box<dyn Upload>) })
+    }
+
+    fn get(&self, key: &str, range: Option<std::ops::Range<u64>>) -> Response<Bytes> {
+        self.objects.get(key, range)
+    }
+
+    fn list(&self, folder: &str) -> Response<Vec<String>> {
+        self.objects.list(folder)
+    }
+
+    fn delete(&self, key: &str) -> Response<()> {
+        if key.contains(".seg") {
+            return Box::pin(async { Err(BucketError::Unavailable("access denied".to_owned())) });
+        }
+        self.objects.delete(key)
+    }
+}
+
+struct WatchedUpload {
+    upload: Box<dyn Upload>,
+    part_sizes: Arc<Mutex<Vec<usize>>>,
+}
+
+impl Upload for WatchedUpload {
+    fn put_part(&mut self, pieces: Vec<Bytes>) -> Response<()> {
+        self.part_sizes.lock().push(pieces.iter().map(Bytes::len).sum());
+        self.upload.put_part(pieces)
+    }
+
+    fn complete(self: Box<Self>) -> Response<()> {
+        self.upload.complete()
+    }
+}
+
+#[test]
+fn only_the_last_part_of_an_upload_is_smaller_than_s3_allows() {
+    let bucket = WatchedObjects::default();
+    let fixture = bucket.start();
+    fixture.set(&[("segment.bytes", "16777216"), EVICT_ALL]);
+    fixture.fill(1);
+    let mut client = fixture.node.client();
+    let value = vec![b'x'; 600 << 10];
+    (0..RECORDS).for_each(|_| client.put("t", &value).expect("is stored"));
+    fixture.wait_for(20, 20);
+    let sizes = bucket.part_sizes.lock().clone();
+    assert!(matches!(sizes[..], [PART_BYTES, _]), "{sizes:?}");
+    assert_eq!(fixture.read(0), (offsets(0..20), None));
+}
+
+#[test]
+fn a_deletion_that_fails_is_counted_and_repeated() {
+    let fixture = WatchedObjects::default().start();
+    fixture.fill(1);
+    fixture.wait_for(10, 0);
+    fixture.propose(Command::DeleteTopic { name: "t".into(), id: fixture.info().id });
+    let storage = fixture.node.log().remote_storage().expect("has a bucket");
+    eventually("two sweeps have failed", || storage.status().offload_failures >= 2);
 }

@@ -44,3 +44,19 @@ impl IndexCache {
         self.cached.lock().insert(key, index, entries);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use walrus_common::types::PartitionId;
+
+    use super::*;
+
+    #[test]
+    fn empty_indexes_fill_the_cache_too() {
+        let cache = IndexCache::default();
+        let key = |number| (SegmentUid { partition_id: PartitionId(1), number }, 0);
+        let capacity = (ENTRIES_MAX / ENTRIES_PER_INDEX) as u64;
+        (0..=capacity).for_each(|number| cache.insert(key(number), Arc::default()));
+        assert_eq!([0, 1, capacity].map(|number| cache.get(key(number)).is_some()), [false, true, true]);
+    }
+}

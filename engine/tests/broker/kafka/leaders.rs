@@ -16,7 +16,7 @@ use walrus_testkit::text::RawClient;
 use super::client::{Client, fetch_request};
 use crate::support::TestBroker;
 
-const NOT_LEADER_OR_FOLLOWER: i16 = 6;
+pub const NOT_LEADER_OR_FOLLOWER: i16 = 6;
 
 fn metadata_request() -> MetadataRequest {
     MetadataRequest::default().with_topics(Some(vec![MetadataRequestTopic::default().with_name(Some(name("t")))]))
@@ -126,6 +126,16 @@ fn the_epoch_rises_with_each_segment_and_no_epoch_ends_before_the_log() {
     assert_eq!(broker.client().call("DELETE t"), "OK");
     assert_eq!(broker.client().call("REGISTER t"), "OK");
     assert!(leader(client, 12).1 > current, "librdkafka would keep the leader of the deleted topic");
+}
+
+#[test]
+fn an_error_for_an_epoch_names_its_partition() {
+    let broker = TestBroker::start();
+    let partition = OffsetForLeaderPartition::default().with_partition(7);
+    let topic = OffsetForLeaderTopic::default().with_topic(name("t")).with_partitions(vec![partition]);
+    let found = Client::connect(&broker).call(&OffsetForLeaderEpochRequest::default().with_topics(vec![topic]), 4);
+    let found = &found.topics[0].partitions[0];
+    assert_eq!((found.error_code, found.partition), (3, 7), "UNKNOWN_TOPIC_OR_PARTITION");
 }
 
 /// Commits an offset with an epoch, if one is given, and returns the epoch of the committed offset.

@@ -18,6 +18,7 @@ mod many_topics;
 mod offsets;
 mod produce;
 mod producers;
+mod racks;
 mod record_errors;
 mod settings;
 mod slow_clients;

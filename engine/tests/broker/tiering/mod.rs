@@ -2,6 +2,7 @@
 
 mod health;
 mod readers;
+mod restore;
 mod settings;
 
 use std::ops::Range;
@@ -115,6 +116,7 @@ impl Tiered {
         let topic = ListOffsetsTopic::default().with_name(name("t")).with_partitions(vec![partition]);
         let found = self.kafka().call(&ListOffsetsRequest::default().with_topics(vec![topic]), 10);
         assert_eq!(found.topics[0].partitions[0].error_code, 0, "{timestamp}");
+        assert!(timestamp != LATEST || found.topics[0].partitions[0].timestamp == -1, "the end has no timestamp");
         found.topics[0].partitions[0].offset
     }
 

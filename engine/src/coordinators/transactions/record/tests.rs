@@ -210,3 +210,31 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn the_last_epoch_is_used_before_the_id_changes() {
+    let decided = ongoing(EPOCH_MAX - 1).end(commit(at(EPOCH_MAX - 1)), TWO).unwrap().unwrap();
+    assert_eq!(decided.producer, at(EPOCH_MAX));
+}
+
+#[test]
+fn steps_that_the_diagram_lacks_are_illegal() {
+    let begun = ongoing(0);
+    let decided = begun.end(commit(at(0)), One).unwrap().unwrap();
+    let completed = decided.complete();
+    let illegal = [
+        (&begun, completed.clone()),
+        (&begun, ongoing(1)),
+        (&begun, Record { participants: partitions(&[1], 1), ..begun.clone() }),
+        (&begun, Record { participants: partitions(&[2], 0), ..decided.clone() }),
+        (&begun, Record { producer: at(1), ended: None, ..decided.clone() }),
+        (&begun, Record { producer: at(2), phase: Phase::Decided(Abort), ..decided.clone() }),
+        (&decided, Record { phase: Phase::Completed(Abort), ..completed.clone() }),
+        (&completed, Record { phase: Phase::Completed(Abort), ..completed.clone() }),
+        (&completed, Record { producer: at(1), ended: None, ..completed.clone() }),
+        (&completed, begun.clone()),
+    ];
+    for (record, next) in illegal {
+        assert!(!record.may_become(&next), "{record:?} may become {next:?}");
+    }
+}

@@ -123,3 +123,15 @@ fn convert(partition: MetadataResponsePartition) -> DescribeTopicPartitionsRespo
         ..Default::default()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_partition_without_a_leader_keeps_its_error_and_its_offline_replicas() {
+        let error_code = Code::LeaderNotAvailable;
+        let found = convert(MetadataResponsePartition { error_code, offline_replicas: vec![2], ..Default::default() });
+        assert_eq!((found.error_code, found.offline_replicas), (error_code, vec![2]));
+    }
+}
