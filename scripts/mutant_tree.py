@@ -57,6 +57,9 @@ def parse(entry: dict) -> Mutant | None:
     """Converts an entry of `cargo mutants --list --json`, unless the mutant cannot be activated at run time."""
     if not entry["function"] or "impl " in entry["function"]["return_type"]:
         return None
+    # cargo-mutants does not recognise `#[cfg(all(test, ...))]`.
+    if entry["function"]["function_name"].startswith("tests::"):
+        return None
     text = (ROOT / entry["file"]).read_text()
     lines = text.split("\n")
 
