@@ -133,7 +133,7 @@ mod tests {
 
     const NOW_MS: u64 = 1000;
 
-    /// Returns a partition with segments of 10 records and `bytes`. The offsets below 30 are evicted, those below 40 are
+    /// Returns a partition with segments of 10 records and `bytes`. Offsets below 30 are evicted, those below 40 are
     /// offloaded, and the open segment begins at 60.
     fn partition(bytes: u64) -> PartitionInfo {
         let mut info = fixtures::partition();
