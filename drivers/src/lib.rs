@@ -110,7 +110,8 @@ pub struct Setup {
     pub usage: Usage,
 }
 
-/// The feature of the Kafka protocol that a run measures. Only librdkafka supports those other than `Plain`.
+/// The feature of the Kafka protocol that a run measures. `Queue` needs the light client, and the others except
+/// `Plain` need librdkafka.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Usage {
@@ -125,6 +126,28 @@ pub enum Usage {
     Compressed(Codec),
     /// Records are so rare in each partition of a keyed topic that producers neither linger nor compress.
     Sparse,
+    /// The workers of a share group drain the only topic.
+    Queue(Queue),
+}
+
+/// The load on a share group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Queue {
+    pub workers: u32,
+    /// The records that a worker asks for at a time.
+    pub poll_records: u32,
+    /// The records in the backlog.
+    pub records: u64,
+}
+
+/// How much a [`QueueWorker`] asks for at a time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Polls {
+    /// What the setup's [`Queue`] and settings say.
+    Measured,
+    /// Enough to take the rest of a backlog quickly.
+    Large,
 }
 
 /// A compression codec of the Kafka protocol, with its number in the attributes of a batch.
@@ -303,6 +326,10 @@ pub trait Session: Send + Sync {
     fn join(&self, _group: &str) -> Result<Box<dyn GroupMember + '_>, DriverError> {
         Err(needs_librdkafka("consumer groups need"))
     }
+    /// Joins the share group of a [`Usage::Queue`] setup, and waits for its assignment.
+    fn join_queue(&self, _polls: Polls) -> Result<Box<dyn QueueWorker + '_>, DriverError> {
+        Err(needs_light_client())
+    }
     /// Turns compaction on for the topics of the setup, and returns without waiting for it.
     fn start_compaction(&self) -> Result<(), DriverError> {
         Err(needs_librdkafka("compaction needs"))
@@ -370,6 +397,13 @@ fn needs_librdkafka(subject: &str) -> DriverError {
     }
 }
 
+fn needs_light_client() -> DriverError {
+    DriverError::Unavailable {
+        cause: "share groups need the Kafka protocol and the light client".into(),
+        remedy: "use a row such as `kafka/light-tuned`".into(),
+    }
+}
+
 /// Reads records back in order. Used by one thread.
 pub trait Consumer: Send {
     /// Calls `sink` for each of the next records and returns their number. Returns 0 if none arrives within `wait`.
@@ -382,6 +416,15 @@ pub trait GroupMember: Send {
     fn fetch(&mut self, wait: Duration, sink: &mut dyn FnMut(usize, &[u8])) -> Result<usize, DriverError>;
     /// Returns the number of partitions that are assigned to this member.
     fn assigned(&self) -> usize;
+}
+
+/// A member of a share group that accepts every record. Used by one thread.
+pub trait QueueWorker: Send {
+    /// Accepts the records of the previous poll, and calls `sink` with the delivery count and the value of each new
+    /// one. Waits briefly if there is none. Returns true if the broker confirmed the acknowledgement.
+    fn poll(&mut self, sink: &mut dyn FnMut(u16, &[u8])) -> Result<bool, DriverError>;
+    /// Accepts the records of the last poll, with the same result, and leaves the group. Must follow a poll.
+    fn close(&mut self) -> Result<bool, DriverError>;
 }
 
 /// Returns the size of a directory tree in bytes.

@@ -189,6 +189,11 @@ fn compaction_is_measured_and_verified_with_and_without_zstd() {
 }
 
 #[test]
+fn every_queue_is_measured_and_verified() {
+    assert!(flag_values(&verified_rows("queue", 4), "records_per_cpu_s").iter().all(|per_s| *per_s > 0.0));
+}
+
+#[test]
 fn every_codec_is_measured_and_verified() {
     let summary = verified_rows("codecs", 4);
     for (run_id, codec) in column(&summary, "run_id").iter().zip(["gzip", "snappy", "lz4", "zstd"]) {

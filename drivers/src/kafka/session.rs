@@ -15,12 +15,12 @@ use rdkafka::metadata::MetadataTopic;
 use rdkafka::types::RDKafkaType;
 
 use super::consumer::{KafkaConsumer, KafkaGroupMember, watermarks};
-use super::light::{self, LightConsumer, LightProducer};
+use super::light::{self, LightConsumer, LightProducer, ShareConsumer, ShareFetch};
 use super::producer::{Instance, KafkaProducer};
 use super::settings::Settings;
 use super::transactions::TransactionalProducer;
 use super::{ADMIN_TIMEOUT, kafka_error};
-use crate::{Codec, Consumer, DriverError, GroupMember, Producer, Session, Setup, Usage};
+use crate::{Codec, Consumer, DriverError, GroupMember, Polls, Producer, QueueWorker, Session, Setup, Usage};
 
 /// The producer of a keyed setup. It replaces the system's `producer.*` settings, so that every broker gets the same
 /// client. librdkafka sends a request per partition and linger, and a shorter linger would saturate two cores.
@@ -63,6 +63,9 @@ const GROUP_MEMBER: [(&str, &str); 4] = [
     ("fetch.queue.backoff.ms", "10"),
 ];
 
+/// The fetch of [`Polls::Large`].
+const LARGE_SHARE_FETCH: ShareFetch = ShareFetch { records: 5000, bytes: 1 << 20, has_record_limit: false };
+
 /// An open connection to a broker, shared by the threads of one worker.
 pub(crate) struct KafkaSession {
     endpoint: String,
@@ -90,7 +93,7 @@ impl KafkaSession {
             .clone()
             .ok_or_else(|| DriverError::System("no address of a Kafka broker in the setup".into()))?;
         let settings = Settings::new(setup)?;
-        if (setup.is_keyed() || setup.usage != Usage::Plain) && settings.light()?.is_some() {
+        if (setup.is_keyed() || !matches!(setup.usage, Usage::Plain | Usage::Queue(_))) && settings.light()?.is_some() {
             return Err(DriverError::Unavailable {
                 cause: "the light client has no keys, compression, transactions or several partitions".into(),
                 remedy: "remove `light` from the row".into(),
@@ -244,6 +247,9 @@ impl Session for KafkaSession {
             }
         }
         self.await_leaders(admin.inner())?;
+        if matches!(self.usage, Usage::Queue(_)) {
+            light::configure_share_group(&self.endpoint, &self.topics[0], self.settings.record_locks()?)?;
+        }
         // Metadata names a leader shortly before it has opened the partition. A batch sent in between is rejected and
         // retried after later ones, which reorders records.
         (0..count).try_for_each(|index| watermarks(admin.inner(), self.partition(index)).map(drop))
@@ -317,6 +323,19 @@ impl Session for KafkaSession {
 
     fn count_compressed(&self, topic: usize, codec: Codec) -> Result<u64, DriverError> {
         light::count_compressed(&self.endpoint, &self.topics[topic], codec)
+    }
+
+    fn join_queue(&self, polls: Polls) -> Result<Box<dyn QueueWorker + '_>, DriverError> {
+        let light = self.settings.light()?.ok_or_else(crate::needs_light_client)?;
+        let fetch = match self.usage {
+            Usage::Queue(queue) if polls == Polls::Measured => ShareFetch {
+                records: queue.poll_records,
+                bytes: light.fetch_bytes,
+                has_record_limit: self.settings.has_record_limit()?,
+            },
+            _ => LARGE_SHARE_FETCH,
+        };
+        Ok(Box::new(ShareConsumer::join(&self.endpoint, &self.topics[0], fetch)?))
     }
 
     fn join(&self, group: &str) -> Result<Box<dyn GroupMember + '_>, DriverError> {

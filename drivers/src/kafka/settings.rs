@@ -10,8 +10,10 @@
 //! | `instances` | librdkafka producers that share the work; 0: one for each producer | 0 |
 //! | `client_heap_mb`, `client_warmup_s` | `kafka-java` only: heap of the client's JVM, and how long it writes to a scratch topic before the clock starts | 512, 4 |
 //!
-//! The light client reads `producer.linger.ms`, `producer.batch.size` and `consumer.fetch.message.max.bytes`, with
-//! librdkafka's defaults. It has no equivalent of the other client settings.
+//! The light client reads `producer.linger.ms`, `producer.batch.size`, `producer.batch.num.messages` and
+//! `consumer.fetch.message.max.bytes`, with librdkafka's defaults. In a share group it also reads
+//! `consumer.share.acquire.mode`, and gives the group `consumer.share.partition.max.record.locks`, with Kafka's
+//! defaults. It has no equivalent of the other client settings.
 //!
 //! Dots may be written as nested tables: `broker.num.io.threads = 4` and
 //! `"broker.num.io.threads" = 4` are the same.
@@ -148,8 +150,24 @@ impl Settings {
         Ok(Some(light::Config {
             linger: Duration::from_millis(linger_ms),
             batch_bytes: self.number("producer.batch.size", 1_000_000)? as usize,
+            batch_records: self.number("producer.batch.num.messages", 10_000)? as usize,
             fetch_bytes: i32::try_from(fetch_bytes).unwrap_or(i32::MAX),
         }))
+    }
+
+    /// Returns true if a share consumer's acquire mode is `record_limit`.
+    pub(super) fn has_record_limit(&self) -> Result<bool, DriverError> {
+        let key = "consumer.share.acquire.mode";
+        match self.values.get(key).map(String::as_str) {
+            None | Some("batch_optimized") => Ok(false),
+            Some("record_limit") => Ok(true),
+            Some(_) => Err(bad_setting(key, "batch_optimized or record_limit")),
+        }
+    }
+
+    /// Returns the most records that a share group may hold in a partition.
+    pub(super) fn record_locks(&self) -> Result<u64, DriverError> {
+        self.number("consumer.share.partition.max.record.locks", 2000)
     }
 
     /// Returns the configuration of a producer instance.

@@ -105,6 +105,7 @@ fn obstacle(case: &Case) -> Option<&'static str> {
         Kind::Failover => Some("the harness cannot kill a remote broker"),
         Kind::ReadCold => Some("cold reads need control over the brokers' page cache"),
         Kind::Compaction => Some("the harness cannot see when a remote broker has finished compacting"),
+        Kind::Queue => Some("the light client supports share groups only on a single broker"),
         _ if case.durability == Durability::Synced => Some("a Kafka client can neither request nor observe an fsync"),
         _ if case.has_tls => Some("the harness has no certificate or login for a remote broker"),
         _ if case.has_bucket => Some("the harness cannot give a remote broker a bucket"),

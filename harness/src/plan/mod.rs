@@ -76,7 +76,7 @@ pub struct Block {
 
 impl Block {
     /// Returns a key that is equal for the runs that can share a warm broker.
-    pub fn broker<'a>(&self, row: &'a RowName) -> (&'a str, Durability, u32, [bool; 5]) {
+    pub fn broker<'a>(&self, row: &'a RowName) -> (&'a str, Durability, u32, [bool; 6]) {
         let case = &self.case;
         let system = row.system.trim_end_matches("-java");
         (
@@ -87,6 +87,7 @@ impl Block {
                 row.variant.contains("vanilla"),
                 case.kind == Kind::Failover,
                 case.kind == Kind::Compaction,
+                case.kind == Kind::Queue,
                 case.has_tls,
                 case.has_bucket,
             ],
@@ -131,6 +132,7 @@ impl Plan {
             // lz4 halves the backlog.
             case.backlog_bytes = if case.kind == Kind::Backlog { 4 * profile.burst_bytes_max } else { 0 };
             case.fit_compaction(profile.burst_bytes_max);
+            case.fit_queue(profile.burst_bytes_max);
         }
         let survival = survival_subjects(&profile, options)?;
         if blocks.is_empty() && survival.is_empty() {
@@ -180,6 +182,9 @@ impl Plan {
             Kind::Failover => (FAILOVER_S, None),
             Kind::Transactions => (profile.open_s / 4.0, None),
             Kind::Compaction => (FIXTURE_S_MAX, case.compaction_payload_bytes()),
+            Kind::Queue => {
+                (profile.open_s / 6.0, case.queue().map(|queue| queue.records * case.record_bytes.max as u64))
+            }
         };
         Load {
             record_bytes: case.record_bytes,

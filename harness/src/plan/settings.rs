@@ -3,7 +3,8 @@
 //! A row uses `[vanilla]` if its variant contains that keyword. Otherwise it uses `[latency]` in an open loop,
 //! `[synced]` with synced durability, and `[tuned]` for the rest. A subtable named after a keyword of the variant, such
 //! as `[tuned.batch]`, overrides its parent. `[tuned.cluster]` does so in a cluster, `[tuned.read]` in read cases,
-//! `[tuned.compaction]` in that workload and `[tuned.tiered]` with tiered storage.
+//! `[tuned.compaction]` and `[tuned.queue]` in those workloads, `[tuned.single]` in a queue's polls of one record, and
+//! `[tuned.tiered]` with tiered storage.
 
 use std::path::Path;
 
@@ -49,7 +50,7 @@ fn apply_overrides(mut table: toml::Table, variant: &[String]) -> toml::Table {
         }
     }
     // Drop the subtables for other variants.
-    let of_load = ["cluster", "read", "survival", "compaction", "tiered"];
+    let of_load = ["cluster", "read", "survival", "compaction", "tiered", "queue", "single"];
     for word in ["put", "append", "batch", "idempotent", "light", "fd", "mmap", "session"].into_iter().chain(of_load) {
         if table.get(word).is_some_and(toml::Value::is_table) {
             table.remove(word);

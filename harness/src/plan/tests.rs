@@ -153,7 +153,14 @@ fn the_baseline_profile_runs_no_ceilings() {
 
 #[test]
 fn the_optional_workloads_are_in_the_reference_run_but_not_in_the_default_one() {
-    let all = [("transactions", 2), ("compaction", 2), ("quiet-partitions", 2), ("codecs", 4), ("typical-tiered", 1)];
+    let all = [
+        ("transactions", 2),
+        ("compaction", 2),
+        ("quiet-partitions", 2),
+        ("codecs", 4),
+        ("typical-tiered", 1),
+        ("queue", 4),
+    ];
     for (name, cases) in all {
         let count = |profile| plan(profile, &[], &[]).blocks.iter().filter(|block| block.workload == name).count();
         assert_eq!((count("quick"), count("reference")), (0, cases), "{name}");

@@ -19,11 +19,12 @@
 //! transactional_ids = 2     # that each producer uses in turn; transactions only (default: 1)
 //! zstd = true               # compressed values that resemble JSON; compaction only (default: false)
 //! codecs = ["gzip"]         # compressed batches of values that resemble JSON (default: none)
+//! queues = [{ workers = 1, poll_records = 500, records = 1000 }]  # queue only
 //! sparse = true             # partitions without lz4, linger or retention (default: false)
 //! ```
 
 use serde::Deserialize;
-use walrus_drivers::{Codec, Durability, KEY_BYTES, Usage};
+use walrus_drivers::{Codec, Durability, KEY_BYTES, Queue, Usage};
 
 use crate::results::csv::LoadMode;
 use crate::results::{ALTERNATING, ZSTD};
@@ -31,7 +32,7 @@ use crate::worker::load::OPEN_LOOP_BYTES_MAX;
 use crate::worker::record::{COMPRESSION_RATIO, JSON_COMPRESSION_RATIO_MAX, RecordBytes};
 
 /// The built-in workloads.
-const TEXTS: [(&str, &str); 18] = [
+const TEXTS: [(&str, &str); 19] = [
     ("writes-burst", include_str!("../../workloads/writes-burst.toml")),
     ("sustained", include_str!("../../workloads/sustained.toml")),
     ("writes-synced", include_str!("../../workloads/writes-synced.toml")),
@@ -50,6 +51,7 @@ const TEXTS: [(&str, &str); 18] = [
     ("compaction", include_str!("../../workloads/compaction.toml")),
     ("quiet-partitions", include_str!("../../workloads/quiet-partitions.toml")),
     ("codecs", include_str!("../../workloads/codecs.toml")),
+    ("queue", include_str!("../../workloads/queue.toml")),
 ];
 
 /// Disk space for segments that are due for deletion. Kafka takes two seconds to delete one, or longer under load.
@@ -84,15 +86,21 @@ pub enum Kind {
     Transactions,
     /// Compacts the records after they have been written.
     Compaction,
+    /// Drains a backlog through a share group, for at most a sixth of the profile's `open_s`.
+    Queue,
 }
 
 impl Kind {
     /// Returns the value of the CSV column `load_mode`.
     pub fn load_mode(self) -> LoadMode {
         match self {
-            Kind::Burst | Kind::Sustained | Kind::Saturation | Kind::Timed | Kind::Transactions | Kind::Compaction => {
-                LoadMode::Closed
-            }
+            Kind::Burst
+            | Kind::Sustained
+            | Kind::Saturation
+            | Kind::Timed
+            | Kind::Transactions
+            | Kind::Compaction
+            | Kind::Queue => LoadMode::Closed,
             Kind::Failover => LoadMode::Open,
             Kind::Tail | Kind::Backlog => LoadMode::Tail,
             Kind::ReadCold | Kind::ReadWarm => LoadMode::Read,
@@ -164,6 +172,17 @@ impl Case {
         }
     }
 
+    /// Limits the backlog of a queue case to `bytes_max`. Other cases do not change.
+    pub fn fit_queue(&mut self, bytes_max: u64) {
+        if let Usage::Queue(queue) = &mut self.usage {
+            queue.records = queue.records.min(bytes_max / self.record_bytes.max as u64);
+        }
+    }
+
+    pub fn queue(&self) -> Option<Queue> {
+        if let Usage::Queue(queue) = self.usage { Some(queue) } else { None }
+    }
+
     /// Returns the number of records that are compacted, and the bytes of their keys and values.
     pub fn compacted(&self) -> Option<(u64, u64)> {
         let Usage::Compaction { records, .. } = self.usage else { return None };
@@ -217,6 +236,7 @@ impl Case {
             (_, Usage::Transactions { ids: 2.. }) => ALTERNATING,
             (_, Usage::Compaction { has_zstd: true, .. }) => ZSTD,
             (_, Usage::Compressed(codec)) => codec.name(),
+            (_, Usage::Queue(queue)) => &format!("w{}-poll{}", queue.workers, queue.poll_records),
             _ => "",
         };
         let one = if self.window_bytes.is_none() { "one" } else { "" };
@@ -315,6 +335,8 @@ struct Cases {
     codecs: Vec<Codec>,
     #[serde(default)]
     sparse: bool,
+    #[serde(default)]
+    queues: Vec<Queue>,
 }
 
 fn page_cache() -> Durability {
@@ -345,6 +367,7 @@ impl Cases {
         match self.kind {
             Kind::Transactions => vec![Usage::Transactions { ids: self.transactional_ids }],
             Kind::Compaction => vec![Usage::Compaction { records: 0, has_zstd: self.zstd }],
+            Kind::Queue => self.queues.iter().copied().map(Usage::Queue).collect(),
             _ if self.sparse => vec![Usage::Sparse],
             _ if self.codecs.is_empty() => vec![Usage::Plain],
             _ => self.codecs.iter().copied().map(Usage::Compressed).collect(),

@@ -45,6 +45,7 @@ impl Figures {
                     all.cost.extend(measures.into_iter().filter_map(chart));
                 }
                 "quiet-partitions" | "codecs" => all.cost.extend(chart(Measure::CpuPerMillion)),
+                "queue" => all.cost.extend(chart(Measure::RecordsPerCpuS)),
                 "writes-burst" => {
                     all.cost.extend([Measure::CpuPerMillion, Measure::MemoryMb].into_iter().filter_map(chart));
                 }
@@ -117,6 +118,7 @@ fn figure(view: &View<'_>, case: &RowKey, groups: &[&RowGroup<'_>], measure: Mea
             String::new()
         }
         Measure::CompactedMbPerCpuS => " per CPU second of the broker".to_owned(),
+        Measure::RecordsPerCpuS => ": records per CPU second of the broker".to_owned(),
         Measure::AddedMemoryMb => ": added memory".to_owned(),
         Measure::SizeAfterMb => ": size afterwards".to_owned(),
         Measure::DrainPerS => ": drain rate".to_owned(),

@@ -24,8 +24,9 @@ const TRANSACTIONS: &[&str] = &["transactions"];
 const COMPACTION: &[&str] = &["compaction"];
 const QUIET_PARTITIONS: &[&str] = &["quiet-partitions"];
 const CODECS: &[&str] = &["codecs"];
+const QUEUE: &[&str] = &["queue"];
 /// The default run leaves these workloads out, so the scorecard does not list their lines as missing.
-const OPTIONAL: [&[&str]; 6] = [TLS, TIERED, TRANSACTIONS, COMPACTION, QUIET_PARTITIONS, CODECS];
+const OPTIONAL: [&[&str]; 7] = [TLS, TIERED, TRANSACTIONS, COMPACTION, QUIET_PARTITIONS, CODECS, QUEUE];
 /// The README's lines. They are fixed, so that the choice does not depend on which system wins.
 const HEADLINES: [&str; 5] =
     ["Burst writes", "Sustained writes", "End-to-end p99 latency", "Peak memory", "Restart after a crash"];
@@ -33,7 +34,7 @@ const HEADLINES: [&str; 5] =
 /// A line's label, the workloads that can supply it, the cases that qualify, and the measure.
 type Source = (&'static str, &'static [&'static str], fn(&RowKey) -> bool, Measure);
 
-const SOURCES: [Source; 33] = [
+const SOURCES: [Source; 41] = [
     ("Burst writes", &["writes-burst"], is_closed, Measure::RecordsPerS),
     ("Sustained writes", &["sustained"], is_closed, Measure::RecordsPerS),
     ("Typical workload", &["typical"], is_closed, Measure::RecordsPerS),
@@ -67,10 +68,22 @@ const SOURCES: [Source; 33] = [
     ("Broker CPU with lz4", CODECS, |case| case.phase == "lz4", Measure::CpuPerMillion),
     ("Writes with zstd", CODECS, |case| case.phase == "zstd", Measure::UncompressedMbPerS),
     ("Broker CPU with zstd", CODECS, |case| case.phase == "zstd", Measure::CpuPerMillion),
+    ("Queue, 1 worker, polls of 500", QUEUE, is_queue::<1, 500>, Measure::RecordsPerS),
+    ("Queue per broker CPU, 1 worker, polls of 500", QUEUE, is_queue::<1, 500>, Measure::RecordsPerCpuS),
+    ("Queue, 100 workers, polls of 500", QUEUE, is_queue::<100, 500>, Measure::RecordsPerS),
+    ("Queue per broker CPU, 100 workers, polls of 500", QUEUE, is_queue::<100, 500>, Measure::RecordsPerCpuS),
+    ("Queue, 1 worker, polls of 1", QUEUE, is_queue::<1, 1>, Measure::RecordsPerS),
+    ("Queue per broker CPU, 1 worker, polls of 1", QUEUE, is_queue::<1, 1>, Measure::RecordsPerCpuS),
+    ("Queue, 100 workers, polls of 1", QUEUE, is_queue::<100, 1>, Measure::RecordsPerS),
+    ("Queue per broker CPU, 100 workers, polls of 1", QUEUE, is_queue::<100, 1>, Measure::RecordsPerCpuS),
 ];
 
 fn is_closed(case: &RowKey) -> bool {
     case.load_mode == LoadMode::Closed
+}
+
+fn is_queue<const WORKERS: u64, const POLL_RECORDS: u64>(case: &RowKey) -> bool {
+    case.queue == Some((WORKERS, POLL_RECORDS))
 }
 
 /// A table of values with a bar for each.

@@ -143,7 +143,7 @@ impl<'a> View<'a> {
             Measure::RecordsPerS => {
                 format!("{} MB/s for {length}", median(|row| Some(row.payload_mb_per_s), thousands))
             }
-            Measure::UncompressedMbPerS => {
+            Measure::UncompressedMbPerS | Measure::RecordsPerCpuS => {
                 format!("{} records/s for {length}", median(|row| Some(row.records_per_s), thousands))
             }
             Measure::P99Us => {
@@ -183,6 +183,7 @@ impl<'a> View<'a> {
             (measure == Measure::MemoryMb && name == "Kafka", Caveat::HEAP),
             (measure == Measure::AddedMemoryMb && name == "Kafka", Caveat::CLEANER_HEAP),
             (is_transactional && name == "Walrus" && measure != Measure::MemoryMb, Caveat::COORDINATOR_FSYNC),
+            (key.queue.is_some() && name == "Walrus" && measure != Measure::MemoryMb, Caveat::POLL_FSYNC),
             (measure == Measure::CommitsPerS && name == "Kafka" && key.phase.is_empty(), Caveat::BACKOFF),
             (is_failover && name == "Kafka" && key.has("session"), Caveat::SESSION),
             (key.system == "rocksdb", Caveat::INDEX),

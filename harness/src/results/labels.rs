@@ -60,6 +60,7 @@ pub(crate) fn workload(workload: &str) -> (&str, &'static str) {
         "compaction" => ("Compaction", "One partition, in which each key of 16 bytes was written about ten times."),
         "quiet-partitions" => ("Quiet partitions", "Two consumers follow 1,000 partitions that rarely get a record."),
         "codecs" => ("Compressed writes", "JSON events in batches of 64 KiB. MB are counted before compression."),
+        "queue" => ("Queue", "A share group drains one partition. Each fetch accepts the records of the previous one."),
         other => (other, ""),
     }
 }
@@ -91,6 +92,7 @@ pub(crate) fn case_title(key: &RowKey) -> String {
     let extras = [
         (key.workload == "scaling").then(|| format!("{} topics", thousands(key.topics.into()))),
         (key.workload == "codecs").then(|| key.phase.to_owned()),
+        key.queue.map(|(workers, records)| format!("{}, polls of {records}", count(workers, "worker"))),
         key.is_one_in_flight().then(|| "one record in flight".to_owned()),
     ];
     extras.into_iter().flatten().fold(name.to_owned(), |name, extra| format!("{name}, {extra}"))

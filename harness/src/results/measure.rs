@@ -16,6 +16,8 @@ const SIMILAR: f64 = 1.1;
 pub enum Measure {
     /// Acknowledged (or read) records per second.
     RecordsPerS,
+    /// Records that a share group accepted per CPU second of the broker.
+    RecordsPerCpuS,
     /// Acknowledged MB per second, before compression.
     UncompressedMbPerS,
     /// Records per second at which consumers drained a backlog.
@@ -67,6 +69,7 @@ impl Measure {
         let is_embedded = row.deployment == walrus_drivers::Deployment::Embedded;
         match self {
             Self::RecordsPerS => Some(row.records_per_s),
+            Self::RecordsPerCpuS => row.flag_value("records_per_cpu_s"),
             Self::DrainPerS => row.flag_value("drain_per_s"),
             Self::P99Us => row.p99_us,
             Self::QuietP99Us => row.flag_value("quiet_p99_us"),
@@ -87,6 +90,7 @@ impl Measure {
     pub fn better(self) -> Better {
         match self {
             Self::RecordsPerS
+            | Self::RecordsPerCpuS
             | Self::UncompressedMbPerS
             | Self::DrainPerS
             | Self::CommitsPerS
@@ -99,7 +103,7 @@ impl Measure {
     /// Returns the function that formats a value briefly, for an axis.
     pub fn tick(self) -> fn(f64) -> String {
         match self {
-            Self::RecordsPerS | Self::DrainPerS => human,
+            Self::RecordsPerS | Self::RecordsPerCpuS | Self::DrainPerS => human,
             Self::P99Us | Self::QuietP99Us => human_us,
             Self::GapMs => |ms| human_us(ms * 1e3),
             _ => thousands,
@@ -112,6 +116,7 @@ impl Measure {
             Self::RecordsPerS | Self::DrainPerS => format!("{} records/s", thousands(value)),
             Self::P99Us | Self::QuietP99Us => human_us(value),
             Self::GapMs => human_us(value * 1e3),
+            Self::RecordsPerCpuS => format!("{} per CPU s", thousands(value)),
             Self::ServerCores => format!("{} cores", three_digits(value)),
             Self::CpuPerMillion => format!("{} s per million", three_digits(value)),
             Self::MemoryMb | Self::AddedMemoryMb | Self::SizeAfterMb => format!("{} MB", thousands(value)),
@@ -167,6 +172,11 @@ impl Caveat {
         "fsync",
         "Each transaction waits for two fsyncs of Walrus's coordinator. Kafka's coordinator does not fsync. Both \
          acknowledge the records from the page cache.",
+    );
+    pub const POLL_FSYNC: Self = Self::plain(
+        "fsync per poll",
+        "Each poll waits until Walrus has fsynced its locks and acknowledgements. Kafka keeps locks in memory, and \
+         writes acknowledgements to the page cache.",
     );
     pub const BACKOFF: Self = Self::plain(
         "client backoff",

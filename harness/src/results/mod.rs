@@ -178,6 +178,8 @@ pub struct RowKey {
     /// `warm`, `cold` or `tail` for reads, [`ALTERNATING`] for such transactions, the codec for `codecs` and for
     /// a compaction with one, otherwise empty.
     pub phase: &'static str,
+    /// The workers of a share group, and the records in each of their polls.
+    pub queue: Option<(u64, u64)>,
     pub deployment: Deployment,
     pub durability: Durability,
     pub producers: u32,
@@ -200,6 +202,7 @@ impl RowKey {
             system: row.system.clone(),
             variant: row.variant.clone(),
             phase: phase(row),
+            queue: row.flag_value("workers").map(whole).zip(row.flag_value("poll_records").map(whole)),
             deployment: row.deployment,
             durability: row.durability,
             producers: row.producers,

@@ -122,6 +122,7 @@ pub fn of_row(plan: &Plan, block: &Block, row: &RowName) -> Estimate {
     let bytes = ramp_bytes + (bytes_per_s * longest_s).min(load.payload_bytes.map_or(f64::MAX, |bytes| bytes as f64));
     let backlog = case.backlog_bytes as f64;
     let load_s = ramp_bytes / full_speed + (bytes - ramp_bytes) / bytes_per_s + backlog / KEYED_BYTES_PER_S;
+    let drain_s = if case.kind == Kind::Queue { longest_s } else { 0.0 };
     let reads = match case.kind {
         _ if matches!(row.system.as_str(), "null" | "raw") => 0.0,
         Kind::ReadWarm => 1.0 + f64::from(WARM_PASSES) / 3.0,
@@ -129,7 +130,7 @@ pub fn of_row(plan: &Plan, block: &Block, row: &RowName) -> Estimate {
         Kind::Compaction => 3.0,
         _ => 1.0,
     };
-    let read_s = reads * (0.5 + (bytes.min(kept.unwrap_or(bytes)) + backlog) / READ_BYTES_PER_S);
+    let read_s = drain_s + reads * (0.5 + (bytes.min(kept.unwrap_or(bytes)) + backlog) / READ_BYTES_PER_S);
     let offloaded = if case.has_bucket { backlog } else { 0.0 };
     let written_bytes = (bytes + backlog + offloaded) * compressed * model.amplification;
     let writeback_s = written_bytes.min(CACHE_BYTES) / DEVICE_BYTES_PER_S / 2.0;

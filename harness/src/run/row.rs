@@ -44,6 +44,9 @@ impl Run<'_> {
         if task.case.kind == Kind::Compaction {
             reading.fill_compaction(row);
         }
+        if let (Kind::Queue, Some(cpu_s)) = (task.case.kind, row.cpu_s_per_million_server) {
+            row.add_flag(&format!("records_per_cpu_s={:.0}", 1e6 / cpu_s));
+        }
         if is_saturated(row, self.env.cores) {
             row.add_flag("saturated");
         }
@@ -126,7 +129,7 @@ fn limit(load: &Load, kind: Kind, drained: &Drained) -> Option<&'static str> {
         let extra_s = drained.duration_s - ramp.seconds - load.seconds.unwrap_or(0.0);
         return (ramp.seconds.max(extra_s) >= WAIT_S_MAX).then_some("time-limit");
     }
-    if kind == Kind::Compaction {
+    if matches!(kind, Kind::Compaction | Kind::Queue) {
         return None;
     }
     if kind == Kind::Timed {
@@ -207,6 +210,8 @@ pub(super) fn record_verification(row: &mut SummaryRow, verification: &Verificat
 /// Returns a row without measurements, which is also the result if the system cannot run.
 pub(super) fn blank_row(task: &Task) -> SummaryRow {
     let case = &task.case;
+    let mut flags = task.flags.clone();
+    flags.extend(case.queue().map(|queue| format!("workers={} poll_records={}", queue.workers, queue.poll_records)));
     SummaryRow {
         run_id: task.run_id.clone(),
         workload: task.workload.clone(),
@@ -244,7 +249,7 @@ pub(super) fn blank_row(task: &Task) -> SummaryRow {
         device_flushes: None,
         steal_pct: None,
         duplicates: 0,
-        flags: task.flags.join(" "),
+        flags: flags.join(" "),
     }
 }
 

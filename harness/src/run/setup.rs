@@ -23,6 +23,10 @@ pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {
     words.extend(matches!(task.case.kind, Kind::ReadCold | Kind::ReadWarm).then(|| "read".to_owned()));
     words.extend((task.case.kind == Kind::Compaction).then(|| "compaction".to_owned()));
     words.extend(task.case.has_bucket.then(|| "tiered".to_owned()));
+    if let Some(queue) = task.case.queue() {
+        words.push("queue".to_owned());
+        words.extend((queue.poll_records == 1).then(|| "single".to_owned()));
+    }
     let dir = env.tools.systems_dir.as_deref();
     let mut settings = match best_raw {
         Some(table) => table.clone(),

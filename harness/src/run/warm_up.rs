@@ -25,7 +25,8 @@ use crate::worker::protocol::{Event, Job, Load, Spec};
 const QUIET_PCT: f64 = jit::BUSY_PCT / 2.0;
 /// Maximum payload of a round over all replicas. It is deleted before the kernel writes much of it to the device.
 const ROUND_BYTES: u64 = 1 << 30;
-/// Length of a round, in windows, if it takes long to start: with several kinds of client, or with many partitions.
+/// Length of a round, in windows, if it takes long to start: with several kinds of client, many partitions or a
+/// backlog.
 const LONG_WINDOWS: f64 = 2.5;
 /// Records per second of the keyed client among the small requests.
 const KEYED_PER_S: f64 = 2000.0;
@@ -78,7 +79,7 @@ impl WarmUp {
 
     /// Returns the row's own load, shortened to one round and without faults. A compaction is rehearsed in full.
     pub fn own_load(self, system: &dyn System, setup: &Setup, task: &Task) -> Result<Part, RunError> {
-        let windows = if setup.usage == Usage::Sparse { LONG_WINDOWS } else { 1.0 };
+        let windows = if matches!(setup.usage, Usage::Sparse | Usage::Queue(_)) { LONG_WINDOWS } else { 1.0 };
         let load = Load { seconds: Some(windows * self.window_s), ..task.load.clone() };
         let mut part = Part { command: system.worker_command(setup)?, ..Part::new(system, setup.clone(), load, "own") };
         if let Some(bytes) = task.case.compacted_stored_bytes() {
@@ -90,12 +91,15 @@ impl WarmUp {
     /// Returns clients that send and fetch few records at a time. Code that runs once per request takes minutes to
     /// become hot with large batches, and seconds with these. A server that will serve many rows meets all kinds of
     /// client at once, so that it compiles its code only once. Transactions are small requests already, and run
-    /// code that the other clients do not reach.
+    /// code that the other clients do not reach. So are the polls of a queue.
     pub fn small_requests(self, system: &dyn System, setup: &Setup, load: &Load) -> Vec<Part> {
         let seconds = Some(LONG_WINDOWS * self.window_s);
         if matches!(setup.usage, Usage::Transactions { .. }) {
             let setup = Setup { usage: Usage::Transactions { ids: 2 }, ..setup.clone() };
             return vec![Part::new(system, setup, Load { seconds, ..load.clone() }, "transactions")];
+        }
+        if matches!(setup.usage, Usage::Queue(_)) {
+            return vec![Part::new(system, setup.clone(), Load { seconds, ..load.clone() }, "queue")];
         }
         let is_failover = load.kill_at_s.is_some();
         let part = |word: &str, partitions: u32| {

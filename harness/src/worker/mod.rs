@@ -56,6 +56,7 @@ pub mod keys;
 pub mod load;
 pub mod process;
 pub mod protocol;
+mod queue;
 pub mod ramp;
 mod read;
 pub mod record;
@@ -67,7 +68,7 @@ mod write;
 use std::io::{BufRead, Write};
 use std::time::{Duration, Instant};
 
-use walrus_drivers::{DriverError, Session, registry};
+use walrus_drivers::{DriverError, Session, Usage, registry};
 
 use self::protocol::{Event, Job, Spec};
 
@@ -124,13 +125,19 @@ fn run_job(spec: &Spec, session: &dyn Session, opening: Instant) -> Result<(), W
     match &spec.job {
         Job::Load(load) => {
             session.create_topics()?;
-            let drained = write::run(&spec.setup, session, load, ready)?;
+            let drained = match spec.setup.usage {
+                Usage::Queue(queue) => queue::run(&spec.setup, session, load, queue, ready)?,
+                _ => write::run(&spec.setup, session, load, ready)?,
+            };
             send_event(&Event::Drained(Box::new(drained)))?;
             settle(session)
         }
         Job::Verify { acked_sets, threads, kept_min } => {
             let open_s = opening.elapsed().as_secs_f64();
-            let verification = read::verify(&spec.setup, session, acked_sets, *threads, *kept_min)?;
+            let verification = match spec.setup.usage {
+                Usage::Queue(_) => queue::verify(&spec.setup, session, &acked_sets[0], read::IDLE_TIMEOUT)?,
+                _ => read::verify(&spec.setup, session, acked_sets, *threads, *kept_min)?,
+            };
             send_event(&Event::Verified { verification, open_s })?;
             settle(session)
         }

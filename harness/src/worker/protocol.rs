@@ -27,7 +27,7 @@ pub struct Spec {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum Job {
-    /// Write records.
+    /// Write records. With a queue, the measured part is draining them.
     Load(Load),
     /// Read everything back and check it against the acknowledged records.
     Verify {

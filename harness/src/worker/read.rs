@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use walrus_drivers::{Consumer, DriverError, Session, Setup, Usage};
 
 use super::keys::Keys;
-use super::write::sample;
-use super::{SAMPLE_EVERY, WorkerError, ready};
+use super::write::with_samples;
+use super::{WorkerError, ready};
 use crate::worker::load::Progress;
 use crate::worker::protocol::Drained;
 use crate::worker::record::Assignment;
@@ -123,8 +123,7 @@ pub(super) fn measure(
     passes: u32,
 ) -> Result<Drained, WorkerError> {
     let topics = setup.partition_names().len();
-    let progress = [Progress::default()];
-    let (done, over) = mpsc::channel::<()>();
+    let progress = Progress::default();
     // Connecting and looking up the start offsets are not part of the measurement.
     let connect = || (0..topics).map(|topic| session.consumer(topic, false).map(Mutex::new)).collect();
     let all: Vec<Vec<Mutex<Box<dyn Consumer + '_>>>> = (0..passes).map(|_| connect()).collect::<Result<_, _>>()?;
@@ -133,29 +132,23 @@ pub(super) fn measure(
     }
     let start = Instant::now();
     let mut duration = Duration::ZERO;
-    std::thread::scope(|scope| {
-        let (progress, _done) = (&progress, done);
-        scope.spawn(move || {
-            while over.recv_timeout(SAMPLE_EVERY) == Err(mpsc::RecvTimeoutError::Timeout) {
-                let _ = sample(start, progress);
-            }
-        });
+    with_samples(start, &progress, || {
         (1..).zip(&all).try_for_each(|(pass, consumers)| {
             let (pass_start, last_ns) = (Instant::now(), AtomicU64::new(0));
             for_each_topic(topics, threads, |topic| {
                 // The lock is uncontended, because each topic is read by one thread.
                 let mut consumer = consumers[topic].lock().unwrap_or_else(PoisonError::into_inner);
-                drain_topic(consumer.as_mut(), pass * records, pass_start, &progress[0], &last_ns)
+                drain_topic(consumer.as_mut(), pass * records, pass_start, &progress, &last_ns)
             })?;
             duration += Duration::from_nanos(last_ns.into_inner());
             Ok::<_, WorkerError>(())
         })
     })?;
-    let read = progress[0].records.load(Ordering::Relaxed);
+    let read = progress.records.load(Ordering::Relaxed);
     Ok(Drained {
         duration_s: duration.as_secs_f64(),
         records: read,
-        bytes: progress[0].bytes.load(Ordering::Relaxed),
+        bytes: progress.bytes.load(Ordering::Relaxed),
         rejected: (u64::from(passes) * records).saturating_sub(read),
         ..Drained::default()
     })

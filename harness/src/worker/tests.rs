@@ -179,7 +179,7 @@ impl Consumer for Reader<'_> {
     }
 }
 
-fn setup() -> Setup {
+pub(super) fn setup() -> Setup {
     serde_json::from_value(serde_json::json!({
         "data_dir": "", "topics": ["t"], "partitions": PARTITIONS, "retention_bytes": (KEPT - 8) * SIZES.max,
         "tier": "memory", "producers": 2, "one_in_flight": false, "in_flight_bytes": 10_000, "variant": [],

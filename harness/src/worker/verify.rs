@@ -52,6 +52,9 @@ pub struct Verification {
     /// Stored without the codec that the case names.
     #[serde(default)]
     pub without_codec: u64,
+    /// Accepted by a worker of a share group, although the broker had confirmed that for another delivery.
+    #[serde(default)]
+    pub accepted_twice: u64,
 }
 
 impl Verification {
@@ -68,6 +71,7 @@ impl Verification {
         self.duplicates += other.duplicates;
         self.unacked_stored += other.unacked_stored;
         self.without_codec += other.without_codec;
+        self.accepted_twice += other.accepted_twice;
     }
 
     /// Returns an error that lists the violations. Duplicates and stored but unacknowledged records are not violations.
@@ -77,6 +81,7 @@ impl Verification {
             (self.altered, "records are altered"),
             (self.reordered, "acknowledged records are out of order"),
             (self.never_sent, "stored records were never sent"),
+            (self.accepted_twice, "records were accepted twice"),
         ];
         let phrases: Vec<String> =
             faults.iter().filter(|(n, _)| *n > 0).map(|(n, what)| format!("{n} {what}")).collect();

@@ -253,8 +253,21 @@ impl<'a> Job<'a> {
     }
 }
 
+/// Runs `job`, and meanwhile sends samples of its progress to the harness.
+pub(super) fn with_samples<T>(start: Instant, progress: &Progress, job: impl FnOnce() -> T) -> T {
+    std::thread::scope(|scope| {
+        let (_done, over) = mpsc::channel::<()>();
+        scope.spawn(move || {
+            while over.recv_timeout(SAMPLE_EVERY) == Err(RecvTimeoutError::Timeout) {
+                let _ = sample(start, std::slice::from_ref(progress));
+            }
+        });
+        job()
+    })
+}
+
 /// Sends the totals of all producers to the harness.
-pub(super) fn sample(start: Instant, progress: &[Progress]) -> Result<(), std::io::Error> {
+fn sample(start: Instant, progress: &[Progress]) -> Result<(), std::io::Error> {
     let (records, bytes) = sums(progress);
     send_event(&Event::Sample { t_ms: start.elapsed().as_millis() as u64, records, bytes })
 }

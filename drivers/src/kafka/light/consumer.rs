@@ -11,7 +11,7 @@ use super::wire::{self, CRC_AT, CRC_END, Failure, Reader};
 use crate::{Consumer, DriverError};
 
 /// How long the broker holds a fetch at the end of the log. A fetch stays in flight across calls.
-const FETCH_WAIT_MS: i32 = 500;
+pub(super) const FETCH_WAIT_MS: i32 = 500;
 /// The timestamps that stand for the log start offset and the high watermark in `ListOffsets`.
 const EARLIEST: i64 = -2;
 const LATEST: i64 = -1;
@@ -92,31 +92,39 @@ fn deliver(mut response: Reader<'_>, offset: &mut i64, sink: &mut dyn FnMut(&[u8
     let mut count = 0;
     // Kafka cuts the last batch off at the size limit. The next fetch returns it again.
     for (header, batch) in batches(response.bytes(length)?) {
-        let mut fields = Reader(&batch[CRC_AT..]);
-        if fields.int::<4>()? as u32 != crc_fast::crc32_iscsi(&batch[CRC_END..]) {
-            return Err(Failure::Invalid("a record batch has a checksum mismatch"));
-        }
-        if fields.int::<2>()? & UNSUPPORTED_ATTRIBUTES != 0 {
-            return Err(Failure::Invalid(
-                "a record batch is compressed or transactional; use a variant without `light`",
-            ));
-        }
-        let mut records = Reader(&batch[HEADER_BYTES..]);
-        while !records.0.is_empty() {
-            let length = records.varint()?;
-            let mut record = Reader(records.bytes(length)?);
-            let (_attributes, _time_delta, offset_delta) = (record.bytes(1)?, record.varint()?, record.varint()?);
-            let key_bytes = record.varint()?;
-            record.bytes(key_bytes)?;
-            let value_bytes = record.varint()?;
+        read_batch(batch, |offset_delta, value| {
             if header.base_offset + offset_delta >= *offset {
-                sink(record.bytes(value_bytes)?);
+                sink(value);
                 count += 1;
             }
-        }
+        })?;
         *offset = (*offset).max(header.base_offset + header.span() as i64);
     }
     Ok(count)
+}
+
+/// Checks a batch's CRC, and passes the offset delta and the value of each record to `sink`.
+pub(super) fn read_batch(batch: &[u8], mut sink: impl FnMut(i64, &[u8])) -> Result<(), Failure> {
+    let mut fields = Reader(&batch[CRC_AT..]);
+    if fields.int::<4>()? as u32 != crc_fast::crc32_iscsi(&batch[CRC_END..]) {
+        return Err(Failure::Invalid("a record batch has a checksum mismatch"));
+    }
+    if fields.int::<2>()? & UNSUPPORTED_ATTRIBUTES != 0 {
+        return Err(Failure::Invalid("a record batch is compressed or transactional; use a variant without `light`"));
+    }
+    let mut records = Reader(&batch[HEADER_BYTES..]);
+    while !records.0.is_empty() {
+        let length = records.varint()?;
+        let mut record = Reader(records.bytes(length)?);
+        let _attributes = record.bytes(1)?;
+        let _time_delta = record.varint()?;
+        let offset_delta = record.varint()?;
+        let key_bytes = record.varint()?;
+        record.bytes(key_bytes)?;
+        let value_bytes = record.varint()?;
+        sink(offset_delta, record.bytes(value_bytes)?);
+    }
+    Ok(())
 }
 
 impl Consumer for LightConsumer<'_> {

@@ -56,11 +56,11 @@ impl<'a> Link<'a> {
     pub(super) fn call<T>(
         &mut self,
         request: &[u8],
-        parse: impl Fn(Reader<'_>) -> Result<T, Failure>,
+        mut parse: impl FnMut(Reader<'_>) -> Result<T, Failure>,
     ) -> Result<T, DriverError> {
         loop {
             std::thread::sleep(self.retry_at.saturating_duration_since(Instant::now()));
-            match self.connect().and_then(|socket| call(socket, request, &parse)) {
+            match self.connect().and_then(|socket| call(socket, request, &mut parse)) {
                 Ok(answer) => return Ok(answer),
                 Err(failure) => self.fail(&failure)?,
             }
@@ -78,7 +78,7 @@ impl<'a> Link<'a> {
         let now = Instant::now();
         let outage = now - *self.failing_since.get_or_insert(now);
         if !failure.is_retriable() || outage > RETRY_TIMEOUT {
-            return Err(DriverError::System(format!("the light client failed on topic {}: {failure}", self.topic)));
+            return Err(failure.on_topic(self.topic));
         }
         self.retry_at = now + outage.min(BACKOFF_MAX);
         Ok(())
@@ -89,10 +89,10 @@ impl<'a> Link<'a> {
 pub(super) fn call<T>(
     socket: &mut Socket,
     request: &[u8],
-    parse: impl Fn(Reader<'_>) -> Result<T, Failure>,
+    mut parse: impl FnMut(Reader<'_>) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
     socket.request().extend_from_slice(request);
-    socket.answer(|socket| take_response(socket, &parse))?
+    socket.answer(|socket| take_response(socket, &mut parse))?
 }
 
 /// Parses and consumes the next response, if all of it has been received.

@@ -8,6 +8,7 @@
 //! link.rs  the connection to a topic's leader     producer.rs  idempotent, pipelined `Produce`
 //! wire.rs  the protocol's primitive types         consumer.rs  `ListOffsets` and `Fetch`
 //! codecs.rs  checks the codec of batches that librdkafka wrote
+//! share.rs  a member of a share group
 //! tiering.rs  asks which records are still on the broker's disk
 //! ```
 //! The messages are specified at <https://kafka.apache.org/protocol>.
@@ -16,6 +17,7 @@ mod codecs;
 mod consumer;
 mod link;
 mod producer;
+mod share;
 mod tiering;
 mod wire;
 
@@ -24,6 +26,7 @@ use std::time::Duration;
 pub(super) use self::codecs::count_compressed;
 pub(super) use self::consumer::LightConsumer;
 pub(super) use self::producer::LightProducer;
+pub(super) use self::share::{ShareConsumer, ShareFetch, configure_share_group};
 pub(super) use self::tiering::earliest_local;
 
 /// The client's settings.
@@ -33,6 +36,7 @@ pub(super) struct Config {
     pub(super) linger: Duration,
     /// Maximum size of a batch with more than one record.
     pub(super) batch_bytes: usize,
+    pub(super) batch_records: usize,
     /// Maximum size of a fetch with more than one batch.
     pub(super) fetch_bytes: i32,
 }

@@ -202,7 +202,8 @@ impl Producer for LightProducer<'_> {
         let sequence = partition.next_sequence;
         partition.next_sequence = sequence.checked_add(1).unwrap_or(0);
         if let Some(batch) = partition.queue.back_mut().filter(|batch| batch.open_until.is_some()) {
-            if batch.request.len() + record.len() <= self.config.batch_bytes {
+            if batch.request.len() + record.len() <= self.config.batch_bytes && batch.count < self.config.batch_records
+            {
                 batch.push(sequence_number, record);
                 return Ok(());
             }

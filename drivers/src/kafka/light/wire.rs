@@ -1,4 +1,4 @@
-//! Encodes and decodes the primitive types of Kafka's protocol, in the versions without tagged fields.
+//! Encodes and decodes the primitive types of Kafka's protocol. The compact ones are those of KIP-482.
 
 use bytes::BufMut;
 
@@ -15,6 +15,9 @@ pub(super) const INIT_PRODUCER_ID: (i16, i16) = (22, 0);
 pub(super) const CRC_AT: usize = 17;
 pub(super) const CRC_END: usize = 21;
 
+/// An empty list of tagged fields.
+pub(super) const NO_TAGS: u8 = 0;
+
 /// Why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Failure {
@@ -30,6 +33,11 @@ pub(super) enum Failure {
 
 impl Failure {
     pub(super) const LEADER_NOT_AVAILABLE: Failure = Failure::Code(5);
+
+    /// Returns the error that ends the run.
+    pub(super) fn on_topic(&self, topic: &str) -> DriverError {
+        DriverError::System(format!("the light client failed on topic {topic}: {self}"))
+    }
 
     /// Returns true if the request may succeed after a new lookup of the leader.
     pub(super) fn is_retriable(&self) -> bool {
@@ -59,6 +67,16 @@ pub(super) fn put_string(out: &mut Vec<u8>, text: &str) {
     out.put_slice(text.as_bytes());
 }
 
+/// Appends the length of a compact string or list. It is stored plus one, because 0 stands for null.
+pub(super) fn put_compact_length(out: &mut Vec<u8>, length: usize) {
+    put_unsigned_varint(out, length + 1);
+}
+
+pub(super) fn put_compact_string(out: &mut Vec<u8>, text: &str) {
+    put_compact_length(out, text.len());
+    out.put_slice(text.as_bytes());
+}
+
 /// Appends a list of one topic with partition 0, up to the partition's own fields.
 pub(super) fn put_partition(out: &mut Vec<u8>, topic: &str) {
     out.put_i32(1);
@@ -69,7 +87,10 @@ pub(super) fn put_partition(out: &mut Vec<u8>, topic: &str) {
 
 /// Appends a non-negative number as a zigzag varint.
 pub(super) fn put_varint(out: &mut Vec<u8>, number: usize) {
-    let mut rest = number << 1;
+    put_unsigned_varint(out, number << 1);
+}
+
+fn put_unsigned_varint(out: &mut Vec<u8>, mut rest: usize) {
     while rest >= 0x80 {
         out.push(rest as u8 | 0x80);
         rest >>= 7;
@@ -101,12 +122,17 @@ impl<'a> Reader<'a> {
     }
 
     pub(super) fn varint(&mut self) -> Result<i64, Failure> {
-        let mut zigzag = 0;
+        let zigzag = self.unsigned_varint()?;
+        Ok((zigzag >> 1) as i64 ^ -((zigzag & 1) as i64))
+    }
+
+    fn unsigned_varint(&mut self) -> Result<u64, Failure> {
+        let mut number = 0;
         for shift in (0..64).step_by(7) {
             let byte = self.bytes(1)?[0];
-            zigzag |= u64::from(byte & 0x7f) << shift;
+            number |= u64::from(byte & 0x7f) << shift;
             if byte < 0x80 {
-                return Ok((zigzag >> 1) as i64 ^ -((zigzag & 1) as i64));
+                return Ok(number);
             }
         }
         Err(Failure::Invalid(TRUNCATED))
@@ -115,6 +141,25 @@ impl<'a> Reader<'a> {
     pub(super) fn string(&mut self) -> Result<&'a [u8], Failure> {
         let count = self.int::<2>()?;
         self.bytes(count)
+    }
+
+    /// Reads the length of a compact string or list, which is -1 for null.
+    pub(super) fn compact_length(&mut self) -> Result<i64, Failure> {
+        Ok(self.unsigned_varint()? as i64 - 1)
+    }
+
+    pub(super) fn compact_bytes(&mut self) -> Result<&'a [u8], Failure> {
+        let count = self.compact_length()?;
+        self.bytes(count)
+    }
+
+    pub(super) fn skip_tags(&mut self) -> Result<(), Failure> {
+        for _ in 0..self.unsigned_varint()? {
+            let _tag = self.unsigned_varint()?;
+            let count = self.unsigned_varint()?;
+            self.bytes(count as i64)?;
+        }
+        Ok(())
     }
 
     /// Reads an error code, and fails unless it is 0.

@@ -1,0 +1,146 @@
+//! Tests the lines and charts of the workloads that the default run leaves out.
+
+use super::*;
+
+#[test]
+fn tls_follows_plaintext_and_is_never_listed_as_missing() {
+    let mut f = fixture::full();
+    assert!(!card(&f).missing.iter().any(|label| label.contains("TLS")));
+    for (system, per_s, cpu_s) in [("walrus-kafka", 180e3, 2.0), ("kafka", 120e3, 8.0)] {
+        f.add(&plain_row("typical-tls", system, "tuned", per_s), |row| row.cpu_s_per_million_server = Some(cpu_s));
+    }
+    let labels: Vec<String> = card(&f).lines.into_iter().map(|line| line.label).collect();
+    assert!(labels.windows(2).any(|pair| pair == ["Typical workload", "Typical workload over TLS"]), "{labels:?}");
+    assert_eq!(ratio(&line(&f, "Typical workload over TLS")).as_deref(), Some("1.50 better"));
+    assert_eq!(ratio(&line(&f, "Broker CPU over TLS")).as_deref(), Some("0.25 better"));
+}
+
+#[test]
+fn catching_up_from_the_bucket_is_shown_with_the_latency_beside_it() {
+    let mut f = fixture::full();
+    assert!(!card(&f).missing.iter().any(|label| label.contains("atching up")));
+    for (system, drained_per_s, p99_us) in [("walrus-kafka", 600e3, 30e3), ("kafka", 300e3, 20e3)] {
+        let row = tail_row("typical-tiered", system, "tuned", 20e3, p99_us);
+        f.add(&row, |row| row.add_flag(&format!("drain_per_s={drained_per_s}")));
+    }
+    assert_eq!(ratio(&line(&f, "Catching up from the bucket")).as_deref(), Some("2.00 better"));
+    assert_eq!(ratio(&line(&f, "p99 latency beside catching up")).as_deref(), Some("1.50 worse"));
+}
+
+#[test]
+fn the_overview_folds_optional_workloads_unless_the_run_has_no_others() {
+    for (mut f, is_folded) in [(fixture::full(), true), (Fixture::default(), false)] {
+        for (system, per_s) in [("walrus-kafka", 60e3), ("kafka", 120e3)] {
+            f.add(&plain_row("typical-tls", system, "tuned", per_s), |_| {});
+        }
+        let page = page_of(&load(&f));
+        let (above, _) = page.split_once("Typical workload over TLS").expect("the line");
+        assert_eq!(above.contains("<details>"), is_folded);
+        assert_eq!(above.contains("worse in 2.</summary>"), is_folded, "the fold must not hide a loss");
+    }
+}
+
+#[test]
+fn both_cases_of_transactions_are_shown_and_say_that_only_walrus_fsyncs() {
+    let mut f = Fixture::default();
+    for (system, case, per_s) in [
+        ("walrus-kafka", "p16", 2000),
+        ("kafka", "p16", 500),
+        ("walrus-kafka", "p16-alternating", 2000),
+        ("kafka", "p16-alternating", 2500),
+    ] {
+        f.add(&plain_row("transactions", system, "tuned", 1.0), |row| {
+            row.run_id = format!("transactions.{case}.{}", row.run_id);
+            row.flags = format!("commits_per_s={per_s}");
+        });
+    }
+    let (one, two) = (line(&f, "Transactions"), line(&f, "Transactions, two"));
+    assert_eq!([ratio(&one), ratio(&two)].map(Option::unwrap_or_default), ["4.00 better", "0.80 worse"]);
+    assert!(cell(&one, 1).caveats == [Caveat::BACKOFF] && cell(&two, 1).caveats.is_empty());
+    for line in [one, two, line(&f, "Commit p99")] {
+        assert_eq!(cell(&line, 0).caveats, [Caveat::COORDINATOR_FSYNC]);
+    }
+    let results = load(&f);
+    for text in [page_of(&results), summary(&View::of(&results)), text::terminal(&card(&f))] {
+        assert!(text.contains(Caveat::COORDINATOR_FSYNC.note), "{text}");
+    }
+}
+
+#[test]
+fn compaction_has_ratios_for_speed_and_cpu_but_not_for_memory() {
+    let mut f = Fixture::default();
+    for (system, per_s, flags) in
+        [("walrus-kafka", 1e6, "mb_per_cpu_s=900 added_rss_mb=70"), ("kafka", 5e5, "mb_per_cpu_s=300 added_rss_mb=1")]
+    {
+        f.add(&plain_row("compaction", system, "tuned", per_s), |row| row.flags = flags.into());
+    }
+    let ratios: Vec<String> = card(&f).lines.iter().map(|line| ratio(line).unwrap_or_default()).collect();
+    assert_eq!(ratios, ["2.00 better", "3.00 better", ""]);
+    assert!(page_of(&load(&f)).contains("Compaction per CPU second of the broker"));
+}
+
+#[test]
+fn compaction_with_zstd_has_lines_of_its_own_with_the_size_afterwards() {
+    let mut f = Fixture::default();
+    for (system, size_mb) in [("walrus-kafka", 90), ("kafka", 60)] {
+        f.add(&plain_row("compaction", system, "tuned", 1e6), |row| {
+            row.run_id = format!("compaction.p1-zstd.{}", row.run_id);
+            row.flags = format!("mb_per_cpu_s=300 size_before_mb=400 size_after_mb={size_mb}");
+        });
+    }
+    let labels: Vec<String> = card(&f).lines.into_iter().map(|line| line.label).collect();
+    assert!(labels.len() == 3 && labels.iter().all(|label| label.ends_with(", zstd")), "{labels:?}");
+    let size = line(&f, "Size after");
+    assert_eq!((ratio(&size).as_deref(), &*cell(&size, 0).detail), (Some("1.50 worse"), "400 MB before"));
+    assert!(page_of(&load(&f)).contains("Compaction with zstd: size afterwards"));
+}
+
+#[test]
+fn each_queue_has_its_own_lines_and_charts_for_throughput_and_cpu() {
+    let mut f = Fixture::default();
+    for (system, workers, per_s) in [("walrus-kafka", 1, 1e3), ("kafka", 1, 2e3), ("kafka", 100, 4e3)] {
+        f.add(&plain_row("queue", system, "light-tuned", per_s), |row| {
+            row.flags = format!("workers={workers} poll_records=1 records_per_cpu_s={}", 1e7 / per_s);
+        });
+    }
+    let ratios: Vec<String> = card(&f).lines.iter().map(|line| ratio(line).unwrap_or_default()).collect();
+    assert_eq!(ratios, ["0.50 worse", "2.00 better", "", ""]);
+    assert!(page_of(&load(&f)).contains("Queue, 100 workers, polls of 1: records per CPU second"));
+}
+
+#[test]
+fn each_codec_has_its_own_lines_and_charts_for_throughput_and_cpu() {
+    let mut f = Fixture::default();
+    for (codec, factor) in [("gzip", 2.0), ("snappy", 3.0), ("lz4", 4.0), ("zstd", 5.0)] {
+        for (system, per_s) in [("walrus-kafka", factor * 1e5), ("kafka", 1e5)] {
+            f.add(&plain_row("codecs", system, "tuned", per_s), |row| {
+                row.run_id = format!("codecs.p10-{codec}.{}", row.run_id);
+                row.payload_mb_per_s = per_s / 1e3;
+                row.cpu_s_per_million_server = Some(1e6 / per_s);
+            });
+        }
+    }
+    let page = page_of(&load(&f));
+    for (codec, speed, cpu) in [("gzip", 2, 50), ("snappy", 3, 33), ("lz4", 4, 25), ("zstd", 5, 20)] {
+        assert_eq!(cell(&line(&f, &format!("Writes with {codec}")), 0).text, format!("{speed}00 MB/s"));
+        assert_eq!(ratio(&line(&f, &format!("Broker CPU with {codec}"))), Some(format!("0.{cpu} better")));
+        assert!(page.contains(&format!("Compressed writes, {codec}: CPU time")), "{codec}");
+    }
+    assert_eq!(card(&f).lines.len(), 8);
+}
+
+#[test]
+fn quiet_partitions_are_compared_at_the_highest_rate_that_saturates_neither_broker() {
+    let mut f = Fixture::default();
+    for per_s in [500.0, 2000.0] {
+        for (system, cpu_s) in [("walrus-kafka", 150.0), ("kafka", 750.0)] {
+            f.add(&tail_row("quiet-partitions", system, "tuned", per_s, 2e3), |row| {
+                row.cpu_s_per_million_server = Some(cpu_s);
+                row.flags = if system == "kafka" && per_s > 500.0 { "saturated".into() } else { String::new() };
+            });
+        }
+    }
+    let lines = card(&f).lines;
+    assert!(lines.len() == 2 && lines.iter().all(|line| line.about.contains(" 500 records/s")), "{lines:?}");
+    assert_eq!(ratio(&line(&f, "Quiet partitions, CPU")).as_deref(), Some("0.20 better"));
+}
