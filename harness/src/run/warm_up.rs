@@ -11,7 +11,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use walrus_drivers::{Server, Setup, System, Usage};
+use walrus_drivers::{Queue, Server, Setup, System, Usage};
 
 use crate::error::{RunError, check_stop};
 use crate::host::jit::{self, Jit};
@@ -30,6 +30,12 @@ const ROUND_BYTES: u64 = 1 << 30;
 const LONG_WINDOWS: f64 = 2.5;
 /// Records per second of the keyed client among the small requests.
 const KEYED_PER_S: f64 = 2000.0;
+/// The small requests before a queue, by acquire mode. Kafka has separate code for parts of a batch and whole batches.
+const SMALL_QUEUES: [(&str, Queue); 2] = [
+    ("record_limit", Queue { workers: 20, poll_records: 1, records: 30_000 }),
+    ("batch_optimized", Queue { workers: 2, poll_records: QUEUE_BATCH_RECORDS, records: 40_000 }),
+];
+const QUEUE_BATCH_RECORDS: u32 = 20;
 /// The nice value of the clients. On a small machine they would otherwise starve the compiler.
 const CLIENT_NICE: i32 = 10;
 /// How long to wait for the files of deleted topics to disappear.
@@ -99,7 +105,13 @@ impl WarmUp {
             return vec![Part::new(system, setup, Load { seconds, ..load.clone() }, "transactions")];
         }
         if matches!(setup.usage, Usage::Queue(_)) {
-            return vec![Part::new(system, setup.clone(), Load { seconds, ..load.clone() }, "queue")];
+            let part = |(mode, queue): (&str, Queue)| {
+                let mut setup = Setup { usage: Usage::Queue(queue), ..setup.clone() };
+                setup.settings.insert("consumer.share.acquire.mode".into(), mode.into());
+                setup.settings.insert("producer.batch.num.messages".into(), QUEUE_BATCH_RECORDS.into());
+                Part::new(system, setup, Load { seconds, ..load.clone() }, mode)
+            };
+            return SMALL_QUEUES.map(part).into();
         }
         let is_failover = load.kill_at_s.is_some();
         let part = |word: &str, partitions: u32| {
