@@ -11,7 +11,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use walrus_drivers::{Server, Setup, System, Usage};
+use walrus_drivers::{Queue, Server, Setup, System, Usage};
 
 use crate::error::{RunError, check_stop};
 use crate::host::jit::{self, Jit};
@@ -25,10 +25,17 @@ use crate::worker::protocol::{Event, Job, Load, Spec};
 const QUIET_PCT: f64 = jit::BUSY_PCT / 2.0;
 /// Maximum payload of a round over all replicas. It is deleted before the kernel writes much of it to the device.
 const ROUND_BYTES: u64 = 1 << 30;
-/// Length of a round, in windows, if it takes long to start: with several kinds of client, or with many partitions.
+/// Length of a round, in windows, if it takes long to start: with several kinds of client, many partitions or a
+/// backlog.
 const LONG_WINDOWS: f64 = 2.5;
 /// Records per second of the keyed client among the small requests.
 const KEYED_PER_S: f64 = 2000.0;
+/// The small requests before a queue, by acquire mode. Kafka has separate code for parts of a batch and whole batches.
+const SMALL_QUEUES: [(&str, Queue); 2] = [
+    ("record_limit", Queue { workers: 20, poll_records: 1, records: 30_000 }),
+    ("batch_optimized", Queue { workers: 2, poll_records: QUEUE_BATCH_RECORDS, records: 40_000 }),
+];
+const QUEUE_BATCH_RECORDS: u32 = 20;
 /// The nice value of the clients. On a small machine they would otherwise starve the compiler.
 const CLIENT_NICE: i32 = 10;
 /// How long to wait for the files of deleted topics to disappear.
@@ -78,7 +85,7 @@ impl WarmUp {
 
     /// Returns the row's own load, shortened to one round and without faults. A compaction is rehearsed in full.
     pub fn own_load(self, system: &dyn System, setup: &Setup, task: &Task) -> Result<Part, RunError> {
-        let windows = if setup.usage == Usage::Sparse { LONG_WINDOWS } else { 1.0 };
+        let windows = if matches!(setup.usage, Usage::Sparse | Usage::Queue(_)) { LONG_WINDOWS } else { 1.0 };
         let load = Load { seconds: Some(windows * self.window_s), ..task.load.clone() };
         let mut part = Part { command: system.worker_command(setup)?, ..Part::new(system, setup.clone(), load, "own") };
         if let Some(bytes) = task.case.compacted_stored_bytes() {
@@ -90,12 +97,21 @@ impl WarmUp {
     /// Returns clients that send and fetch few records at a time. Code that runs once per request takes minutes to
     /// become hot with large batches, and seconds with these. A server that will serve many rows meets all kinds of
     /// client at once, so that it compiles its code only once. Transactions are small requests already, and run
-    /// code that the other clients do not reach.
+    /// code that the other clients do not reach. So are the polls of a queue.
     pub fn small_requests(self, system: &dyn System, setup: &Setup, load: &Load) -> Vec<Part> {
         let seconds = Some(LONG_WINDOWS * self.window_s);
         if matches!(setup.usage, Usage::Transactions { .. }) {
             let setup = Setup { usage: Usage::Transactions { ids: 2 }, ..setup.clone() };
             return vec![Part::new(system, setup, Load { seconds, ..load.clone() }, "transactions")];
+        }
+        if matches!(setup.usage, Usage::Queue(_)) {
+            let part = |(mode, queue): (&str, Queue)| {
+                let mut setup = Setup { usage: Usage::Queue(queue), ..setup.clone() };
+                setup.settings.insert("consumer.share.acquire.mode".into(), mode.into());
+                setup.settings.insert("producer.batch.num.messages".into(), QUEUE_BATCH_RECORDS.into());
+                Part::new(system, setup, Load { seconds, ..load.clone() }, mode)
+            };
+            return SMALL_QUEUES.map(part).into();
         }
         let is_failover = load.kill_at_s.is_some();
         let part = |word: &str, partitions: u32| {
