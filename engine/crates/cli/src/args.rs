@@ -154,7 +154,7 @@ pub(crate) enum Command {
     Produce(ProduceArgs),
     /// Print or search the records of all partitions of a topic
     Consume(ConsumeArgs),
-    /// Manage consumer groups and cursors, and show their lag
+    /// Manage consumer groups, share groups and cursors, and show their lag
     #[command(subcommand)]
     Group(GroupCommand),
     /// Inspect and abort the transactions of Kafka producers

@@ -61,6 +61,11 @@ fn run(args: &Args, session: &mut Session) -> Result<(), Failure> {
         args.credentials.load(&mut session.config)?;
     }
     match &args.command {
+        // Each such `take` would use up a delivery of records that nobody can acknowledge.
+        Some(Command::Verb(VerbCommand::Take { .. } | VerbCommand::Ack { .. })) => Err(Failure::Usage(
+            "locks end with their connection, so `take` and `ack` work only in the shell; or use `consume --share`"
+                .into(),
+        )),
         Some(command) => command.run(session).map_err(|failure| foreign::explain(&session.config, failure)),
         None => shell::run(session),
     }

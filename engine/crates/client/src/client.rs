@@ -155,14 +155,7 @@ impl Client {
         max_bytes: u64,
         wait: Duration,
     ) -> Result<Fetched<'_>, ClientError> {
-        let wait_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
-        let request = Request::Fetch {
-            topic,
-            offset,
-            max_records,
-            max_bytes: Some(max_bytes),
-            wait_ms: (wait_ms > 0).then_some(wait_ms),
-        };
+        let request = Request::Fetch { topic, offset, max_records, max_bytes: Some(max_bytes), wait_ms: wait_ms(wait) };
         let addr = self.config.addr.clone();
         match self.call(&request)? {
             Reply::Payload(payload) => Fetched::parse(payload).map_err(|error| ClientError::not_walrus(&addr, error)),
@@ -314,7 +307,7 @@ impl Client {
         Connection::reopen(&self.config, Some(self.node_index)).inspect(|connection| self.node_index = connection.index)
     }
 
-    fn expect_ok(&mut self, request: &Request<'_>) -> Result<(), ClientError> {
+    pub(crate) fn expect_ok(&mut self, request: &Request<'_>) -> Result<(), ClientError> {
         let addr = self.config.addr.clone();
         match self.call(request)? {
             Reply::Ok => Ok(()),
@@ -336,7 +329,10 @@ impl Client {
 pub(crate) fn check_names(request: &Request<'_>) -> Result<(), ClientError> {
     let (topic, group) = match *request {
         Request::Get { topic, group } => (topic, group),
-        Request::Seek { topic, group, .. } | Request::DeleteGroup { topic, group } => (topic, Some(group)),
+        Request::Seek { topic, group, .. }
+        | Request::DeleteGroup { topic, group }
+        | Request::Take { topic, group, .. }
+        | Request::Ack { topic, group, .. } => (topic, Some(group)),
         Request::Register { topic, .. }
         | Request::Put { topic, .. }
         | Request::State { topic }
@@ -346,6 +342,7 @@ pub(crate) fn check_names(request: &Request<'_>) -> Result<(), ClientError> {
         | Request::Delete { topic } => (topic, None),
         Request::Metrics
         | Request::Topics
+        | Request::ShareGroup { .. }
         | Request::Leave { .. }
         | Request::ClusterStatus
         | Request::ClusterAcceptTransactionLoss
@@ -373,10 +370,16 @@ fn check_name(what: &str, name: &str) -> Result<(), ClientError> {
     )))
 }
 
+pub(crate) fn wait_ms(wait: Duration) -> Option<u64> {
+    Some(u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)).filter(|wait_ms| *wait_ms > 0)
+}
+
 /// Returns how long the request allows the broker to wait before replying.
 fn server_wait(request: &Request<'_>) -> Duration {
     match request {
-        Request::Fetch { wait_ms: Some(wait_ms), .. } => Duration::from_millis(*wait_ms),
+        Request::Fetch { wait_ms: Some(wait_ms), .. } | Request::Take { wait_ms: Some(wait_ms), .. } => {
+            Duration::from_millis(*wait_ms)
+        }
         _ => Duration::ZERO,
     }
 }

@@ -25,7 +25,8 @@
 //!
 //! # Choosing a type
 //!
-//! * [`Client`] sends one request at a time and has a method for each verb.
+//! * [`Client`] sends one request at a time and has a method for each verb. [`Client::take`] and [`Client::ack`]
+//!   use a topic as a queue.
 //! * [`Pipeline`] keeps many writes in flight, for throughput. Its halves, [`Sender`] and [`Receiver`], can run on
 //!   separate threads.
 //! * [`Reader`] reads a partition sequentially and prefetches the next batch.
@@ -62,6 +63,7 @@ mod error;
 mod login;
 mod pipeline;
 pub mod protocol;
+mod queue;
 mod read_buffer;
 mod reader;
 mod record_batch;
@@ -80,6 +82,7 @@ pub use self::connection::ClientConfig;
 pub use self::error::ClientError;
 pub use self::login::Login;
 pub use self::pipeline::{Outcome, Pipeline, PipelineConfig, Receiver, Sender};
+pub use self::protocol::queue::{AckType, Delivery};
 pub use self::protocol::reply::{Appended, Fetched};
 pub use self::protocol::{ErrorCode, Retry};
 pub use self::reader::{Reader, ReaderConfig};

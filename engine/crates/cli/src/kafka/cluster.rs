@@ -8,8 +8,9 @@ use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListO
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use kafka_protocol::messages::{
-    DeleteGroupsResponse, DescribeGroupsResponse, FindCoordinatorRequest, ListOffsetsRequest, MetadataRequest,
-    MetadataResponse, OffsetCommitResponse, OffsetDeleteResponse, OffsetFetchResponse,
+    AlterShareGroupOffsetsResponse, DeleteGroupsResponse, DeleteShareGroupOffsetsResponse, DescribeGroupsResponse,
+    FindCoordinatorRequest, ListOffsetsRequest, MetadataRequest, MetadataResponse, OffsetCommitResponse,
+    OffsetDeleteResponse, OffsetFetchResponse,
 };
 use kafka_protocol::protocol::Request;
 use walrus_client::ClientConfig;
@@ -290,6 +291,10 @@ fn coordinator_error(response: &dyn Any) -> i16 {
     let codes: Vec<i16> = if let Some(response) = response.downcast_ref::<OffsetFetchResponse>() {
         vec![response.error_code]
     } else if let Some(response) = response.downcast_ref::<OffsetDeleteResponse>() {
+        vec![response.error_code]
+    } else if let Some(response) = response.downcast_ref::<AlterShareGroupOffsetsResponse>() {
+        vec![response.error_code]
+    } else if let Some(response) = response.downcast_ref::<DeleteShareGroupOffsetsResponse>() {
         vec![response.error_code]
     } else if let Some(response) = response.downcast_ref::<OffsetCommitResponse>() {
         response.topics.iter().flat_map(|topic| &topic.partitions).map(|partition| partition.error_code).collect()

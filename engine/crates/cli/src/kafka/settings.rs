@@ -1,4 +1,4 @@
-//! Reads and changes the Kafka settings of a topic.
+//! Reads and changes the Kafka settings of a topic or a group.
 
 use std::collections::BTreeMap;
 
@@ -11,6 +11,7 @@ use kafka_protocol::messages::{DescribeConfigsRequest, IncrementalAlterConfigsRe
 use super::{Cluster, KafkaError, To, check, text};
 
 const TOPIC_RESOURCE: i8 = 2;
+const GROUP_RESOURCE: i8 = 32;
 /// The source of a value that is set on the topic.
 pub(crate) const SOURCE_TOPIC: i8 = 1;
 const SET: i8 = 0;
@@ -82,6 +83,40 @@ pub(crate) fn alter(
     changes: &BTreeMap<&str, Option<&str>>,
     validate_only: bool,
 ) -> Result<(), KafkaError> {
+    alter_resource(cluster, TOPIC_RESOURCE, topic, changes, validate_only)
+}
+
+/// Returns the value of each setting of a group, which need not exist.
+pub(crate) fn describe_group(cluster: &mut Cluster, group: &str) -> Result<BTreeMap<String, String>, KafkaError> {
+    let resource = DescribeConfigsResource::default()
+        .with_resource_type(GROUP_RESOURCE)
+        .with_resource_name(text(group))
+        .with_configuration_keys(None);
+    let request = DescribeConfigsRequest::default().with_resources(vec![resource]);
+    cluster.retry(|cluster| {
+        let results = cluster.call(To::Any, &request)?.results;
+        results.iter().try_for_each(|result| check(result.error_code, result.error_message.as_deref()))?;
+        let all = results.into_iter().flat_map(|result| result.configs);
+        Ok(all.map(|setting| (setting.name.to_string(), setting.value.unwrap_or_default().to_string())).collect())
+    })
+}
+
+/// Like [`alter`], for a group.
+pub(crate) fn alter_group(
+    cluster: &mut Cluster,
+    group: &str,
+    changes: &BTreeMap<&str, Option<&str>>,
+) -> Result<(), KafkaError> {
+    alter_resource(cluster, GROUP_RESOURCE, group, changes, false)
+}
+
+fn alter_resource(
+    cluster: &mut Cluster,
+    resource_type: i8,
+    name: &str,
+    changes: &BTreeMap<&str, Option<&str>>,
+    validate_only: bool,
+) -> Result<(), KafkaError> {
     let change = |name: &str, value: Option<&str>| {
         AlterableConfig::default()
             .with_name(text(name))
@@ -89,8 +124,8 @@ pub(crate) fn alter(
             .with_value(value.map(text))
     };
     let resource = AlterConfigsResource::default()
-        .with_resource_type(TOPIC_RESOURCE)
-        .with_resource_name(text(topic))
+        .with_resource_type(resource_type)
+        .with_resource_name(text(name))
         .with_configs(changes.iter().map(|(name, value)| change(name, *value)).collect());
     let request =
         IncrementalAlterConfigsRequest::default().with_resources(vec![resource]).with_validate_only(validate_only);

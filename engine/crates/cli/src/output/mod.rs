@@ -11,6 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::Serialize;
 use serde_json::{Value, json};
+use walrus_client::Delivery;
 use walrus_client::protocol::ErrorCode;
 
 use crate::args::ColorChoice;
@@ -132,10 +133,7 @@ impl Output {
             }
             Style::Escaped => writeln!(out, "{}", escape(record)),
             Style::Json => {
-                let mut object = match std::str::from_utf8(record) {
-                    Ok(text) => json!({ "value": text }),
-                    Err(_) => json!({ "value_base64": STANDARD.encode(record) }),
-                };
+                let mut object = value_object(record);
                 if let Some(offset) = offset {
                     object["offset"] = offset.into();
                 }
@@ -144,12 +142,40 @@ impl Output {
         }
     }
 
+    /// Prints records of a share group to stdout. With `fields`, a line also says which record it is.
+    pub(crate) fn deliveries(&self, topic: &str, records: &[Delivery], fields: bool) -> io::Result<()> {
+        let mut out = io::BufWriter::new(io::stdout().lock());
+        for Delivery { partition, offset, delivery_count, value } in records {
+            if self.is_json() {
+                let mut object = value_object(value);
+                object["topic"] = topic.into();
+                object["partition"] = json!(partition);
+                object["offset"] = json!(offset);
+                object["delivery_count"] = json!(delivery_count);
+                writeln!(out, "{object}")?;
+            } else if fields && !self.is_raw() {
+                let head = format!("partition={partition} offset={offset} delivery={delivery_count}");
+                writeln!(out, "{}  {}", paint(self.color_stdout, "2", &head), table::cell(&escape(value)))?;
+            } else {
+                self.record(&mut out, None, value)?;
+            }
+        }
+        out.flush()
+    }
+
     /// Prints JSON from the broker: indented on a terminal, otherwise verbatim.
     pub(crate) fn document(&self, text: &str) -> io::Result<()> {
         match serde_json::from_str::<Value>(text) {
             Ok(value) if self.style == Style::Escaped => writeln!(io::stdout(), "{value:#}"),
             _ => writeln!(io::stdout(), "{text}"),
         }
+    }
+}
+
+fn value_object(record: &[u8]) -> Value {
+    match std::str::from_utf8(record) {
+        Ok(text) => json!({ "value": text }),
+        Err(_) => json!({ "value_base64": STANDARD.encode(record) }),
     }
 }
 

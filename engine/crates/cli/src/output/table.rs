@@ -27,6 +27,11 @@ impl Table {
         self.lines.push(cells.iter().map(|text| cell(text)).collect());
     }
 
+    /// Returns true if the table has no rows.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.lines.len() == 1
+    }
+
     /// Prints the table to stdout.
     pub(crate) fn print(&self, output: &Output) -> io::Result<()> {
         let width = |column: usize| self.lines.iter().map(|line| line[column].chars().count()).max().unwrap_or(0);

@@ -11,6 +11,7 @@ use super::origin::Origin;
 use super::printer::Printer;
 use super::reader::{ENDLESS, Ranges};
 use super::remote::Catalog;
+use super::share_consumer::ShareConsumer;
 use crate::failure::Failure;
 use crate::kafka::Cluster;
 use crate::output::count;
@@ -22,6 +23,7 @@ Examples:
   walrus-cli consume orders --last 10 --follow
   walrus-cli consume orders --key order-17 --last 1
   walrus-cli consume orders --grep timeout --since 2h --until 1h
+  walrus-cli consume jobs --share workers --follow
   walrus-cli consume orders --remote s3://bucket/prefix --since 2026-03-01";
 
 #[derive(Debug, clap::Args)]
@@ -41,6 +43,10 @@ pub(crate) struct ConsumeArgs {
     /// Start at this Kafka group's offsets, and commit the records that were printed; the group must have no members
     #[arg(long, short, value_parser = clap::builder::NonEmptyStringValueParser::new(), group = "start")]
     group: Option<String>,
+    /// Work in this share group, and accept the records that were printed; prints no keys or headers
+    #[arg(long, value_name = "GROUP", group = "start")]
+    #[arg(conflicts_with_all = ["until", "key", "grep", "partition", "remote", "_from_beginning"])]
+    share: Option<String>,
     /// Stop before each partition's first record at or after this time
     #[arg(long, value_name = "TIME", value_parser = units::instant, conflicts_with = "follow")]
     until: Option<i64>,
@@ -102,6 +108,19 @@ impl ConsumeArgs {
     pub(crate) fn run(&self, session: &Session) -> Result<(), Failure> {
         if self.since.zip(self.until).is_some_and(|(since, until)| until <= since) {
             return Err(Failure::Usage("--until must be later than --since, as in --since 2h --until 1h".into()));
+        }
+        if let Some(group) = &self.share {
+            if self.topic.contains('/') {
+                return Err(Failure::Usage("--share reads all partitions; give only the name of the topic".into()));
+            }
+            let consumer = ShareConsumer {
+                topic: &self.topic,
+                group,
+                records_max: self.count,
+                follow: self.follow,
+                verbose: self.verbose,
+            };
+            return consumer.run(session);
         }
         let Some(url) = &self.remote else {
             let mut cluster = Cluster::connect(&session.config)?;

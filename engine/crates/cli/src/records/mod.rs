@@ -1,5 +1,5 @@
-//! The commands that move records over the Kafka protocol, or from a bucket: `produce`, `consume`, `topic backup` and
-//! `topic restore`.
+//! The commands that move records over the Kafka protocol, or from a bucket: `produce`, `consume`, `topic backup`,
+//! `topic restore` and `group redrive`.
 
 mod backup;
 pub(crate) mod console_scripts;
@@ -13,10 +13,13 @@ mod origin;
 mod printer;
 mod produce;
 mod reader;
+mod redrive;
 mod remote;
+mod share_consumer;
 mod writer;
 
 pub(crate) use backup::{BackupArgs, RestoreArgs};
 pub(crate) use consume::ConsumeArgs;
 pub(crate) use mirror::{MirrorCommand, explain_source_error};
 pub(crate) use produce::ProduceArgs;
+pub(crate) use redrive::RedriveArgs;

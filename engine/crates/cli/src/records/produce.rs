@@ -178,7 +178,7 @@ impl ProduceArgs {
 }
 
 /// Collects records in one batch per partition, and sends them when they fill a request.
-struct Producer<'a> {
+pub(super) struct Producer<'a> {
     writer: Writer<'a>,
     topic: &'a str,
     id: i64,
@@ -201,7 +201,7 @@ struct Producer<'a> {
 }
 
 impl<'a> Producer<'a> {
-    fn new(cluster: &'a mut Cluster, topic: &'a str) -> Result<Self, KafkaError> {
+    pub(super) fn new(cluster: &'a mut Cluster, topic: &'a str) -> Result<Self, KafkaError> {
         let partitions = cluster.topic(topic)?.partitions.len();
         let (batch_bytes_max, request_bytes) = match settings::batch_bytes_max(cluster, topic) {
             // The broker's limit for a request is at least its limit for a batch.
@@ -250,7 +250,7 @@ impl<'a> Producer<'a> {
         ))
     }
 
-    fn push(&mut self, partition: Option<i32>, record: &RecordView<'_>) -> Result<(), Failure> {
+    pub(super) fn push(&mut self, partition: Option<i32>, record: &RecordView<'_>) -> Result<(), Failure> {
         let partition = partition.map(|partition| self.check_partition(partition)).transpose()?;
         if HEADER_BYTES + record.bytes_max() > self.batch_bytes_max {
             return Err(self.too_large());
@@ -273,7 +273,7 @@ impl<'a> Producer<'a> {
         Ok(())
     }
 
-    fn flush(&mut self) -> Result<(), KafkaError> {
+    pub(super) fn flush(&mut self) -> Result<(), KafkaError> {
         let pending = std::mem::take(&mut self.pending);
         if pending.is_empty() {
             return Ok(());

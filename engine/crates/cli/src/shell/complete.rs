@@ -115,7 +115,7 @@ impl ShellCompleter {
         };
         match arg.get_id().as_str() {
             "topic" | "topics" => self.topics.get(|| topic_names(&mut self.session)),
-            "group" => self.groups.get(|| group::names(&mut self.session)),
+            "group" | "share" => self.groups.get(|| group::names(&mut self.session)),
             "settings" => owned(&SETTINGS),
             "to" | "offset" => owned(&POSITIONS),
             _ => arg.get_possible_values().iter().map(|it| (it.get_name().into(), text(it.get_help()))).collect(),

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{ArgAction, Subcommand};
+use walrus_client::AckType;
 use walrus_common::types::NodeId;
 
 /// A command that mirrors a verb of the text protocol.
@@ -73,6 +74,36 @@ pub(crate) enum VerbCommand {
         /// Keep printing new records as they arrive, until Ctrl-C
         #[arg(long, short)]
         follow: bool,
+    },
+    /// Lock and read records for a share group; only in the shell, whose connection holds the locks
+    Take {
+        /// A topic, or one partition such as orders/3
+        topic: String,
+        /// Share group
+        group: String,
+        /// Maximum number of records
+        #[arg(default_value_t = 1)]
+        max_records: u64,
+        /// How long to wait for a record, in milliseconds
+        #[arg(default_value_t = 0)]
+        wait_ms: u64,
+    },
+    /// Acknowledge records from `take`; only in the shell
+    Ack {
+        /// A partition, such as orders/0
+        topic: String,
+        /// Share group
+        group: String,
+        /// What becomes of the records
+        #[arg(value_name = "TYPE", value_parser = super::queue::ack_type())]
+        ack_type: AckType,
+        /// Offsets and ranges in ascending order, such as 3,5-9
+        offsets: String,
+    },
+    /// Show a share group's members and locks as JSON
+    ShareGroup {
+        /// Share group
+        group: String,
     },
     /// Set a consumer group's offset; stop the consumers of a Kafka group first
     Seek {

@@ -3,6 +3,7 @@
 mod args;
 mod bulk;
 mod fetch;
+mod queue;
 
 use std::io::{self, Write};
 use std::time::Instant;
@@ -55,6 +56,12 @@ impl Session {
             VerbCommand::Append { topic, records, .. } => self.append(topic, records),
             VerbCommand::Fetch { topic, offset, max_records, follow } => {
                 self.fetch(topic, offset, *max_records, *follow)
+            }
+            VerbCommand::Take { topic, group, max_records, wait_ms } => self.take(topic, group, *max_records, *wait_ms),
+            VerbCommand::Ack { topic, group, ack_type, offsets } => self.ack(topic, group, *ack_type, offsets),
+            VerbCommand::ShareGroup { group } => {
+                let json = self.client()?.share_group(group)?.map(str::to_owned);
+                Ok(self.output.document(&json.ok_or_else(|| admin::group::share::not_found(group))?)?)
             }
             VerbCommand::Seek { topic, group, to } => self.seek(topic, group, to),
             VerbCommand::Groups { topic } => {

@@ -6,11 +6,13 @@ use std::fmt::Write as _;
 use bytes::BufMut;
 use walrus_common::level::Level;
 use walrus_common::records::{BadRecords, Records, put_prefix};
-use walrus_common::topic_settings::{SettingError, clip, digits};
+use walrus_common::topic_settings::{SettingError, clip};
 use walrus_common::types::{NodeId, SeekTo, TopicSettings};
 
+use super::args::Args;
 use super::frame::put_frame;
-use super::name::{as_name, leading_partition};
+use super::name::leading_partition;
+use super::queue::{ACK_RANGES_MAX, AckType, OffsetList};
 use super::verb::Verb;
 
 /// A syntactically valid request. Parsing checks names, numbers and record lists, but not whether the topic exists.
@@ -65,6 +67,33 @@ pub enum Request<'a> {
         max_bytes: Option<u64>,
         /// How long to wait for new records at the end of the partition. `None` does not wait.
         wait_ms: Option<u64>,
+    },
+    /// Locks and reads records for a share group, whose member is the connection.
+    Take {
+        /// The topic or partition.
+        topic: &'a str,
+        /// The share group.
+        group: &'a str,
+        /// Maximum number of records.
+        max_records: u64,
+        /// How long to wait if no record is available. `None` does not wait.
+        wait_ms: Option<u64>,
+    },
+    /// Acknowledges records that the connection has taken.
+    Ack {
+        /// The partition, with its number.
+        topic: &'a str,
+        /// The share group.
+        group: &'a str,
+        /// What becomes of the records.
+        ack_type: AckType,
+        /// The offsets of the records.
+        offsets: OffsetList<'a>,
+    },
+    /// Describes a share group.
+    ShareGroup {
+        /// The group's id: the rest of the frame.
+        group: &'a str,
     },
     /// Sets a group's cursor.
     Seek {
@@ -138,6 +167,9 @@ pub enum RequestError {
         /// The verb of the request.
         verb: Verb,
     },
+    /// The offsets of an `ACK` are invalid.
+    #[error("give 1 to {ACK_RANGES_MAX} offsets or ranges in ascending order, such as 3,5-9")]
+    BadOffsets,
     /// A setting of `REGISTER` is invalid.
     #[error(transparent)]
     Setting(#[from] SettingError),
@@ -175,6 +207,9 @@ impl<'a> Request<'a> {
             Request::Metrics => Verb::Metrics,
             Request::Append { .. } => Verb::Append,
             Request::Fetch { .. } => Verb::Fetch,
+            Request::Take { .. } => Verb::Take,
+            Request::Ack { .. } => Verb::Ack,
+            Request::ShareGroup { .. } => Verb::ShareGroup,
             Request::Seek { .. } => Verb::Seek,
             Request::Groups { .. } => Verb::Groups,
             Request::DeleteGroup { .. } => Verb::DeleteGroup,
@@ -226,6 +261,14 @@ impl fmt::Display for Request<'_> {
                     }
                 }
             }
+            Request::Take { topic, group, max_records, wait_ms } => {
+                write!(f, " {topic} {group} {max_records}")?;
+                wait_ms.map_or(Ok(()), |wait_ms| write!(f, " {wait_ms}"))
+            }
+            Request::Ack { topic, group, ack_type, offsets } => {
+                write!(f, " {topic} {group} {} {offsets}", ack_type.name())
+            }
+            Request::ShareGroup { group } => write!(f, " {group}"),
             Request::Leave { node_id, lost } => write!(f, " {node_id}{}", if lost { " lost" } else { "" }),
             Request::Seek { topic, group, to } => write!(f, " {topic} {group} {to}"),
             Request::ClusterAcceptTransactionLoss => f.write_str(" accept-transaction-loss"),
@@ -236,9 +279,6 @@ impl fmt::Display for Request<'_> {
         }
     }
 }
-
-/// Prefix of a `SEEK` target that is a time in milliseconds since the Unix epoch.
-const TIME: &str = "time=";
 
 /// The `max_bytes` of a `FETCH` that does not specify one: 1 MiB.
 pub const DEFAULT_FETCH_BYTES: u64 = 1 << 20;
@@ -313,6 +353,20 @@ fn parse_text(body: &[u8]) -> Result<Request<'_>, RequestError> {
             max_bytes: args.optional_number("max bytes")?,
             wait_ms: args.optional_number("wait ms")?,
         },
+        Verb::Take => Request::Take {
+            topic: args.partition()?,
+            group: args.name("group")?,
+            max_records: args.number("max records")?,
+            wait_ms: args.optional_number("wait ms")?,
+        },
+        Verb::Ack => Request::Ack {
+            // A default of partition 0 would let a worker finish the wrong record without noticing.
+            topic: args.numbered_partition()?,
+            group: args.name("group")?,
+            ack_type: AckType::from_name(args.required()?).ok_or(RequestError::Usage(verb))?,
+            offsets: OffsetList::parse(args.required()?)?,
+        },
+        Verb::ShareGroup => Request::ShareGroup { group: args.group_id()? },
         Verb::Seek => Request::Seek { topic: args.partition()?, group: args.name("group")?, to: args.seek_to()? },
         Verb::Groups => Request::Groups { topic: args.partition()? },
         Verb::DeleteGroup => Request::DeleteGroup { topic: args.partition()?, group: args.name("group")? },
@@ -337,85 +391,6 @@ fn parse_text(body: &[u8]) -> Result<Request<'_>, RequestError> {
     };
     args.end()?;
     Ok(request)
-}
-
-/// A cursor over the remaining arguments.
-struct Args<'a> {
-    verb: Verb,
-    rest: Option<&'a [u8]>,
-}
-
-impl<'a> Args<'a> {
-    fn next(&mut self) -> Option<&'a [u8]> {
-        let rest = self.rest?;
-        let word_bytes = rest.iter().position(|&byte| byte == b' ').unwrap_or(rest.len());
-        self.rest = rest.get(word_bytes + 1..);
-        Some(&rest[..word_bytes])
-    }
-
-    fn required(&mut self) -> Result<&'a [u8], RequestError> {
-        self.next().ok_or(RequestError::Usage(self.verb))
-    }
-
-    /// Returns true if the next argument is `word` and false if there is none. Any other argument is an error.
-    fn optional_word(&mut self, word: &str) -> Result<bool, RequestError> {
-        match self.next() {
-            None => Ok(false),
-            Some(found) if found == word.as_bytes() => Ok(true),
-            Some(_) => Err(RequestError::Usage(self.verb)),
-        }
-    }
-
-    fn name(&mut self, what: &'static str) -> Result<&'a str, RequestError> {
-        as_name(self.required()?).ok_or(RequestError::BadName { what })
-    }
-
-    /// Parses the name of a topic or of one of its partitions.
-    fn partition(&mut self) -> Result<&'a str, RequestError> {
-        let name = leading_partition(self.required()?).filter(|(_, rest)| rest.is_empty());
-        name.map(|(name, _)| name).ok_or(RequestError::BadName { what: "topic" })
-    }
-
-    fn optional_name(&mut self, what: &'static str) -> Result<Option<&'a str>, RequestError> {
-        if self.rest.is_none() { Ok(None) } else { self.name(what).map(Some) }
-    }
-
-    fn number(&mut self, what: &'static str) -> Result<u64, RequestError> {
-        let bad = RequestError::BadNumber { what, verb: self.verb };
-        let word = std::str::from_utf8(self.required()?).map_err(|_| bad.clone())?;
-        digits(word).ok_or(bad)
-    }
-
-    fn optional_number(&mut self, what: &'static str) -> Result<Option<u64>, RequestError> {
-        if self.rest.is_none() { Ok(None) } else { self.number(what).map(Some) }
-    }
-
-    fn seek_to(&mut self) -> Result<SeekTo, RequestError> {
-        match self.required()? {
-            b"first" => Ok(SeekTo::First),
-            b"last" => Ok(SeekTo::Last),
-            word => {
-                let word = std::str::from_utf8(word).unwrap_or_default();
-                let to = match word.strip_prefix(TIME) {
-                    Some(ms) => digits(ms).map(SeekTo::Time),
-                    None => digits(word).map(SeekTo::Offset),
-                };
-                to.ok_or(RequestError::BadNumber { what: "the offset", verb: self.verb })
-            }
-        }
-    }
-
-    fn settings(&mut self) -> Result<TopicSettings, RequestError> {
-        let mut settings = TopicSettings::default();
-        while let Some(word) = self.next() {
-            settings.set(&String::from_utf8_lossy(word))?;
-        }
-        Ok(settings)
-    }
-
-    fn end(&self) -> Result<(), RequestError> {
-        if self.rest.is_none() { Ok(()) } else { Err(RequestError::Usage(self.verb)) }
-    }
 }
 
 /// Builds the message for an unknown verb, with a hint for requests typed by hand.

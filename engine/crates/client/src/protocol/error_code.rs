@@ -54,11 +54,13 @@ pub enum ErrorCode {
     Unauthenticated,
     /// No ACL allows the request.
     Forbidden,
+    /// The connection does not hold a record that it acknowledges.
+    InvalidRecordState,
 }
 
 impl ErrorCode {
     /// All codes, in the order of the documentation.
-    pub const ALL: [ErrorCode; 13] = [
+    pub const ALL: [ErrorCode; 14] = [
         ErrorCode::BadRequest,
         ErrorCode::FrameTooLarge,
         ErrorCode::UnknownTopic,
@@ -72,6 +74,7 @@ impl ErrorCode {
         ErrorCode::Internal,
         ErrorCode::Unauthenticated,
         ErrorCode::Forbidden,
+        ErrorCode::InvalidRecordState,
     ];
 
     /// Returns the code as it appears in a reply.
@@ -148,6 +151,11 @@ impl ErrorCode {
             ErrorCode::Forbidden => {
                 ("Forbidden", Retry::FailsAgain, "No ACL allows this user to make the request. Nothing was stored.")
             }
+            ErrorCode::InvalidRecordState => (
+                "InvalidRecordState",
+                Retry::FailsAgain,
+                "The connection does not hold a record of the `ACK`; its lock may have expired. Nothing was changed.",
+            ),
         }
     }
 }

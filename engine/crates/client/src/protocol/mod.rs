@@ -9,12 +9,15 @@
 //! This module does no I/O and does not allocate per record: requests and replies borrow from the socket's read buffer.
 //! `docs/reference/protocol.md` specifies the protocol, and a test checks its table of error codes against the code.
 
+mod args;
 pub mod command;
 pub mod error_code;
 pub(crate) mod frame;
 pub mod metrics;
 mod name;
+pub mod queue;
 pub mod reply;
+pub mod share_group;
 mod verb;
 
 pub use walrus_common::records;

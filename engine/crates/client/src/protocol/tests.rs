@@ -6,6 +6,7 @@ use walrus_common::types::{AckPolicy, Durability, NodeId, Rotation};
 
 use super::command::{DEFAULT_FETCH_BYTES, put_payload};
 use super::frame::put_frame;
+use super::queue::{ACK_RANGES_MAX, AckType, Delivery, OffsetList, put_delivery, put_taken_head};
 use super::reply::{Appended, Fetched, put_appended, put_fetched_head};
 use super::*;
 
@@ -74,6 +75,9 @@ proptest! {
         round_trip(Request::Fetch { topic, offset: a, max_records: b, max_bytes: None, wait_ms: None });
         round_trip(Request::Fetch { topic, offset: a, max_records: b, max_bytes: Some(c), wait_ms: None });
         round_trip(Request::Fetch { topic, offset: a, max_records: b, max_bytes: Some(c), wait_ms: Some(d) });
+        round_trip(Request::Take { topic, group, max_records: a, wait_ms: None });
+        round_trip(Request::Take { topic, group, max_records: a, wait_ms: Some(b) });
+        round_trip(Request::ShareGroup { group: &format!("{group} é") });
         for to in [SeekTo::First, SeekTo::Last, SeekTo::Offset(a)] {
             round_trip(Request::Seek { topic, group, to });
         }
@@ -85,6 +89,29 @@ proptest! {
         prop_assert!(records.iter().eq(list.iter().map(Vec::as_slice)));
         prop_assert_eq!(records.payload_bytes(), list.iter().map(|r| r.len() as u64).sum::<u64>());
         round_trip(Request::Append { topic, records });
+    }
+
+    #[test]
+    fn an_ack_names_exactly_its_offsets(
+        given in prop::collection::vec(0..40_u64, 1..30), ack_type in prop::sample::select(&AckType::ALL),
+    ) {
+        let text = OffsetList::format(given.clone());
+        let offsets = OffsetList::parse(text.as_bytes()).expect("a valid list");
+        prop_assert!(offsets.ranges().flatten().eq((0..40).filter(|offset| given.contains(offset))));
+        round_trip(Request::Ack { topic: "t/1", group: "g", ack_type, offsets });
+    }
+
+    #[test]
+    fn deliveries_round_trip((partition, offset, delivery_count) in any::<(u32, u64, u32)>(), value in any_bytes()) {
+        let mut record = Vec::new();
+        put_delivery(&mut record, partition, offset, delivery_count, &value);
+        let mut wire = Vec::new();
+        put_taken_head(&mut wire, 2, 2 * record.len());
+        wire.extend(record.repeat(2));
+        let payload = only_frame(&wire).strip_prefix(b"OK ").expect("a payload");
+        let delivery = Delivery { partition, offset, delivery_count, value };
+        prop_assert_eq!(Delivery::parse_all(payload), Ok(vec![delivery; 2]));
+        prop_assert!(Delivery::parse_all(&payload[..payload.len() - record.len()]).is_err());
     }
 
     #[test]
@@ -103,6 +130,7 @@ proptest! {
         let _ = Records::parse(&bytes);
         let _ = Appended::parse(&bytes);
         let _ = Fetched::parse(&bytes);
+        let _ = Delivery::parse_all(&bytes);
         let mut frames = Frames::new(&bytes, max);
         let yielded = frames.by_ref().flatten().map(|body| PREFIX_BYTES + body.len()).sum::<usize>();
         prop_assert_eq!(frames.consumed(), yielded);
@@ -280,4 +308,16 @@ fn error_codes_have_the_names_that_clients_rely_on() {
     ];
     assert_eq!(names, stable);
     assert!(ErrorCode::ALL.iter().all(|code| code.name().parse() == Ok(*code)));
+}
+
+#[test]
+fn an_ack_needs_a_partition_a_type_and_ascending_offsets() {
+    for body in ["ACK t g accept 1", "ACK t/0 g done 1", "ACK t/0 g accept", "ACK t/0 g accept 1 2"] {
+        assert_eq!(Request::parse(body.as_bytes()), Err(RequestError::Usage(Verb::Ack)), "{body}");
+    }
+    let list = |count| OffsetList::format((0..u64::MAX).step_by(2).take(count));
+    assert!(OffsetList::parse(list(ACK_RANGES_MAX).as_bytes()).is_ok());
+    for text in ["", "1,", "-1", "2-1", "2,1", "1-3,3", "1-2-3", "0-18446744073709551615", &list(ACK_RANGES_MAX + 1)] {
+        assert_eq!(OffsetList::parse(text.as_bytes()), Err(RequestError::BadOffsets), "{text}");
+    }
 }

@@ -18,6 +18,12 @@ pub enum Verb {
     Append,
     /// Reads records by offset.
     Fetch,
+    /// Locks and reads records for a share group.
+    Take,
+    /// Acknowledges records that the connection has taken.
+    Ack,
+    /// Describes a share group.
+    ShareGroup,
     /// Sets a group's cursor.
     Seek,
     /// Lists the groups of a topic.
@@ -38,7 +44,7 @@ pub enum Verb {
 
 impl Verb {
     /// All verbs, in the order of the documentation.
-    pub const ALL: [Verb; 15] = [
+    pub const ALL: [Verb; 18] = [
         Verb::Register,
         Verb::Put,
         Verb::Get,
@@ -46,6 +52,9 @@ impl Verb {
         Verb::Metrics,
         Verb::Append,
         Verb::Fetch,
+        Verb::Take,
+        Verb::Ack,
+        Verb::ShareGroup,
         Verb::Seek,
         Verb::Groups,
         Verb::DeleteGroup,
@@ -89,6 +98,15 @@ impl Verb {
                 "FETCH <topic> <offset> <max records> [max bytes [wait ms]]",
                 "read by offset, without moving a cursor",
             ),
+            Verb::Take => {
+                ("TAKE", "TAKE <topic> <group> <max records> [wait ms]", "lock and read records for a share group")
+            }
+            Verb::Ack => (
+                "ACK",
+                "ACK <topic>/<partition> <group> accept|release|reject|renew <offsets>",
+                "acknowledge records that this connection has taken",
+            ),
+            Verb::ShareGroup => ("SHARE-GROUP", "SHARE-GROUP <group>", "show a share group's members and locks"),
             Verb::Seek => ("SEEK", "SEEK <topic> <group> <offset|first|last|time=ms>", "set a group's offset"),
             Verb::Groups => ("GROUPS", "GROUPS <topic>", "list a topic's consumer groups with their lag"),
             Verb::DeleteGroup => {

@@ -10,6 +10,7 @@ use serde_json::json;
 use walrus_client::protocol::SeekTo;
 
 use super::load::{Group, Groups, Kind};
+use super::share;
 use crate::admin::count;
 use crate::admin::position::{Position, Selection};
 use crate::failure::Failure;
@@ -30,6 +31,9 @@ pub(crate) struct SeekArgs {
     /// Create a Kafka group if the name is new, and allow topics that the group has not read yet
     #[arg(long, requires = "topic")]
     create: bool,
+    /// With --create, make the new group a share group
+    #[arg(long, requires = "create")]
+    share: bool,
     /// Only show the new offsets
     #[arg(long)]
     dry_run: bool,
@@ -45,7 +49,7 @@ pub(crate) struct DeleteArgs {
 }
 
 /// New offsets by topic and partition.
-type Moves = BTreeMap<String, BTreeMap<i32, u64>>;
+pub(crate) type Moves = BTreeMap<String, BTreeMap<i32, u64>>;
 
 pub(super) fn seek(session: &mut Session, args: &SeekArgs) -> Result<(), Failure> {
     let name = args.group.as_str();
@@ -54,6 +58,13 @@ pub(super) fn seek(session: &mut Session, args: &SeekArgs) -> Result<(), Failure
         groups.require(name, "to create it, add --create and --topic")?;
     }
     let Groups { cluster, loaded, .. } = &mut groups;
+    if args.share {
+        if loaded.iter().any(|group| group.kind == Kind::Kafka) {
+            return Err(Failure::Refused(format!("--share: `{name}` is a consumer group; choose another name")));
+        }
+        loaded.retain(|group| group.kind == Kind::Share);
+    }
+    let is_share = args.share || loaded.iter().any(|group| group.kind == Kind::Share);
     let reads: BTreeSet<&str> = loaded.iter().flat_map(Group::topics).collect();
     let whole = |topic: &&str| Selection { topic: (*topic).into(), partition: None };
     let selections = if args.topic.is_empty() { reads.iter().map(whole).collect() } else { args.topic.clone() };
@@ -78,7 +89,8 @@ pub(super) fn seek(session: &mut Session, args: &SeekArgs) -> Result<(), Failure
         let (cursors, kafka): (Moves, Moves) =
             moves.clone().into_iter().partition(|(topic, _)| owner(topic).is_some_and(|it| it.kind == Kind::Cursor));
         if !kafka.is_empty() {
-            commit(cluster, name, &kafka).map_err(|error| explain(name, error))?;
+            let moved = if is_share { share::seek(cluster, name, &kafka) } else { commit(cluster, name, &kafka) };
+            moved.map_err(|error| explain(name, error))?;
         }
         for (topic, offsets) in &cursors {
             for (index, offset) in offsets {
@@ -135,11 +147,18 @@ pub(super) fn delete(session: &mut Session, args: &DeleteArgs) -> Result<(), Fai
         let all = group.partitions.iter().map(|it| (it.topic.clone(), it.partition));
         all.filter(|(topic, index)| args.topic.as_ref().is_none_or(|only| only.contains(topic, *index))).collect()
     };
+    let is_share = |group: &Group| group.kind == Kind::Share;
     let what = match &args.topic {
+        None if groups.loaded.iter().any(is_share) => format!("the group `{name}`, its offsets and its settings"),
         None => format!("the group `{name}` and its offsets"),
         Some(only) if groups.loaded.iter().all(|group| selected(group).is_empty()) => {
             return Err(Failure::Refused(format!(
                 "--topic: group `{name}` has no offsets in `{only}`; `group describe` lists its partitions"
+            )));
+        }
+        Some(Selection { topic, partition: Some(_) }) if groups.loaded.iter().any(is_share) => {
+            return Err(Failure::Usage(format!(
+                "--topic: a share group can only forget a whole topic; give `{topic}`"
             )));
         }
         Some(only) => format!("the offsets of the group `{name}` in `{only}`"),
@@ -148,12 +167,17 @@ pub(super) fn delete(session: &mut Session, args: &DeleteArgs) -> Result<(), Fai
     for group in &groups.loaded {
         let partitions = selected(group);
         match (group.kind, &args.topic) {
-            (Kind::Kafka, None) => delete_group(&mut groups.cluster, name).map_err(|error| explain(name, error))?,
-            (Kind::Kafka, Some(_)) if partitions.is_empty() => {}
+            (Kind::Kafka | Kind::Share, None) => {
+                delete_group(&mut groups.cluster, name).map_err(|error| explain(name, error))?
+            }
+            (Kind::Kafka | Kind::Share, Some(_)) if partitions.is_empty() => {}
             (Kind::Kafka, Some(only)) => {
                 let indices = partitions.iter().map(|(_, index)| *index);
                 delete_offsets(&mut groups.cluster, name, &only.topic, indices)
                     .map_err(|error| explain(name, error))?;
+            }
+            (Kind::Share, Some(only)) => {
+                share::delete_offsets(&mut groups.cluster, name, &only.topic).map_err(|error| explain(name, error))?;
             }
             (Kind::Cursor, _) => {
                 for (topic, index) in partitions {

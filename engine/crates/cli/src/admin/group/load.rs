@@ -8,7 +8,10 @@ use kafka_protocol::messages::describe_groups_response::DescribedGroup;
 use kafka_protocol::messages::list_groups_response::ListedGroup;
 use kafka_protocol::messages::{DescribeGroupsRequest, ListGroupsRequest, OffsetFetchRequest};
 use serde::Serialize;
+use walrus_client::ErrorCode;
+use walrus_client::protocol::share_group::{Lock, Member, ShareGroup, Unfinished};
 
+use super::share::{self, is_share_group};
 use crate::admin::did_you_mean;
 use crate::admin::partitions::Partitions;
 use crate::failure::Failure;
@@ -22,6 +25,7 @@ const COORDINATOR_MOVING: &str = "a group coordinator is unavailable; see `walru
 #[serde(rename_all = "lowercase")]
 pub(super) enum Kind {
     Kafka,
+    Share,
     Cursor,
 }
 
@@ -29,6 +33,7 @@ impl Kind {
     pub(super) fn name(self) -> &'static str {
         match self {
             Kind::Kafka => "kafka",
+            Kind::Share => "share",
             Kind::Cursor => "cursor",
         }
     }
@@ -41,7 +46,7 @@ pub(super) struct Group {
     pub(super) name: String,
     #[serde(rename = "type")]
     pub(super) kind: Kind,
-    /// Only Kafka groups have a state.
+    /// Cursors have no state.
     pub(super) state: Option<String>,
     /// The `group.protocol` of a Kafka group: `classic` or `consumer`.
     pub(super) protocol: Option<String>,
@@ -50,15 +55,9 @@ pub(super) struct Group {
     pub(super) members: Vec<Member>,
     pub(super) partitions: Vec<Progress>,
     pub(super) lag: u64,
-}
-
-#[derive(Debug, Serialize)]
-pub(super) struct Member {
-    pub(super) id: String,
-    pub(super) client_id: String,
-    pub(super) host: String,
-    /// Partitions by topic.
-    pub(super) assignment: BTreeMap<String, Vec<i32>>,
+    /// Only share groups have settings.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) settings: Option<BTreeMap<String, String>>,
 }
 
 /// A group's progress in one partition. The offset and the lag are unknown until the group has committed.
@@ -70,6 +69,15 @@ pub(super) struct Progress {
     pub(super) next_offset: u64,
     pub(super) lag: Option<u64>,
     pub(super) member_id: Option<String>,
+    #[serde(flatten)]
+    pub(super) deliveries: Option<Deliveries>,
+}
+
+/// What a share group has delivered beyond its start offset.
+#[derive(Debug, Serialize)]
+pub(super) struct Deliveries {
+    pub(super) unfinished: Unfinished,
+    pub(super) locks: Vec<Lock>,
 }
 
 /// Committed offsets by topic and partition.
@@ -96,11 +104,12 @@ impl Group {
                 next_offset: partition.next_offset,
                 lag: offset.map(|offset| partition.records_from(offset)),
                 member_id: owner.map(|member| member.id.clone()),
+                deliveries: None,
             })
         });
         let partitions: Vec<Progress> = progress.collect();
         let lag = partitions.iter().filter_map(|it| it.lag).sum();
-        Group { name, kind, state: None, protocol: None, notice: None, members, partitions, lag }
+        Group { name, kind, state: None, protocol: None, notice: None, members, partitions, lag, settings: None }
     }
 
     fn kafka((described, protocol, offsets): &KafkaGroup, all: &Partitions) -> Self {
@@ -114,6 +123,38 @@ impl Group {
         let group = Group::new(described.group_id.to_string(), Kind::Kafka, members.collect(), offsets, all);
         let notice = described.error_message.as_ref().map(ToString::to_string);
         Group { state: Some(described.group_state.to_string()), protocol: Some(protocol.clone()), notice, ..group }
+    }
+
+    fn share(name: String, group: ShareGroup, all: &Partitions) -> Self {
+        let progress = group.partitions.into_iter().filter_map(|it| {
+            Some(Progress {
+                next_offset: all.get(&it.topic, it.partition)?.next_offset,
+                topic: it.topic,
+                partition: it.partition,
+                offset: Some(it.start_offset),
+                lag: Some(it.lag),
+                member_id: None,
+                deliveries: Some(Deliveries { unfinished: it.unfinished, locks: it.locks }),
+            })
+        });
+        let partitions: Vec<Progress> = progress.collect();
+        let lag = partitions.iter().filter_map(|it| it.lag).sum();
+        Group {
+            name,
+            kind: Kind::Share,
+            state: Some(group.state),
+            protocol: None,
+            notice: None,
+            members: group.members,
+            partitions,
+            lag,
+            settings: Some(group.settings),
+        }
+    }
+
+    /// Returns the number by which the tables refer to a member.
+    pub(super) fn number_of(&self, member_id: &str) -> Option<usize> {
+        self.members.iter().position(|member| member.id == member_id).map(|index| index + 1)
     }
 
     pub(super) fn topics(&self) -> BTreeSet<&str> {
@@ -149,7 +190,16 @@ impl Groups {
     pub(super) fn load(session: &mut Session, is_wanted: impl Fn(&str) -> bool) -> Result<Self, Failure> {
         let mut cluster = Cluster::connect(&session.config)?;
         let mut names = BTreeSet::new();
-        let described = cluster.retry(|cluster| kafka_groups(cluster, &mut names, &is_wanted))?;
+        let (described, share_names) = cluster.retry(|cluster| kafka_groups(cluster, &mut names, &is_wanted))?;
+        let mut share_groups = Vec::new();
+        for name in share_names {
+            match share::describe(session, &name) {
+                Err(failure) if failure.code() == Some(ErrorCode::Forbidden) => {
+                    names.remove(&name);
+                }
+                described => share_groups.extend(described?.map(|group| (name, group))),
+            }
+        }
         // The ends are read after the committed offsets, so that no offset is beyond its end.
         let partitions = Partitions::load(session)?;
         let mut cursors: BTreeMap<&String, Offsets> = BTreeMap::new();
@@ -163,6 +213,7 @@ impl Groups {
         let mut loaded: Vec<Group> = cursors
             .map(|(name, offsets)| Group::new((*name).clone(), Kind::Cursor, Vec::new(), offsets, &partitions))
             .chain(described.iter().map(|group| Group::kafka(group, &partitions)))
+            .chain(share_groups.into_iter().map(|(name, group)| Group::share(name, group, &partitions)))
             .collect();
         loaded.sort_by(|a, b| (&a.name, a.kind).cmp(&(&b.name, b.kind)));
         Ok(Groups { cluster, names, loaded, partitions })
@@ -183,13 +234,15 @@ impl Groups {
     }
 }
 
-/// Asks each node for the groups that it coordinates. Adds all names to `names`, and returns the wanted groups.
+/// Asks each node for the groups that it coordinates. Adds all names to `names`. Returns the wanted consumer groups,
+/// and the names of the wanted share groups.
 fn kafka_groups(
     cluster: &mut Cluster,
     names: &mut BTreeSet<String>,
     is_wanted: impl Fn(&str) -> bool,
-) -> Result<Vec<KafkaGroup>, KafkaError> {
+) -> Result<(Vec<KafkaGroup>, BTreeSet<String>), KafkaError> {
     let mut all = Vec::new();
+    let mut share_names = BTreeSet::new();
     for node in cluster.metadata(Some(&[]))?.brokers {
         let node = To::Node(node.node_id.0);
         let listed = cluster.call(node, &ListGroupsRequest::default())?;
@@ -197,7 +250,9 @@ fn kafka_groups(
         names.extend(listed.groups.iter().map(|group| group.group_id.to_string()));
         let is_incremental = |group: &&ListedGroup| group.group_type.eq_ignore_ascii_case("consumer");
         let incremental: BTreeSet<_> = listed.groups.iter().filter(is_incremental).map(|it| &it.group_id).collect();
-        let wanted = listed.groups.iter().map(|group| group.group_id.clone()).filter(|id| is_wanted(id));
+        let wanted = listed.groups.iter().filter(|group| is_wanted(&group.group_id));
+        share_names.extend(wanted.clone().filter(|group| is_share_group(group)).map(|it| it.group_id.to_string()));
+        let wanted = wanted.filter(|group| !is_share_group(group)).map(|group| group.group_id.clone());
         for group in cluster.call(node, &DescribeGroupsRequest::default().with_groups(wanted.collect()))?.groups {
             // Describe on the cluster lists all groups, but does not allow describing them.
             if group.error_code == ResponseError::GroupAuthorizationFailed.code() {
@@ -221,5 +276,5 @@ fn kafka_groups(
             all.push((group, protocol.to_owned(), offsets.collect()));
         }
     }
-    Ok(all)
+    Ok((all, share_names))
 }

@@ -1,8 +1,10 @@
-//! `walrus-cli group`, for Kafka consumer groups and for the cursors of `GET`. The doc comments on the clap types are
-//! the `--help` text.
+//! `walrus-cli group`, for Kafka consumer groups, share groups and the cursors of `GET`. The doc comments on the clap
+//! types are the `--help` text.
 
+mod alter;
 mod change;
 mod load;
+pub(crate) mod share;
 
 use std::io::{self, Write};
 
@@ -14,20 +16,25 @@ use self::load::{Group, Groups, Kind};
 use crate::failure::Failure;
 use crate::output::table::{self, Table, or_dash, print_fields};
 use crate::output::{Output, thousands};
+use crate::records::RedriveArgs;
 use crate::session::Session;
 
 /// A subcommand of `group`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum GroupCommand {
-    /// List the consumer groups and cursors with their members and lag
+    /// List the consumer groups, share groups and cursors with their members and lag
     List,
-    /// Show a group's members, their partitions, and the lag of each partition
+    /// Show a group's members, their partitions or locks, and the lag of each partition
     Describe {
         /// Name of the group
         group: String,
     },
     /// Move a group's offsets; stop its consumers first
     Seek(change::SeekArgs),
+    /// Change a share group's settings
+    Alter(alter::AlterArgs),
+    /// Copy a share group's new dead letters back to the partitions that they came from
+    Redrive(RedriveArgs),
     /// Delete a group and its offsets; stop its consumers first
     Delete(change::DeleteArgs),
 }
@@ -38,6 +45,8 @@ impl GroupCommand {
             GroupCommand::List => list(session),
             GroupCommand::Describe { group } => describe(session, group),
             GroupCommand::Seek(args) => change::seek(session, args),
+            GroupCommand::Alter(args) => alter::alter(session, args),
+            GroupCommand::Redrive(args) => args.run(session),
             GroupCommand::Delete(args) => change::delete(session, args),
         }
     }
@@ -76,7 +85,7 @@ fn list(session: &mut Session) -> Result<(), Failure> {
             group.name.clone(),
             group.kind.name().into(),
             or_dash(group.state.as_ref()),
-            or_dash((group.kind == Kind::Kafka).then_some(group.members.len())),
+            or_dash((group.kind != Kind::Cursor).then_some(group.members.len())),
             thousands(group.lag),
             table::list(group.topics()),
         ]);
@@ -122,19 +131,21 @@ fn print(group: &Group, output: &Output) -> io::Result<()> {
         writeln!(io::stdout())?;
         table.print(output)?;
     }
+    if group.kind == Kind::Share {
+        return share::print(group, output);
+    }
     if group.partitions.is_empty() {
         return Ok(());
     }
     let mut table = Table::new(&["TOPIC", ">PARTITION", ">OFFSET", ">END", ">LAG", ">MEMBER"]);
     for it in &group.partitions {
-        let member = group.members.iter().position(|member| Some(&member.id) == it.member_id.as_ref());
         table.row(&[
             it.topic.clone(),
             it.partition.to_string(),
             or_dash(it.offset),
             it.next_offset.to_string(),
             or_dash(it.lag.map(thousands)),
-            or_dash(member.map(|index| index + 1)),
+            or_dash(it.member_id.as_ref().and_then(|id| group.number_of(id))),
         ]);
     }
     writeln!(io::stdout())?;

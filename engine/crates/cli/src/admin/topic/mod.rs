@@ -9,6 +9,7 @@ mod trim;
 use clap::Subcommand;
 use serde_json::json;
 
+pub(super) use self::settings::pair as setting_pair;
 use crate::failure::Failure;
 use crate::records::{BackupArgs, RestoreArgs};
 use crate::session::Session;

@@ -95,8 +95,8 @@ fn unit(name: &str) -> Option<&str> {
 }
 
 /// Parses `KEY=VALUE`, and converts a value with a unit to the plain number that the broker expects.
-fn pair(text: &str) -> Result<(String, String), String> {
-    let (name, value) = text.split_once('=').ok_or("expected KEY=VALUE, such as cleanup.policy=delete")?;
+pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
+    let (name, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
     let value = match unit(name).filter(|_| value.parse::<i64>().is_err()) {
         Some("ms") => milliseconds(value)?.to_string(),
         Some("bytes") => bytes(value)?.to_string(),

@@ -19,6 +19,7 @@ use walrus_metadata::state::TopicConfig;
 use super::files::{self, Summary};
 use super::manifest::{COMPLETE, INCOMPLETE, Manifest, Partition, TEMPORARY, Topic};
 use super::{Progress, at, stable, width};
+use crate::admin::group::share::{RECREATE, is_share_group};
 use crate::failure::Failure;
 use crate::kafka::{Cluster, EARLIEST, KafkaError, LATEST, settings};
 use crate::output;
@@ -115,7 +116,7 @@ impl BackupArgs {
         }
         let started_ms = now_ms();
         // The groups are read first, so that none of them is ahead of the topics and records in the backup.
-        let mut groups = groups_by_topic(cluster)?;
+        let mut groups = groups_by_topic(session, cluster)?;
         let mut names = selection.clone();
         if names.is_empty() {
             let topics = cluster.metadata(None)?.topics.into_iter().filter(|topic| !topic.is_internal);
@@ -143,10 +144,18 @@ fn lock(dir: &Path) -> Result<File, Failure> {
     }
 }
 
-/// Returns the committed offsets of all Kafka groups, by topic and group.
-fn groups_by_topic(cluster: &mut Cluster) -> Result<BTreeMap<String, BTreeMap<String, Offsets>>, KafkaError> {
+/// Returns the committed offsets of all consumer groups, by topic and group. Warns of each share group.
+fn groups_by_topic(
+    session: &Session,
+    cluster: &mut Cluster,
+) -> Result<BTreeMap<String, BTreeMap<String, Offsets>>, KafkaError> {
     let mut topics = BTreeMap::<String, BTreeMap<String, Offsets>>::new();
     for group in offsets::list_groups(cluster)? {
+        if is_share_group(&group) {
+            let name = output::table::cell(&group.group_id);
+            session.output.note(&format!("share group `{name}` is not backed up; after a restore and {RECREATE}"));
+            continue;
+        }
         let group = group.group_id.to_string();
         for (topic, offsets) in offsets::fetch(cluster, &group)? {
             topics.entry(topic).or_default().insert(group.clone(), offsets);

@@ -9,6 +9,7 @@ use kafka_protocol::messages::{ConsumerGroupDescribeRequest, DescribeGroupsReque
 use super::source::Source;
 use super::topics::Topics;
 use crate::admin::group::assignment;
+use crate::admin::group::share::{RECREATE, is_share_group};
 use crate::failure::Failure;
 use crate::kafka::{Cluster, KafkaError, To, check};
 use crate::output::table::cell;
@@ -31,7 +32,7 @@ impl Groups {
         let mut groups = Groups::default();
         for listed in source.query(offsets::list_groups)? {
             let name = listed.group_id.to_string();
-            if listed.group_type.eq_ignore_ascii_case("share") {
+            if is_share_group(&listed) {
                 groups.omitted.push(name);
                 continue;
             }
@@ -75,7 +76,7 @@ impl Groups {
         for (name, topic) in topics {
             ranges.insert(name, stored_ranges(cluster, name, &topic.partitions())?);
         }
-        let not_copied = |name: &String| format!("share group `{}` was not copied", cell(name));
+        let not_copied = |name: &String| format!("share group `{}` was not copied; {RECREATE}", cell(name));
         let mut warnings: Vec<String> = self.omitted.iter().map(not_copied).collect();
         for (group, by_topic) in &self.offsets {
             let present = offsets::fetch(cluster, group)?;
