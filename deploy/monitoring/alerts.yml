@@ -193,6 +193,14 @@ groups:
           summary: "Group {{ $labels.group }} is {{ $value }} records behind in {{ $labels.topic }}, and rising."
           runbook: docs/runbooks.md#a-group-falls-behind
 
+      - alert: WalrusDeadLettersFailing
+        expr: increase(walrus_share_dead_letter_failures_total[2m]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Share group {{ $labels.group }} fails to write the dead letters of {{ $labels.topic }}."
+          runbook: docs/runbooks.md#dead-letters-are-not-written
+
       - alert: WalrusTransactionStuck
         expr: walrus_last_stable_offset_stalled_seconds > 1200
         labels: {severity: warning}

@@ -203,6 +203,7 @@ fn the_metrics_reference_is_up_to_date() {
     const MARKER: &str = "<!-- Generated. Run: UPDATE_DOCS=1 cargo test --test broker metrics_reference -->\n";
     // Give every metric with labels a series.
     let broker = broker();
+    broker.client().call("TAKE t workers 1");
     broker.client().call("STATE missing");
     let partition = OffsetCommitRequestPartition::default();
     let topic = OffsetCommitRequestTopic::default().with_name(name("t")).with_partitions(vec![partition]);

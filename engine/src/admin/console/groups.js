@@ -1,4 +1,4 @@
-// The list of consumer groups, and one group's members and lag.
+// The list of groups, and one group's members, lag and locks.
 
 import {
   checkbox,
@@ -21,6 +21,13 @@ import {
 import { count, ranges, visible } from "./format.js";
 
 const label = (name) => visible(name) || "(empty name)";
+const isShare = (group) => group.group_type === "share";
+const offsetLink = ({ topic, index }, offset) =>
+  offset == null ? "–" : el("a", { href: messagesHref(topic, { partition: index, offset }) }, offset);
+const PARTITION_COLUMNS = [
+  ["Topic", "wrap", (row) => topicLink(row.topic)],
+  ["Partition", "number", (row) => row.index],
+];
 
 function state({ is_cursor, state }) {
   if (is_cursor) return pill("neutral", "cursor", "A GET group of the text protocol");
@@ -41,8 +48,8 @@ export function groupTable({ rows, is_complete }) {
   ];
   return [
     !is_complete && notice("warning", "Groups may be missing.", "Not all coordinators have reported theirs."),
-    table(rows, "No consumer groups were found.", [
-      ["Group", "wrap", link],
+    table(rows, "No groups were found.", [
+      ["Group", "wrap", (group) => [link(group), isShare(group) && quiet(" share")]],
       ["State", "", state],
       ["Topics", "wrap", topics],
       ["Members", "number", (group) => (group.is_cursor ? "–" : count(group.members))],
@@ -54,7 +61,7 @@ export function groupTable({ rows, is_complete }) {
 export function groupsPage(view) {
   const list = el("div");
   view.root.append(
-    el("h1", "Consumer groups"),
+    el("h1", "Groups"),
     el("div.toolbar", searchBox(view, "Search groups"), checkbox(view, "largest", "Most lag first")),
     list,
   );
@@ -82,6 +89,39 @@ function memberTable({ member_list, members }) {
   ];
 }
 
+const CONSUMER_COLUMNS = [
+  ["Client", "wrap", (row) => el("span", { title: row.member_id }, visible(row.client_id ?? "–"))],
+  ["Committed offset", "number", (row) => offsetLink(row, row.committed)],
+];
+
+const SHARE_COLUMNS = [
+  ["Locked", "number", (row) => count(row.unfinished.locked)],
+  ["To redeliver", "number", (row) => count(row.unfinished.available)],
+  ["To dead-letter", "number", (row) => count(row.unfinished.dead)],
+  ["Start offset", "number", (row) => offsetLink(row, row.start_offset)],
+];
+
+function shareTables({ lock_list, locks, settings }) {
+  const offsets = (lock) => [
+    offsetLink(lock, lock.first_offset),
+    lock.last_offset !== lock.first_offset && `–${lock.last_offset}`,
+  ];
+  return [
+    el("h2", "Locks", locks > lock_list.length && quiet(` (the first ${count(lock_list.length)})`)),
+    table(lock_list, "No member holds a record.", [
+      ...PARTITION_COLUMNS,
+      ["Offsets", "number", offsets],
+      ["Delivery", "number", (lock) => count(lock.delivery_count)],
+      ["Member id", "wrap", (lock) => el("code.quiet", visible(lock.member_id))],
+    ]),
+    el("h2", "Settings"),
+    table(Object.entries(settings), "Showing the settings needs DescribeConfigs on the group.", [
+      ["Setting", "wrap", ([name]) => name],
+      ["Value", "wrap", ([, value]) => visible(value) || "–"],
+    ]),
+  ];
+}
+
 export function groupPage(view) {
   const body = el("div");
   view.root.append(el("h1", el("a", { href: "#/groups" }, "Groups"), quiet(" / "), label(view.name)), body);
@@ -93,27 +133,22 @@ export function groupPage(view) {
       : {
           Members: count(group.members),
           Protocol: group.group_type,
-          Assignor: visible(group.protocol) || "–",
+          ...(!isShare(group) && { Assignor: visible(group.protocol) || "–" }),
           Coordinator: nodeBadge(group.coordinator),
         };
-    const committed = ({ topic, index, committed }) =>
-      committed == null
-        ? "–"
-        : el("a", { href: messagesHref(topic, { partition: index, offset: committed }) }, committed);
     show(
       body,
       tiles({ State: state(group), "Total lag": count(group.lag), Topics: count(group.topics_total), ...kafka }),
       !group.is_cursor && memberTable(group),
       el("h2", "Partitions"),
       table(partitions.rows, "The group has no committed offsets.", [
-        ["Topic", "wrap", (row) => topicLink(row.topic)],
-        ["Partition", "number", (row) => row.index],
-        ["Client", "wrap", (row) => el("span", { title: row.member_id }, visible(row.client_id ?? "–"))],
-        ["Committed offset", "number", committed],
+        ...PARTITION_COLUMNS,
+        ...(isShare(group) ? SHARE_COLUMNS : CONSUMER_COLUMNS),
         ["Next offset", "number", (row) => row.next_offset ?? "–"],
         lagColumn(partitions.rows),
       ]),
       pager(partitions, view),
+      isShare(group) && shareTables(group),
     );
   };
 }

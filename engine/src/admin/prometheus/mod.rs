@@ -1,5 +1,7 @@
 //! Renders a node's metrics for Prometheus. `docs/reference/metrics.md` is generated from the help texts.
 
+mod groups;
+mod process;
 mod tiering;
 
 use std::fmt;
@@ -14,7 +16,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::metrics::{MetricType, TypedMetric};
 use prometheus_client::registry::{Metric, Registry};
-use walrus_client::protocol::metrics::{BalanceMetrics, BrokerMetrics, GroupLag};
+use walrus_client::protocol::metrics::{BalanceMetrics, BrokerMetrics};
 use walrus_common::histogram::{Histogram, HistogramSnapshot};
 use walrus_common::platform::{clock, exec};
 use walrus_common::types::NodeId;
@@ -143,8 +145,8 @@ fn render(broker: &Broker, session: &Session, replication: &ReplicationMetrics) 
     certificates(&mut out, broker);
     access(&mut out, &broker.buckets);
     topics(&mut out, &broker.log, session);
-    lags(&mut out, &status.broker.consumers);
-    groups(&mut out, broker);
+    groups::lags(&mut out, &status.broker.consumers);
+    groups::counts(&mut out, broker);
     transactions(&mut out, &broker.transactions, &broker.log);
     partitions(&mut out, &status.broker, replication);
     storage(&mut out, &status.broker, &broker.log);
@@ -153,7 +155,7 @@ fn render(broker: &Broker, session: &Session, replication: &ReplicationMetrics) 
     raft(&mut out, &status.raft);
     balance(&mut out, node_of(status.raft.id), &status.broker.balance);
     memory(&mut out, &status.broker);
-    process(&mut out);
+    process::add(&mut out);
     let mut text = String::new();
     // Writing to a `String` cannot fail.
     let _ = encode(&mut text, &out.0);
@@ -266,24 +268,6 @@ fn topics(out: &mut Scrape, log: &Log, session: &Session) {
     let sizes = rows.map(|(labels, topic)| (labels, ConstGauge::new(topic.size_bytes)));
     out.series("walrus_topic_size_bytes", "Disk space of one replica of the partitions that this node leads", sizes);
     out.gauge("walrus_topics_omitted", "Topics left out of the metrics by topic, because of the limit", omitted);
-}
-
-fn groups(out: &mut Scrape, broker: &Broker) {
-    let counts = broker.groups.group_counts();
-    let rows = counts.iter().map(|(&(group_type, state), &count)| {
-        (vec![("type", group_type.name().to_owned()), ("state", state.to_owned())], ConstGauge::new(count))
-    });
-    out.series("walrus_groups", "Kafka groups that this node coordinates", rows);
-}
-
-/// Adds the lag and size of the Kafka consumer groups that this node coordinates.
-fn lags(out: &mut Scrape, consumers: &[GroupLag]) {
-    let mut gauge = |name, help, value: fn(&GroupLag) -> u64| {
-        let labels = |row: &GroupLag| vec![("group", row.group.clone()), ("topic", row.topic.clone())];
-        out.series(name, help, consumers.iter().map(|row| (labels(row), ConstGauge::new(value(row)))));
-    };
-    gauge("walrus_group_lag", "Records that a group has not read yet", |row| row.lag);
-    gauge("walrus_group_members", "Members of a group", |row| row.members);
 }
 
 /// Adds the transactions that this node coordinates, and those in the partitions that it leads.
@@ -437,32 +421,10 @@ fn balance(out: &mut Scrape, me: NodeId, balance: &BalanceMetrics) {
     );
 }
 
-/// Adds the standard process metrics, if `/proc` is available.
-fn process(out: &mut Scrape) {
-    let Ok(memory) = std::fs::read_to_string("/proc/self/statm") else { return };
-    // SAFETY: `sysconf` only returns a system constant and takes no pointers.
-    let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) }.max(0) as u64;
-    if let Some(pages) = memory.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok()) {
-        out.gauge("process_resident_memory_bytes", "Resident memory size in bytes", pages * page_bytes);
-    }
-    if let Some(cpu_s) = cpu_seconds() {
-        let help = "Total user and system CPU time spent in seconds";
-        out.add("process_cpu_seconds_total", help, || ConstCounter::new(cpu_s));
-    }
-    if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
-        out.gauge("process_open_fds", "Number of open file descriptors", open.count() as u64);
-    }
-}
-
-fn cpu_seconds() -> Option<f64> {
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `time` is valid for writes.
-    let failed = unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut time) } != 0;
-    (!failed).then_some(time.tv_sec as f64 + time.tv_nsec as f64 * 1e-9)
-}
-
 #[cfg(test)]
 mod tests {
+    use walrus_client::protocol::metrics::GroupLag;
+
     use super::*;
 
     fn rendered(add: impl FnOnce(&mut Scrape)) -> String {
@@ -482,7 +444,7 @@ mod tests {
     #[test]
     fn group_names_are_escaped() {
         let row = GroupLag { group: "a\"b\\c\n".to_owned(), topic: "t".to_owned(), members: 2, lag: 7 };
-        let text = rendered(|out| lags(out, &[row]));
+        let text = rendered(|out| groups::lags(out, &[row]));
         assert!(text.contains(r#"walrus_group_lag{group="a\"b\\c\n",topic="t"} 7"#), "{text}");
         assert!(text.contains(r#"walrus_group_members{group="a\"b\\c\n",topic="t"} 2"#), "{text}");
     }

@@ -44,6 +44,20 @@ fn new_connections_of_both_protocols_share_their_users_rate() {
 }
 
 #[test]
+fn take_counts_against_the_consumer_rate() {
+    let mut node = start(&[]);
+    let mut text = node.text("a");
+    assert_eq!(text.text("TAKE t workers 1"), "OK 0\n");
+    assert_eq!(text.text(&format!("PUT t {}", "x".repeat(200_000))), "OK");
+    node.set_quota(Some("a"), CONSUME, Some(100_000.0));
+    let began = Instant::now();
+    text.send(&text::frame(b"TAKE t workers 1"));
+    assert!(text.receive(u32::from_le_bytes).len() > 200_000);
+    assert_eq!(text.text("TAKE t workers 1"), "OK 0\n");
+    assert!(began.elapsed() >= Duration::from_secs(1), "{:?}", began.elapsed());
+}
+
+#[test]
 fn consumers_of_both_protocols_are_delayed() {
     let mut node = start(&[]);
     let (mut kafka, mut text) = (node.kafka("a"), node.text("a"));

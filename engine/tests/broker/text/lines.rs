@@ -6,7 +6,7 @@ use std::net::Shutdown;
 use crate::support::TestBroker;
 
 /// Sends `input` as `nc -N` would, and returns all output.
-fn pipe(broker: &TestBroker, input: impl AsRef<[u8]>) -> String {
+pub(super) fn pipe(broker: &TestBroker, input: impl AsRef<[u8]>) -> String {
     let mut client = broker.client();
     client.send_bytes(input.as_ref());
     client.stream.shutdown(Shutdown::Write).expect("half closes");

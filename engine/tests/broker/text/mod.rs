@@ -8,3 +8,4 @@ mod groups;
 mod lines;
 mod partitions;
 mod pipelining;
+mod queues;

@@ -4,6 +4,7 @@ mod backup;
 #[cfg(target_os = "linux")]
 mod failover;
 mod mirror;
+mod queues;
 mod search;
 mod streams;
 

@@ -2,9 +2,11 @@
 
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use kafka_protocol::records::Compression;
 use serde_json::{Value, json};
+use walrus_client::{AckType, Client};
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::frames::batch;
 use walrus_testkit::{eventually, skipped};
@@ -70,6 +72,44 @@ fn every_node_shows_all_records_groups_and_failovers() {
             topic["partition_list"]["total"] == 1
         });
     }
+}
+
+/// Returns one member of the share group `workers` on each node. Each has accepted one record and holds another.
+fn start_workers(cluster: &Cluster) -> Vec<Client> {
+    cluster.register("jobs", &["replicas=1"]);
+    eventually("the group exists", || cluster.client(1).take("jobs", "workers", 1, Duration::ZERO).ok());
+    cluster.client(1).append("jobs", [b"job".as_slice(); 10]).expect("the records are stored");
+    let start = |id| {
+        let mut client = cluster.client(id);
+        let jobs = client.take("jobs", "workers", 2, Duration::ZERO).expect("any node serves TAKE");
+        client.ack("jobs", 0, "workers", AckType::Accept, [jobs[1].offset]).expect("any node serves ACK");
+        client
+    };
+    cluster.ids().into_iter().map(start).collect()
+}
+
+#[test]
+fn every_node_shows_the_lag_and_the_locks_of_a_share_group() {
+    let cluster = Cluster::start(3);
+    let _workers = start_workers(&cluster);
+    for id in cluster.ids() {
+        wait_for(&cluster, id, "groups", |list| list["rows"][0]["lag"] == 7);
+        wait_for(&cluster, id, "group?group=workers", |group| {
+            group["partition_list"]["rows"][0]["lag"] == 7 && group["lock_list"][2]["first_offset"] == "4"
+        });
+    }
+}
+
+#[test]
+#[ignore = "long: starts a browser"]
+fn the_pages_render_a_share_group() {
+    let cluster = Cluster::start_open(3, &[]);
+    let _workers = start_workers(&cluster);
+    let steps = json!([
+        { "open": "#/groups", "shows": ["workers share"] },
+        { "click": "td a[href^='#/groups/']", "shows": ["Total lag\n7", "Locks", "share.delivery.count.limit"] },
+    ]);
+    browse(&cluster, 2, &steps);
 }
 
 #[test]

@@ -158,6 +158,8 @@ impl Load {
     fn new(cluster: &Cluster) -> Self {
         cluster.register("orders", &["durability=synced"]);
         cluster.register("clicks", &["segment_entries=20"]);
+        cluster.register("jobs", &[]);
+        eventually("a share group exists", || cluster.client(1).take("jobs", "workers", 1, Duration::ZERO).ok());
         let text = cluster.ids().into_iter().map(|id| cluster.client(id)).collect();
         let kafka = || KafkaClient::new(cluster.addresses(), "orders");
         Load { kafka: kafka(), group: kafka(), kafka_offset: 0, text, produced: 0, consumed: 0 }

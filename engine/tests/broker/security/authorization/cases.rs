@@ -106,6 +106,33 @@ fn a_long_poll_returns_no_records_after_its_acl_is_deleted() {
 }
 
 #[test]
+fn a_waiting_take_neither_gets_nor_keeps_a_record_after_its_acl_is_deleted() {
+    let (_node, mut admin) = start();
+    admin.run(&["REGISTER t"]);
+    admin.set_acls(&[(Read, Topic("t")), (Read, Group("workers"))], &[]);
+    let mut user = admin.text_user();
+    user.send_bytes(&[frame(b"TAKE t workers 1"), frame(b"TAKE t workers 1 60000")].concat());
+    assert_eq!(user.receive_text(), "OK 0\n");
+    admin.set_acls(&[(Read, Topic("t"))], &[]);
+    admin.run(&["PUT t secret"]);
+    assert!(user.receive_text().starts_with("ERR Forbidden"));
+    assert!(admin.text.call("TAKE t workers 1 20000").ends_with("0 0 1 secret"));
+}
+
+#[test]
+fn a_share_group_shows_only_the_topics_and_settings_that_the_user_may_describe() {
+    let (_node, mut admin) = start();
+    admin.run(&["REGISTER secret"]);
+    assert_eq!(admin.text.call("TAKE secret workers 1"), "OK 0\n");
+    let grants = [(Describe, Group("workers")), (Describe, Topic("secret")), (DescribeConfigs, Group("workers"))];
+    for count in 1..=grants.len() {
+        admin.set_acls(&grants[..count], &[]);
+        let group = admin.text_user().json("SHARE-GROUP workers").to_string();
+        assert_eq!([group.contains("secret"), group.contains("share.delivery")], [count > 1, count > 2], "{group}");
+    }
+}
+
+#[test]
 fn the_partitions_that_a_connection_keeps_follow_the_acls() {
     let (_node, mut admin) = start();
     admin.run(&["REGISTER t"]);

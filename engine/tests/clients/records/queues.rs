@@ -1,0 +1,151 @@
+//! Share groups in `group`, `consume --share`, the shell, backups and mirrors.
+
+use std::process::Command;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use walrus_client::{AckType, Client};
+use walrus_testkit::eventually;
+use walrus_testkit::process::Broker;
+
+use super::{Cli, output_of, stdout_of};
+
+/// Starts a broker whose share group `g` reads the two partitions of `jobs`.
+fn queue() -> (Broker, Cli) {
+    let broker = Broker::start();
+    let cli = Cli::of(&broker);
+    cli.run("topic create jobs --partitions 2");
+    cli.run("group seek g --create --share --topic jobs --to first");
+    (broker, cli)
+}
+
+#[track_caller]
+fn json(cli: &Cli, arguments: &str) -> Value {
+    serde_json::from_str(&cli.run(&format!("--json {arguments}"))).expect("one JSON value")
+}
+
+fn wait_until_empty(cli: &Cli) {
+    eventually("the group has no members", || json(cli, "group describe g")["state"] == "Empty");
+}
+
+/// Rejects the next record, and waits until its letter is written.
+fn reject(cli: &Cli, group: &str) {
+    let mut client = Client::connect(&cli.0).expect("the broker listens");
+    let job = client.take("jobs", group, 1, Duration::from_secs(60)).expect("TAKE succeeds").remove(0);
+    client.ack("jobs", job.partition, group, AckType::Reject, [job.offset]).expect("ACK succeeds");
+    eventually("the record is finished", || json(cli, &format!("group describe {group}"))["lag"] == 0);
+}
+
+#[test]
+fn a_share_group_is_listed_described_moved_and_deleted() {
+    let (_broker, cli) = queue();
+    cli.feed("produce jobs -p 1", "a\nb\nc\n");
+    let mut client = Client::connect(&cli.0).expect("the broker listens");
+    client.take("jobs", "g", 2, Duration::ZERO).expect("TAKE succeeds");
+    let words = |arguments| cli.run(arguments).split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(words("group list").ends_with("g share Stable 1 3 jobs"), "{}", words("group list"));
+    assert!(words("group describe g").contains("DELIVERY MEMBER jobs 1 0-1 1 1"), "{}", words("group describe g"));
+    for change in ["seek g --to last", "delete g", "delete g --topic jobs"] {
+        cli.fails(&format!("group {change}"), "", "has active members");
+    }
+    drop(client);
+    wait_until_empty(&cli);
+    cli.run("group seek g --topic jobs/1 --to 2");
+    assert_eq!(json(&cli, "group describe g")["lag"], 1);
+    cli.fails("group delete g --topic jobs/1", "", "a whole topic");
+    cli.run("group delete g --topic jobs");
+    assert_eq!(json(&cli, "group describe g")["partitions"], json!([]));
+    cli.run("group delete g");
+    assert_eq!(json(&cli, "group list"), json!([]));
+}
+
+#[test]
+fn alter_changes_all_of_its_settings_or_none() {
+    const LOCK: &str = "share.record.lock.duration.ms";
+    let (_broker, cli) = queue();
+    cli.run(&format!("group alter g -c {LOCK}=5m"));
+    cli.fails(&format!("group alter g -c {LOCK}=1m -c share.delivery.count.limit=0"), "", "INVALID_CONFIG");
+    cli.fails("group alter g --reset share.record.lock.ms", "", "did you mean");
+    assert_eq!(json(&cli, "group describe g")["settings"][LOCK], "300000");
+    cli.run(&format!("group alter g --reset {LOCK}"));
+    assert_eq!(json(&cli, "group describe g")["settings"][LOCK], "30000");
+}
+
+#[test]
+fn consume_takes_only_what_it_prints_and_the_shell_keeps_its_locks() {
+    let (_broker, cli) = queue();
+    cli.feed("produce jobs -p 1", "a\nb\nc\n");
+    assert_eq!(cli.run("consume jobs --share g --count 1"), "a\n");
+    cli.fails("take jobs g", "", "only in the shell");
+    let mut shell = Command::new(env!("CARGO_BIN_EXE_walrus-cli"));
+    let script = b"TAKE jobs g 2\nACK jobs/1 g accept 1\nACK jobs/1 g release 2\n";
+    let shown = stdout_of(output_of(shell.args(["--addr", &cli.0]), script));
+    assert_eq!(shown, "partition=1 offset=1 delivery=1  b\npartition=1 offset=2 delivery=1  c\n");
+    let expected = json!({ "topic": "jobs", "partition": 1, "offset": 2, "delivery_count": 2, "value": "c" });
+    assert_eq!(json(&cli, "consume jobs --share g"), expected);
+    assert_eq!(json(&cli, "group describe g")["lag"], 0);
+    cli.run("consume jobs --group readers");
+    cli.fails("consume jobs --share readers", "", "BadRequest");
+}
+
+#[test]
+fn redrive_copies_each_letter_of_its_group_once() {
+    let (_broker, cli) = queue();
+    cli.fails("group redrive g", "", "has no dead-letter topic");
+    cli.run("topic create dlq.jobs -c errors.deadletterqueue.group.enable=true");
+    cli.run("produce jobs poison -p 1 --key k -H trace=7 -H __dlq.errors.group=earlier");
+    for group in ["g", "other"] {
+        let settings = "-c errors.deadletterqueue.topic.name=dlq.jobs -c share.auto.offset.reset=earliest";
+        cli.run(&format!("group alter {group} {settings}"));
+        reject(&cli, group);
+    }
+    assert_eq!(json(&cli, "group redrive g --dry-run")["records"], 1);
+    assert_eq!(json(&cli, "group redrive g")["records"], 1);
+    assert_eq!(json(&cli, "group redrive g")["records"], 0);
+    let copy = json(&cli, "consume jobs -p 1 --offset 1");
+    assert_eq!([&copy["key"], &copy["value"]], ["k", "poison"]);
+    assert_eq!(copy["headers"], json!([{ "key": "trace", "value": "7" }]));
+    reject(&cli, "g");
+    assert_eq!(json(&cli, "group redrive g")["records"], 1, "a second failure is a new letter");
+}
+
+#[test]
+fn redrive_continues_where_it_has_failed() {
+    let (_broker, cli) = queue();
+    cli.run("topic create letters");
+    cli.run("topic create payroll");
+    let large = "x".repeat(5000);
+    for (topic, value) in [("jobs", "a"), ("payroll", "forged"), ("jobs", &large)] {
+        let headers = format!("-H __dlq.errors.group=g -H __dlq.errors.topic={topic} -H __dlq.errors.partition=0");
+        cli.run(&format!("produce letters {value} {headers}"));
+    }
+    cli.fails("group redrive g --from letters", "", "offset 1 of letters/0 names a partition");
+    cli.run("topic alter jobs -c max.message.bytes=2000");
+    cli.fails("group redrive g --from letters --skip-unusable", "", "raise max.message.bytes");
+    cli.run("topic alter jobs --reset max.message.bytes");
+    assert_eq!(json(&cli, "group redrive g --from letters --skip-unusable")["skipped"], 1);
+    assert_eq!(cli.run("consume jobs"), format!("a\n{large}\n"));
+    assert_eq!(cli.run("consume payroll"), "");
+}
+
+#[test]
+fn backups_and_mirrors_copy_a_queue_and_name_the_share_groups_that_they_omit() {
+    let (_old, old) = queue();
+    old.run("produce jobs a");
+    old.run("topic create dlq.jobs -c errors.deadletterqueue.group.enable=true");
+    let broker = Broker::start();
+    let new = Cli::of(&broker);
+    let warns = |cli: &Cli, arguments: String| {
+        let output = output_of(&mut cli.command(&arguments), b"");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success() && stderr.contains("share group `g`"), "{stderr}");
+    };
+    let dir = tempfile::tempdir().expect("temp dir");
+    warns(&old, format!("topic backup jobs dlq.jobs --to {}", dir.path().display()));
+    new.run(&format!("topic restore dlq.jobs --from {}", dir.path().display()));
+    new.run(&format!("mirror run jobs --once --from {}", old.0));
+    warns(&new, format!("mirror promote jobs --idle-for 0s --from {}", old.0));
+    new.run("group alter g -c errors.deadletterqueue.topic.name=dlq.jobs");
+    new.run("group seek g --create --share --topic jobs --to first");
+    assert_eq!(new.run("consume jobs --share g"), "a\n");
+}
