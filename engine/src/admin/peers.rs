@@ -26,7 +26,7 @@ const TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for a response about groups.
 const GROUPS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of members in a response.
-const MEMBERS_MAX: usize = 1000;
+pub(super) const MEMBERS_MAX: usize = 1000;
 /// Maximum number of assigned partitions in a response. The group's leader chooses them, so they may be made up.
 const ASSIGNED_MAX: usize = 100_000;
 /// Maximum length of a topic's name in an assignment.
@@ -91,8 +91,11 @@ pub(super) struct GroupSummary {
     /// The assignment protocol.
     pub protocol: String,
     pub members: usize,
-    /// The committed offsets.
+    /// The committed offsets, or the first ones that a share group has never delivered.
     pub offsets: Vec<(PartitionId, u64)>,
+    /// A share group's unfinished records below those offsets, by topic.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub unfinished: BTreeMap<String, u64>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -200,7 +203,7 @@ fn summary(broker: &Broker) -> NodeSummary {
 
 /// Returns the groups of each coordinator on this node.
 async fn groups(broker: &Broker) -> Vec<Option<Vec<GroupSummary>>> {
-    let mut all = Vec::new();
+    let mut all: Vec<Option<Vec<GroupSummary>>> = Vec::new();
     for coordinator in broker.groups.here() {
         let listed = coordinator.list().await.ok();
         let mut offsets: BTreeMap<_, _> =
@@ -211,9 +214,25 @@ async fn groups(broker: &Broker) -> Vec<Option<Vec<GroupSummary>>> {
             let offsets = offsets.remove(&name).into_iter().flatten().filter_map(committed).collect();
             let (state, members) = (group.state.to_owned(), group.members.len());
             let group_type = group.group_type.name().to_owned();
-            GroupSummary { name, state, group_type, protocol: group.protocol, members, offsets }
+            GroupSummary {
+                name,
+                state,
+                group_type,
+                protocol: group.protocol,
+                members,
+                offsets,
+                unfinished: BTreeMap::new(),
+            }
         };
         all.push(listed.map(|groups| groups.into_iter().map(summarize).collect()));
+    }
+    let share_groups = broker.groups.share_groups();
+    let share_groups: BTreeMap<_, _> = share_groups.iter().map(|it| (&it.group, &it.partitions)).collect();
+    for summary in all.iter_mut().flatten().flatten() {
+        for it in share_groups.get(&summary.name).copied().into_iter().flatten() {
+            summary.offsets.push((it.id, it.next_offset.0));
+            *summary.unfinished.entry(it.topic.clone()).or_default() += it.available + it.locked + it.dead;
+        }
     }
     all
 }
@@ -227,7 +246,7 @@ fn members(group: Description) -> Vec<Member> {
     group.members.into_iter().take(MEMBERS_MAX).map(member).collect()
 }
 
-fn clip(id: String) -> String {
+pub(super) fn clip(id: String) -> String {
     if id.len() > ID_BYTES_MAX { format!("{}…", &id[..id.floor_char_boundary(ID_BYTES_MAX)]) } else { id }
 }
 

@@ -16,6 +16,7 @@ use crate::access::Session;
 use crate::admin::peers::{GroupSummary, Member, Request, Response};
 use crate::admin::routes::{Failure, List};
 use crate::admin::{shows_group, shows_topic};
+use crate::coordinators::groups::GroupType;
 use crate::coordinators::internal_topic::GROUPS;
 
 /// Minimum time for which the groups are cached. Their number is independent of the number of partitions.
@@ -77,6 +78,9 @@ impl Api {
         };
         // A group's members are not cached, and their assignments can take tens of megabytes.
         let _permit = self.reads.acquire().await;
+        if group.summary.group_type == GroupType::Share.name() {
+            return self.share_group(session, name, group.row(session), &all.snapshot, page).await;
+        }
         let mut responses = self.nodes.ask(group.coordinator, Request::Members { group: name.to_owned() }).await;
         let mut members =
             if let Some((_, Response::Members(members))) = responses.pop_first() { members } else { vec![] };
@@ -149,7 +153,7 @@ impl Api {
             }
         }
         let with_lag = |(summary, coordinator): (GroupSummary, Option<NodeId>)| {
-            let mut lags = BTreeMap::new();
+            let mut lags = summary.unfinished.clone();
             self.visit(&summary.offsets, |info, offset| {
                 let lag = lag(&snapshot, info, offset);
                 if let Some(total) = lags.get_mut(&info.topic) {

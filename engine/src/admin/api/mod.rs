@@ -8,6 +8,7 @@ mod cluster;
 mod groups;
 mod history;
 mod records;
+mod share_groups;
 mod snapshot;
 mod topics;
 

@@ -18,7 +18,7 @@ import {
   tiles,
   topicLink,
 } from "./dom.js";
-import { count, ranges, visible } from "./format.js";
+import { count, duration, ranges, visible } from "./format.js";
 
 const label = (name) => visible(name) || "(empty name)";
 const isShare = (group) => group.group_type === "share";
@@ -112,7 +112,8 @@ function shareTables({ lock_list, locks, settings }) {
       ...PARTITION_COLUMNS,
       ["Offsets", "number", offsets],
       ["Delivery", "number", (lock) => count(lock.delivery_count)],
-      ["Member id", "wrap", (lock) => el("code.quiet", visible(lock.member_id))],
+      ["Held for", "number", (lock) => duration(lock.age_ms)],
+      ["Member id", "wrap", (lock) => el("code.quiet", visible(lock.member_id ?? "(has left)"))],
     ]),
     el("h2", "Settings"),
     table(Object.entries(settings), "Showing the settings needs DescribeConfigs on the group.", [

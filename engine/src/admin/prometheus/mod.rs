@@ -147,6 +147,7 @@ fn render(broker: &Broker, session: &Session, replication: &ReplicationMetrics) 
     topics(&mut out, &broker.log, session);
     groups::lags(&mut out, &status.broker.consumers);
     groups::counts(&mut out, broker);
+    groups::share_groups(&mut out, broker, session);
     transactions(&mut out, &broker.transactions, &broker.log);
     partitions(&mut out, &status.broker, replication);
     storage(&mut out, &status.broker, &broker.log);

@@ -10,6 +10,7 @@ use walrus_metadata::state::State;
 
 use super::forward::messages::BrokerRequest;
 use super::{Broker, BrokerResponse, Origin, RETRY_INTERVAL, RequestContext};
+use crate::coordinators::groups::share::ShareDescription;
 use crate::coordinators::groups::{Committed, GroupError, Positions};
 use crate::cursors::get::CursorError;
 use crate::cursors::{GroupKind, GroupStatus};
@@ -188,6 +189,7 @@ impl Broker {
     pub(super) fn lags(&self) -> Vec<GroupLag> {
         let known = self.groups.here().into_iter().flat_map(|coordinator| coordinator.known_positions());
         let mut rows: Vec<GroupLag> = known.flat_map(|positions| self.lags_of(&positions)).collect();
+        rows.extend(self.groups.share_groups().iter().flat_map(ShareDescription::lags));
         if rows.len() > SHOWN_MAX {
             rows.sort_by_key(|row| Reverse(row.lag));
             rows.truncate(SHOWN_MAX);

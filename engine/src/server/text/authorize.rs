@@ -19,9 +19,12 @@ pub(super) fn authorize(session: &Session, request: Request<'_>) -> Result<(), B
         Request::Get { topic, group } => {
             on_topic(Read, topic).and_then(|()| on_group(Read, group.unwrap_or(SHARED_GROUP)))
         }
-        Request::Seek { topic, group, .. } => on_topic(Read, topic).and_then(|()| on_group(Read, group)),
+        Request::Seek { topic, group, .. } | Request::Take { topic, group, .. } | Request::Ack { topic, group, .. } => {
+            on_topic(Read, topic).and_then(|()| on_group(Read, group))
+        }
         Request::DeleteGroup { topic, group } => on_topic(Read, topic).and_then(|()| on_group(Delete, group)),
         Request::State { topic } | Request::Groups { topic } => on_topic(Describe, topic),
+        Request::ShareGroup { group } => on_group(Describe, group),
         Request::Delete { topic } => on_topic(Delete, topic),
         Request::Metrics | Request::ClusterStatus => session.require(Describe, Cluster),
         Request::Leave { .. } | Request::ClusterUpgrade { .. } | Request::ClusterAcceptTransactionLoss => {

@@ -11,6 +11,7 @@ use super::metrics::count_requests;
 use super::pending_acks::{PendingAcks, Started};
 use super::put_batch::{Gathered, PutBatch};
 use crate::access::quotas::QuotaKind;
+use crate::broker::queues::TextWorker;
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::cursors::SHARED_GROUP;
 use crate::server::connection::{Channel, Close, End, Event};
@@ -35,12 +36,14 @@ pub(in crate::server) struct Connection {
     pub(super) channel: Channel<PendingAcks>,
     pub(super) writes: PutBatch,
     pub(super) gathered: Gathered,
+    /// One for each share group that the connection has joined.
+    pub(super) workers: Vec<TextWorker>,
 }
 
 impl Connection {
     pub(in crate::server) fn new(channel: Channel<PendingAcks>) -> Self {
         let writes = PutBatch::new(channel.broker.next_turn());
-        Connection { channel, writes, gathered: Gathered::default() }
+        Connection { channel, writes, gathered: Gathered::default(), workers: Vec::new() }
     }
 
     /// Switches a new connection to [line mode](super::lines).
@@ -138,7 +141,7 @@ impl Connection {
                     }
                     return Ok(any);
                 }
-                Next::Request(request @ Request::Fetch { .. }) => {
+                Next::Request(request @ (Request::Fetch { .. } | Request::Take { .. })) => {
                     let body = request.to_string();
                     input.consume(consumed);
                     self.execute_without_buffer(body.as_bytes(), input).await?;
@@ -237,7 +240,12 @@ impl Connection {
     /// Executes a request after all earlier ones have completed.
     async fn barrier(&mut self, request: Request<'_>) -> Result<(), Close> {
         self.channel.drain().await?;
-        Box::pin(self.execute(request)).await
+        match request {
+            Request::Take { group, .. } | Request::Ack { group, .. } => {
+                Box::pin(self.execute_as_member(request, group)).await
+            }
+            _ => Box::pin(self.execute(request)).await,
+        }
     }
 }
 

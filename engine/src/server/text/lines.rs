@@ -66,14 +66,20 @@ impl Connection {
                     list
                 });
                 drop(read);
-                self.send_line(&head, b"").await?;
-                for record in Records::parse(&list).map_err(|_| Close::Io)? {
-                    self.send_line("", record).await?;
-                }
+                self.send_list_as_lines(&head, &list).await?;
             }
             other => return Ok(Some(other)),
         }
         Ok(None)
+    }
+
+    /// Writes `head`, and then one line for each record of `list`.
+    pub(super) async fn send_list_as_lines(&mut self, head: &str, list: &[u8]) -> Result<(), Close> {
+        self.send_line(head, b"").await?;
+        for record in Records::parse(list).map_err(|_| Close::Io)? {
+            self.send_line("", record).await?;
+        }
+        Ok(())
     }
 
     /// Writes one line. Escaping can quadruple `data`, so the output is sent whenever it is full.

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! frames ──▶ connection ─┬─▶ put_batch (the `PUT`s of one read, grouped by topic) ──▶ appends ──▶ log
-//!    ▲                   └─▶ requests (all others, once earlier writes have completed) ──▶ broker
+//!    ▲                   ├─▶ queues (`TAKE` and `ACK`) ──▶ share sessions
+//!    │                   └─▶ requests (all others, once earlier writes have completed) ──▶ broker
 //!    └──── replies, in request order ◀── pending_acks ◀── high watermarks
 //! ```
 
@@ -14,6 +15,7 @@ mod lines;
 mod metrics;
 mod pending_acks;
 mod put_batch;
+mod queues;
 mod reauthentication;
 mod requests;
 

@@ -1,4 +1,4 @@
-//! Handles all requests except `PUT`, `APPEND` and `PING`: calls the broker and encodes the reply.
+//! Handles all requests except `PUT`, `APPEND`, `TAKE`, `ACK` and `PING`: calls the broker and encodes the reply.
 
 use std::sync::Arc;
 
@@ -138,8 +138,14 @@ async fn dispatch(
             rows.retain(|row| shows(Resource::Group(&row.group)));
             return Ok(BrokerResponse::json(&rows));
         }
+        Request::ShareGroup { group } => {
+            let report = Box::pin(broker.report_share_group(session, group)).await?;
+            return Ok(report.map_or(BrokerResponse::NoRecord, |report| BrokerResponse::json(&report)));
+        }
         // The connection handles these itself.
-        Request::Put { .. } | Request::Append { .. } | Request::Ping => return Ok(BrokerResponse::Done),
+        Request::Put { .. } | Request::Append { .. } | Request::Take { .. } | Request::Ack { .. } | Request::Ping => {
+            return Ok(BrokerResponse::Done);
+        }
     };
     if let BrokerRequest::Seek { topic, .. } | BrokerRequest::DeleteGroup { topic, .. } = broker_request {
         // The leader proposes these, but only this node knows the client.
@@ -149,7 +155,7 @@ async fn dispatch(
 }
 
 /// Returns the size limit of a `FETCH`, capped so that the reply fits in a frame. A single record always fits.
-fn fetch_bytes(broker: &Broker, max_bytes: Option<u64>) -> usize {
+pub(super) fn fetch_bytes(broker: &Broker, max_bytes: Option<u64>) -> usize {
     (max_bytes.unwrap_or(DEFAULT_FETCH_BYTES) as usize).min(broker.context.config.max_frame_bytes / 2)
 }
 

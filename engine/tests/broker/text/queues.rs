@@ -136,10 +136,11 @@ fn the_description_and_the_metrics_show_the_unfinished_records() {
     assert_eq!(ack(&mut client, AckType::Accept, &[3]), Ok(()));
     assert_eq!(ack(&mut client, AckType::Release, &[0]), Ok(()));
     let group = broker.client().json("SHARE-GROUP g");
+    let age_ms = &group["partitions"][0]["locks"][0]["age_ms"];
     let expected = json!({
         "topic": "t", "partition": 0, "start_offset": 0, "lag": 4,
         "unfinished": { "available": 1, "locked": 2, "dead": 0 },
-        "locks": [{ "first_offset": 1, "last_offset": 2, "member_id": group["members"][0]["id"], "delivery_count": 1 }],
+        "locks": [{ "first_offset": 1, "last_offset": 2, "member": 0, "delivery_count": 1, "age_ms": age_ms }],
     });
     assert_eq!(group["partitions"][0], expected);
     let scrape = scrape(&broker);

@@ -44,7 +44,7 @@ fn a_share_group_is_listed_described_moved_and_deleted() {
     client.take("jobs", "g", 2, Duration::ZERO).expect("TAKE succeeds");
     let words = |arguments| cli.run(arguments).split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(words("group list").ends_with("g share Stable 1 3 jobs"), "{}", words("group list"));
-    assert!(words("group describe g").contains("DELIVERY MEMBER jobs 1 0-1 1 1"), "{}", words("group describe g"));
+    assert!(words("group describe g").contains("HELD FOR jobs 1 0-1 1 1"), "{}", words("group describe g"));
     for change in ["seek g --to last", "delete g", "delete g --topic jobs"] {
         cli.fails(&format!("group {change}"), "", "has active members");
     }

@@ -56,9 +56,7 @@ impl ShareConsumer<'_> {
             }
         }
         if printed == 0 && !self.follow {
-            session.output.note(
-                "no record is available; a new share group starts at the end by default, and `group seek` moves it",
-            );
+            session.output.note("no record is available; `group describe` shows the group's offsets and locks");
         }
         Ok(())
     }

@@ -22,7 +22,7 @@ pub struct ShareGroup {
 pub struct Member {
     /// The member id.
     pub id: String,
-    /// The `client.id` of a Kafka client.
+    /// The `client.id` of a Kafka client, or `text`.
     pub client_id: String,
     /// The client's IP address, or empty if it is unknown.
     pub host: String,
@@ -39,11 +39,11 @@ pub struct SharePartition {
     pub partition: i32,
     /// All records below this offset are finished.
     pub start_offset: u64,
-    /// The records that are unfinished or were never delivered.
-    pub lag: u64,
+    /// The records that are unfinished or were never delivered. `None` if the leader has not answered.
+    pub lag: Option<u64>,
     /// The records that were delivered, but are not finished.
     pub unfinished: Unfinished,
-    /// Who holds the locked records, in the order of their offsets.
+    /// Who holds the locked records, for the first 200 ranges.
     pub locks: Vec<Lock>,
 }
 
@@ -65,8 +65,10 @@ pub struct Lock {
     pub first_offset: u64,
     /// The offset of the last record.
     pub last_offset: u64,
-    /// The holder, which may have left the group since.
-    pub member_id: String,
+    /// The holder's index in [`ShareGroup::members`], or `None` if it has left the group.
+    pub member: Option<usize>,
     /// How often the records have been delivered.
     pub delivery_count: u32,
+    /// Time since the lock was taken or renewed.
+    pub age_ms: u64,
 }

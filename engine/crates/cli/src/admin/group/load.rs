@@ -132,7 +132,7 @@ impl Group {
                 topic: it.topic,
                 partition: it.partition,
                 offset: Some(it.start_offset),
-                lag: Some(it.lag),
+                lag: it.lag,
                 member_id: None,
                 deliveries: Some(Deliveries { unfinished: it.unfinished, locks: it.locks }),
             })
@@ -150,11 +150,6 @@ impl Group {
             lag,
             settings: Some(group.settings),
         }
-    }
-
-    /// Returns the number by which the tables refer to a member.
-    pub(super) fn number_of(&self, member_id: &str) -> Option<usize> {
-        self.members.iter().position(|member| member.id == member_id).map(|index| index + 1)
     }
 
     pub(super) fn topics(&self) -> BTreeSet<&str> {

@@ -139,13 +139,14 @@ fn print(group: &Group, output: &Output) -> io::Result<()> {
     }
     let mut table = Table::new(&["TOPIC", ">PARTITION", ">OFFSET", ">END", ">LAG", ">MEMBER"]);
     for it in &group.partitions {
+        let member = group.members.iter().position(|member| Some(&member.id) == it.member_id.as_ref());
         table.row(&[
             it.topic.clone(),
             it.partition.to_string(),
             or_dash(it.offset),
             it.next_offset.to_string(),
             or_dash(it.lag.map(thousands)),
-            or_dash(it.member_id.as_ref().and_then(|id| group.number_of(id))),
+            or_dash(member.map(|index| index + 1)),
         ]);
     }
     writeln!(io::stdout())?;

@@ -1,6 +1,7 @@
 //! The requests that read and move a share group, and the tables that only such a group has.
 
 use std::io::{self, Write};
+use std::time::Duration;
 
 use kafka_protocol::messages::alter_share_group_offsets_request::{
     AlterShareGroupOffsetsRequestPartition, AlterShareGroupOffsetsRequestTopic,
@@ -18,6 +19,7 @@ use crate::kafka::{Cluster, KafkaError, To, check, text, topic_name};
 use crate::output::table::{Table, or_dash};
 use crate::output::{Output, thousands};
 use crate::session::Session;
+use crate::units::show_duration;
 
 /// The remedy for a share group that a backup or a mirror leaves out. A new group would skip the waiting records.
 pub(crate) const RECREATE: &str = "before its workers start, run `group alter` and `group seek --create --share`";
@@ -71,7 +73,7 @@ pub(super) fn print(group: &Group, output: &Output) -> io::Result<()> {
     }
     let mut partitions =
         Table::new(&["TOPIC", ">PARTITION", ">START", ">END", ">LAG", ">LOCKED", ">AVAILABLE", ">DEAD"]);
-    let mut locks = Table::new(&["TOPIC", ">PARTITION", "LOCKED OFFSETS", ">DELIVERY", ">MEMBER"]);
+    let mut locks = Table::new(&["TOPIC", ">PARTITION", "LOCKED OFFSETS", ">DELIVERY", ">MEMBER", ">HELD FOR"]);
     for it in &group.partitions {
         let Some(deliveries) = &it.deliveries else { continue };
         partitions.row(&[
@@ -92,7 +94,8 @@ pub(super) fn print(group: &Group, output: &Output) -> io::Result<()> {
                 it.partition.to_string(),
                 format!("{}{last}", lock.first_offset),
                 lock.delivery_count.to_string(),
-                group.number_of(&lock.member_id).map_or_else(|| lock.member_id.clone(), |number| number.to_string()),
+                or_dash(lock.member.map(|index| index + 1)),
+                show_duration(Duration::from_secs(lock.age_ms / 1000)),
             ]);
         }
     }
