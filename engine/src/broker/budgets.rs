@@ -27,7 +27,7 @@ pub struct ConnectionMemory {
     pub replies: Arc<Budget>,
     /// For other large responses, whose size is known only afterwards, until the client has read them.
     pub unread: Arc<Budget>,
-    /// For the partitions that Kafka connections keep between their fetches.
+    /// For the partitions that connections keep between their fetches.
     pub fetch_state: Arc<Budget>,
 }
 

@@ -13,6 +13,7 @@ pub mod dead_letters;
 mod letter;
 pub mod peers;
 mod read;
+mod report;
 mod session;
 mod text_worker;
 mod waiters;

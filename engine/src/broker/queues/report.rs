@@ -19,7 +19,11 @@ use crate::error::BrokerError;
 impl Broker {
     /// Describes a share group without the topics and settings that `session` may not see. Returns `None` if there is
     /// no such share group. The caller must check Describe on it.
-    pub async fn report_share_group(self: &Arc<Self>, session: &Session, name: &str) -> Result<Option<ShareGroup>, BrokerError> {
+    pub async fn report_share_group(
+        self: &Arc<Self>,
+        session: &Session,
+        name: &str,
+    ) -> Result<Option<ShareGroup>, BrokerError> {
         let group = match self.describe_share_group(name).await {
             Err(GroupError::UnknownGroup) => return Ok(None),
             described => described.map_err(|error| explain(&error))?,

@@ -11,6 +11,7 @@ use walrus_common::types::{Offset, PartitionId, partition_name, split_partition}
 use super::peers::{Request, Response, ask_coordinator};
 use super::{Exchange, ShareSession, Wanted, explain};
 use crate::broker::Broker;
+use crate::budget::Reservation;
 use crate::coordinators::groups::share::{Ack, ShareHeartbeat, ShareMember};
 use crate::coordinators::groups::{GroupError, JOIN_EPOCH, LEAVE_EPOCH, new_member_id};
 use crate::error::{BrokerError, ErrorKind};
@@ -50,6 +51,8 @@ pub struct TextWorker {
     /// The newest partition of each topic at its last heartbeat.
     announced: BTreeMap<String, PartitionId>,
     next_heartbeat: Instant,
+    /// Covers the session.
+    memory: Reservation,
 }
 
 impl TextWorker {
@@ -61,6 +64,7 @@ impl TextWorker {
         address: Option<IpAddr>,
     ) -> Result<Self, BrokerError> {
         broker.require_share_groups()?;
+        let memory = broker.memory.fetch_state.share(owner).force_reserve(0);
         let owner = broker.context.owners.to_store(owner);
         Ok(TextWorker {
             broker: Arc::clone(broker),
@@ -74,12 +78,18 @@ impl TextWorker {
             },
             announced: BTreeMap::new(),
             next_heartbeat: Instant::now(),
+            memory,
         })
     }
 
     /// Returns the session, to wait after a `take` without records or to give its records back.
     pub fn session(&self) -> &ShareSession {
         &self.session
+    }
+
+    /// Returns false if the worker has never been a member, and so cannot hold a lock.
+    pub fn has_joined(&self) -> bool {
+        !self.announced.is_empty()
     }
 
     /// Locks and reads records of a topic, or of one partition if `name` has an index. It does not wait for new ones.
@@ -90,6 +100,7 @@ impl TextWorker {
             }
             None => vec![self.broker.log.partition(name).await?],
         };
+        self.reserve(&partitions)?;
         let mut exchange = self.take_from(&partitions, max_records, max_bytes).await.map_err(|it| explain(&it))?;
         if !exchange.is_member {
             self.next_heartbeat = Instant::now();
@@ -104,15 +115,26 @@ impl TextWorker {
     /// Applies all acknowledgements for one partition, or none. They must be ascending, and must not overlap.
     pub async fn acknowledge(&mut self, name: &str, acks: Vec<Ack>) -> Result<(), BrokerError> {
         let partition = self.broker.log.partition(name).await?;
-        if self.announced.is_empty() {
-            let text =
-                "this connection has taken no record for the group; only the one that took it can acknowledge it";
-            return Err(BrokerError::new(ErrorKind::InvalidRecordState, text));
+        // A worker that has not joined holds nothing, but its client may be repeating an accept after a reconnect.
+        if !self.has_joined() && !self.broker.may_have_share_groups().await.map_err(|error| explain(&error))? {
+            return Err(BrokerError::new(ErrorKind::InvalidRecordState, "there is no such share group; TAKE first"));
         }
+        self.reserve(std::slice::from_ref(&partition))?;
         let wanted = vec![Wanted { partition, acks, acquires: false }];
         let exchange = self.session.exchange(wanted, 0, 0).await.map_err(|error| explain(&error))?;
         let error = exchange.outcomes.iter().find_map(|outcome| outcome.ack_error);
         error.map_or(Ok(()), |error| Err(BrokerError::new(ErrorKind::InvalidRecordState, error.to_string())))
+    }
+
+    /// Reserves the memory that the session needs once it has also used these partitions.
+    fn reserve(&mut self, partitions: &[Arc<Partition>]) -> Result<(), BrokerError> {
+        let bytes = self.session.bytes_with(partitions.iter().map(|partition| partition.id));
+        if bytes > self.memory.amount() {
+            let text = "there is no memory for the partitions of this worker; raise --request-memory-bytes";
+            let reserved = self.memory.budget().try_reserve(bytes);
+            self.memory = reserved.ok_or_else(|| BrokerError::new(ErrorKind::Overloaded, text))?;
+        }
+        Ok(())
     }
 
     async fn take_from(

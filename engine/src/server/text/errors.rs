@@ -12,7 +12,7 @@ pub(super) fn put_error(out: &mut Vec<u8>, rejection: &BrokerError) {
     reply::put_err(out, code(rejection.kind), &rejection.text);
 }
 
-/// Returns the `OK` or `ERR` reply to a client that is logging in. An `OK` may announce the length of the session.
+/// Returns an `OK` or `ERR` reply as a frame or a line. The `OK` of a login may announce the length of the session.
 pub(in crate::server) fn lone_reply(outcome: Result<Option<Duration>, &BrokerError>, uses_lines: bool) -> Vec<u8> {
     let mut out = Vec::new();
     match outcome {
@@ -33,16 +33,16 @@ pub(super) fn code(kind: ErrorKind) -> ErrorCode {
         ErrorKind::BadRequest
         | ErrorKind::MessageTooLarge
         | ErrorKind::InvalidRecord
-        | ErrorKind::InvalidRecordState
-        // Only Kafka clients cause the remaining ones.
         | ErrorKind::InvalidConfig
         | ErrorKind::PolicyViolation
+        // Only Kafka clients cause the remaining ones.
         | ErrorKind::InvalidTimestamp
         | ErrorKind::OutOfOrderSequence
         | ErrorKind::DuplicateSequence
         | ErrorKind::InvalidTransactionState
         | ErrorKind::InvalidProducerEpoch => ErrorCode::BadRequest,
         ErrorKind::FrameTooLarge => ErrorCode::FrameTooLarge,
+        ErrorKind::InvalidRecordState => ErrorCode::InvalidRecordState,
         ErrorKind::UnknownTopic => ErrorCode::UnknownTopic,
         ErrorKind::TopicExists => ErrorCode::TopicExists,
         ErrorKind::OffsetOutOfRange { .. } => ErrorCode::OffsetOutOfRange,

@@ -128,6 +128,13 @@ fn a_connection_works_in_at_most_16_groups() {
 }
 
 #[test]
+fn a_failed_take_does_not_count_towards_the_limit_on_groups() {
+    let broker = queue(&[]);
+    let mut client = broker.client();
+    (0..17).for_each(|index| assert!(client.call(format!("TAKE missing g{index} 1")).starts_with("ERR UnknownTopic")));
+}
+
+#[test]
 fn the_description_and_the_metrics_show_the_unfinished_records() {
     let broker = queue(&["a", "b", "c", "d", "e"]);
     eventually("the first member has left", || broker.client().json("SHARE-GROUP g")["members"] == json!([]));
