@@ -61,7 +61,7 @@ fn run(args: &Args, session: &mut Session) -> Result<(), Failure> {
         args.credentials.load(&mut session.config)?;
     }
     match &args.command {
-        // Each such `take` would use up a delivery of records that nobody can acknowledge.
+        // Each such `take` would use up a delivery of records that no later command can acknowledge.
         Some(Command::Verb(VerbCommand::Take { .. } | VerbCommand::Ack { .. })) => Err(Failure::Usage(
             "locks end with their connection, so `take` and `ack` work only in the shell; or use `consume --share`"
                 .into(),

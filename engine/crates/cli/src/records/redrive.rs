@@ -51,7 +51,7 @@ impl RedriveArgs {
                 "Copy the dead letters of `{name}` back to their topics, where all groups will read them again?"
             ))?;
         }
-        // The ends are fixed here. Otherwise a record that keeps failing would be copied for ever.
+        // The ends are fixed here. Otherwise a record that keeps failing would be copied forever.
         let mut ranges = stored_ranges(&mut cluster, &from, &all_partitions(&topic))?;
         let positions = share::describe(session, &self.position_group())?.into_iter().flat_map(|it| it.partitions);
         for position in positions.filter(|position| position.topic == from) {
@@ -197,7 +197,7 @@ fn source_of<'g>(
     if letter.key.is_none() && letter.value.is_none() && original_headers(letter).next().is_none() {
         return Err("holds no copy of its record");
     }
-    // Whoever may write to the dead-letter topic can forge the headers, and must not reach arbitrary topics that way.
+    // Any producer of the dead-letter topic can forge the headers, and must not reach arbitrary topics that way.
     let source = header(letter, "topic").zip(header(letter, "partition").and_then(|text| text.parse().ok()));
     let found = group.partitions.binary_search_by_key(&source, |it| Some((it.topic.as_str(), it.partition)));
     let found = &group.partitions[found.map_err(|_| "names a partition that the group does not read")?];
