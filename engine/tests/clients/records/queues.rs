@@ -86,6 +86,7 @@ fn consume_takes_only_what_it_prints_and_the_shell_keeps_its_locks() {
     assert_eq!(json(&cli, "group describe g")["lag"], 0);
     cli.run("consume jobs --group readers");
     cli.fails("consume jobs --share readers", "", "BadRequest");
+    cli.fails("consume jobs --group g", "", "is a share group");
 }
 
 #[test]
@@ -142,10 +143,12 @@ fn backups_and_mirrors_copy_a_queue_and_name_the_share_groups_that_they_omit() {
     };
     let dir = tempfile::tempdir().expect("temp dir");
     warns(&old, format!("topic backup jobs dlq.jobs --to {}", dir.path().display()));
-    new.run(&format!("topic restore dlq.jobs --from {}", dir.path().display()));
-    new.run(&format!("mirror run jobs --once --from {}", old.0));
-    warns(&new, format!("mirror promote jobs --idle-for 0s --from {}", old.0));
-    new.run("group alter g -c errors.deadletterqueue.topic.name=dlq.jobs");
+    new.run(&format!("topic restore dlq.jobs --as restored --from {}", dir.path().display()));
+    new.run(&format!("mirror run jobs dlq.jobs --once --from {}", old.0));
+    warns(&new, format!("mirror promote jobs dlq.jobs --idle-for 0s --from {}", old.0));
+    for topic in ["restored", "dlq.jobs"] {
+        new.run(&format!("group alter g -c errors.deadletterqueue.topic.name={topic}"));
+    }
     new.run("group seek g --create --share --topic jobs --to first");
     assert_eq!(new.run("consume jobs --share g"), "a\n");
 }

@@ -100,6 +100,9 @@ pub(super) fn commit(cluster: &mut Cluster, group: &str, topic: &str, offsets: &
     });
     result.map_err(|error| match error.code() {
         Some(ResponseError::UnknownMemberId) => has_members(group),
+        Some(ResponseError::GroupIdNotFound) => Failure::Refused(format!(
+            "`{group}` is a share group, which commits no offsets; read it with `consume --share`, or delete it"
+        )),
         _ => error.into(),
     })
 }

@@ -305,6 +305,7 @@ fn error_codes_have_the_names_that_clients_rely_on() {
         "Internal",
         "Unauthenticated",
         "Forbidden",
+        "InvalidRecordState",
     ];
     assert_eq!(names, stable);
     assert!(ErrorCode::ALL.iter().all(|code| code.name().parse() == Ok(*code)));

@@ -29,7 +29,8 @@ const ALWAYS: [&str; 11] = [
     "retention.ms",
 ];
 /// These keep Walrus's defaults unless an operator has set them in the source.
-const IF_SET: [&str; 6] = [
+const IF_SET: [&str; 7] = [
+    "errors.deadletterqueue.group.enable",
     "flush.messages",
     "flush.ms",
     "max.decompressed.message.bytes",
