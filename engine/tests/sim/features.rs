@@ -25,10 +25,12 @@ pub enum Feature {
     Settings,
     /// All topics are offloaded to a bucket with faults of its own, and keep little on the disks.
     Tiering,
+    /// A share group with a dead-letter topic consumes all topics. Only runs with keyed records have it.
+    ShareGroup,
 }
 
-/// Each feature, and the percentage of seeds that have it.
-const SHARES: [(Feature, u64); 9] = [
+/// Each feature, and the percentage of seeds that draw it.
+const SHARES: [(Feature, u64); 10] = [
     (Feature::Transactions, 35),
     (Feature::Compaction, 35),
     (Feature::Retention, 20),
@@ -38,6 +40,7 @@ const SHARES: [(Feature, u64); 9] = [
     (Feature::Decommission, 25),
     (Feature::Settings, 50),
     (Feature::Tiering, 20),
+    (Feature::ShareGroup, 35),
 ];
 
 /// A set of features.
@@ -45,11 +48,19 @@ const SHARES: [(Feature, u64); 9] = [
 pub struct Features(u16);
 
 impl Features {
-    /// Tiering has a generator of its own, so that a seed has the same plan and faults with and without it.
+    /// Tiering and share groups have a separate generator, so that a seed has the same plan with and without them.
     pub fn draw(seed: u64, rng: &mut Rng) -> Self {
-        let mut roll = |feature| if feature == Feature::Tiering { Rng::new(!seed).below(100) } else { rng.below(100) };
-        let drawn = SHARES.into_iter().filter(|(feature, percent)| roll(*feature) < *percent);
-        Features::of(drawn.map(|(feature, _)| feature))
+        let mut separate = Rng::new(!seed);
+        let mut features = Features(0);
+        for (feature, percent) in SHARES {
+            let is_drawn = match feature {
+                Feature::Tiering => separate.below(100) < percent,
+                Feature::ShareGroup => separate.below(100) < percent && features.is_keyed(),
+                _ => rng.below(100) < percent,
+            };
+            features.0 |= Features::of(is_drawn.then_some(feature)).0;
+        }
+        features
     }
 
     pub fn of(features: impl IntoIterator<Item = Feature>) -> Self {

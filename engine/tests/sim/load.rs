@@ -12,6 +12,7 @@ use walrus_common::sim::{random, trace};
 use walrus_common::types::{Durability, NodeId, PartitionId, split_partition};
 use walrus_testkit::checker::Log;
 use walrus_testkit::history::{History, Nanos};
+use walrus_testkit::queue::WORKERS;
 
 use crate::client::Client;
 use crate::configure;
@@ -21,7 +22,7 @@ use crate::groups::Group;
 use crate::mirror::{self, Mirror};
 use crate::plan::Plan;
 use crate::produce::{append, produce_idempotently, put};
-use crate::transactions::{self, Clients};
+use crate::transactions::{self, Clients, Queue};
 
 const PRODUCERS: u32 = 3;
 /// The id of the idempotent producer.
@@ -131,7 +132,7 @@ pub async fn pause(from_ms: u64, to_ms: u64) {
 }
 
 /// Creates the topics, runs the clients until they are stopped, and then reads all topics.
-pub async fn run(shared: Rc<Shared>, keyed: Option<Rc<Clients>>, groups: Vec<Rc<Group>>) {
+pub async fn run(shared: Rc<Shared>, keyed: Option<Rc<Clients>>, queue: Option<Rc<Queue>>, groups: Vec<Rc<Group>>) {
     for topic in &shared.topics {
         while !register(shared.any_node(), topic).await.unwrap_or(false) {
             pause(20, 50).await;
@@ -143,6 +144,13 @@ pub async fn run(shared: Rc<Shared>, keyed: Option<Rc<Clients>>, groups: Vec<Rc<
     }
     configure::set_up(&shared).await;
     let mirror = if shared.has_mirror { Some(Mirror::start(&shared).await) } else { None };
+    if let Some(queue) = &queue {
+        queue.set_up().await;
+        for _ in 0..WORKERS {
+            let queue = Rc::clone(queue);
+            tokio::task::spawn_local(async move { queue.work().await });
+        }
+    }
     match &keyed {
         Some(clients) => start_keyed_clients(&shared, clients),
         None => start_record_clients(&shared),
@@ -155,8 +163,12 @@ pub async fn run(shared: Rc<Shared>, keyed: Option<Rc<Clients>>, groups: Vec<Rc<
         let _ = request_leave(&shared).await;
         pause(20, 30).await;
     }
+    if let Some(queue) = &queue {
+        queue.drain().await;
+    }
     if let Some(clients) = &keyed {
-        clients.read_all().await;
+        let nodes: Vec<u64> = (1..=shared.nodes.get()).collect();
+        clients.read_all(&nodes).await;
     }
     for topic in &shared.topics {
         for node in (1..=shared.nodes.get()).filter(|_| keyed.is_none()) {

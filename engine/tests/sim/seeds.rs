@@ -140,7 +140,7 @@ pub fn test() -> bool {
         with_text_clients.expect("every combination occurs"),
         first_with(&[Feature::Transactions, Feature::Retention, Feature::ClassicGroup]),
         first_with(&[Feature::Compaction, Feature::Repair, Feature::ConsumerGroup]),
-        first_with(&[Feature::Tiering, Feature::Transactions]),
+        first_with(&[Feature::Tiering, Feature::Transactions, Feature::ShareGroup]),
     ];
     let deterministic = seeds.into_iter().all(is_deterministic);
     let succeeded = run_all(0, TEST_SEEDS, None);

@@ -15,6 +15,7 @@ use crate::load::{Shared, Topic, pause};
 const REPLY_TIMEOUT: Duration = Duration::from_millis(1200);
 
 pub type Clients = transactions::Clients<Simulated>;
+pub type Queue = walrus_testkit::queue::Queue<Simulated>;
 
 /// Creates the clients of the run's topics.
 pub fn clients(shared: &Rc<Shared>) -> Clients {

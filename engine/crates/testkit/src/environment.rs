@@ -4,7 +4,10 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kafka_protocol::messages::ResponseHeader;
+use kafka_protocol::protocol::{Decodable, HeaderVersion, Request};
 
+use crate::frames::frame;
 use crate::history::Nanos;
 
 /// The network, the clock and the randomness of the clients.
@@ -41,6 +44,13 @@ pub trait Environment: Clone {
     /// Sleeps for a random time.
     async fn pause(&self, from_ms: u64, to_ms: u64) {
         self.sleep(Duration::from_millis(from_ms + self.below(to_ms - from_ms))).await;
+    }
+
+    /// Sends a Kafka request. Returns `None` if there is no response, and the connection is then unusable.
+    async fn request<R: Request>(&self, stream: &mut Self::Stream, request: &R, version: i16) -> Option<R::Response> {
+        let mut body = self.call(stream, &frame(request, version, 1), u32::from_be_bytes).await.ok()?;
+        ResponseHeader::decode(&mut body, R::Response::header_version(version)).expect("a response header");
+        Some(R::Response::decode(&mut body, version).expect("a response of this version"))
     }
 
     /// Returns a random node and a connection to it, or `None` if it cannot be reached.

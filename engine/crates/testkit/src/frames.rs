@@ -5,12 +5,14 @@ use std::io::{self, Read, Write};
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::indexmap::IndexMap;
 use kafka_protocol::messages::incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
+use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_protocol::messages::{
-    IncrementalAlterConfigsRequest, ProduceRequest, RequestHeader, ResponseHeader, TopicName,
+    IncrementalAlterConfigsRequest, ListOffsetsRequest, ProduceRequest, RequestHeader, ResponseHeader, TopicName,
 };
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request, StrBytes};
 use kafka_protocol::records::{Compression, Record, RecordBatchEncoder, RecordEncodeOptions, TimestampType};
+use walrus_common::types::split_partition;
 
 pub fn name(name: &str) -> TopicName {
     TopicName(StrBytes::from_string(name.to_owned()))
@@ -44,6 +46,14 @@ pub fn produce_to(topic: &str, partition: i32, batch: Bytes, acks: i16) -> Produ
     let partition = PartitionProduceData::default().with_index(partition).with_records(Some(batch));
     let topic = TopicProduceData::default().with_name(name(topic)).with_partition_data(vec![partition]);
     ProduceRequest::default().with_acks(acks).with_timeout_ms(10_000).with_topic_data(vec![topic])
+}
+
+/// Returns the request for the offset at `timestamp`. The partition has its name in the text protocol.
+pub(crate) fn list_offsets_request(partition: &str, timestamp: i64) -> ListOffsetsRequest {
+    let (topic, index) = split_partition(partition);
+    let wanted = ListOffsetsPartition::default().with_partition_index(index as i32).with_timestamp(timestamp);
+    let topic = ListOffsetsTopic::default().with_name(name(topic)).with_partitions(vec![wanted]);
+    ListOffsetsRequest::default().with_replica_id((-1).into()).with_topics(vec![topic])
 }
 
 /// Returns the request that sets one topic setting, or removes it if `value` is `None`.

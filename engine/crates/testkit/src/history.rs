@@ -1,6 +1,7 @@
 //! The history of client requests and responses, which is the checker's input.
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::ops::Range;
 use std::sync::LazyLock;
 use std::time::Instant;
@@ -15,6 +16,11 @@ pub type Nanos = u64;
 pub fn now() -> Nanos {
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
     START.elapsed().as_nanos() as Nanos
+}
+
+/// Returns one line for each entry of a history, with its index.
+pub(crate) fn numbered(entries: &[impl Debug]) -> impl Iterator<Item = String> {
+    entries.iter().enumerate().map(|(index, entry)| format!("{index}: {entry:?}"))
 }
 
 /// Uniquely identifies a record. A producer never reuses an id.

@@ -13,6 +13,7 @@ pub mod idempotent;
 pub mod keyed;
 pub mod oauth;
 pub mod process;
+pub mod queue;
 pub mod route;
 pub mod runbook;
 pub mod secure;

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
-use kafka_protocol::messages::{FindCoordinatorRequest, MetadataRequest, ResponseHeader};
-use kafka_protocol::protocol::{Decodable, HeaderVersion, Request, StrBytes};
+use kafka_protocol::messages::{FindCoordinatorRequest, MetadataRequest};
+use kafka_protocol::protocol::{Request, StrBytes};
 use walrus_common::types::split_partition;
 
 use crate::environment::Environment;
 use crate::frames::{frame, name};
 
 /// The errors that faults may cause and that Kafka's producers retry.
-const RETRIABLE_ERRORS: [i16; 12] = [3, 5, 6, 7, 14, 15, 16, 19, 20, 51, 55, 56];
+pub(crate) const RETRIABLE_ERRORS: [i16; 12] = [3, 5, 6, 7, 14, 15, 16, 19, 20, 51, 55, 56];
 /// One in this many of a producer's requests is delayed. The producer repeats it on a new connection.
 const DELAYED_ONE_IN: u64 = 10;
 pub(crate) const DELAY_MAX_MS: u64 = 400;
@@ -173,10 +173,8 @@ impl<E: Environment> Route<E> {
     /// Sends a request to the node in use. Gives up the connection unless a response arrives.
     async fn exchange<R: Request>(&mut self, request: &R, version: i16) -> Option<R::Response> {
         let (node, mut stream) = self.connection.take()?;
-        let mut body =
-            self.environment.call(&mut stream, &frame(request, version, 1), u32::from_be_bytes).await.ok()?;
+        let response = self.environment.request(&mut stream, request, version).await?;
         self.connection = Some((node, stream));
-        ResponseHeader::decode(&mut body, R::Response::header_version(version)).expect("a response header");
-        Some(R::Response::decode(&mut body, version).expect("a response of this version"))
+        Some(response)
     }
 }

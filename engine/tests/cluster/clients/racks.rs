@@ -207,7 +207,7 @@ fn followers_serve_only_committed_transactions_through_compaction_and_a_kill() {
     let mut cluster = three_racks(&["--max-segment-entries", "40", "--monitor-check-ms", "200"]);
     cluster.register("t", &[]);
     cluster.register("c", &[]);
-    let load = TransactionalLoad::start(&cluster, &["t", "c"], "c");
+    let load = TransactionalLoad::start(&cluster, &["t", "c"], &["c"]);
     load.wait_committed(20);
     let leader = cluster.leader(1, "t");
     cluster.node_mut(leader).kill();
@@ -215,6 +215,6 @@ fn followers_serve_only_committed_transactions_through_compaction_and_a_kill() {
     cluster.start_node(leader);
     load.wait_compacted();
     cluster.wait_healthy();
-    assert_eq!(load.finish(&cluster), []);
+    load.verify(&cluster);
     assert!(cluster.ids().into_iter().any(|id| fetched_bytes(&cluster, id, "client", "same") > 0));
 }

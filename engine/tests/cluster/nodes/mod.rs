@@ -12,5 +12,6 @@ mod paused_leader;
 mod rolling_restart;
 mod rolling_upgrade;
 mod seeds;
+mod share_groups;
 mod transactions;
 mod wrong_clock;

@@ -15,7 +15,7 @@ fn transactions_stay_atomic_while_nodes_are_killed() {
     cluster.register("rotating", &["segment_entries=50"]);
     cluster.register("pair", &["partitions=2", "segment_entries=200", "durability=synced"]);
     cluster.register("compacted", &["segment_entries=30"]);
-    let load = TransactionalLoad::start(&cluster, &PARTITIONS, "compacted");
+    let load = TransactionalLoad::start(&cluster, &PARTITIONS, &["compacted"]);
     load.wait_committed(PROGRESS);
     for victim in cluster.ids() {
         cluster.node_mut(victim).kill();
@@ -28,7 +28,7 @@ fn transactions_stay_atomic_while_nodes_are_killed() {
     cluster.wait_healthy();
     load.wait_committed(PROGRESS);
     load.wait_compacted();
-    assert_eq!(load.finish(&cluster), []);
+    load.verify(&cluster);
     for partition in PARTITIONS {
         assert_eq!(cluster.reported_loss(partition), None);
     }

@@ -20,7 +20,7 @@ const BUSY: &str = "busy";
 const IDLE: &str = "idle";
 /// Never written.
 const EMPTY: &str = "empty";
-/// Written in transactions throughout the run. The second is compacted.
+/// Written in transactions throughout the run, and consumed by a share group. The second is compacted.
 const TRANSACTIONAL: [&str; 2] = ["transfers", "balances"];
 /// With an fsync interval below [`SHORT_FSYNC_INTERVAL_MS`], data of this age has certainly been fsynced.
 pub const SURELY_FLUSHED: Duration = Duration::from_secs(3);
@@ -71,8 +71,10 @@ pub fn run(plan: &Plan) -> Option<Report> {
     let idle = write_a_little(&cluster);
     let idle_since = Instant::now();
     let busy = Load::start(&cluster, BUSY);
-    let transactional = TransactionalLoad::start(&cluster, &TRANSACTIONAL, TRANSACTIONAL[1]);
+    let transactional =
+        TransactionalLoad::start(&cluster, &TRANSACTIONAL, &TRANSACTIONAL[1..]).with_share_group("workers");
     transactional.wait_committed(1);
+    transactional.wait_accepted(1);
     let others = (!more_topics.is_empty()).then(|| Load::put_to_each(cluster.addresses(), more_topics));
     let flushed_often = plan.durability == Durability::PageCache && plan.flush_interval_ms < SHORT_FSYNC_INTERVAL_MS;
     if flushed_often {
@@ -95,7 +97,7 @@ pub fn run(plan: &Plan) -> Option<Report> {
             report.false_reports.extend(cluster.reported_loss(&topic));
         }
     }
-    report.violations.extend(transactional.finish(&cluster).iter().map(ToString::to_string));
+    report.violations.extend(transactional.finish(&cluster));
     if plan.durability == Durability::Synced {
         report.false_reports.extend(TRANSACTIONAL.iter().filter_map(|topic| cluster.reported_loss(topic)));
     }

@@ -5,6 +5,7 @@
 //! in memory. One further topic lives for the whole run. The nodes' memory and file descriptors are checked for leaks.
 
 mod incident;
+mod jobs;
 mod plan;
 mod resource_usage;
 mod run;

@@ -12,6 +12,7 @@ use walrus_testkit::history::{History, now};
 use walrus_testkit::{eventually, poll_until_timeout};
 
 use super::incident;
+use super::jobs::Jobs;
 use super::plan::Plan;
 use super::resource_usage::ResourceUsage;
 use super::topics::{FaultWindow, Topics, longest_pause};
@@ -100,6 +101,7 @@ fn soak(options: &Options, network: &Network, started: Instant, report: &mut Rep
     let mut repairing = false;
     for number in 1.. {
         let topics = Topics::start(&cluster, number, &mut rng, options.durability);
+        let jobs = Jobs::start(&cluster, number);
         let (since, mut bad, mut may_lose) = (Instant::now(), Vec::new(), false);
         while since.elapsed() < TOPIC_LIFETIME {
             let (delay, incident) = plan.draw();
@@ -121,6 +123,7 @@ fn soak(options: &Options, network: &Network, started: Instant, report: &mut Rep
         }
         cluster.wait_fully_replicated(cluster.running()[0]);
         report.verify_all(&cluster, topics, &bad, may_lose);
+        jobs.finish(&cluster).into_iter().take(SHOWN).for_each(|violation| report.add_violation(violation));
         report.check_resources(&cluster);
         if started.elapsed() >= options.duration {
             break;

@@ -1,14 +1,14 @@
-//! Runs the transactional clients over TCP, each on its own thread.
+//! Runs the transactional clients, and optionally a share group, over TCP, each on its own thread.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
-use walrus_testkit::checker::transactions::{Violation, check};
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::frames::{alter_request, call};
+use walrus_testkit::queue::{Queue, WORKERS};
 use walrus_testkit::transactions::{COMPACTION_SETTINGS, Clients, Decision, Partition};
-use walrus_testkit::{WAIT_TIMEOUT, eventually};
+use walrus_testkit::{WAIT_TIMEOUT, checker, eventually};
 
 use super::environment::{Blocking, block_on};
 use super::kafka_client::connect;
@@ -19,14 +19,16 @@ pub struct TransactionalLoad {
     clients: Arc<Clients<Blocking>>,
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
+    queue: Option<Arc<Queue<Blocking>>>,
+    workers: Vec<JoinHandle<()>>,
 }
 
 impl TransactionalLoad {
-    /// Starts the clients of these empty partitions. It first turns on compaction for the topic `compacted`, which must
-    /// be one of them. Passes start only every `--monitor-check-ms`.
-    pub fn start(cluster: &Cluster, partitions: &[&str], compacted: &str) -> Self {
-        for (setting, value) in COMPACTION_SETTINGS {
-            let request = alter_request(compacted, setting, Some(value));
+    /// Starts the clients of these empty partitions. It first turns on compaction for the topics `compacted`, which
+    /// must be among them. Passes start only every `--monitor-check-ms`.
+    pub fn start(cluster: &Cluster, partitions: &[&str], compacted: &[&str]) -> Self {
+        let requests = |topic: &&str| COMPACTION_SETTINGS.map(|(key, value)| alter_request(topic, key, Some(value)));
+        for request in compacted.iter().flat_map(requests) {
             eventually("the setting is changed", || {
                 let response = call(&mut connect(&cluster.addresses()[0].1).ok()?, &request, 0).ok()?;
                 (response.responses[0].error_code == 0).then_some(())
@@ -34,7 +36,7 @@ impl TransactionalLoad {
         }
         let partition = |name: &&str| Partition {
             name: (*name).to_owned(),
-            is_compacted: *name == compacted,
+            is_compacted: compacted.contains(name),
             ..Partition::default()
         };
         let partitions = partitions.iter().map(partition);
@@ -45,7 +47,27 @@ impl TransactionalLoad {
             let clients = Arc::clone(&clients);
             std::thread::spawn(move || block_on(clients.run(role)))
         };
-        TransactionalLoad { threads: clients.roles().into_iter().map(spawn).collect(), clients, stop }
+        let threads = clients.roles().into_iter().map(spawn).collect();
+        TransactionalLoad { clients, stop, threads, queue: None, workers: Vec::new() }
+    }
+
+    /// Adds a share group that consumes all partitions from their start.
+    pub fn with_share_group(mut self, group: &str) -> Self {
+        let queue = Arc::new(Queue::fed_by(&self.clients, group));
+        block_on(queue.set_up());
+        for _ in 0..WORKERS {
+            let queue = Arc::clone(&queue);
+            self.workers.push(std::thread::spawn(move || block_on(queue.work())));
+        }
+        self.queue = Some(queue);
+        self
+    }
+
+    /// Waits until the share group has accepted `count` further records.
+    pub fn wait_accepted(&self, count: usize) {
+        let queue = self.queue.as_ref().expect("the load has a share group");
+        let wanted = queue.history().accepted() + count;
+        eventually("records are accepted", || queue.history().accepted() >= wanted);
     }
 
     /// Waits until `count` further transactions are committed.
@@ -60,25 +82,43 @@ impl TransactionalLoad {
         eventually("records are compacted away", || (self.clients.history().compacted_away() > 0).then_some(()));
     }
 
-    /// Stops the clients and checks their history. All nodes must be running.
-    pub fn finish(mut self, cluster: &Cluster) -> Vec<Violation> {
+    /// Like [`TransactionalLoad::finish`], but panics on any violation.
+    pub fn verify(self, cluster: &Cluster) {
+        let violations = self.finish(cluster);
+        assert!(violations.is_empty(), "{violations:#?}");
+    }
+
+    /// Stops the clients, and returns the violations in their history. All members must be running.
+    pub fn finish(mut self, cluster: &Cluster) -> Vec<String> {
         self.stop.store(true, Ordering::Relaxed);
         self.threads.drain(..).for_each(|thread| thread.join().expect("a client has failed"));
-        let (clients, (done, is_done)) = (Arc::clone(&self.clients), std::sync::mpsc::channel());
+        if let Some(queue) = &self.queue {
+            block_on(queue.drain());
+        }
+        self.workers.drain(..).for_each(|thread| thread.join().expect("a worker has failed"));
+        let clients = Arc::clone(&self.clients);
+        let nodes = cluster.ids();
+        let (done, is_done) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
-            block_on(clients.read_all());
+            block_on(clients.read_all(&nodes));
             done.send(())
         });
         is_done.recv_timeout(2 * WAIT_TIMEOUT).expect("every partition and every offset can be read");
         let mut history = self.clients.history();
         history.partitions.iter_mut().for_each(|partition| partition.lost = cluster.final_state(&partition.name).lost);
         println!("{}", history.summary());
-        check(&history)
+        let mut violations: Vec<_> = checker::transactions::check(&history).iter().map(ToString::to_string).collect();
+        if let Some(queue) = &self.queue {
+            println!("{}", queue.history().summary());
+            violations.extend(checker::queue::check(&queue.history(), &history).iter().map(ToString::to_string));
+        }
+        violations
     }
 }
 
 impl Drop for TransactionalLoad {
     fn drop(&mut self) {
+        self.queue.iter().for_each(|queue| queue.close());
         self.stop.store(true, Ordering::Relaxed);
     }
 }

@@ -1,6 +1,7 @@
 //! Runs one seed, from bootstrapping the cluster to the final check.
 
 mod tiering;
+mod verdict;
 mod voters;
 
 use std::collections::BTreeMap;
@@ -12,13 +13,11 @@ use tracing_subscriber::EnvFilter;
 use turmoil::Sim;
 use walrus_common::sim::disk_latency::Pace;
 use walrus_common::sim::{fence_check, random, steps, trace};
-use walrus_common::types::{Durability, NodeId, PartitionId};
+use walrus_common::types::{NodeId, PartitionId};
 use walrus_common::{injected_bugs, sim};
 use walrus_engine::node::probe::Probe;
 use walrus_metadata::sim::replicas;
 use walrus_metadata::sim::replicas::ReplicaSetChange;
-use walrus_testkit::checker::{self, Violation};
-use walrus_testkit::idempotent::OUT_OF_ORDER_ERROR;
 use walrus_testkit::transactions::Decision;
 
 use self::tiering::Tiering;
@@ -27,9 +26,9 @@ use crate::cluster::{CLIENTS, FOUNDERS, Host, Loss, network};
 use crate::faults::{Faults, Rng};
 use crate::features::Feature;
 use crate::groups::{Group, Protocol};
-use crate::load::{self, IDEMPOTENT_PRODUCER, Shared, Topic};
+use crate::load::{self, Shared, Topic};
 use crate::plan::Plan;
-use crate::transactions::{self, Clients};
+use crate::transactions::{self, Clients, Queue};
 
 const TICK: Duration = Duration::from_millis(2);
 /// Timeout for the cluster to form.
@@ -123,6 +122,7 @@ struct Run {
     shared: Rc<Shared>,
     /// The clients of a run with keyed records.
     keyed: Option<Rc<Clients>>,
+    queue: Option<Rc<Queue>>,
     groups: Vec<Rc<Group>>,
     faults: Faults,
     tiering: Option<Tiering>,
@@ -146,17 +146,19 @@ impl Run {
         }
         let shared = Rc::new(Shared::new(&plan, plan.first_nodes));
         let keyed = plan.features.is_keyed().then(|| Rc::new(transactions::clients(&shared)));
+        let producers = keyed.as_ref().filter(|_| plan.features.has(Feature::ShareGroup));
+        let queue = producers.map(|clients| Rc::new(Queue::fed_by(clients, "workers")));
         let groups = [(Feature::ClassicGroup, Protocol::Classic), (Feature::ConsumerGroup, Protocol::Consumer)];
         let groups = groups.into_iter().filter(|(feature, _)| plan.features.has(*feature));
         let groups = groups.map(|(_, protocol)| Rc::new(Group::new(protocol, &shared))).collect();
         let faults = Faults::new(rng, hosts.clone(), plan.limits, plan.fragile);
         let (seen, stalled_since) = (vec![(false, Vec::new()); hosts.len()], vec![None; hosts.len()]);
-        Run { sim, plan, hosts, shared, keyed, groups, faults, tiering, seen, stalled_since }
+        Run { sim, plan, hosts, shared, keyed, queue, groups, faults, tiering, seen, stalled_since }
     }
 
     fn go(mut self, shows_history: bool) -> Result<String, Vec<String>> {
         self.run_until(BOOT_TIMEOUT, "the nodes are one cluster", false, Run::are_one_cluster)?;
-        let load = load::run(Rc::clone(&self.shared), self.keyed.clone(), self.groups.clone());
+        let load = load::run(Rc::clone(&self.shared), self.keyed.clone(), self.queue.clone(), self.groups.clone());
         self.sim.client(CLIENTS, async move {
             load.await;
             Ok(())
@@ -167,6 +169,9 @@ impl Run {
         if let Some(clients) = self.keyed.clone().filter(|_| self.plan.features.has(Feature::Transactions)) {
             let has_committed = |_: &Run| clients.history().confirmed(Decision::Commit) > 0;
             self.run_until(BOOT_TIMEOUT, "a transaction is committed", false, has_committed)?;
+        }
+        if let Some(queue) = self.queue.clone() {
+            self.run_until(BOOT_TIMEOUT, "a record is accepted", false, |_| queue.history().accepted() > 0)?;
         }
         self.inject_faults()?;
         self.continue_with_two_nodes()?;
@@ -421,74 +426,4 @@ impl Run {
         }
         Ok(())
     }
-
-    /// Returns true if a write quorum of replicas may have lost records. The fragile machine always counts as one.
-    fn may_have_lost(&self, topic: &Topic) -> bool {
-        let mut others = self.hosts.iter().filter(|host| !self.faults.is_fragile(host));
-        topic.durability == Durability::PageCache && others.any(|host| host.possibly_lost().contains(&topic.id.get()))
-    }
-
-    fn verdict(self, shows_history: bool) -> Result<String, Vec<String>> {
-        let groups = self.groups.iter().filter(|_| self.plan.clocks_in_bounds);
-        let mut broken: Vec<String> = groups.flat_map(|group| group.violations()).collect();
-        for topic in self.shared.topics.iter().filter(|topic| topic.has_retention) {
-            topic.history.borrow_mut().final_state.lost = replicas::gaps(topic.id.get());
-        }
-        if let Some(clients) = &self.keyed {
-            let mut history = clients.history();
-            for (partition, topic) in history.partitions.iter_mut().zip(&self.shared.topics) {
-                partition.lost = topic.history.borrow().final_state.lost.clone();
-            }
-            broken.extend(checker::transactions::check(&history).iter().map(ToString::to_string));
-            if shows_history {
-                history.lines().for_each(|line| println!("{line}"));
-            }
-        }
-        for topic in &self.shared.topics {
-            let violations = checker::check(&topic.history.borrow(), &topic.logs.borrow());
-            let has_lost = !topic.history.borrow().final_state.lost.is_empty();
-            let counted = |violation: &Violation| {
-                (self.plan.clocks_in_bounds || !needs_clocks(violation)) && !(has_lost && is_repeated(violation))
-            };
-            broken.extend(violations.iter().filter(|it| counted(it)).map(|it| format!("{}: {it}", topic.name)));
-            if self.plan.clocks_in_bounds && !has_lost && topic.history.borrow().errors.contains_key(OUT_OF_ORDER_ERROR)
-            {
-                broken.push(format!("{}: the idempotent producer got OUT_OF_ORDER_SEQUENCE_NUMBER", topic.name));
-            }
-        }
-        let reporting = self.shared.topics.iter().filter(|topic| !topic.history.borrow().final_state.lost.is_empty());
-        let (honest, false_alarms): (Vec<&Topic>, Vec<&Topic>) = reporting.partition(|topic| self.may_have_lost(topic));
-        broken.extend(false_alarms.iter().map(|topic| {
-            let lost = &topic.history.borrow().final_state.lost;
-            format!("S11: {} reports {lost:?} as lost, but fewer than a write quorum of replicas lost data", topic.name)
-        }));
-        if broken.is_empty() {
-            let ((acked, sent), time) = (self.shared.acked_and_sent(), self.sim.elapsed().as_secs_f64());
-            let work = match &self.keyed {
-                Some(clients) => clients.history().summary(),
-                None => format!("{acked} of {sent} records acknowledged"),
-            };
-            let commits: usize = self.groups.iter().map(|group| group.acked()).sum();
-            Ok(format!("{work}, {commits} commits by groups, {} topics report losses, {time:.1} s", honest.len()))
-        } else {
-            Err(broken)
-        }
-    }
-}
-
-/// Returns true if the violation results from an idempotent batch being stored again. That is allowed after a data
-/// loss, which also loses producer state. A group that read the first instance then appears to skip to the second.
-fn is_repeated(violation: &Violation) -> bool {
-    let (Violation::Twice { id, .. } | Violation::OutOfOrder { later: id, .. } | Violation::Skipped { id, .. }) =
-        violation
-    else {
-        return false;
-    };
-    id.producer == IDEMPOTENT_PRODUCER
-}
-
-/// Returns true if the violated guarantee depends on bounded clock drift. Reads at the end of the log do; writes do
-/// not.
-fn needs_clocks(violation: &Violation) -> bool {
-    matches!(violation, Violation::Stale { .. } | Violation::Skipped { .. } | Violation::Withheld { .. })
 }

@@ -11,6 +11,7 @@
 //! | No offset is assigned to two records | decision 005 |
 //! | Every missing offset is reported lost, and no stored record is | S11 |
 
+pub mod queue;
 pub mod transactions;
 
 use std::collections::{BTreeMap, HashMap};

@@ -4,18 +4,15 @@ use std::time::Duration;
 
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::fetch_response::PartitionData;
-use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
-use kafka_protocol::messages::{
-    FetchRequest, FetchResponse, ListOffsetsRequest, OffsetFetchRequest, OffsetFetchResponse,
-};
+use kafka_protocol::messages::{FetchRequest, FetchResponse, OffsetFetchRequest, OffsetFetchResponse};
 use walrus_client::protocol::reply::Fetched;
 use walrus_client::protocol::{Reply, Request};
 use walrus_common::types::split_partition;
 
 use super::{Clients, IDS, OffsetRead, Protocol, Read, id_name, records};
 use crate::environment::Environment;
-use crate::frames::name;
+use crate::frames::{list_offsets_request, name};
 use crate::history::Nanos;
 use crate::route::{DELAY_MAX_MS, Route, Target};
 
@@ -64,10 +61,7 @@ impl<'a, E: Environment> Consumer<'a, E> {
         if !self.clients.history().partitions[self.partition].has_retention {
             return true;
         }
-        let (topic, index) = split_partition(&self.clients.partitions[self.partition]);
-        let wanted = ListOffsetsPartition::default().with_partition_index(index as i32).with_timestamp(EARLIEST);
-        let topic = ListOffsetsTopic::default().with_name(name(topic)).with_partitions(vec![wanted]);
-        let request = ListOffsetsRequest::default().with_replica_id((-1).into()).with_topics(vec![topic]);
+        let request = list_offsets_request(&self.clients.partitions[self.partition], EARLIEST);
         let response = self.leader.try_call(&request, 5, |it| it.topics[0].partitions[0].error_code).await;
         let Some(response) = response else { return false };
         self.start = self.start.max(response.topics[0].partitions[0].offset as u64);
@@ -229,14 +223,14 @@ pub(super) async fn read_offset<E: Environment>(clients: &Clients<E>, route: &mu
 }
 
 /// See [`Clients::read_all`].
-pub(super) async fn read_all<E: Environment>(clients: &Clients<E>) {
+pub(super) async fn read_all<E: Environment>(clients: &Clients<E>, nodes: &[u64]) {
     let environment = &clients.environment;
     environment.sleep(Duration::from_millis(DELAY_MAX_MS)).await;
     let deadline = environment.now() + STABLE_TIMEOUT.as_nanos() as Nanos;
     for partition in 0..clients.partitions.len() {
         let mut consumer = Consumer::new(clients, partition);
         consumer.scan(deadline).await;
-        for node in environment.nodes() {
+        for &node in nodes {
             consumer.scan_text(node).await;
         }
         // A second scan shows whether a value has outlived a tombstone that the first one lacked.

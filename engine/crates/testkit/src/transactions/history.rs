@@ -1,9 +1,8 @@
 //! What the transactional clients have observed. Partitions, transactions and writes are identified by their index.
 
-use std::fmt::Debug;
 use std::ops::Range;
 
-use crate::history::Nanos;
+use crate::history::{Nanos, numbered};
 
 /// The input of [`crate::checker::transactions`].
 #[derive(Debug, Clone, Default)]
@@ -69,6 +68,8 @@ pub struct Write {
 pub enum Protocol {
     Kafka,
     Text,
+    /// A delivery to a share group, or a dead letter.
+    Share,
 }
 
 /// One answered read of committed records.
@@ -140,11 +141,8 @@ impl History {
 
     /// Returns one line for each entry, with its index, to investigate a violation.
     pub fn lines(&self) -> impl Iterator<Item = String> {
-        fn lines(entries: &[impl Debug]) -> impl Iterator<Item = String> {
-            entries.iter().enumerate().map(|(index, entry)| format!("{index}: {entry:?}"))
-        }
-        let written = lines(&self.partitions).chain(lines(&self.transactions)).chain(lines(&self.writes));
-        written.chain(lines(&self.reads)).chain(lines(&self.offset_reads))
+        let written = numbered(&self.partitions).chain(numbered(&self.transactions)).chain(numbered(&self.writes));
+        written.chain(numbered(&self.reads)).chain(numbered(&self.offset_reads))
     }
 
     /// Describes how much has happened, which shows whether a passed check means anything.

@@ -7,7 +7,7 @@ mod consumer;
 mod history;
 mod producer;
 mod racks;
-mod records;
+pub(crate) mod records;
 
 use kafka_protocol::protocol::StrBytes;
 use parking_lot::{Mutex, MutexGuard};
@@ -46,9 +46,9 @@ fn id_name(id: usize) -> StrBytes {
 
 /// The clients of one run.
 pub struct Clients<E> {
-    environment: E,
+    pub(crate) environment: E,
     /// The names in [`History::partitions`].
-    partitions: Vec<String>,
+    pub(crate) partitions: Vec<String>,
     history: Mutex<History>,
 }
 
@@ -86,10 +86,10 @@ impl<E: Environment> Clients<E> {
         }
     }
 
-    /// Waits for the open transactions to time out, then reads all partitions through all nodes, and all offsets. It
+    /// Waits for the open transactions to time out, then reads all partitions through `nodes`, and all offsets. It
     /// retries until they answer.
-    pub async fn read_all(&self) {
-        consumer::read_all(self).await;
+    pub async fn read_all(&self, nodes: &[u64]) {
+        consumer::read_all(self, nodes).await;
     }
 
     /// Locks the history.

@@ -61,7 +61,14 @@ pub(super) fn write_of_value(value: &[u8]) -> Option<usize> {
     decode(value).map(|id| id.sequence as usize)
 }
 
-fn write_of(record: &Record) -> Option<usize> {
+/// Returns all records of whole batches, including markers and aborted records.
+pub(crate) fn decode_all(batches: Option<Bytes>) -> impl Iterator<Item = Record> {
+    let batches = RecordBatchDecoder::decode_all(&mut batches.unwrap_or_default()).expect("valid batches");
+    batches.into_iter().flat_map(|batch| batch.records)
+}
+
+/// Returns the write that has this key, and this value or header.
+pub(crate) fn write_of(record: &Record) -> Option<usize> {
     let in_header = || record.headers.get(&StrBytes::from_static_str(TOMBSTONE_HEADER))?.as_ref();
     let id = decode(record.value.as_ref().or_else(in_header)?)?;
     (record.key.as_deref() == Some(id.producer.to_string().as_bytes())).then_some(id.sequence as usize)
