@@ -98,11 +98,11 @@ pub fn check(history: &History, log: &transactions::History) -> Vec<Violation> {
     violations
 }
 
-/// Returns the records that were still readable after the start offset had passed them. Only Kafka reads count, because
-/// they come from the leader. Another node may not know yet that a record was removed.
+/// Returns the records that were still readable after the start offset had passed them. Only the leader's reads count,
+/// which are the Kafka reads with a last stable offset. Another node may not know yet that a record was removed.
 fn passed(history: &History, log: &transactions::History) -> BTreeSet<Place> {
     let mut places = BTreeSet::new();
-    for read in log.reads.iter().filter(|read| read.protocol == Protocol::Kafka) {
+    for read in log.reads.iter().filter(|read| read.protocol == Protocol::Kafka && read.last_stable_offset.is_some()) {
         let start = history.start_offset(read.partition, read.sent_at);
         let before = read.records.iter().filter(|(offset, _)| *offset < start);
         places.extend(before.map(|&(offset, _)| Place { partition: read.partition, offset }));

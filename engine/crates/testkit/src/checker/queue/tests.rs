@@ -27,7 +27,7 @@ impl Case {
             completed_at: END + 2,
             offsets: 0..1,
             records: vec![(0, Some(0))],
-            last_stable_offset: None,
+            last_stable_offset: Some(1),
         };
         let log = transactions::History {
             partitions: vec![Partition { last_stable_offset: 1, high_watermark: 1, ..Partition::default() }],
