@@ -150,6 +150,13 @@ impl Plan {
             }
             // With retention, three idempotent producers write and repeat their requests.
             Bug::ReplaySkipsEvicted => &[Feature::Retention, Feature::Settings, Feature::Tiering],
+            Bug::AbortedRecordAcquired => &[Feature::Transactions, Feature::ShareGroup],
+            // A share group needs keyed records. Retention brings them without another coordinator.
+            Bug::CheckpointOmitsUnfinished
+            | Bug::CloseIgnoresToken
+            | Bug::FinishedBeforeDeadLetter
+            | Bug::RepliedBeforeCommit
+            | Bug::ReturnIgnoresToken => &[Feature::Retention, Feature::ShareGroup],
             _ => &[Feature::Settings],
         };
         let can_show = match bug {

@@ -84,6 +84,18 @@ pub enum Bug {
     RecoveryAdvancesStable,
     /// A leader uses the verification of a transactional batch after a rollover.
     VerificationOutlivesSegment,
+    /// A coordinator replies before its change is committed, so a share group's record is sent under an unsafe lock.
+    RepliedBeforeCommit,
+    /// A dead record is finished once its dead letter is appended, before that is committed.
+    FinishedBeforeDeadLetter,
+    /// A share group with `read_committed` receives the records of aborted transactions.
+    AbortedRecordAcquired,
+    /// The end of a share session also releases the locks of other share sessions.
+    CloseIgnoresToken,
+    /// A share session that returns unsent records also returns those that its other requests have sent.
+    ReturnIgnoresToken,
+    /// The checkpoint of a share partition omits its unfinished records.
+    CheckpointOmitsUnfinished,
 }
 
 /// All bugs, with their command-line names.
@@ -126,6 +138,12 @@ pub const ALL: &[(&str, Bug)] = &[
     ("foreign-token-ignored", Bug::ForeignTokenIgnored),
     ("replay-skips-evicted", Bug::ReplaySkipsEvicted),
     ("sweep-ignores-attempts", Bug::SweepIgnoresAttempts),
+    ("replied-before-commit", Bug::RepliedBeforeCommit),
+    ("finished-before-dead-letter", Bug::FinishedBeforeDeadLetter),
+    ("aborted-record-acquired", Bug::AbortedRecordAcquired),
+    ("close-ignores-token", Bug::CloseIgnoresToken),
+    ("return-ignores-token", Bug::ReturnIgnoresToken),
+    ("checkpoint-omits-unfinished", Bug::CheckpointOmitsUnfinished),
 ];
 
 #[cfg(feature = "sim")]

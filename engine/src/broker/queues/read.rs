@@ -10,6 +10,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::platform::exec;
 use walrus_common::records::RecordFormat;
 use walrus_common::records::kafka::compact::{ProducerFields, Thinner, for_each_key};
@@ -140,7 +141,7 @@ impl Reading<'_> {
             let base = Offset(header.base_offset as u64);
             self.skip_to(base);
             let is_aborted = header.is_transactional() && outcomes.is_aborted(header.producer().id, self.found.end);
-            if header.visible_count() == 0 || is_aborted {
+            if header.visible_count() == 0 || is_aborted && !injected_bugs::is_on(Bug::AbortedRecordAcquired) {
                 self.skip_to(base + header.span());
             } else if base < earlier_end {
                 // Compaction has replaced the batches since the last read, and those of a response must not overlap.

@@ -17,6 +17,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::Instant;
+use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::platform::clock::now_ms;
 use walrus_common::records::kafka::{self, RecordBatch};
 
@@ -146,6 +147,9 @@ impl<S: StateMachine> StateLog<S> {
                 Err(blocked) => self.unblock(&blocked).await?,
             }
         };
+        if has_appended && injected_bugs::is_on(Bug::RepliedBeforeCommit) {
+            return Ok(result);
+        }
         if has_appended {
             self.wait_committed(&last).await?;
         } else {

@@ -12,6 +12,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::types::Offset;
 
 use super::partition::{Cause, Change, MemberHash, Outcomes, RESERVED_RECORDS, RecordState, Run, SharePartition};
@@ -50,7 +51,9 @@ impl<'a> Draft<'a> {
 
     /// Undoes the locks that these requests of a session took from the offset `from` on.
     pub(super) fn give_back(&mut self, session: u64, requests: &Range<u64>, from: Offset) {
-        let is_returned = |run: &Run| matches!(run.state, RecordState::Locked(_, it) if it.session == session && requests.contains(&it.request));
+        let returns_all = injected_bugs::is_on(Bug::ReturnIgnoresToken) && !requests.is_empty();
+        let is_named = |token: Token| token.session == session && (requests.contains(&token.request) || returns_all);
+        let is_returned = |run: &Run| matches!(run.state, RecordState::Locked(_, token) if is_named(token));
         self.update(from..ALL_OFFSETS.end, is_returned, |run| {
             Some(Run { state: RecordState::Available, deliveries: run.deliveries - 1, ..run })
         });
@@ -103,6 +106,9 @@ impl<'a> Draft<'a> {
 
     /// Releases the locks of a session. Those of its member's next session stay, even if this request was delayed.
     pub(super) fn close(&mut self, session: u64) {
+        if injected_bugs::is_on(Bug::CloseIgnoresToken) {
+            self.set_state(ALL_OFFSETS, |run| matches!(run.state, RecordState::Locked(..)), RecordState::Available);
+        }
         self.outcomes.released += self.set_state(ALL_OFFSETS, |run| is_locked_by(run, session), RecordState::Available);
     }
 

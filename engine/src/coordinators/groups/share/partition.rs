@@ -15,6 +15,7 @@ use std::ops::{AddAssign, Range};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 use tokio::time::Instant;
+use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::types::Offset;
 
 use super::step::Token;
@@ -191,6 +192,9 @@ impl SharePartition {
     }
 
     pub(super) fn snapshot(&self) -> Change {
+        if injected_bugs::is_on(Bug::CheckpointOmitsUnfinished) {
+            return Change::start_at(self.next);
+        }
         Change::snapshot(self.next, self.runs.clone())
     }
 

@@ -12,7 +12,7 @@
 //! | A member gets only the errors that faults explain | protocol |
 //!
 //! Q1 relies on the reads of ordinary consumers, whose own checker requires every acknowledged record in them. It
-//! therefore excuses exactly what retention, compaction or a reported loss may have removed before its delivery.
+//! therefore excuses only what retention, compaction or a reported loss may have removed before its delivery.
 
 #[cfg(test)]
 mod tests;
@@ -104,7 +104,9 @@ fn passed(history: &History, log: &transactions::History) -> BTreeSet<Place> {
     let mut places = BTreeSet::new();
     for read in log.reads.iter().filter(|read| read.protocol == Protocol::Kafka && read.last_stable_offset.is_some()) {
         let start = history.start_offset(read.partition, read.sent_at);
-        let before = read.records.iter().filter(|(offset, _)| *offset < start);
+        // The coordinator may learn of a new log start offset before the leader does.
+        let kept = log.partitions[read.partition].log_start_offset..start;
+        let before = read.records.iter().filter(|(offset, _)| kept.contains(offset));
         places.extend(before.map(|&(offset, _)| Place { partition: read.partition, offset }));
     }
     places
