@@ -7,7 +7,7 @@
 //! | A record is not acquired while another lock on it must still hold | Q2 |
 //! | A record is not acquired after a confirmed accept | Q3 |
 //! | A record's delivery counts rise, and stay within the limit | Q4 |
-//! | Every acquired offset has a committed record, which is the one that consumers see there | Q5 |
+//! | Every acquired offset has a committed record, which is the one that consumers see there | T2, C3 |
 //! | The start offsets reach the ends of the partitions | Q6 |
 //! | A member gets only the errors that faults explain | protocol |
 //!
@@ -54,7 +54,7 @@ impl fmt::Display for Violation {
             Violation::AcquiredAfterAccept(place) => write!(f, "Q3: {place:?} was acquired after its accept"),
             Violation::CountRepeated { place, counts } => write!(f, "Q4: {place:?} had the delivery counts {counts:?}"),
             Violation::CountOutOfRange { place, count } => write!(f, "Q4: {place:?} had the delivery count {count}"),
-            Violation::WrongRecord(violation) => write!(f, "Q5: a delivery or a dead letter violates {violation}"),
+            Violation::WrongRecord(violation) => write!(f, "a delivery or a dead letter violates {violation}"),
             Violation::Stuck(place) => write!(f, "Q6: the share group is stuck at {place:?}"),
             Violation::Error { api, code } => write!(f, "a share group's member got the error {code} for {api}"),
         }
