@@ -206,6 +206,16 @@ test-leader-changes: build ## Run three Kafka clients through handovers, and tim
 	mvn -q -B -f interop/secure_clients/pom.xml dependency:copy-dependencies -DoutputDirectory=$(LEADER_CHANGES)/jars
 	$(LEADER_CHANGES)/python/bin/python interop/leader_changes/run.py --walrus $(TARGET)/release/walrus --jars $(LEADER_CHANGES)/jars
 
+QUEUES := $(TARGET)/queues
+.PHONY: test-queues
+test-queues: ## Run three share consumers through handovers and failovers (needs Python, Java, Maven, Go)
+	$(PLAIN) build --bin walrus
+	python3 -m venv $(QUEUES)/python
+	$(QUEUES)/python/bin/pip install -q -r interop/secure_clients/requirements.txt
+	rm -rf $(QUEUES)/jars
+	mvn -q -B -f interop/secure_clients/pom.xml dependency:copy-dependencies -DoutputDirectory=$(QUEUES)/jars
+	$(QUEUES)/python/bin/python interop/queues/run.py --walrus $(TARGET)/debug/walrus --jars $(QUEUES)/jars
+
 RACKS := $(TARGET)/racks
 .PHONY: test-racks
 test-racks: build ## Measure Java and librdkafka consumers that fetch from followers (needs Python, Java, Maven)

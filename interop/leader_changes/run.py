@@ -24,6 +24,7 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 sys.path += [str(HERE.parent), str(HERE.parents[1] / "scripts")]
 
+from client_programs import CLIENTS, command_of
 from confluent_kafka import Consumer, TopicPartition
 from kafka_failover import call, state_of
 from local_cluster import Cluster, Problem, down, start_all, wait_healthy
@@ -34,17 +35,7 @@ WAIT_MS_MAX = 20
 # The first handovers also pay for new connections and for the JIT compiler.
 WARM_UP_HANDOVERS = 10
 FOREIGN_EPOCH = 77
-SCENARIOS = ["wait", "java", "librdkafka", "franz-go", "version"]
-
-
-def command_of(client: str, options: argparse.Namespace, work: Path) -> list:
-    if client == "java":
-        return ["java", "-Xmx256m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Dorg.slf4j.simpleLogger.defaultLogLevel=error",
-                "-cp", f"{options.jars.resolve()}/*", HERE / "JavaClient.java"]
-    if client == "librdkafka":
-        return [sys.executable, HERE / "librdkafka_client.py"]
-    subprocess.run(["go", "build", "-buildvcs=false", "-o", work / "franz"], cwd=HERE / "franz", check=True)
-    return [work / "franz"]
+SCENARIOS = ["wait", *CLIENTS, "version"]
 
 
 def create(cluster: Cluster, topic: str) -> None:
@@ -122,7 +113,8 @@ def main() -> int:
     failed = False
     for scenario in options.scenarios or SCENARIOS:
         with tempfile.TemporaryDirectory() as directory:
-            command = command_of({"wait": "java", "version": "franz-go"}.get(scenario, scenario), options, Path(directory))
+            client = {"wait": "java", "version": "franz-go"}.get(scenario, scenario)
+            command = command_of(client, HERE, options.jars, Path(directory))
             cluster = Cluster(Path(directory) / "cluster", options.port_offset, options.walrus)
             try:
                 wait_healthy(cluster, start_all(cluster, 3))

@@ -1,0 +1,192 @@
+#!/usr/bin/env python3
+"""Disturbs three nodes while the share consumers of Java, librdkafka and franz-go hold records.
+
+    rotations      the partition's leader changes 12 times
+    coordinator    the group's coordinator is killed
+    leader         the partition's leader is killed
+    restart        the partition's leader is stopped with SIGTERM
+
+A scenario fails if a record is lost, or comes again after a confirmed accept. The first two leave the client's share
+session open, so they also fail on any duplicate or failed acknowledgement. In the others, a client may drop its
+acknowledgements with the connection.
+
+Needs Java, Go and the Python package confluent-kafka. `make test-queues` runs all of them.
+"""
+
+import argparse
+import itertools
+import select
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections import Counter
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+sys.path += [str(HERE.parent), str(HERE.parents[1] / "scripts")]
+
+from client_programs import CLIENTS, command_of
+from confluent_kafka import Producer
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
+from kafka_failover import LOG_LEVEL, call, coordinator_of, state_of
+from local_cluster import Cluster, Problem, down, start_all, wait_healthy
+
+SCENARIOS = ["rotations", "coordinator", "leader", "restart"]
+ROTATIONS = 12
+BATCH_RECORDS = 10
+SEGMENT_RECORDS = 50
+TIMEOUT_S = 120
+# Longer than a fetch waits, so that a client that fetches ahead hears from the former leader before it acknowledges.
+HOLD_S = 1
+# Longer than a failover.
+LOCK_S = 15
+
+
+class Queue:
+    """A topic whose leader changes with each segment, and a share group that starts out on another node."""
+
+    def __init__(self, cluster: Cluster, topic: str):
+        self.nodes = cluster.nodes()
+        self.topic = topic
+        self.produced = 0
+        reply = call(self.nodes[0], f"REGISTER {topic} rotate=always segment_entries={SEGMENT_RECORDS}")
+        if reply != "OK":
+            raise Problem(f"failed to create the topic: {reply}")
+        names = (f"{topic}-{number}" for number in itertools.count())
+        self.group = next(name for name in names if coordinator_of(self.nodes, name) != self.leader())
+        connection = {"bootstrap.servers": cluster.addresses(), "log_level": LOG_LEVEL}
+        self.producer = Producer({**connection, "enable.idempotence": True})
+        settings = {"share.auto.offset.reset": "earliest", "share.record.lock.duration.ms": str(LOCK_S * 1000)}
+        entries = [ConfigEntry(*setting, incremental_operation=AlterConfigOpType.SET) for setting in settings.items()]
+        resource = ConfigResource("group", self.group, incremental_configs=entries)
+        admin = AdminClient(connection)
+        admin.incremental_alter_configs([resource])[resource].result()
+
+    def leader(self) -> int:
+        return state_of(self.nodes, self.topic)["leader_node"]
+
+    def produce(self) -> None:
+        errors = []
+        for value in range(self.produced, self.produced + BATCH_RECORDS):
+            self.producer.produce(self.topic, str(value), on_delivery=lambda error, _: errors.append(error))
+        if self.producer.flush(TIMEOUT_S) or any(errors):
+            raise Problem(f"failed to produce: {errors}")
+        self.produced += BATCH_RECORDS
+
+    def rotate(self) -> None:
+        former = self.leader()
+        deadline = time.monotonic() + TIMEOUT_S
+        while self.leader() == former:
+            if time.monotonic() > deadline:
+                raise Problem("the leader does not change")
+            self.produce()
+
+
+class Worker:
+    """Drives a client, and counts what it sees. See `librdkafka_client.py` for its commands."""
+
+    def __init__(self, command: list):
+        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        self.deliveries = Counter()
+        self.accepted = set()
+        self.redelivered_after_accept = 0
+        # The number of records by error. Clients use the broker's error codes for acknowledgements that they drop.
+        self.failed_acks = Counter()
+
+    def ask(self, command: str) -> str:
+        print(command, file=self.process.stdin, flush=True)
+        line = select.select([self.process.stdout], [], [], TIMEOUT_S)[0] and self.process.stdout.readline()
+        if not line:
+            raise Problem(f"the client has failed or stalled in `{command}`")
+        return line.strip()
+
+    def take(self, timeout_s: float = TIMEOUT_S) -> list[int]:
+        """Returns the next values, or none after the timeout."""
+        deadline = time.monotonic() + timeout_s
+        values = []
+        while not values and time.monotonic() < deadline:
+            values = [int(word) for word in self.ask("poll").split()]
+        self.deliveries.update(values)
+        self.redelivered_after_accept += len(self.accepted.intersection(values))
+        return values
+
+    def accept(self, values: list[int]) -> None:
+        if error := self.ask("accept"):
+            self.failed_acks[error] += len(values)
+        else:
+            self.accepted.update(values)
+
+    def catch_up(self, queue: Queue) -> None:
+        while len(self.deliveries) < queue.produced and (values := self.take()):
+            self.accept(values)
+
+
+def disturb(cluster: Cluster, queue: Queue, worker: Worker, scenario: str) -> None:
+    """Causes one fault between a delivery and its acknowledgement."""
+    queue.produce()
+    held = worker.take()
+    if not held:
+        raise Problem("the client gets no records")
+    if scenario == "rotations":
+        queue.rotate()
+    else:
+        number = coordinator_of(queue.nodes, queue.group) if scenario == "coordinator" else queue.leader()
+        cluster.node(number).signal(signal.SIGTERM if scenario == "restart" else signal.SIGKILL)
+    time.sleep(HOLD_S)
+    worker.accept(held)
+    queue.produce()
+    worker.catch_up(queue)
+
+
+def run(cluster: Cluster, command: list, client: str, scenario: str) -> None:
+    queue = Queue(cluster, f"{client}-{scenario}")
+    worker = Worker([*command, cluster.addresses(), queue.topic, queue.group])
+    try:
+        for _ in range(ROTATIONS if scenario == "rotations" else 1):
+            disturb(cluster, queue, worker, scenario)
+        # An accept that the broker has missed or forgotten shows only when the lock expires.
+        while values := worker.take(LOCK_S + 2):
+            worker.accept(values)
+    finally:
+        worker.process.kill()
+        worker.process.wait()
+    # A record whose acknowledgement was dropped must come again, so it counts as lost until it is accepted.
+    lost = len(set(range(queue.produced)) - worker.accepted)
+    duplicates = worker.deliveries.total() - len(worker.deliveries)
+    print(f"{client}, {scenario}: {queue.produced} records, {lost} lost, {duplicates} duplicates, "
+          f"{worker.redelivered_after_accept} redelivered after an accept, "
+          f"{worker.failed_acks.total()} acknowledgements dropped or rejected", *worker.failed_acks, flush=True)
+    if lost or worker.redelivered_after_accept:
+        raise Problem("a record or an accept was lost")
+    if scenario in ("rotations", "coordinator") and (duplicates or worker.failed_acks):
+        raise Problem("the client has noticed the change")
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--clients", nargs="+", choices=CLIENTS, default=CLIENTS)
+    parser.add_argument("--scenarios", nargs="+", choices=SCENARIOS, default=SCENARIOS)
+    parser.add_argument("--walrus", type=Path, default=Path("target/debug/walrus"), help="the server to run")
+    parser.add_argument("--jars", type=Path, default=Path("target/queues/jars"), help="has kafka-clients and SLF4J")
+    parser.add_argument("--port-offset", type=int, default=13_700, help="added to every port, to avoid other clusters")
+    options = parser.parse_args()
+    failed = False
+    for client, scenario in itertools.product(options.clients, options.scenarios):
+        with tempfile.TemporaryDirectory() as directory:
+            command = command_of(client, HERE, options.jars, Path(directory))
+            cluster = Cluster(Path(directory) / "cluster", options.port_offset, options.walrus)
+            try:
+                wait_healthy(cluster, start_all(cluster, 3))
+                run(cluster, command, client, scenario)
+            except Problem as problem:
+                print(f"FAILED: {client}, {scenario}: {problem}", flush=True)
+                failed = True
+            finally:
+                down(cluster)
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
