@@ -15,17 +15,24 @@ use walrus_common::types::{Offset, PartitionId};
 use super::letter::Copied;
 use super::peers::{Request, Response, ask_leader};
 use crate::broker::Broker;
+use crate::budget::WeakTable;
 use crate::coordinators::groups::share::{DeadRecords, Key};
 use crate::coordinators::groups::{Coordinator, GroupError};
 
 /// Pause after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of concurrent copies that a node asks for, which limits their memory.
-const COPIES_MAX: usize = 4;
+const COPIES_MAX: usize = 8;
+
+struct Copies {
+    all: Semaphore,
+    /// One at a time. Otherwise a group whose dead-letter topic has no leader would hold all permits while it waits.
+    by_group: WeakTable<Semaphore>,
+}
 
 /// Runs until the broker stops.
 pub async fn run(broker: Arc<Broker>) {
-    let copies = Semaphore::new(COPIES_MAX);
+    let copies = Copies { all: Semaphore::new(COPIES_MAX), by_group: WeakTable::default() };
     let mut running = BTreeSet::new();
     // Each share partition has a job of its own, so that one unusable topic does not hold up the other groups.
     let mut jobs = FuturesUnordered::new();
@@ -47,7 +54,7 @@ pub async fn run(broker: Arc<Broker>) {
 }
 
 /// Works on a share partition until it has no dead record, or another node coordinates it. Returns `key`.
-async fn drain(broker: &Broker, copies: &Semaphore, key: (String, PartitionId)) -> (String, PartitionId) {
+async fn drain(broker: &Broker, copies: &Copies, key: (String, PartitionId)) -> (String, PartitionId) {
     let (group, id) = &key;
     let draining = async {
         let coordinator = broker.groups.of(group)?;
@@ -72,7 +79,7 @@ async fn drain(broker: &Broker, copies: &Semaphore, key: (String, PartitionId)) 
 /// Tries each dead record once, and returns the first error.
 async fn copy_all(
     broker: &Broker,
-    copies: &Semaphore,
+    copies: &Copies,
     coordinator: &Coordinator,
     group: &str,
     id: PartitionId,
@@ -91,14 +98,16 @@ async fn copy_all(
     Ok(first_error)
 }
 
-async fn copy(broker: &Broker, copies: &Semaphore, dead: DeadRecords) -> Copied {
+async fn copy(broker: &Broker, copies: &Copies, dead: DeadRecords) -> Copied {
     if dead.settings.get(Key::DEAD_LETTER_TOPIC).is_empty() {
         return Copied::default();
     }
     let Some(partition) = broker.log.partitions().by_id(dead.partition_id) else {
         return Copied::failed("the partition does not exist".to_owned());
     };
-    let _permit = copies.acquire().await;
+    let of_group = copies.by_group.get(&dead.group, || Semaphore::new(1));
+    let _turn = of_group.acquire().await;
+    let _permit = copies.all.acquire().await;
     match ask_leader(broker, &partition, &Request::Copy(dead), &[]).await {
         Response::Copied(copied) => copied,
         _ => Copied::failed("the partition has no leader that can read the records".to_owned()),

@@ -26,6 +26,9 @@ use crate::log::read::{Isolation, ReadRequest, ReadResult, Reader};
 use crate::log::rpc::transactions::Outcomes;
 use crate::memory::decompression::DecoderPermit;
 
+/// How far a read looks for the next record if none of the locked offsets has one.
+const LOOK_AHEAD_BYTES: usize = 256 << 10;
+
 /// The records of one partition.
 #[derive(Debug, Default)]
 pub struct Found {
@@ -93,16 +96,24 @@ pub(super) async fn read(
     max_bytes: usize,
 ) -> Found {
     let isolation = if reads_committed { Isolation::ReadCommitted } else { Isolation::ReadUncommitted };
-    let mut reading = Reading { broker, partition, locked, found: Found::default() };
-    while reading.found.bytes < max_bytes && reading.found.error.is_none() {
+    let mut reading = Reading { broker, partition, locked, bytes_left: max_bytes, found: Found::default() };
+    while reading.bytes_left > 0 && reading.found.error.is_none() {
         let Some(Acquired { offsets, .. }) = within(locked, reading.found.end..Offset(u64::MAX)).next() else { break };
-        let batches = ReadRequest::batches(offsets.start, offsets.end - offsets.start, max_bytes - reading.found.bytes);
+        let batches = ReadRequest::batches(offsets.start, offsets.end - offsets.start, reading.bytes_left);
         let request = ReadRequest { format, isolation, reader: Reader::KafkaConsumer, ..batches };
         let read = match format {
             RecordFormat::Kafka => reading.read_batches(request).await,
             RecordFormat::Plain => Box::pin(reading.read_values(request)).await,
         };
-        reading.found.error = read.err().or_else(|| (reading.found.end <= offsets.start).then(BrokerError::no_leader));
+        let is_stuck = reading.found.end <= offsets.start && reading.bytes_left > 0;
+        reading.found.error = read.err().or_else(|| is_stuck.then(BrokerError::no_leader));
+    }
+    let Found { bytes, end, error, skipped, .. } = &reading.found;
+    if format == RecordFormat::Kafka && *bytes == 0 && error.is_none() && !skipped.is_empty() {
+        // Otherwise each batch of a long aborted transaction would take two commits. An error concerns the next step.
+        let batches = ReadRequest::batches(*end, u64::MAX, LOOK_AHEAD_BYTES);
+        let _ =
+            Box::pin(reading.read_batches(ReadRequest { isolation, reader: Reader::KafkaConsumer, ..batches })).await;
     }
     reading.found
 }
@@ -111,6 +122,8 @@ struct Reading<'a> {
     broker: &'a Broker,
     partition: &'a Arc<Partition>,
     locked: &'a [Acquired],
+    /// 0 once a chunk has not fitted.
+    bytes_left: usize,
     found: Found,
 }
 
@@ -121,7 +134,7 @@ impl Reading<'_> {
         self.found.end = request.offset;
         self.skip_to(records.first_offset());
         // Behind skipped offsets, the values may go beyond the locked ones. The next read then starts at the first.
-        if records.first_offset() == request.offset {
+        if records.first_offset() == request.offset && self.fits(records.bytes()) {
             self.acquire_to(records.next_offset);
             records.buffers().for_each(|values| self.push(values.clone()));
         }
@@ -143,23 +156,27 @@ impl Reading<'_> {
             let is_aborted = header.is_transactional() && outcomes.is_aborted(header.producer().id, self.found.end);
             if header.visible_count() == 0 || is_aborted && !injected_bugs::is_on(Bug::AbortedRecordAcquired) {
                 self.skip_to(base + header.span());
-            } else if base < earlier_end {
-                // Compaction has replaced the batches since the last read, and those of a response must not overlap.
+            } else if base < earlier_end || !self.add_batch(&header, batch).await? {
+                // Compaction may have replaced the batches since the last read, and those of a response must not overlap.
                 break;
-            } else {
-                self.add_batch(&header, batch).await?;
             }
         }
         Ok(())
     }
 
-    async fn add_batch(&mut self, header: &Header, batch: Bytes) -> Result<(), BrokerError> {
+    /// Returns false if the read ends before this batch, because none of it is locked or it does not fit.
+    async fn add_batch(&mut self, header: &Header, batch: Bytes) -> Result<bool, BrokerError> {
         let base = Offset(header.base_offset as u64);
         let end = base + header.span();
         let locked = self.locked;
         let wanted = count(within(locked, self.found.end..end));
         // To compress a batch again for each poll would cost the broker far more than to send it.
         let should_thin = !header.is_compressed() && wanted <= header.span() / 2;
+        let expected_bytes =
+            if should_thin { batch.len() * wanted as usize / header.span() as usize } else { batch.len() };
+        if wanted == 0 || !self.fits(expected_bytes) {
+            return Ok(false);
+        }
         if should_thin || header.visible_count() < header.span() {
             for hole in decode(&self.broker.log, header, |decoder| holes(header, &batch, locked, decoder)).await? {
                 self.acquire_to(hole.start);
@@ -169,7 +186,7 @@ impl Reading<'_> {
         self.acquire_to(end);
         let acquired = &self.found.acquired;
         if within(acquired, base..end).next().is_none() {
-            return Ok(());
+            return Ok(true);
         }
         let is_acquired = |delta: u32| within(acquired, base + delta.into()..base + delta.into() + 1).next().is_some();
         let mut thinned = Vec::new();
@@ -180,7 +197,16 @@ impl Reading<'_> {
                 .is_ok()
         };
         self.push(if is_thinned { thinned.into() } else { batch });
-        Ok(())
+        Ok(true)
+    }
+
+    /// Returns true if the result can take this much more. The first chunk may have any size.
+    fn fits(&mut self, bytes: usize) -> bool {
+        let fits = self.found.bytes == 0 || bytes <= self.bytes_left;
+        if !fits {
+            self.bytes_left = 0;
+        }
+        fits
     }
 
     /// Advances over offsets that all have records.
@@ -192,12 +218,14 @@ impl Reading<'_> {
     /// Advances over offsets that have none.
     fn skip_to(&mut self, end: Offset) {
         if end > self.found.end {
-            self.found.skipped.push(self.found.end..end);
+            let adjacent = self.found.skipped.pop_if(|last| last.end == self.found.end);
+            self.found.skipped.push(adjacent.map_or(self.found.end, |last| last.start)..end);
             self.found.end = end;
         }
     }
 
     fn push(&mut self, chunk: Bytes) {
+        self.bytes_left = self.bytes_left.saturating_sub(chunk.len());
         self.found.bytes += chunk.len();
         self.found.chunks.push(chunk);
     }

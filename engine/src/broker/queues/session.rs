@@ -17,7 +17,7 @@ use super::bounds;
 use super::peers::{may_retry, retry_deadline, send_step};
 use super::read::{Found, read};
 use super::waiters::{Observed, POLL_INTERVAL, Waiters};
-use crate::broker::{Broker, RETRY_INTERVAL};
+use crate::broker::Broker;
 use crate::coordinators::groups::GroupError;
 use crate::coordinators::groups::share::{Ack, AckError, Bounds, PartitionStep, Step, StepReply, Token};
 use crate::error::ErrorKind;
@@ -25,6 +25,10 @@ use crate::log::partition::{Partition, Route};
 
 /// A response takes no further batch at this size. Its memory is reserved only after the read.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
+/// How long an exchange may skip offsets that have no record before it returns without one.
+const SKIP_TIMEOUT: Duration = Duration::from_millis(500);
+/// Pause after a failed read. Each attempt takes two commits, one to lock the records and one to return them.
+const FAILED_READ_DELAY: Duration = Duration::from_millis(250);
 
 /// What a client wants from one partition.
 pub struct Wanted {
@@ -124,15 +128,20 @@ impl ShareSession {
         max_bytes: usize,
     ) -> Result<Exchange, GroupError> {
         wanted.sort_by_key(|it| (it.partition.id <= self.last_served, it.partition.id));
+        let deadline = Instant::now() + SKIP_TIMEOUT;
         loop {
             let reply = self.step(&mut wanted, max_records.min(self.records_max)).await?;
             let (exchange, correction) = self.read_locked(&wanted, reply, max_bytes.clamp(1, RESPONSE_BYTES_MAX)).await;
             // The correction takes a commit of its own, which records need not wait for.
             let Some(correction) = correction.filter(|_| exchange.bytes() == 0) else { return Ok(exchange) };
             let is_corrected = correction.await.unwrap_or(false);
-            if !is_corrected || exchange.outcomes.iter().any(|it| it.found.error.is_some() || it.ack_error.is_some()) {
+            if exchange.outcomes.iter().any(|outcome| outcome.found.error.is_some()) {
                 // The same records are available again, so the caller's next wait would end at once.
-                sleep(RETRY_INTERVAL).await;
+                sleep(FAILED_READ_DELAY).await;
+                return Ok(exchange);
+            }
+            if !is_corrected || Instant::now() >= deadline || exchange.outcomes.iter().any(|it| it.ack_error.is_some())
+            {
                 return Ok(exchange);
             }
             // None of the locked offsets had a record, but the next ones may.
@@ -184,6 +193,9 @@ impl ShareSession {
     /// Sends a step until the coordinator answers. It takes the acknowledgements out of `wanted`.
     async fn step(&mut self, wanted: &mut [Wanted], max_records: u64) -> Result<StepReply, GroupError> {
         self.awaited.clear();
+        if self.partitions.len() > wanted.len() {
+            self.partitions.retain(|_, waiters| waiters.partition.route() != Route::Deleted);
+        }
         let waiters: Vec<_> = wanted.iter().map(|it| self.waiters_of(&it.partition)).collect();
         let partitions = wanted.iter_mut().map(|Wanted { partition, acks, acquires }| {
             (partition.id, PartitionStep { acks: std::mem::take(acks), acquires: *acquires, ..Default::default() })
@@ -249,12 +261,7 @@ impl ShareSession {
             let partition = Arc::clone(partition);
             outcomes.push(Outcome { partition, ack_error: reply.ack_error, found, has_locks: reply.has_locks });
         }
-        // A smaller response may consist mostly of records that were not acquired, so it says little about their size.
-        self.records_max = if bytes > max_bytes / 2 && !corrections.is_empty() {
-            records
-        } else {
-            self.records_max.saturating_add(records.div_ceil(16))
-        };
+        self.records_max = next_records_max(self.records_max, records, bytes, max_bytes, !corrections.is_empty());
         let correction = (!corrections.is_empty()).then(|| self.correct(self.token.request, corrections, false));
         (Exchange { is_member, lock_duration, outcomes }, correction)
     }
@@ -307,10 +314,24 @@ impl Drop for ShareSession {
     }
 }
 
+/// Returns the limit for the step after a response with this many `records` and `bytes`, which `is_partial` if it lacks
+/// some of the locked offsets.
+///
+/// A batch that is sent whole may have further records, so the mean size can be far too high. The limit therefore falls
+/// only if records have not fitted, and otherwise always rises.
+fn next_records_max(current: u64, records: u64, bytes: usize, max_bytes: usize, is_partial: bool) -> u64 {
+    let fitting = records * max_bytes as u64 / bytes.max(1) as u64;
+    if is_partial && bytes > max_bytes / 2 {
+        records
+    } else {
+        fitting.max(current.saturating_add(records.div_ceil(16)))
+    }
+}
+
 /// Fills in the bounds of a step's partitions, which `waiters` has in the same order.
 async fn add_bounds(broker: &Broker, step: &mut Step, waiters: &[Arc<Waiters>], format: RecordFormat) -> Vec<Observed> {
     let observed = waiters.iter().map(|waiters| waiters.observe()).collect();
-    for ((_, asked), waiters) in step.partitions.iter_mut().zip(waiters) {
+    for (waiters, (_, asked)) in waiters.iter().zip(&mut step.partitions) {
         asked.bounds = bounds::here(&broker.log, &waiters.partition).await;
     }
     if format == RecordFormat::Plain {
@@ -328,5 +349,18 @@ async fn add_bounds(broker: &Broker, step: &mut Step, waiters: &[Arc<Waiters>], 
 fn record(waiters: &[Arc<Waiters>], observed: &[Observed], reply: &StepReply) {
     for ((waiters, before), reply) in waiters.iter().zip(observed).zip(&reply.partitions) {
         waiters.record(*before, reply);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_size_of_a_step_follows_the_size_of_the_records() {
+        assert_eq!(next_records_max(u64::MAX, 2, 900, 1000, true), 2, "large records have not fitted");
+        assert_eq!(next_records_max(2, 2, 20, 1000, false), 100, "small ones follow");
+        assert_eq!(next_records_max(100, 1, 900, 1000, false), 101, "one record of a large batch");
+        assert_eq!(next_records_max(100, 0, 0, 1000, true), 100, "only markers");
     }
 }

@@ -129,6 +129,8 @@ pub(super) struct Channel<O> {
     pub(super) allows_slow_reader: bool,
     /// Replaces `--idle-timeout-ms` as the time that the client has for its next request, if it is shorter.
     pub(super) next_request_timeout: Option<Duration>,
+    /// Extends the idle timeout of a member of a share group, whose records are released when its connection closes.
+    pub(super) longest_lock: Duration,
     timer: Pin<Box<Sleep>>,
 }
 
@@ -154,6 +156,7 @@ impl<O: PendingResponses> Channel<O> {
             serving: false,
             allows_slow_reader: false,
             next_request_timeout: None,
+            longest_lock: Duration::ZERO,
             timer: Box::pin(tokio::time::sleep(idle)),
             broker,
         }

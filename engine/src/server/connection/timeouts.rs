@@ -63,7 +63,7 @@ impl<O: PendingResponses> Channel<O> {
         });
         let unfinished = self.frame.filter(|_| !self.serving).map(|timer| timer.deadline(frame));
         let next_request = self.last_request + self.next_request_timeout.map_or(idle, |timeout| timeout.min(idle));
-        let quiet = (!self.serving && self.pending_responses.is_empty()).then_some(next_request);
+        let quiet = (!self.serving && self.pending_responses.is_empty()).then_some(next_request + self.longest_lock);
         [unsent, unfinished, quiet].into_iter().flatten().min()
     }
 

@@ -137,6 +137,7 @@ impl Connection {
         loop {
             let taking = Box::pin(worker.take(take.topic, take.max_records, max_bytes));
             let mut exchange = self.channel.send_while(taking).await??;
+            self.channel.longest_lock = self.channel.longest_lock.max(exchange.lock_duration);
             let count = exchange.outcomes.iter().map(|outcome| outcome.found.count() as usize).sum::<usize>();
             let bytes = exchange.bytes() + count * DELIVERY_OVERHEAD_BYTES;
             if count == 0 {

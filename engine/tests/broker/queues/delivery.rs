@@ -133,3 +133,32 @@ fn the_partitions_take_turns() {
     let mut member = join(&broker, "a");
     assert_eq!([1; 4].map(|count| member.take(count)[0].0), [0, 0, 1, 1]);
 }
+
+#[test]
+fn a_worker_is_not_idle_while_its_lock_may_be_running() {
+    let broker = TestBroker::start_with(|config| config.idle_timeout_ms = 2000);
+    prepare(&broker, 1);
+    let mut member = join(&broker, "a");
+    member.take(1);
+    let mut later = broker.client();
+    assert_eq!(later.call("PING"), "OK");
+    later.expect_closed();
+    assert_eq!(member.ack(0, &[ACCEPT]), 0);
+}
+
+#[test]
+fn a_long_aborted_transaction_is_skipped_with_few_commits() {
+    let (broker, mut client) = start(0);
+    configure(&mut client, "share.isolation.level", "read_committed");
+    let mut producer = Producer::new(&broker, "p");
+    for _ in 0..50 {
+        producer.send(&["aborted"]);
+    }
+    producer.abort();
+    producer.send(&["committed"]).commit();
+    assert_eq!(join(&broker, "a").take(1), [(51, 1)]);
+    let topics = broker.client().json("TOPICS");
+    let of_groups =
+        topics.as_array().expect("a list").iter().filter(|row| row["topic"].to_string().contains("__consumer"));
+    assert!((1..20).contains(&of_groups.filter_map(|row| row["next_offset"].as_u64()).sum::<u64>()));
+}

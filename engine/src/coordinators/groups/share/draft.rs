@@ -54,8 +54,12 @@ impl<'a> Draft<'a> {
         let returns_all = injected_bugs::is_on(Bug::ReturnIgnoresToken) && !requests.is_empty();
         let is_named = |token: Token| token.session == session && (requests.contains(&token.request) || returns_all);
         let is_returned = |run: &Run| matches!(run.state, RecordState::Locked(_, token) if is_named(token));
+        let settings = self.settings;
         self.update(from..ALL_OFFSETS.end, is_returned, |run| {
-            Some(Run { state: RecordState::Available, deliveries: run.deliveries - 1, ..run })
+            let deliveries = run.deliveries - 1;
+            // The backoff was over when the lock was taken.
+            let since = run.since.checked_sub(settings.backoff_after(deliveries)).unwrap_or(run.since);
+            Some(Run { state: RecordState::Available, deliveries, since, ..run })
         });
     }
 

@@ -79,7 +79,7 @@ impl Resources {
 
 #[derive(Default)]
 pub(super) struct ShareGroup {
-    /// Rises whenever an assignment may have changed. A member's epoch is the last one that it was told.
+    /// Rises whenever an assignment may have changed. A member's epoch is the last one that it has received.
     epoch: i32,
     stored_settings: StoredSettings,
     settings: Settings,

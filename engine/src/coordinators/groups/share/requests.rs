@@ -239,7 +239,7 @@ impl Configure {
             };
         }
         let parsed = Settings::of(&settings);
-        // Whoever decides that the records are copied must be allowed to read them, too.
+        // A user who decides that the records are copied must be allowed to read them, too.
         if [Key::DEAD_LETTER_TOPIC, Key::COPIES_RECORD]
             .iter()
             .any(|key| self.values.iter().any(|(name, _)| name == key.name))

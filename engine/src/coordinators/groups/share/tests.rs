@@ -160,6 +160,8 @@ fn a_released_record_waits_for_its_backoff_while_others_are_delivered() {
         queue.now += (seconds - 1) * SECOND;
         assert_eq!(queue.take(1, 1), [(deliveries..deliveries + 1, 1)]);
         queue.now += SECOND;
+        queue.take(0, 1);
+        queue.step(0, 0, |step| step.returned = 0..step.token.request);
         assert_eq!(queue.take(0, 1), [(0..1, deliveries as u16 + 1)]);
     }
 }

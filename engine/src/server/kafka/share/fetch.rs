@@ -27,7 +27,7 @@ use crate::server::kafka::messages::share::{
 use crate::server::kafka::produce::PendingProduces;
 use crate::server::kafka::request::{Header, Request};
 use crate::server::kafka::wire::{Records, Uuid};
-use crate::server::reply_memory::ReplyMemory;
+use crate::server::reply_memory::{ReplyMemory, SMALL_BYTES};
 
 const NO_LEADER: ShareLeader = ShareLeader { leader_id: -1, leader_epoch: -1 };
 /// Maximum wait of a client whose partition has moved. Its acknowledgements queue behind the fetch, and it is
@@ -67,9 +67,11 @@ impl Connection {
         let wait_ms = broker.context.config.max_fetch_wait_ms.min(sent.max_wait_ms.max(0) as u64);
         // A response of one second's worth keeps the pauses short.
         let rate = meter.rate(QuotaKind::Consume).map_or(usize::MAX, |rate| rate.get() as usize);
+        // A slow client keeps the memory of its response, so it must not get the rest of the budget.
+        let spare = if self.channel.memory.replies.is_scarce() { SMALL_BYTES } else { usize::MAX };
         let limits = Limits {
             max_records: if epoch == CLOSE_EPOCH || sent.is_renew_ack { 0 } else { sent.max_records.max(0) as u64 },
-            max_bytes: rate.min(sent.max_bytes.max(0) as usize),
+            max_bytes: rate.min(spare).min(sent.max_bytes.max(0) as usize),
             deadline: Instant::now() + Duration::from_millis(wait_ms),
         };
         let has_acks =
@@ -206,6 +208,7 @@ async fn acquire(
         // A step can take long, and the permission may have been revoked meanwhile. The next request gets that error.
         channel.session.refresh();
         let is_allowed = kept.is_allowed(&channel.session, &exchange);
+        channel.longest_lock = channel.longest_lock.max(exchange.lock_duration);
         let bytes = exchange.bytes();
         if !is_allowed || memory.grow(&channel.memory.replies, bytes).is_err() {
             channel.send_while(Box::pin(kept.session.give_back(&mut exchange))).await?;
