@@ -231,9 +231,10 @@ mod tests {
     async fn load(chunks: &Chunks, first: u64) {
         let key = (ID, Offset(first));
         assert!(matches!(chunks.find(key), Lookup::Missing) && matches!(chunks.find(key), Lookup::Loading));
-        let extent = Extent::new(SegmentUid { partition_id: ID, number: 1 }, 0..10, 0..HALF);
+        let extent = Extent::new(SegmentUid { partition_id: ID, number: 1 }, first..first + 10, 0..HALF);
         let memory = chunks.reserve(HALF).await;
-        let chunk = Chunk { base_offset: key.1, extent, bytes: Bytes::new(), ahead: Vec::new(), _memory: memory };
+        let chunk = Chunk { base_offset: Offset(0), extent, bytes: Bytes::new(), ahead: Vec::new(), _memory: memory };
+        assert_eq!(chunk.offsets(), key.1..key.1 + 10);
         chunks.finish_load(key, Ok(Some(chunk)));
     }
 

@@ -111,6 +111,16 @@ mod tests {
     use super::*;
 
     #[test]
+    #[cfg(not(feature = "sim"))]
+    fn a_node_never_sends_a_client_to_itself() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let node = crate::node::test_nodes::Running::start(1, dir.path(), &[]);
+        node.client().register("t", walrus_common::types::TopicSettings::default()).expect("is registered");
+        let id = node.log().partitions().get("t").expect("exists").id;
+        assert!(Hints::default().find(node.context(), &Session::open(), "default", id).is_none());
+    }
+
+    #[test]
     fn epochs_start_above_those_of_kafka_and_never_wrap() {
         let epochs = [Epoch::FIRST, Epoch(2), Epoch(1 << 31), Epoch(1 << 32), Epoch::MAX];
         assert_eq!(

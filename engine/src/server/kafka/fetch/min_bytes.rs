@@ -123,3 +123,27 @@ impl Fetch<'_> {
         Some(total_bytes)
     }
 }
+
+#[cfg(all(test, not(feature = "sim")))]
+mod tests {
+    use walrus_common::types::{NodeId, TopicSettings};
+
+    use super::*;
+    use crate::log::partition::AppendState;
+    use crate::node::test_nodes::Running;
+
+    #[test]
+    fn only_a_nearby_consumer_keeps_waiting_once_another_node_leads() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let node = Running::start(1, dir.path(), &[]);
+        node.client().register("t", TopicSettings::default()).expect("is registered");
+        node.client().put("t", b"x").expect("is stored");
+        let partition = node.log().partitions().get("t").expect("exists");
+        let unread = Unread::new(Arc::clone(&partition), Offset(1), 100).expect("the offset is in the open segment");
+        let measure =
+            || [Reader::KafkaConsumer, Reader::NearbyConsumer].map(|it| unread.measure(Isolation::ReadUncommitted, it));
+        assert_eq!(measure(), [Some(0); 2]);
+        partition.set_append_state(AppendState::Elsewhere(NodeId(2)));
+        assert_eq!(measure(), [None, Some(0)]);
+    }
+}
