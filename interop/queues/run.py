@@ -4,7 +4,7 @@
     rotations      the partition's leader changes 12 times
     coordinator    the group's coordinator is killed
     leader         the partition's leader is killed
-    restart        the partition's leader is stopped with SIGTERM
+    stop           the partition's leader is stopped with SIGTERM
 
 A scenario fails if a record is lost, or comes again after a confirmed accept. The first two leave the client's share
 session open, so they also fail on any duplicate or failed acknowledgement. In the others, a client may drop its
@@ -33,7 +33,7 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 from kafka_failover import LOG_LEVEL, call, coordinator_of, state_of
 from local_cluster import Cluster, Problem, down, start_all, wait_healthy
 
-SCENARIOS = ["rotations", "coordinator", "leader", "restart"]
+SCENARIOS = ["rotations", "coordinator", "leader", "stop"]
 ROTATIONS = 12
 BATCH_RECORDS = 10
 SEGMENT_RECORDS = 50
@@ -133,7 +133,7 @@ def disturb(cluster: Cluster, queue: Queue, worker: Worker, scenario: str) -> No
         queue.rotate()
     else:
         number = coordinator_of(queue.nodes, queue.group) if scenario == "coordinator" else queue.leader()
-        cluster.node(number).signal(signal.SIGTERM if scenario == "restart" else signal.SIGKILL)
+        cluster.node(number).signal(signal.SIGTERM if scenario == "stop" else signal.SIGKILL)
     time.sleep(HOLD_S)
     worker.accept(held)
     queue.produce()
