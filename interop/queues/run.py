@@ -130,6 +130,9 @@ def disturb(cluster: Cluster, queue: Queue, worker: Worker, scenario: str) -> No
     if not held:
         raise Problem("the client gets no records")
     if scenario == "rotations":
+        # librdkafka asks for the leader again 100 ms after the previous move. If that revealed the next one, it would
+        # drop its acknowledgements, which no broker can prevent.
+        time.sleep(HOLD_S)
         queue.rotate()
     else:
         number = coordinator_of(queue.nodes, queue.group) if scenario == "coordinator" else queue.leader()
