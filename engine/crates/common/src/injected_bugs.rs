@@ -86,7 +86,7 @@ pub enum Bug {
     VerificationOutlivesSegment,
     /// A coordinator replies before its change is committed, so a share group's record is sent under an unsafe lock.
     RepliedBeforeCommit,
-    /// A dead record is finished once its dead letter is appended, before that is committed.
+    /// A dead record is finished first, and its dead letter is written afterwards.
     FinishedBeforeDeadLetter,
     /// A share group with `read_committed` receives the records of aborted transactions.
     AbortedRecordAcquired,

@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
+use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::types::{Offset, PartitionId};
 
 use super::letter::Copied;
@@ -87,6 +88,10 @@ async fn copy_all(
     let mut from = Offset(0);
     let mut first_error = None;
     while let Some(dead) = coordinator.dead_records(group, id, from).await? {
+        if injected_bugs::is_on(Bug::FinishedBeforeDeadLetter) {
+            let offsets: Vec<_> = dead.runs.iter().map(|(run, _)| run.offsets.clone()).collect();
+            coordinator.finish_dead(group, id, &offsets).await?;
+        }
         let Copied { finished, end, error } = copy(broker, copies, dead).await;
         coordinator.finish_dead(group, id, &finished).await?;
         first_error = first_error.or(error);

@@ -5,7 +5,6 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::platform::clock::now_ms;
 use walrus_common::records::RecordFormat;
 use walrus_common::records::kafka::{
@@ -208,7 +207,6 @@ pub(super) async fn append(log: &Arc<Log>, id: PartitionId, batch: &[u8]) -> Res
         Err(error) => return Response::Appended(Some(error.to_string())),
     };
     let rejection = match log.append(&partition, Payload::Batch { batch, options: BatchOptions::INTERNAL }) {
-        Ok(_) if injected_bugs::is_on(Bug::FinishedBeforeDeadLetter) => None,
         Ok(accepted) => accepted.outcome(log, &partition).await.rejection,
         Err(Blocked::Rejected(rejection)) => Some(rejection),
         Err(_) => return Response::NotLeader,
