@@ -15,6 +15,8 @@ pub mod peers;
 mod read;
 mod report;
 mod session;
+#[cfg(all(test, not(feature = "sim")))]
+mod tests;
 mod text_worker;
 mod waiters;
 

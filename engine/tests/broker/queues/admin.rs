@@ -63,12 +63,14 @@ fn a_member_gets_its_assignment_when_it_may_have_changed_and_is_evicted_without_
     assert_eq!((member.heartbeat(epoch).assignment, member.heartbeat(epoch + 1).error_code), (None, 110));
     join(&broker, "b");
     assert!(member.heartbeat(epoch).assignment.is_some());
-    let request = ShareGroupDescribeRequest::default().with_group_ids(vec![group()]);
+    let request =
+        ShareGroupDescribeRequest::default().with_group_ids(vec![group()]).with_include_authorized_operations(true);
     let described = client.call(&request, 1).groups.remove(0);
     assert_eq!(
         (&*described.group_id, &*described.group_state, described.group_epoch),
         (&*group(), "Stable", epoch + 1)
     );
+    assert!(described.assignment_epoch == described.group_epoch && described.authorized_operations > 0);
     assert_eq!(described.members[1].assignment.topic_partitions[0].partitions, [0]);
     configure(&mut client, "share.heartbeat.interval.ms", "100");
     configure(&mut client, "share.session.timeout.ms", "1000");

@@ -81,7 +81,9 @@ fn an_unusable_topic_is_refused_and_clearing_the_setting_discards_what_waits_for
     let mut member = join(&broker, "a");
     member.take(2);
     member.ack(0, &[REJECT]);
-    assert_eq!(letters(&mut client, 1)[0].value, None);
+    let letter = &letters(&mut client, 1)[0];
+    assert_eq!((&letter.value, headers(letter).pop()), (&None, Some("timestamp=1000".to_owned())));
+    assert_eq!((letter.producer_id, letter.producer_epoch), (-1, -1));
     eventually("the record is finished", || start_offset(&mut client) == Some(1));
     assert_eq!(broker.client().call("DELETE letters"), "OK");
     assert_eq!((member.ack(1, &[REJECT]), start_offset(&mut client)), (0, Some(1)));

@@ -116,7 +116,7 @@ fn markers_and_aborted_records_are_finished_without_a_delivery() {
 fn records_that_do_not_fit_in_a_response_keep_their_delivery_count() {
     let (broker, mut client) = start(0);
     for _ in 0..8 {
-        client.produce("t", batch(&[[7; 100_000]], Compression::None));
+        client.produce("t", batch(&[vec![7; 100_000]], Compression::None));
     }
     let mut member = join(&broker, "a");
     member.request.max_bytes = 250_000;

@@ -152,3 +152,18 @@ fn backups_and_mirrors_copy_a_queue_and_name_the_share_groups_that_they_omit() {
     new.run("group seek g --create --share --topic jobs --to first");
     assert_eq!(new.run("consume jobs --share g"), "a\n");
 }
+
+#[test]
+fn redrive_sends_each_letter_only_to_its_own_topic_and_keeps_a_position_for_each_group() {
+    let (_broker, cli) = queue();
+    cli.run("topic create letters");
+    cli.run("topic create mail");
+    for (group, topic) in [("g", "jobs"), ("g", "mail"), ("h", "mail")] {
+        cli.run(&format!("consume {topic} --share {group}"));
+        let source = format!("-H __dlq.errors.topic={topic} -H __dlq.errors.partition=0");
+        cli.run(&format!("produce letters {group}-{topic} -H __dlq.errors.group={group} {source}"));
+    }
+    cli.run("group redrive g --from letters");
+    cli.run("group redrive h --from letters");
+    assert_eq!([cli.run("consume jobs"), cli.run("consume mail")], ["g-jobs\n", "g-mail\nh-mail\n"]);
+}

@@ -43,8 +43,8 @@ struct Client<'a> {
 }
 
 impl Broker {
-    fn client(&self) -> Box<Client<'_>> {
-        Box::new(Client { broker: self, acks: Vec::new(), held: Vec::new() })
+    fn client(&self) -> Client<'_> {
+        Client { broker: self, acks: Vec::new(), held: Vec::new() }
     }
 }
 
@@ -54,7 +54,7 @@ impl Session for Broker {
     }
 
     fn producer(&self, _id: u32) -> Result<Box<dyn Producer + '_>, DriverError> {
-        Ok(self.client())
+        Ok(Box::new(self.client()))
     }
 
     fn consumer(&self, _topic: usize, _at_end: bool) -> Result<Box<dyn Consumer + '_>, DriverError> {
@@ -62,7 +62,7 @@ impl Session for Broker {
     }
 
     fn join_queue(&self, _polls: Polls) -> Result<Box<dyn QueueWorker + '_>, DriverError> {
-        Ok(self.client())
+        Ok(Box::new(self.client()))
     }
 }
 

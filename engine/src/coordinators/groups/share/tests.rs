@@ -194,6 +194,8 @@ fn a_return_undoes_only_the_unsent_locks_of_its_own_requests() {
         step.partitions[0].1.sent_end = Offset(1);
     });
     assert_eq!(queue.take(1, 4), [(1..4, 1), (12..13, 1)]);
+    queue.ack(1, &[(1..2, Release), (2..4, Release)]);
+    assert_eq!(queue.take(0, 3), [(1..4, 2)], "adjacent runs are one range in the reply");
 }
 
 #[test]
@@ -241,6 +243,7 @@ fn a_group_takes_half_of_the_budget_and_each_partition_still_makes_progress() {
 #[test]
 fn only_a_heartbeat_keeps_a_member() {
     let mut queue = Queue::new(&[]);
+    assert_eq!(queue.group.event_count(), 4);
     queue.now += 44 * SECOND;
     queue.group.renew_session("1", queue.now);
     queue.apply(queue.group.events());

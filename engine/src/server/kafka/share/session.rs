@@ -290,6 +290,18 @@ mod tests {
 
     use super::*;
 
+    #[test]
+    #[cfg(not(feature = "sim"))]
+    fn the_permission_on_the_group_is_checked_again_after_an_exchange() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let node = crate::node::test_nodes::Running::start(1, dir.path(), &[]);
+        let session = ShareSession::new(node.broker(), "q", "a", RecordFormat::Kafka);
+        let kept = KeptSession { session, next_epoch: 1, fetched: BTreeMap::new(), lock_ms: 0, memory: None };
+        let exchange = Exchange { is_member: true, lock_duration: Duration::ZERO, outcomes: Vec::new() };
+        let sessions = [Session::open(), Session::without_permissions()];
+        assert_eq!(sessions.map(|session| kept.is_allowed(&session, &exchange)), [true, false]);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_client_learns_of_a_move_once_it_holds_no_records_or_after_a_delay() {
         let moved = Route::Node(NodeId(2));

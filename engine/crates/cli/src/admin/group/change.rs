@@ -168,7 +168,7 @@ pub(super) fn delete(session: &mut Session, args: &DeleteArgs) -> Result<(), Fai
         let partitions = selected(group);
         match (group.kind, &args.topic) {
             (Kind::Kafka | Kind::Share, None) => {
-                delete_group(&mut groups.cluster, name).map_err(|error| explain(name, error))?
+                delete_group(&mut groups.cluster, name).map_err(|error| explain(name, error))?;
             }
             (Kind::Kafka | Kind::Share, Some(_)) if partitions.is_empty() => {}
             (Kind::Kafka, Some(only)) => {
