@@ -194,7 +194,8 @@ impl Letters<'_> {
     fn reject(&mut self, offset: Offset, bytes: usize) {
         self.copied.end = offset + 1;
         self.copied.error.get_or_insert_with(|| {
-            format!("the letter for offset {offset} has at least {bytes} bytes; raise max.message.bytes of the dead-letter topic")
+            let remedy = "raise max.message.bytes of the dead-letter topic";
+            format!("the letter for offset {offset} has at least {bytes} bytes; {remedy}")
         });
     }
 }

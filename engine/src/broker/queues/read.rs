@@ -157,7 +157,7 @@ impl Reading<'_> {
             if header.visible_count() == 0 || is_aborted && !injected_bugs::is_on(Bug::AbortedRecordAcquired) {
                 self.skip_to(base + header.span());
             } else if base < earlier_end || !self.add_batch(&header, batch).await? {
-                // Compaction may have replaced the batches since the last read, and those of a response must not overlap.
+                // Compaction may have replaced batches since the last read, and a response's must not overlap.
                 break;
             }
         }

@@ -113,7 +113,7 @@ impl ShareSession {
         (1 + partitions) * (Self::PARTITION_BYTES + self.group.len()) + self.member.len()
     }
 
-    /// Applies acknowledgements, then acquires and reads up to `max_records` and about `max_bytes`. It does not wait for
+    /// Applies acknowledgements, then acquires and reads up to `max_records` and about `max_bytes`. It never waits for
     /// new records. `wanted` must not name a partition twice.
     ///
     /// The caller must send the records, or call [`ShareSession::give_back`].

@@ -1,4 +1,4 @@
-//! What the members of a share group have observed. Partitions and writes are indexes into the history of the producers.
+//! What the members of a share group have observed. Partitions and writes are indexes into the producers' history.
 
 use std::time::Duration;
 

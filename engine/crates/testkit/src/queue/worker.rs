@@ -1,4 +1,4 @@
-//! A worker that accepts, releases and rejects records, outstays its locks, and leaves or vanishes with records in hand.
+//! A worker that accepts, releases and rejects records, outstays its locks, and leaves or vanishes holding some.
 
 use std::collections::BTreeMap;
 

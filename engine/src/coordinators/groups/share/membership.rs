@@ -117,7 +117,7 @@ impl ShareGroup {
         }
     }
 
-    /// Returns false for a step that arrives after its node has given up on it. It would take locks that no client gets,
+    /// Returns false for a step that arrives after its node has given up on it. It would take locks for no client,
     /// and could release a record that its member has acquired again.
     pub(super) fn admit_step(&mut self, step: &Step) -> bool {
         let Some(Member { fences, .. }) = self.members.get_mut(&step.member) else { return true };

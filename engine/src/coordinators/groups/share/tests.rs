@@ -304,7 +304,8 @@ proptest! {
         prop_assert!(damaged.partition().unfinished() > 0);
         for queue in [queue, damaged] {
             let unfinished = queue.unfinished();
-            prop_assert!((0..queue.partition().next().0).all(|it| accepted.contains(&it) || unfinished.contains_key(&it)));
+            let next = queue.partition().next().0;
+            prop_assert!((0..next).all(|it| accepted.contains(&it) || unfinished.contains_key(&it)));
         }
     }
 }

@@ -126,24 +126,22 @@ impl Fetch<'_> {
 
 #[cfg(all(test, not(feature = "sim")))]
 mod tests {
-    use walrus_common::types::{NodeId, TopicSettings};
+    use walrus_common::types::TopicSettings;
 
     use super::*;
-    use crate::log::partition::AppendState;
-    use crate::node::test_nodes::Running;
+    use crate::node::test_nodes::{Running, eventually};
 
     #[test]
-    fn only_a_nearby_consumer_keeps_waiting_once_another_node_leads() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let node = Running::start(1, dir.path(), &[]);
-        node.client().register("t", TopicSettings::default()).expect("is registered");
-        node.client().put("t", b"x").expect("is stored");
-        let partition = node.log().partitions().get("t").expect("exists");
-        let unread = Unread::new(Arc::clone(&partition), Offset(1), 100).expect("the offset is in the open segment");
-        let measure =
-            || [Reader::KafkaConsumer, Reader::NearbyConsumer].map(|it| unread.measure(Isolation::ReadUncommitted, it));
-        assert_eq!(measure(), [Some(0); 2]);
-        partition.set_append_state(AppendState::Elsewhere(NodeId(2)));
-        assert_eq!(measure(), [None, Some(0)]);
+    fn only_a_nearby_consumer_keeps_waiting_at_a_follower() {
+        let dirs = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+        let nodes = Running::start_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
+        nodes[0].client().register("t", TopicSettings::default()).expect("is registered");
+        nodes[0].client().put("t", b"x").expect("is stored");
+        let unread = eventually("the follower has the record", || {
+            let mut partitions = nodes.iter().filter_map(|node| node.log().partitions().get("t"));
+            Unread::new(partitions.find(|it| matches!(it.route(), Route::Node(_)))?, Offset(1), 100)
+        });
+        let readers = [Reader::KafkaConsumer, Reader::NearbyConsumer];
+        assert_eq!(readers.map(|reader| unread.measure(Isolation::ReadUncommitted, reader)), [None, Some(0)]);
     }
 }
