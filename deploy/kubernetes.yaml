@@ -96,7 +96,7 @@ spec:
       containers:
         - name: walrus
           # Replace this with the name under which you pushed the image.
-          image: registry.example/walrus:0.2.0
+          image: registry.example/walrus:0.3.0
           imagePullPolicy: IfNotPresent
           args:
             - --security-dir=/etc/walrus/security
