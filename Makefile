@@ -350,7 +350,7 @@ power-cuts-control: needs-root ## Show that the power-cut test detects a build t
 test-file-systems: needs-root ## Run the crash tests on ext4, XFS and Btrfs, or ONLY=xfs (needs root, xfsprogs, btrfs-progs)
 	CARGO_TARGET_DIR=$(TARGET) CUTS=$(or $(CUTS),6) SEED=$(SEED) scripts/test-file-systems.sh $(or $(ONLY),ext4 xfs btrfs)
 
-soak: needs-root ## Inject faults into a loaded cluster for MINUTES=20 (SEED=1, DURABILITY=synced; needs root)
+soak: needs-root seaweedfs ## Inject faults into a loaded cluster for MINUTES=20 (SEED=1, DURABILITY=synced; needs root)
 	MINUTES=$(MINUTES) SEED=$(SEED) DURABILITY=$(DURABILITY) $(SCENARIOS) --ignored --exact --nocapture soak::random_faults_violate_no_guarantee
 
 needs-root:

@@ -6,6 +6,7 @@
 
 mod incident;
 mod jobs;
+mod mirror;
 mod plan;
 mod resource_usage;
 mod run;

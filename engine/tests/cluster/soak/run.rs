@@ -9,16 +9,19 @@ use walrus_common::types::Durability;
 use walrus_faults::DiskSize;
 use walrus_testkit::cluster::{Cluster, Network};
 use walrus_testkit::history::{History, now};
-use walrus_testkit::{eventually, poll_until_timeout};
+use walrus_testkit::poll_until_timeout;
+use walrus_testkit::transactions::rack_of;
 
 use super::incident;
 use super::jobs::Jobs;
+use super::mirror::Mirror;
 use super::plan::Plan;
 use super::resource_usage::ResourceUsage;
-use super::topics::{FaultWindow, Topics, longest_pause};
+use super::topics::{FaultWindow, Topics, delete, longest_pause};
 use crate::support::load::Load;
 use crate::support::long_run::{from_env, panic_message, print_summary};
 use crate::support::rng::Rng;
+use crate::support::seaweed::Seaweed;
 
 /// Three initial members and one node that may join.
 const NODES: u64 = 4;
@@ -28,6 +31,8 @@ const DISK: DiskSize = DiskSize::bytes(768 << 20);
 /// Frequent fsyncs ensure that data lost by one machine is durable on the others before the next incident. Frequent
 /// retention checks ensure that retention runs while a clock is wrong.
 const FLAGS: [&str; 4] = ["--flush-interval-ms", "200", "--monitor-check-ms", "500"];
+/// Unused objects are deleted during the run, and a compacted partition is uploaded several times.
+const BUCKET_FLAGS: [&str; 4] = ["--remote-storage", "s3://walrus/soak", "--remote-delete-delay-ms", "20000"];
 /// After this time, the topics are verified and replaced by new ones.
 const TOPIC_LIFETIME: Duration = Duration::from_secs(60);
 /// The topic that is written at the start and verified at the end.
@@ -90,9 +95,11 @@ pub fn run(options: &Options) {
     );
 }
 
-/// Runs the main loop. Returns `None` if the process lacks the required privileges.
+/// Runs the main loop. Returns `None` without the required privileges or an S3 server.
 fn soak(options: &Options, network: &Network, started: Instant, report: &mut Report) -> Option<()> {
-    let mut cluster = start(network)?;
+    let store = Seaweed::start(&network.own_host())?;
+    store.create_bucket();
+    let mut cluster = start(network, &store)?;
     let mut plan = Plan::new(options.seed, cluster.ids(), OUTSIDER);
     let mut rng = Rng(!options.seed);
     let old = write_a_little(&cluster);
@@ -102,6 +109,7 @@ fn soak(options: &Options, network: &Network, started: Instant, report: &mut Rep
     for number in 1.. {
         let topics = Topics::start(&cluster, number, &mut rng, options.durability);
         let jobs = Jobs::start(&cluster, number);
+        let mirror = Mirror::start(&cluster, number);
         let (since, mut bad, mut may_lose) = (Instant::now(), Vec::new(), false);
         while since.elapsed() < TOPIC_LIFETIME {
             let (delay, incident) = plan.draw();
@@ -124,6 +132,9 @@ fn soak(options: &Options, network: &Network, started: Instant, report: &mut Rep
         cluster.wait_fully_replicated(cluster.running()[0]);
         report.verify_all(&cluster, topics, &bad, may_lose);
         jobs.finish(&cluster).into_iter().take(SHOWN).for_each(|violation| report.add_violation(violation));
+        let (copy, history) = mirror.finish(&cluster);
+        report.verify(&cluster, &copy, history, false);
+        delete(&cluster, &copy);
         report.check_resources(&cluster);
         if started.elapsed() >= options.duration {
             break;
@@ -142,13 +153,16 @@ fn soak(options: &Options, network: &Network, started: Instant, report: &mut Rep
 }
 
 /// Starts each node on its own machine. Returns `None` if the process lacks the required privileges.
-fn start(network: &Network) -> Option<Cluster> {
-    let mut cluster = Cluster::prepare_on(network, NODES, &FLAGS);
+fn start(network: &Network, store: &Seaweed) -> Option<Cluster> {
+    let mut cluster = Cluster::prepare_on(network, NODES, &[FLAGS, BUCKET_FLAGS].concat());
     for id in cluster.ids() {
-        if !cluster.node_mut(id).put_on_machine(DISK) {
+        let node = cluster.node_mut(id);
+        node.flags.extend(["--rack".to_owned(), rack_of(id)]);
+        node.variables = store.variables();
+        if !node.put_on_machine(DISK) {
             return None;
         }
-        cluster.node_mut(id).machine_mut().enable_clock().expect("the clock library compiles");
+        node.machine_mut().enable_clock().expect("the clock library compiles");
     }
     cluster.node_mut(OUTSIDER).is_member = false;
     cluster.start_all_fresh();
@@ -202,8 +216,7 @@ impl Report {
         }
         for (topic, history) in histories {
             self.verify(cluster, &topic, history, may_lose);
-            let mut client = cluster.client(cluster.running()[0]);
-            eventually(&format!("{topic} is deleted"), || client.delete(&topic).ok());
+            delete(cluster, &topic);
         }
     }
 

@@ -6,19 +6,26 @@ use std::time::Duration;
 
 use walrus_common::types::Durability;
 use walrus_testkit::cluster::Cluster;
+use walrus_testkit::eventually;
 use walrus_testkit::history::{History, Id, Nanos, Outcome, Sent};
 
+use crate::support::kafka_client::configure;
 use crate::support::load::{Load, ProducerTiming};
 use crate::support::rng::Rng;
 
 /// Slow enough that a history fits into memory and can be checked within seconds.
-const SLOW_PACE: ProducerTiming = ProducerTiming { pace: Duration::from_millis(40), timeout: Duration::from_secs(12) };
+pub const SLOW_PACE: ProducerTiming =
+    ProducerTiming { pace: Duration::from_millis(40), timeout: Duration::from_secs(12) };
 /// A producer that is blocked on a dead node shows nothing about the others, so these producers time out quickly.
 const SHORT_TIMEOUT: ProducerTiming = ProducerTiming { timeout: Duration::from_secs(1), ..SLOW_PACE };
 /// Number of write-only topics, in addition to the busy one.
 const OTHER_TOPICS: u64 = 5;
 /// Longer than any run, so retention must never remove a record, even while a clock is wrong.
 const RETENTION: &str = "retention_ms=86400000";
+/// The settings that upload a topic's sealed segments. A size of their own keeps them from shrinking with [`EVICTED`].
+pub const OFFLOADED: [(&str, &str); 2] = [("segment.bytes", "64000000"), ("remote.storage.enable", "true")];
+/// The further setting that deletes the local copies.
+pub const EVICTED: [(&str, &str); 1] = [("local.retention.bytes", "0")];
 
 /// Topics under load.
 pub struct Topics {
@@ -48,6 +55,7 @@ impl Topics {
         let busy = format!("busy-{number}");
         let others: Vec<String> = (0..OTHER_TOPICS).map(|which| format!("other-{number}-{which}")).collect();
         others.iter().chain([&busy]).for_each(|topic| cluster.register(topic, &settings));
+        configure(cluster, &others[0], &[&OFFLOADED[..], &EVICTED].concat());
         println!("new topics: {durability}, {segments}");
 
         let nodes = cluster.addresses();
@@ -75,6 +83,12 @@ impl Topics {
         }
         all.into_iter().collect()
     }
+}
+
+/// Deletes a topic that has been verified.
+pub fn delete(cluster: &Cluster, topic: &str) {
+    let mut client = cluster.client(cluster.running()[0]);
+    eventually(&format!("{topic} is deleted"), || client.delete(topic).ok());
 }
 
 /// Returns the longest time without an acknowledgement while a quorum was available, and the incident at that time. The

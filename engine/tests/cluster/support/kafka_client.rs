@@ -11,10 +11,11 @@ use kafka_protocol::messages::offset_commit_request::{OffsetCommitRequestPartiti
 use kafka_protocol::messages::{FetchRequest, GroupId, OffsetCommitRequest, TransactionalId};
 use kafka_protocol::protocol::StrBytes;
 use kafka_protocol::records::RecordBatchDecoder;
-use walrus_testkit::WAIT_TIMEOUT;
+use walrus_testkit::cluster::Cluster;
 pub use walrus_testkit::frames::call;
-use walrus_testkit::frames::{name, produce_request};
+use walrus_testkit::frames::{alter_request, call, name, produce_request};
 use walrus_testkit::route::{Route, Target};
+use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
 use super::environment::{Blocking, block_on};
 use super::load::CONNECT_TIMEOUT;
@@ -89,5 +90,16 @@ impl KafkaClient {
 
     fn leader(&mut self) -> &mut Route<Blocking> {
         self.route.to(Target::Leader(self.topic.clone()))
+    }
+}
+
+/// Changes settings of a topic, one after the other, by their names in Kafka.
+pub fn configure(cluster: &Cluster, topic: &str, settings: &[(&str, &str)]) {
+    let address = cluster.node(cluster.running()[0]).client_address();
+    for (name, value) in settings {
+        eventually(&format!("{name} of {topic} is changed"), || {
+            let response = call(&mut connect(&address).ok()?, &alter_request(topic, name, Some(value)), 0).ok()?;
+            (response.responses[0].error_code == 0).then_some(())
+        });
     }
 }

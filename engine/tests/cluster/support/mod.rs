@@ -6,6 +6,7 @@ pub mod kafka_client;
 pub mod load;
 pub mod long_run;
 pub mod rng;
+pub mod seaweed;
 pub mod transactional_load;
 pub mod under_load;
 pub mod usage;

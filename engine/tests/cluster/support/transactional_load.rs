@@ -5,13 +5,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
 use walrus_testkit::cluster::Cluster;
-use walrus_testkit::frames::{alter_request, call};
 use walrus_testkit::queue::{Queue, WORKERS};
 use walrus_testkit::transactions::{COMPACTION_SETTINGS, Clients, Decision, Partition};
 use walrus_testkit::{WAIT_TIMEOUT, checker, eventually};
 
 use super::environment::{Blocking, block_on};
-use super::kafka_client::connect;
+use super::kafka_client::configure;
 use super::load::REPLY_TIMEOUT;
 
 /// Transactional producers and `read_committed` consumers that run until [`TransactionalLoad::finish`].
@@ -27,13 +26,7 @@ impl TransactionalLoad {
     /// Starts the clients of these empty partitions. It first turns on compaction for the topics `compacted`, which
     /// must be among them. Passes start only every `--monitor-check-ms`.
     pub fn start(cluster: &Cluster, partitions: &[&str], compacted: &[&str]) -> Self {
-        let requests = |topic: &&str| COMPACTION_SETTINGS.map(|(key, value)| alter_request(topic, key, Some(value)));
-        for request in compacted.iter().flat_map(requests) {
-            eventually("the setting is changed", || {
-                let response = call(&mut connect(&cluster.addresses()[0].1).ok()?, &request, 0).ok()?;
-                (response.responses[0].error_code == 0).then_some(())
-            });
-        }
+        compacted.iter().for_each(|topic| configure(cluster, topic, &COMPACTION_SETTINGS));
         let partition = |name: &&str| Partition {
             name: (*name).to_owned(),
             is_compacted: compacted.contains(name),

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use walrus_testkit::eventually;
 
-use super::seaweed::BUCKET;
 use super::support::Tiered;
+use crate::support::seaweed::BUCKET;
 
 const DELETE_DELAY_MS: u64 = 500;
 const CONFLICT: &str = "a copy of this cluster uses";

@@ -4,6 +4,5 @@ mod copied_cluster;
 mod damage;
 mod outages;
 mod restore;
-mod seaweed;
 mod support;
 mod uploads;

@@ -22,9 +22,9 @@ use walrus_testkit::keyed::{keyed_batch, read_rows};
 use walrus_testkit::route::{Route, Target};
 use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
-use super::seaweed::Seaweed;
 use crate::support::environment::{Blocking, block_on};
 use crate::support::kafka_client::KafkaClient;
+use crate::support::seaweed::Seaweed;
 
 /// The value of `--remote-storage`.
 pub const URL: &str = "s3://walrus/tests";

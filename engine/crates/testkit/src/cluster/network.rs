@@ -48,6 +48,11 @@ impl Network {
         format!("198.{}.{}.{node}", 18 + self.key / 256, self.key % 256)
     }
 
+    /// Returns the address at which the nodes reach the test process.
+    pub fn own_host(&self) -> String {
+        self.host(254)
+    }
+
     pub fn namespace(&self, node: u64) -> String {
         format!("walrus{}n{node}", self.key)
     }
@@ -105,7 +110,7 @@ impl Network {
         ip(&["-n", &middle, "link", "set", "bridge", "up"])?;
         ip(&["link", "add", &own_link, "type", "veth", "peer", "name", "tests", "netns", &middle])?;
         ip(&["-n", &middle, "link", "set", "tests", "master", "bridge", "up"])?;
-        ip(&["addr", "add", &format!("{}/24", self.host(254)), "dev", &own_link])?;
+        ip(&["addr", "add", &format!("{}/24", self.own_host()), "dev", &own_link])?;
         ip(&["link", "set", &own_link, "up"])?;
         for node in 1..=self.nodes {
             let (namespace, port) = (self.namespace(node), format!("node{node}"));

@@ -27,7 +27,7 @@ pub struct Seaweed {
 }
 
 impl Seaweed {
-    /// Starts a server without a bucket on the loopback address `host`. Returns `None` if it is not installed.
+    /// Starts a server without a bucket on the private address `host`. Returns `None` if it is not installed.
     pub fn start(host: &str) -> Option<Self> {
         let Some(program) = program() else {
             skipped("SeaweedFS is not installed; run scripts/install-seaweedfs.sh");
