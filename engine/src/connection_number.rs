@@ -11,7 +11,7 @@ pub struct ConnectionNumber(pub u64);
 pub struct ConnectionCounter(AtomicU64);
 
 impl ConnectionCounter {
-    /// Numbers a client connection. Call this before any of its requests is read.
+    /// Numbers a client connection. Call this in the order of arrival, and before any of its requests is read.
     pub fn accept(&self) -> ConnectionNumber {
         ConnectionNumber(self.0.fetch_add(1, Ordering::SeqCst))
     }

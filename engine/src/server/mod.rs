@@ -43,6 +43,7 @@ use crate::access::quotas;
 use crate::broker::Broker;
 use crate::budget::turns::{self, Turns};
 use crate::config::Auth;
+use crate::connection_number::ConnectionNumber;
 
 /// How long connections may take to send their pending replies during shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -74,7 +75,10 @@ pub async fn run(listeners: Vec<Listener>, broker: Arc<Broker>, login_runtime: H
     loop {
         tokio::select! {
             Some((socket, slot, port)) = incoming.recv() => {
-                connections.spawn(serve(socket, slot, port));
+                // Tasks start in any order. If each took its own number, an abandoned connection could seem newer than
+                // its replacement, and a commit that was delayed on it would end the producer's next transaction.
+                let number = broker.context.connections.accept();
+                connections.spawn(serve(socket, number, slot, port));
             }
             // Reap finished tasks.
             Some(_) = connections.join_next() => {}
@@ -106,8 +110,8 @@ async fn accept(listener: TcpListener, port: Arc<Port>, accepted: mpsc::Sender<(
     }
 }
 
-async fn serve(socket: TcpStream, slot: LoginSlot, port: Arc<Port>) {
-    let (stopping, number) = (port.broker.context.shutdown.stopping(), port.broker.context.connections.accept());
+async fn serve(socket: TcpStream, number: ConnectionNumber, slot: LoginSlot, port: Arc<Port>) {
+    let stopping = port.broker.context.shutdown.stopping();
     let admitted = tokio::select! {
         biased;
         () = stopping => None,

@@ -91,6 +91,21 @@ fn a_delayed_commit_does_not_end_the_next_transaction() {
     assert_eq!(current.call(&producer.end(false), 3).error_code, 0);
 }
 
+/// The tasks of connections that arrive together can start in any order.
+#[test]
+fn a_delayed_commit_is_recognized_on_a_connection_that_has_not_been_served_yet() {
+    let broker = TestBroker::start();
+    let producer = Producer::init(&broker, 600_000);
+    for _ in 0..500 {
+        let [abandoned @ .., mut current] = [(); 4].map(|()| Client::connect(&broker));
+        assert_eq!(producer.add(&mut current, &["t"]), [0]);
+        for mut client in abandoned {
+            client.send(&producer.end(true), 3);
+            client.expect_closed();
+        }
+    }
+}
+
 #[test]
 fn the_next_coordinator_continues_a_transaction_and_repeats_its_markers() {
     // Without the periodic cleanup, the log never says that the markers are written.
