@@ -10,7 +10,7 @@
 //! | 1 | Everything up to and including the levels themselves |
 //! | 2 | Release 0.2.0: users, ACLs, quotas; the console's requests to other nodes; hidden cluster id |
 //! | | Partition limit; transactions; log compaction; the consumer groups of KIP-848 |
-//! | 3 | Not released yet: the order of a user's credentials |
+//! | 3 | Release 0.3.0: the order of a user's credentials |
 //! | | Brief reports for the balancer |
 //! | | Index limits, which keep the gap after a possible loss small |
 //! | | The requests that find the pending offsets of lost transactions |
