@@ -28,6 +28,7 @@ impl TopicSettings {
             "partitions" => fill(&mut self.partitions, "partitions", positive(value)),
             "rotate" => fill(&mut self.rotation, "rotate", Rotation::from_str(value)),
             "replicas" => fill(&mut self.replicas, "replicas", positive(value)),
+            // The client library and the CLI of 0.2.0 still send the old name.
             "durability" | "tier" => fill(&mut self.durability, "durability", Durability::from_str(value)),
             "acks" => fill(&mut self.acks, "acks", AckPolicy::from_str(value)),
             "segment_entries" => fill(&mut self.segment_entries, "segment_entries", positive(value)),
@@ -45,7 +46,7 @@ impl fmt::Display for TopicSettings {
         pair(f, "partitions", self.partitions)?;
         pair(f, "rotate", self.rotation)?;
         pair(f, "replicas", self.replicas)?;
-        pair(f, "tier", self.durability)?; // The old name of `durability`, which older brokers accept too.
+        pair(f, "durability", self.durability)?;
         pair(f, "acks", self.acks)?;
         pair(f, "segment_entries", self.segment_entries)?;
         pair(f, "segment_bytes", self.segment_bytes)?;

@@ -269,7 +269,7 @@ mod tests {
         for body in ["REGISTER t durability=synced", "REGISTER t tier=synced"] {
             let request = Request::parse(body.as_bytes()).expect("is valid");
             assert_eq!(request, Request::Register { topic: "t", settings }, "{body}");
-            assert_eq!(request.to_string(), "REGISTER t tier=synced", "older brokers know only the old name");
+            assert_eq!(request.to_string(), "REGISTER t durability=synced");
         }
         assert!(Request::parse(b"REGISTER t tier=synced durability=synced").is_err(), "one setting, given twice");
     }
