@@ -31,6 +31,8 @@ use crate::{Appended, Observer, SegmentSpec, Shared, StoreError};
 enum Failed {
     /// Before any data was written, for example while reserving space.
     Preparation,
+    /// Before any data was written, because [`crate::Store::remove`] has deleted the file.
+    Removed,
     /// During a write, which includes the fsync if the durability is synced.
     Write,
     /// During an fsync of earlier writes.
@@ -255,7 +257,15 @@ impl Inner {
 
     /// Like [`Inner::fail_write`], for a write that failed before it touched the file.
     pub(crate) fn fail_unwritten(self: &Arc<Self>, error: &std::io::Error, what: &str) {
-        self.end_with(error, what, Failed::Preparation);
+        let is_removed = error.kind() == std::io::ErrorKind::NotFound && self.has_given_up_file();
+        self.end_with(error, what, if is_removed { Failed::Removed } else { Failed::Preparation });
+    }
+
+    /// Returns true if this handle had a file and is no longer its writer. A handle whose file another program has
+    /// deleted is still the writer.
+    fn has_given_up_file(&self) -> bool {
+        let had_file = self.state().reserved_end() > 0;
+        had_file && !self.shared.open_segments.is_writer(self)
     }
 
     /// Fails the segment after an fsync error. It drops its pending batches and accepts and acknowledges no more
@@ -283,11 +293,15 @@ impl Inner {
             failed == Failed::Write && self.spec.durability == Durability::Synced && !self.state().is_fsynced();
         // Otherwise a shortage leaves the replica intact: the rejected batch was never acknowledged.
         let is_intact = write_ended && shortage.is_some() && !is_of_earlier_pages;
+        // A replication stream or a repair can still hold a handle when its replica is deleted. Treating that as a disk
+        // fault would block the writes of other partitions, and bring back the fence entry of the deleted replica.
+        let is_disk_fault = failed != Failed::Removed;
+        let is_suspect = is_disk_fault && !is_intact;
         let failure = shortage.unwrap_or_else(|| {
             let reason = format!("{what}: {error}").into();
             StoreError::Poisoned { uid: self.spec.uid, reason }
         });
-        if write_ended {
+        if write_ended && is_disk_fault {
             self.shared.health.record_failure(&failure);
         }
         self.shared.flushed.lock().exclude(self.spec.uid);
@@ -295,20 +309,25 @@ impl Inner {
         self.trace_step(Step::Failed);
         let mut state = self.state();
         let dropped = state.fail(failure, self.local_end(), write_ended);
-        if write_ended && self.spec.durability == Durability::Synced && !is_intact {
+        if write_ended && self.spec.durability == Durability::Synced && is_suspect {
             // The write's fsync may have consumed the kernel's only report of a lost page.
             state.record_failed_fsync();
             self.shared.fsync_failed.store(true, Ordering::Relaxed);
         }
         drop(state);
         drop(dropped);
-        if !is_intact {
+        if is_suspect {
             self.mark_suspect();
         }
         self.waiters.wake_all();
         if let Some(observer) = &self.observer {
             observer.progressed(&Segment::of(self));
         }
-        tracing::error!(segment = %self.spec.uid, %error, operation = what, "failed to write the segment; closing it");
+        let uid = self.spec.uid;
+        if is_disk_fault {
+            tracing::error!(segment = %uid, %error, operation = what, "failed to write the segment; closing it");
+        } else {
+            tracing::debug!(segment = %uid, "dropped a write to a deleted segment");
+        }
     }
 }

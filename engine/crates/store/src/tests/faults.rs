@@ -407,3 +407,27 @@ fn a_broken_invariant_is_reported_when_the_state_is_unlocked() {
     let (_dir, store, _) = new_store();
     store.create(spec(1, Durability::PageCache)).inner().state().record_fsync(DATA_START);
 }
+
+#[test]
+fn a_missing_file_is_a_disk_fault_only_if_the_store_has_not_removed_it() {
+    for durability in [Durability::PageCache, Durability::Synced] {
+        for is_fault in [false, true] {
+            let (_dir, store, _disk) = new_store();
+            let shared = &store.running.shared;
+            let segment = store.create_observed(spec(1, durability), Arc::new(NoopObserver));
+            let uid = segment.spec().uid;
+            append_durably(&segment, 0..10);
+            if is_fault {
+                shared.files.remove(uid).unwrap();
+            } else {
+                store.remove(uid).unwrap();
+            }
+            append(&segment, 10..20);
+            assert!(segment.wait_local_end_blocking(20).is_err());
+            assert_eq!(store.health().write_error().is_some(), is_fault, "{durability:?}");
+            // A writer thread marks the replica only after the failure is visible, so wait for that thread.
+            store.shutdown();
+            assert_eq!(shared.is_suspect(uid), is_fault, "{durability:?}");
+        }
+    }
+}
