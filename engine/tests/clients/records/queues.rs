@@ -111,6 +111,14 @@ fn redrive_copies_each_letter_of_its_group_once() {
 }
 
 #[test]
+fn redrive_says_why_it_cannot_store_its_position() {
+    let (_broker, cli) = queue();
+    cli.run("topic create letters");
+    cli.run("group seek walrus-redrive.g --create --topic letters --to first");
+    cli.fails("group redrive g --from letters", "", "this is a consumer group");
+}
+
+#[test]
 fn redrive_continues_where_it_has_failed() {
     let (_broker, cli) = queue();
     cli.run("topic create letters");

@@ -53,16 +53,24 @@ pub(crate) fn seek(cluster: &mut Cluster, group: &str, moves: &Moves) -> Result<
         AlterShareGroupOffsetsRequest::default().with_group_id(text(group).into()).with_topics(topics.collect());
     let response = cluster.call(To::Coordinator(group), &request)?;
     let message = format!("failed to set the offsets of share group `{group}`");
-    let codes = response.responses.iter().flat_map(|topic| &topic.partitions).map(|it| it.error_code);
-    codes.chain([response.error_code]).try_for_each(|code| check(code, Some(&message)))
+    check_with_reason(response.error_code, &message, response.error_message.as_deref())?;
+    let mut partitions = response.responses.iter().flat_map(|topic| &topic.partitions);
+    partitions.try_for_each(|it| check_with_reason(it.error_code, &message, it.error_message.as_deref()))
 }
 
 pub(super) fn delete_offsets(cluster: &mut Cluster, group: &str, topic: &str) -> Result<(), KafkaError> {
     let topic = DeleteShareGroupOffsetsRequestTopic::default().with_topic_name(topic_name(topic));
     let request = DeleteShareGroupOffsetsRequest::default().with_group_id(text(group).into()).with_topics(vec![topic]);
     let response = cluster.call(To::Coordinator(group), &request)?;
-    let codes = response.responses.iter().map(|topic| topic.error_code);
-    codes.chain([response.error_code]).try_for_each(|code| check(code, Some("failed to delete the offsets")))
+    let message = "failed to delete the offsets";
+    check_with_reason(response.error_code, message, response.error_message.as_deref())?;
+    response.responses.iter().try_for_each(|it| check_with_reason(it.error_code, message, it.error_message.as_deref()))
+}
+
+/// Like [`check`], and appends the broker's reason, which has the remedy, such as the limit to raise.
+fn check_with_reason(error_code: i16, message: &str, reason: Option<&str>) -> Result<(), KafkaError> {
+    let explained = reason.map(|reason| format!("{message}: {reason}"));
+    check(error_code, explained.as_deref().or(Some(message)))
 }
 
 /// Prints the settings, the partitions and the locks.
