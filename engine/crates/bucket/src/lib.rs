@@ -43,6 +43,13 @@ pub enum BucketError {
     Unavailable(String),
 }
 
+impl BucketError {
+    /// Returns true if the object is missing or corrupt, so that asking again would not help.
+    pub fn is_damage(&self) -> bool {
+        matches!(self, BucketError::NotFound(_) | BucketError::Corrupt { .. })
+    }
+}
+
 /// The response to a request, which does not borrow the store.
 pub type Response<T> = Pin<Box<dyn Future<Output = Result<T, BucketError>> + Send>>;
 

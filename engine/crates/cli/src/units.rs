@@ -1,9 +1,14 @@
-//! Parses and formats durations, sizes and times. The parsers are clap value parsers.
+//! Parses and formats durations, sizes, times and `NAME=VALUE` pairs. The parsers are clap value parsers.
 
 use std::time::Duration;
 
 use byte_unit::Byte;
 use chrono::{DateTime, NaiveDate, NaiveDateTime, NaiveTime, SecondsFormat, Utc};
+
+/// Splits `NAME=VALUE` at the first `=`.
+pub(crate) fn name_and_value(text: &str) -> Result<(String, String), &'static str> {
+    text.split_once('=').map(|(name, value)| (name.into(), value.into())).ok_or("expected NAME=VALUE")
+}
 
 /// Parses a duration such as `500ms`, `15m`, `7d` or `1h30m`.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {

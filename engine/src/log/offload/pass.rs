@@ -171,7 +171,7 @@ impl Pass<'_> {
         let Some(offloaded) = info.offloaded.as_deref() else { return Ok(Vec::new()) };
         match self.transfers.storage.manifest(info.id, offloaded).await {
             Ok(manifest) => Ok(manifest.segments.clone()),
-            Err(error) if is_damage(&error) && info.evicted().is_none() && plan != Plan::Restate => {
+            Err(error) if error.is_damage() && info.evicted().is_none() && plan != Plan::Restate => {
                 tracing::warn!(partition = %info.name(), %error, "failed to read the manifest; uploading all segments again");
                 Ok(Vec::new())
             }
@@ -209,7 +209,7 @@ impl Pass<'_> {
             let verified = if must_verify { self.transfers.verify(id, &known).await } else { Ok(()) };
             match verified {
                 Ok(()) => return Ok(known),
-                Err(error) if is_damage(&error) => {
+                Err(error) if error.is_damage() => {
                     let partition = self.claim.info.name();
                     tracing::warn!(%partition, %error, "failed to read an offloaded segment back; uploading it again");
                 }
@@ -282,11 +282,6 @@ struct Times {
     sealed_ms: u64,
     age_from_ms: u64,
     max_time_ms: i64,
-}
-
-/// Returns true if asking again would not help, so that the object must be replaced.
-pub(super) fn is_damage(error: &BucketError) -> bool {
-    matches!(error, BucketError::NotFound(_) | BucketError::Corrupt { .. })
 }
 
 /// Panics if the manifest lacks a record between the log start offset and its end. Installing it would lose that record.

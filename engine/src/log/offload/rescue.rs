@@ -77,5 +77,5 @@ async fn is_intact(
         let Some(object) = manifest.segments.iter().find(is_copy) else { return Ok(false) };
         transfers.verify(id, object).await.map(|()| true)
     };
-    verified.await.or_else(|error| if pass::is_damage(&error) { Ok(false) } else { Err(error) })
+    verified.await.or_else(|error| if error.is_damage() { Ok(false) } else { Err(error) })
 }

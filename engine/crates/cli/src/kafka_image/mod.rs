@@ -74,11 +74,6 @@ pub(crate) fn main() -> ExitCode {
     }
 }
 
-/// Splits `NAME=VALUE` at the first `=`.
-pub(crate) fn name_and_value(text: &str) -> Result<(String, String), &'static str> {
-    text.split_once('=').map(|(name, value)| (name.into(), value.into())).ok_or("expected NAME=VALUE")
-}
-
 /// Parses the value of the setting `name`, in any case.
 pub(crate) fn boolean(name: &str, value: &str) -> Result<bool, Failure> {
     value.to_ascii_lowercase().parse().map_err(|_| Failure::Usage(format!("{name}: `{value}` is not true or false")))

@@ -11,9 +11,9 @@ use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use kafka_protocol::messages::{BrokerId, CreateTopicsRequest, DeleteTopicsRequest};
 
 use super::bootstrap::Bootstrap;
-use super::name_and_value;
 use crate::failure::Failure;
 use crate::kafka::{Cluster, To, check, name_of, settings, text, topic_name};
+use crate::units::name_and_value;
 
 /// The source of a value that neither the topic nor the broker sets.
 const SOURCE_DEFAULT: i8 = 5;

@@ -15,9 +15,10 @@ use super::reader::{ENDLESS, Ranges, all_partitions, stored_ranges};
 use crate::args::ShellLine;
 use crate::failure::Failure;
 use crate::kafka::{Cluster, KafkaError, To, topic_name};
-use crate::kafka_image::{Bootstrap, boolean, name_and_value};
+use crate::kafka_image::{Bootstrap, boolean};
 use crate::output::Output;
 use crate::session::Session;
+use crate::units::name_and_value;
 
 /// How long the producer waits for its topic, like `max.block.ms` in Kafka.
 const TOPIC_TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,5 +1,5 @@
 //! The commands that move records over the Kafka protocol, or from a bucket: `produce`, `consume`, `topic backup`,
-//! `topic restore` and `group redrive`.
+//! `topic restore`, `mirror` and `group redrive`.
 
 mod backup;
 pub(crate) mod console_scripts;

@@ -17,7 +17,7 @@ use crate::failure::Failure;
 use crate::kafka::{Cluster, KafkaError, To, check, settings};
 use crate::output;
 use crate::session::Session;
-use crate::units::{now_ms, show_size};
+use crate::units::{name_and_value, now_ms, show_size};
 
 /// How long a record waits for more input before it is sent.
 const LINGER: Duration = Duration::from_millis(5);
@@ -42,7 +42,7 @@ pub(crate) struct ProduceArgs {
     #[arg(long, short = 'K', value_name = "TEXT", value_parser = separator, group = "keyed", conflicts_with = "input")]
     key_separator: Option<String>,
     /// Add a header to every record; can be repeated
-    #[arg(long, short = 'H', value_name = "NAME=VALUE", value_parser = header)]
+    #[arg(long, short = 'H', value_name = "NAME=VALUE", value_parser = name_and_value)]
     header: Vec<(String, String)>,
     /// Send every record to this partition
     #[arg(long, short, value_name = "N")]
@@ -67,10 +67,6 @@ enum Format {
 
 fn separator(text: &str) -> Result<String, &'static str> {
     if text.is_empty() { Err("expected a separator such as `:`") } else { Ok(text.replace("\\t", "\t")) }
-}
-
-fn header(text: &str) -> Result<(String, String), &'static str> {
-    text.split_once('=').map(|(name, value)| (name.into(), value.into())).ok_or("expected NAME=VALUE")
 }
 
 impl ProduceArgs {

@@ -243,8 +243,8 @@ fn kafka_groups(
         let listed = cluster.call(node, &ListGroupsRequest::default())?;
         check(listed.error_code, Some(COORDINATOR_MOVING))?;
         names.extend(listed.groups.iter().map(|group| group.group_id.to_string()));
-        let is_incremental = |group: &&ListedGroup| group.group_type.eq_ignore_ascii_case("consumer");
-        let incremental: BTreeSet<_> = listed.groups.iter().filter(is_incremental).map(|it| &it.group_id).collect();
+        let is_consumer_type = |group: &&ListedGroup| group.group_type.eq_ignore_ascii_case("consumer");
+        let consumer_type: BTreeSet<_> = listed.groups.iter().filter(is_consumer_type).map(|it| &it.group_id).collect();
         let wanted = listed.groups.iter().filter(|group| is_wanted(&group.group_id));
         share_names.extend(wanted.clone().filter(|group| is_share_group(group)).map(|it| it.group_id.to_string()));
         let wanted = wanted.filter(|group| !is_share_group(group)).map(|group| group.group_id.clone());
@@ -267,7 +267,7 @@ fn kafka_groups(
                     Some(((topic.name.to_string(), it.partition_index), u64::try_from(it.committed_offset).ok()?))
                 })
             });
-            let protocol = if incremental.contains(&group.group_id) { "consumer" } else { "classic" };
+            let protocol = if consumer_type.contains(&group.group_id) { "consumer" } else { "classic" };
             all.push((group, protocol.to_owned(), offsets.collect()));
         }
     }

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use walrus_bucket::{Bucket, BucketError, Folder, Manifest, ObjectName, SegmentObject};
 use walrus_common::types::PartitionId;
 
-use super::{RemoteTopic, Requests, ahead, is_damage, unusable};
+use super::{RemoteTopic, Requests, ahead, unusable};
 use crate::failure::Failure;
 use crate::output::{Output, count};
 use crate::units::show_time;
@@ -166,7 +166,7 @@ async fn choose(folder: Folder, id: PartitionId) -> Result<Found, BucketError> {
                 incomplete.get_or_insert(found);
                 defect.get_or_insert_with(|| BucketError::NotFound(folder.key(id, missing.name())));
             }
-            Err(error) if is_damage(&error) => _ = defect.get_or_insert(error),
+            Err(error) if error.is_damage() => _ = defect.get_or_insert(error),
             Err(error) => return Err(error),
         }
     }

@@ -141,11 +141,6 @@ fn ahead<T>(items: impl Iterator<Item = T>, count: usize) -> impl Iterator<Item 
     })
 }
 
-/// Returns true if asking again would not help.
-fn is_damage(error: &BucketError) -> bool {
-    matches!(error, BucketError::NotFound(_) | BucketError::Corrupt { .. })
-}
-
 fn unusable(url: &str, error: &BucketError) -> Failure {
     Failure::Refused(match error {
         BucketError::Invalid(problem) => problem.clone(),

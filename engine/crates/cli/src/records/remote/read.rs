@@ -13,7 +13,7 @@ use walrus_store::sealed::{Defect, Extent, Trailer};
 use walrus_store::{Summary, TransactionIndex};
 
 use super::transactions::{Outcomes, Uncommitted};
-use super::{RemoteTopic, ahead, is_damage, unusable};
+use super::{RemoteTopic, ahead, unusable};
 use crate::failure::Failure;
 use crate::records::reader::{Chunk, ChunkDecoder};
 
@@ -163,7 +163,7 @@ impl RemoteTopic {
 
     /// Explains the failure of a request for `segment`.
     fn failed(&self, manifest: &Manifest, segment: &SegmentObject, error: &BucketError) -> Failure {
-        if !is_damage(error) {
+        if !error.is_damage() {
             return unusable(&self.folder.url(), error);
         }
         let Range { start, end } = segment.offsets();
