@@ -2,7 +2,7 @@
 //!
 //! [`Config`] is the only definition of the settings. A new field gets its `WALRUS_*` variable, its key in the file and
 //! its line in `--check-config` from there, and accepts units if its value is named `BYTES` or `MS`. A renamed flag
-//! keeps its old name as a hidden alias.
+//! keeps its old name as a hidden alias for one release.
 
 mod address;
 mod command;
@@ -283,12 +283,12 @@ pub struct Config {
     pub disable_io_uring: bool,
 
     /// Memory for records that have not been written to their segment yet. The default grows with `--max-frame-bytes`.
-    #[arg(long, alias = "pool-bytes", value_name = "BYTES", help_heading = MEMORY)]
+    #[arg(long, value_name = "BYTES", help_heading = MEMORY)]
     #[arg(default_value_t = Config::default().write_buffer_bytes)]
     pub write_buffer_bytes: usize,
     /// Memory for the requests of all connections. Replies and fetch sessions each get the same amount again, and
     /// cursor read-ahead a quarter of it. The default grows with `--max-frame-bytes`.
-    #[arg(long, alias = "connection-bytes", value_name = "BYTES", help_heading = MEMORY)]
+    #[arg(long, value_name = "BYTES", help_heading = MEMORY)]
     #[arg(default_value_t = Config::default().request_memory_bytes)]
     pub request_memory_bytes: usize,
     /// Size of a connection's read buffer.
@@ -323,11 +323,11 @@ pub struct Config {
     #[arg(long, value_name = "BYTES", default_value_t = Config::default().max_frame_bytes, help_heading = LIMITS)]
     pub max_frame_bytes: usize,
     /// How long a request waits for a partition leader, for a cursor to be stored or for reply memory before it fails.
-    #[arg(long, alias = "write-wait-ms", value_name = "MS", help_heading = LIMITS)]
+    #[arg(long, value_name = "MS", help_heading = LIMITS)]
     #[arg(default_value_t = Config::default().request_timeout_ms)]
     pub request_timeout_ms: u64,
     /// Maximum time that a fetch may wait for new records.
-    #[arg(long, alias = "fetch-wait-ms-max", value_name = "MS", help_heading = LIMITS)]
+    #[arg(long, value_name = "MS", help_heading = LIMITS)]
     #[arg(default_value_t = Config::default().max_fetch_wait_ms)]
     pub max_fetch_wait_ms: u64,
     /// Maximum `transaction.timeout.ms` that a producer may request, like `transaction.max.timeout.ms` in Kafka. The

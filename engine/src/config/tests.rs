@@ -13,10 +13,6 @@ fn an_alias_has_the_same_effect_as_its_flag() {
     let parse = |arguments: &[&str]| format!("{:?}", Config::try_parse_from(arguments).expect("is accepted"));
     for (flag, alias, value) in [
         ("--default-durability", "--default-tier", "synced"),
-        ("--write-buffer-bytes", "--pool-bytes", "7"),
-        ("--request-memory-bytes", "--connection-bytes", "7"),
-        ("--request-timeout-ms", "--write-wait-ms", "7"),
-        ("--max-fetch-wait-ms", "--fetch-wait-ms-max", "7"),
         ("--raft-host", "--peer-host", "node1"),
         ("--raft-port", "--peer-port", "7"),
         ("--monitor-check-ms", "--retention-check-ms", "7"),
@@ -29,9 +25,7 @@ fn an_alias_has_the_same_effect_as_its_flag() {
 #[test]
 fn the_help_hides_old_flag_names() {
     let help = command().render_long_help().to_string();
-    for old in ["default-tier", "pool-bytes", "connection-bytes", "write-wait-ms", "fetch-wait-ms-max"] {
-        assert!(!help.contains(old), "{old}");
-    }
+    assert!(!help.contains("default-tier"));
 }
 
 #[test]

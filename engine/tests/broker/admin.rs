@@ -69,7 +69,7 @@ fn metrics_count_client_activity() {
     assert_eq!(status, 200);
     assert!(head.contains("content-type: text/plain; version=0.0.4"), "{head}");
     assert!(metrics.contains("\nwalrus_records_in_total 3\n"), "{metrics}");
-    assert!(metrics.contains("\nwalrus_topics 1\n") && metrics.contains("\nwalrus_topics_led 1\n"), "{metrics}");
+    assert!(metrics.contains("\nwalrus_topics 1\n") && metrics.contains("\nwalrus_leader_partitions 1\n"), "{metrics}");
     assert!(metrics.contains("\nwalrus_connections 1\n") && metrics.contains("\nwalrus_ready 1\n"), "{metrics}");
 }
 

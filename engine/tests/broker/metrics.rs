@@ -180,7 +180,7 @@ const SECTIONS: &[(&str, &str)] = &[
 fn reference(scrape: &str) -> String {
     let mut tables = String::new();
     // Each metric has a line of help, a line with its type, and then its samples.
-    for metric in scrape.split("# HELP ").skip(1).filter(|metric| !metric.contains(" Deprecated: ")) {
+    for metric in scrape.split("# HELP ").skip(1) {
         let mut lines = metric.lines();
         let (name, help) = lines.next().and_then(|line| line.split_once(' ')).expect("a name and a help text");
         let kind = lines.next().and_then(|line| line.rsplit(' ').next()).expect("a type");

@@ -34,19 +34,6 @@ use crate::log::fetched_bytes::{Distance, FetchedBytes, Hop};
 use crate::log::transactions::{Unstable, unstable};
 use crate::metrics::{Counters, ProtocolCounters};
 
-/// Renamed metrics, as (current name, old name). The old names are still exported, so that dashboards keep working.
-const DEPRECATED_NAMES: &[(&str, &str)] = &[
-    ("walrus_connection_timeouts_total", "walrus_deadlines_missed_total"),
-    ("walrus_disk_free_bytes", "walrus_free_bytes"),
-    ("walrus_disk_write_blocked", "walrus_disk_refuses"),
-    ("walrus_leader_partitions", "walrus_topics_led"),
-    ("walrus_under_replicated_segments", "walrus_under_replicated"),
-    ("walrus_unreachable_nodes", "walrus_silent_nodes"),
-    ("walrus_unreadable_replicas", "walrus_unreadable_copies"),
-    ("walrus_data_loss_events", "walrus_possible_losses"),
-    ("walrus_lease_remaining_seconds", "walrus_lease_left_seconds"),
-];
-
 type Labels = Vec<(&'static str, String)>;
 
 /// The series of one metric, with values that were read before the scrape is encoded.
@@ -91,7 +78,7 @@ struct Scrape(Registry);
 
 impl Scrape {
     fn counter(&mut self, name: &str, help: &str, value: u64) {
-        self.add(name, help, || ConstCounter::new(value));
+        self.add(name, help, ConstCounter::new(value));
     }
 
     fn gauge(&mut self, name: &str, help: &str, value: impl Into<Option<u64>>) {
@@ -109,21 +96,13 @@ impl Scrape {
         self.series(name, help, rows.into_iter().map(|(labels, snapshot)| (labels, ConstHistogram(snapshot))));
     }
 
-    fn series<M: Metric + TypedMetric>(
-        &mut self,
-        name: &str,
-        help: &str,
-        rows: impl Iterator<Item = (Labels, M)> + Clone,
-    ) {
-        self.add(name, help, move || Series(rows.clone().collect()));
+    fn series<M: Metric + TypedMetric>(&mut self, name: &str, help: &str, rows: impl Iterator<Item = (Labels, M)>) {
+        self.add(name, help, Series(rows.collect()));
     }
 
-    /// Registers a metric under its name and its deprecated name. The encoder restores the `_total` of a counter.
-    fn add<M: Metric>(&mut self, name: &str, help: &str, metric: impl Fn() -> M) {
-        self.0.register(name.trim_end_matches("_total"), help, metric());
-        if let Some((_, old_name)) = DEPRECATED_NAMES.iter().find(|(current, _)| *current == name) {
-            self.0.register(old_name.trim_end_matches("_total"), format!("Deprecated: use {name}"), metric());
-        }
+    /// Registers a metric. The encoder restores the `_total` of a counter.
+    fn add(&mut self, name: &str, help: &str, metric: impl Metric) {
+        self.0.register(name.trim_end_matches("_total"), help, metric);
     }
 }
 
@@ -448,18 +427,5 @@ mod tests {
         let text = rendered(|out| groups::lags(out, &[row]));
         assert!(text.contains(r#"walrus_group_lag{group="a\"b\\c\n",topic="t"} 7"#), "{text}");
         assert!(text.contains(r#"walrus_group_members{group="a\"b\\c\n",topic="t"} 2"#), "{text}");
-    }
-
-    #[test]
-    fn renamed_metrics_are_also_exported_under_their_old_names() {
-        assert_eq!(DEPRECATED_NAMES.len(), 9, "each old name is a public interface");
-        for (name, old_name) in DEPRECATED_NAMES {
-            let add = |out: &mut Scrape| {
-                if name.ends_with("_total") { out.counter(name, "Help", 1) } else { out.gauge(name, "Help", 1) }
-            };
-            let text = rendered(add);
-            assert!(text.contains(&format!("\n{name} 1\n")) && text.contains(&format!("\n{old_name} 1\n")), "{text}");
-            assert!(text.contains(&format!("# HELP {old_name} Deprecated: use {name}.\n")), "{text}");
-        }
     }
 }

@@ -14,7 +14,7 @@ pub(super) fn add(out: &mut Scrape) {
     }
     if let Some(cpu_s) = cpu_seconds() {
         let help = "Total user and system CPU time spent in seconds";
-        out.add("process_cpu_seconds_total", help, || ConstCounter::new(cpu_s));
+        out.add("process_cpu_seconds_total", help, ConstCounter::new(cpu_s));
     }
     if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
         out.gauge("process_open_fds", "Number of open file descriptors", open.count() as u64);

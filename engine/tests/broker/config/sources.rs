@@ -74,9 +74,9 @@ fn every_setting_is_a_variable_and_a_key() {
 #[test]
 fn older_names_keep_working() {
     let variables = "RUST_LOG=debug WALRUS_DISABLE_IO_URING=1 WALRUS_MAX_SEGMENT_ENTRIES=7 WALRUS_PEER_PORT=8";
-    let old = config("", variables, "pool-bytes = '100MB'");
+    let old = config("", variables, "retention-check-ms = '9s'");
     assert_eq!((old.log_filter.as_str(), old.disable_io_uring, old.segment_entries), ("debug", true, 7));
-    assert_eq!((old.raft_port, old.write_buffer_bytes), (8, 100_000_000));
+    assert_eq!((old.raft_port, old.monitor_check_ms), (8, 9000));
     assert_eq!(config("", "RUST_LOG=debug WALRUS_LOG=error", "").log_filter, "error");
 }
 
