@@ -6,6 +6,8 @@
 //! `tracing-appender` does much the same, but limits its queue in lines instead of bytes, and reports a full queue at
 //! exit on stdout, which is often the same pipe.
 
+mod once_per_minute;
+
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, IsTerminal, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,6 +15,8 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 use tracing_subscriber::EnvFilter;
+
+pub(crate) use self::once_per_minute::OncePerMinute;
 
 /// Maximum size of the lines that wait, which is about 5,000 of them. As much again may be in the writer's hands.
 const QUEUE_BYTES_MAX: usize = 1 << 20;

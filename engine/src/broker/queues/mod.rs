@@ -43,20 +43,29 @@ use crate::coordinators::groups::share::{
 use crate::coordinators::groups::{GroupError, HeartbeatReply};
 use crate::coordinators::internal_topic::GROUPS;
 use crate::error::{BrokerError, ErrorKind};
+use crate::logging::OncePerMinute;
 
 /// Maximum heartbeat interval of a member that lacks partitions because their leaders have not answered.
 const UNSTARTED_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum number of warnings about unreadable records per minute.
+const UNREADABLE_WARNINGS_MAX: usize = 32;
 
 /// What the share sessions of a node have in common.
 pub(super) struct Queues {
     steps: Arc<Batcher<Steps>>,
     /// By share partition.
     waiters: WeakTable<Waiters>,
+    /// By share partition.
+    unreadable_warnings: OncePerMinute,
 }
 
 impl Queues {
     pub(super) fn new(context: &Arc<Context>) -> Self {
-        Queues { steps: Batcher::new(Steps(Arc::clone(context))), waiters: WeakTable::default() }
+        Queues {
+            steps: Batcher::new(Steps(Arc::clone(context))),
+            waiters: WeakTable::default(),
+            unreadable_warnings: OncePerMinute::new(UNREADABLE_WARNINGS_MAX),
+        }
     }
 }
 

@@ -15,11 +15,11 @@ use walrus_common::types::{Offset, PartitionId};
 
 use super::bounds;
 use super::peers::{may_retry, retry_deadline, send_step};
-use super::read::{Found, read};
+use super::read::{Found, read, within};
 use super::waiters::{Observed, POLL_INTERVAL, Waiters};
 use crate::broker::Broker;
 use crate::coordinators::groups::GroupError;
-use crate::coordinators::groups::share::{Ack, AckError, Bounds, PartitionStep, Step, StepReply, Token};
+use crate::coordinators::groups::share::{Ack, AckError, Acquired, Bounds, PartitionStep, Step, StepReply, Token};
 use crate::error::ErrorKind;
 use crate::log::partition::{Partition, Route};
 
@@ -245,6 +245,7 @@ impl ShareSession {
             let bytes_left = max_bytes.saturating_sub(bytes);
             let mut found =
                 read(&self.broker, partition, &reply.acquired, self.format, reads_committed, bytes_left).await;
+            self.warn_if_unreadable(partition, &reply.acquired, &found);
             // A client that cannot receive more than it asked for would use up the deliveries of these records.
             if bytes > 0 && found.bytes > bytes_left {
                 found = Found::default();
@@ -264,6 +265,22 @@ impl ShareSession {
         self.records_max = next_records_max(self.records_max, records, bytes, max_bytes, !corrections.is_empty());
         let correction = (!corrections.is_empty()).then(|| self.correct(self.token.request, corrections, false));
         (Exchange { is_member, lock_duration, outcomes }, correction)
+    }
+
+    /// Logs the record at which a read of the `locked` offsets has failed, unless the error is a transient one. The
+    /// record's lock is returned, so it never reaches the delivery limit, and the group would stop there unnoticed.
+    fn warn_if_unreadable(&self, partition: &Partition, locked: &[Acquired], found: &Found) {
+        if let Some(error) = &found.error
+            && matches!(error.kind, ErrorKind::Corrupt | ErrorKind::Internal)
+            && let Some(unread) = within(locked, found.end..Offset(u64::MAX)).next()
+            && self.broker.queues.unreadable_warnings.admit((&self.group, partition.id))
+        {
+            tracing::warn!(
+                group = ?self.group, partition = %partition.name, offset = %unread.offsets.start, %error,
+                "failed to read a record, which stops a share group in this partition; if no intact replica can \
+                 return, stop the group's members and move it past the record with `walrus-cli group seek`"
+            );
+        }
     }
 
     /// Starts a task that returns the locks of the requests from `first` on, and reports whether it has succeeded.

@@ -1,8 +1,12 @@
 //! A corrupt batch is reported to readers and never skipped.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use walrus_testkit::text::parse_fetched;
+use walrus_client::{Client, ErrorCode};
+use walrus_testkit::eventually;
+use walrus_testkit::process::Broker;
+use walrus_testkit::text::{RawClient, parse_fetched};
 
 use crate::support::TestBroker;
 
@@ -22,6 +26,14 @@ fn files_with(dir: &Path, needle: &[u8]) -> Vec<(PathBuf, usize)> {
     found
 }
 
+/// Flips a bit of a stored value.
+fn corrupt(dir: &Path, value: &[u8]) {
+    let (path, at) = files_with(dir, value).pop().expect("the data is stored");
+    let mut bytes = std::fs::read(&path).expect("reads");
+    bytes[at] ^= 1;
+    std::fs::write(&path, bytes).expect("writes");
+}
+
 #[test]
 fn a_corrupt_batch_fails_fetch_and_get_and_its_neighbors_stay_readable() {
     let mut broker = TestBroker::start();
@@ -32,10 +44,7 @@ fn a_corrupt_batch_fails_fetch_and_get_and_its_neighbors_stay_readable() {
         assert_eq!(client.call(format!("PUT t the record number {n}")), "OK");
     }
     broker.stop();
-    let (path, at) = files_with(broker.dir.path(), b"the record number 4").pop().expect("the data is stored");
-    let mut bytes = std::fs::read(&path).expect("reads");
-    bytes[at] ^= 1;
-    std::fs::write(&path, bytes).expect("writes");
+    corrupt(broker.dir.path(), b"the record number 4");
     broker.restart();
     let mut client = broker.client();
     client.send("FETCH t 0 100");
@@ -47,4 +56,24 @@ fn a_corrupt_batch_fails_fetch_and_get_and_its_neighbors_stay_readable() {
     assert!(client.call("GET t").starts_with("ERR Corrupt "), "a retry must not skip the corrupt batch");
     client.send("FETCH t 5 100");
     assert_eq!(parse_fetched(&client.receive()).1.len(), 4, "the later batches are intact");
+}
+
+#[test]
+fn the_log_names_the_record_that_stops_a_share_group() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut broker = Broker::start_in(dir.path(), &[]);
+    let mut client = RawClient::connect(broker.address);
+    assert_eq!(client.call("REGISTER t"), "OK");
+    (0..3).for_each(|n| assert_eq!(client.call(format!("PUT t the record number {n}")), "OK"));
+    drop(client);
+    broker.process.signal(libc::SIGTERM);
+    broker.process.wait();
+    corrupt(dir.path(), b"the record number 1");
+    let broker = Broker::start_in(dir.path(), &[]);
+    let mut worker = Client::connect(&broker.address.to_string()).expect("the broker listens");
+    eventually("the worker reaches the record", || {
+        worker.take("t", "q", 1, Duration::ZERO).is_err_and(|error| error.code() == Some(ErrorCode::Corrupt))
+    });
+    let line = broker.logged("stops a share group");
+    assert!(line.contains(r#"group="q" partition=t offset=1 "#), "{line}");
 }
