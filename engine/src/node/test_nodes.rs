@@ -34,6 +34,11 @@ impl Running {
         Running::start_on(Platform::default(), Levels::SUPPORTED, node_id, dir, join)
     }
 
+    /// Starts a single node whose requests wait for longer than any test.
+    pub(crate) fn start_without_request_timeout(dir: &Path) -> Self {
+        Running::launch(Config { request_timeout_ms: 3_600_000, ..config_in(dir) }, Platform::default(), None)
+    }
+
     /// Starts a single node that plays a release with these feature levels.
     pub(crate) fn start_release(levels: Levels, dir: &Path) -> Self {
         Running::start_on(Platform::default(), levels, 1, dir, &[])

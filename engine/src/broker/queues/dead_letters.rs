@@ -23,7 +23,7 @@ use crate::coordinators::groups::{Coordinator, GroupError};
 /// Pause after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of concurrent copies that a node asks for, which limits their memory.
-const COPIES_MAX: usize = 8;
+pub(super) const COPIES_MAX: usize = 8;
 
 struct Copies {
     all: Semaphore,

@@ -5,7 +5,10 @@ use tokio::time::Instant;
 use walrus_common::types::TopicSettings;
 
 use super::*;
+use crate::broker::settings::Change;
+use crate::broker::topics;
 use crate::coordinators::groups::share::{Ack, AckType, Key, PartitionStep, Step, Token};
+use crate::log::partition::{AppendState, Route};
 use crate::node::test_nodes::{Running, eventually};
 
 fn start() -> (Running, tempfile::TempDir) {
@@ -39,9 +42,9 @@ fn describe(node: &Running) -> Result<ShareDescription, GroupError> {
     node.runtime.block_on(node.broker().describe_share_group("q"))
 }
 
-fn configure(node: &Running, key: Key, value: &str) {
+fn configure(node: &Running, group: &str, key: Key, value: &str) {
     let values = vec![(key.name.to_owned(), Some(value.to_owned()))];
-    let request = Configure { group: "q".to_owned(), values, ..Configure::default() };
+    let request = Configure { group: group.to_owned(), values, ..Configure::default() };
     node.runtime.block_on(node.broker().configure_share_group(request)).expect("is stored");
 }
 
@@ -96,7 +99,7 @@ fn a_session_is_charged_for_each_partition_until_that_is_deleted() {
 #[test]
 fn maintenance_keeps_the_subscription_to_a_deleted_topic() {
     let (node, _dir) = start();
-    configure(&node, Key::START, "latest");
+    configure(&node, "q", Key::START, "latest");
     let mut subscriber = worker(&node);
     assert_eq!(take(&node, &mut subscriber, "t", 1), []);
     node.runtime.block_on(topics::delete(node.broker(), "t")).expect("is deleted");
@@ -129,7 +132,7 @@ fn the_coordinator_refuses_a_step_that_its_retry_has_overtaken() {
 #[test]
 fn failed_dead_letters_are_counted_and_retried_until_their_group_is_deleted() {
     let (node, _dir) = start();
-    configure(&node, Key::DEAD_LETTER_TOPIC, "missing");
+    configure(&node, "q", Key::DEAD_LETTER_TOPIC, "missing");
     let mut worker = worker(&node);
     take(&node, &mut worker, "t", 2);
     ack(&node, &mut worker, 0..1, AckType::Reject);
@@ -141,4 +144,38 @@ fn failed_dead_letters_are_counted_and_retried_until_their_group_is_deleted() {
     let groups = &node.broker().groups;
     eventually("the worker has left", || node.runtime.block_on(groups.of("q").expect("exists").delete("q")).ok());
     assert_eq!(groups.partitions_with_dead_records(), []);
+}
+
+#[test]
+fn a_dead_letter_topic_without_a_leader_does_not_hold_up_another_group() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let node = Running::start_without_request_timeout(dir.path());
+    let [leaderless, healthy] = [("q", "leaderless"), ("other", "healthy")].map(|(group, topic)| {
+        let changes = [Change::set("errors.deadletterqueue.group.enable", Some("true"))];
+        let creating = topics::create(node.broker(), None, topic, TopicSettings::default(), &changes, false);
+        node.runtime.block_on(creating).expect("is created");
+        configure(&node, group, Key::DEAD_LETTER_TOPIC, topic);
+        eventually("the topic is open", || node.log().partitions().get(topic).filter(|it| it.route() == Route::Here))
+    });
+    leaderless.set_append_state(AppendState::RollingOver);
+    let reject = |worker: &mut TextWorker, name: &str| {
+        eventually("the record arrives", || take(&node, worker, name, 1).pop());
+        let acks = vec![Ack { offsets: Offset(0)..Offset(1), kind: AckType::Reject }];
+        node.runtime.block_on(worker.acknowledge(name, acks)).expect("the worker holds it");
+    };
+
+    // With a copy for each partition, the first group could take all of the node's permits and never return them.
+    let partitions = dead_letters::COPIES_MAX as u32;
+    let settings = TopicSettings { partitions: Some(partitions), ..TopicSettings::default() };
+    node.client().register("t", settings).expect("is registered");
+    let mut blocked = worker(&node);
+    for name in (0..partitions).map(|index| format!("t/{index}")) {
+        node.client().put(&name, b"job").expect("is stored");
+        reject(&mut blocked, &name);
+    }
+
+    let mut other = TextWorker::new(node.broker(), "other", None, None).expect("the level allows it");
+    reject(&mut other, "t/0");
+    eventually("the other group's letter is committed", || healthy.offsets().high_watermark == Offset(1));
+    assert_eq!(leaderless.offsets().high_watermark, Offset(0));
 }
