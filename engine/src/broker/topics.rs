@@ -21,6 +21,7 @@ use super::mutation_limits::cost_of_settings;
 use super::settings::{self, Change};
 use crate::access::{Operation, Session, audit, topic_of};
 use crate::config::Config;
+use crate::coordinators::groups::GroupError;
 use crate::coordinators::internal_topic::{GROUPS, TRANSACTIONS, is_internal};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::lifecycle::producer_replay;
@@ -138,6 +139,19 @@ pub async fn create(
         }
     }
     Ok(config)
+}
+
+impl Broker {
+    /// Creates `__consumer_offsets` on first use.
+    pub async fn create_offsets_topic(&self) -> Result<(), GroupError> {
+        if self.log.partitions().get(GROUPS.name).is_none() {
+            let made = register(self, GROUPS.name, GROUPS.settings(&self.context)).await;
+            if made.is_err_and(|rejection| rejection.kind != ErrorKind::TopicExists) {
+                return Err(GroupError::NoCoordinator);
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Creates the transaction coordinators' internal topic, unless it exists. Clients cannot create it themselves.

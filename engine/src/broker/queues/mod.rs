@@ -33,7 +33,7 @@ pub use self::read::Found;
 pub use self::session::{Exchange, Outcome, ShareSession, Wanted};
 pub use self::text_worker::{Taken, TextWorker};
 use self::waiters::Waiters;
-use super::{Broker, topics};
+use super::Broker;
 use crate::budget::WeakTable;
 use crate::context::Context;
 use crate::coordinators::batcher::Batcher;
@@ -77,17 +77,6 @@ impl Broker {
         }
         let text = "share groups need a higher feature level; run `walrus-cli cluster upgrade`";
         Err(BrokerError::new(ErrorKind::BadRequest, text))
-    }
-
-    /// Creates `__consumer_offsets` on first use.
-    pub async fn create_offsets_topic(&self) -> Result<(), GroupError> {
-        if self.log.partitions().get(GROUPS.name).is_none() {
-            let made = topics::register(self, GROUPS.name, GROUPS.settings(&self.context)).await;
-            if made.is_err_and(|rejection| rejection.kind != ErrorKind::TopicExists) {
-                return Err(GroupError::NoCoordinator);
-            }
-        }
-        Ok(())
     }
 
     /// Handles a heartbeat for a group that this node coordinates, and starts the partitions that are new to it.
