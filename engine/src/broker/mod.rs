@@ -32,7 +32,7 @@ pub mod topics;
 pub mod unreachable;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -110,7 +110,7 @@ pub struct Broker {
     /// Recent samples of the counters.
     pub history: History,
     /// True once the partitions have caught up with the metadata after start-up.
-    pub initialized: AtomicBool,
+    initialized: AtomicBool,
     /// A counter that spreads writing connections over a topic's partitions.
     write_turn: AtomicUsize,
     /// A counter that selects the partition that a `GET` tries first.
@@ -212,6 +212,11 @@ impl Broker {
             log,
             context,
         }
+    }
+
+    /// Records that the partitions have caught up with the metadata after start-up, which readiness requires.
+    pub fn mark_initialized(&self) {
+        self.initialized.store(true, Ordering::Relaxed);
     }
 
     /// Handles a request, locally or on the partition's leader.

@@ -75,7 +75,7 @@ pub struct Committer {
     moved: Mutex<HashMap<PartitionId, Arc<Partition>>>,
     wanted: Notify,
     /// Notified after each commit attempt.
-    pub(crate) committed: Notify,
+    pub(super) committed: Notify,
 }
 
 impl Committer {

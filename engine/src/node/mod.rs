@@ -24,7 +24,6 @@ use std::fs::{self, Permissions};
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -469,7 +468,7 @@ async fn initialize(broker: &Arc<Broker>) -> Result<(), NodeError> {
             partition.wait_writable().await;
         }
     }
-    broker.initialized.store(true, Ordering::Relaxed);
+    broker.mark_initialized();
     loop {
         let cleaner = Arc::clone(broker);
         let cleaned = exec::spawn_blocking(move || removal::remove_leftovers(&cleaner.log, caught_up)).await;

@@ -23,8 +23,8 @@ use walrus_metadata::state::{Cleaned, CompactionStep, PartitionInfo, Phase, Repl
 use super::output::{Output, Replicas};
 use crate::error::BrokerError;
 use crate::log::Log;
-use crate::log::lifecycle::claim::{ClaimUse, incarnation, interrupted, not_ready, propose};
-use crate::log::partition::Partition;
+use crate::log::lifecycle::claim::{incarnation, interrupted, not_ready, propose};
+use crate::log::partition::{ClaimUse, Partition};
 use crate::log::read::{ReadRequest, Records};
 
 /// This incarnation's right to replace or to offload the sealed segments of a partition. Drop it after any error.

@@ -7,7 +7,6 @@
 //! them then holds the claim, and the others take it when it is released.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::task::JoinHandle;
@@ -18,7 +17,7 @@ use walrus_metadata::state::{
 
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
-use crate::log::partition::Partition;
+use crate::log::partition::{ClaimUse, Partition};
 
 /// Interval between checks for the claims that failed passes and dropped pins have left.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(if cfg!(feature = "sim") { 100 } else { 1_000 });
@@ -73,22 +72,6 @@ fn next_step(compaction: &CompactionState, number: u64, holder: Incarnation) -> 
     compaction.output().filter(|output| output.number <= number).map(|_| CompactionStep::Release)
 }
 
-/// Keeps [`run`] from releasing the claim of a partition.
-pub struct ClaimUse(Arc<Partition>);
-
-impl ClaimUse {
-    /// Also returns true if no other pass or pin on this node uses the claim.
-    pub fn begin(partition: &Arc<Partition>) -> (Self, bool) {
-        (ClaimUse(Arc::clone(partition)), partition.claim_uses.fetch_add(1, Ordering::AcqRel) == 0)
-    }
-}
-
-impl Drop for ClaimUse {
-    fn drop(&mut self) {
-        self.0.claim_uses.fetch_sub(1, Ordering::AcqRel);
-    }
-}
-
 /// Releases the claims of this incarnation's failed passes and dropped pins, until the broker stops. That includes a
 /// claim whose proposal has timed out and was applied later. The Raft leader releases those of failed and restarted
 /// nodes.
@@ -104,7 +87,7 @@ pub async fn run(log: Arc<Log>) {
                 .metadata
                 .view(|state| claimed.filter(state, is_mine).map(|info| (info.id, info.compaction.steps)).collect());
             for (id, steps) in claims {
-                if log.partitions.by_id(id).is_some_and(|partition| partition.claim_uses.load(Ordering::Acquire) == 0) {
+                if log.partitions.by_id(id).is_some_and(|partition| !partition.is_claim_in_use()) {
                     // The next round retries.
                     let _ = propose(&log, id, steps, CompactionStep::Release).await;
                 }

@@ -3,6 +3,7 @@
 pub mod activity;
 mod chain;
 mod check;
+mod claim_use;
 pub mod cursors;
 pub mod index_cache;
 pub mod name_hash;
@@ -28,6 +29,7 @@ use walrus_store::{Segment, Summary};
 use self::activity::{Activities, Activity};
 pub use self::chain::{AppendState, LastSegment, Offsets, Route};
 pub(super) use self::chain::{Chain, Evicted, SegmentEntry};
+pub(super) use self::claim_use::ClaimUse;
 use self::cursors::Cursors;
 use self::producer_state::Producers;
 use self::traffic::Traffic;
@@ -44,12 +46,12 @@ pub struct Partition {
     cursors: RwLock<Arc<Cursors>>,
     producers: Mutex<Producers>,
     /// Held while `producers` is rebuilt from the log.
-    pub loading_producers: AsyncMutex<()>,
+    pub(super) loading_producers: AsyncMutex<()>,
     transactions: OnceLock<Box<TransactionState>>,
     /// The offset at which a read last got no record from any replica.
     last_failed_read: Mutex<Option<Offset>>,
     /// Number of passes and pins on this node that have the partition's compaction claim, or are about to take it.
-    pub claim_uses: AtomicU32,
+    claim_uses: AtomicU32,
     /// The records that this node has appended as the leader.
     pub produced: Traffic,
     /// The records that this node has delivered to consumers.
@@ -301,7 +303,8 @@ impl Partition {
         *self.last_failed_read.lock()
     }
 
-    /// Returns true unless the chain has the files that it had, on any node, when [`Partition::swaps`] was `swaps`.
+    /// Returns true if this node's count of compaction swaps differs from `swaps`. The count comes from the metadata,
+    /// so `swaps` may have been read on another node.
     pub fn has_swapped_since(&self, swaps: u64) -> bool {
         self.swaps() != swaps && !injected_bugs::is_on(Bug::ReadMixesChains)
     }
