@@ -101,6 +101,10 @@ impl BrokerError {
         BrokerError { kind, text: text.into() }
     }
 
+    pub fn not_ready(text: impl Into<Arc<str>>) -> Self {
+        BrokerError::new(ErrorKind::NotReady, text)
+    }
+
     pub fn unknown_topic(name: &str) -> Self {
         // A client can send a name of any length, and a response may repeat this text for each partition.
         BrokerError::new(ErrorKind::UnknownTopic, format!("there is no topic {name:.260}"))
@@ -108,15 +112,12 @@ impl BrokerError {
 
     /// Returns the error for a request that arrives while the broker shuts down.
     pub fn stopping() -> Self {
-        BrokerError::new(ErrorKind::NotReady, "the broker is stopping")
+        BrokerError::not_ready("the broker is stopping")
     }
 
     /// Returns the error for a node that has had no lease for some time, so that its metadata may be stale.
     pub fn isolated() -> Self {
-        BrokerError::new(
-            ErrorKind::NotReady,
-            "this node has lost contact with the majority of the cluster; use another node",
-        )
+        BrokerError::not_ready("this node has lost contact with the majority of the cluster; use another node")
     }
 
     /// Returns the error for an idempotent batch that is already stored.
@@ -126,13 +127,13 @@ impl BrokerError {
 
     /// Returns the error for a request that needs the partition's leader while there is none.
     pub fn no_leader() -> Self {
-        BrokerError::new(ErrorKind::NotReady, "the partition has no leader; the request had no effect, try again")
+        BrokerError::not_ready("the partition has no leader; the request had no effect, try again")
     }
 
     /// Returns the error for an append that found no leader before its deadline.
     pub fn no_leader_for_append() -> Self {
         let text = "the partition has no leader that can accept records; nothing was stored, try again";
-        BrokerError::new(ErrorKind::NotReady, text)
+        BrokerError::not_ready(text)
     }
 
     /// Returns the error for records that were sent to a leader that did not respond.

@@ -20,6 +20,6 @@ pub async fn reject_login(error: &LoginError, host: IpAddr, received: Instant) -
         Disclosure::Text(text) => {
             BrokerError::new(ErrorKind::Unauthenticated, format!("Authentication failed: {text}"))
         }
-        Disclosure::Undecided => BrokerError::new(ErrorKind::NotReady, error.reason),
+        Disclosure::Undecided => BrokerError::not_ready(error.reason),
     }
 }

@@ -25,7 +25,7 @@ impl Broker {
         }
         if initial_generation != Some(generation) || self.context.metadata.propose(command).await? == Outcome::Stale {
             let text = "the node has just rejoined with a new generation, or all other nodes are leaving";
-            return Err(BrokerError::new(ErrorKind::NotReady, text));
+            return Err(BrokerError::not_ready(text));
         }
         Ok(())
     }

@@ -279,7 +279,7 @@ impl Broker {
 
     /// Returns the leader deadline of a request that starts now.
     fn default_deadline(&self) -> Instant {
-        Instant::now() + Duration::from_millis(self.context.config.request_timeout_ms)
+        Instant::now() + self.context.config.request_timeout()
     }
 
     /// Handles a request on the partition's leader, which may be this node. Waits until the deadline if there is none.
@@ -293,7 +293,7 @@ impl Broker {
         // The leader may wait for its lease and then for the cursor to be stored. Allow for both, because the group
         // never sees the record of a response that arrives too late.
         let wait = match request {
-            BrokerRequest::Next { .. } => 2 * Duration::from_millis(self.context.config.request_timeout_ms),
+            BrokerRequest::Next { .. } => 2 * self.context.config.request_timeout(),
             _ => Duration::ZERO,
         };
         loop {

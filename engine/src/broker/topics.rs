@@ -238,7 +238,7 @@ fn check_settings(broker: &Broker, name: &str, settings: TopicSettings) -> Resul
             ErrorKind::TopicExists,
             format!("the topic {name} exists with other settings; STATE {name} shows them"),
         )),
-        None => Err(BrokerError::new(ErrorKind::NotReady, "the topic is being deleted; try again")),
+        None => Err(BrokerError::not_ready("the topic is being deleted; try again")),
     }
 }
 
@@ -309,7 +309,7 @@ pub(super) async fn wait_until_in_effect(broker: &Arc<Broker>, topic: Option<&st
             None => state.partitions.values().filter_map(leader).collect(),
         }
     };
-    let deadline = Instant::now() + Duration::from_millis(broker.context.config.request_timeout_ms);
+    let deadline = Instant::now() + broker.context.config.request_timeout();
     let unreachable = broker.unreachable.check(&broker.log).await;
     let mut nodes = broker.context.metadata.view(leaders);
     broker.context.metadata.view(|state| nodes.extend(state.nodes.keys().filter(|id| !unreachable.contains(*id))));
@@ -362,7 +362,7 @@ async fn propose_admitted(broker: &Broker, command: Command) -> Result<(), Broke
     let outcome = broker.context.metadata.propose(command).await?;
     broker.log.wait_reconciled().await;
     if outcome == Outcome::Stale {
-        return Err(BrokerError::new(ErrorKind::NotReady, "another request has made a change meanwhile; try again"));
+        return Err(BrokerError::not_ready("another request has made a change meanwhile; try again"));
     }
     Ok(())
 }

@@ -428,6 +428,11 @@ impl Config {
         Timeouts { lease, election }
     }
 
+    /// Returns `--request-timeout-ms`.
+    pub fn request_timeout(&self) -> Duration {
+        Duration::from_millis(self.request_timeout_ms)
+    }
+
     /// Returns the store's part of the configuration.
     pub fn store_config(&self) -> StoreConfig {
         StoreConfig {

@@ -76,7 +76,7 @@ fn owns(node: &NodeCursors, partition: &Partition, cursors: &Arc<Cursors>) -> bo
 /// Returns how long a request waits for a commit before it fails with `NotReady`. This is the request timeout, because
 /// both depend on the Raft leader, but at least two commit intervals.
 fn commit_wait(node: &NodeCursors) -> Duration {
-    Duration::from_millis(node.log.context().config.request_timeout_ms).max(2 * COMMIT_INTERVAL)
+    node.log.context().config.request_timeout().max(2 * COMMIT_INTERVAL)
 }
 
 /// Returns a group's next record and its offset, or `None` at the high watermark or an open transaction. Fails with
@@ -109,7 +109,7 @@ pub async fn next(
         }
         if tokio::time::timeout_at(deadline, committed).await.is_err() {
             let text = "the cursor's position is not committed yet; try again";
-            return Err(BrokerError::new(ErrorKind::NotReady, text).into());
+            return Err(BrokerError::not_ready(text).into());
         }
     }
 }
@@ -149,7 +149,7 @@ async fn take_turn(
                 drop(position);
                 // Without a timeout, requests queued behind a slow read would consume records after their clients left.
                 let turn = tokio::time::timeout_at(deadline, cursor.reading.lock()).await;
-                let waits = |_| BrokerError::new(ErrorKind::NotReady, "timed out behind another read of this group");
+                let waits = |_| BrokerError::not_ready("timed out behind another read of this group");
                 reading = Some(turn.map_err(waits)?);
                 continue;
             }
@@ -171,7 +171,7 @@ async fn take_turn(
                 node.committer.record_move(partition, &mut position);
                 if Instant::now() >= deadline {
                     let text = "the cursor is still skipping aborted or compacted records; try again";
-                    return Err(BrokerError::new(ErrorKind::NotReady, text).into());
+                    return Err(BrokerError::not_ready(text).into());
                 }
                 continue;
             }
@@ -246,7 +246,7 @@ pub async fn seek(node: &NodeCursors, partition: &Arc<Partition>, group: &str, t
             // Another command changed this cursor first, or the segment was sealed. The metadata wins.
             position.reload(in_metadata(&node.log.context().metadata, partition.id, &cursor.group));
             let text = "another request moved the cursor concurrently; try again";
-            return Err(BrokerError::new(ErrorKind::NotReady, text).into());
+            return Err(BrokerError::not_ready(text).into());
         }
         Ok(_) => {}
         Err(error) => {
@@ -301,7 +301,7 @@ pub async fn delete_group(node: &NodeCursors, partition: &Partition, group: &str
         cursors.forget_new(&node.log.context().metadata, partition.id, group);
         if Instant::now() >= deadline {
             let text = "the group is in use; stop its readers or try again";
-            return Err(BrokerError::new(ErrorKind::NotReady, text).into());
+            return Err(BrokerError::not_ready(text).into());
         }
         tokio::time::sleep(COMMIT_INTERVAL / 4).await;
     }

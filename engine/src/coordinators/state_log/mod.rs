@@ -134,7 +134,7 @@ impl<S: StateMachine> StateLog<S> {
         self: &Arc<Self>,
         step: impl Fn(&mut S, Instant) -> Result<(Vec<S::Event>, R), S::Error>,
     ) -> Result<R, S::Error> {
-        let deadline = Instant::now() + Duration::from_millis(self.context.config.request_timeout_ms);
+        let deadline = Instant::now() + self.context.config.request_timeout();
         let (result, last, has_appended) = loop {
             let appended = self.with_replayed(|replayed, now| {
                 let (events, result) = step(&mut replayed.state, now)?;
@@ -237,7 +237,7 @@ impl<S: StateMachine> StateLog<S> {
     }
 
     async fn wait_writable(&self) -> Result<(), NotLeader> {
-        let limit = Duration::from_millis(self.context.config.request_timeout_ms);
+        let limit = self.context.config.request_timeout();
         tokio::time::timeout(limit, self.partition.wait_writable()).await.map_err(|_| NotLeader)
     }
 

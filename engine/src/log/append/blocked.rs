@@ -90,7 +90,7 @@ impl Log {
         if reason.awaits_leader() && lease.is_isolated() {
             return Err(BrokerError::isolated());
         }
-        let limit = Duration::from_millis(self.context.config.request_timeout_ms);
+        let limit = self.context.config.request_timeout();
         let waited = match reason {
             NotReady::UnknownProducers => return producer_replay::load(self, partition).await,
             NotReady::UnknownTransactions => return last_stable_offset(self, partition).await.map(drop),

@@ -230,7 +230,7 @@ fn append_idempotent<E: From<Blocked>>(
     }
     let too_early = || {
         let text = "an earlier batch was rejected and must be retried first";
-        Err(Blocked::Rejected(BrokerError::new(ErrorKind::NotReady, text)).into())
+        Err(Blocked::Rejected(BrokerError::not_ready(text)).into())
     };
     let is_foreign = producers.is_foreign(sequence.producer_id, user);
     let classified = if !is_foreign {

@@ -101,7 +101,7 @@ async fn listed_batches(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<Op
     if let Some(newest) = listed.last().filter(|newest| **newest >= base_offset) {
         let committed =
             tokio::time::timeout(log.context.scaled(COMMIT_TIMEOUT), open.wait_committed(*newest - base_offset + 1));
-        committed.await.map_err(|_| not_ready("the latest records are not committed"))??;
+        committed.await.map_err(|_| BrokerError::not_ready("the latest records are not committed"))??;
     }
     Ok(Some(listed))
 }
@@ -126,7 +126,7 @@ impl Pass<'_> {
         {
             return Ok(());
         }
-        Err(not_ready("too few replicas have fsynced the sealed segments"))
+        Err(BrokerError::not_ready("too few replicas have fsynced the sealed segments"))
     }
 
     /// Maps the keys in `dirty`, or as many as the map has capacity for.
@@ -227,7 +227,7 @@ impl Pass<'_> {
         }
         let outcomes = last_stable::outcomes_here(&self.cleaner.log, self.partition, offsets.clone()).await?;
         if outcomes.stable_end < offsets.end {
-            return Err(not_ready("the outcome of a transaction is not known yet"));
+            return Err(BrokerError::not_ready("the outcome of a transaction is not known yet"));
         }
         Ok(AbortedSet::new(&outcomes.aborted))
     }
@@ -287,10 +287,6 @@ pub(super) async fn feed(
             }
         }
     }
-}
-
-fn not_ready(text: &'static str) -> BrokerError {
-    BrokerError::new(ErrorKind::NotReady, text)
 }
 
 fn internal(what: &str, error: &io::Error) -> BrokerError {

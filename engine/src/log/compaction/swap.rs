@@ -23,7 +23,7 @@ use walrus_metadata::state::{Cleaned, CompactionStep, PartitionInfo, Phase, Repl
 use super::output::{Output, Replicas};
 use crate::error::BrokerError;
 use crate::log::Log;
-use crate::log::lifecycle::claim::{incarnation, interrupted, not_ready, propose};
+use crate::log::lifecycle::claim::{incarnation, interrupted, propose};
 use crate::log::partition::{ClaimUse, Partition};
 use crate::log::read::{ReadRequest, Records};
 
@@ -56,7 +56,8 @@ impl Claim {
         };
         let (in_use, is_alone) = ClaimUse::begin(partition);
         let steps = log.context.metadata.view(unclaimed).filter(|_| is_alone);
-        let steps = steps.ok_or_else(|| not_ready("another pass or a repair has claimed the partition"))?;
+        let steps =
+            steps.ok_or_else(|| BrokerError::not_ready("another pass or a repair has claimed the partition"))?;
         let id = partition.id;
         propose(log, id, steps, CompactionStep::Claim { holder: incarnation(log) }).await?;
         let claimed = log.context.metadata.view(|state| {

@@ -15,7 +15,7 @@ use walrus_metadata::state::{
     Command, CompactionState, CompactionStep, Incarnation, Outcome, PartitionIndex, PartitionInfo,
 };
 
-use crate::error::{BrokerError, ErrorKind};
+use crate::error::BrokerError;
 use crate::log::Log;
 use crate::log::partition::{ClaimUse, Partition};
 
@@ -118,9 +118,5 @@ pub fn incarnation(log: &Log) -> Incarnation {
 }
 
 pub fn interrupted() -> BrokerError {
-    not_ready("the partition's claim, settings or segments changed during the pass")
-}
-
-pub fn not_ready(text: &'static str) -> BrokerError {
-    BrokerError::new(ErrorKind::NotReady, text)
+    BrokerError::not_ready("the partition's claim, settings or segments changed during the pass")
 }

@@ -14,7 +14,7 @@ use super::transfer::Transfers;
 use super::{owner, pass};
 use crate::error::BrokerError;
 use crate::log::compaction::Claim;
-use crate::log::lifecycle::claim::{interrupted, not_ready};
+use crate::log::lifecycle::claim::interrupted;
 use crate::log::lifecycle::data_loss;
 use crate::log::partition::Partition;
 use crate::log::remote_storage::LostSegment;
@@ -42,7 +42,7 @@ async fn rescue(transfers: &Transfers<'_>, partition: &Arc<Partition>, lost: &Lo
     let is_intact = is_intact(transfers, uid, end, &offloaded).await?;
     // This follows the read, because a store without the bucket also reports the object as missing.
     if !owner::check(log, transfers.storage).await {
-        return Err(not_ready("remote storage is unusable"));
+        return Err(BrokerError::not_ready("remote storage is unusable"));
     }
     if !is_intact {
         // The sweeper may have deleted what an older manifest names.

@@ -16,7 +16,6 @@ use walrus_store::sealed::{Encoder, Extent};
 
 use crate::error::BrokerError;
 use crate::log::Log;
-use crate::log::lifecycle::claim::not_ready;
 use crate::log::remote_storage::chunks::CHUNK_BYTES;
 use crate::log::remote_storage::{PART_BYTES, PARTS_MAX, RemoteStorage};
 use crate::log::rpc::call;
@@ -96,7 +95,7 @@ impl<'a> Transfers<'a> {
                 return Ok(added);
             }
         }
-        Err(not_ready("no replica has returned the records of a sealed segment"))
+        Err(BrokerError::not_ready("no replica has returned the records of a sealed segment"))
     }
 
     /// Reads a whole object back, and verifies that it has all records of its segment.

@@ -218,7 +218,7 @@ pub async fn manifest(log: &Log, partition: &Partition, offloaded: &Offloaded) -
 
 /// Returns the evicted segment that has the record at `offset`.
 pub async fn segment_at(log: &Log, partition: &Partition, offset: Offset) -> Result<SegmentObject, BrokerError> {
-    let removed = || BrokerError::new(ErrorKind::NotReady, "the records were just removed; try again");
+    let removed = || BrokerError::not_ready("the records were just removed; try again");
     let offloaded = partition.chain().evicted.as_ref().map(|evicted| evicted.manifest).ok_or_else(removed)?;
     let manifest = manifest(log, partition, &offloaded).await?;
     holder(storage(log)?, &manifest, offset).map_err(|_| removed())

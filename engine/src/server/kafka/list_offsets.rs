@@ -1,7 +1,6 @@
 //! `ListOffsets`: returns a partition's log start offset, its end, or an offset by timestamp.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use walrus_common::types::Offset;
 
@@ -51,7 +50,7 @@ async fn find_all<'a>(
     isolation: Isolation,
 ) -> Vec<ListOffsetsTopicResponse<'a>> {
     // All partitions share one deadline, because the client has a timeout for the whole request.
-    let timeout = Duration::from_millis(broker.context.config.request_timeout_ms);
+    let timeout = broker.context.config.request_timeout();
     let deadline = LeaderWait::new(timeout, requested.iter().map(|topic| topic.partitions.len()).sum());
     let mut all = Vec::new();
     let mut lookup = Lookup::default();

@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 use walrus_common::records::kafka::{BadBatch, Header, RecordBatch};
@@ -92,7 +91,7 @@ pub async fn append(
     }
     let topic =
         request.topic.topic(session, Operation::Write).and_then(|_| request.topic.topic(session, Operation::Alter));
-    let timeout = Duration::from_millis(broker.context.config.request_timeout_ms);
+    let timeout = broker.context.config.request_timeout();
     let mut appender = Appender {
         broker,
         source: request.source,

@@ -3,8 +3,6 @@
 //! Offsets are never reused, so it differs nowhere, and every epoch ends at the end of the log. A lower answer, or
 //! Kafka's "undefined" for an epoch that the log lacks, would make the consumer report a truncation and move back.
 
-use std::time::Duration;
-
 use super::errors::Code;
 use super::handler::RequestContext;
 use super::internal_name;
@@ -25,7 +23,7 @@ pub async fn offset_for_leader_epoch<'a>(
     request: OffsetForLeaderEpochRequest<'a>,
 ) -> OffsetForLeaderEpochResponse<'a> {
     let RequestContext { broker, session, .. } = context;
-    let timeout = Duration::from_millis(broker.context.config.request_timeout_ms);
+    let timeout = broker.context.config.request_timeout();
     let deadline = LeaderWait::new(timeout, request.topics.iter().map(|topic| topic.partitions.len()).sum());
     let mut lookup = Lookup::default();
     let mut topics = Vec::new();

@@ -194,5 +194,5 @@ impl Port {
 pub(super) fn not_caught_up(user: Option<&str>, host: IpAddr) -> BrokerError {
     let text = "this node serves only admin until it has caught up with the cluster; retry, or use another node";
     audit::login_failed(user, host, text);
-    BrokerError::new(ErrorKind::NotReady, text)
+    BrokerError::not_ready(text)
 }

@@ -1,7 +1,6 @@
 //! Handles `PUT` and `APPEND`: appends the records locally, or forwards them to the partition's leader.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use walrus_client::protocol::Verb;
 use walrus_common::records::Records;
@@ -98,8 +97,7 @@ impl Connection {
         slices: &[&[u8]],
         batch: &mut Batch,
     ) -> Result<(), Close> {
-        let mut router =
-            AppendRouter::new(Duration::from_millis(self.channel.broker.context.config.request_timeout_ms));
+        let mut router = AppendRouter::new(self.channel.broker.context.config.request_timeout());
         for index in group..self.writes.groups() {
             let records = &slices[self.writes.range(index)];
             let records = if index == group { &records[taken..] } else { records };
@@ -159,8 +157,7 @@ impl Connection {
         records: Records<'_>,
     ) -> Result<(), Close> {
         let slices: Vec<&[u8]> = records.iter().collect();
-        let mut router =
-            AppendRouter::new(Duration::from_millis(self.channel.broker.context.config.request_timeout_ms));
+        let mut router = AppendRouter::new(self.channel.broker.context.config.request_timeout());
         router.add_atomic(partition, &slices);
         let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
         self.channel.send_while(Box::pin(router.store(&broker, &session))).await?;

@@ -124,7 +124,7 @@ fn find_segments(
 }
 
 fn check_commits(log: &Arc<Log>, watched: &mut BTreeSet<PartitionId>) {
-    let timeout = Duration::from_millis(log.context.config.request_timeout_ms);
+    let timeout = log.context.config.request_timeout();
     let lease = log.context.lease.is_valid();
     let is_pending =
         |segment: &Segment, leading: &LedSegment| leading.waiting(segment).is_some() || segment.failure().is_some();

@@ -6,7 +6,7 @@ use walrus_common::records::kafka;
 use walrus_common::types::{Offset, SegmentUid};
 use walrus_store::TransactionIndex;
 
-use crate::error::{BrokerError, ErrorKind};
+use crate::error::BrokerError;
 use crate::log::Log;
 use crate::log::partition::Partition;
 use crate::log::read::corruption::offset_after_corruption;
@@ -63,11 +63,11 @@ async fn add_records(
         let read = read_sources(log, partition, request).await.map_err(ReadError::from);
         if partition.chain().entry(uid).is_none() {
             // The read may have returned the batches of another file.
-            return Err(BrokerError::new(ErrorKind::NotReady, "the records were just removed; try again"));
+            return Err(BrokerError::not_ready("the records were just removed; try again"));
         }
         let read = match read {
             Ok(read) if read.count > 0 && read.first_offset() <= offset => read,
-            Ok(_) => return Err(BrokerError::new(ErrorKind::NotReady, "records were just lost; try again")),
+            Ok(_) => return Err(BrokerError::not_ready("records were just lost; try again")),
             Err(error) => {
                 let log_start = Some(partition.offsets().log_start_offset).filter(|log_start| offset < *log_start);
                 let after_corruption = offset_after_corruption(log, partition, &error, offset).await;

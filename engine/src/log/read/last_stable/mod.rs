@@ -15,7 +15,7 @@ use walrus_common::types::{Offset, PartitionId};
 
 use self::indexes::Sealed;
 use self::walk::Walk;
-use crate::error::{BrokerError, ErrorKind};
+use crate::error::BrokerError;
 use crate::log::Log;
 use crate::log::partition::transactions::{OpenTransactions, try_last_stable_offset};
 use crate::log::partition::{Chain, Partition, Route};
@@ -134,7 +134,7 @@ pub async fn outcomes(
                     if response.is_ok() && log.context.lease.is_valid() {
                         log.catch_up().await?;
                     }
-                    Err(BrokerError::new(ErrorKind::NotReady, "the partition's leader is unavailable; try again"))
+                    Err(BrokerError::not_ready("the partition's leader is unavailable; try again"))
                 }
             }
         }
@@ -166,7 +166,7 @@ pub async fn outcomes_here(
                 Part::Evicted => None,
                 // The caller has read records that are gone now, and their outcome is gone with them.
                 Part::Gap { .. } if offset < stored_from(&chain) || offset == start => {
-                    return Err(BrokerError::new(ErrorKind::NotReady, "the records were just removed; try again"));
+                    return Err(BrokerError::not_ready("the records were just removed; try again"));
                 }
                 Part::Gap { next } if offset >= end && injected_bugs::is_on(Bug::LookupCrossesGap) => {
                     offset = next;

@@ -141,7 +141,7 @@ async fn wait_for_local_replica(partition: &Partition, offset: Offset) -> Result
         return Ok(());
     }
     let text = "the record is committed but not yet on this node's disk; try again";
-    let rejection = BrokerError::new(ErrorKind::NotReady, text);
+    let rejection = BrokerError::not_ready(text);
     if partition.route() == Route::Here {
         return Err(SourceError::Rejected(rejection));
     }
@@ -246,7 +246,7 @@ fn read_segment(
     // A sealed replica can be incomplete after a crash. Repair fetches the rest or records the loss.
     let lacking = || {
         let text = format!("record {from} of segment {number} is missing here and is being repaired; try again");
-        SourceError::Rejected(BrokerError::new(ErrorKind::NotReady, text))
+        SourceError::Rejected(BrokerError::not_ready(text))
     };
     let segment = entry.segment.as_ref().ok_or_else(|| corrupt(format!("segment {number} is not on this node")))?;
     let bytes_left = request.max_bytes.saturating_sub(read.bytes());
@@ -289,13 +289,13 @@ fn locate(chain: &Chain, offset: Offset, reader: Reader) -> Result<(SegmentEntry
     let end = chain.last().end_offset();
     let out_of_range = || BrokerError::out_of_range(chain.log_start_offset, end);
     if chain.evicted_record(offset).is_some() {
-        return Err(SourceError::Rejected(BrokerError::new(ErrorKind::NotReady, "the records were just evicted")));
+        return Err(SourceError::Rejected(BrokerError::not_ready("the records were just evicted")));
     }
     // The log start offset only grows, so any node may reject an offset below it.
     let Some((entry, offset)) = chain.locate(offset) else { return Err(SourceError::Rejected(out_of_range())) };
     if entry.segment.is_none() {
         let text = "the nodes that hold the records are unavailable; try again";
-        return Err(redirect(entry, BrokerError::new(ErrorKind::NotReady, text)));
+        return Err(redirect(entry, BrokerError::not_ready(text)));
     }
     // A follower's replica of the open segment may end before records that are acknowledged. A consumer in its rack
     // accepts that, unless the follower knows of such records: they are late, and may never come.

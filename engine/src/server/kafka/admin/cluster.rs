@@ -1,7 +1,5 @@
 //! The admin APIs for the cluster as a whole: `DescribeCluster` and `DescribeQuorum`.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use tokio::time::timeout;
 use walrus_metadata::state::State;
@@ -71,7 +69,7 @@ pub async fn describe_quorum<'a>(
         let text = "the only quorum is partition 0 of __cluster_metadata";
         return request.reject((Code::UnknownTopicOrPartition, text.to_owned()));
     }
-    let limit = Duration::from_millis(broker.context.config.request_timeout_ms);
+    let limit = broker.context.config.request_timeout();
     let Ok(status) = timeout(limit, ask_raft_leader(broker)).await else {
         let text = "no Raft leader responded; check that a majority of the voters runs";
         return request.reject((Code::RequestTimedOut, text.to_owned()));

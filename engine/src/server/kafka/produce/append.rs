@@ -1,7 +1,6 @@
 //! Validates the batch of one partition and appends it, waiting for whatever blocks it.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 use walrus_common::records::kafka::{BadBatch, RecordBatch};
@@ -214,7 +213,7 @@ impl Connection {
     }
 
     fn is_past_leader_deadline(&mut self) -> bool {
-        let limit = Duration::from_millis(self.channel.broker.context.config.request_timeout_ms);
+        let limit = self.channel.broker.context.config.request_timeout();
         self.leader_deadline.is_over(Instant::now(), limit)
     }
 

@@ -11,7 +11,6 @@
 //! A client that never reads from the connection misses the signal, and its batches keep being forwarded.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, timeout};
@@ -69,7 +68,7 @@ impl Connection {
         version: i16,
     ) -> Result<PartitionAppend, Close> {
         let broker = Arc::clone(&self.channel.broker);
-        let limit = Duration::from_millis(broker.context.config.request_timeout_ms);
+        let limit = broker.context.config.request_timeout();
         // Only the leader's own connections keep the batches of an idempotent producer in order.
         let may_forward = broker.context.metadata.level() >= Level::FORWARDED_BATCHES
             && kafka::Header::read(batch).is_some_and(|header| header.sequence.is_none());
@@ -124,7 +123,7 @@ impl Connection {
         }
         self.channel.drain_and_send().await?;
         // With TLS this writes to the socket, and waits if the client has stopped reading.
-        let limit = Duration::from_millis(self.channel.broker.context.config.request_timeout_ms);
+        let limit = self.channel.broker.context.config.request_timeout();
         Ok(timeout(limit, self.channel.stream.shutdown()).await.map_err(|_| Close::Deadline)??)
     }
 }
