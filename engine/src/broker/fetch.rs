@@ -76,7 +76,8 @@ impl Broker {
                 Ok(records) => return Ok(BrokerResponse::Records(records)),
                 Err(ReadError::TooLarge { bytes }) => return Ok(BrokerResponse::TooLarge { bytes }),
                 Err(ReadError::Rejected(rejection)) => return Err(rejection),
-                // A leader that only lacks its lease waits below. `NotLeader` would make the sender reconnect each time.
+                // A leader that only lacks its lease waits below. `NotLeader` would make the sender reconnect each
+                // time.
                 Err(ReadError::NotHere(_)) if is_forwarded && partition.route() != Route::Here => {
                     return Ok(BrokerResponse::NotLeader);
                 }

@@ -240,8 +240,8 @@ pub struct Config {
     #[arg(long, value_name = "BYTES", help_heading = TIERING)]
     #[arg(default_value_t = Config::default().offload_bytes_per_second)]
     pub offload_bytes_per_second: u64,
-    /// Minimum time for which an unused object stays in the bucket. A compacted partition is uploaded again at most this
-    /// often.
+    /// Minimum time for which an unused object stays in the bucket. A compacted partition is uploaded again at most
+    /// this often.
     #[arg(long, value_name = "MS", default_value_t = Config::default().remote_delete_delay_ms, help_heading = TIERING)]
     pub remote_delete_delay_ms: u64,
 

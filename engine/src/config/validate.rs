@@ -43,7 +43,8 @@ impl Config {
             (self.monitor_check_ms..=30 * 24 * 3_600_000).contains(&self.remote_delete_delay_ms)
                 || self.remote_storage.is_none(),
             "--remote-delete-delay-ms",
-            "must be at least --monitor-check-ms, so that the nodes detect a copy of the cluster first, and at most 30 days",
+            "must be at least --monitor-check-ms, so that the nodes detect a copy of the cluster first, and at \
+             most 30 days",
         )?;
         require(self.producer_state_bytes >= 64 << 10, "--producer-state-bytes", "must be at least 65536")?;
         require(self.share_state_bytes >= 1 << 20, "--share-state-bytes", "must be at least 1 MiB (1048576)")?;

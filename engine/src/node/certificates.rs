@@ -52,7 +52,10 @@ fn warn_of_expiry(Expiry { name: certificate, not_after }: Expiry) {
     match not_after.duration_since(SystemTime::now()) {
         Ok(left) if left > WARNING_PERIOD => {}
         Ok(_) => {
-            tracing::warn!(certificate, %expiry, "a certificate or its issuer expires soon; replace the file, without a restart");
+            tracing::warn!(
+                certificate, %expiry,
+                "a certificate or its issuer expires soon; replace the file, without a restart"
+            );
         }
         Err(_) => tracing::error!(certificate, %expiry, "a certificate or its issuer has expired; replace the file"),
     }

@@ -96,11 +96,13 @@ fn remove(dir: &Path) -> io::Result<()> {
 
 /// Prints the line that test fixtures wait for. It is the only output on stdout.
 pub(super) fn announce(node: &Node) {
-    let log = &node.broker.log;
+    let context = &node.broker.context;
+    let bootstrap =
+        context.metadata.view(|state| Some(state.nodes.get(&context.config.node_id)?.client_address.clone()));
     let line = json!({
-        "bootstrap": log.context().metadata.view(|state| Some(state.nodes.get(&log.context().config.node_id)?.client_address.clone())),
+        "bootstrap": bootstrap,
         "console": node.admin_address.map(|address| format!("http://{address}/")),
-        "data_dir": log.context().config.data_dir.to_string_lossy(),
+        "data_dir": context.config.data_dir.to_string_lossy(),
         "pid": std::process::id(),
     });
     if let Err(error) = writeln!(io::stdout(), "{line}") {

@@ -157,7 +157,9 @@ impl Node {
             }
         };
         let (broker, data_connections) = tokio::select! {
-            opened = open(config, security, platform, bucket, &listeners, peer_listener, login_runtime.clone()) => opened?,
+            opened = open(config, security, platform, bucket, &listeners, peer_listener, login_runtime.clone()) => {
+                opened?
+            }
             never = starting => match never {},
         };
         let broker = Arc::new(broker);
@@ -366,7 +368,10 @@ async fn bind_peers(config: &Config) -> Result<Option<DetachedListener>, NodeErr
     match net::bind_detached(&address).await {
         Ok(listener) => Ok(Some(listener)),
         Err(error) if !config.has_peers() => {
-            tracing::warn!(port = config.raft_port, %error, "failed to bind the peer port; no other node can join this one");
+            tracing::warn!(
+                port = config.raft_port, %error,
+                "failed to bind the peer port; no other node can join this one"
+            );
             Ok(None)
         }
         Err(error) => Err(NodeError::Listen { address, flags: "--raft-host or --raft-port", error }),

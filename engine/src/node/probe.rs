@@ -168,8 +168,8 @@ impl Probe {
         })
     }
 
-    /// Describes the first tiered partition that has a record on the disks, unless it is compacted and the bucket has its
-    /// files, or whose manifest is outdated.
+    /// Describes the first tiered partition that has a record on the disks, unless it is compacted and the bucket has
+    /// its files, or whose manifest is outdated.
     pub fn pending_offload(&self) -> Option<String> {
         self.first_pending(|log, state, info| {
             let topic = state.topic_of(info);

@@ -63,7 +63,10 @@ pub async fn commit(log: &Log, partition: &Partition, info: &SegmentInfo, left: 
     let outcome = log.context.metadata.propose(command).await;
     // Stale: the replicas were deleted, moved or compacted since the repair was planned.
     if !matches!(outcome, Ok(Outcome::Stale)) {
-        tracing::error!(partition = %partition.name, segment = %uid, %from, %next, "acknowledged records are lost: no replica holds them");
+        tracing::error!(
+            partition = %partition.name, segment = %uid, %from, %next,
+            "acknowledged records are lost: no replica holds them"
+        );
     }
     outcome?;
     log.wait_reconciled().await;

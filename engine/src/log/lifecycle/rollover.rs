@@ -65,7 +65,10 @@ pub fn start(log: &Arc<Log>, partition: &Arc<Partition>, segment: &Segment, fail
         return;
     }
     if let Some(error) = failure {
-        tracing::error!(partition = %partition.name, segment = segment.spec().uid.number, %error, "a segment failed and is being sealed");
+        tracing::error!(
+            partition = %partition.name, segment = segment.spec().uid.number, %error,
+            "a segment failed and is being sealed"
+        );
     }
     let (log, partition, segment) = (Arc::clone(log), Arc::clone(partition), segment.clone());
     let failed = failure.is_some();
@@ -224,7 +227,10 @@ async fn propose(log: &Log, mut closings: Vec<(Arc<Partition>, Closing)>) {
 fn reject(closings: &[(Arc<Partition>, Closing)], rejection: &BrokerError) {
     for (partition, _) in closings {
         if rejection.kind != ErrorKind::NotReady {
-            tracing::error!(partition = %partition.name, error = %rejection, "failed to roll over; the partition rejects appends");
+            tracing::error!(
+                partition = %partition.name, error = %rejection,
+                "failed to roll over; the partition rejects appends"
+            );
         }
         partition.change(|chain| chain.writing = AppendState::Rejecting(rejection.clone()));
     }

@@ -1,9 +1,9 @@
 //! Checks that the bucket is this cluster's, and that no copy of the cluster uses it.
 //!
 //! A cluster that is started from copied data directories has the original's id, and each would delete the other's
-//! objects as unused. So the Raft leader commits a new token before each sweep, and then writes it to the folder `owner`.
-//! A node that finds a recent token which its cluster has not committed writes the object `conflict`. That stops both
-//! clusters, because neither can tell which one is the copy.
+//! objects as unused. So the Raft leader commits a new token before each sweep, and then writes it to the folder
+//! `owner`. A node that finds a recent token which its cluster has not committed writes the object `conflict`. That
+//! stops both clusters, because neither can tell which one is the copy.
 //!
 //! The tokens also expose a wrong endpoint or an unmounted directory, where a write would succeed all the same.
 
@@ -110,8 +110,8 @@ async fn inspect(log: &Log, storage: &RemoteStorage) -> Option<Found> {
         }
         Verdict::Missing => {
             let problem = format!(
-                "{url}/owner lacks this cluster's token, so it may be the wrong store; correct --remote-storage and the \
-                 AWS_* variables, or, if the cluster's objects are there, create the empty object {url}/owner/{own}"
+                "{url}/owner lacks this cluster's token, so it may be the wrong store; correct --remote-storage and \
+                 the AWS_* variables, or, if the cluster's objects are there, create the empty object {url}/owner/{own}"
             );
             report(storage, problem, false)
         }

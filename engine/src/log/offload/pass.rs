@@ -172,7 +172,10 @@ impl Pass<'_> {
         match self.transfers.storage.manifest(info.id, offloaded).await {
             Ok(manifest) => Ok(manifest.segments.clone()),
             Err(error) if error.is_damage() && info.evicted().is_none() && plan != Plan::Restate => {
-                tracing::warn!(partition = %info.name(), %error, "failed to read the manifest; uploading all segments again");
+                tracing::warn!(
+                    partition = %info.name(), %error,
+                    "failed to read the manifest; uploading all segments again"
+                );
                 Ok(Vec::new())
             }
             Err(error) => Err(error),
@@ -270,7 +273,10 @@ impl Pass<'_> {
         let evict_before = evict_before.min(listed_end);
         self.claim.end_with(CompactionStep::Offload { offloaded: Box::new(offloaded), evict_before }).await?;
         storage.keep_manifest(manifest);
-        tracing::debug!(partition = %name, end = %offloaded.end, segments = offloaded.segments, %evict_before, "offloaded");
+        tracing::debug!(
+            partition = %name, end = %offloaded.end, segments = offloaded.segments, %evict_before,
+            "offloaded"
+        );
         Ok(())
     }
 }
@@ -284,7 +290,8 @@ struct Times {
     max_time_ms: i64,
 }
 
-/// Panics if the manifest lacks a record between the log start offset and its end. Installing it would lose that record.
+/// Panics if the manifest lacks a record between the log start offset and its end. Installing it would lose that
+/// record.
 fn assert_complete(manifest: &Manifest, claim: &Claim) {
     let mut next = manifest.log_start_offset;
     for offsets in manifest.segments.iter().map(SegmentObject::offsets).chain([manifest.end..manifest.end]) {

@@ -25,7 +25,10 @@ pub(super) async fn run(transfers: &Transfers<'_>) {
         let Some(partition) = transfers.log.partitions.by_id(uid.partition_id) else { continue };
         if let Err(error) = rescue(transfers, &partition, &lost).await {
             transfers.storage.update_status(|status| status.offload_failures += 1);
-            tracing::warn!(partition = %partition.name, segment = %uid, %error, "failed to evict a segment that has no complete replica; will retry");
+            tracing::warn!(
+                partition = %partition.name, segment = %uid, %error,
+                "failed to evict a segment that has no complete replica; will retry"
+            );
         }
     }
 }
@@ -58,7 +61,10 @@ async fn rescue(transfers: &Transfers<'_>, partition: &Arc<Partition>, lost: &Lo
         let plan = Plan::evicting(&claim.info, end);
         pass::execute(transfers, claim, plan).await?;
     }
-    tracing::warn!(partition = %partition.name, segment = %uid, "no replica is complete; reading the segment from remote storage");
+    tracing::warn!(
+        partition = %partition.name, segment = %uid,
+        "no replica is complete; reading the segment from remote storage"
+    );
     Ok(())
 }
 

@@ -1,8 +1,8 @@
 //! Deletes the objects that no manifest can name again. The Raft leader does this for the whole cluster.
 //!
 //! A sweep *observes* the metadata of each partition that has objects. The next one, `--remote-delete-delay-ms` later,
-//! deletes what was unused by then. The delay lets readers finish with an older manifest, and lets a copy of the cluster
-//! find the token that came with the observation.
+//! deletes what was unused by then. The delay lets readers finish with an older manifest, and lets a copy of the
+//! cluster find the token that came with the observation.
 //!
 //! *Invariant:* an object is deleted only if its attempt can no longer succeed, and the manifest that was current then
 //! does not name it. A later manifest names only that one's objects and those of later attempts.
@@ -90,7 +90,10 @@ impl Sweeper {
                 Ok(()) => _ = self.clean.insert(id, observed),
                 Err(error) => {
                     storage.update_status(|status| status.offload_failures += 1);
-                    tracing::warn!(partition_id = %id, %error, "failed to delete unused objects; the next sweep retries");
+                    tracing::warn!(
+                        partition_id = %id, %error,
+                        "failed to delete unused objects; the next sweep retries"
+                    );
                 }
             }
         }
@@ -122,8 +125,8 @@ async fn delete_unused(storage: &RemoteStorage, id: PartitionId, observed: Obser
         name.attempt().version < observed.ended_below || injected_bugs::is_on(Bug::SweepIgnoresAttempts)
     };
     unused.retain(|name| has_ended(name) && !used.contains(name));
-    // Manifests go first, oldest first. A restore takes the newest one, and would otherwise find deleted segments in it,
-    // or find a state that is older than the deletion.
+    // Manifests go first, oldest first. A restore takes the newest one, and would otherwise find deleted segments in
+    // it, or find a state that is older than the deletion.
     let (manifests, segments) = unused.split_at(unused.partition_point(|name| matches!(name, ObjectName::Manifest(_))));
     for (names, at_once) in [(manifests, 1), (segments, DELETIONS_MAX)] {
         let keys: Vec<String> = names.iter().map(|name| folder.key(id, *name)).collect();

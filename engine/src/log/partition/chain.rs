@@ -220,7 +220,8 @@ impl Chain {
     }
 
     /// Returns the segment and offset of the first record at or after `offset`, skipping gaps. Offsets at or past the
-    /// high watermark map to the last segment. Returns `None` before the log start offset, and if that record is evicted.
+    /// high watermark map to the last segment. Returns `None` before the log start offset, and if that record is
+    /// evicted.
     pub fn locate(&self, offset: Offset) -> Option<(&SegmentEntry, Offset)> {
         if offset < self.log_start_offset || self.evicted_record(offset).is_some() {
             return None;

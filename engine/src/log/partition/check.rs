@@ -67,7 +67,8 @@ impl Chain {
         }
     }
 
-    /// Panics unless the segment `number` is in the chain, fits between its neighbours, and has its own replica or none.
+    /// Panics unless the segment `number` is in the chain, fits between its neighbours, and has its own replica or
+    /// none.
     pub fn check_segment(&self, id: PartitionId, number: u64) {
         let index = self.segments.binary_search_by_key(&number, |entry| entry.number).expect("the chain is ordered");
         let entry = &self.segments[index];

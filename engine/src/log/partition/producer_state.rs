@@ -267,8 +267,8 @@ impl Producers {
 
 impl Partition {
     /// Prepares the producer table for reading the log, and returns the offset at which to continue. Clears the table
-    /// and returns `None` if it ends before `recent` or a compacted segment, or if records that it covers were truncated
-    /// or lost.
+    /// and returns `None` if it ends before `recent` or a compacted segment, or if records that it covers were
+    /// truncated or lost.
     pub fn resume_producers(&self, recent: Offset) -> Option<Offset> {
         let mut producers = self.producers();
         let chain = self.chain();

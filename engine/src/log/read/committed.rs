@@ -26,7 +26,8 @@ use crate::memory::decompression::DecoderPermit;
 /// Reads records and their outcomes.
 ///
 /// A read of values is empty if it has only skipped markers and aborted records, and the caller continues at
-/// `next_offset`. If that has not advanced either, it has reached the last stable offset, which only the leader reports.
+/// `next_offset`. If that has not advanced either, it has reached the last stable offset, which only the leader
+/// reports.
 pub(super) async fn read(
     log: &Arc<Log>,
     partition: &Arc<Partition>,

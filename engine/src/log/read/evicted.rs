@@ -1,7 +1,7 @@
 //! Reads the records and summaries of evicted segments from the bucket. Every node does so by itself.
 //!
-//! *Invariant:* only a gap in the metadata makes a reader skip offsets. Whatever is wrong with the bucket gives an error
-//! after which the reader tries the same offset again.
+//! *Invariant:* only a gap in the metadata makes a reader skip offsets. Whatever is wrong with the bucket gives an
+//! error after which the reader tries the same offset again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -146,7 +146,10 @@ fn spawn_load(log: &Arc<Log>, partition: &Arc<Partition>, offset: Offset, need: 
                     status.read_failures
                 });
                 if failures % FAILURES_PER_LOG_LINE == 1 {
-                    tracing::warn!(partition = %partition.name, %offset, %error, failures, "failed to read evicted records");
+                    tracing::warn!(
+                        partition = %partition.name, %offset, %error, failures,
+                        "failed to read evicted records"
+                    );
                 }
                 tokio::time::sleep(FAILURE_DELAY).await;
                 Err(error.into())

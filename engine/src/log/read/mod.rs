@@ -109,9 +109,9 @@ impl Log {
         self.may_serve(partition, reader, Answer::End)
     }
 
-    /// Returns true if this incarnation led the segment that is being recovered. A recovery lasts for as long as replicas
-    /// are missing or disks are full. If the leader stopped serving meanwhile, an outage of writes would also keep
-    /// consumers from the records that are committed.
+    /// Returns true if this incarnation led the segment that is being recovered. A recovery lasts for as long as
+    /// replicas are missing or disks are full. If the leader stopped serving meanwhile, an outage of writes would also
+    /// keep consumers from the records that are committed.
     fn awaits_recovery_as_leader(&self, partition: &Partition) -> bool {
         let ours = (partition.last_at().uid.number, self.context.metadata.incarnation_id());
         let is_ours = |info: &PartitionInfo| {

@@ -35,8 +35,8 @@ impl Log {
     /// Returns the follower in `rack` at which a consumer should continue from `offset`. It is in sync in the open
     /// segment, and has the client listener `listener`.
     ///
-    /// Returns `None` if there is none, if this node is not the leader, or if the offset is out of range, which only the
-    /// leader may report.
+    /// Returns `None` if there is none, if this node is not the leader, or if the offset is out of range, which only
+    /// the leader may report.
     pub fn preferred_follower(
         &self,
         partition: &Partition,

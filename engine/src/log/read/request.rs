@@ -88,8 +88,8 @@ pub struct ReadResult {
 /// Consecutive records in the requested format.
 #[derive(Debug, Default)]
 pub struct Records {
-    /// The offset after the last record. For an empty read, this is the requested offset, or a later one if only markers
-    /// or lost, aborted or compacted records lie in between. The caller must then continue there.
+    /// The offset after the last record. For an empty read, this is the requested offset, or a later one if only
+    /// markers or lost, aborted or compacted records lie in between. The caller must then continue there.
     pub next_offset: Offset,
     /// Number of records. Kafka batches are returned whole, so the first may start before the requested offset, and
     /// their compacted offsets count too.

@@ -200,8 +200,8 @@ impl Chunks {
         self.take_memory(bytes, |cached| cached.is_finished || cached.used.elapsed() > IDLE_MAX / 2)
     }
 
-    /// Drops chunks that `may_drop` until the memory is free: first those that were read to their end, and then the least
-    /// recently used.
+    /// Drops chunks that `may_drop` until the memory is free: first those that were read to their end, and then the
+    /// least recently used.
     fn take_memory(&self, bytes: u64, may_drop: impl Fn(&Cached) -> bool) -> Option<OwnedSemaphorePermit> {
         let permits = bytes.max(OVERHEAD_BYTES).min(BYTES_MAX as u64) as u32;
         loop {

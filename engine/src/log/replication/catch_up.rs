@@ -35,7 +35,10 @@ impl Sender {
         let raw = match read {
             Ok(Ok(raw)) => raw,
             Ok(Err(error)) => {
-                tracing::error!(segment = %uid, node = %self.queue.node_id(), %error, "failed to read batches for a lagging follower");
+                tracing::error!(
+                    segment = %uid, node = %self.queue.node_id(), %error,
+                    "failed to read batches for a lagging follower"
+                );
                 self.queue.waiting.lock().to_ask.insert(uid);
                 return;
             }

@@ -288,8 +288,9 @@ impl Reports {
         }
     }
 
-    /// Tells the leader, once per stream, that a consumer reads the replica. Returns false if the leader has been silent
-    /// for [`SILENCE_MAX`]. A leader that has not connected yet, as after a rollover, gets that long from the first call.
+    /// Tells the leader, once per stream, that a consumer reads the replica. Returns false if the leader has been
+    /// silent for [`SILENCE_MAX`]. A leader that has not connected yet, as after a rollover, gets that long from the
+    /// first call.
     pub fn note_consumer(&self) -> bool {
         let to = self.to.lock();
         let since = self.consumed_since.get_or_init(|| {

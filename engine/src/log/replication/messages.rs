@@ -239,10 +239,12 @@ mod tests {
     proptest! {
         #[test]
         fn messages_round_trip_however_the_stream_is_split(
-            a: u64, b: u64, c: u64, d: u64, e: u64, batches in proptest::collection::vec(any::<u8>(), 0..50), step in 1usize..40,
+            a: u64, b: u64, c: u64, d: u64, e: u64,
+            batches in proptest::collection::vec(any::<u8>(), 0..50), step in 1usize..40,
         ) {
             let at = at(PartitionId(a), b, Epoch(c));
-            let spec = Spec { uid: at.uid, epoch: at.epoch, durability: Durability::Synced, segment_entries: d, segment_bytes: e };
+            let durability = Durability::Synced;
+            let spec = Spec { uid: at.uid, epoch: at.epoch, durability, segment_entries: d, segment_bytes: e };
             let replicas = vec![Replica { node_id: NodeId(d), disk_id: "disk".into() }];
             let messages = [
                 Message::Open(Open { spec, replicas, from: Some(e) }),

@@ -169,7 +169,13 @@ mod tests {
             let committed = committed_end(stored.iter().copied(), quorum);
             let lost = doubtful.iter().take(stored.len()).filter(|lost| **lost).count();
             let answers: Vec<Option<FenceResult>> = stored.iter().enumerate().map(|(at, length)| {
-                if !answering[at] { None } else if doubtful[at] { at_least((*length).min(kept[at])) } else { exact(*length) }
+                if !answering[at] {
+                    None
+                } else if doubtful[at] {
+                    at_least((*length).min(kept[at]))
+                } else {
+                    exact(*length)
+                }
             }).collect();
             if let Some(end) = end(&answers, quorum) {
                 prop_assert!(end.count >= committed || (end.possible_loss && lost >= 1));

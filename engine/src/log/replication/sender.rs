@@ -209,7 +209,10 @@ impl Sender {
             }
             Message::Position { next, token, .. } => leading.position(self.queue.node_id(), next, token),
             Message::Rejected { fence_epoch, .. } => {
-                tracing::info!(segment = %at.uid, node = %self.queue.node_id(), %fence_epoch, "a follower rejected this leader's batches");
+                tracing::info!(
+                    segment = %at.uid, node = %self.queue.node_id(), %fence_epoch,
+                    "a follower rejected this leader's batches"
+                );
                 if fence_epoch == Epoch::NONE {
                     leading.failed(self.queue.node_id());
                 } else {

@@ -64,7 +64,10 @@ async fn watch(settings: &OauthIssuer, issuer: &Issuer, path: PathBuf) {
             Ok(fetched) => fetched,
             Err(error) => {
                 if reported.as_ref() != Some(&error) {
-                    tracing::warn!(issuer = name, %error, "failed to fetch an issuer's keys; the known ones stay in use");
+                    tracing::warn!(
+                        issuer = name, %error,
+                        "failed to fetch an issuer's keys; the known ones stay in use"
+                    );
                     reported = Some(error);
                 }
                 sleep(RETRY_PAUSE).await;

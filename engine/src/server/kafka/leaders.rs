@@ -1,10 +1,12 @@
-//! What clients learn about a partition's leader: its epoch, and the hints in `Produce` and `Fetch` responses (KIP-951).
+//! What clients learn about a partition's leader: its epoch, and the hints in `Produce` and `Fetch` responses
+//! (KIP-951).
 //!
-//! Clients use an epoch only to order what they hear about a leader, and ignore whatever has a lower one than they know.
+//! Clients use an epoch only to order what they hear about a leader, and ignore whatever has a lower one than they
+//! know.
 //!
 //! **Invariants:** a partition's epoch never falls, even if its topic is re-created, and each epoch has one leader. A
-//! client that can receive a hint also gets the epoch in `Metadata`; franz-go would otherwise ignore all `Metadata` after
-//! its first hint, and keep that leader when it dies. See `docs/decisions/036-leader-epochs.md`.
+//! client that can receive a hint also gets the epoch in `Metadata`; franz-go would otherwise ignore all `Metadata`
+//! after its first hint, and keep that leader when it dies. See `docs/decisions/036-leader-epochs.md`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -21,8 +21,9 @@ use crate::config::Auth;
 use crate::error::{BrokerError, ErrorKind};
 use crate::server::Listener;
 
-/// Maximum number of pending clients of all listeners in secure mode. It bounds what strangers can leave in the kernel's
-/// socket buffers. A client gets the buffers for TLS and the login only with its turn, so the pace bounds those.
+/// Maximum number of pending clients of all listeners in secure mode. It bounds what strangers can leave in the
+/// kernel's socket buffers. A client gets the buffers for TLS and the login only with its turn, so the pace bounds
+/// those.
 const PENDING_MAX: usize = 4096;
 
 /// The thread that runs the TLS handshakes and logins of the client, admin and peer ports. Dropping it ends them.

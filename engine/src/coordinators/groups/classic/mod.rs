@@ -6,8 +6,9 @@
 //!                             ▲                                    │  a member joins, leaves or expires     │
 //!                             └────────────────────────────────────┴────────────────────────────────────────┘
 //! ```
-//! This module never waits and has no timers. Each request first calls [`ClassicGroup::tick`] to apply elapsed deadlines.
-//! Only a change of phase visits all members, and a pending request is woken only by what concerns its member.
+//! This module never waits and has no timers. Each request first calls [`ClassicGroup::tick`] to apply elapsed
+//! deadlines. Only a change of phase visits all members, and a pending request is woken only by what concerns its
+//! member.
 //!
 //! *Invariant:* heartbeats alone cannot prolong a rebalance. A member has the rebalance timeout to send `JoinGroup`,
 //! and the same time again to send `SyncGroup`. Only a static member may miss the first deadline, and the group does

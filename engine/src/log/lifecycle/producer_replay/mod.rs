@@ -52,7 +52,10 @@ pub async fn load(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<(), Brok
     if injected_bugs::is_on(Bug::ProducersForgotten) {
         *producers = Producers::default();
     }
-    tracing::debug!(partition = %partition.name, segment = open.number, producers = producers.count(), "loaded producer state");
+    tracing::debug!(
+        partition = %partition.name, segment = open.number, producers = producers.count(),
+        "loaded producer state"
+    );
     producers.finish_reading(open.number);
     Ok(())
 }
@@ -282,11 +285,11 @@ fn first_recent(log: &Log, partition: &Partition) -> Option<Offset> {
     })
 }
 
-/// Returns the start of the oldest evicted segment that was sealed within the retry window. That needs the bucket only if
-/// the local retention is shorter than the window.
+/// Returns the start of the oldest evicted segment that was sealed within the retry window. That needs the bucket only
+/// if the local retention is shorter than the window.
 ///
-/// The window ends now, unlike that of [`first_recent`]. Otherwise it would not move on while the bucket is unreachable,
-/// and producers would wait for as long as that lasts.
+/// The window ends now, unlike that of [`first_recent`]. Otherwise it would not move on while the bucket is
+/// unreachable, and producers would wait for as long as that lasts.
 async fn first_recent_evicted(log: &Log, partition: &Partition) -> Result<Option<Offset>, BrokerError> {
     let since_ms = now_ms().saturating_sub(RETRY_WINDOW_MS);
     let recent = log.context.metadata.view(|state| {

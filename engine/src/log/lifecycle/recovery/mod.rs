@@ -421,7 +421,10 @@ fn bytes_of(answers: &[Option<FenceResult>], end: End) -> u64 {
 
 fn closing(recovery: &Recovery, end: End, bytes: u64, holders: Vec<Replica>) -> Closing {
     if end.possible_loss {
-        tracing::error!(segment = %recovery.spec.uid, records = end.count, "acknowledged records past the end may be lost");
+        tracing::error!(
+            segment = %recovery.spec.uid, records = end.count,
+            "acknowledged records past the end may be lost"
+        );
     }
     Closing {
         segment: SegmentAt { uid: recovery.spec.uid, epoch: recovery.spec.epoch },

@@ -37,7 +37,8 @@ pub(super) async fn restore_quorum(
                 }
                 Err(error) => {
                     tracing::warn!(
-                        partition = %log.partitions.name_of(recovery.spec.uid), segment = %recovery.spec.uid, node = %target, %error,
+                        partition = %log.partitions.name_of(recovery.spec.uid), segment = %recovery.spec.uid,
+                        node = %target, %error,
                         "failed to write records back"
                     );
                 }

@@ -54,8 +54,8 @@ impl<'a> Finder<'a> {
         let name = internal_name(&topic?, entry.index).ok_or(Code::UnknownTopicOrPartition)?;
         let found = self.lookup.partition(&self.broker.log, &name).await;
         if self.has_topic_ids {
-            // The name may belong to an earlier or a later topic. Ids only rise, so the partitions of an earlier one have
-            // lower ids, and there is no later one as long as this one exists.
+            // The name may belong to an earlier or a later topic. Ids only rise, so the partitions of an earlier one
+            // have lower ids, and there is no later one as long as this one exists.
             let first = first_partition_id(entry.topic.id);
             let is_earlier = found.as_ref().is_ok_and(|partition| partition.id < first);
             if is_earlier || self.broker.context.metadata.view(|state| state.partition_by_id(first).is_none()) {

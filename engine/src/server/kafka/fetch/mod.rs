@@ -5,8 +5,8 @@
 //!                                                           └─▶ idle: kept offsets ──┘
 //! ```
 //!
-//! *Invariant:* a partition that is not read gets the answer that a read would give. `docs/decisions/021-fetch-sessions.md`
-//! lists what that answer depends on.
+//! *Invariant:* a partition that is not read gets the answer that a read would give.
+//! `docs/decisions/021-fetch-sessions.md` lists what that answer depends on.
 
 mod entry;
 mod find;

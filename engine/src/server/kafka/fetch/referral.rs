@@ -1,8 +1,8 @@
 //! Sends a consumer that names another rack to a follower in that rack (KIP-392).
 //!
 //! *Invariant:* a connection is not referred twice in a row at the same offset of a partition. A consumer that comes
-//! back without progress has failed to reach the follower, or was turned away. The leader cannot see why, and if it kept
-//! naming that follower, the consumer would never get a record.
+//! back without progress has failed to reach the follower, or was turned away. The leader cannot see why, and if it
+//! kept naming that follower, the consumer would never get a record.
 
 use std::collections::HashMap;
 

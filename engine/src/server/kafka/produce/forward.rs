@@ -115,8 +115,8 @@ impl Connection {
         PartitionAppend::rejected(index, Code::None)
     }
 
-    /// Shuts down the sending side if the client has to find another leader. Call it after each read of `bytes` has been
-    /// handled.
+    /// Shuts down the sending side if the client has to find another leader. Call it after each read of `bytes` has
+    /// been handled.
     pub(in crate::server::kafka) async fn signal_redirect(&mut self, bytes: usize) -> Result<(), Close> {
         if !self.redirect.record_read(bytes) {
             return Ok(());
