@@ -90,12 +90,25 @@ SIM_LONG = $(SIM) --profile sim
 SCENARIOS = $(PLAIN) test --release -p walrus-engine --test cluster --
 CLUSTER = python3 scripts/cluster.py --walrus $(TARGET)/release/walrus $(if $(PORT_OFFSET),--port-offset $(PORT_OFFSET))
 
+# A target that runs real clients installs them in a directory of its own, such as target/queues for test-queues.
+WORK = $(TARGET)/$(@:test-%=%)
+VENV = $(WORK)/python/bin
+
+# $(call install_python,<directory with a requirements.txt>)
+define install_python
+python3 -m venv $(WORK)/python
+$(VENV)/pip install -q -r $(1)/requirements.txt
+endef
+
+# $(call install_jars,<pom.xml and Maven's options>,<subdirectory>). Maven would leave older versions on the class path.
+define install_jars
+rm -rf $(WORK)/$(2)
+mvn -q -B -f $(1) dependency:copy-dependencies -DoutputDirectory=$(WORK)/$(2)
+endef
+
 .DEFAULT_GOAL := help
-.PHONY: help setup build dist clean cluster-bootstrap cluster-status cluster-kill cluster-restart cluster-down test \
-  test-slow test-sim test-tla lint cluster-test test-upgrade test-kafka-clients test-secure-clients test-exactly-once \
-  test-migration test-examples test-deploy test-drivers test-harness sim sim-bugs trace-check tlc tlc-small tlc-deep \
-  tlc-mutants fuzz mutants power-cuts power-cuts-reused power-cuts-control test-file-systems soak needs-root bench-all \
-  test-oauth power-cuts-trickle probe bench-baseline cluster-scale bench-micro measure harness publish test-wheel
+# Every target with a plain name is a command, although some share their name with a directory.
+.PHONY: $(shell sed -n 's/^\([a-z-]*\):.*/\1/p' Makefile)
 
 ##@ Build
 
@@ -149,7 +162,6 @@ test-slow: seaweedfs ## Run the slow and multi-node tests, the simulation and th
 	@if python3 -c 'import tomllib' 2> /dev/null; then $(MAKE) --no-print-directory test-tla; \
 	else echo "SKIPPED: the TLA+ specifications need Python 3.11"; fi
 
-.PHONY: test-tiering seaweedfs
 test-tiering: seaweedfs ## Run only the tests of tiered storage, against a real S3 server (needs micromamba)
 	$(ENGINE_TESTS) --test cluster tiering::
 
@@ -189,88 +201,62 @@ test-upgrade: ## Upgrade a loaded cluster from the previous release, downgrade i
 	cd $(PREVIOUS) && CARGO_TARGET_DIR=$(PREVIOUS)/target cargo build --locked -p walrus-engine --no-default-features --bin walrus
 	WALRUS_PREVIOUS_RELEASE=$(PREVIOUS)/target/debug/walrus $(ENGINE_TESTS) --test cluster -- --nocapture rolling_upgrade
 
-KAFKA_CLIENTS := $(TARGET)/kafka-suites
+test-kafka-clients: WORK = $(TARGET)/kafka-suites
 test-kafka-clients: build ## Run librdkafka during failovers, and the test suites of two clients (needs Go, Python, C++, OpenSSL)
-	python3 -m venv $(KAFKA_CLIENTS)/python
-	$(KAFKA_CLIENTS)/python/bin/pip install -q confluent-kafka==2.16.2
+	$(call install_python,interop)
 	for scenario in producer plain-producer group; do \
-	  $(KAFKA_CLIENTS)/python/bin/python interop/kafka_failover.py $$scenario --walrus $(TARGET)/release/walrus || exit 1; done
-	python3 interop/kafka_suites.py --walrus $(TARGET)/release/walrus --work $(KAFKA_CLIENTS)
+	  $(VENV)/python interop/kafka_failover.py $$scenario --walrus $(TARGET)/release/walrus || exit 1; done
+	python3 interop/kafka_suites.py --walrus $(TARGET)/release/walrus --work $(WORK)
 
-.PHONY: test-leader-changes
-LEADER_CHANGES := $(abspath $(TARGET))/leader-changes
 test-leader-changes: build ## Run three Kafka clients through handovers, and time the Java producer (needs Python, Java, Maven, Go)
-	python3 -m venv $(LEADER_CHANGES)/python
-	$(LEADER_CHANGES)/python/bin/pip install -q confluent-kafka==2.16.2
-	rm -rf $(LEADER_CHANGES)/jars
-	mvn -q -B -f interop/secure_clients/pom.xml dependency:copy-dependencies -DoutputDirectory=$(LEADER_CHANGES)/jars
-	$(LEADER_CHANGES)/python/bin/python interop/leader_changes/run.py --walrus $(TARGET)/release/walrus --jars $(LEADER_CHANGES)/jars
+	$(call install_python,interop)
+	$(call install_jars,interop/pom.xml,jars)
+	$(VENV)/python interop/leader_changes/run.py --walrus $(TARGET)/release/walrus --jars $(WORK)/jars
 
-QUEUES := $(TARGET)/queues
-.PHONY: test-queues
 test-queues: ## Run three share consumers through handovers and failovers (needs Python, Java, Maven, Go)
 	$(PLAIN) build --bin walrus
-	python3 -m venv $(QUEUES)/python
-	$(QUEUES)/python/bin/pip install -q -r interop/secure_clients/requirements.txt
-	rm -rf $(QUEUES)/jars
-	mvn -q -B -f interop/secure_clients/pom.xml dependency:copy-dependencies -DoutputDirectory=$(QUEUES)/jars
-	$(QUEUES)/python/bin/python interop/queues/run.py --walrus $(TARGET)/debug/walrus --jars $(QUEUES)/jars
+	$(call install_python,interop)
+	$(call install_jars,interop/pom.xml,jars)
+	$(VENV)/python interop/queues/run.py --walrus $(TARGET)/debug/walrus --jars $(WORK)/jars
 
-RACKS := $(TARGET)/racks
-.PHONY: test-racks
 test-racks: build ## Measure Java and librdkafka consumers that fetch from followers (needs Python, Java, Maven)
-	python3 -m venv $(RACKS)/python
-	$(RACKS)/python/bin/pip install -q -r interop/secure_clients/requirements.txt
-	rm -rf $(RACKS)/jars
-	mvn -q -B -f interop/secure_clients/pom.xml dependency:copy-dependencies -DoutputDirectory=$(RACKS)/jars
-	$(RACKS)/python/bin/python interop/racks/run.py --walrus $(TARGET)/release/walrus --jars $(RACKS)/jars
+	$(call install_python,interop)
+	$(call install_jars,interop/pom.xml,jars)
+	$(VENV)/python interop/racks/run.py --walrus $(TARGET)/release/walrus --jars $(WORK)/jars
 
-SECURE_CLIENTS := $(TARGET)/secure-clients
 test-secure-clients: ## Run four Kafka clients and Kafka's tools against a secure cluster (needs Python, Java, Maven, OpenSSL 3)
 	$(PLAIN) build --bin walrus --bin walrus-cli
-	python3 -m venv $(SECURE_CLIENTS)/python
-	$(SECURE_CLIENTS)/python/bin/pip install -q -r interop/secure_clients/requirements.txt
-	rm -rf $(SECURE_CLIENTS)/jars
-	mvn -q -B -f interop/secure_clients/pom.xml dependency:copy-dependencies -DoutputDirectory=$(SECURE_CLIENTS)/jars
-	$(SECURE_CLIENTS)/python/bin/python interop/secure_clients/run.py --walrus $(TARGET)/debug/walrus --jars $(SECURE_CLIENTS)/jars
-	$(SECURE_CLIENTS)/python/bin/python interop/secure_clients/turn_on.py --walrus $(TARGET)/debug/walrus --jars $(SECURE_CLIENTS)/jars
+	$(call install_python,interop/secure_clients)
+	$(call install_jars,interop/pom.xml,jars)
+	$(VENV)/python interop/secure_clients/run.py --walrus $(TARGET)/debug/walrus --jars $(WORK)/jars
+	$(VENV)/python interop/secure_clients/turn_on.py --walrus $(TARGET)/debug/walrus --jars $(WORK)/jars
 
-OAUTH := $(abspath $(TARGET))/oauth
 test-oauth: ## Log in with tokens from Keycloak and Kubernetes (needs Python, Java, Maven, Go, OpenSSL, micromamba)
 	$(PLAIN) build --bin walrus --bin walrus-cli
-	python3 -m venv $(OAUTH)/python
-	$(OAUTH)/python/bin/pip install -q -r interop/secure_clients/requirements.txt
-	rm -rf $(OAUTH)/jars
-	mvn -q -B -f interop/secure_clients/pom.xml dependency:copy-dependencies -DoutputDirectory=$(OAUTH)/jars
-	go build -C interop/oauth/franz -o $(OAUTH)/franz
-	$(OAUTH)/python/bin/python interop/oauth/run.py --walrus $(TARGET)/debug/walrus --downloads $(OAUTH)
+	$(call install_python,interop/secure_clients)
+	$(call install_jars,interop/pom.xml,jars)
+	go build -C interop/oauth/franz -o $(WORK)/franz
+	$(VENV)/python interop/oauth/run.py --walrus $(TARGET)/debug/walrus --downloads $(WORK)
 
-EXACTLY_ONCE := $(TARGET)/exactly-once
 test-exactly-once: ## Run Streams, Connect and Flink while nodes are killed, or ONLY=flink (needs Python, Java, Maven)
 	$(PLAIN) build --bin walrus
-	python3 -m venv $(EXACTLY_ONCE)/python
-	$(EXACTLY_ONCE)/python/bin/pip install -q -r interop/exactly_once/requirements.txt
-	$(EXACTLY_ONCE)/python/bin/python interop/exactly_once/run.py --walrus $(TARGET)/debug/walrus --work $(EXACTLY_ONCE) $(if $(ONLY),--only $(ONLY))
+	$(call install_python,interop)
+	$(VENV)/python interop/exactly_once/run.py --walrus $(TARGET)/debug/walrus --work $(WORK) $(if $(ONLY),--only $(ONLY))
 
-MIGRATION := $(TARGET)/migration
 test-migration: ## Mirror topics and groups from a real Kafka, with faults (needs Python, Java, Maven)
 	$(PLAIN) build --bin walrus --bin walrus-cli
-	python3 -m venv $(MIGRATION)/python
-	$(MIGRATION)/python/bin/pip install -q -r interop/exactly_once/requirements.txt
-	rm -rf $(MIGRATION)/kafka $(MIGRATION)/mirror
-	mvn -q -B -f drivers/kafka/pom.xml dependency:copy-dependencies -DoutputDirectory=$(MIGRATION)/kafka
-	mvn -q -B -f interop/exactly_once/pom.xml -P connect dependency:copy-dependencies -DoutputDirectory=$(MIGRATION)/mirror
-	$(MIGRATION)/python/bin/python interop/migration/run.py --walrus $(TARGET)/debug/walrus --work $(MIGRATION) \
-	  --kafka-jars $(MIGRATION)/kafka --mirror-maker-jars $(MIGRATION)/mirror $(if $(ONLY),--only $(ONLY))
+	$(call install_python,interop)
+	$(call install_jars,drivers/kafka/pom.xml,kafka)
+	$(call install_jars,interop/exactly_once/pom.xml -P connect,mirror)
+	$(VENV)/python interop/migration/run.py --walrus $(TARGET)/debug/walrus --work $(WORK) \
+	  --kafka-jars $(WORK)/kafka --mirror-maker-jars $(WORK)/mirror $(if $(ONLY),--only $(ONLY))
 
-EXAMPLES := $(TARGET)/examples
 test-examples: export WALRUS_BIN = $(TARGET)/debug/walrus
 test-examples: ## Run the pytest, Go and JUnit examples against walrus --dev (needs Python, Go, Java and Maven)
 	$(PLAIN) build --bin walrus --bin walrus-cli
-	python3 -m venv $(EXAMPLES)/python
-	$(EXAMPLES)/python/bin/pip install -q -r examples/pytest/requirements.txt
+	$(call install_python,examples/pytest)
 	PYTHONPATH="$(CURDIR)/python" PYTEST_PLUGINS=walrus_broker.pytest_plugin \
-	  $(EXAMPLES)/python/bin/pytest -q -p no:cacheprovider examples/pytest python/tests
+	  $(VENV)/pytest -q -p no:cacheprovider examples/pytest python/tests
 	cd examples/go && go test -count=1 ./...
 	cd examples/junit && mvn -q -B test
 
@@ -284,7 +270,6 @@ test-deploy: needs-root dist ## Install and run the Debian package and the compo
 	deploy/test.sh compose
 	$(if $(KUBE_CONTEXT),deploy/test.sh kubernetes $(KUBE_CONTEXT) $(or $(IMAGE),walrus) $(PACKAGED)/walrus-cli,@echo "SKIPPED: Kubernetes needs KUBE_CONTEXT")
 
-.PHONY: test-kafka-image
 test-kafka-image: ## Build and run the replacement for apache/kafka, or use BINARIES=<dir> (needs Docker, Java, Maven)
 	docker build -f deploy/Dockerfile -t walrus-kafka --target kafka $(if $(BINARIES),--build-context binaries=$(BINARIES)) .
 	deploy/test-kafka-image.sh walrus-kafka
@@ -375,21 +360,18 @@ bench-baseline: build ## Compare the broker with revision REV in nine interleave
 	cp $(TARGET)/release/walrus $(TARGET)/measure/harness $(TARGET)/baseline/
 	$(TARGET)/baseline/harness run --yes --baseline $(BASELINE)/target/release/walrus $(if $(OUT),--out $(OUT))
 
-SCALE := $(TARGET)/scale
+cluster-scale: WORK = $(TARGET)/scale
 cluster-scale: ## Chart the costs of up to 45 nodes and 100,000 partitions, or ONLY=nodes (needs Linux, Python, Java, Maven)
 	$(PLAIN) build --profile measure -p walrus-engine --bin walrus -p walrus-harness --bin harness --no-default-features
-	python3 -m venv $(SCALE)/python
-	$(SCALE)/python/bin/pip install -q -r scripts/cluster_scale/requirements.txt
+	$(call install_python,scripts/cluster_scale)
 	$(if $(call chosen,kafka),-scripts/download.sh kafka)
-	$(SCALE)/python/bin/python scripts/cluster_scale --walrus $(TARGET)/measure/walrus --harness $(TARGET)/measure/harness \
+	$(VENV)/python scripts/cluster_scale --walrus $(TARGET)/measure/walrus --harness $(TARGET)/measure/harness \
 	  $(if $(ONLY),--only $(ONLY)) $(if $(SYSTEMS),--systems $(SYSTEMS)) $(if $(OUT),--out $(OUT)) $(if $(BENCH_DIR),--bench-dir $(BENCH_DIR))
 
-.PHONY: measure-tiering
-TIERED_COSTS := $(TARGET)/tiered-costs
+measure-tiering: WORK = $(TARGET)/tiered-costs
 measure-tiering: build seaweedfs ## Measure what tiered storage costs, or ONLY=catch-up (needs Linux, Python, kcat, micromamba)
-	python3 -m venv $(TIERED_COSTS)/python
-	$(TIERED_COSTS)/python/bin/pip install -q -r interop/tiered_costs/requirements.txt
-	$(TIERED_COSTS)/python/bin/python interop/tiered_costs/run.py --walrus $(TARGET)/release/walrus --work $(TIERED_COSTS) $(if $(ONLY),--only $(ONLY))
+	$(call install_python,interop/tiered_costs)
+	$(VENV)/python interop/tiered_costs/run.py --walrus $(TARGET)/release/walrus --work $(WORK) $(if $(ONLY),--only $(ONLY))
 
 bench-micro: ## Run the engine's micro-benchmarks
 	$(PLAIN) bench -p walrus-engine

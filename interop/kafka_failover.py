@@ -10,13 +10,7 @@
 Needs the Python package confluent-kafka, which `make test-kafka-clients` installs.
 """
 
-import argparse
-import json
-import signal
-import socket
-import struct
 import sys
-import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -24,63 +18,20 @@ from pathlib import Path
 sys.path.append(str(Path(__file__).resolve().parents[1] / "scripts"))
 
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
-from local_cluster import HOST, POLL_S, Cluster, Node, down, start_all, wait_healthy, wait_ready
+from local_cluster import POLL_S, Cluster, Node
+from support import (LOG_LEVEL, conclude, coordinator_of, create_topic, kill_and_restart, option_parser, state_of,
+                     temporary_cluster)
 
 TOPIC, GROUP = "failover", "readers"
 TIMEOUT_S = 60
 SEGMENT_RECORDS = 1000
 ROLLOVERS = 1000
-# Log critical errors only. Otherwise the clients would report every killed node.
-LOG_LEVEL = 2
 # Kills nodes in the background. Unlike a plain thread, it passes on the error of a node that fails to restart.
 KILLER = ThreadPoolExecutor(1)
 
 
-def call(node: Node, request: str) -> str:
-    """Sends one request in the Walrus text protocol and returns the response."""
-    with socket.create_connection((HOST, node.client_port), timeout=10) as stream:
-        stream.sendall(len(request).to_bytes(4, "little") + request.encode())
-        with stream.makefile("rb") as replies:
-            return replies.read(int.from_bytes(replies.read(4), "little")).decode()
-
-
-def state_of(nodes: list[Node], topic: str) -> dict:
-    """Returns the topic's `STATE` from any running node."""
-    while True:
-        for node in nodes:
-            try:
-                return json.loads(call(node, f"STATE {topic}"))
-            except (OSError, ValueError):
-                time.sleep(POLL_S)
-
-
 def rollovers_of(nodes: list[Node], topic: str) -> int:
     return state_of(nodes, topic)["current_segment"] - 1
-
-
-def coordinator_of(nodes: list[Node], group: str) -> int:
-    """Returns the node number of the group's coordinator, using FindCoordinator v0."""
-    name = group.encode()
-    request = struct.pack(">hhihh", 10, 0, 1, -1, len(name)) + name
-    while True:
-        for node in nodes:
-            try:
-                with socket.create_connection((HOST, node.client_port), timeout=10) as stream:
-                    stream.sendall(struct.pack(">i", len(request)) + request)
-                    with stream.makefile("rb") as replies:
-                        _, _, error, number = struct.unpack(">iihi", replies.read(14))
-                if error == 0:
-                    return number
-            except (OSError, struct.error):
-                pass
-        time.sleep(POLL_S)
-
-
-def kill_and_restart(nodes: Cluster, number: int, down_s: float) -> None:
-    node = nodes.existing(number)
-    node.signal(signal.SIGKILL)
-    time.sleep(down_s)
-    wait_ready(node, nodes.start(node))
 
 
 def read_back(address: str, last: int) -> list[tuple[int, int]]:
@@ -107,7 +58,7 @@ def retry(request):
 
 
 def producer(nodes: Cluster, address: str, kills: int, idempotent: bool = True) -> list[str]:
-    call(nodes.node(1), f"REGISTER {TOPIC} partitions=1 rotate=balance segment_entries={SEGMENT_RECORDS}")
+    create_topic(nodes, TOPIC, f"partitions=1 rotate=balance segment_entries={SEGMENT_RECORDS}")
     # Without idempotence only one request may be in flight, or a retry would reorder records.
     settings = {"enable.idempotence": True} if idempotent else {"max.in.flight.requests.per.connection": 1}
     sending, acked, failed = Producer({"bootstrap.servers": address, "log_level": LOG_LEVEL, **settings}), {}, []
@@ -152,7 +103,7 @@ def plain_producer(nodes: Cluster, address: str, kills: int) -> list[str]:
 
 
 def group(nodes: Cluster, address: str, kills: int) -> list[str]:
-    call(nodes.node(1), f"REGISTER {TOPIC} partitions=2")
+    create_topic(nodes, TOPIC, "partitions=2")
     settings = {"bootstrap.servers": address, "group.id": GROUP, "enable.auto.commit": False, "auto.offset.reset": "earliest", "log_level": LOG_LEVEL}
     consumer, assigned = Consumer(settings), []
     consumer.subscribe([TOPIC], on_assign=lambda _, partitions: assigned.append(partitions))
@@ -183,22 +134,14 @@ SCENARIOS = {"producer": (producer, 10), "plain-producer": (plain_producer, 10),
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = option_parser(__doc__, port_offset=400)
     parser.add_argument("scenario", choices=SCENARIOS)
     parser.add_argument("--kills", type=int)
-    parser.add_argument("--walrus", type=Path, default=Path("target/release/walrus"), help="the server to run")
-    parser.add_argument("--port-offset", type=int, default=400, help="added to every port, to avoid other clusters")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as directory:
-        nodes = Cluster(Path(directory), options.port_offset, options.walrus)
-        try:
-            wait_healthy(nodes, start_all(nodes, 3))
-            scenario, kills = SCENARIOS[options.scenario]
-            problems = scenario(nodes, nodes.addresses(), options.kills or kills)
-        finally:
-            down(nodes)
-    print("\n".join(f"FAILED: {problem}" for problem in problems) or "all checks passed")
-    return 1 if problems else 0
+    scenario, kills = SCENARIOS[options.scenario]
+    with temporary_cluster(options) as nodes:
+        problems = scenario(nodes, nodes.addresses(), options.kills or kills)
+    return conclude(problems)
 
 
 if __name__ == "__main__":

@@ -22,13 +22,15 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from subprocess import Popen
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts"))
+HERE = Path(__file__).resolve().parent
+sys.path += [str(HERE.parent), str(HERE.parents[1] / "scripts")]
 
 from applications import APPLICATIONS, COMMIT_INTERVAL_MS, INPUT, OUTPUT, SEGMENT_MS, Application, Failure
 from confluent_kafka import (OFFSET_BEGINNING, Consumer, IsolationLevel, KafkaError, KafkaException, Producer,
                              TopicPartition)
 from confluent_kafka.admin import AdminClient, NewTopic, OffsetSpec
 from local_cluster import Cluster, Node, Problem, start_all, wait_healthy, why_unhealthy
+from support import LOG_LEVEL, option_parser
 
 PARTITIONS = 3
 KEYS = [f"key-{number}" for number in range(12)]
@@ -36,8 +38,7 @@ KEYS = [f"key-{number}" for number in range(12)]
 INTERVAL_S = 0.1
 # Timeout of each step. It allows for a JVM's start, a session timeout and a transaction timeout on a busy machine.
 TIMEOUT_S = 180
-# Log critical errors only. Otherwise the clients would report every killed node.
-CLIENT = {"log_level": 2, "reconnect.backoff.max.ms": 1000}
+CLIENT = {"log_level": LOG_LEVEL, "reconnect.backoff.max.ms": 1000}
 
 
 class Input:
@@ -241,11 +242,9 @@ def test(name: str, directory: Path, options: argparse.Namespace) -> None:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = option_parser(__doc__, port_offset=500)
     parser.add_argument("--only", choices=APPLICATIONS, help="run one application instead of all")
-    parser.add_argument("--walrus", type=Path, required=True, help="the server to run")
     parser.add_argument("--work", type=Path, required=True, help="where the jars and the latest logs are kept")
-    parser.add_argument("--port-offset", type=int, default=500, help="added to every port, to avoid other clusters")
     options = parser.parse_args()
     # The nodes run in sessions of their own, so they would outlive a process that is terminated without cleanup.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))

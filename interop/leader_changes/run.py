@@ -12,22 +12,19 @@
 Needs Java, Go and the Python package confluent-kafka. `make test-leader-changes` runs all of them.
 """
 
-import argparse
 import select
 import signal
 import statistics
 import subprocess
 import sys
-import tempfile
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 sys.path += [str(HERE.parent), str(HERE.parents[1] / "scripts")]
 
-from client_programs import CLIENTS, command_of
 from confluent_kafka import Consumer, TopicPartition
-from kafka_failover import call, state_of
-from local_cluster import Cluster, Problem, down, start_all, wait_healthy
+from local_cluster import Cluster, Problem, wait_healthy
+from support import CLIENTS, call, command_of, conclude, create_topic, option_parser, state_of, temporary_cluster
 
 SEGMENT_RECORDS = 50
 STEP_TIMEOUT_S = 90
@@ -40,9 +37,7 @@ SCENARIOS = ["wait", *CLIENTS, "version"]
 
 def create(cluster: Cluster, topic: str) -> None:
     """Creates a topic whose leader changes with each segment."""
-    reply = call(cluster.node(1), f"REGISTER {topic} rotate=always segment_entries={SEGMENT_RECORDS}")
-    if reply != "OK":
-        raise Problem(f"failed to create {topic}: {reply}")
+    create_topic(cluster, topic, f"rotate=always segment_entries={SEGMENT_RECORDS}")
 
 
 def measure_wait(cluster: Cluster, command: list, handovers: int) -> None:
@@ -101,35 +96,27 @@ def survive(cluster: Cluster, command: list, topic: str) -> None:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = option_parser(__doc__, port_offset=13_400, needs_jars=True)
     parser.add_argument("scenarios", nargs="*", metavar="scenario", help=f"one of {', '.join(SCENARIOS)}; all, if none is named")
-    parser.add_argument("--walrus", type=Path, default=Path("target/release/walrus"), help="the server to run")
-    parser.add_argument("--jars", type=Path, default=Path("target/leader-changes/jars"), help="a folder with kafka-clients and SLF4J")
     parser.add_argument("--handovers", type=int, default=100, help="how many `wait` measures")
-    parser.add_argument("--port-offset", type=int, default=13_400, help="added to every port, to avoid other clusters")
     options = parser.parse_args()
     if unknown := set(options.scenarios) - set(SCENARIOS):
         parser.error(f"there is no scenario {', '.join(unknown)}")
-    failed = False
+    problems = []
     for scenario in options.scenarios or SCENARIOS:
-        with tempfile.TemporaryDirectory() as directory:
-            client = {"wait": "java", "version": "franz-go"}.get(scenario, scenario)
-            command = command_of(client, HERE, options.jars, Path(directory))
-            cluster = Cluster(Path(directory) / "cluster", options.port_offset, options.walrus)
-            try:
-                wait_healthy(cluster, start_all(cluster, 3))
+        client = {"wait": "java", "version": "franz-go"}.get(scenario, scenario)
+        try:
+            with temporary_cluster(options) as cluster:
+                command = command_of(client, HERE, options.jars, cluster.dir)
                 if scenario == "wait":
                     measure_wait(cluster, command, options.handovers)
                 elif scenario == "version":
                     subprocess.run([*command, cluster.addresses()], check=True)
                 else:
                     survive(cluster, command, scenario)
-            except Problem as problem:
-                print(f"FAILED: {problem}")
-                failed = True
-            finally:
-                down(cluster)
-    return 1 if failed else 0
+        except Problem as problem:
+            problems.append(f"{scenario}: {problem}")
+    return conclude(problems)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,6 @@
 #!/usr/bin/env python3
 """Logs in to a cluster of three nodes with tokens from Keycloak and Kubernetes. Use `make test-oauth`."""
 
-import argparse
 import os
 import re
 import shutil
@@ -14,11 +13,12 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
-sys.path.append(str(HERE.parents[1] / "scripts"))
+sys.path += [str(HERE.parent), str(HERE.parents[1] / "scripts")]
 
 import local_cluster
 from local_cluster import down, start_all, wait_healthy
 from providers import TOKEN_S, Keycloak, Kubernetes, request
+from support import clear_walrus_variables, option_parser
 
 # A session includes the allowed clock skew.
 SESSION_S = TOKEN_S + 30
@@ -146,14 +146,10 @@ def check(cluster: Cluster, keycloak: Keycloak, kubernetes: Kubernetes, clients:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--walrus", type=Path, required=True, help="the broker, with walrus-cli beside it")
+    parser = option_parser(__doc__, port_offset=760)
     parser.add_argument("--downloads", type=Path, required=True, help="holds jars/ and franz, and gets the providers")
-    parser.add_argument("--port-offset", type=int, default=760, help="added to every port, to avoid other clusters")
     arguments = parser.parse_args()
-    # The developer's settings must reach neither the nodes nor walrus-cli.
-    for name in [name for name in os.environ if name.startswith("WALRUS_")]:
-        del os.environ[name]
+    clear_walrus_variables()
     # The servers run in their own sessions, so only the cleanup below ends them.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     downloads = arguments.downloads.resolve()

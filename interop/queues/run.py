@@ -13,13 +13,11 @@ acknowledgements with the connection.
 Needs Java, Go and the Python package confluent-kafka. `make test-queues` runs all of them.
 """
 
-import argparse
 import itertools
 import select
 import signal
 import subprocess
 import sys
-import tempfile
 import time
 from collections import Counter
 from pathlib import Path
@@ -27,11 +25,11 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 sys.path += [str(HERE.parent), str(HERE.parents[1] / "scripts")]
 
-from client_programs import CLIENTS, command_of
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
-from kafka_failover import LOG_LEVEL, call, coordinator_of, state_of
-from local_cluster import Cluster, Problem, down, start_all, wait_healthy
+from local_cluster import Cluster, Problem
+from support import (CLIENTS, LOG_LEVEL, command_of, conclude, coordinator_of, create_topic, option_parser, state_of,
+                     temporary_cluster)
 
 SCENARIOS = ["rotations", "coordinator", "leader", "stop"]
 ROTATIONS = 12
@@ -51,9 +49,7 @@ class Queue:
         self.nodes = cluster.nodes()
         self.topic = topic
         self.produced = 0
-        reply = call(self.nodes[0], f"REGISTER {topic} rotate=always segment_entries={SEGMENT_RECORDS}")
-        if reply != "OK":
-            raise Problem(f"failed to create the topic: {reply}")
+        create_topic(cluster, topic, f"rotate=always segment_entries={SEGMENT_RECORDS}")
         names = (f"{topic}-{number}" for number in itertools.count())
         self.group = next(name for name in names if coordinator_of(self.nodes, name) != self.leader())
         connection = {"bootstrap.servers": cluster.addresses(), "log_level": LOG_LEVEL}
@@ -168,27 +164,18 @@ def run(cluster: Cluster, command: list, client: str, scenario: str) -> None:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = option_parser(__doc__, port_offset=13_700, needs_jars=True)
     parser.add_argument("--clients", nargs="+", choices=CLIENTS, default=CLIENTS)
     parser.add_argument("--scenarios", nargs="+", choices=SCENARIOS, default=SCENARIOS)
-    parser.add_argument("--walrus", type=Path, default=Path("target/debug/walrus"), help="the server to run")
-    parser.add_argument("--jars", type=Path, default=Path("target/queues/jars"), help="has kafka-clients and SLF4J")
-    parser.add_argument("--port-offset", type=int, default=13_700, help="added to every port, to avoid other clusters")
     options = parser.parse_args()
-    failed = False
+    problems = []
     for client, scenario in itertools.product(options.clients, options.scenarios):
-        with tempfile.TemporaryDirectory() as directory:
-            command = command_of(client, HERE, options.jars, Path(directory))
-            cluster = Cluster(Path(directory) / "cluster", options.port_offset, options.walrus)
-            try:
-                wait_healthy(cluster, start_all(cluster, 3))
-                run(cluster, command, client, scenario)
-            except Problem as problem:
-                print(f"FAILED: {client}, {scenario}: {problem}", flush=True)
-                failed = True
-            finally:
-                down(cluster)
-    return 1 if failed else 0
+        try:
+            with temporary_cluster(options) as cluster:
+                run(cluster, command_of(client, HERE, options.jars, cluster.dir), client, scenario)
+        except Problem as problem:
+            problems.append(f"{client}, {scenario}: {problem}")
+    return conclude(problems)
 
 
 if __name__ == "__main__":

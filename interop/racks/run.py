@@ -14,7 +14,6 @@ import re
 import statistics
 import subprocess
 import sys
-import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -23,9 +22,11 @@ HERE = Path(__file__).resolve().parent
 sys.path += [str(HERE.parent), str(HERE.parents[1] / "scripts")]
 
 from confluent_kafka import Producer
-from kafka_failover import LOG_LEVEL, TIMEOUT_S, call, kill_and_restart, state_of
-from local_cluster import POLL_S, Cluster, Node, Problem, down, start_all, wait_healthy
+from local_cluster import POLL_S, Cluster, Node, Problem, wait_healthy
+from support import (LOG_LEVEL, QUIET_JAVA, conclude, create_topic, kill_and_restart, option_parser, state_of,
+                     temporary_cluster)
 
+TIMEOUT_S = 60
 RECORDS_PER_S = 1000
 RECORD_BYTES = 100
 CROSSING_MAX = 0.05
@@ -129,7 +130,7 @@ def measure(scenario: str, nodes: Cluster, writer: Writer, readers: list[Reader]
 def run(scenario: str, client: str, command: list[str], nodes: Cluster, options: argparse.Namespace) -> list[str]:
     print(f"{scenario}, {client}:", flush=True)
     topic = f"{scenario}-{client}"
-    call(nodes.node(1), f"REGISTER {topic} partitions=1 {SETTINGS[scenario]}")
+    create_topic(nodes, topic, f"partitions=1 {SETTINGS[scenario]}")
     writer = Writer(nodes, topic)
     readers = [Reader(command, nodes, topic, node) for node in nodes.nodes()]
     try:
@@ -159,37 +160,33 @@ def run(scenario: str, client: str, command: list[str], nodes: Cluster, options:
     return [f"{scenario}, {client}: {problem}" for problem in problems]
 
 
+def consumer_commands(jars: Path, work: Path) -> dict[str, list[str]]:
+    """Returns the command of each client's consumer. The Java program is compiled in `work`."""
+    class_path = f"{jars}/*:{work}"
+    subprocess.run(["javac", "-proc:none", "-cp", class_path, "-d", work, HERE / "JavaConsumer.java"], check=True)
+    return {
+        "java": [*QUIET_JAVA, "-Xmx128m", "-cp", class_path, "JavaConsumer"],
+        "librdkafka": [sys.executable, str(HERE / "consumer.py")],
+    }
+
+
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--walrus", type=Path, default=Path("target/release/walrus"), help="the server to run")
-    parser.add_argument("--jars", type=Path, required=True, help="a folder with kafka-clients and its dependencies")
+    parser = option_parser(__doc__, port_offset=400, needs_jars=True)
     parser.add_argument("--scenario", action="append", choices=SETTINGS, help="default: all")
     parser.add_argument("--client", action="append", choices=["java", "librdkafka"], help="default: both")
     parser.add_argument("--seconds", type=int, default=20, help="the length of each measurement")
     parser.add_argument("--kills", type=int, default=6)
-    parser.add_argument("--port-offset", type=int, default=400, help="added to every port, to avoid other clusters")
     options = parser.parse_args()
     problems = []
-    with tempfile.TemporaryDirectory() as directory:
-        class_path = f"{options.jars}/*:{directory}"
-        subprocess.run(["javac", "-proc:none", "-cp", class_path, "-d", directory, HERE / "JavaConsumer.java"], check=True)
-        commands = {
-            "java": ["java", "-Xmx128m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1",
-                     "-Dorg.slf4j.simpleLogger.defaultLogLevel=error", "-cp", class_path, "JavaConsumer"],
-            "librdkafka": [sys.executable, str(HERE / "consumer.py")],
-        }
-        nodes = Racks(Path(directory), options.port_offset, options.walrus)
-        try:
-            wait_healthy(nodes, start_all(nodes, 3))
+    try:
+        with temporary_cluster(options, Racks) as nodes:
+            commands = consumer_commands(options.jars, nodes.dir)
             for scenario in options.scenario or SETTINGS:
                 for client in options.client or commands:
                     problems += run(scenario, client, commands[client], nodes, options)
-        except Problem as problem:
-            problems.append(str(problem))
-        finally:
-            down(nodes)
-    print("\n".join(f"FAILED: {problem}" for problem in problems) or "all checks passed")
-    return 1 if problems else 0
+    except Problem as problem:
+        problems.append(str(problem))
+    return conclude(problems)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,6 @@
 #!/usr/bin/env python3
 """Runs real Kafka clients and tools against a secure cluster of three nodes. Use `make test-secure-clients`."""
 
-import argparse
 import base64
 import contextlib
 import json
@@ -17,13 +16,15 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts"))
+HERE = Path(__file__).resolve().parent
+sys.path += [str(HERE.parent), str(HERE.parents[1] / "scripts")]
 
 import clients
 import confluent_kafka
 import local_cluster
 from clients import VALUES, Login
 from local_cluster import HOST, Node, admin_password, command_line, down, start_all, wait_healthy
+from support import clear_walrus_variables, option_parser
 
 MECHANISMS = ["SCRAM-SHA-256", "SCRAM-SHA-512", "PLAIN"]
 # Less than the clients' default timeouts, so that a client that retries until then fails the test.
@@ -322,15 +323,10 @@ def no_password_leaks(cluster: Cluster) -> None:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--walrus", type=Path, required=True, help="the broker, with walrus-cli beside it")
-    parser.add_argument("--jars", type=Path, required=True, help="the directory of the jars that pom.xml names")
+    parser = option_parser(__doc__, port_offset=700, needs_jars=True)
     parser.add_argument("--only", default="", help="run only the cases whose names match this regular expression")
-    parser.add_argument("--port-offset", type=int, default=700, help="added to every port, to avoid other clusters")
     arguments = parser.parse_args()
-    # The developer's settings must reach neither the nodes nor walrus-cli.
-    for name in [name for name in os.environ if name.startswith("WALRUS_")]:
-        del os.environ[name]
+    clear_walrus_variables()
     logging.disable()
     work, failures = Path(tempfile.mkdtemp(prefix="walrus-secure-clients-")), 0
     cluster = Cluster(arguments.walrus.resolve(), arguments.jars.resolve(), work, arguments.port_offset)

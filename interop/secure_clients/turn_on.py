@@ -4,7 +4,6 @@
 Fails if a client reports an error to its application or misses a record. Use `make test-secure-clients`.
 """
 
-import argparse
 import contextlib
 import json
 import os
@@ -19,13 +18,14 @@ import time
 import urllib.request
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts"))
+HERE = Path(__file__).resolve().parent
+sys.path += [str(HERE.parent), str(HERE.parents[1] / "scripts")]
 
 import confluent_kafka
 import local_cluster
 from local_cluster import HOST, Node, down, start_all, wait_healthy
+from support import JAVA, clear_walrus_variables, option_parser
 
-JAVA = ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
 TIMEOUT_S = 90
 # The records that each client must have written and read between two restarts.
 PROGRESS = 100
@@ -176,14 +176,9 @@ def turn_on(cluster: Cluster, everyone: list[Clients]) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--walrus", type=Path, required=True, help="the broker, with walrus-cli beside it")
-    parser.add_argument("--jars", type=Path, required=True, help="the directory of the jars that pom.xml names")
-    parser.add_argument("--port-offset", type=int, default=740, help="added to every port, to avoid other clusters")
+    parser = option_parser(__doc__, port_offset=740, needs_jars=True)
     arguments = parser.parse_args()
-    # The developer's settings must reach neither the nodes nor walrus-cli.
-    for name in [name for name in os.environ if name.startswith("WALRUS_")]:
-        del os.environ[name]
+    clear_walrus_variables()
     work = Path(tempfile.mkdtemp(prefix="walrus-turn-on-"))
     print(f"after a failure, the logs stay in {work}")
     cluster = Cluster(work, arguments.port_offset, arguments.walrus.resolve())

@@ -3,7 +3,7 @@
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>walrus.test</groupId>
-  <artifactId>secure-clients</artifactId>
+  <artifactId>interop</artifactId>
   <version>1</version>
   <packaging>pom</packaging>
   <dependencies>
