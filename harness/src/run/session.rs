@@ -234,7 +234,14 @@ impl<'a> Session<'a> {
         let estimated_s = estimate::of_row(self.plan, block, &task.row).seconds;
         check_stop()?;
         let started = Instant::now();
-        let outcome = run::run(&self.env, &mut self.servers, task)?;
+        let mut outcome = run::run(&self.env, &mut self.servers, task)?;
+        // A warm JVM sometimes compiles again, which slows a short run down and leaves all repeats of the row without a
+        // ratio. That run then serves as more warm-up, unless it has killed the broker: the next one would be cold.
+        let was_compiling = outcome.summary.error.is_empty() && outcome.summary.has_flag("not-warm");
+        if was_compiling && block.repeats > 1 && !task.kill {
+            self.log(&format!("{label}: the JIT compiler was busy; measuring once more"));
+            outcome = run::run(&self.env, &mut self.servers, task)?;
+        }
         self.pace.record(estimated_s, started.elapsed().as_secs_f64());
         self.log(&progress_line(&label, &outcome.summary));
         self.save(outcome)?;
