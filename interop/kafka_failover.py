@@ -36,11 +36,13 @@ def rollovers_of(nodes: list[Node], topic: str) -> int:
 
 def read_back(address: str, last: int) -> list[tuple[int, int]]:
     """Returns the offsets and values of the first partition, up to offset `last`."""
-    consumer = Consumer({"bootstrap.servers": address, "group.id": "check", "enable.auto.commit": False, "log_level": LOG_LEVEL})
+    consumer = Consumer({"bootstrap.servers": address, "group.id": "check", "enable.auto.commit": False,
+                         "log_level": LOG_LEVEL})
     consumer.assign([TopicPartition(TOPIC, 0, 0)])
     found, deadline = [], time.monotonic() + TIMEOUT_S
     while (not found or found[-1][0] < last) and time.monotonic() < deadline:
-        found += [(record.offset(), int(record.value())) for record in consumer.consume(10_000, 0.5) if not record.error()]
+        found += [(record.offset(), int(record.value()))
+                  for record in consumer.consume(10_000, 0.5) if not record.error()]
     consumer.close()
     return found
 
@@ -88,10 +90,12 @@ def producer(nodes: Cluster, address: str, kills: int, idempotent: bool = True) 
     found = read_back(address, max(acked.values()))
     values, by_offset = [value for _, value in found], dict(found)
     rollovers = rollovers_of(nodes.nodes(), TOPIC)
-    print(f"{kills} leaders killed, {rollovers} rollovers, {sent} records sent, {len(acked)} acknowledged, {len(found)} read")
+    print(f"{kills} leaders killed, {rollovers} rollovers, {sent} records sent, {len(acked)} acknowledged, "
+          f"{len(found)} read")
     checks = {
         f"errors: {failed[:3]}": failed,
-        "acknowledged records are missing or at other offsets": any(by_offset.get(offset) != n for n, offset in acked.items()),
+        "acknowledged records are missing or at other offsets": any(by_offset.get(offset) != n
+                                                                    for n, offset in acked.items()),
         "records are duplicated": idempotent and len(set(values)) < len(values),
         "records are out of order": list(dict.fromkeys(values)) != sorted(set(values)),
     }
@@ -104,7 +108,8 @@ def plain_producer(nodes: Cluster, address: str, kills: int) -> list[str]:
 
 def group(nodes: Cluster, address: str, kills: int) -> list[str]:
     create_topic(nodes, TOPIC, "partitions=2")
-    settings = {"bootstrap.servers": address, "group.id": GROUP, "enable.auto.commit": False, "auto.offset.reset": "earliest", "log_level": LOG_LEVEL}
+    settings = {"bootstrap.servers": address, "group.id": GROUP, "enable.auto.commit": False,
+                "auto.offset.reset": "earliest", "log_level": LOG_LEVEL}
     consumer, assigned = Consumer(settings), []
     consumer.subscribe([TOPIC], on_assign=lambda _, partitions: assigned.append(partitions))
     while not assigned:

@@ -66,7 +66,8 @@ def run(*command: str | Path, where: Path, **more) -> subprocess.CompletedProces
 
 def build_librdkafka(work: Path) -> Path:
     """Builds the librdkafka version that the drivers use, with its tests. Returns the folder of the tests."""
-    metadata = run("cargo", "metadata", "--format-version", "1", "--features", "walrus-drivers/kafka", where=HERE.parent)
+    metadata = run("cargo", "metadata", "--format-version", "1", "--features", "walrus-drivers/kafka",
+                   where=HERE.parent)
     packages = json.loads(metadata.stdout[metadata.stdout.index('{"packages"'):])["packages"]
     source = next(Path(package["manifest_path"]).parent for package in packages if package["name"] == "rdkafka-sys")
     built = work / source.name
@@ -96,7 +97,8 @@ def librdkafka(work: Path, walrus: Path, only: list[str], log_path: Path, group_
     with broker(walrus) as address, open(log_path, "w+", errors="replace") as log:
         (tests / "test.conf").write_text(f"bootstrap.servers={address}\n")
         # Run six at a time, since they mostly wait. Failed tests leak threads, so ignore the exit status.
-        subprocess.run(["./test-runner", "-L", "-p6", "-Q", "-E"], cwd=tests, env=environment, stdout=log, stderr=log, timeout=SUITE_S)
+        subprocess.run(["./test-runner", "-L", "-p6", "-Q", "-E"], cwd=tests, env=environment, stdout=log, stderr=log,
+                       timeout=SUITE_S)
         log.seek(0)
         return set(re.findall(r"= Test (\d{4}_\w+) PASSED =", log.read()))
 
@@ -125,7 +127,8 @@ def franz_go(work: Path, walrus: Path, only: list[str], log_path: Path) -> set[s
     with broker(walrus) as address:
         environment = {**os.environ, "KGO_SEEDS": address, "KGO_TEST_RF": "1", "KGO_TEST_RECORDS": "20000"}
         done = subprocess.run([module / "kgo.test", "-test.v", "-test.run", f"^({'|'.join(only)})"], cwd=sources,
-                              env=environment, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=SUITE_S)
+                              env=environment, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+                              timeout=SUITE_S)
     log_path.write_text(done.stdout)
     return set(re.findall(r"^--- PASS: (\w+)", done.stdout, re.MULTILINE))
 
@@ -141,9 +144,11 @@ def expected() -> dict:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("suites", nargs="*", metavar="suite", help=f"one of {', '.join(SUITES)}; all, if none is named")
-    parser.add_argument("--only", nargs="+", default=[], metavar="NAME", help="run only tests whose names start like this")
+    parser.add_argument("--only", nargs="+", default=[], metavar="NAME",
+                        help="run only tests whose names start like this")
     parser.add_argument("--walrus", type=Path, default=Path("target/release/walrus"), help="the server to run")
-    parser.add_argument("--work", type=Path, default=Path("target/kafka-suites"), help="where the suites are built, and leave their logs")
+    parser.add_argument("--work", type=Path, default=Path("target/kafka-suites"),
+                        help="where the suites are built, and leave their logs")
     options = parser.parse_args()
     if unknown := set(options.suites) - set(SUITES):
         parser.error(f"there is no suite {', '.join(unknown)}")

@@ -36,7 +36,8 @@ def bootstrap(cluster: Cluster, count: int, secure: bool) -> None:
     known = cluster.nodes()
     if len(known) > count:
         raise Problem(f"the cluster in {cluster.dir} has {len(known)} nodes, so NODES={count} is too few.\n"
-                      f"If one of them has left for good, stop it and remove its directory, for instance {known[-1].dir}.\n"
+                      "If one of them has left for good, stop it and remove its directory, "
+                      f"for instance {known[-1].dir}.\n"
                       f"For a fresh cluster, without any of the records: make cluster-down && rm -r {cluster.dir}")
     wait_healthy(cluster, start_all(cluster, count, secure))
     show_status(cluster)
@@ -112,8 +113,9 @@ def show_status(cluster: Cluster) -> None:
         if pids[node.number] is None:
             # The node's last reported state predates its exit.
             row = {**row, "reachable": False, "lease_left_ms": None, "applied": None}
-        rows.append((str(node.number), str(pids[node.number] or "–"), state_of(pids[node.number], row), raft_of(status, row),
-                     milliseconds(row.get("lease_left_ms")), str(row.get("leads", "–")), str(row.get("segments", "–")),
+        rows.append((str(node.number), str(pids[node.number] or "–"), state_of(pids[node.number], row),
+                     raft_of(status, row), milliseconds(row.get("lease_left_ms")), str(row.get("leads", "–")),
+                     str(row.get("segments", "–")),
                      behind(status, row), f"{HOST}:{node.client_port}", f"{node.admin_url}/"))
     print_table(rows)
     if status is None:
@@ -122,7 +124,8 @@ def show_status(cluster: Cluster) -> None:
     loss = f", {status['possible_losses']} with possible loss" if status["possible_losses"] else ""
     loss += f", {status['under_replicated']} under-replicated" if status["under_replicated"] else ""
     trouble = f"; not ready: {status['not_ready']}" if status["not_ready"] else ""
-    print(f"\n{counted(status['topics_total'], 'topic')}, {counted(status['segments_total'], 'segment')}{loss}; as node {status['node_id']} sees it{trouble}")
+    print(f"\n{counted(status['topics_total'], 'topic')}, {counted(status['segments_total'], 'segment')}{loss}; "
+          f"as node {status['node_id']} sees it{trouble}")
 
 
 def counted(count: int, noun: str) -> str:

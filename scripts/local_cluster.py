@@ -82,7 +82,8 @@ class Node:
         deadline = time.monotonic() + STOP_TIMEOUT_S
         while self.pid() is not None:
             if time.monotonic() > deadline:
-                raise Problem(f"node {self.number} (process {pid}) did not exit within {STOP_TIMEOUT_S} s; its log: {self.log}")
+                raise Problem(f"node {self.number} (process {pid}) did not exit within {STOP_TIMEOUT_S} s; "
+                              f"its log: {self.log}")
             time.sleep(POLL_S)
         (self.dir / "pid").unlink(missing_ok=True)
 
@@ -140,7 +141,8 @@ class Cluster:
         self.port_offset = int(remembered.read_text()) if remembered.exists() else 0
         if port_offset not in (None, self.port_offset):
             if any(node.pid() for node in self.nodes()):
-                raise Problem("nodes are running on other ports; stop them with `make cluster-down` before changing ports")
+                raise Problem("nodes are running on other ports; "
+                              "stop them with `make cluster-down` before changing ports")
             self.port_offset = port_offset
 
     def remember_ports(self) -> None:
@@ -159,7 +161,8 @@ class Cluster:
         """Creates the certificates that are missing, and writes the clients' settings."""
         if not self.security.is_dir():
             if any(node.pid() for node in self.nodes()):
-                raise Problem("nodes are running in open mode; stop them with `make cluster-down` before adding SECURE=1")
+                raise Problem("nodes are running in open mode; "
+                              "stop them with `make cluster-down` before adding SECURE=1")
             self.cert("ca")
         for node in nodes:
             if not node.security_dir.is_dir():
@@ -289,7 +292,8 @@ def wait_healthy(cluster: Cluster, started: dict[Node, subprocess.Popen]) -> Non
             for started_node, process in started.items():
                 check_running(started_node, process)
             if time.monotonic() > deadline:
-                raise Problem(f"after {START_TIMEOUT_S} s node {node.number} {reason}. The end of its log ({node.log}):\n{node.log_tail()}")
+                raise Problem(f"after {START_TIMEOUT_S} s node {node.number} {reason}. "
+                              f"The end of its log ({node.log}):\n{node.log_tail()}")
             time.sleep(POLL_S)
 
 
@@ -300,7 +304,8 @@ def wait_ready(node: Node, process: subprocess.Popen) -> None:
         check_running(node, process)
         if time.monotonic() > deadline:
             reason = status["not_ready"] if status else "does not answer"
-            raise Problem(f"after {START_TIMEOUT_S} s node {node.number}: {reason}. The end of its log ({node.log}):\n{node.log_tail()}")
+            raise Problem(f"after {START_TIMEOUT_S} s node {node.number}: {reason}. "
+                          f"The end of its log ({node.log}):\n{node.log_tail()}")
         time.sleep(POLL_S)
 
 

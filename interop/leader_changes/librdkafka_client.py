@@ -15,8 +15,9 @@ BATCH_RECORDS = 10
 brokers, topic = sys.argv[1:]
 common = {"bootstrap.servers": brokers, "log_level": 2}
 producer = Producer({**common, "enable.idempotence": True, "linger.ms": 0})
-member, assigned = (Consumer({**common, "group.id": f"{topic}-{kind}", "auto.offset.reset": "error", "enable.auto.commit": False})
-                    for kind in ("member", "assigned"))
+member, assigned = (
+    Consumer({**common, "group.id": f"{topic}-{kind}", "auto.offset.reset": "error", "enable.auto.commit": False})
+    for kind in ("member", "assigned"))
 member.subscribe([topic])
 assigned.assign([TopicPartition(topic, 0)])
 

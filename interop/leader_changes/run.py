@@ -49,7 +49,8 @@ def measure_wait(cluster: Cluster, command: list, handovers: int) -> None:
     if len(rows) <= WARM_UP_HANDOVERS:
         raise Problem(f"only {len(rows)} records were retried, so the leader has hardly changed")
     rejections, waits, totals = zip(*rows[WARM_UP_HANDOVERS:])
-    for name, values in (("from the rejection to the acknowledgement", waits), ("from send() to the acknowledgement", totals)):
+    for name, values in (("from the rejection to the acknowledgement", waits),
+                         ("from send() to the acknowledgement", totals)):
         print(f"{name}: min {min(values):.1f} ms, median {statistics.median(values):.1f} ms, max {max(values):.1f} ms")
     repeated = sum(count > 1 for count in rejections)
     print(f"{len(waits)} handovers; {repeated} retries were rejected again")
@@ -66,7 +67,8 @@ def survive(cluster: Cluster, command: list, topic: str) -> None:
         tool.commit(offsets=[TopicPartition(topic, 0, 0, leader_epoch=FOREIGN_EPOCH)], asynchronous=False)
         if tool.committed([TopicPartition(topic, 0)], STEP_TIMEOUT_S)[0].leader_epoch != FOREIGN_EPOCH:
             raise Problem("the committed leader epoch was not stored")
-    client = subprocess.Popen([*command, cluster.addresses(), topic], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    client = subprocess.Popen([*command, cluster.addresses(), topic], stdin=subprocess.PIPE, stdout=subprocess.PIPE,
+                              text=True)
 
     def step(what: str, line: str) -> None:
         print(line, file=client.stdin, flush=True)
@@ -97,7 +99,8 @@ def survive(cluster: Cluster, command: list, topic: str) -> None:
 
 def main() -> int:
     parser = option_parser(__doc__, port_offset=13_400, needs_jars=True)
-    parser.add_argument("scenarios", nargs="*", metavar="scenario", help=f"one of {', '.join(SCENARIOS)}; all, if none is named")
+    parser.add_argument("scenarios", nargs="*", metavar="scenario",
+                        help=f"one of {', '.join(SCENARIOS)}; all, if none is named")
     parser.add_argument("--handovers", type=int, default=100, help="how many `wait` measures")
     options = parser.parse_args()
     if unknown := set(options.scenarios) - set(SCENARIOS):

@@ -46,7 +46,8 @@ class Client:
         return found.partitions if found else {}
 
     def create(self, topic: str, replicas: list[list[int]], settings: dict[str, str] | None = None) -> None:
-        results(self.admin.create_topics([NewTopic(topic, len(replicas), replica_assignment=replicas, config=settings or {})]))
+        results(self.admin.create_topics(
+            [NewTopic(topic, len(replicas), replica_assignment=replicas, config=settings or {})]))
         wait(f"{topic} exists", lambda: self.partitions(topic))
 
     def setting(self, topic: str, name: str) -> str:
@@ -70,11 +71,12 @@ class Client:
                                        "check.crcs": True, "fetch.wait.max.ms": 50} | (settings or {}))
 
     def records(self, topic: str, group: str | None = None) -> list[tuple]:
-        """Returns the partition, offset, key, value, headers and time of all committed records, or of a group's unread."""
+        """Returns (partition, offset, key, value, headers, time) of all committed records, or of a group's unread."""
         records = []
         unfinished = set(self.partitions(topic))
         with closing(self.consumer(group or "unused", {"enable.partition.eof": True})) as consumer:
-            consumer.assign([TopicPartition(topic, index, *([] if group else [OFFSET_BEGINNING])) for index in unfinished])
+            consumer.assign([TopicPartition(topic, index, *([] if group else [OFFSET_BEGINNING]))
+                             for index in unfinished])
             while unfinished:
                 it = consumer.poll(TIMEOUT_S)
                 require(it is not None, f"the end of {topic} was not reached")

@@ -37,8 +37,10 @@ class Clusters:
         self.ca = self.dir / "tls/ca.pem"
         self.keystore = self.dir / "keystore.pem"
         for arguments in (["ca"], ["node", "kafka", "--host", "127.0.0.1"]):
-            subprocess.run([self.nodes.cli, "cert", *arguments, "--dir", self.ca.parent], check=True, capture_output=True)
-        write_private(self.keystore, [(self.dir / "tls/nodes/kafka" / name).read_text() for name in ("node.key", "node.pem")])
+            subprocess.run([self.nodes.cli, "cert", *arguments, "--dir", self.ca.parent], check=True,
+                           capture_output=True)
+        write_private(self.keystore,
+                      [(self.dir / "tls/nodes/kafka" / name).read_text() for name in ("node.key", "node.pem")])
         self.brokers = {}
         for number in (1, 2):
             self.format_broker(number)
@@ -46,10 +48,12 @@ class Clusters:
         self.kafka = Client(self.address(1, "PLAINTEXT"))
         wait("Kafka has two brokers", lambda: len(self.kafka.admin.list_topics(timeout=5).brokers) == 2)
         results(self.kafka.admin.create_acls(
-            [AclBinding(kind, name, "literal", "User:mirror", "*", operation, "allow") for kind, name, operation in ACLS]))
+            [AclBinding(kind, name, "literal", "User:mirror", "*", operation, "allow")
+             for kind, name, operation in ACLS]))
         self.properties = self.dir / "client.properties"
         write_private(self.properties, [
-            f"bootstrap.servers={self.address(1, 'SASL_SSL')}", "security.protocol=SASL_SSL", "sasl.mechanism=SCRAM-SHA-512",
+            f"bootstrap.servers={self.address(1, 'SASL_SSL')}", "security.protocol=SASL_SSL",
+            "sasl.mechanism=SCRAM-SHA-512",
             f'sasl.jaas.config={MODULES}.scram.ScramLoginModule required username="mirror" password="secret";',
             "ssl.truststore.type=PEM", f"ssl.truststore.location={self.ca}"])
 
@@ -91,8 +95,9 @@ class Clusters:
             ssl.truststore.type=PEM
             ssl.truststore.location={self.ca}
         """)
-        subprocess.run([*JAVA, "-cp", f"{self.options.kafka_jars}/*", "kafka.tools.StorageTool", "format", "--config", settings,
-                        "--cluster-id", "bWlncmF0aW9uLXNvdXJjZQ", "--add-scram", "SCRAM-SHA-512=[name=mirror,password=secret]"],
+        subprocess.run([*JAVA, "-cp", f"{self.options.kafka_jars}/*", "kafka.tools.StorageTool", "format",
+                        "--config", settings, "--cluster-id", "bWlncmF0aW9uLXNvdXJjZQ",
+                        "--add-scram", "SCRAM-SHA-512=[name=mirror,password=secret]"],
                        check=True, capture_output=True)
 
     def start_broker(self, number: int) -> None:
@@ -106,7 +111,8 @@ class Clusters:
     def spawn(self, name: str, command: list, **streams: int) -> subprocess.Popen:
         """Starts a process that writes to NAME.log, and is killed at the end."""
         with open(self.dir / f"{name}.log", "a") as file:
-            process = subprocess.Popen(command, text=True, **{"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file} | streams)
+            process = subprocess.Popen(command, text=True,
+                                       **{"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file} | streams)
         self.cleanup.callback(process.wait)
         self.cleanup.callback(process.kill)
         return process
@@ -131,5 +137,6 @@ class Clusters:
 
 def require_failure(process: subprocess.Popen, text: str) -> None:
     errors = process.communicate(timeout=TIMEOUT_S)[1]
-    require(process.returncode == 1 and text in errors, f"expected `{text}`, got exit code {process.returncode}: {errors}")
+    require(process.returncode == 1 and text in errors,
+            f"expected `{text}`, got exit code {process.returncode}: {errors}")
     log(f"as expected, {errors.splitlines()[-1]}")

@@ -68,8 +68,10 @@ def member(clusters: Clusters, client: Client, topic: str, group: str, count: in
     library, protocol = group.split("-")
     if library == "java":
         command = [*JAVA, "-cp", f"{clusters.options.kafka_jars}/*", Path(__file__).with_name("GroupReader.java")]
-        with clusters.spawn(group, [*command, client.address, topic, group, protocol, str(count)], stdin=PIPE, stdout=PIPE) as java:
-            yield [tuple(map(int, line.split())) for line in itertools.takewhile(lambda line: line != "done\n", java.stdout)]
+        with clusters.spawn(group, [*command, client.address, topic, group, protocol, str(count)], stdin=PIPE,
+                            stdout=PIPE) as java:
+            yield [tuple(map(int, line.split()))
+                   for line in itertools.takewhile(lambda line: line != "done\n", java.stdout)]
     else:
         with closing(client.consumer(group, {"group.protocol": protocol})) as consumer:
             consumer.subscribe([topic])
@@ -160,7 +162,8 @@ def groups(clusters: Clusters) -> None:
     clusters.refuses("promote payments", "open transactions")
     producer.abort_transaction(TIMEOUT_S)
     with closing(kafka.consumer("memberless")) as consumer:
-        with repeating(lambda number: consumer.commit(offsets=[TopicPartition("payments", 0, number)], asynchronous=False)):
+        with repeating(lambda number: consumer.commit(offsets=[TopicPartition("payments", 0, number)],
+                                                      asynchronous=False)):
             clusters.refuses("promote payments", "active: memberless")
         producer.begin_transaction()
         producer.send_offsets_to_transaction([TopicPartition("payments", 0, 1)], consumer.consumer_group_metadata())
@@ -171,7 +174,8 @@ def groups(clusters: Clusters) -> None:
 
     promoted = clusters.mirror("promote payments --idle-for 0s")
     not_copied = promoted["not_copied"]
-    require(not_copied["users"] == ["mirror"] and len(not_copied["acls"]) == 4, f"users or ACLs are missing: {promoted}")
+    require(not_copied["users"] == ["mirror"] and len(not_copied["acls"]) == 4,
+            f"users or ACLs are missing: {promoted}")
     require(walrus.records("payments") == kafka.records("payments"), "the promoted topic differs")
     transact(walrus.transactional("payments"), "payments", 100)
     wait("the new records are visible", lambda: len(walrus.records("payments")) == len(kafka.records("payments")) + 20)
@@ -237,7 +241,8 @@ def tombstones(clusters: Clusters) -> None:
         clusters.mirror(f"run {topic} --once")
         kafka.write(topic, [("deleted", "newer"), ("deleted", None)])
         with repeating(lambda _: kafka.write(topic, numbered(1))):
-            wait(f"{topic} is compacted", lambda: [it[3] for it in kafka.records(topic) if it[2] == b"deleted"] == remaining)
+            wait(f"{topic} is compacted",
+                 lambda: [it[3] for it in kafka.records(topic) if it[2] == b"deleted"] == remaining)
     clusters.mirror("run tombstones-kept --once")
     for command in ("run", "promote --idle-for 0s"):
         clusters.refuses(f"{command} tombstones-gone", "delete.retention.ms")
@@ -266,7 +271,8 @@ def mirror_maker(clusters: Clusters) -> None:
     wait("exactly the committed records are copied", lambda: values(walrus) == committed)
     wait("the current group is at the end", lambda: not values(walrus, "current-classic"))
     wait("the lagging group has offsets", lambda: values(walrus, "lagging-classic") != committed)
-    require(set(values(kafka, "lagging-classic")) <= set(values(walrus, "lagging-classic")), "the lagging group skips records")
+    require(set(values(kafka, "lagging-classic")) <= set(values(walrus, "lagging-classic")),
+            "the lagging group skips records")
 
 
 SCENARIOS = {it.__name__: it for it in (logins, faults, groups, recreated, truncated, tombstones, mirror_maker)}

@@ -96,7 +96,8 @@ class Cluster(local_cluster.Cluster):
 
     def flags(self, node: Node) -> list[str]:
         return [f"--data-dir={node.dir / 'data'}", "--log=trace", f"--client-ca={self.security / 'ca.pem'}",
-                f"--listener=default={HOST}:{node.client_port}", f"--listener=mutual={certificate_address(node)},auth=cert"]
+                f"--listener=default={HOST}:{node.client_port}",
+                f"--listener=mutual={certificate_address(node)},auth=cert"]
 
     def bootstrap(self) -> None:
         wait_healthy(self, start_all(self, 3, secure=True))
@@ -139,7 +140,8 @@ class Cluster(local_cluster.Cluster):
         return Login(",".join(map(certificate_address, self.nodes())), self.admin.ca, certificate=both)
 
     def allow(self, user: str) -> None:
-        self.as_admin("acl", "add", "--user", user, "--producer", "--consumer", "--topic", "ok.", "--group", "ok.", "--prefix")
+        self.as_admin("acl", "add", "--user", user, "--producer", "--consumer", "--topic", "ok.", "--group", "ok.",
+                      "--prefix")
 
     def new_topic(self, prefix: str = "ok.") -> str:
         name = prefix + secrets.token_hex(4)

@@ -54,7 +54,8 @@ class Cluster(local_cluster.Cluster):
 
     def as_admin(self, *arguments) -> None:
         variables = {"WALRUS_ADDR": f"{HOST}:{self.node(1).client_port + 10}", "WALRUS_CLI_USER": "admin",
-                     "WALRUS_CLI_TLS_CA": self.certs / "ca.pem", "WALRUS_CLI_PASSWORD_FILE": self.certs / "admin.password"}
+                     "WALRUS_CLI_TLS_CA": self.certs / "ca.pem",
+                     "WALRUS_CLI_PASSWORD_FILE": self.certs / "admin.password"}
         subprocess.run([self.cli, *arguments], check=True, env=os.environ | variables, timeout=TIMEOUT_S)
 
     def restart(self, node: Node, *flags: str) -> None:

@@ -117,7 +117,8 @@ class Measurements:
             topic.verify()
             return p99
 
-        sides = self.interleave({"offloading": partial(measure, True), "without tiering": partial(measure, False)}, "ms")
+        sides = self.interleave({"offloading": partial(measure, True), "without tiering": partial(measure, False)},
+                                "ms")
         show({f"evicted by the end of the writes at {per_s / 100:g} MB/s": shares}, "%")
         require(statistics.median(shares) > 0, "nothing was evicted during the writes; raise --seconds or --rate")
         self.ratio("producers' p99", sides, "offloading", "without tiering", "ms", at_most=1.25)
@@ -157,7 +158,8 @@ class Measurements:
         objects = self.store.segments(remote.nodes.name)
         one, four = "range reads on 1 connection", "range reads on 4 connections"
         sides = self.interleave({"from the bucket": remote.catch_up, one: partial(self.store.read_ranges, objects, 1),
-                                 four: partial(self.store.read_ranges, objects, 4), "from the page cache": local.catch_up}, "MB/s")
+                                 four: partial(self.store.read_ranges, objects, 4),
+                                 "from the page cache": local.catch_up}, "MB/s")
         faster = max(one, four, key=lambda name: statistics.median(sides[name]))
         self.ratio("catching up", sides, "from the bucket", faster, "MB/s", at_least=0.7)
 
@@ -185,7 +187,8 @@ class Measurements:
             topics[name] = topic
             sizes[name] = [int.from_bytes(nodes.snapshot_header()[16:], "little")]
         show(sizes, "bytes")
-        restarts = {name: lambda nodes=topic.nodes: 1000 * nodes.restart(nodes.node(1)) for name, topic in topics.items()}
+        restarts = {name: lambda nodes=topic.nodes: 1000 * nodes.restart(nodes.node(1))
+                    for name, topic in topics.items()}
         times = self.interleave(restarts, "ms", rounds=3 * self.options.rounds)
         for topic in topics.values():
             topic.verify()
@@ -207,13 +210,15 @@ class Measurements:
                     show({"remote": [100 * topic.evicted() / topic.count]}, "%")
                 node = nodes.node(3)
                 nodes.restart(node, wipe=True)
-                wait("all segments are repaired", lambda: nodes.metric("walrus_under_replicated_segments") == 0, self.options.timeout)
+                wait("all segments are repaired", lambda: nodes.metric("walrus_under_replicated_segments") == 0,
+                     self.options.timeout)
                 copied = sum(file.stat().st_size for file in (node.dir / "data").rglob("*.seg"))
                 require(is_tiered or copied >= 0.95e6 * topic.mb, f"the new node has only {copied} bytes")
                 topic.verify()
                 return copied / 1e6
 
-        sides = self.interleave({"tiered": partial(measure, True), "without tiering": partial(measure, False)}, "MB", rounds=1)
+        sides = self.interleave({"tiered": partial(measure, True), "without tiering": partial(measure, False)}, "MB",
+                                rounds=1)
         self.ratio("bytes copied", sides, "tiered", "without tiering", "MB", at_most=0.1)
 
     def memory(self, _: ExitStack) -> None:
@@ -236,8 +241,10 @@ class Measurements:
                 return nodes.peak_mb()
 
         sides = {"tiered": partial(measure, True), "without tiering": partial(measure, False)}
-        tiered, plain = map(statistics.median, self.interleave(sides, "MB", rounds=(self.options.rounds + 1) // 2).values())
-        self.conclude(f"memory added: {tiered:.0f} − {plain:.0f} = {tiered - plain:.0f} MB", tiered - plain, at_most=128)
+        tiered, plain = map(statistics.median,
+                            self.interleave(sides, "MB", rounds=(self.options.rounds + 1) // 2).values())
+        self.conclude(f"memory added: {tiered:.0f} − {plain:.0f} = {tiered - plain:.0f} MB", tiered - plain,
+                      at_most=128)
 
 
 NAMES = ["producers", "catch-up", "tail", "replacement", "memory", "metadata"]
@@ -248,17 +255,21 @@ def parse_options() -> argparse.Namespace:
     absolute = lambda text: Path(text).resolve()
     parser.add_argument("--walrus", type=absolute, required=True, help="the server to run")
     parser.add_argument("--weed", type=absolute, default=shutil.which("weed") or WEED, help="SeaweedFS")
-    parser.add_argument("--work", type=absolute, default="/var/tmp/walrus-tiered-costs", help="for the data and the latest logs")
+    parser.add_argument("--work", type=absolute, default="/var/tmp/walrus-tiered-costs",
+                        help="for the data and the latest logs")
     parser.add_argument("--only", nargs="+", choices=NAMES, default=NAMES, help="the measurements to run")
     parser.add_argument("--port", type=int, default=17000, help="the first of the ports; about 200 are used")
-    parser.add_argument("--rounds", type=int, default=3, help="repeats; three times as many restarts, half as many for memory")
+    parser.add_argument("--rounds", type=int, default=3,
+                        help="repeats; three times as many restarts, half as many for memory")
     parser.add_argument("--seconds", type=float, default=4, help="length of a measurement of latency")
     parser.add_argument("--rate", type=int, default=2000, help="records per second in `producers`")
     parser.add_argument("--megabytes", type=int, default=1000, help="size of the backlog; other topics get a quarter")
-    parser.add_argument("--segments", type=int, default=10_000, help="remote segments in `metadata`, compared with a hundredth")
+    parser.add_argument("--segments", type=int, default=10_000,
+                        help="remote segments in `metadata`, compared with a hundredth")
     # In production they have machines of their own. On a busy machine, 19 starves them.
     parser.add_argument("--nice", type=int, default=19, help="the nice value of SeaweedFS, and of kcat in `tail`")
-    parser.add_argument("--timeout", type=float, default=60, help="seconds without progress after which a measurement fails")
+    parser.add_argument("--timeout", type=float, default=60,
+                        help="seconds without progress after which a measurement fails")
     options = parser.parse_args()
     for program in (options.walrus, options.weed, "kcat"):
         if not shutil.which(program):

@@ -53,7 +53,8 @@ class Store:
         data = directory / "store"
         data.mkdir()
         cleanup.callback(shutil.rmtree, data)
-        command = ["nice", "-n", str(options.nice), options.weed, "server", "-s3", f"-dir={data}", f"-ip={HOST}", f"-ip.bind={HOST}",
+        command = ["nice", "-n", str(options.nice), options.weed, "server", "-s3", f"-dir={data}", f"-ip={HOST}",
+                   f"-ip.bind={HOST}",
                    "-master.telemetry=false", "-master.volumeSizeLimitMB=1024", "-volume.max=200", "-s3.port.iceberg=0",
                    *(f"-{name}={port}" for port, name in enumerate(names, self.port))]
         log_path = directory / "store.log"
@@ -67,7 +68,8 @@ class Store:
             if not processes or processes[-1].poll() is not None:
                 require(len(processes) < 3, f"SeaweedFS keeps exiting; see {log_path}")
                 with open(log_path, "a") as log:
-                    processes.append(subprocess.Popen(command, cwd=data, stdin=subprocess.DEVNULL, stdout=log, stderr=log))
+                    processes.append(subprocess.Popen(command, cwd=data, stdin=subprocess.DEVNULL, stdout=log,
+                                                      stderr=log))
                 cleanup.callback(processes[-1].wait)
                 cleanup.callback(processes[-1].kill)
             with suppress(botocore.exceptions.BotoCoreError, botocore.exceptions.ClientError):
@@ -80,14 +82,16 @@ class Store:
     def segments(self, prefix: str) -> dict[str, int]:
         """Returns the size of each segment object under a prefix, by its key."""
         pages = self.s3.get_paginator("list_objects_v2").paginate(Bucket=BUCKET, Prefix=f"{prefix}/")
-        return {it["Key"]: it["Size"] for page in pages for it in page.get("Contents", []) if it["Key"].endswith(".seg")}
+        return {it["Key"]: it["Size"] for page in pages
+                for it in page.get("Contents", []) if it["Key"].endswith(".seg")}
 
     def read_ranges(self, objects: dict[str, int], connections: int) -> float:
         """Reads the objects in ranges, does nothing with the bytes, and returns the MB per second."""
         ranges = []
         for key, size in sorted(objects.items()):
             url = urllib.parse.urlsplit(self.s3.generate_presigned_url("get_object", {"Bucket": BUCKET, "Key": key}))
-            ranges += [(f"{url.path}?{url.query}", at, min(RANGE_BYTES, size - at)) for at in range(0, size, RANGE_BYTES)]
+            ranges += [(f"{url.path}?{url.query}", at, min(RANGE_BYTES, size - at))
+                       for at in range(0, size, RANGE_BYTES)]
 
         def read(first: int) -> None:
             connection = http.client.HTTPConnection(HOST, self.port, timeout=60)
@@ -123,7 +127,8 @@ class Nodes(Cluster):
         self.name = f"{ordinal}-{name}"
         self.timeout_s = options.timeout
         # The default of 10 s between checks would not fit in a run.
-        self.more_flags = ["--monitor-check-ms=500", *flags, *[f"--remote-storage=s3://{BUCKET}/{self.name}"] * is_tiered]
+        self.more_flags = ["--monitor-check-ms=500", *flags,
+                           *[f"--remote-storage=s3://{BUCKET}/{self.name}"] * is_tiered]
         super().__init__(options.work / "run" / self.name, options.port + 10 * ordinal, options.walrus)
         cleanup.callback(self.remove)
         with redirect_stdout(io.StringIO()):

@@ -17,7 +17,8 @@ EARLIEST_LOCAL = -4
 # Walrus ends an idle segment because of the local retention, so this also moves the open one.
 ALL_REMOTE = {"remote.storage.enable": "true", "local.retention.ms": "1000"}
 # kcat must never wait for its own queue, after which older versions of librdkafka pause for a second.
-FAST_CONSUMER = ["fetch.message.max.bytes=4194304", "queued.max.messages.kbytes=1000000", "queued.min.messages=10000000"]
+FAST_CONSUMER = ["fetch.message.max.bytes=4194304", "queued.max.messages.kbytes=1000000",
+                 "queued.min.messages=10000000"]
 
 
 def p99_ms(latencies_s: list[float]) -> float:
@@ -27,13 +28,15 @@ def p99_ms(latencies_s: list[float]) -> float:
 class Topic:
     """A new topic with a replica on every node. Record number n goes to partition n mod `partitions`."""
 
-    def __init__(self, nodes: Nodes, name: str, partitions: int = 4, record_bytes: int = 10_000, settings: dict | None = None):
+    def __init__(self, nodes: Nodes, name: str, partitions: int = 4, record_bytes: int = 10_000,
+                 settings: dict | None = None):
         self.nodes, self.name, self.partitions, self.record_bytes = nodes, name, partitions, record_bytes
         self.timeout_s = nodes.timeout_s
         self.config = {"bootstrap.servers": nodes.addresses(), "log_level": 0, "socket.nagle.disable": True}
         self.admin = AdminClient(self.config)
         self.count = 0
-        topic = NewTopic(name, partitions, len(nodes.nodes()), config={key: str(it) for key, it in (settings or {}).items()})
+        topic = NewTopic(name, partitions, len(nodes.nodes()),
+                         config={key: str(it) for key, it in (settings or {}).items()})
         self.admin.create_topics([topic])[name].result(self.timeout_s)
 
     @property
@@ -54,12 +57,14 @@ class Topic:
         return len(range(partition, self.count, self.partitions))
 
     def producer(self, settings: dict) -> Producer:
-        producer = Producer(self.config | {"enable.idempotence": True, "message.timeout.ms": int(self.timeout_s * 1000)} | settings)
+        producer = Producer(self.config
+                            | {"enable.idempotence": True, "message.timeout.ms": int(self.timeout_s * 1000)} | settings)
         producer.list_topics(self.name, self.timeout_s)
         return producer
 
     def send(self, producer: Producer, on_delivery) -> None:
-        producer.produce(self.name, self.value(self.count), partition=self.count % self.partitions, on_delivery=on_delivery)
+        producer.produce(self.name, self.value(self.count), partition=self.count % self.partitions,
+                         on_delivery=on_delivery)
         self.count += 1
 
     def fill(self, records: int, batch_records: int = 25) -> None:
@@ -126,7 +131,7 @@ class Topic:
         self.read(self.count, 100)
 
     def catch_up(self, nice: int = 0) -> float:
-        """Reads the topic with kcat, which prints a dot per record. Returns the MB per second from its first to its last."""
+        """Reads the topic with kcat, which prints a dot per record. Returns the MB/s from the first to the last."""
         command = ["nice", "-n", str(nice), "timeout", str(self.timeout_s), "kcat", "-C", "-q", "-u",
                    "-b", self.nodes.addresses(), "-t", self.name, "-o", "0", "-c", str(self.count), "-f", ".",
                    *(word for setting in FAST_CONSUMER for word in ("-X", setting))]
@@ -148,8 +153,8 @@ class Topic:
             if not (leader := metadata.brokers.get(partition.leader)):
                 continue
             # ListOffsets, version 8, for one partition.
-            request = struct.pack(f">hhihxixBB{len(name)}sBiiq3x", 2, 8, 0, 0, -1, 2, len(name) + 1, name, 2, partition.id, -1,
-                                  EARLIEST_LOCAL)
+            request = struct.pack(f">hhihxixBB{len(name)}sBiiq3x", 2, 8, 0, 0, -1, 2, len(name) + 1, name, 2,
+                                  partition.id, -1, EARLIEST_LOCAL)
             with socket.create_connection((leader.host, leader.port), self.timeout_s) as connection:
                 connection.sendall(len(request).to_bytes(4) + request)
                 with connection.makefile("rb") as stream:

@@ -95,7 +95,8 @@ def run(options: argparse.Namespace, experiment: str, size: int, contender: tupl
         try:
             with kind(program, Path(directory)) as system:
                 scenario = SCENARIOS.get(experiment)
-                for measure, value in scenario(system, nodes) if scenario else experiments.costs(system, nodes, partitions):
+                measured = scenario(system, nodes) if scenario else experiments.costs(system, nodes, partitions)
+                for measure, value in measured:
                     print(f"  {measure:<42}{value:>12,.2f}")
                     lines.append([experiment, name, size, measure, round(value, 3)])
         except (Failure, KafkaException, OSError, statistics.StatisticsError, subprocess.CalledProcessError) as error:

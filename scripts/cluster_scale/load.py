@@ -137,7 +137,8 @@ class Load:
         # librdkafka has no offset for a record whose retry was recognised as a duplicate.
         lost = sum(ack.number not in offsets or ack.offset not in (None, offsets[ack.number]) for ack in self.acks)
         if lost or len(stored) != len(self.acks):
-            raise Failure(f"of {len(self.acks)} acknowledged records, {lost} are lost or moved; {len(stored)} are stored")
+            raise Failure(f"of {len(self.acks)} acknowledged records, {lost} are lost or moved; "
+                          f"{len(stored)} are stored")
 
     def _read_all(self) -> list[tuple[int, int]]:
         """Returns the number and the offset of every record."""
