@@ -57,7 +57,7 @@ pub(crate) fn launch(setup: &Setup, node_id: u32) -> Result<Launch, DriverError>
     Ok(flags(setup)?.iter().fold(launch, Launch::arg))
 }
 
-/// Converts the `server` table to flags: `pool_bytes = 1` becomes `--pool-bytes=1`.
+/// Converts the `server` table to flags: `monitor_check_ms = 50` becomes `--monitor-check-ms=50`.
 fn flags(setup: &Setup) -> Result<Vec<String>, DriverError> {
     let Some(table) = setup.settings.get("server") else {
         return Ok(Vec::new());
