@@ -32,7 +32,7 @@ pub mod topics;
 pub mod unreachable;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -110,7 +110,7 @@ pub struct Broker {
     /// Recent samples of the counters.
     pub history: History,
     /// True once the partitions have caught up with the metadata after start-up.
-    pub initialized: AtomicBool,
+    initialized: AtomicBool,
     /// A counter that spreads writing connections over a topic's partitions.
     write_turn: AtomicUsize,
     /// A counter that selects the partition that a `GET` tries first.
@@ -214,6 +214,11 @@ impl Broker {
         }
     }
 
+    /// Records that the partitions have caught up with the metadata after start-up, which readiness requires.
+    pub fn mark_initialized(&self) {
+        self.initialized.store(true, Ordering::Relaxed);
+    }
+
     /// Handles a request, locally or on the partition's leader.
     pub async fn handle(
         self: &Arc<Self>,
@@ -274,7 +279,7 @@ impl Broker {
 
     /// Returns the leader deadline of a request that starts now.
     fn default_deadline(&self) -> Instant {
-        Instant::now() + Duration::from_millis(self.context.config.request_timeout_ms)
+        Instant::now() + self.context.config.request_timeout()
     }
 
     /// Handles a request on the partition's leader, which may be this node. Waits until the deadline if there is none.
@@ -288,7 +293,7 @@ impl Broker {
         // The leader may wait for its lease and then for the cursor to be stored. Allow for both, because the group
         // never sees the record of a response that arrives too late.
         let wait = match request {
-            BrokerRequest::Next { .. } => 2 * Duration::from_millis(self.context.config.request_timeout_ms),
+            BrokerRequest::Next { .. } => 2 * self.context.config.request_timeout(),
             _ => Duration::ZERO,
         };
         loop {

@@ -21,6 +21,7 @@ use super::mutation_limits::cost_of_settings;
 use super::settings::{self, Change};
 use crate::access::{Operation, Session, audit, topic_of};
 use crate::config::Config;
+use crate::coordinators::groups::GroupError;
 use crate::coordinators::internal_topic::{GROUPS, TRANSACTIONS, is_internal};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::lifecycle::producer_replay;
@@ -140,6 +141,19 @@ pub async fn create(
     Ok(config)
 }
 
+impl Broker {
+    /// Creates `__consumer_offsets` on first use.
+    pub async fn create_offsets_topic(&self) -> Result<(), GroupError> {
+        if self.log.partitions().get(GROUPS.name).is_none() {
+            let made = register(self, GROUPS.name, GROUPS.settings(&self.context)).await;
+            if made.is_err_and(|rejection| rejection.kind != ErrorKind::TopicExists) {
+                return Err(GroupError::NoCoordinator);
+            }
+        }
+        Ok(())
+    }
+}
+
 /// Creates the transaction coordinators' internal topic, unless it exists. Clients cannot create it themselves.
 pub async fn create_transaction_log(broker: &Broker) -> Result<(), BrokerError> {
     let config = config_of(&broker.context.config, TRANSACTIONS.settings(&broker.context));
@@ -224,7 +238,7 @@ fn check_settings(broker: &Broker, name: &str, settings: TopicSettings) -> Resul
             ErrorKind::TopicExists,
             format!("the topic {name} exists with other settings; STATE {name} shows them"),
         )),
-        None => Err(BrokerError::new(ErrorKind::NotReady, "the topic is being deleted; try again")),
+        None => Err(BrokerError::not_ready("the topic is being deleted; try again")),
     }
 }
 
@@ -295,7 +309,7 @@ pub(super) async fn wait_until_in_effect(broker: &Arc<Broker>, topic: Option<&st
             None => state.partitions.values().filter_map(leader).collect(),
         }
     };
-    let deadline = Instant::now() + Duration::from_millis(broker.context.config.request_timeout_ms);
+    let deadline = Instant::now() + broker.context.config.request_timeout();
     let unreachable = broker.unreachable.check(&broker.log).await;
     let mut nodes = broker.context.metadata.view(leaders);
     broker.context.metadata.view(|state| nodes.extend(state.nodes.keys().filter(|id| !unreachable.contains(*id))));
@@ -348,7 +362,7 @@ async fn propose_admitted(broker: &Broker, command: Command) -> Result<(), Broke
     let outcome = broker.context.metadata.propose(command).await?;
     broker.log.wait_reconciled().await;
     if outcome == Outcome::Stale {
-        return Err(BrokerError::new(ErrorKind::NotReady, "another request has made a change meanwhile; try again"));
+        return Err(BrokerError::not_ready("another request has made a change meanwhile; try again"));
     }
     Ok(())
 }

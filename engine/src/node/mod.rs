@@ -24,7 +24,6 @@ use std::fs::{self, Permissions};
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -158,7 +157,9 @@ impl Node {
             }
         };
         let (broker, data_connections) = tokio::select! {
-            opened = open(config, security, platform, bucket, &listeners, peer_listener, login_runtime.clone()) => opened?,
+            opened = open(config, security, platform, bucket, &listeners, peer_listener, login_runtime.clone()) => {
+                opened?
+            }
             never = starting => match never {},
         };
         let broker = Arc::new(broker);
@@ -367,7 +368,10 @@ async fn bind_peers(config: &Config) -> Result<Option<DetachedListener>, NodeErr
     match net::bind_detached(&address).await {
         Ok(listener) => Ok(Some(listener)),
         Err(error) if !config.has_peers() => {
-            tracing::warn!(port = config.raft_port, %error, "failed to bind the peer port; no other node can join this one");
+            tracing::warn!(
+                port = config.raft_port, %error,
+                "failed to bind the peer port; no other node can join this one"
+            );
             Ok(None)
         }
         Err(error) => Err(NodeError::Listen { address, flags: "--raft-host or --raft-port", error }),
@@ -469,7 +473,7 @@ async fn initialize(broker: &Arc<Broker>) -> Result<(), NodeError> {
             partition.wait_writable().await;
         }
     }
-    broker.initialized.store(true, Ordering::Relaxed);
+    broker.mark_initialized();
     loop {
         let cleaner = Arc::clone(broker);
         let cleaned = exec::spawn_blocking(move || removal::remove_leftovers(&cleaner.log, caught_up)).await;

@@ -33,7 +33,7 @@ pub use self::read::Found;
 pub use self::session::{Exchange, Outcome, ShareSession, Wanted};
 pub use self::text_worker::{Taken, TextWorker};
 use self::waiters::Waiters;
-use super::{Broker, topics};
+use super::Broker;
 use crate::budget::WeakTable;
 use crate::context::Context;
 use crate::coordinators::batcher::Batcher;
@@ -43,20 +43,29 @@ use crate::coordinators::groups::share::{
 use crate::coordinators::groups::{GroupError, HeartbeatReply};
 use crate::coordinators::internal_topic::GROUPS;
 use crate::error::{BrokerError, ErrorKind};
+use crate::logging::OncePerMinute;
 
 /// Maximum heartbeat interval of a member that lacks partitions because their leaders have not answered.
 const UNSTARTED_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum number of warnings about unreadable records per minute.
+const UNREADABLE_WARNINGS_MAX: usize = 32;
 
 /// What the share sessions of a node have in common.
 pub(super) struct Queues {
     steps: Arc<Batcher<Steps>>,
     /// By share partition.
     waiters: WeakTable<Waiters>,
+    /// By share partition.
+    unreadable_warnings: OncePerMinute,
 }
 
 impl Queues {
     pub(super) fn new(context: &Arc<Context>) -> Self {
-        Queues { steps: Batcher::new(Steps(Arc::clone(context))), waiters: WeakTable::default() }
+        Queues {
+            steps: Batcher::new(Steps(Arc::clone(context))),
+            waiters: WeakTable::default(),
+            unreadable_warnings: OncePerMinute::new(UNREADABLE_WARNINGS_MAX),
+        }
     }
 }
 
@@ -68,17 +77,6 @@ impl Broker {
         }
         let text = "share groups need a higher feature level; run `walrus-cli cluster upgrade`";
         Err(BrokerError::new(ErrorKind::BadRequest, text))
-    }
-
-    /// Creates `__consumer_offsets` on first use.
-    pub async fn create_offsets_topic(&self) -> Result<(), GroupError> {
-        if self.log.partitions().get(GROUPS.name).is_none() {
-            let made = topics::register(self, GROUPS.name, GROUPS.settings(&self.context)).await;
-            if made.is_err_and(|rejection| rejection.kind != ErrorKind::TopicExists) {
-                return Err(GroupError::NoCoordinator);
-            }
-        }
-        Ok(())
     }
 
     /// Handles a heartbeat for a group that this node coordinates, and starts the partitions that are new to it.

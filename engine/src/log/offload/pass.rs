@@ -171,8 +171,11 @@ impl Pass<'_> {
         let Some(offloaded) = info.offloaded.as_deref() else { return Ok(Vec::new()) };
         match self.transfers.storage.manifest(info.id, offloaded).await {
             Ok(manifest) => Ok(manifest.segments.clone()),
-            Err(error) if is_damage(&error) && info.evicted().is_none() && plan != Plan::Restate => {
-                tracing::warn!(partition = %info.name(), %error, "failed to read the manifest; uploading all segments again");
+            Err(error) if error.is_damage() && info.evicted().is_none() && plan != Plan::Restate => {
+                tracing::warn!(
+                    partition = %info.name(), %error,
+                    "failed to read the manifest; uploading all segments again"
+                );
                 Ok(Vec::new())
             }
             Err(error) => Err(error),
@@ -209,7 +212,7 @@ impl Pass<'_> {
             let verified = if must_verify { self.transfers.verify(id, &known).await } else { Ok(()) };
             match verified {
                 Ok(()) => return Ok(known),
-                Err(error) if is_damage(&error) => {
+                Err(error) if error.is_damage() => {
                     let partition = self.claim.info.name();
                     tracing::warn!(%partition, %error, "failed to read an offloaded segment back; uploading it again");
                 }
@@ -270,7 +273,10 @@ impl Pass<'_> {
         let evict_before = evict_before.min(listed_end);
         self.claim.end_with(CompactionStep::Offload { offloaded: Box::new(offloaded), evict_before }).await?;
         storage.keep_manifest(manifest);
-        tracing::debug!(partition = %name, end = %offloaded.end, segments = offloaded.segments, %evict_before, "offloaded");
+        tracing::debug!(
+            partition = %name, end = %offloaded.end, segments = offloaded.segments, %evict_before,
+            "offloaded"
+        );
         Ok(())
     }
 }
@@ -284,12 +290,8 @@ struct Times {
     max_time_ms: i64,
 }
 
-/// Returns true if asking again would not help, so that the object must be replaced.
-pub(super) fn is_damage(error: &BucketError) -> bool {
-    matches!(error, BucketError::NotFound(_) | BucketError::Corrupt { .. })
-}
-
-/// Panics if the manifest lacks a record between the log start offset and its end. Installing it would lose that record.
+/// Panics if the manifest lacks a record between the log start offset and its end. Installing it would lose that
+/// record.
 fn assert_complete(manifest: &Manifest, claim: &Claim) {
     let mut next = manifest.log_start_offset;
     for offsets in manifest.segments.iter().map(SegmentObject::offsets).chain([manifest.end..manifest.end]) {

@@ -14,7 +14,7 @@ use super::transfer::Transfers;
 use super::{owner, pass};
 use crate::error::BrokerError;
 use crate::log::compaction::Claim;
-use crate::log::lifecycle::claim::{interrupted, not_ready};
+use crate::log::lifecycle::claim::interrupted;
 use crate::log::lifecycle::data_loss;
 use crate::log::partition::Partition;
 use crate::log::remote_storage::LostSegment;
@@ -25,7 +25,10 @@ pub(super) async fn run(transfers: &Transfers<'_>) {
         let Some(partition) = transfers.log.partitions.by_id(uid.partition_id) else { continue };
         if let Err(error) = rescue(transfers, &partition, &lost).await {
             transfers.storage.update_status(|status| status.offload_failures += 1);
-            tracing::warn!(partition = %partition.name, segment = %uid, %error, "failed to evict a segment that has no complete replica; will retry");
+            tracing::warn!(
+                partition = %partition.name, segment = %uid, %error,
+                "failed to evict a segment that has no complete replica; will retry"
+            );
         }
     }
 }
@@ -42,7 +45,7 @@ async fn rescue(transfers: &Transfers<'_>, partition: &Arc<Partition>, lost: &Lo
     let is_intact = is_intact(transfers, uid, end, &offloaded).await?;
     // This follows the read, because a store without the bucket also reports the object as missing.
     if !owner::check(log, transfers.storage).await {
-        return Err(not_ready("remote storage is unusable"));
+        return Err(BrokerError::not_ready("remote storage is unusable"));
     }
     if !is_intact {
         // The sweeper may have deleted what an older manifest names.
@@ -58,7 +61,10 @@ async fn rescue(transfers: &Transfers<'_>, partition: &Arc<Partition>, lost: &Lo
         let plan = Plan::evicting(&claim.info, end);
         pass::execute(transfers, claim, plan).await?;
     }
-    tracing::warn!(partition = %partition.name, segment = %uid, "no replica is complete; reading the segment from remote storage");
+    tracing::warn!(
+        partition = %partition.name, segment = %uid,
+        "no replica is complete; reading the segment from remote storage"
+    );
     Ok(())
 }
 
@@ -77,5 +83,5 @@ async fn is_intact(
         let Some(object) = manifest.segments.iter().find(is_copy) else { return Ok(false) };
         transfers.verify(id, object).await.map(|()| true)
     };
-    verified.await.or_else(|error| if pass::is_damage(&error) { Ok(false) } else { Err(error) })
+    verified.await.or_else(|error| if error.is_damage() { Ok(false) } else { Err(error) })
 }

@@ -21,8 +21,9 @@ use crate::config::Auth;
 use crate::error::{BrokerError, ErrorKind};
 use crate::server::Listener;
 
-/// Maximum number of pending clients of all listeners in secure mode. It bounds what strangers can leave in the kernel's
-/// socket buffers. A client gets the buffers for TLS and the login only with its turn, so the pace bounds those.
+/// Maximum number of pending clients of all listeners in secure mode. It bounds what strangers can leave in the
+/// kernel's socket buffers. A client gets the buffers for TLS and the login only with its turn, so the pace bounds
+/// those.
 const PENDING_MAX: usize = 4096;
 
 /// The thread that runs the TLS handshakes and logins of the client, admin and peer ports. Dropping it ends them.
@@ -194,5 +195,5 @@ impl Port {
 pub(super) fn not_caught_up(user: Option<&str>, host: IpAddr) -> BrokerError {
     let text = "this node serves only admin until it has caught up with the cluster; retry, or use another node";
     audit::login_failed(user, host, text);
-    BrokerError::new(ErrorKind::NotReady, text)
+    BrokerError::not_ready(text)
 }
