@@ -298,6 +298,6 @@ impl Coordinator {
     }
 
     fn deadline(&self) -> Instant {
-        Instant::now() + Duration::from_millis(self.shared.context.config.request_timeout_ms)
+        Instant::now() + self.shared.context.config.request_timeout()
     }
 }

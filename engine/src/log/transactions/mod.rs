@@ -49,7 +49,7 @@ async fn prepare(log: &Arc<Log>, partitions: &[Arc<Partition>]) -> Result<(), Br
         }
         Ok(())
     };
-    let limit = Duration::from_millis(log.context.config.request_timeout_ms);
+    let limit = log.context.config.request_timeout();
     tokio::time::timeout(limit, prepared).await.unwrap_or_else(|_| Err(BrokerError::no_leader_for_append()))
 }
 
