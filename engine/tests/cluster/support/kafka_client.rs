@@ -13,7 +13,7 @@ use kafka_protocol::protocol::StrBytes;
 use kafka_protocol::records::RecordBatchDecoder;
 use walrus_testkit::cluster::Cluster;
 pub use walrus_testkit::frames::call;
-use walrus_testkit::frames::{alter_request, call, name, produce_request};
+use walrus_testkit::frames::{alter_request, name, produce_request};
 use walrus_testkit::route::{Route, Target};
 use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
