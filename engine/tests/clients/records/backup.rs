@@ -62,6 +62,20 @@ fn a_cluster_is_restored_with_its_settings_and_groups() {
 }
 
 #[test]
+fn a_tiered_topic_is_restored_to_a_cluster_without_a_bucket() {
+    let [bucket, backup] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let url = format!("file://{}", bucket.path().display());
+    let brokers = [Broker::start_with(&["--remote-storage", &url]), Broker::start()];
+    let [old, new] = brokers.each_ref().map(Cli::of);
+    old.run("topic create t --retention 1d --config remote.storage.enable=true");
+    old.run("append t one two");
+    old.run(&format!("topic backup --to {}", backup.path().display()));
+    new.run(&format!("topic restore --from {}", backup.path().display()));
+    assert_eq!(new.records("t"), old.records("t"));
+    assert_eq!(settings(&new, "t")["retention_ms"], 86_400_000);
+}
+
+#[test]
 fn a_killed_backup_is_incomplete_until_it_is_resumed() {
     let (broker, dir) = (Broker::start(), tempfile::tempdir().unwrap());
     let (cli, dir) = (Cli::of(&broker), dir.path().to_str().unwrap());

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kafka_protocol::ResponseError;
 use serde_json::json;
 use walrus_bucket::{Manifest, SegmentObject};
 use walrus_metadata::state::TopicConfig;
@@ -15,7 +14,7 @@ use walrus_metadata::state::TopicConfig;
 use super::create::register_pairs;
 use super::pace::Pace;
 use super::restore::{RestoreArgs, Retention, would_expire};
-use super::target::{APPEND_BYTES, own_state, update_retention};
+use super::target::{APPEND_BYTES, open, own_state, update_retention};
 use super::{Progress, width};
 use crate::failure::Failure;
 use crate::output::{Output, count};
@@ -166,18 +165,7 @@ impl<'a> Target<'a> {
         let partitions = self.next_offsets.len() as u32;
         let spec =
             MirrorSpec { name, source: &self.source, partitions, register: &self.register, settings: &self.settings };
-        match destination.open(&spec) {
-            // If another setting is the cause, the second attempt fails too.
-            Err(Failure::Kafka(error)) if error.code() == Some(ResponseError::InvalidConfig) => {
-                let mut settings = self.settings.clone();
-                settings.retain(|name, _| !name.starts_with("remote.") && !name.starts_with("local.retention."));
-                let mirror = destination.open(&MirrorSpec { settings: &settings, ..spec })?;
-                output
-                    .note(&format!("`{name}` is restored without its tiering settings, and must fit on disk: {error}"));
-                Ok(Some(mirror))
-            }
-            opened => opened.map(Some),
-        }
+        open(destination, &spec, output).map(Some)
     }
 
     /// Writes the records that the mirror lacks, and returns their number.

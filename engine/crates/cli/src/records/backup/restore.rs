@@ -101,7 +101,7 @@ impl RestoreArgs {
             Failure::Refused(format!("{failure}. The restore is incomplete; run the same command to resume it"))
         };
         // All topics are created first, so that no client creates an ordinary one with such a name meanwhile.
-        let mirrors = targets.iter().map(|target| target.begin(&mut destination));
+        let mirrors = targets.iter().map(|target| target.begin(&mut destination, &session.output));
         let mirrors = mirrors.collect::<Result<Vec<_>, _>>().map_err(unfinished)?;
         let progress = Progress::new(session, "Restoring", records);
         let mut present = 0;

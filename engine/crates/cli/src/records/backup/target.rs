@@ -5,12 +5,14 @@ use std::ops::Range;
 use std::path::Path;
 
 use bytes::Bytes;
+use kafka_protocol::ResponseError;
 
 use super::Progress;
 use super::manifest::Topic;
 use super::restore::read_partition;
 use crate::failure::Failure;
 use crate::kafka::{Cluster, settings};
+use crate::output::Output;
 use crate::records::destination::{Destination, MirrorSpec, MirrorTopic, TopicState};
 use crate::records::offsets::{self, Offsets};
 use crate::records::reader::{Chunk, ChunkDecoder};
@@ -54,7 +56,7 @@ impl<'a> Target<'a> {
     }
 
     /// Creates or resumes the topic. Returns `None` if an earlier run has finished it.
-    pub(super) fn begin(&self, destination: &mut Destination) -> Result<Option<MirrorTopic>, Failure> {
+    pub(super) fn begin(&self, destination: &mut Destination, output: &Output) -> Result<Option<MirrorTopic>, Failure> {
         match self.state {
             TopicState::Promoted { .. } => return Ok(None),
             TopicState::Mirror { .. } => update_retention(destination, self.name, &self.settings)?,
@@ -67,7 +69,7 @@ impl<'a> Target<'a> {
             register: &self.backup.register,
             settings: &self.settings,
         };
-        destination.open(&spec).map(Some)
+        open(destination, &spec, output).map(Some)
     }
 
     /// Writes the missing records and the groups' offsets, and opens the topic to producers. Returns the number of
@@ -137,6 +139,26 @@ impl<'a> Target<'a> {
             offsets::commit(cluster, group, self.name, &restored)?;
         }
         Ok(())
+    }
+}
+
+/// Like [`Destination::open`], but leaves out the settings of tiered storage if the cluster has no bucket.
+pub(super) fn open(
+    destination: &mut Destination,
+    spec: &MirrorSpec<'_>,
+    output: &Output,
+) -> Result<MirrorTopic, Failure> {
+    match destination.open(spec) {
+        // If another setting is the cause, the second attempt fails too.
+        Err(Failure::Kafka(error)) if error.code() == Some(ResponseError::InvalidConfig) => {
+            let mut settings = spec.settings.clone();
+            settings.retain(|name, _| !name.starts_with("remote.") && !name.starts_with("local.retention."));
+            let mirror = destination.open(&MirrorSpec { settings: &settings, ..*spec })?;
+            let name = spec.name;
+            output.note(&format!("`{name}` is restored without its tiering settings, and must fit on disk: {error}"));
+            Ok(mirror)
+        }
+        opened => opened,
     }
 }
 
