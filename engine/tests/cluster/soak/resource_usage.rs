@@ -17,6 +17,7 @@ const MAX_MORE_DESCRIPTORS: u64 = 3 * 64;
 pub struct ResourceUsage {
     /// Resident memory.
     pub mib: u64,
+    /// Open file descriptors, except those of existing segments.
     pub descriptors: u64,
 }
 
@@ -27,7 +28,12 @@ impl ResourceUsage {
     }
 
     fn of(pid: u32) -> Self {
-        let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).expect("the process runs").count() as u64;
+        let entries = fs::read_dir(format!("/proc/{pid}/fd")).expect("the process runs");
+        let targets = entries.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
+        // The store caches up to 4,096 open segments, and each failover adds one to the internal topics until their
+        // next checkpoint. A deleted segment that is still open does count.
+        let is_cached = |target: &str| target.contains("/segments/") && !target.ends_with(" (deleted)");
+        let descriptors = targets.filter(|target| !is_cached(&target.to_string_lossy())).count() as u64;
         ResourceUsage { mib: resident_mb(pid) as u64, descriptors }
     }
 
