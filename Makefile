@@ -202,7 +202,7 @@ test-upgrade: ## Upgrade a loaded cluster from the previous release, downgrade i
 	WALRUS_PREVIOUS_RELEASE=$(PREVIOUS)/target/debug/walrus $(ENGINE_TESTS) --test cluster -- --nocapture rolling_upgrade
 
 test-kafka-clients: WORK = $(TARGET)/kafka-suites
-test-kafka-clients: build ## Run librdkafka during failovers, and the test suites of two clients (needs Go, Python, C++, OpenSSL)
+test-kafka-clients: build ## Run librdkafka during failovers, and the test suites of two clients (needs Go, Python, C++, OpenSSL, RapidJSON)
 	$(call install_python,interop)
 	for scenario in producer plain-producer group; do \
 	  $(VENV)/python interop/kafka_failover.py $$scenario --walrus $(TARGET)/release/walrus || exit 1; done

@@ -6,7 +6,7 @@
     kafka_suites.py librdkafka --only 0103     runs only the tests whose names start like this
 
 The sources come from the registries of Rust and Go; they are built once, below --work. Needs a C++ compiler, the
-headers of OpenSSL, and Go.
+headers of OpenSSL and RapidJSON, and Go.
 """
 
 import argparse
@@ -77,6 +77,8 @@ def build_librdkafka(work: Path) -> Path:
         # Test 0064 sets `security.protocol=ssl`, which a build without TLS rejects.
         run("./configure", "--enable-ssl", "--disable-gssapi", "--disable-curl", "--disable-optimization",
             "--disable-debug-symbols", where=built)
+        if "WITH_RAPIDJSON 1" not in (built / "config.h").read_text():
+            raise SystemExit("two of librdkafka's tests need the headers of RapidJSON; install rapidjson-dev")
         run("make", "-j", str(os.cpu_count()), "libs", where=built)
         run("make", "-j", str(os.cpu_count()), "test-runner", where=built / "tests")
     return built / "tests"
