@@ -54,7 +54,7 @@ One healthy cluster, with TLS and logins. What next?
   {cli} acl add --user alice --producer --topic orders
   kcat -b {address} -F {files}/kcat.properties -L
   kafka-topics.sh --bootstrap-server {address} --command-config {files}/java.properties --list
-  make cluster-down           # the data stay in {cluster.dir}; to return to open mode, also remove {files}
+  make cluster-down           # the data stay in {cluster.dir}; delete that directory to start again in open mode
 Console: {nodes[0].admin_url}/
   Log in as admin with the password in {files}/admin.password. The browser warns unless it trusts {files}/ca.pem.""")
 
