@@ -62,14 +62,16 @@ impl Rewriter {
     /// batches before that one.
     pub(super) fn first_needed(&self, offset: Offset) -> Offset {
         let Mapped { range, newest, irregular, .. } = &self.mapped;
-        if !range.contains(&offset) {
+        // The range ends after the last input if a loss has left a gap there, followed by a segment without records.
+        let skippable = range.start..range.end.min(self.last);
+        if !skippable.contains(&offset) {
             return offset;
         }
         let listed = self.listed.get(self.listed.partition_point(|listed| *listed < offset)).copied();
         let irregular = irregular.as_ref().filter(|irregular| offset < irregular.end);
         let needed =
             [newest.starting_at(offset).next(), listed, irregular.map(|irregular| irregular.start.max(offset))];
-        needed.into_iter().flatten().fold(range.end.min(self.last), Offset::min)
+        needed.into_iter().flatten().fold(skippable.end, Offset::min)
     }
 
     /// Encodes what remains of the next batch. Returns false if it has split the batch and encoded only one part; the

@@ -223,3 +223,11 @@ fn a_long_run_of_removed_offsets_takes_several_empty_batches() {
     let counts: Vec<u64> = kafka::batches(&output).map(|(header, _)| header.visible_count()).collect();
     assert_eq!((counts, kafka::batches(&output).map(|(header, _)| header.span()).sum()), (vec![1, 0, 0, 0, 1], end));
 }
+
+/// A pass that went back would read the last batch forever, or write it twice.
+#[test]
+fn a_pass_does_not_go_back_if_a_gap_follows_its_last_input() {
+    let mapped = Mapper::new(Offset(0)..Offset(1000), KEYS_MAX, 7).finish();
+    let rewriter = Rewriter::new(mapped, Offset(0), Vec::new(), Offset(10));
+    assert_eq!([0, 9, 10].map(|offset| rewriter.first_needed(Offset(offset)).0), [9, 9, 10]);
+}
