@@ -33,7 +33,8 @@ async fn dispatch_gated(
     context: RequestContext,
     report: &mut FetchReport,
 ) -> Result<BrokerResponse, BrokerError> {
-    if matches!(request, Request::Fetch { .. } | Request::Metrics | Request::Topics) {
+    // `LEAVE` confirms the metadata itself. If it waited here, it could remove a node that has rejoined meanwhile.
+    if matches!(request, Request::Fetch { .. } | Request::Metrics | Request::Topics | Request::Leave { .. }) {
         return dispatch_authorized(broker, session, request, context, report).await;
     }
     if !broker.context.lease.is_valid() && !gate::wait_for_lease(&broker.context).await {
