@@ -1,5 +1,6 @@
 //! Runs one seed, from bootstrapping the cluster to the final check.
 
+mod panics;
 mod tiering;
 mod verdict;
 mod voters;
@@ -63,6 +64,7 @@ pub fn one(seed: u64, options: &Options) -> bool {
     // SAFETY: a plain system call. Its signal ends this process.
     unsafe { libc::alarm(REAL_SECONDS_MAX) };
     trace::start(options.trace);
+    panics::watch();
     // Install a subscriber even without `--trace`. Hash maps take their keys from the seed, so creating one more or
     // fewer would change the run.
     let wanted = if options.trace { std::env::var("RUST_LOG").unwrap_or("info".into()) } else { "off".into() };
@@ -346,7 +348,7 @@ impl Run {
 
     /// Checks the invariants on the nodes' internal state.
     fn check_invariants(&mut self) -> Result<(), Vec<String>> {
-        if let Some(broken) = fence_check::broken().or_else(replicas::broken) {
+        if let Some(broken) = panics::first().or_else(fence_check::broken).or_else(replicas::broken) {
             return Err(vec![broken]);
         }
         for renamed in replicas::take_replica_set_changes() {

@@ -95,6 +95,8 @@ pub(crate) fn applied(state: &State, command: &Command, outcome: &Outcome) {
                 | Command::Compact { .. }
         ) {
             tracker.replica_sets = replica_sets(state);
+            // A segment that has been replaced or deleted since its change has no files left to check.
+            tracker.changes.retain(|change| tracker.replica_sets.contains_key(&change.spec.uid));
             for partition in state.partitions.values() {
                 tracker.gaps.extend(partition.lost.iter().map(|loss| (partition.id, loss.from.0, loss.next.0)));
             }
