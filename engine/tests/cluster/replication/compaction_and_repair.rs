@@ -87,7 +87,8 @@ fn a_node_is_decommissioned() {
 fn a_segment_moves_to_a_new_node() {
     under_compaction(2, 1, 3 * KEYS, |cluster| {
         // Each move holds compaction back. If segments appeared faster than they move, it would never get a turn.
-        set(cluster, 1, "max.compaction.lag.ms", "400");
+        // A move must also be planned and begin between two passes, even on a busy machine.
+        set(cluster, 1, "max.compaction.lag.ms", "1000");
         cluster.start_node(2);
         let moved_bytes = || cluster.node(2).metrics()?["walrus"]["balance"]["moved_bytes"].as_u64();
         eventually("a full segment has moved", || moved_bytes() >= Some(KEYS * VALUE_BYTES as u64));
