@@ -14,6 +14,7 @@ use crate::broker::Broker;
 use crate::budget::Reservation;
 use crate::coordinators::groups::share::{Ack, ShareHeartbeat, ShareMember};
 use crate::coordinators::groups::{GroupError, JOIN_EPOCH, LEAVE_EPOCH, new_member_id};
+use crate::coordinators::internal_topic::is_internal;
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::Partition;
 
@@ -94,6 +95,11 @@ impl TextWorker {
 
     /// Locks and reads records of a topic, or of one partition if `name` has an index. It does not wait for new ones.
     pub async fn take(&mut self, name: &str, max_records: u64, max_bytes: usize) -> Result<Exchange, BrokerError> {
+        // Each acknowledgement appends a record to `__consumer_offsets`, so its worker would never finish.
+        if is_internal(name) {
+            let text = format!("{name} is an internal topic and cannot be a queue; read it without a share group");
+            return Err(BrokerError::new(ErrorKind::BadRequest, text));
+        }
         let partitions = match self.broker.all_partitions(name).await? {
             Some(count) => {
                 (0..count).filter_map(|it| self.broker.log.partitions().get(&partition_name(name, it))).collect()

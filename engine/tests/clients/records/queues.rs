@@ -86,6 +86,7 @@ fn consume_takes_only_what_it_prints_and_the_shell_keeps_its_locks() {
     assert_eq!(json(&cli, "group describe g")["lag"], 0);
     cli.run("consume jobs --group readers");
     cli.fails("consume jobs --share readers", "", "BadRequest");
+    cli.fails("consume __consumer_offsets --share g --count 1", "", "cannot be a queue");
     cli.fails("consume jobs --group g", "", "is a share group");
 }
 
@@ -135,6 +136,21 @@ fn redrive_continues_where_it_has_failed() {
     assert_eq!(json(&cli, "group redrive g --from letters --skip-unusable")["skipped"], 1);
     assert_eq!(cli.run("consume jobs"), format!("a\n{large}\n"));
     assert_eq!(cli.run("consume payroll"), "");
+}
+
+#[test]
+fn a_letter_that_is_too_large_does_not_repeat_the_copies_before_it() {
+    let (_broker, cli) = queue();
+    cli.run("topic create letters");
+    cli.run("topic alter jobs -c max.message.bytes=2000");
+    // Each of these needs a request of its own.
+    let fitting = format!("{}\n", "a".repeat(1500)).repeat(2);
+    let headers = "-H __dlq.errors.group=g -H __dlq.errors.topic=jobs -H __dlq.errors.partition=0";
+    cli.feed(&format!("produce letters {headers}"), &format!("{fitting}{}\n", "x".repeat(5000)));
+    for _ in 0..3 {
+        cli.fails("group redrive g --from letters", "", "raise max.message.bytes");
+        assert_eq!(cli.run("consume jobs"), fitting);
+    }
 }
 
 #[test]

@@ -121,7 +121,7 @@ impl ProduceArgs {
     }
 
     fn push_stdin(&self, producer: &mut Producer<'_>, template: &RecordView<'_>) -> Result<(), Failure> {
-        let bytes_max = producer.batch_bytes_max * if self.input == Format::Json { JSON_EXPANSION } else { 1 };
+        let bytes_max = producer.limits.batch_bytes * if self.input == Format::Json { JSON_EXPANSION } else { 1 };
         let mut lines = Lines::new((self.input != Format::Whole).then_some(b'\n'), bytes_max.max(64 << 10));
         let mut number = 1_u64;
         loop {
@@ -132,7 +132,7 @@ impl ProduceArgs {
                     producer.flush()?;
                     continue;
                 }
-                Ok(Input::TooLong) => Err(producer.too_large()),
+                Ok(Input::TooLong) => Err(producer.limits.exceeded(producer.topic)),
                 Ok(Input::Line(line)) => self.push_line(producer, RecordView { time_ms: now_ms(), ..*template }, line),
             };
             pushed.map_err(|failure| match failure {
@@ -179,8 +179,7 @@ pub(super) struct Producer<'a> {
     topic: &'a str,
     id: i64,
     epoch: i16,
-    batch_bytes_max: usize,
-    request_bytes: usize,
+    limits: SizeLimits,
     /// The number of records that each partition has acknowledged.
     sequences: Vec<u64>,
     pending: BTreeMap<i32, BatchBuilder>,
@@ -199,15 +198,7 @@ pub(super) struct Producer<'a> {
 impl<'a> Producer<'a> {
     pub(super) fn new(cluster: &'a mut Cluster, topic: &'a str) -> Result<Self, KafkaError> {
         let partitions = cluster.topic(topic)?.partitions.len();
-        let (batch_bytes_max, request_bytes) = match settings::batch_bytes_max(cluster, topic) {
-            // The broker's limit for a request is at least its limit for a batch.
-            Ok(limit) => (limit, limit.saturating_sub(REQUEST_OVERHEAD_BYTES).min(REQUEST_BYTES)),
-            // Write does not imply `DescribeConfigs`.
-            Err(error) if error.code() == Some(ResponseError::TopicAuthorizationFailed) => {
-                (DEFAULT_MAX_FRAME_BYTES, CAUTIOUS_REQUEST_BYTES)
-            }
-            Err(error) => return Err(error),
-        };
+        let limits = SizeLimits::of(cluster, topic)?;
         let identity = cluster.retry(|cluster| {
             let response = cluster.call(To::Any, &InitProducerIdRequest::default().with_transactional_id(None))?;
             check(response.error_code, Some("failed to get a producer id")).map(|()| response)
@@ -217,8 +208,7 @@ impl<'a> Producer<'a> {
             topic,
             id: identity.producer_id.0,
             epoch: identity.producer_epoch,
-            batch_bytes_max,
-            request_bytes,
+            limits,
             sequences: vec![0; partitions],
             pending: BTreeMap::new(),
             pending_bytes: 0,
@@ -239,19 +229,10 @@ impl<'a> Producer<'a> {
         Err(KafkaError::NoPartition { topic: self.topic.into(), partition, count })
     }
 
-    fn too_large(&self) -> Failure {
-        let (topic, limit) = (self.topic, show_size(self.batch_bytes_max as u64));
-        Failure::Refused(format!(
-            "the record exceeds the limit of `{topic}`, {limit}; split it, or raise max.message.bytes"
-        ))
-    }
-
     pub(super) fn push(&mut self, partition: Option<i32>, record: &RecordView<'_>) -> Result<(), Failure> {
         let partition = partition.map(|partition| self.check_partition(partition)).transpose()?;
-        if HEADER_BYTES + record.bytes_max() > self.batch_bytes_max {
-            return Err(self.too_large());
-        }
-        if self.pending_bytes + PARTITION_OVERHEAD_BYTES + record.bytes_max() > self.request_bytes {
+        self.limits.check(self.topic, record)?;
+        if self.pending_bytes + PARTITION_OVERHEAD_BYTES + record.bytes_max() > self.limits.request_bytes {
             self.flush()?;
         }
         let partition = partition.unwrap_or_else(|| {
@@ -285,6 +266,40 @@ impl<'a> Producer<'a> {
         });
         self.has_failed = result.is_err();
         result
+    }
+}
+
+/// The sizes that a topic accepts.
+#[derive(Clone, Copy)]
+pub(super) struct SizeLimits {
+    batch_bytes: usize,
+    request_bytes: usize,
+}
+
+impl SizeLimits {
+    pub(super) fn of(cluster: &mut Cluster, topic: &str) -> Result<Self, KafkaError> {
+        let (batch_bytes, request_bytes) = match settings::batch_bytes_max(cluster, topic) {
+            // The broker's limit for a request is at least its limit for a batch.
+            Ok(limit) => (limit, limit.saturating_sub(REQUEST_OVERHEAD_BYTES).min(REQUEST_BYTES)),
+            // Write does not imply `DescribeConfigs`.
+            Err(error) if error.code() == Some(ResponseError::TopicAuthorizationFailed) => {
+                (DEFAULT_MAX_FRAME_BYTES, CAUTIOUS_REQUEST_BYTES)
+            }
+            Err(error) => return Err(error),
+        };
+        Ok(SizeLimits { batch_bytes, request_bytes })
+    }
+
+    /// Fails if a batch with only this record would be too large.
+    pub(super) fn check(self, topic: &str, record: &RecordView<'_>) -> Result<(), Failure> {
+        if HEADER_BYTES + record.bytes_max() > self.batch_bytes { Err(self.exceeded(topic)) } else { Ok(()) }
+    }
+
+    fn exceeded(self, topic: &str) -> Failure {
+        let limit = show_size(self.batch_bytes as u64);
+        Failure::Refused(format!(
+            "the record exceeds the limit of `{topic}`, {limit}; split it, or raise max.message.bytes"
+        ))
     }
 }
 

@@ -4,14 +4,15 @@
 //! may therefore repeat one chunk of letters, but loses none. The position is the start offset of a share group without
 //! members. A consumer group's offsets would expire, and the next run would then copy all old letters again.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::atomic::Ordering;
 
 use serde_json::json;
 use walrus_client::protocol::share_group::ShareGroup;
 use walrus_common::records::kafka::{Headers, RecordView};
 
-use super::produce::Producer;
+use super::produce::{Producer, SizeLimits};
 use super::reader::{Chunk, ChunkDecoder, Event, Reader, all_partitions, stored_ranges};
 use crate::admin::group::share;
 use crate::failure::Failure;
@@ -130,14 +131,20 @@ impl Run<'_> {
 
     /// Copies the letters of a chunk up to the first one that stops the run, and stores that position.
     fn copy(&mut self, mut chunk: Chunk) -> Result<(), Failure> {
-        let mut topics = BTreeSet::new();
+        let mut topics = BTreeMap::new();
+        let mut buffer = Vec::new();
         let mut letters = 0;
         let mut end = chunk.offsets.start;
         let checked = self.decoder.for_each(&chunk, |offset, letter, _| {
             match source_of(letter, &self.args.group, self.group) {
                 Ok(None) => {}
                 Ok(Some((topic, _))) => {
-                    topics.insert(topic);
+                    let limits = match topics.entry(topic) {
+                        Entry::Occupied(known) => *known.get(),
+                        Entry::Vacant(new) => *new.insert(SizeLimits::of(&mut self.cluster, topic)?),
+                    };
+                    // If the producer found this out, every attempt would repeat the copies before this one.
+                    limits.check(topic, &copy_of(letter, &mut buffer))?;
                     letters += 1;
                 }
                 Err(_) if self.args.skip_unusable => self.skipped += 1,
@@ -155,7 +162,7 @@ impl Run<'_> {
             chunk.offsets.end = end;
         }
         if !self.args.dry_run {
-            topics.into_iter().try_for_each(|topic| self.produce(&chunk, topic))?;
+            topics.into_keys().try_for_each(|topic| self.produce(&chunk, topic))?;
         }
         self.copied += letters;
         self.store_positions([(chunk.partition, chunk.offsets.end as u64)].into())?;
@@ -168,9 +175,7 @@ impl Run<'_> {
         let mut buffer = Vec::new();
         self.decoder.for_each(chunk, |_, letter, _| match source_of(letter, &self.args.group, self.group) {
             Ok(Some((source, partition))) if source == topic => {
-                let headers = Headers::encode(original_headers(letter), &mut buffer);
-                // With its old timestamp, the copy could be refused, or expire before a worker gets it.
-                producer.push(Some(partition), &RecordView { time_ms: now_ms(), headers, ..*letter })
+                producer.push(Some(partition), &copy_of(letter, &mut buffer))
             }
             _ => Ok(()),
         })?;
@@ -202,6 +207,12 @@ fn source_of<'g>(
     let found = group.partitions.binary_search_by_key(&source, |it| Some((it.topic.as_str(), it.partition)));
     let found = &group.partitions[found.map_err(|_| "names a partition that the group does not read")?];
     Ok(Some((&found.topic, found.partition)))
+}
+
+/// Returns the record that a letter holds. Its headers are stored in `buffer`.
+fn copy_of<'a>(letter: &RecordView<'a>, buffer: &'a mut Vec<u8>) -> RecordView<'a> {
+    // With its old timestamp, the copy could be refused, or expire before a worker gets it.
+    RecordView { time_ms: now_ms(), headers: Headers::encode(original_headers(letter), buffer), ..*letter }
 }
 
 /// Returns a header that the broker has added. It is the last of its name, because the record may have had one too.

@@ -80,7 +80,7 @@ pub(super) fn print(group: &Group, output: &Output) -> io::Result<()> {
         settings.row(&[name.clone(), or_dash(Some(value).filter(|value| !value.is_empty()))]);
     }
     let mut partitions =
-        Table::new(&["TOPIC", ">PARTITION", ">START", ">END", ">LAG", ">LOCKED", ">AVAILABLE", ">DEAD"]);
+        Table::new(&["TOPIC", ">PARTITION", ">START", ">END", ">LAG", ">LOCKED", ">RETRYING", ">DEAD"]);
     let mut locks = Table::new(&["TOPIC", ">PARTITION", "LOCKED OFFSETS", ">DELIVERY", ">MEMBER", ">HELD FOR"]);
     for it in &group.partitions {
         let Some(deliveries) = &it.deliveries else { continue };
