@@ -7,15 +7,19 @@ use super::Broker;
 use crate::error::{BrokerError, ErrorKind};
 
 impl Broker {
+    /// Returns the generation of a member, according to this node's copy of the metadata.
+    pub fn generation(&self, node_id: NodeId) -> Option<u64> {
+        self.context.metadata.view(|state| state.nodes.get(&node_id).map(|node| node.generation))
+    }
+
     /// Starts removing a node, which leaves the cluster once other nodes hold its data. `lost` declares its disk lost
     /// too, so that the cluster does not wait for it. Fails if the node rejoins with a new generation during the
     /// request.
     pub async fn decommission(&self, node_id: NodeId, lost: bool) -> Result<(), BrokerError> {
-        let generation = || self.context.metadata.view(|state| state.nodes.get(&node_id).map(|node| node.generation));
-        let initial_generation = generation();
+        let initial_generation = self.generation(node_id);
         self.context.metadata.catch_up().await?;
         let stays = |state: &State| state.members() > usize::from(!state.leaving.contains(&node_id));
-        let Some(generation) = generation().filter(|_| self.context.metadata.view(stays)) else {
+        let Some(generation) = self.generation(node_id).filter(|_| self.context.metadata.view(stays)) else {
             let text = format!("node {node_id} does not exist, or is the last node of the cluster");
             return Err(BrokerError::new(ErrorKind::BadRequest, text));
         };

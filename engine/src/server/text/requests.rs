@@ -33,12 +33,11 @@ async fn dispatch_gated(
     context: RequestContext,
     report: &mut FetchReport,
 ) -> Result<BrokerResponse, BrokerError> {
-    // `LEAVE` confirms the metadata itself. If it waited here, it could remove a node that has rejoined meanwhile.
-    if matches!(request, Request::Fetch { .. } | Request::Metrics | Request::Topics | Request::Leave { .. }) {
+    if matches!(request, Request::Fetch { .. } | Request::Metrics | Request::Topics) {
         return dispatch_authorized(broker, session, request, context, report).await;
     }
-    if !broker.context.lease.is_valid() && !gate::wait_for_lease(&broker.context).await {
-        return Err(BrokerError::isolated());
+    if !broker.context.lease.is_valid() {
+        wait_at_gate(broker, request).await?;
     }
     tokio::select! {
         biased;
@@ -48,6 +47,20 @@ async fn dispatch_gated(
             Err(BrokerError::new(ErrorKind::Timeout, text))
         }
     }
+}
+
+/// Waits for the lease. Fails if this node is isolated, or if the node that a `LEAVE` names has changed meanwhile: a
+/// repeated request must not remove the node's successor.
+async fn wait_at_gate(broker: &Broker, request: Request<'_>) -> Result<(), BrokerError> {
+    let generation = || if let Request::Leave { node_id, .. } = request { broker.generation(node_id) } else { None };
+    let on_arrival = generation();
+    if !gate::wait_for_lease(&broker.context).await {
+        return Err(BrokerError::isolated());
+    }
+    if generation() != on_arrival {
+        return Err(BrokerError::not_ready("the node has left or joined while the request was waiting"));
+    }
+    Ok(())
 }
 
 /// Checks a request against the current ACLs, dispatches it, and audits what it has changed.
@@ -300,5 +313,33 @@ impl Connection {
             Err(rejection) => put_error(out, &rejection),
         }
         None
+    }
+}
+
+#[cfg(all(test, not(feature = "sim")))]
+mod tests {
+    use futures_util::FutureExt;
+    use walrus_common::types::NodeId;
+
+    use super::{Request, wait_at_gate};
+    use crate::node::test_nodes::{Running, eventually};
+
+    #[test]
+    fn a_leave_that_has_waited_spares_a_node_that_has_joined_meanwhile() {
+        let dirs = [(); 2].map(|()| tempfile::tempdir().expect("temp dir"));
+        let node = Running::start(1, dirs[0].path(), &[]);
+        let stall = node.stall_metadata();
+        eventually("the lease expires", || (!node.context().lease.is_valid()).then_some(()));
+        let requests = [1, 2].map(|id| {
+            let _runtime = node.runtime.enter();
+            let request = Request::Leave { node_id: NodeId(id), lost: false };
+            let mut waiting = Box::pin(wait_at_gate(node.broker(), request));
+            assert!(waiting.as_mut().now_or_never().is_none());
+            waiting
+        });
+        drop(stall);
+        let _second = Running::start(2, dirs[1].path(), &[&node]);
+        eventually("the first node has a lease", || node.context().lease.is_valid().then_some(()));
+        assert_eq!(requests.map(|waiting| node.runtime.block_on(waiting).is_ok()), [true, false]);
     }
 }
