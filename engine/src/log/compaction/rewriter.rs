@@ -62,7 +62,7 @@ impl Rewriter {
     /// batches before that one.
     pub(super) fn first_needed(&self, offset: Offset) -> Offset {
         let Mapped { range, newest, irregular, .. } = &self.mapped;
-        // The range ends after the last input if a loss has left a gap there, followed by a segment without records.
+        // The range ends after the last input if the key map had no room for the first record after a gap.
         let skippable = range.start..range.end.min(self.last);
         if !skippable.contains(&offset) {
             return offset;

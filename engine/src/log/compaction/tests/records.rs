@@ -17,7 +17,7 @@ use crate::log::compaction::mapper::{AbortedSet, Mapper, offsets_of};
 use crate::log::compaction::pass::feed;
 use crate::log::compaction::rewriter::Rewriter;
 use crate::log::rpc::transactions::Aborted;
-use crate::memory::decompression::Decoders;
+use crate::memory::decompression::{DecoderPermit, Decoders};
 
 /// The inputs of a pass, apart from the batches.
 #[derive(Clone)]
@@ -227,7 +227,12 @@ fn a_long_run_of_removed_offsets_takes_several_empty_batches() {
 /// A pass that went back would read the last batch forever, or write it twice.
 #[test]
 fn a_pass_does_not_go_back_if_a_gap_follows_its_last_input() {
-    let mapped = Mapper::new(Offset(0)..Offset(1000), KEYS_MAX, 7).finish();
-    let rewriter = Rewriter::new(mapped, Offset(0), Vec::new(), Offset(10));
+    let keyed = |offset| encode(&[record(offset, Some("k".into()), Some(value(9)), 1)], 0);
+    let mut mapper = Mapper::new(Offset(0)..Offset(6 << 30), KEYS_MAX, 7);
+    for (header, batch) in kafka::batches(&[keyed(9), keyed(5 << 30)].concat()) {
+        mapper.add((&header, batch), &AbortedSet::default(), &mut DecoderPermit::default()).expect("is uncompressed");
+    }
+    assert_eq!(mapper.end(), Offset(5 << 30));
+    let rewriter = Rewriter::new(mapper.finish(), Offset(0), Vec::new(), Offset(10));
     assert_eq!([0, 9, 10].map(|offset| rewriter.first_needed(Offset(offset)).0), [9, 9, 10]);
 }
