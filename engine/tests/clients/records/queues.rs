@@ -130,10 +130,11 @@ fn redrive_continues_where_it_has_failed() {
         cli.run(&format!("produce letters {value} {headers}"));
     }
     cli.fails("group redrive g --from letters", "", "offset 1 of letters/0 names a partition");
+    assert_eq!(json(&cli, "group redrive g --from letters --skip-unusable --dry-run")["skipped"], 1);
     cli.run("topic alter jobs -c max.message.bytes=2000");
     cli.fails("group redrive g --from letters --skip-unusable", "", "raise max.message.bytes");
     cli.run("topic alter jobs --reset max.message.bytes");
-    assert_eq!(json(&cli, "group redrive g --from letters --skip-unusable")["skipped"], 1);
+    assert_eq!(json(&cli, "group redrive g --from letters")["records"], 1);
     assert_eq!(cli.run("consume jobs"), format!("a\n{large}\n"));
     assert_eq!(cli.run("consume payroll"), "");
 }

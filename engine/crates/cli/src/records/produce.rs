@@ -231,7 +231,9 @@ impl<'a> Producer<'a> {
 
     pub(super) fn push(&mut self, partition: Option<i32>, record: &RecordView<'_>) -> Result<(), Failure> {
         let partition = partition.map(|partition| self.check_partition(partition)).transpose()?;
-        self.limits.check(self.topic, record)?;
+        if !self.limits.admits(record) {
+            return Err(self.limits.exceeded(self.topic));
+        }
         if self.pending_bytes + PARTITION_OVERHEAD_BYTES + record.bytes_max() > self.limits.request_bytes {
             self.flush()?;
         }
@@ -290,9 +292,9 @@ impl SizeLimits {
         Ok(SizeLimits { batch_bytes, request_bytes })
     }
 
-    /// Fails if a batch with only this record would be too large.
-    pub(super) fn check(self, topic: &str, record: &RecordView<'_>) -> Result<(), Failure> {
-        if HEADER_BYTES + record.bytes_max() > self.batch_bytes { Err(self.exceeded(topic)) } else { Ok(()) }
+    /// Returns false if a batch with only this record would be too large.
+    pub(super) fn admits(self, record: &RecordView<'_>) -> bool {
+        HEADER_BYTES + record.bytes_max() <= self.batch_bytes
     }
 
     fn exceeded(self, topic: &str) -> Failure {

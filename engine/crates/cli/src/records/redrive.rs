@@ -144,7 +144,15 @@ impl Run<'_> {
                         Entry::Vacant(new) => *new.insert(SizeLimits::of(&mut self.cluster, topic)?),
                     };
                     // If the producer found this out, every attempt would repeat the copies before this one.
-                    limits.check(topic, &copy_of(letter, &mut buffer))?;
+                    if !limits.admits(&copy_of(letter, &mut buffer)) {
+                        return Err(Failure::Refused(format!(
+                            "the letter at offset {offset} of {}/{} is too large for `{topic}`; raise \
+                             max.message.bytes, or pass over it with `group seek {}`",
+                            self.from,
+                            chunk.partition,
+                            self.args.position_group()
+                        )));
+                    }
                     letters += 1;
                 }
                 Err(_) if self.args.skip_unusable => self.skipped += 1,
