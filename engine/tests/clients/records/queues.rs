@@ -147,7 +147,7 @@ fn a_letter_that_is_too_large_does_not_repeat_the_copies_before_it() {
     // Each of these needs a request of its own.
     let fitting = format!("{}\n", "a".repeat(1500)).repeat(2);
     let headers = "-H __dlq.errors.group=g -H __dlq.errors.topic=jobs -H __dlq.errors.partition=0";
-    cli.feed(&format!("produce letters {headers}"), &format!("{fitting}{}\n", "x".repeat(5000)));
+    cli.feed(&format!("produce letters {headers}"), format!("{fitting}{}\n", "x".repeat(5000)));
     for _ in 0..3 {
         cli.fails("group redrive g --from letters", "", "raise max.message.bytes");
         assert_eq!(cli.run("consume jobs"), fitting);
