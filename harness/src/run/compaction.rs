@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use walrus_drivers::{Server, Setup, System, dir_bytes};
+use walrus_drivers::{Server, Setup, System};
 
 use super::watch::{WORKER_TIMEOUT, wait_ready};
 use super::{MaybeServer, Outcome, Run, row};
@@ -25,6 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const QUIET: Duration = Duration::from_secs(2);
 /// Without any change for this long, the broker is not compacting.
 const STALLED: Duration = Duration::from_mins(1);
+/// The extensions that Kafka and Walrus give to a file that is no longer part of the log.
+const DISCARDED: [&str; 2] = ["deleted", "removed"];
 
 impl Run<'_> {
     pub(super) fn measure_compaction(&self, server: &mut MaybeServer, outcome: &mut Outcome) -> Result<(), RunError> {
@@ -74,14 +76,14 @@ pub(super) fn compact(
     wait_ready(&worker)?;
     // Every broker starts with its input on the disk and in the page cache.
     host::quiesce()?;
-    let mut directory = Shrinking::new(dir_bytes(&setup.data_dir), bytes, setup.segment_bytes.unwrap_or(0));
+    let mut directory = Shrinking::new(used_bytes(&setup.data_dir), bytes, setup.segment_bytes.unwrap_or(0));
     let (meter, started) = (Meter::start(worker.pid(), Some(server.pids()), device.cloned()), Instant::now());
     worker.send("go")?;
     worker.receive(WORKER_TIMEOUT, "turning compaction on")?;
     let mut last_change = (started.elapsed(), meter.read());
     loop {
         check_stop()?;
-        if directory.observe(dir_bytes(&setup.data_dir)) {
+        if directory.observe(used_bytes(&setup.data_dir)) {
             last_change = (started.elapsed(), meter.read());
         }
         let unchanged = started.elapsed().saturating_sub(last_change.0);
@@ -95,11 +97,14 @@ pub(super) fn compact(
     }
 }
 
-/// Returns the bytes of data in a directory. Unlike `dir_bytes`, it leaves out holes: Kafka gives the indexes of its
-/// open segment their full length in advance, which would count against it.
+/// Returns the bytes of data in a directory, without holes and discarded files.
+///
+/// Kafka gives the indexes of its open segment their full length in advance, which would count against it. Walrus keeps
+/// two discarded files for a minute in order to reuse them, and that wait would count as compaction.
 fn used_bytes(dir: &Path) -> u64 {
     let used = |entry: std::fs::DirEntry| match entry.metadata() {
         Ok(meta) if meta.is_dir() => used_bytes(&entry.path()),
+        Ok(_) if entry.path().extension().is_some_and(|extension| DISCARDED.iter().any(|it| extension == *it)) => 0,
         Ok(meta) => meta.len().min(meta.blocks() * 512),
         // The broker has deleted it.
         Err(_) => 0,
@@ -143,11 +148,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hole_is_not_part_of_the_size() {
+    fn holes_and_discarded_files_are_not_part_of_the_size() {
         let dir = tempfile::tempdir().expect("a directory");
         let topic = dir.path().join("topic");
         std::fs::create_dir(&topic).expect("a directory");
-        std::fs::write(topic.join("log"), [1; 300]).expect("a file");
+        for name in ["1.log", "0.log.deleted", "0.expired.removed"] {
+            std::fs::write(topic.join(name), [1; 300]).expect("a file");
+        }
         std::fs::File::create(topic.join("index")).and_then(|file| file.set_len(1 << 20)).expect("a sparse file");
         assert_eq!(used_bytes(dir.path()), 300);
     }
