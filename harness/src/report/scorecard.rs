@@ -27,9 +27,15 @@ const CODECS: &[&str] = &["codecs"];
 const QUEUE: &[&str] = &["queue"];
 /// The default run leaves these workloads out, so the scorecard does not list their lines as missing.
 const OPTIONAL: [&[&str]; 7] = [TLS, TIERED, TRANSACTIONS, COMPACTION, QUIET_PARTITIONS, CODECS, QUEUE];
-/// The README's lines. They are fixed, so that the choice does not depend on which system wins.
-const HEADLINES: [&str; 5] =
-    ["Burst writes", "Sustained writes", "End-to-end p99 latency", "Peak memory", "Restart after a crash"];
+/// The README's lines. They are fixed, so that a line stays when Walrus loses it. A test demands one that it loses.
+const HEADLINES: [&str; 6] = [
+    "Burst writes",
+    "Sustained writes",
+    "End-to-end p99 latency",
+    "Peak memory",
+    "Commit p99 latency, two ids",
+    "Restart after a crash",
+];
 
 /// A line's label, the workloads that can supply it, the cases that qualify, and the measure.
 type Source = (&'static str, &'static [&'static str], fn(&RowKey) -> bool, Measure);

@@ -329,7 +329,7 @@ fn the_readme_and_the_committed_pages_match_their_results() {
     let headlines = full.clone().headlines();
     let shows_a_loss =
         |card: &Scorecard| card.lines.iter().any(|line| line.ratio().is_some_and(|ratio| ratio.standing == "worse"));
-    assert_eq!(headlines.lines.len(), 5);
+    assert_eq!(headlines.lines.len(), 6);
     assert_eq!(shows_a_loss(&headlines), shows_a_loss(&full), "`HEADLINES` needs a line that Walrus loses");
     let is_current = readme.contains(&[MARKERS[0], &text::markdown(&headlines), MARKERS[1]].concat())
         && read("results/reference/summary.md") == summary(&view)
