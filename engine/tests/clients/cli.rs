@@ -45,6 +45,14 @@ pub fn command(addr: &str, arguments: &[&str]) -> Command {
     command
 }
 
+/// Returns a command that ignores the developer's settings. Clearing the whole environment would also hide the tests
+/// from `make mutants`.
+pub fn unconfigured_command() -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_walrus-cli"));
+    command.env_clear().envs(std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"MUTANT")));
+    command
+}
+
 fn cli(broker: &Broker, arguments: &[&str]) -> Run {
     Run::of(command(&broker.address.to_string(), arguments).output().expect("walrus-cli runs"))
 }

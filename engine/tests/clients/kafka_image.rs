@@ -9,8 +9,8 @@ use walrus_testkit::process::{Broker, Process};
 
 /// Returns the command for a script and its arguments, which are separated by spaces.
 fn script(line: &str) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_walrus-cli"));
-    command.env_clear().arg("kafka-image").args(line.split(' '));
+    let mut command = crate::cli::unconfigured_command();
+    command.arg("kafka-image").args(line.split(' '));
     command
 }
 

@@ -201,3 +201,16 @@ impl Folder {
 fn corrupt(key: String, reason: &dyn ToString) -> BucketError {
     BucketError::Corrupt { key, reason: reason.to_string() }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // Otherwise a restore would fall back to an older manifest, and omit records that the bucket has.
+    #[test]
+    fn an_outage_is_not_mistaken_for_damage() {
+        assert!(!BucketError::Unavailable("timed out".into()).is_damage());
+        assert!(BucketError::NotFound("key".into()).is_damage());
+        assert!(corrupt("key".into(), &"wrong checksum").is_damage());
+    }
+}

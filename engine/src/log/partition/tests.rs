@@ -19,6 +19,18 @@ fn next(number: u64, base_offset: u64, sealed_count: Option<u64>) -> SegmentEntr
 }
 
 #[test]
+fn a_claim_is_in_use_until_its_last_user_ends() {
+    let partition = partition_named("t");
+    let (pass, is_alone) = ClaimUse::begin(&partition);
+    let (pin, is_also_alone) = ClaimUse::begin(&partition);
+    assert!(is_alone && !is_also_alone);
+    drop(pass);
+    assert!(partition.is_claim_in_use());
+    drop(pin);
+    assert!(!partition.is_claim_in_use());
+}
+
+#[test]
 fn after_a_loss_the_end_of_records_is_reachable_by_consumers() {
     let partition = partition_named("t");
     let end = || {

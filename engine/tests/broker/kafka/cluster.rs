@@ -1,11 +1,12 @@
 //! The admin APIs for the cluster, on one node. `tests/cluster/clients/kafka_admin.rs` has the cases with several.
 
+use kafka_protocol::messages::describe_quorum_request::{PartitionData, TopicData};
 use kafka_protocol::messages::elect_leaders_request::TopicPartitions;
 use kafka_protocol::messages::incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
 use kafka_protocol::messages::update_features_request::FeatureUpdateKey;
 use kafka_protocol::messages::{
-    ApiVersionsRequest, DescribeClusterRequest, ElectLeadersRequest, IncrementalAlterConfigsRequest, MetadataRequest,
-    UpdateFeaturesRequest,
+    ApiVersionsRequest, DescribeClusterRequest, DescribeQuorumRequest, ElectLeadersRequest,
+    IncrementalAlterConfigsRequest, MetadataRequest, UpdateFeaturesRequest,
 };
 use walrus_testkit::frames::name;
 
@@ -22,6 +23,19 @@ fn describe_cluster_agrees_with_metadata() {
     assert_eq!(described.brokers[0].port, i32::from(broker.address().port()));
     let controllers = client.call(&DescribeClusterRequest::default().with_endpoint_type(2), 2);
     assert_eq!(controllers.error_code, 114, "MISMATCHED_ENDPOINT_TYPE");
+}
+
+#[test]
+fn a_single_node_leads_its_quorum_and_cannot_leave() {
+    let broker = TestBroker::start();
+    let refusal = broker.client().call("LEAVE 1");
+    assert!(refusal.contains("is the last node"), "{refusal}");
+    let log = TopicData::default().with_topic_name(name("__cluster_metadata"));
+    let request =
+        DescribeQuorumRequest::default().with_topics(vec![log.with_partitions(vec![PartitionData::default()])]);
+    let response = Client::connect(&broker).call(&request, 2);
+    let quorum = &response.topics[0].partitions[0];
+    assert_eq!((*quorum.leader_id, quorum.current_voters.len()), (1, 1));
 }
 
 #[test]

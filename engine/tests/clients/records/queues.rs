@@ -112,6 +112,17 @@ fn redrive_copies_each_letter_of_its_group_once() {
 }
 
 #[test]
+fn the_copy_of_an_old_letter_gets_a_new_timestamp() {
+    let (_broker, cli) = queue();
+    cli.run("topic create letters");
+    let headers = "-H __dlq.errors.group=g -H __dlq.errors.topic=jobs -H __dlq.errors.partition=0";
+    let letter = json!({ "timestamp": 5, "value": "a" });
+    cli.feed(&format!("produce letters --input json {headers}"), letter.to_string());
+    cli.run("group redrive g --from letters");
+    assert_ne!(cli.records("jobs")[0]["timestamp"], letter["timestamp"]);
+}
+
+#[test]
 fn redrive_says_why_it_cannot_store_its_position() {
     let (_broker, cli) = queue();
     cli.run("topic create letters");

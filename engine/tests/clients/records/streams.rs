@@ -49,6 +49,17 @@ fn invalid_input_is_reported_after_the_lines_before_it_are_stored() {
 }
 
 #[test]
+fn the_size_limit_applies_to_the_record_and_not_to_its_json() {
+    let broker = Broker::start();
+    let cli = Cli::of(&broker);
+    cli.run("topic create a -c max.message.bytes=100000");
+    // JSON needs six bytes for each of these.
+    let value = "\u{1}".repeat(90_000);
+    cli.feed("produce a --input json", format!("{}\n", json!({ "value": value })));
+    assert_eq!(cli.records("a")[0]["value"], value);
+}
+
+#[test]
 fn consume_starts_and_stops_where_it_is_told() {
     let broker = Broker::start();
     let cli = Cli::of(&broker);

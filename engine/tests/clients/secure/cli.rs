@@ -2,7 +2,7 @@
 
 use std::io::{Seek, Write};
 use std::os::unix::fs::PermissionsExt;
-use std::process::{Command, Output};
+use std::process::Output;
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -41,8 +41,8 @@ impl Cli {
     fn output(&self, arguments: &str, input: &str) -> Output {
         let mut stdin = tempfile::tempfile().expect("a temporary file");
         stdin.write_all(input.as_bytes()).and_then(|()| stdin.rewind()).expect("is written");
-        let mut command = Command::new(env!("CARGO_BIN_EXE_walrus-cli"));
-        command.env_clear().envs(self.broker.iter().map(|broker| ("WALRUS_ADDR", broker.address.to_string())));
+        let mut command = crate::cli::unconfigured_command();
+        command.envs(self.broker.iter().map(|broker| ("WALRUS_ADDR", broker.address.to_string())));
         command.current_dir(self.dir.path()).args(arguments.split(' ')).stdin(stdin).output().expect("walrus-cli runs")
     }
 
