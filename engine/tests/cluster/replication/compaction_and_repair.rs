@@ -14,7 +14,7 @@ use super::settings::set;
 use crate::support::kafka_client::KafkaClient;
 
 const VALUE_BYTES: usize = 100_000;
-/// Number of keys that fill a segment. Copying it takes three seconds.
+/// Number of keys that almost fill a segment. Copying it takes three seconds.
 const KEYS: u64 = 30;
 const FLAGS: [&str; 8] = [
     "--monitor-check-ms",
@@ -91,6 +91,7 @@ fn a_segment_moves_to_a_new_node() {
         set(cluster, 1, "max.compaction.lag.ms", "1000");
         cluster.start_node(2);
         let moved_bytes = || cluster.node(2).metrics()?["walrus"]["balance"]["moved_bytes"].as_u64();
-        eventually("a full segment has moved", || moved_bytes() >= Some(KEYS * VALUE_BYTES as u64));
+        // Any of the table's three segments may move, and the last one is not full. The updates are far smaller.
+        eventually("a segment of the table has moved", || moved_bytes() >= Some(KEYS / 2 * VALUE_BYTES as u64));
     });
 }
