@@ -151,8 +151,9 @@ cluster-down: ## Stop the local cluster and keep its data
 
 ##@ Test
 
+# The tests wait for about half of their time, so two cores have room for a third thread.
 test: ## Run the quick unit tests and single-node tests (needs only Rust)
-	$(ENGINE_TESTS)
+	$(if $(filter 2,$(shell nproc 2> /dev/null)),RUST_TEST_THREADS=$(or $(RUST_TEST_THREADS),3)) $(ENGINE_TESTS)
 
 # `make test` skips the tests marked `#[ignore = "slow"]`, and the programs with `test = false` in engine/Cargo.toml.
 test-slow: seaweedfs ## Run the slow and multi-node tests, the simulation and the small TLA+ models (needs Python 3.11, Java, micromamba)

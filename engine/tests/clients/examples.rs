@@ -39,6 +39,7 @@ fn node() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn go() {
     run_example("go", &["run"], "walrus.go");
 }

@@ -165,6 +165,7 @@ fn a_stalled_consumer_whose_records_are_replaced_is_disconnected() {
 
 #[cfg(target_os = "linux")]
 #[test]
+#[ignore = "slow"]
 fn stalled_producers_block_no_other_client_and_can_still_finish() {
     const REQUEST_BYTES: usize = 1_000_000;
     let broker = start();
