@@ -5,6 +5,7 @@ use std::fs;
 use kafka_protocol::messages::DeleteRecordsRequest;
 use kafka_protocol::messages::delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic};
 use kafka_protocol::records::Compression;
+use walrus_common::platform::clock::now_ms;
 use walrus_testkit::eventually;
 use walrus_testkit::frames::{name, produce_request};
 use walrus_testkit::keyed::{Table, keyed_batch};
@@ -12,7 +13,7 @@ use walrus_testkit::process::Broker;
 use walrus_testkit::text::{RawClient, append_body};
 
 use super::{compact, offsets, produce, rows_from, set, start, wait_for_offsets, write};
-use crate::kafka::client::Client;
+use crate::kafka::client::{Client, records};
 use crate::support::TestBroker;
 
 fn delete_records(client: &mut Client, offset: i64) -> i16 {
@@ -42,6 +43,21 @@ fn the_last_record_of_each_key_remains_also_after_a_restart() {
     }
     let state = broker.client().json("STATE t");
     assert_eq!((&state["first_offset"], &state["losses"]), (&0.into(), &0.into()));
+}
+
+#[test]
+fn the_last_batch_of_a_producer_keeps_its_id_so_that_a_retry_is_recognised_after_a_restart() {
+    let (mut broker, mut client) = start(1000);
+    let pairs = [(Some("replaced"), Some("1")), (Some("kept"), Some("1"))];
+    let batch = keyed_batch(&pairs, Compression::None, Some((7, 0)), now_ms() as i64);
+    produce(&mut client, &batch);
+    write(&mut client, &["replaced=2"]);
+    compact(&mut client);
+    wait_for_offsets(&mut client, &[1, 2]);
+    broker.restart();
+    let mut client = Client::connect(&broker);
+    assert_eq!(produce(&mut client, &batch), 0);
+    assert_eq!(records(&client.fetch("t", 0, 0))[0].producer_id, 7);
 }
 
 #[test]
