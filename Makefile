@@ -30,7 +30,7 @@ REV ?= d547933
 BASELINE = $(TARGET)/baseline/$(shell git rev-parse --short $(REV))
 
 # The revision of the latest release. `make test-upgrade` rolls a cluster from it to the working tree and back.
-PREVIOUS_RELEASE := 870f62f02b94
+PREVIOUS_RELEASE := 2292000ab630
 PREVIOUS = $(TARGET)/previous-release/$(PREVIOUS_RELEASE)
 
 # Local cluster options: make cluster-bootstrap NODES=5 SECURE=1, make cluster-kill N=2
@@ -84,6 +84,9 @@ QUOTED := $(filter reference,$(PROFILE))
 TUNED  = RUSTFLAGS="-C target-cpu=native" CARGO_TARGET_DIR=$(NATIVE) cargo
 HARNESS = $(if $(QUOTED),$(NATIVE)/release,$(TARGET)/measure)/harness
 ENGINE_TESTS = $(PLAIN) test --workspace --exclude walrus-drivers --exclude walrus-harness
+# The slow tests mostly wait for timeouts, and each cluster has loopback addresses of its own.
+SLOW_THREADS ?= 4
+DRIVER_FEATURES = walrus-drivers/kafka,walrus-drivers/rocksdb$(if $(TLS),$(comma)walrus-drivers/tls)
 SIM = $(PLAIN) test -q -p walrus-engine --features sim --test sim
 # An optimised build pays off only for many seeds.
 SIM_LONG = $(SIM) --profile sim
@@ -157,8 +160,8 @@ test: ## Run the quick unit tests and single-node tests (needs only Rust)
 
 # `make test` skips the tests marked `#[ignore = "slow"]`, and the programs with `test = false` in engine/Cargo.toml.
 test-slow: seaweedfs ## Run the slow and multi-node tests, the simulation and the small TLA+ models (needs Python 3.11, Java, micromamba)
-	$(ENGINE_TESTS) --lib --test broker --test clients -- --ignored
-	$(ENGINE_TESTS) --test metadata --test cluster
+	$(ENGINE_TESTS) --lib --test broker --test clients -- --ignored --test-threads=$(SLOW_THREADS)
+	$(ENGINE_TESTS) --test metadata --test cluster -- --test-threads=$(SLOW_THREADS)
 	@$(MAKE) --no-print-directory test-sim
 	@if python3 -c 'import tomllib' 2> /dev/null; then $(MAKE) --no-print-directory test-tla; \
 	else echo "SKIPPED: the TLA+ specifications need Python 3.11"; fi
@@ -177,8 +180,8 @@ test-tla:
 	cd tla/tools && python3 -m unittest -q test_tlc
 	python3 tla/tools/tlc.py small --skip-if-missing
 
-# `--all-targets` skips the programs with `test = false` and overrides `--test`, so they need a call of their own. It
-# selects the same packages and profile, and therefore checks no dependency again.
+# `--all-targets` skips the programs with `test = false` and overrides `--test`, so they need calls of their own. These
+# select the same packages and profile, and therefore check few dependencies again.
 lint: $(ROCKSDB_LIB) ## Check formatting, vocabulary, licences and clippy (needs cargo-deny)
 	cargo fmt --all --check
 	python3 scripts/check_words.py
@@ -186,7 +189,7 @@ lint: $(ROCKSDB_LIB) ## Check formatting, vocabulary, licences and clippy (needs
 	cargo deny check licenses bans sources
 	$(PLAIN) clippy --profile measure --workspace --all-targets -- -D warnings
 	$(PLAIN) clippy --profile measure --workspace --test metadata --test cluster -- -D warnings
-	$(PLAIN) clippy -p walrus-engine --features sim --lib --test sim -- -D warnings
+	$(PLAIN) clippy --profile measure --workspace --features walrus-engine/sim --lib --test sim -- -D warnings
 
 # The measurements, the power cuts and the soak test have targets of their own.
 cluster-test: ## Run the cluster scenarios, including the long ones (SECURE=1; network partitions need root)
@@ -277,10 +280,14 @@ test-kafka-image: ## Build and run the replacement for apache/kafka, or use BINA
 	cd examples/testcontainers && mvn -q -B test
 
 test-drivers: setup harness ## Test the benchmark drivers against real Kafka and RocksDB (TLS=1 adds the tests over TLS)
-	$(PLAIN) test --profile measure -p walrus-drivers --features kafka,rocksdb$(if $(TLS),$(comma)tls)
+	$(PLAIN) test --profile measure -p walrus-drivers --features $(DRIVER_FEATURES)
 
 test-harness: setup harness ## Test the benchmark harness
 	$(PLAIN) test --profile measure -p walrus-harness
+
+# Two calls would build the dependencies twice, with different features.
+test-benchmark: setup harness ## Run both of the above with one build
+	$(PLAIN) test --profile measure -p walrus-drivers -p walrus-harness --features $(DRIVER_FEATURES)
 
 ##@ Find bugs: simulation, model checking and fault injection
 

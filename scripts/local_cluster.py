@@ -277,7 +277,6 @@ def why_unhealthy(node: Node, numbers: list[int]) -> str | None:
     voters = sum(row["raft_role"] == "voter" for row in status["nodes"])
     if voters < (3 if len(numbers) == 4 else min(len(numbers), 5)):
         return f"counts only {voters} voters yet"
-    # At feature level 1, a node knows only whether the others are reachable.
     unready = [row["node_id"] for row in status["nodes"] if not row["reachable"] or row["ready"] is False]
     return f"sees that node {unready[0]} is not ready" if unready else None
 

@@ -73,7 +73,7 @@ Init ==
     /\ start = 1 /\ mapped = 0 /\ used = [attempts |-> 0, events |-> 0, sweeps |-> 0]
 
 ----------------------------------------------------------------------------
-\* A pass: `log/offload/pass.rs`.
+\* A pass: `log/tiering/offload/pass.rs`.
 
 \* What a pass takes from the current manifest. Reading that can fail although it is intact.
 Listings == {current.named} \cup (IF Evicted = {} THEN {{}} ELSE {})
@@ -133,7 +133,7 @@ Installs(p) ==
     /\ UNCHANGED <<sealed, gaps, rewritten, compact, start, mapped, bucket, gone, observed, used>>
 
 ----------------------------------------------------------------------------
-\* The sweeper: `log/offload/sweep.rs`. It may act on an observation of any age.
+\* The sweeper: `log/tiering/offload/sweep.rs`. It may act on an observation of any age.
 
 Observes ==
     /\ used.sweeps < MaxSweeps /\ used' = [used EXCEPT !.sweeps = @ + 1]

@@ -9,7 +9,7 @@
 (*                                                                                                      *)
 (* The one assumption about time is that a cluster that runs when a token is written completes a check  *)
 (* during the wait. A copy that starts later may already have lost objects, but then no check of its    *)
-(* own ever passes. The code is in `log/offload/owner.rs`.                                              *)
+(* own ever passes. The code is in `log/tiering/offload/cluster_token.rs`.                              *)
 (********************************************************************************************************)
 EXTENDS Integers
 

@@ -39,8 +39,24 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} partition(s) have no leader and accept no writes."
+          summary: "{{ $value }} partition(s) have no leader or no in-sync replica."
           runbook: docs/runbooks.md#writes-fail-with-notready
+
+      - alert: WalrusReadsFailing
+        expr: walrus_problems{kind="reads_failing"} > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot read {{ $value }} partition(s); see `walrus-cli cluster status`."
+          runbook: docs/runbooks.md#a-partition-cannot-be-read
+
+      - alert: WalrusWritesFailing
+        expr: walrus_problems{kind="writes_failing"} > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write to {{ $value }} partition(s); see `walrus-cli cluster status`."
+          runbook: docs/runbooks.md#a-partition-cannot-be-written
 
       - alert: WalrusRequestsFailing
         expr: |
@@ -158,6 +174,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A sealed segment on {{ $labels.instance }} is not offloaded after {{ $value | humanizeDuration }}."
+          runbook: docs/runbooks.md#data-is-not-offloaded
+
+      - alert: WalrusOffloadFailing
+        expr: walrus_problems{kind="offload_failing"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot offload {{ $value }} partition(s); see `walrus-cli cluster status`."
           runbook: docs/runbooks.md#data-is-not-offloaded
 
       - alert: WalrusRemoteStorageUnusable

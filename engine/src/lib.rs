@@ -29,4 +29,5 @@ pub mod node;
 pub mod owners;
 pub mod server;
 pub mod shutdown;
+pub mod status;
 pub mod tools;

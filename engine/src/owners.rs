@@ -5,7 +5,6 @@ use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::{Mutex, RwLock};
-use walrus_common::level::Level;
 use walrus_metadata::Metadata;
 use walrus_metadata::state::{Held, OwnerIndex};
 use walrus_security::quota::QuotaKind;
@@ -31,11 +30,6 @@ impl Owners {
     pub fn quota(&self, user: Option<&str>, kind: QuotaKind) -> Option<NonZeroU64> {
         let user = user?;
         self.metadata.access().borrow().quotas.limit(user, kind)
-    }
-
-    /// Returns the owner to store with new state. There is none below [`Level::OWNERS`].
-    pub fn to_store(&self, user: Option<&str>) -> Option<String> {
-        user.filter(|_| self.metadata.level() >= Level::OWNERS).map(str::to_owned)
     }
 
     /// Returns what the topics of one user hold.

@@ -15,7 +15,6 @@ mod api;
 mod assets;
 mod connection;
 mod login;
-pub mod peers;
 mod prometheus;
 mod routes;
 
@@ -32,7 +31,7 @@ use hyper::http::uri::Authority;
 use hyper::{Method, Request, Response, StatusCode};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
-use walrus_client::protocol::metrics::{DAMAGE_NOTICE, TIERING_NOTICE};
+use walrus_client::protocol::status::{DAMAGE_NOTICE, TIERING_NOTICE};
 use walrus_common::platform::net;
 use walrus_common::platform::net::TcpListener;
 use walrus_security::PasswordCache;
@@ -43,8 +42,10 @@ pub use self::connection::Https;
 use self::login::AuditedTokens;
 use self::routes::{Failure, Route};
 use crate::access::{Operation, Resource, Session, topic_of};
-use crate::broker::{Broker, status};
+use crate::broker::Broker;
 use crate::budget::turns::{self, Turns};
+use crate::status::Status;
+use crate::status::node::readiness_problem;
 
 type Reply = Response<Full<Bytes>>;
 
@@ -69,11 +70,12 @@ fn respond_while_starting(request: &Request<Incoming>) -> Reply {
 
 /// Serves the admin port until the last shutdown stage, so that operators can watch the node drain its clients.
 /// Requests in flight at that point are dropped.
-pub async fn run(listener: TcpListener, broker: Arc<Broker>, login_runtime: Handle) {
+pub async fn run(listener: TcpListener, status: Arc<Status>, login_runtime: Handle) {
     let is_loopback = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
-    let (api, passwords) = (Api::new(Arc::clone(&broker)), PasswordCache::default());
-    let tokens = AuditedTokens::default();
-    let admin = Arc::new(Admin { broker, api, passwords, tokens, is_loopback, request_runtime: Handle::current() });
+    let (api, passwords) = (Api::new(Arc::clone(&status)), PasswordCache::default());
+    let (broker, tokens) = (Arc::clone(status.broker()), AuditedTokens::default());
+    let admin =
+        Arc::new(Admin { broker, status, api, passwords, tokens, is_loopback, request_runtime: Handle::current() });
     let https = Https::of(admin.broker.security.as_ref(), &admin.broker.context.config);
     tokio::select! {
         never = connection::accept(&listener, https.as_ref(), &login_runtime, Some(&admin)) => match never {},
@@ -84,6 +86,7 @@ pub async fn run(listener: TcpListener, broker: Arc<Broker>, login_runtime: Hand
 
 struct Admin {
     broker: Arc<Broker>,
+    status: Arc<Status>,
     api: Api,
     passwords: PasswordCache,
     tokens: AuditedTokens,
@@ -129,13 +132,13 @@ impl Admin {
     }
 
     async fn readiness(&self) -> Reply {
-        let (code, verdict) = match status::readiness_problem(&self.broker).await {
+        let (code, verdict) = match readiness_problem(&self.broker).await {
             None => (StatusCode::OK, "ready\n".to_owned()),
             Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")),
         };
         // Failing for these would take nodes that serve everything else out of service, and hide them from the remedy.
         let damage = (self.broker.transactions.damaged() > 0).then(|| format!("warning: this node {DAMAGE_NOTICE}\n"));
-        let tiering = status::tiering_metrics(&self.broker).problem.map(|problem| {
+        let tiering = self.status.tiering_metrics().problem.map(|problem| {
             // In secure mode, the answer goes to clients that have not logged in, and the problem names the bucket.
             let is_public = self.broker.security.is_none();
             let problem = if is_public { problem.as_str() } else { "`walrus-cli cluster status` gives the reason" };
@@ -210,7 +213,7 @@ impl Admin {
         let api = &self.api;
         Ok(match route {
             Route::Asset(asset) => reply(StatusCode::OK, asset.content_type(), asset.content.into()),
-            Route::Metrics => prometheus::scrape(&self.broker, session)
+            Route::Metrics => prometheus::scrape(&self.status, session)
                 .await
                 .map_or_else(no_metrics, |text| reply(StatusCode::OK, prometheus::CONTENT_TYPE, text.into())),
             Route::Status => json(&api.status(session).await),

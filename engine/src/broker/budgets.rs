@@ -51,7 +51,7 @@ impl ConnectionMemory {
     }
 
     /// Returns the bytes in the input and output of all connections.
-    pub(super) fn buffered_bytes(&self) -> usize {
+    pub fn buffered_bytes(&self) -> usize {
         self.buffers.used_bytes() + self.replies.used() + self.unread.used()
     }
 }
@@ -74,7 +74,7 @@ impl Broker {
     }
 
     /// Returns what each user holds on this node, and what its topics hold in the cluster. Omits amounts of 0.
-    pub(super) fn usage_by_user(&self) -> Vec<UserUsage> {
+    pub fn usage_by_user(&self) -> Vec<UserUsage> {
         let mut rows = Vec::new();
         let mut add = |user: &str, resource: &str, used: usize| {
             if used > 0 {

@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use walrus_common::level::Level;
 use walrus_common::types::{PARTITIONS_MAX, TopicSettings};
-use walrus_metadata::MetadataError;
 use walrus_metadata::state::{Command, ConfigChange, Mirror, State, TopicConfig, TopicInfo};
 
 use super::settings::{self, Change};
@@ -35,14 +33,11 @@ pub async fn create(
         return Err(BrokerError::new(ErrorKind::BadRequest, text));
     }
     broker.log.catch_up().await?;
-    if broker.context.metadata.level() < Level::MIRRORS {
-        return Err(MetadataError::LevelTooLow { feature: "mirrors", needed: Level::MIRRORS }.into());
-    }
     if broker.log.partitions().get(name).is_none() {
         broker.check_segment_limits(session, settings)?;
         let defaults = broker.setting_defaults();
         let mut config = settings::alter(defaults.new_topic(settings), changes, &defaults)?;
-        config.owner = broker.context.owners.to_store(session.owner());
+        config.owner = session.owner().map(str::to_owned);
         config.mirror = Some(Box::new(Mirror { source: source.to_owned(), promoted: false }));
         if topics::propose_creation(broker, name, config).await? {
             return Ok(true);

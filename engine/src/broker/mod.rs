@@ -16,20 +16,20 @@ pub mod forward;
 mod golden;
 mod group_admin;
 mod level;
+mod losses;
 pub mod mirrors;
 mod mutation_limits;
 pub mod owner;
 mod partition_limit;
+pub mod partition_state;
 mod partitions;
-pub mod queues;
 pub mod reassign;
 mod replica_states;
 pub mod route_appends;
 mod security;
 pub mod settings;
-pub mod status;
+pub mod share_groups;
 pub mod topics;
-pub mod unreachable;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -48,10 +48,9 @@ use self::forward::generations::Senders;
 use self::forward::messages::BrokerRequest;
 use self::forward::{ForwardError, Forwards};
 use self::partition_limit::PartitionLimit;
+use self::partition_state::PartitionStatus;
+pub use self::replica_states::Replicas;
 pub use self::security::Security;
-use self::status::PartitionStatus;
-use self::status::history::History;
-use self::unreachable::UnreachableNodes;
 use crate::access::quotas::Buckets;
 use crate::budget::turns::Turns;
 use crate::budget::{Budget, WeakTable};
@@ -84,21 +83,17 @@ pub struct Broker {
     pub groups: Arc<Coordinators>,
     /// The coordinators of Kafka transactions.
     pub transactions: Arc<transactions::Coordinators>,
-    queues: queues::Queues,
+    share_groups: share_groups::ShareGroups,
     /// Compacts the partitions that this node leads.
     pub cleaner: Arc<Cleaner>,
     /// Forwards requests to other nodes.
     pub forwards: Forwards,
     /// The nodes that forward writes to this one.
     pub senders: Senders,
-    /// Detects the nodes that do not respond to pings.
-    pub unreachable: UnreachableNodes,
     /// Limits the number of partitions that clients create.
     partition_limit: PartitionLimit,
     /// The last reports of all nodes on their replicas.
     replica_states: replica_states::Cache,
-    degraded: status::DegradedPartitions,
-    tiered: status::TieredPartitions,
     /// The open client connections. The limit is `--max-connections`, or less if the file descriptor limit requires it.
     pub connections: Arc<Budget>,
     pub memory: ConnectionMemory,
@@ -107,8 +102,6 @@ pub struct Broker {
     /// What each user has used of its quotas.
     pub buckets: Buckets,
     pub counters: Counters,
-    /// Recent samples of the counters.
-    pub history: History,
     /// True once the partitions have caught up with the metadata after start-up.
     initialized: AtomicBool,
     /// A counter that spreads writing connections over a topic's partitions.
@@ -190,22 +183,18 @@ impl Broker {
             cursors: Arc::new(NodeCursors::new(Arc::clone(&log), read_ahead)),
             groups: Arc::new(Coordinators::new(Arc::clone(&log))),
             transactions: Arc::new(transactions::Coordinators::new(Arc::clone(&log))),
-            queues: queues::Queues::new(&context),
+            share_groups: share_groups::ShareGroups::new(&context),
             cleaner: Arc::new(Cleaner::new(Arc::clone(&log))),
             forwards: Forwards::new(context.peers.clone(), context.metadata.clone()),
             senders: Senders::default(),
-            unreachable: UnreachableNodes::default(),
             partition_limit: PartitionLimit::new(&context),
             replica_states: replica_states::Cache::default(),
-            degraded: status::DegradedPartitions::default(),
-            tiered: status::TieredPartitions::default(),
             security,
             connections: Arc::new(Budget::new(connections_max)),
             memory: ConnectionMemory::new(&context.config),
             turns: WeakTable::default(),
             buckets: Buckets::default(),
             counters: Counters::default(),
-            history: History::default(),
             initialized: AtomicBool::new(false),
             write_turn: AtomicUsize::new(0),
             read_turn: AtomicUsize::new(0),
@@ -217,6 +206,10 @@ impl Broker {
     /// Records that the partitions have caught up with the metadata after start-up, which readiness requires.
     pub fn mark_initialized(&self) {
         self.initialized.store(true, Ordering::Relaxed);
+    }
+
+    pub fn is_initialized(&self) -> bool {
+        self.initialized.load(Ordering::Relaxed)
     }
 
     /// Handles a request, locally or on the partition's leader.
@@ -377,7 +370,8 @@ impl Broker {
 
     /// Handles `STATE`: describes a partition as its leader sees it, or else as this node does.
     pub async fn state_of(&self, topic: &str, origin: Origin) -> Result<PartitionStatus, BrokerError> {
-        self.describe(BrokerRequest::State { topic }, origin, |partition| status::partition(self, partition)).await
+        self.describe(BrokerRequest::State { topic }, origin, |partition| partition_state::partition(self, partition))
+            .await
     }
 
     async fn cursors_of(&self, topic: &str, origin: Origin) -> Result<Vec<GroupStatus>, BrokerError> {

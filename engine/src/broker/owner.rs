@@ -3,8 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use walrus_common::level::Level;
-use walrus_metadata::MetadataError;
 use walrus_metadata::state::{OWNER, TopicConfig};
 use walrus_security::Principal;
 
@@ -32,9 +30,6 @@ pub(super) fn alter(
             (Operation::Delete, _) | (Operation::Set, Some(Principal::ADMIN)) => None,
             _ if broker.security.is_none() => {
                 return Err(invalid("this cluster has no users; start its nodes with --security-dir"));
-            }
-            _ if broker.context.metadata.level() < Level::OWNERS => {
-                return Err(MetadataError::LevelTooLow { feature: "owners of topics", needed: Level::OWNERS }.into());
             }
             (Operation::Set, Some(name)) if is_name(name) => Some(name.to_owned()),
             _ => return Err(invalid("set it to a user's name of 1 to 1024 bytes without control characters")),

@@ -1,8 +1,7 @@
 //! Enforces `--max-partitions` and each user's share of it. Every node holds all partitions' metadata in memory.
 //!
 //! The node that receives a request checks it against its metadata and its own requests in flight, which also serves
-//! requests that only validate. The Raft leader catches requests that race through different nodes. At feature level 1
-//! it does not, and they can exceed the limit by at most [`PARTITIONS_MAX`] per node.
+//! requests that only validate. The Raft leader catches requests that race through different nodes.
 
 use std::sync::Arc;
 

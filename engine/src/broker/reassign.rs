@@ -57,7 +57,7 @@ pub async fn reassign(
 ) -> Result<(), BrokerError> {
     let log = &broker.log;
     log.catch_up().await?;
-    let unreachable = broker.unreachable.check(log).await;
+    let unreachable = broker.context.metadata.unreachable_nodes();
     let Plan { resize, assignments } =
         broker.context.metadata.view(|state| validate(state, &unreachable, topic, assignments))?;
     let is_resized = resize.is_some();

@@ -7,11 +7,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 use walrus_metadata::state::State;
 
 use super::Broker;
+use crate::log::ends::Ends;
 use crate::log::in_sync::{ReplicaStates, holders, lag_report};
 use crate::log::rpc::messages::LagReport;
 
@@ -21,17 +21,28 @@ const MAX_AGE: Duration = Duration::from_secs(1);
 /// A node's lag report, or `None` if it did not respond.
 type Reply = Option<Arc<LagReport>>;
 
+/// The in-sync replicas and the ends of all partitions.
+pub struct Replicas {
+    pub states: ReplicaStates,
+    pub ends: Ends,
+}
+
 /// The last reports.
 #[derive(Default)]
 pub(super) struct Cache {
-    full: Cached<Arc<ReplicaStates>>,
+    full: Cached<Arc<Replicas>>,
     /// Each node has its own lock, so that a slow one delays only the callers that need it.
     lag: Mutex<BTreeMap<NodeId, Arc<Cached<Reply>>>>,
 }
 
 /// A response, and when it was requested.
-#[derive(Default)]
 struct Cached<T>(tokio::sync::Mutex<Option<(Instant, T)>>);
+
+impl<T> Default for Cached<T> {
+    fn default() -> Self {
+        Cached(tokio::sync::Mutex::default())
+    }
+}
 
 impl<T: Clone> Cached<T> {
     /// Returns a response that was requested less than `max_age` before this call.
@@ -49,9 +60,12 @@ impl<T: Clone> Cached<T> {
 }
 
 impl Broker {
-    /// Returns the ISR and the offsets of all partitions, from reports that were requested after this call began.
-    pub async fn replica_states(&self) -> Arc<ReplicaStates> {
-        let collect = async { Arc::new(ReplicaStates::collect(&self.log, &self.skipped_nodes().await).await) };
+    /// Returns the state of all partitions, from reports that were requested after this call began.
+    pub async fn replicas(&self) -> Arc<Replicas> {
+        let collect = async {
+            let (states, led) = ReplicaStates::collect(&self.log, &self.skipped_nodes()).await;
+            Arc::new(Replicas { states, ends: Ends::from_reports(&self.log, led) })
+        };
         self.replica_states.full.get(Duration::ZERO, collect).await
     }
 
@@ -72,15 +86,25 @@ impl Broker {
             nodes
         };
         let reports = self.lag_reports(MAX_AGE, nodes).await;
-        // At lower levels the reports are large, so a healthy node may miss the timeout.
-        if self.context.metadata.level() >= Level::LIVENESS && self.context.lease.is_valid() {
+        if self.context.lease.is_valid() {
             unreachable.extend(reports.iter().filter(|(_, report)| report.is_none()).map(|(node_id, _)| *node_id));
         }
         ReplicaStates::from_lag_reports(responses(reports))
     }
 
+    /// Returns the members that a client of `listener` cannot use: the unreachable ones, and those without a listener
+    /// of that name.
+    pub fn unusable_nodes(&self, listener: &str) -> BTreeSet<NodeId> {
+        let mut unusable = self.context.metadata.unreachable_nodes();
+        self.context.metadata.view(|state| {
+            let lacking = state.nodes.iter().filter(|(_, node)| node.address_of(listener).is_none());
+            unusable.extend(lacking.map(|(node_id, _)| *node_id));
+        });
+        unusable
+    }
+
     async fn lag_reports(&self, max_age: Duration, nodes: impl Fn(&State) -> BTreeSet<NodeId>) -> Vec<(NodeId, Reply)> {
-        let mut handled = self.skipped_nodes().await;
+        let mut handled = self.skipped_nodes();
         let mut reports = Vec::new();
         // A rollover during the requests may add a replica on another node, which would appear to be out of sync.
         loop {
@@ -101,9 +125,9 @@ impl Broker {
     }
 
     /// Returns the nodes that are not worth asking. Without a lease, all others are probably unreachable.
-    async fn skipped_nodes(&self) -> BTreeSet<NodeId> {
+    fn skipped_nodes(&self) -> BTreeSet<NodeId> {
         if self.context.lease.is_valid() {
-            return Arc::unwrap_or_clone(self.unreachable.check(&self.log).await);
+            return self.context.metadata.unreachable_nodes();
         }
         let me = self.context.config.node_id;
         self.context.metadata.view(|state| state.nodes.keys().copied().filter(|node_id| *node_id != me).collect())

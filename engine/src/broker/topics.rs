@@ -6,7 +6,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use walrus_common::level::Level;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::types::{NodeId, Offset, PARTITIONS_MAX, PartitionId, REPLICAS_DEFAULT, Rotation, TopicSettings};
 use walrus_metadata::lease;
@@ -96,7 +95,7 @@ async fn register_as(
     let config = if name == GROUPS.name {
         config_of(&broker.context.config, settings)
     } else {
-        TopicConfig { owner: broker.context.owners.to_store(user), ..broker.setting_defaults().new_topic(settings) }
+        TopicConfig { owner: user.map(str::to_owned), ..broker.setting_defaults().new_topic(settings) }
     };
     let is_new = propose_creation(broker, name, config).await?;
     if is_new { Ok(true) } else { check_settings(broker, name, settings).map(|()| false) }
@@ -117,7 +116,7 @@ pub async fn create(
     broker.log.catch_up().await?;
     let defaults = broker.setting_defaults();
     let requested = settings::alter(defaults.new_topic(settings), changes, &defaults)?;
-    let requested = TopicConfig { owner: broker.context.owners.to_store(user), ..requested };
+    let requested = TopicConfig { owner: user.map(str::to_owned), ..requested };
     if is_internal(name) {
         settings::tiering::check_internal(name, &requested)?;
     }
@@ -309,7 +308,7 @@ pub(super) async fn wait_until_in_effect(broker: &Arc<Broker>, topic: Option<&st
         }
     };
     let deadline = Instant::now() + broker.context.config.request_timeout();
-    let unreachable = broker.unreachable.check(&broker.log).await;
+    let unreachable = broker.context.metadata.unreachable_nodes();
     let mut nodes = broker.context.metadata.view(leaders);
     broker.context.metadata.view(|state| nodes.extend(state.nodes.keys().filter(|id| !unreachable.contains(*id))));
     loop {
@@ -331,7 +330,7 @@ pub async fn delete_records(broker: &Broker, name: &str, upto: Option<Offset>) -
     let Offsets { log_start_offset, high_watermark, .. } = offsets;
     let upto = upto.unwrap_or_else(|| offsets.end_of_records(high_watermark));
     let config = partition.config();
-    if config.ignores_retention && !config.is_mirror() && config.compaction(broker.context.metadata.level()).is_some() {
+    if config.ignores_retention && !config.is_mirror() && config.compaction().is_some() {
         // Kafka always refuses. But an unreadable record stops consumers and compaction until it is deleted.
         let Some(offset) = find_unreadable(&broker.log, &partition, log_start_offset..upto.min(high_watermark)).await
         else {
@@ -368,7 +367,7 @@ async fn propose_admitted(broker: &Broker, command: Command) -> Result<(), Broke
 
 /// Handles `DELETE`: removes a topic and its files. Once this returns `Ok`, no node accepts a write to the topic.
 pub async fn delete(broker: &Arc<Broker>, name: &str) -> Result<(), BrokerError> {
-    check_deletable(broker, name)?;
+    reject_internal(name)?;
     // The topic may have been deleted and recreated, so the local id may be stale.
     broker.log.catch_up().await?;
     let topic = broker.log.partitions().get(name).ok_or_else(|| BrokerError::unknown_topic(name))?;
@@ -377,7 +376,7 @@ pub async fn delete(broker: &Arc<Broker>, name: &str) -> Result<(), BrokerError>
 
 /// Like [`delete`], but fails if the name belongs to a topic with another id.
 pub async fn delete_by_id(broker: &Arc<Broker>, name: &str, id: PartitionId) -> Result<(), BrokerError> {
-    check_deletable(broker, name)?;
+    reject_internal(name)?;
     broker.admit_mutations_of(name).await;
     // Logged before the proposal, which may take effect even if this node never learns its outcome.
     tracing::info!(topic = name, "deleting a topic at a client's request");
@@ -388,13 +387,6 @@ pub async fn delete_by_id(broker: &Arc<Broker>, name: &str, id: PartitionId) -> 
     broker.log.wait_reconciled().await;
     wait_until_all_applied(broker, leaders).await;
     Ok(())
-}
-
-/// Rejects the deletion of an internal topic. Below the level of transactions, a topic with the name of their log was
-/// created by a client of an earlier release, and must be deleted before the level can be raised.
-fn check_deletable(broker: &Broker, name: &str) -> Result<(), BrokerError> {
-    let is_clients = name == TRANSACTIONS.name && broker.context.metadata.level() < Level::TRANSACTIONS;
-    if is_clients { Ok(()) } else { reject_internal(name) }
 }
 
 /// Calls [`wait_until_applied`] for all `nodes` at once, and returns those that did not confirm.

@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-pub use walrus_security::share::may_grow;
+pub use walrus_security::fair_share::may_grow;
 
 pub use self::ledger::Ledger;
 

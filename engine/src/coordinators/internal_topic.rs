@@ -3,13 +3,11 @@
 
 use std::sync::Arc;
 
-use walrus_common::level::Level;
-use walrus_common::types::{Durability, PartitionId, Rotation, TopicSettings, partition_name, split_partition};
-use walrus_metadata::state::{Command, ConfigChange, INTERNAL_TOPICS, PartitionInfo, State, TopicConfig};
+use walrus_common::types::{Durability, Rotation, TopicSettings, partition_name, split_partition};
+use walrus_metadata::state::INTERNAL_TOPICS;
 
 use crate::context::Context;
 use crate::log::Log;
-use crate::log::lifecycle::rollover;
 use crate::log::partition::Partition;
 
 /// `__consumer_offsets`, which stores the groups. Some clients rely on this name.
@@ -19,6 +17,9 @@ pub const TRANSACTIONS: InternalTopic = InternalTopic { name: INTERNAL_TOPICS[1]
 
 /// The simulation has fewer partitions, because idle ones only slow it down.
 const PARTITIONS: u32 = if cfg!(feature = "sim") { 2 } else { 16 };
+/// The replication factor, which is capped at the number of nodes. There are as many replicas as Raft voters, so that
+/// the coordinators survive as many failures as the metadata does.
+const REPLICAS: u32 = 5;
 const SEGMENT_BYTES: u64 = 32 << 20;
 /// A partition is checkpointed after a segment that is at least half full.
 pub(super) const CHECKPOINT_AFTER_BYTES: u64 = SEGMENT_BYTES / 2;
@@ -42,7 +43,7 @@ impl InternalTopic {
     pub fn settings(self, context: &Context) -> TopicSettings {
         TopicSettings {
             partitions: Some(self.partitions),
-            replicas: Some(replication_factor(context.metadata.level())),
+            replicas: Some(REPLICAS),
             rotation: Some(Rotation::Balance),
             // Temporary data needs no fsync, and the first synced write would create the journal of 64 MiB.
             durability: Some(if context.config.dev { Durability::PageCache } else { Durability::Synced }),
@@ -71,47 +72,6 @@ impl InternalTopic {
     pub(super) fn share_of(self, bytes: usize) -> usize {
         bytes / self.partitions as usize
     }
-
-    /// Moves a topic that was created at a lower feature level to the current replication factor. Ignores errors, so
-    /// every node must repeat it.
-    pub(super) async fn update_replicas(self, log: &Arc<Log>) {
-        let metadata = &log.context().metadata;
-        if let Some(command) = metadata.view(|state| self.replication_factor_change(state)) {
-            let _ = metadata.propose(command).await;
-        }
-        // A quiet partition might never fill its open segment, and would keep writing to every node. Sealed segments
-        // take no writes, so they keep their replicas until a checkpoint trims them.
-        let oversized: Vec<PartitionId> = metadata.view(|state| {
-            let has_surplus =
-                |info: &&PartitionInfo| info.last().replicas.len() > state.topic_of(info).config.replicas as usize;
-            state.partitions_of(self.name).filter(has_surplus).map(|info| info.id).collect()
-        });
-        let oversized = oversized.into_iter().filter_map(|id| log.partitions().by_id(id));
-        let led: Vec<Arc<Partition>> = oversized.filter(|partition| partition.is_led_here()).collect();
-        if !led.is_empty() {
-            rollover::hand_over(log, led).await;
-        }
-    }
-
-    /// Returns the command that gives the topic the replication factor of the cluster's level, unless it has that.
-    fn replication_factor_change(self, state: &State) -> Option<Command> {
-        let replicas = replication_factor(state.level);
-        let topic = state.topics.get(self.name).filter(|topic| topic.config.replicas != replicas)?;
-        Some(Command::ConfigureTopic {
-            name: self.name.to_owned(),
-            id: topic.id,
-            // Without this condition, a node that has not applied the new level yet could undo the change.
-            configured: Some(topic.configured),
-            changes: vec![ConfigChange::Replace(Box::new(TopicConfig { replicas, ..topic.config.clone() }))],
-        })
-    }
-}
-
-/// Returns the replication factor of the internal topics, which is capped at the number of nodes. There are as many
-/// replicas as Raft voters, so that the coordinators survive as many failures as the metadata does.
-fn replication_factor(level: Level) -> u32 {
-    const EVERY_NODE: u32 = i16::MAX as u32;
-    if level >= Level::INTERNAL_REPLICAS { 5 } else { EVERY_NODE }
 }
 
 #[cfg(all(test, not(feature = "sim")))]

@@ -24,6 +24,7 @@ use self::checkpoint::Committer;
 use crate::budget::{Budget, may_grow};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
+use crate::log::ends::Ends;
 use crate::log::partition::Partition;
 use crate::log::partition::activity::Watcher;
 use crate::log::partition::cursors::{Cursor, Cursors, SHARED_GROUP};
@@ -90,6 +91,9 @@ pub struct GroupStatus {
     /// The committed offset.
     pub offset: Offset,
     pub lag: u64,
+    /// The age of the oldest unread record. The node that answers the client fills it in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lag_ms: Option<u64>,
     #[serde(flatten)]
     pub kind: GroupKind,
 }
@@ -106,14 +110,15 @@ pub enum GroupKind {
 pub fn describe(log: &Log, partition: &Partition) -> Result<Vec<GroupStatus>, BrokerError> {
     let cursors = partition.cursors();
     let now_ms = now_ms();
-    let offsets = partition.offsets();
+    let ends = Ends::from_reports(log, Vec::new());
     let describe = |info: &PartitionInfo, (group, at): (&String, &CursorInfo)| {
         let used_ms = cursors.used_ms(group).max(at.used_ms);
         GroupStatus {
             group: group.clone(),
             partition: None,
             offset: at.offset,
-            lag: info.records_between(at.offset.max(offsets.log_start_offset), offsets.high_watermark),
+            lag: ends.get(info).records_from(at.offset),
+            lag_ms: None,
             kind: GroupKind::Cursor { idle_ms: (used_ms > 0).then(|| now_ms.saturating_sub(used_ms)) },
         }
     };

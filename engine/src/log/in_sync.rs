@@ -1,4 +1,4 @@
-//! Determines the in-sync replicas (ISR) and the high watermark of partitions from the reports of nodes.
+//! Determines the in-sync replicas (ISR) of partitions from the reports of nodes.
 //!
 //! The metadata lists where replicas belong, not what they hold. Each node therefore reports the partitions in which it
 //! lacks data ([`crate::log::catch_up`]), and each leader reports the followers that lag in its open
@@ -7,19 +7,19 @@
 //! **Invariant:** the ISR of a partition is never larger than the number of healthy replicas of any of its segments,
 //! sealed or open. It lists only replicas of the open segment, and may omit a leader that lacks sealed segments.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::task::JoinSet;
-use walrus_common::level::Level;
-use walrus_common::types::{NodeId, Offset, PartitionId, SegmentUid};
+use walrus_client::protocol::status::Condition;
+use walrus_common::types::{NodeId, PartitionId, SegmentUid};
 use walrus_metadata::state::{PartitionInfo, Phase, Replica, SegmentInfo, State};
 
 use super::Log;
 use super::rpc::call;
-use super::rpc::messages::{LagReport, LedPartition, NodeReport, ReplicaRequest, ReplicaResponse};
+use super::rpc::messages::{LagReport, LedPartition, ReplicaReport, ReplicaRequest, ReplicaResponse};
 
 /// Timeout for a node's report. A node that misses it is in no ISR.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -28,8 +28,6 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Debug, Default)]
 pub struct ReplicaStates {
     nodes: BTreeMap<NodeId, Arc<LagReport>>,
-    /// Empty unless the reports come from [`ReplicaStates::collect`].
-    led: HashMap<PartitionId, LedPartition>,
 }
 
 /// Returns the reports of those `nodes` that respond within `timeout`.
@@ -38,7 +36,7 @@ pub async fn reports(
     nodes: BTreeSet<NodeId>,
     request: &ReplicaRequest,
     timeout: Duration,
-) -> BTreeMap<NodeId, NodeReport> {
+) -> BTreeMap<NodeId, ReplicaReport> {
     let mut requests = JoinSet::new();
     for node_id in nodes {
         let log = Arc::clone(log);
@@ -57,22 +55,20 @@ pub async fn reports(
 pub async fn lag_report(log: &Arc<Log>, node_id: NodeId) -> Option<LagReport> {
     match ask(log, node_id, ReplicaRequest::Lag).await? {
         ReplicaResponse::Lag(report) => Some(report),
-        ReplicaResponse::Report(report) => Some(LagReport::from(&report)),
         _ => None,
     }
 }
 
-/// Returns a node's report on at least those of the `partitions` that it leads, or nothing if it does not respond.
+/// Returns a node's report on those of the `partitions` that it leads, or nothing if it does not respond.
 pub async fn led_partitions(log: &Arc<Log>, node_id: NodeId, partitions: Vec<PartitionId>) -> Vec<LedPartition> {
     match ask(log, node_id, ReplicaRequest::Led { partitions }).await {
-        Some(ReplicaResponse::Led(led) | ReplicaResponse::Report(NodeReport { led, .. })) => led,
+        Some(ReplicaResponse::Led(led)) => led,
         _ => Vec::new(),
     }
 }
 
-/// Requests a part of a node's report, or all of it if the feature level has no such request.
-async fn ask(log: &Arc<Log>, node_id: NodeId, part: ReplicaRequest) -> Option<ReplicaResponse> {
-    let request = if log.context.metadata.level() >= Level::LIVENESS { part } else { ReplicaRequest::Report };
+/// Requests a part of a node's report.
+async fn ask(log: &Arc<Log>, node_id: NodeId, request: ReplicaRequest) -> Option<ReplicaResponse> {
     let timeout = log.context.scaled(REPORT_TIMEOUT);
     Some(tokio::time::timeout(timeout, call(log, node_id, request, &Bytes::new())).await.ok()?.ok()?.0)
 }
@@ -104,25 +100,20 @@ pub fn local_states(log: &Log) -> ReplicaStates {
 impl ReplicaStates {
     /// Combines reports that have no offsets.
     pub fn from_lag_reports(nodes: BTreeMap<NodeId, Arc<LagReport>>) -> Self {
-        ReplicaStates { nodes, led: HashMap::new() }
+        ReplicaStates { nodes }
     }
 
-    /// Requests the reports of all nodes that are not in `skipped`.
-    pub async fn collect(log: &Arc<Log>, skipped: &BTreeSet<NodeId>) -> Self {
+    /// Requests the full reports of all nodes that are not in `skipped`.
+    pub async fn collect(log: &Arc<Log>, skipped: &BTreeSet<NodeId>) -> (Self, Vec<LedPartition>) {
         let mut nodes: BTreeSet<NodeId> = log.context.metadata.view(|state| state.nodes.keys().copied().collect());
         nodes.retain(|node_id| !skipped.contains(node_id));
         nodes.insert(log.context.config.node_id);
         let reports = reports(log, nodes, &ReplicaRequest::Report, log.context.scaled(REPORT_TIMEOUT)).await;
-        Self::new(reports)
+        (Self::new(&reports), reports.into_values().flat_map(|report| report.led).collect())
     }
 
-    fn new(reports: BTreeMap<NodeId, NodeReport>) -> Self {
-        let nodes = reports.iter().map(|(node_id, report)| (*node_id, Arc::new(report.into()))).collect();
-        let mut led: Vec<LedPartition> = reports.into_values().flat_map(|report| report.led).collect();
-        // A deposed leader may still report. The report on the newest segment comes last and replaces it.
-        led.sort_by_key(|partition| partition.uid);
-        let led = led.into_iter().map(|partition| (partition.uid.partition_id, partition)).collect();
-        ReplicaStates { nodes, led }
+    fn new(reports: &BTreeMap<NodeId, ReplicaReport>) -> Self {
+        ReplicaStates { nodes: reports.iter().map(|(node_id, report)| (*node_id, Arc::new(report.into()))).collect() }
     }
 
     /// Returns the smallest number of healthy replicas that one of the partition's sealed segments has.
@@ -169,18 +160,37 @@ impl ReplicaStates {
         self.in_sync(state, partition).len() < state.target_replicas(&state.topic_of(partition).config)
     }
 
-    /// Counts the partitions that have fewer in-sync replicas than they should. `degraded` must include those that have
-    /// too few complete replicas according to the metadata.
-    pub fn count_under_replicated(&self, state: &State, degraded: impl Iterator<Item = PartitionId>) -> usize {
+    /// Returns how well a partition is served.
+    pub fn condition(&self, state: &State, partition: &PartitionInfo) -> Condition {
+        let in_sync = self.in_sync(state, partition);
+        let is_full = in_sync.len() >= state.target_replicas(&state.topic_of(partition).config);
+        Condition::of(self.leader(partition), &in_sync, is_full)
+    }
+
+    /// Returns the partitions that are not healthy. `degraded` must include those that, according to the metadata, have
+    /// no leader or too few complete replicas.
+    pub fn impaired<'a>(
+        &self,
+        state: &'a State,
+        degraded: impl Iterator<Item = PartitionId>,
+    ) -> Vec<(&'a PartitionInfo, Condition)> {
         let is_connected = |id: &NodeId| self.current_report(state, *id).is_some() && !self.is_disconnected(*id);
         let candidates = state.nodes.keys().all(is_connected).then(|| self.mentioned().chain(degraded).collect());
-        select(state, candidates, |partition| self.is_under_replicated(state, partition)).len()
+        select(state, candidates, |partition| {
+            Some((partition, self.condition(state, partition))).filter(|(_, it)| *it != Condition::Healthy)
+        })
+    }
+
+    /// Returns a partition's leader, unless the partition is being recovered or that node has not responded.
+    pub fn leader(&self, partition: &PartitionInfo) -> Option<NodeId> {
+        let last = partition.last();
+        (last.phase == Phase::Open && self.has_report(last.leader)).then_some(last.leader)
     }
 
     /// Returns the partitions in which a node lacks data, by its own report or by the leader's.
     pub fn lagging_partitions<'a>(&self, state: &'a State, node_id: NodeId) -> Vec<&'a PartitionInfo> {
         let candidates = (!self.is_disconnected(node_id)).then(|| self.mentioned().collect());
-        select(state, candidates, |partition| self.lags(state, partition, node_id))
+        select(state, candidates, |partition| self.lags(state, partition, node_id).then_some(partition))
     }
 
     fn is_disconnected(&self, node_id: NodeId) -> bool {
@@ -207,32 +217,17 @@ impl ReplicaStates {
     pub fn has_report(&self, node_id: NodeId) -> bool {
         self.nodes.contains_key(&node_id)
     }
-
-    /// Returns the average stored size of a record in a partition's open segment, or 0 if it is unknown.
-    pub fn record_bytes(&self, partition_id: PartitionId) -> u64 {
-        self.led.get(&partition_id).map_or(0, |led| led.record_bytes)
-    }
-
-    /// Returns a partition's high watermark as its leader reported it.
-    pub fn high_watermark(&self, partition_id: PartitionId) -> Option<Offset> {
-        self.led.get(&partition_id).map(|led| led.high_watermark)
-    }
-
-    /// Returns the last stable offset of a transactional partition, if its leader reported one.
-    pub fn last_stable_offset(&self, partition_id: PartitionId) -> Option<Offset> {
-        self.led.get(&partition_id)?.last_stable_offset
-    }
 }
 
-/// Returns the partitions that pass `test`. If there is a set of `candidates`, no other partition can pass it.
-fn select(
-    state: &State,
+/// Returns what `find` yields for the partitions. If there is a set of `candidates`, it yields nothing for any other.
+fn select<'a, T>(
+    state: &'a State,
     candidates: Option<BTreeSet<PartitionId>>,
-    test: impl Fn(&&PartitionInfo) -> bool,
-) -> Vec<&PartitionInfo> {
-    let scan = state.partitions.values().filter(&test);
+    find: impl Fn(&'a PartitionInfo) -> Option<T>,
+) -> Vec<T> {
+    let scan = state.partitions.values().filter_map(&find);
     let Some(candidates) = candidates else { return scan.collect() };
-    let found: Vec<_> = candidates.into_iter().filter_map(|id| state.partition_by_id(id)).filter(&test).collect();
+    let found: Vec<_> = candidates.into_iter().filter_map(|id| state.partition_by_id(id)).filter_map(&find).collect();
     if state.partitions.are_checked() {
         assert_eq!(found.len(), scan.count(), "the candidates lack a partition that a full scan finds");
     }
@@ -245,12 +240,12 @@ mod tests {
     use crate::log::catch_up::tests::{INCARNATION_ID, cluster};
 
     /// Returns the ISR of `t` after `change` has edited the reports of a healthy cluster.
-    fn in_sync(state: &State, change: impl FnOnce(&mut BTreeMap<NodeId, NodeReport>)) -> Vec<u64> {
+    fn in_sync(state: &State, change: impl FnOnce(&mut BTreeMap<NodeId, ReplicaReport>)) -> Vec<u64> {
         let healthy =
-            |node_id: &NodeId| (*node_id, NodeReport { incarnation_id: INCARNATION_ID, ..NodeReport::default() });
+            |node_id: &NodeId| (*node_id, ReplicaReport { incarnation_id: INCARNATION_ID, ..ReplicaReport::default() });
         let mut reports = state.nodes.keys().map(healthy).collect();
         change(&mut reports);
-        ReplicaStates::new(reports).in_sync(state, state.named("t")).iter().map(|node_id| node_id.0).collect()
+        ReplicaStates::new(&reports).in_sync(state, state.named("t")).iter().map(|node_id| node_id.0).collect()
     }
 
     #[test]
@@ -266,7 +261,8 @@ mod tests {
         );
         let led = LedPartition {
             uid: SegmentUid { partition_id, number: 2 },
-            high_watermark: Offset(1),
+            high_watermark: walrus_common::types::Offset(1),
+            holes: walrus_common::counts::Holes::NONE,
             last_stable_offset: None,
             record_bytes: 1,
             lagging: vec![NodeId(3)],
@@ -284,7 +280,7 @@ mod tests {
             };
             let states = ReplicaStates::from_lag_reports(state.nodes.keys().map(report).collect());
             let lagging = states.lagging_partitions(&state, NodeId(follower)).len();
-            (lagging, states.count_under_replicated(&state, std::iter::empty()))
+            (lagging, states.impaired(&state, std::iter::empty()).len())
         };
         assert_eq!(lagging_and_under_replicated(1, 3), (1, 1));
         assert_eq!(lagging_and_under_replicated(2, 3), (0, 0));

@@ -3,7 +3,7 @@
 //! ```text
 //! append ──▶ partition ──▶ store::Segment ──▶ disk
 //!                              └─▶ replication ──▶ followers
-//! read ────▶ partition ──▶ the local replica, or rpc ──▶ a remote replica, or remote_storage ──▶ the bucket
+//! read ────▶ partition ──▶ the local replica, or rpc ──▶ a remote replica, or tiering ──▶ the bucket
 //!
 //! lifecycle: opens, seals, recovers, repairs and deletes segments according to the metadata
 //! ```
@@ -12,18 +12,19 @@ pub mod append;
 pub mod balance;
 pub mod catch_up;
 pub mod compaction;
+pub mod ends;
+pub mod failures;
 pub mod fetched_bytes;
 #[cfg(test)]
 mod golden;
 pub mod in_sync;
 pub mod lifecycle;
-pub mod offload;
 pub mod partition;
 pub mod read;
-pub mod remote_storage;
 pub mod replication;
 pub mod rpc;
 pub mod schedule;
+pub mod tiering;
 mod transaction_hooks;
 pub mod transactions;
 
@@ -33,27 +34,31 @@ use std::sync::atomic::AtomicBool;
 
 use tokio::sync::watch;
 use walrus_bucket::Bucket;
+use walrus_common::counts::Holes;
 use walrus_common::histogram::Histogram;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
+use walrus_common::level::Level;
 use walrus_common::types::{NodeId, SegmentUid};
 use walrus_metadata::state::{Phase, Replica, State};
 use walrus_security::Stream;
+use walrus_store::Segment;
 use walrus_store::Store;
 
 use self::balance::Balance;
 use self::catch_up::CatchUp;
+use self::failures::Failures;
 use self::fetched_bytes::FetchedBytes;
 use self::partition::name_hash::{NameHash, NameHasher};
 use self::partition::producer_budget::{self, ProducerBudget};
 use self::partition::registry::PartitionRegistry;
 use self::partition::{Offsets, Partition, Route};
 use self::read::budget::ReadBudget;
-use self::remote_storage::RemoteStorage;
 use self::replication::follower;
 use self::replication::leader::LedSegments;
 use self::replication::liveness::Liveness;
 use self::replication::local_replicas::LocalReplicas;
+use self::tiering::cache::RemoteStorage;
 use self::transaction_hooks::Transactions;
 use crate::context::Context;
 use crate::error::BrokerError;
@@ -87,6 +92,7 @@ pub struct Log {
     catching_up: CatchUp,
     balance: Balance,
     rollovers: Histogram,
+    failures: Failures,
     transactions: Transactions,
 }
 
@@ -115,6 +121,7 @@ impl Log {
             catching_up: CatchUp::default(),
             balance: Balance::default(),
             rollovers: Histogram::default(),
+            failures: Failures::default(),
             context,
         }
     }
@@ -154,9 +161,25 @@ impl Log {
         self.applied_here.subscribe()
     }
 
-    /// Returns the sealed segments whose local replicas cannot be read.
+    /// Returns the segments whose local replicas have failed to open, and are still needed.
     pub fn unreadable_replicas(&self) -> Vec<SegmentUid> {
-        self.replicas.unreadable()
+        let mut unreadable = self.replicas.unreadable();
+        if !unreadable.is_empty() {
+            // Nothing opens a replica again that is gone, or that is sealed and complete, so its failure would stay.
+            self.context.metadata.view(|state| {
+                let lagging = self.catching_up.lagging_partitions(state, &self.replicas.me);
+                unreadable.retain(|uid| {
+                    let own = state.segment(*uid).filter(|segment| self.replicas.is_named(&segment.replicas));
+                    own.is_some_and(|segment| !segment.is_sealed() || lagging.contains(&uid.partition_id))
+                });
+            });
+        }
+        unreadable
+    }
+
+    /// Returns the requests that have failed on this node.
+    pub fn failures(&self) -> &Failures {
+        &self.failures
     }
 
     /// Returns the memory of all partitions' producer tables.
@@ -176,6 +199,11 @@ impl Log {
 
     pub fn balance_progress(&self) -> balance::Progress {
         self.balance.progress()
+    }
+
+    /// Returns the holes below index `count` of a segment, as far as the feature level allows sending them.
+    fn holes_to_send(&self, segment: &Segment, count: u64) -> Holes {
+        if self.context.metadata.level() >= Level::HOLES { segment.holes(count) } else { Holes::NONE }
     }
 
     /// Returns true if a request to this node would probably time out, so that other replicas should be tried first.

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use walrus_common::level::{Level, is_default};
+use walrus_common::level::is_default;
 use walrus_common::records::kafka::{Decision, Producer};
 use walrus_common::types::PartitionId;
 use walrus_metadata::state::PartitionIndex;
@@ -137,28 +137,15 @@ impl Log {
         assert!(self.transactions.offset_markers.set(offset_markers).is_ok(), "the coordinators are set once");
     }
 
-    /// Returns true if the cluster's feature level allows transaction version 2, or `None` if that is not known. The
-    /// client may have learned of the level from another node, before this one has applied it.
-    pub async fn has_transaction_version_2(&self) -> Option<bool> {
-        let is_reached = || self.context.metadata.level() >= Level::TRANSACTION_VERSION_2;
-        if !is_reached() {
-            self.context.metadata.catch_up().await.ok()?;
-        }
-        Some(is_reached())
-    }
-
-    /// Asks the coordinator about all partitions in one call, and returns a result for each. Below the feature level
-    /// of transaction version 2, a write adds no partition.
+    /// Asks the coordinator about all partitions in one call, and returns a result for each.
     pub async fn verify_transaction(
         &self,
         writer: Writer<'_>,
         partitions: Vec<PartitionId>,
     ) -> Vec<Result<TransactionNumber, VerifyError>> {
         let count = partitions.len();
-        let adds = if writer.adds { self.has_transaction_version_2().await } else { Some(false) };
-        let Some(adds) = adds else { return vec![Err(VerifyError::Unavailable); count] };
         let transactional_id = writer.transactional_id.to_owned();
-        let request = Verification { transactional_id, producer: writer.producer, partitions, adds };
+        let request = Verification { transactional_id, producer: writer.producer, partitions, adds: writer.adds };
         let mut results = match self.transactions.verifier.get().and_then(Weak::upgrade) {
             Some(verifier) => verifier.verify(request).await,
             None => Vec::new(),

@@ -7,6 +7,7 @@
 //! ```
 
 mod certificates;
+mod data_dir;
 mod dev;
 mod listeners;
 #[cfg(feature = "sim")]
@@ -29,31 +30,34 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use walrus_bucket::Bucket;
-use walrus_client::protocol::metrics::HALF_OPEN_NOTICE;
+use walrus_client::protocol::status::HALF_OPEN_NOTICE;
 use walrus_common::address::host_port;
 use walrus_common::platform::net::DetachedListener;
 use walrus_common::platform::{Platform, exec, fd_limit, net};
 use walrus_metadata::{Metadata, MetadataError, Setup};
 use walrus_peer::PeerListener;
 use walrus_security::SecurityError;
-use walrus_store::format::STORE_VERSION_LEVEL_1;
-use walrus_store::{Store, StoreError};
+use walrus_store::StoreError;
 
 pub use self::process::run;
 use self::supervisor::Supervisor;
-use crate::broker::queues::dead_letters;
 use crate::broker::settings::defaults;
-use crate::broker::{Broker, Security, owner, status};
+use crate::broker::share_groups::dead_letters;
+use crate::broker::{Broker, Security, owner};
 use crate::config::{Config, ConfigError};
 use crate::context::Context;
 use crate::cursors::checkpoint::{Committer, commit_moved};
 use crate::cursors::expiry;
+use crate::log::Log;
+use crate::log::failures;
 use crate::log::lifecycle::claim;
 use crate::log::lifecycle::{
     balancer, disk_full, producer_replay, readiness, reconciler, removal, repair, retention, rollover, watchdog,
 };
-use crate::log::{Log, offload};
+use crate::log::tiering::offload;
 use crate::server::{Listener, LoginThread, peers};
+use crate::status::Status;
+use crate::status::node::not_ready;
 use crate::{admin, broker, server};
 
 /// How long a stopping node waits for other nodes to take over its partitions.
@@ -99,6 +103,8 @@ pub enum NodeError {
 /// but no acknowledged record is lost.
 pub struct Node {
     broker: Arc<Broker>,
+    #[cfg(feature = "sim")]
+    status: Arc<Status>,
     /// The bound address of each listener.
     addresses: Vec<SocketAddr>,
     admin_address: Option<SocketAddr>,
@@ -163,6 +169,7 @@ impl Node {
             never = starting => match never {},
         };
         let broker = Arc::new(broker);
+        let status = Arc::new(Status::new(Arc::clone(&broker)));
         let offset_markers = Arc::downgrade(&broker.groups);
         let verifier = Arc::downgrade(&broker.transactions);
         broker.log.set_coordinators(verifier, offset_markers);
@@ -184,12 +191,13 @@ impl Node {
             supervisor.spawn(certificates::run(Arc::clone(&broker))),
             supervisor.spawn(owner::watch_storage(Arc::clone(&broker))),
             supervisor.spawn(signing_keys::run(Arc::clone(&broker))),
-            supervisor.spawn(status::history::run(Arc::clone(&broker))),
-            supervisor.spawn(peers::run(data_connections, Arc::clone(&broker))),
+            supervisor.spawn(failures::recheck::run(Arc::clone(&broker.log))),
+            supervisor.spawn(Arc::clone(&status).run()),
+            supervisor.spawn(peers::run(data_connections, Arc::clone(&status))),
         ];
         let mut admin_address = None;
         if let Some((listener, address)) = admin {
-            internal.push(supervisor.spawn(admin::run(listener, Arc::clone(&broker), login_runtime.clone())));
+            internal.push(supervisor.spawn(admin::run(listener, Arc::clone(&status), login_runtime.clone())));
             admin_address = Some(address);
             tracing::info!("console: {}://{address}/", if tls.is_some() { "https" } else { "http" });
         }
@@ -205,11 +213,11 @@ impl Node {
         if let Ok(initialized) = tokio::time::timeout(timeout, initialized).await {
             initialized.unwrap_or(Err(NodeError::Aborted))?;
         } else {
-            let reason = status::not_ready(&broker).unwrap_or("partitions are being opened");
+            let reason = not_ready(&broker).unwrap_or("partitions are being opened");
             tracing::warn!(reason, "not ready yet");
         }
         let tasks = vec![
-            supervisor.spawn(server::run(listeners, Arc::clone(&broker), login_runtime)),
+            supervisor.spawn(server::run(listeners, Arc::clone(&status), login_runtime)),
             supervisor.spawn(Committer::run(Arc::clone(&broker.cursors))),
             supervisor.spawn(retention::run(Arc::clone(&broker.log))),
             supervisor.spawn(Arc::clone(&broker.cleaner).run()),
@@ -224,6 +232,8 @@ impl Node {
         let peer_address = broker.context.metadata.peer_address();
         Ok(Node {
             broker,
+            #[cfg(feature = "sim")]
+            status,
             addresses,
             admin_address,
             peer_address,
@@ -262,7 +272,7 @@ impl Node {
     /// Returns a handle through which the simulation inspects this node.
     #[cfg(feature = "sim")]
     pub fn probe(&self) -> probe::Probe {
-        probe::Probe::new(&self.broker)
+        probe::Probe::new(&self.status)
     }
 
     /// Completes when the node cannot continue and must be stopped. The cluster is at a feature level that it does not
@@ -387,14 +397,10 @@ async fn open(
     peer_listener: Option<DetachedListener>,
     listener_runtime: Handle,
 ) -> Result<(Broker, PeerListener), NodeError> {
-    let store_config = config.store_config();
     // The metadata of secure mode holds credentials. In open mode an existing directory keeps the mode that it has.
     let must_be_private = security.is_some() || !config.data_dir.exists();
-    let store = exec::spawn_blocking(move || {
-        let store = Store::begin(store_config, platform.disk)?;
-        // The node is about to register itself, which no release from before feature levels can read.
-        store.raise_version(STORE_VERSION_LEVEL_1).map(|()| store)
-    });
+    let (store_config, levels) = (config.store_config(), config.levels);
+    let store = exec::spawn_blocking(move || data_dir::open_store(store_config, levels, platform.disk));
     let store = store.await.map_err(|_| NodeError::Aborted)??;
     if must_be_private && let Err(error) = fs::set_permissions(&config.data_dir, Permissions::from_mode(0o700)) {
         tracing::warn!(%error, "failed to make the data directory private; let this user own it, or run `chmod o-rwx`");

@@ -10,17 +10,18 @@ use walrus_metadata::state::{PartitionInfo, Phase, SegmentInfo, State};
 use walrus_metadata::{node_of, voter_seats};
 
 use crate::broker::Broker;
-use crate::broker::status::{self, under_replicated_segments};
+use crate::broker::partition_state::under_replicated_segments;
 use crate::log::Log;
 use crate::log::partition::{AppendState, Partition};
+use crate::status::Status;
 
 /// A read-only handle to a node. It does not keep the node alive.
 #[derive(Clone)]
-pub struct Probe(Weak<Broker>);
+pub struct Probe(Weak<Broker>, Weak<Status>);
 
 impl Probe {
-    pub(crate) fn new(broker: &Arc<Broker>) -> Self {
-        Probe(Arc::downgrade(broker))
+    pub(crate) fn new(status: &Arc<Status>) -> Self {
+        Probe(Arc::downgrade(status.broker()), Arc::downgrade(status))
     }
 
     /// Calls `read` with the node's metadata, unless the node has stopped.
@@ -46,8 +47,8 @@ impl Probe {
 
     /// Panics if an index behind the ISR, readiness or the metrics differs from a full scan.
     pub fn check_status_indexes(&self) {
-        if let Some(broker) = self.0.upgrade() {
-            status::check_indexes(&broker);
+        if let Some(status) = self.1.upgrade() {
+            status.check_indexes();
         }
     }
 
@@ -91,7 +92,7 @@ impl Probe {
         let metadata = &broker.context.metadata;
         let group = metadata.raft_metrics().membership_config;
         let configs = group.membership().get_joint_config();
-        let is_full = matches!(&configs[..], [one] if one.len() == voter_seats(metadata.level(), self.members()));
+        let is_full = matches!(&configs[..], [one] if one.len() == voter_seats(self.members()));
         let is_final = is_full && metadata.has_final_role() && metadata.critical_rack().is_none();
         (!is_final).then(|| format!("the voters are {configs:?}"))
     }
@@ -107,7 +108,7 @@ impl Probe {
             && raft.last_applied?.index == *metadata.applied().borrow()
             && self.members() > 0;
         let configs = group.membership().get_joint_config();
-        let is_invalid = configs.iter().any(|voters| voters.len() > voter_seats(metadata.level(), usize::MAX))
+        let is_invalid = configs.iter().any(|voters| voters.len() > voter_seats(usize::MAX))
             || is_comparable && group.voter_ids().any(|id| !self.knows(node_of(id)));
         is_invalid.then(|| format!("the voters {configs:?} are too many, or include a node that was removed"))
     }
@@ -159,7 +160,7 @@ impl Probe {
             let later_bytes: u64 = info.segments.iter().skip(1).filter_map(sealed).map(|(_, bytes)| bytes).sum();
             if info.compaction.claim.is_some() {
                 Some("it is claimed for compaction")
-            } else if is_dirty && config.compaction(state.level).is_some() {
+            } else if is_dirty && config.compaction().is_some() {
                 Some("it has records that are not compacted")
             } else {
                 let is_too_large = config.effective_retention_bytes().is_some_and(|limit| later_bytes >= limit);

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use sd_notify::NotifyState;
 
-use crate::broker::{Broker, status};
+use crate::broker::Broker;
+use crate::status::node::not_ready;
 
 /// Interval between checks of the status text.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,7 +32,7 @@ pub(super) async fn report(broker: &Broker) -> Infallible {
     }
     let mut reported = String::new();
     loop {
-        let status = status::not_ready(broker).map_or("serving".into(), |reason| format!("not serving: {reason}"));
+        let status = not_ready(broker).map_or("serving".into(), |reason| format!("not serving: {reason}"));
         if status != reported {
             ready(&status);
             reported = status;

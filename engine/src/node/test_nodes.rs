@@ -8,7 +8,6 @@ use std::sync::mpsc::{Sender, channel};
 use tokio::runtime::Runtime;
 use walrus_bucket::Bucket;
 use walrus_client::Client;
-use walrus_common::level::Levels;
 use walrus_common::platform::Platform;
 use walrus_common::types::{Durability, NodeId};
 pub(crate) use walrus_testkit::eventually;
@@ -31,7 +30,7 @@ pub(crate) struct Running {
 impl Running {
     /// Starts a node on free ports.
     pub(crate) fn start(node_id: u64, dir: &Path, join: &[&Running]) -> Self {
-        Running::start_on(Platform::default(), Levels::SUPPORTED, node_id, dir, join)
+        Running::start_on(Platform::default(), node_id, dir, join)
     }
 
     /// Starts a single node whose requests wait for longer than any test.
@@ -39,14 +38,9 @@ impl Running {
         Running::launch(Config { request_timeout_ms: 3_600_000, ..config_in(dir) }, Platform::default(), None)
     }
 
-    /// Starts a single node that plays a release with these feature levels.
-    pub(crate) fn start_release(levels: Levels, dir: &Path) -> Self {
-        Running::start_on(Platform::default(), levels, 1, dir, &[])
-    }
-
-    fn start_on(platform: Platform, levels: Levels, node_id: u64, dir: &Path, join: &[&Running]) -> Self {
+    fn start_on(platform: Platform, node_id: u64, dir: &Path, join: &[&Running]) -> Self {
         let join = join.iter().map(|running| running.node.peer_address().to_owned()).collect();
-        Running::launch(Config { node_id: NodeId(node_id), join, levels, ..config_in(dir) }, platform, None)
+        Running::launch(Config { node_id: NodeId(node_id), join, ..config_in(dir) }, platform, None)
     }
 
     /// Starts a single node that offloads to `bucket`, and sweeps it, many times per second.
@@ -71,7 +65,7 @@ impl Running {
         let mut nodes: Vec<Running> = Vec::new();
         for (node_id, (platform, dir)) in (1..).zip(platforms.iter().zip(dirs)) {
             let first: Vec<&Running> = nodes.first().into_iter().collect();
-            let node = Running::start_on(platform.clone(), Levels::SUPPORTED, node_id, dir, &first);
+            let node = Running::start_on(platform.clone(), node_id, dir, &first);
             nodes.push(node);
         }
         eventually("the voters are complete", || {
@@ -79,7 +73,7 @@ impl Running {
                 let metrics = running.broker().context.metadata.raft_metrics();
                 metrics.membership_config.membership().get_joint_config().first().map_or(0, BTreeSet::len)
             };
-            let seats = walrus_metadata::voter_seats(Levels::SUPPORTED.max, dirs.len());
+            let seats = walrus_metadata::voter_seats(dirs.len());
             nodes.iter().all(|running| voters(running) == seats).then_some(())
         });
         nodes

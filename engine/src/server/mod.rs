@@ -40,10 +40,10 @@ use self::detect_protocol::Protocol;
 pub use self::login::LoginThread;
 use self::login::Port;
 use crate::access::quotas;
-use crate::broker::Broker;
 use crate::budget::turns::{self, Turns};
 use crate::config::Auth;
 use crate::connection_number::ConnectionNumber;
+use crate::status::Status;
 
 /// How long connections may take to send their pending replies during shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -63,10 +63,11 @@ pub struct Listener {
 }
 
 /// Accepts connections until shutdown, then gives them `DRAIN_TIMEOUT` to send their pending replies.
-pub async fn run(listeners: Vec<Listener>, broker: Arc<Broker>, login_runtime: Handle) {
+pub async fn run(listeners: Vec<Listener>, status: Arc<Status>, login_runtime: Handle) {
+    let broker = status.broker();
     // One place per listener, because each holds one while it waits for a connection.
     let (accepted, mut incoming) = mpsc::channel(listeners.len());
-    let ports = Port::of_all(&listeners, &broker, &login_runtime).into_iter().zip(listeners);
+    let ports = Port::of_all(&listeners, &status, &login_runtime).into_iter().zip(listeners);
     let mut acceptors: JoinSet<()> =
         ports.map(|(port, listener)| accept(listener.socket, port, accepted.clone())).collect();
     let mut connections = JoinSet::new();

@@ -163,7 +163,7 @@ fn only_the_thousand_busiest_topics_have_series() {
 
 /// The sections of the reference, each with its first metric.
 const SECTIONS: &[(&str, &str)] = &[
-    ("walrus_uptime_seconds", "Node"),
+    ("walrus_problems", "Node"),
     ("walrus_requests_total", "Requests"),
     ("walrus_records_in_total", "Connections"),
     ("walrus_topic_records_in_total", "Topics and groups"),

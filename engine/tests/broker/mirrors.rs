@@ -12,8 +12,6 @@ use walrus_common::records::kafka::batches;
 use walrus_common::records::kafka::copy::Copier;
 use walrus_testkit::eventually;
 use walrus_testkit::frames::{at_offset, batch, idempotent_batch, name};
-use walrus_testkit::process::Broker;
-use walrus_testkit::text::RawClient;
 
 use crate::kafka::client::Client;
 use crate::read_committed::{Producer, retry};
@@ -197,13 +195,6 @@ fn a_mirror_that_has_lost_records_is_neither_continued_nor_promoted() {
         append(&mut client, 3..3, &[]) == Err(POLICY_VIOLATION)
     });
     assert_eq!(promote(&mut client, "s"), POLICY_VIOLATION);
-}
-
-#[test]
-fn mirrors_need_their_feature_level() {
-    let broker = Broker::start_with(&["--test-levels", "1-2"]);
-    let refused = Client::over(RawClient::connect(broker.address)).call(&creation("", &[]), 0);
-    assert!(refused.error_message.contains("cluster upgrade"), "{refused:?}");
 }
 
 #[test]

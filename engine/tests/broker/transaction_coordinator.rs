@@ -7,7 +7,7 @@ use kafka_protocol::messages::{
     AddPartitionsToTxnRequest, ApiVersionsRequest, DescribeTransactionsRequest, EndTxnRequest, FindCoordinatorRequest,
     InitProducerIdRequest, ListTransactionsRequest, ProducerId, TransactionalId,
 };
-use kafka_protocol::protocol::{Request, StrBytes};
+use kafka_protocol::protocol::StrBytes;
 use walrus_testkit::eventually;
 use walrus_testkit::frames::name;
 
@@ -198,18 +198,4 @@ fn new_ids_are_rejected_when_their_memory_is_full() {
     assert_eq!(rejected, Some(44), "POLICY_VIOLATION");
     assert_eq!(producer.add(&mut client, &["t"]), [0]);
     assert_eq!(client.call(&init_request("", 1000), 4).error_code, 42);
-}
-
-#[test]
-fn below_their_feature_level_transactions_are_rejected_with_the_remedy() {
-    let broker = TestBroker::start_with(|config| config.levels = "1".parse().expect("a level"));
-    let mut client = Client::connect(&broker);
-    for (version, code) in [(2, 53), (3, 35)] {
-        let found = client.call(&find(), version);
-        assert_eq!(found.error_code, code);
-        assert!(found.error_message.is_some_and(|text| text.contains("walrus-cli cluster upgrade")));
-    }
-    let offered = client.call(&ApiVersionsRequest::default(), 0).api_keys;
-    assert!(offered.iter().all(|api| api.api_key != EndTxnRequest::KEY));
-    assert_eq!(broker.client().call("TOPICS"), "[]");
 }

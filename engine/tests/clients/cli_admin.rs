@@ -144,7 +144,11 @@ fn groups_and_cursors_are_shown_moved_and_deleted() {
     cli.fails("group seek biling -t t --to last", 1, "--create");
     cli.fails("group seek billing -t other --to last", 1, "--create");
     cli.ok("group seek billing --to last --dry-run");
-    assert_eq!(cli.ok("group list")[1..], ["audit cursor - - 5 t", "billing kafka Empty 0 5 t"]);
+    let listed = cli.ok("group list");
+    assert_eq!((listed.len(), listed[0].as_str()), (3, "GROUP TYPE STATE MEMBERS LAG BEHIND TOPICS"));
+    for (row, start) in listed[1..].iter().zip(["audit cursor - - 5 ", "billing kafka Empty 0 5 "]) {
+        assert!(row.starts_with(start) && row.ends_with("s t"), "{row}");
+    }
     for group in ["audit", "billing"] {
         assert_eq!(cli.ok(&format!("group seek {group} -t t/0 --to 2"))[1], "t 0 0 2");
         let described = cli.json(&format!("group describe {group}"));

@@ -39,56 +39,55 @@ fn refused_level(setup: Setup) -> Level {
     error.level
 }
 
-fn founded_at_level_1() -> MetadataCluster {
+fn founded_at_level_4() -> MetadataCluster {
     let cluster = MetadataCluster::start(1);
     eventually("the founder is registered", || cluster.nodes[&NodeId(1)].view(|state| !state.nodes.is_empty()));
     cluster
 }
 
-fn raise_to_2(cluster: &MetadataCluster) {
-    let outcome = propose(&cluster.nodes[&NodeId(1)], &Command::SetLevel { level: Level(2) });
+fn raise_to_5(cluster: &MetadataCluster) {
+    let outcome = propose(&cluster.nodes[&NodeId(1)], &Command::SetLevel { level: Level(5) });
     assert_eq!(outcome, Outcome::Applied(vec![true]));
 }
 
 #[test]
 fn a_node_that_was_downgraded_while_the_level_rose_gives_up_and_can_be_upgraded_again() {
     let mut cluster = MetadataCluster::start(3);
-    (1..=3).for_each(|id| restart(&mut cluster, id, "1-2"));
+    (1..=3).for_each(|id| restart(&mut cluster, id, "4-5"));
     cluster.stop_node(NodeId(3));
-    raise_to_2(&cluster);
+    raise_to_5(&cluster);
     propose(&cluster.nodes[&NodeId(1)], &create("t"));
     let others = [NodeId(1), NodeId(2)];
-    assert_eq!(refused_level(release(&cluster, 3, &others, "1")), Level(2));
-    cluster.start_with(release(&cluster, 3, &others, "2-3"));
+    assert_eq!(refused_level(release(&cluster, 3, &others, "4")), Level(5));
+    cluster.start_with(release(&cluster, 3, &others, "5-6"));
     assert!(cluster.state().topics.contains_key("t"));
 }
 
 #[test]
 fn a_single_node_gives_up_because_of_its_own_files() {
-    let mut cluster = founded_at_level_1();
+    let mut cluster = founded_at_level_4();
     cluster.stop_node(NodeId(1));
-    assert_eq!(refused_level(release(&cluster, 1, &[], "2-3")), Level(1), "it skips a release");
-    cluster.start_with(release(&cluster, 1, &[], "1-2"));
-    restart(&mut cluster, 1, "1-2");
-    raise_to_2(&cluster);
+    assert_eq!(refused_level(release(&cluster, 1, &[], "5-6")), Level(4), "it skips a release");
+    cluster.start_with(release(&cluster, 1, &[], "4-5"));
+    restart(&mut cluster, 1, "4-5");
+    raise_to_5(&cluster);
     cluster.stop_node(NodeId(1));
-    assert_eq!(refused_level(release(&cluster, 1, &[], "1")), Level(2));
+    assert_eq!(refused_level(release(&cluster, 1, &[], "4")), Level(5));
 }
 
 #[test]
 fn a_node_that_is_too_new_or_too_old_is_not_admitted() {
-    let mut cluster = founded_at_level_1();
-    restart(&mut cluster, 1, "1-2");
-    assert_eq!(refused_level(release(&cluster, 2, &[NodeId(1)], "2-3")), Level(1));
-    raise_to_2(&cluster);
-    assert_eq!(refused_level(release(&cluster, 3, &[NodeId(1)], "1")), Level(2));
+    let mut cluster = founded_at_level_4();
+    restart(&mut cluster, 1, "4-5");
+    assert_eq!(refused_level(release(&cluster, 2, &[NodeId(1)], "5-6")), Level(4));
+    raise_to_5(&cluster);
+    assert_eq!(refused_level(release(&cluster, 3, &[NodeId(1)], "4")), Level(5));
     assert_eq!(cluster.state().nodes.len(), 1);
 }
 
 #[test]
-fn access_can_be_changed_only_from_level_2() {
-    let mut cluster = founded_at_level_1();
-    restart(&mut cluster, 1, "1-2");
+fn a_large_change_of_access_has_a_result_for_each_part() {
+    let cluster = MetadataCluster::start(1);
     let node = &cluster.nodes[&NodeId(1)];
     let quota =
         |user: String| Change::SetQuota { user: Some(user), kind: QuotaKind::Produce, rate: NonZeroU64::new(1) };
@@ -98,10 +97,6 @@ fn access_can_be_changed_only_from_level_2() {
     changes[999] = Change::DeleteCredentials { user: "unknown".into(), scrams: Scram::ALL.into() };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("runtime");
     runtime.block_on(node.ready());
-    let too_early = runtime.block_on(node.change_access(&changes)).expect_err("the level is 1");
-    assert!(too_early.to_string().contains("walrus-cli cluster upgrade"), "{too_early}");
-
-    raise_to_2(&cluster);
     let results = runtime.block_on(node.change_access(&changes)).expect("is committed");
     assert!(matches!((&results[1], &results[999]), (Err(ChangeError::Invalid(_)), Err(ChangeError::NotFound(_)))));
     assert_eq!((results.iter().flatten().count(), node.access().borrow().quotas.users.len()), (998, 998));

@@ -12,7 +12,6 @@ use walrus_common::types::{DirectoryStamp, NodeId};
 use walrus_metadata::state::{Command, Outcome, State, fixtures};
 use walrus_metadata::{Metadata, MetadataError, Setup, Timeouts};
 use walrus_peer::PeerListener;
-use walrus_testkit::serial::{self, SerialGuard};
 use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
 /// Metadata nodes by id. Stopped nodes keep their directories.
@@ -26,10 +25,6 @@ pub struct MetadataCluster {
     disks: BTreeMap<NodeId, u64>,
     /// The timeouts of nodes started from now on.
     pub timeouts: Timeouts,
-    /// The feature levels of nodes started from now on.
-    pub levels: Levels,
-    // Declared last, so that it is released after everything else has been dropped.
-    _serial_guard: SerialGuard,
 }
 
 /// Stands in for the main runtime of every node.
@@ -44,7 +39,6 @@ impl MetadataCluster {
 
     /// Like [`Self::start`], with custom timeouts.
     pub fn start_with_timeouts(count: u64, timeouts: Timeouts) -> Self {
-        let serial_guard = serial::lock();
         let mut cluster = MetadataCluster {
             root: tempfile::tempdir().expect("temp dir"),
             addresses: BTreeMap::new(),
@@ -52,8 +46,6 @@ impl MetadataCluster {
             listeners: BTreeMap::new(),
             disks: BTreeMap::new(),
             timeouts,
-            levels: Levels::default(),
-            _serial_guard: serial_guard,
         };
         cluster.start_node(NodeId(1), &[]);
         for node_id in (2..=count).map(NodeId) {
@@ -90,7 +82,7 @@ impl MetadataCluster {
             client_listeners: BTreeMap::new(),
             seeds: Vec::new(),
             join: join.iter().map(|node_id| self.addresses[node_id].clone()).collect(),
-            levels: self.levels,
+            levels: Levels::SUPPORTED,
             address_is_known: false,
             stamp: DirectoryStamp::default(),
             member: None,

@@ -1,6 +1,5 @@
 //! Clusters in which some nodes do not vote.
 
-use walrus_common::level::{Level, Levels};
 use walrus_common::types::NodeId;
 use walrus_metadata::state::Command;
 use walrus_metadata::{Metadata, voter_seats};
@@ -8,19 +7,12 @@ use walrus_testkit::eventually;
 
 use crate::support::{MetadataCluster, create, propose, voters};
 
-/// Starts a cluster in which all nodes vote, raises its level, and waits until the surplus voters are demoted.
-fn upgraded(count: u64) -> MetadataCluster {
+/// Starts a cluster, and waits until its voters are chosen.
+fn start(count: u64) -> MetadataCluster {
     let mut cluster = MetadataCluster::start(1);
     let first = NodeId(1);
-    eventually("the founder has set the level", || cluster.nodes[&first].lease().is_valid());
-    cluster.stop_node(first);
-    cluster.levels = Levels::SUPPORTED;
-    cluster.start_node(first, &[]);
-    eventually("the founder has registered again", || cluster.nodes[&first].lease().is_valid());
     (2..=count).for_each(|id| cluster.start_node(NodeId(id), &[first]));
-    wait_for_voters(&cluster, count as usize);
-    propose(&cluster.nodes[&first], &Command::SetLevel { level: Level::LIMITED_VOTERS });
-    wait_for_voters(&cluster, voter_seats(Level::LIMITED_VOTERS, count as usize));
+    wait_for_voters(&cluster, voter_seats(count as usize));
     cluster
 }
 
@@ -36,8 +28,8 @@ fn roles(cluster: &MetadataCluster) -> (Vec<NodeId>, Vec<NodeId>) {
 }
 
 #[test]
-fn three_voters_of_seven_nodes_are_a_quorum_after_an_upgrade() {
-    let mut cluster = upgraded(7);
+fn three_voters_of_seven_nodes_are_a_quorum() {
+    let mut cluster = start(7);
     let (voting, learners) = roles(&cluster);
     learners.iter().chain(&voting[..2]).for_each(|id| cluster.stop_node(*id));
     propose(&cluster.nodes[&voting[2]], &create("t"));
@@ -45,7 +37,7 @@ fn three_voters_of_seven_nodes_are_a_quorum_after_an_upgrade() {
 
 #[test]
 fn a_leaving_leader_has_a_successor_and_no_vote_by_the_time_it_is_removed() {
-    let mut cluster = upgraded(4);
+    let mut cluster = start(4);
     let leader = cluster.leader();
     let learner = cluster.nodes[&roles(&cluster).1[0]].clone();
     propose(&learner, &Command::LeaveNode { node_id: leader, generation: 0, lost: false });
@@ -58,7 +50,7 @@ fn a_leaving_leader_has_a_successor_and_no_vote_by_the_time_it_is_removed() {
 
 #[test]
 fn a_learner_with_a_new_address_finds_a_leader_that_was_elected_in_its_absence() {
-    let mut cluster = upgraded(4);
+    let mut cluster = start(4);
     let leader = cluster.leader();
     let learner = roles(&cluster).1[0];
     cluster.stop_node(learner);

@@ -102,7 +102,7 @@ async fn set(shared: &Shared, partition: &str, setting: &str, value: &str) {
 }
 
 /// Returns true if the node confirms the change.
-async fn alter(node: u64, partition: &str, setting: &str, value: Option<&str>) -> io::Result<bool> {
+pub async fn alter(node: u64, partition: &str, setting: &str, value: Option<&str>) -> io::Result<bool> {
     let request = alter_request(split_partition(partition).0, setting, value);
     Ok(Client::connect(node).await?.request(&request, 0).await?.responses[0].error_code == 0)
 }

@@ -7,6 +7,7 @@ use walrus_common::types::{Durability, NodeId};
 use walrus_store::format::DATA_START;
 
 use crate::cluster::FOUNDERS;
+use crate::disk::DiskFault;
 use crate::faults::{FaultLimits, Rng};
 use crate::features::{Feature, Features};
 
@@ -17,6 +18,25 @@ const LARGE_NODES: u64 = 7;
 /// One in this many seeds has a large cluster. They are slow.
 const LARGE_EVERY: u64 = 25;
 const TOPICS_MAX: u64 = 3;
+
+/// A fault at the end of a run that lasts until a client is stuck.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LastingFault {
+    /// Every disk has this fault.
+    Disks(DiskFault),
+    /// Only two nodes run, and the topic needs three replicas.
+    TooFewReplicas,
+    /// Only one node runs.
+    NoMajority,
+}
+
+const LASTING_FAULTS: [LastingFault; 5] = [
+    LastingFault::Disks(DiskFault::Unreadable),
+    LastingFault::Disks(DiskFault::Full),
+    LastingFault::TooFewReplicas,
+    LastingFault::Disks(DiskFault::Stalled),
+    LastingFault::NoMajority,
+];
 
 /// The parameters of a run, other than its faults.
 #[derive(Debug)]
@@ -45,6 +65,7 @@ pub struct Plan {
     pub away: Option<u64>,
     /// Disk I/O is delayed during that phase.
     pub disks_are_late: bool,
+    pub lasting_fault: Option<LastingFault>,
 }
 
 impl Plan {
@@ -106,6 +127,8 @@ impl Plan {
         let has_idle_topic = count > 1 && rng.below(2) == 0 && !is_keyed;
         let away = (rng.below(3) == 0 && !is_keyed).then(|| 1 + rng.below(FOUNDERS));
         let disks_are_late = rng.below(2) == 0;
+        // The time limits of the check assume good clocks, and the specifications do not describe its topic.
+        let has_lasting_fault = seed % 3 == 1 && clocks_in_bounds && !is_large && !features.is_specified();
         Plan {
             features,
             has_mirror: seed % 4 == 2 && !features.is_specified(),
@@ -120,6 +143,7 @@ impl Plan {
             has_idle_topic,
             away,
             disks_are_late,
+            lasting_fault: has_lasting_fault.then(|| LASTING_FAULTS[(seed / 3) as usize % LASTING_FAULTS.len()]),
         }
     }
 
@@ -157,6 +181,7 @@ impl Plan {
             | Bug::FinishedBeforeDeadLetter
             | Bug::RepliedBeforeCommit
             | Bug::ReturnIgnoresToken => &[Feature::Retention, Feature::ShareGroup],
+            Bug::FailureNeverEnds | Bug::FailureNotReported => &[Feature::Retention, Feature::Settings],
             _ => &[Feature::Settings],
         };
         let can_show = match bug {
@@ -164,6 +189,7 @@ impl Plan {
             Bug::CrashForgotten => self.topics.iter().any(|(durability, _)| *durability == Durability::PageCache),
             Bug::HighWatermarkByLeaseOnly | Bug::LeaseFromReply | Bug::LeasesForgotten => self.clocks_in_bounds,
             Bug::DecommissionUnchecked | Bug::UnfetchedReplicaListed => !self.limits.power,
+            Bug::FailureNeverEnds | Bug::FailureNotReported => self.lasting_fault.is_some(),
             _ => true,
         };
         can_show && !self.is_large() && self.features == Features::of(needed.iter().copied())

@@ -5,9 +5,9 @@ use std::process::ExitCode;
 
 use walrus_client::ClientError;
 use walrus_client::protocol::ErrorCode;
+use walrus_client::protocol::status::Health;
 use walrus_security::SecurityError;
 
-use crate::admin::cluster::Health;
 use crate::kafka::KafkaError;
 use crate::verbs::BulkError;
 

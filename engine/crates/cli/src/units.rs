@@ -77,6 +77,16 @@ pub(crate) fn show_duration(duration: Duration) -> String {
     if text.is_empty() { "0s".into() } else { text }
 }
 
+/// Formats an age in milliseconds with at most two units: `42s`, `5m10s`, `3h20m`, `7d2h`.
+pub(crate) fn show_age(millis: u64) -> String {
+    let unit = match millis {
+        0..3_600_000 => 1000,
+        3_600_000..86_400_000 => 60_000,
+        _ => 3_600_000,
+    };
+    show_duration(Duration::from_millis(millis - millis % unit))
+}
+
 /// Formats Unix milliseconds in UTC: `2026-03-01T12:00:00.000Z`. A time outside the calendar stays a number.
 pub(crate) fn show_time(millis: i64) -> String {
     DateTime::from_timestamp_millis(millis)

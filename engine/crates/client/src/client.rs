@@ -180,6 +180,15 @@ impl Client {
         self.expect_json(&Request::Groups { topic })
     }
 
+    /// Returns the lag of every group in every topic, as a JSON array of
+    /// [`GroupRow`](crate::protocol::status::GroupRow).
+    ///
+    /// # Errors
+    /// Those of [`Client::call`].
+    pub fn all_groups(&mut self) -> Result<&str, ClientError> {
+        self.expect_json(&Request::AllGroups)
+    }
+
     /// Deletes a group's cursor. Using the name again creates a new group.
     ///
     /// # Errors
@@ -228,6 +237,15 @@ impl Client {
     /// the current one.
     pub fn cluster_upgrade(&mut self, level: Option<Level>) -> Result<&str, ClientError> {
         self.expect_json(&Request::ClusterUpgrade { level })
+    }
+
+    /// Accepts the gaps that losses have left so far, so that they are no longer a problem. Returns the names of their
+    /// partitions as JSON.
+    ///
+    /// # Errors
+    /// Those of [`Client::call`], with the code `BadRequest` below feature level 4.
+    pub fn accept_loss(&mut self) -> Result<&str, ClientError> {
+        self.expect_json(&Request::ClusterAcceptLoss)
     }
 
     /// Resumes the transaction coordinators whose logs have lost records. This cannot be undone. Returns the names
@@ -344,7 +362,9 @@ pub(crate) fn check_names(request: &Request<'_>) -> Result<(), ClientError> {
         | Request::Topics
         | Request::ShareGroup { .. }
         | Request::Leave { .. }
+        | Request::AllGroups
         | Request::ClusterStatus
+        | Request::ClusterAcceptLoss
         | Request::ClusterAcceptTransactionLoss
         | Request::ClusterUpgrade { .. }
         | Request::Ping => return Ok(()),

@@ -96,6 +96,10 @@ pub enum Bug {
     ReturnIgnoresToken,
     /// The checkpoint of a share partition omits its unfinished records.
     CheckpointOmitsUnfinished,
+    /// A node's report omits the requests that keep failing.
+    FailureNotReported,
+    /// The problem of a failing request stays after the request works again.
+    FailureNeverEnds,
 }
 
 /// All bugs, with their command-line names.
@@ -144,6 +148,8 @@ pub const ALL: &[(&str, Bug)] = &[
     ("close-ignores-token", Bug::CloseIgnoresToken),
     ("return-ignores-token", Bug::ReturnIgnoresToken),
     ("checkpoint-omits-unfinished", Bug::CheckpointOmitsUnfinished),
+    ("failure-not-reported", Bug::FailureNotReported),
+    ("failure-never-ends", Bug::FailureNeverEnds),
 ];
 
 #[cfg(feature = "sim")]

@@ -5,31 +5,12 @@
 //! writes* only what the cluster's level allows. It *accepts* everything that its release understands, because the
 //! nodes learn of a new level at different times.
 //!
-//! | Level | Adds |
-//! |---|---|
-//! | 1 | Everything up to and including the levels themselves |
-//! | 2 | Release 0.2.0: users, ACLs, quotas; the console's requests to other nodes; hidden cluster id |
-//! | | Partition limit; transactions; log compaction; the consumer groups of KIP-848 |
-//! | 3 | Release 0.3.0: the order of a user's credentials |
-//! | | Brief reports for the balancer |
-//! | | Index limits, which keep the gap after a possible loss small |
-//! | | The requests that find the pending offsets of lost transactions |
-//! | | Five replicas of the internal topics, instead of one on every node |
-//! | | Cluster-wide defaults for topic settings |
-//! | | Unreachable nodes in lease grants; reports that list only lagging replicas |
-//! | | The writeback journal |
-//! | | The nodes' security modes |
-//! | | At most five Raft voters; a forced recovery that keeps several nodes |
-//! | | Forwarded Kafka batches |
-//! | | Mirrors, which keep the offsets of another log |
-//! | | Segment files that were another segment's before |
-//! | | Owners of topics, groups and transactional ids; quotas on what a user holds |
-//! | | Tiered storage: manifests, evicted segments and owner tokens |
-//! | | Quotas for client ids, addresses, request time and metadata changes |
-//! | | Transaction version 2 |
-//! | | Leader epochs for Kafka clients, and in committed offsets |
-//! | | Followers that serve consumers, and tell their leader so |
-//! | | Share groups |
+//! | Level | Release | Adds |
+//! |---|---|---|
+//! | 3 | 0.3.0 | Everything that has no constant here. It is the lowest level at which this release runs |
+//! | 4 | Next | Reports of failing requests; accepted losses; holes in the metadata; lag as a time |
+//!
+//! Levels 1 and 2 remain only in stored data: a Raft log may begin at one of them, and is replayed as it was written.
 //!
 //! CONTRIBUTING.md describes how to put a feature behind a level.
 
@@ -48,62 +29,17 @@ pub struct Level(pub u32);
 impl Level {
     /// The level of all data that names none.
     pub const FIRST: Level = Level(1);
-    /// The console asks other nodes for their metrics and groups over the peer port.
-    pub const CONSOLE: Level = Level(2);
-    /// The metadata can hold users, ACLs and quotas.
-    pub const ACCESS: Level = Level(2);
-    /// No reply to a hello carries the whole cluster id unless the hello did.
-    pub const HIDDEN_CLUSTER_ID: Level = Level(2);
-    /// The Raft leader enforces `--max-partitions`.
-    pub const PARTITION_LIMIT: Level = Level(2);
-    /// Kafka's transactions: the coordinator's log, markers, and the requests between coordinators and leaders.
-    pub const TRANSACTIONS: Level = Level(2);
-    /// Log compaction: the commands and requests of a pass, and segments that lack some of their records.
-    pub const COMPACTION: Level = Level(2);
-    /// The consumer groups of KIP-848 and their records in `__consumer_offsets`.
-    pub const CONSUMER_GROUPS: Level = Level(2);
-    /// The metadata records which of a user's two credentials is the older one.
+    /// The metadata records which of a user's two credentials is the older one. Only the replay of an old Raft log
+    /// runs below this level.
     pub const NEWEST_PASSWORD: Level = Level(3);
-    /// The balancer asks for reports that leave out the idle partitions.
-    pub const BRIEF_REPORTS: Level = Level(3);
-    /// Index limits in fence entries, and in the fence responses and seals that are derived from them.
-    pub const INDEX_LIMITS: Level = Level(3);
-    /// Nodes ask each other for pending offsets and unfinished transactions when an operator accepts a loss.
-    pub const ORPHANED_OFFSETS: Level = Level(3);
-    /// The internal topics have five replicas. Earlier releases would raise that to the number of nodes again.
-    pub const INTERNAL_REPLICAS: Level = Level(3);
-    /// The metadata can hold defaults for topic settings.
-    pub const TOPIC_DEFAULTS: Level = Level(3);
-    /// Lease grants list the unreachable nodes, and nodes can ask each other for less than a full report.
-    pub const LIVENESS: Level = Level(3);
-    /// Page-cache records can be durable in the writeback journal only.
-    pub const WRITEBACK_JOURNAL: Level = Level(3);
-    /// The metadata records each node's security mode, and that the cluster has become secure.
-    pub const SECURITY_MODES: Level = Level(3);
-    /// At most five nodes vote. Earlier releases would promote the others again, and not report them as ready.
-    pub const LIMITED_VOTERS: Level = Level(3);
-    /// A forced recovery can keep several nodes, and marks the partitions that must skip ahead.
-    pub const KEPT_NODES: Level = Level(3);
-    /// A forwarded write can hold the Kafka batch of a producer with `acks=0`.
-    pub const FORWARDED_BATCHES: Level = Level(3);
-    /// A topic can be a mirror, whose segments have holes although compaction has not written them.
-    pub const MIRRORS: Level = Level(3);
-    /// Kafka clients get leader epochs and leader hints, and a committed offset can have a leader epoch.
-    pub const LEADER_EPOCHS: Level = Level(3);
-    /// Followers serve the Kafka consumers in their rack, and ask their leader not to delay the high watermark.
-    pub const FOLLOWER_READS: Level = Level(3);
-    /// A segment file can have a reuse mark, and the bytes of an expired segment after it.
-    pub const FILE_REUSE: Level = Level(3);
-    /// Quotas can name client ids and addresses, and limit request time, metadata changes and new connections.
-    pub const KAFKA_QUOTAS: Level = Level(3);
-    /// Segments can be offloaded and evicted, and the metadata holds the cluster's tokens for its bucket.
-    pub const TIERED_STORAGE: Level = Level(3);
-    /// Stored state names the user that it counts against, and quotas can limit what a user holds.
-    pub const OWNERS: Level = Level(3);
-    /// Transaction version 2: a verification can add participants, and a record names the last `EndTxn`.
-    pub const TRANSACTION_VERSION_2: Level = Level(3);
-    /// Share groups: their records in `__consumer_offsets`, and the requests between leaders and coordinators.
-    pub const SHARE_GROUPS: Level = Level(3);
+    /// A node's report lists its failing requests, its expired certificates and its unreadable replicas.
+    pub const PROBLEM_REPORTS: Level = Level(4);
+    /// The metadata records which losses an operator has accepted.
+    pub const ACCEPTED_LOSSES: Level = Level(4);
+    /// The metadata and the leaders' reports list the offsets that have no record.
+    pub const HOLES: Level = Level(4);
+    /// Nodes ask a partition's leader for the timestamp of a group's next record.
+    pub const LAG_TIMES: Level = Level(4);
 }
 
 impl Default for Level {
@@ -118,7 +54,7 @@ impl fmt::Display for Level {
     }
 }
 
-/// An inclusive range of levels, written as `1` or `1-3`. The default is the first level alone.
+/// An inclusive range of levels, written as `3` or `3-4`. The default is the first level alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Levels {
@@ -128,7 +64,7 @@ pub struct Levels {
 
 impl Levels {
     /// The levels that this release supports. They must include the highest level of the previous release.
-    pub const SUPPORTED: Levels = Levels { min: Level::FIRST, max: Level(3) };
+    pub const SUPPORTED: Levels = Levels { min: Level(3), max: Level(4) };
 
     pub fn contains(self, level: Level) -> bool {
         (self.min..=self.max).contains(&level)
@@ -148,7 +84,7 @@ impl FromStr for Levels {
         let (min, max) = text.split_once('-').unwrap_or((text, text));
         match (min.parse().map(Level), max.parse().map(Level)) {
             (Ok(min), Ok(max)) if Level::FIRST <= min && min <= max => Ok(Levels { min, max }),
-            _ => Err("expected a feature level or a range of them, such as 1-2"),
+            _ => Err("expected a feature level or a range of them, such as 3-4"),
         }
     }
 }
@@ -172,7 +108,8 @@ impl UnsupportedLevel {
         if self.level > self.supported.max {
             "a level cannot be lowered, so start a newer release"
         } else {
-            "start an older release, and raise the level with `walrus-cli cluster upgrade` first"
+            "run Walrus 0.3.0 on every node, raise the level with `walrus-cli cluster upgrade`, and then start this \
+             release again"
         }
     }
 }

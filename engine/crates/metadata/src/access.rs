@@ -20,18 +20,9 @@ impl Metadata {
     }
 
     /// Validates and applies changes in order, and returns one result for each once [`Metadata::access`] shows them on
-    /// this node. Fails with `LevelTooLow` below [`Change::needs`], and with `HalfOpen` if a change sets credentials
-    /// too early. After another error, some may have been applied.
+    /// this node. Fails with `HalfOpen` if a change sets credentials too early. After another error, some may have been
+    /// applied.
     pub async fn change_access(&self, changes: &[Change]) -> Result<Vec<Result<(), ChangeError>>, MetadataError> {
-        if let Some((needed, feature)) = changes.iter().map(Change::needs).max()
-            && self.level() < needed
-        {
-            // Another node may have raised the level just now.
-            self.catch_up().await?;
-            if self.level() < needed {
-                return Err(MetadataError::LevelTooLow { feature, needed });
-            }
-        }
         if changes.iter().any(|change| matches!(change, Change::SetCredentials { .. })) && self.is_half_open() {
             return Err(MetadataError::HalfOpen);
         }

@@ -74,7 +74,7 @@ pub(crate) struct Grant {
     /// The lease takes effect once this index is applied.
     pub(crate) index: u64,
     pub(crate) length_ms: u32,
-    /// See [`crate::lease::liveness`]. Empty below [`Level::LIVENESS`].
+    /// See [`crate::lease::liveness`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) unreachable: Vec<Incarnation>,
 }
@@ -112,7 +112,6 @@ pub(crate) enum Rejection {
     TooLarge(usize),
     #[error("the cluster is limited to {0} partitions")]
     TooManyPartitions(usize),
-    /// Only a topic with an owner gets this, so it needs `Level::OWNERS`.
     #[error("the topic's owner has {held} partitions and may not have {added} more")]
     OwnerIsFull { held: usize, added: usize },
     #[error("the metadata log is full")]

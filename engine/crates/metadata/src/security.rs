@@ -3,8 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use walrus_common::level::Level;
-
 use crate::raft::RaftNode;
 use crate::state::{Command, Incarnation, SecurityMode};
 use crate::{Metadata, MetadataError};
@@ -18,11 +16,9 @@ pub(crate) async fn report(raft_node: Arc<RaftNode>) {
     let mode = raft_node.security_mode;
     let mut applied = raft_node.view.index();
     while !raft_node.view.read(|state| state.security.is_final()) {
-        let is_due = raft_node.view.read(|state| {
-            state.level >= Level::SECURITY_MODES
-                && state.is_current(by.node_id, by.incarnation_id)
-                && state.security.of(by.node_id) != mode
-        });
+        let is_due = raft_node
+            .view
+            .read(|state| state.is_current(by.node_id, by.incarnation_id) && state.security.of(by.node_id) != mode);
         if is_due {
             // The state shows whether it has worked.
             let _ = raft_node.propose(Command::ReportSecurity { by, mode }).await;
@@ -54,29 +50,13 @@ impl Metadata {
     /// Completes when this node learns that it may not run in its security mode, and returns the error to exit with.
     pub async fn forbidden_security_mode(&self) -> MetadataError {
         let mut applied = self.applied();
-        let is_forbidden = async {
-            loop {
-                self.raft_node.check_security_mode()?;
-                if applied.changed().await.is_err() {
-                    return Ok::<(), MetadataError>(());
-                }
+        loop {
+            if let Err(error) = self.raft_node.check_security_mode() {
+                return error;
             }
-        };
-        match tokio::try_join!(is_forbidden, self.check_level_for_migration()) {
-            Err(error) => error,
-            Ok(_) => std::future::pending().await,
-        }
-    }
-
-    /// Fails if this node is half open at a level at which the other nodes could not learn of that.
-    async fn check_level_for_migration(&self) -> Result<(), MetadataError> {
-        if self.raft_node.security_mode == SecurityMode::HalfOpen {
-            self.was_ready().await;
-            if self.level() < Level::SECURITY_MODES {
-                let feature = "nodes with --migrate-security";
-                return Err(MetadataError::LevelTooLow { feature, needed: Level::SECURITY_MODES });
+            if applied.changed().await.is_err() {
+                return std::future::pending().await;
             }
         }
-        Ok(())
     }
 }

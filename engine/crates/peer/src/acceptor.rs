@@ -16,7 +16,6 @@ use std::sync::Arc;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
-use walrus_common::level::Level;
 use walrus_common::platform::fd_limit;
 use walrus_common::platform::net::{TcpListener, TcpStream};
 use walrus_common::types::NodeId;
@@ -24,11 +23,11 @@ use walrus_security::login_slots::{LoginSlot, LoginSlots, SLOTS};
 use walrus_security::tls::DetachedStream;
 
 use crate::compatibility::PeerLevels;
+use crate::connection_limits::{Share, Shares};
 use crate::control::{self, Incoming};
 use crate::handshake::{self, Hello, HelloReply, Membership, Purpose, Verdict};
 use crate::problems::Problems;
 use crate::served::Served;
-use crate::shares::{Share, Shares};
 use crate::{CONNECT_TIMEOUT, DataConnection, Peers, TLS_REMEDY};
 
 /// Capacity of the queues of accepted data connections and of incoming control requests.
@@ -234,11 +233,7 @@ impl Acceptor {
             Verdict::Welcome if !levels.is_compatible_with(hello.levels) => Verdict::Incompatible,
             verdict => verdict,
         };
-        // An empty node of the first release compares whole cluster ids, and may still join a cluster at its level.
-        let is_first_release = hello.membership.cluster_id == 0
-            && hello.levels.supported.max == Level::FIRST
-            && levels.applied < Level::HIDDEN_CLUSTER_ID;
-        let is_entitled = hello.membership.cluster_id == own.cluster_id || is_first_release;
+        let is_entitled = hello.membership.cluster_id == own.cluster_id;
         let cluster_id = if is_entitled { own.cluster_id } else { handshake::fingerprint(own.cluster_id) };
         let membership = Membership { cluster_id, ..own };
         HelloReply { verdict, membership, node_id: local.node_id, incarnation_id: local.incarnation_id, levels }

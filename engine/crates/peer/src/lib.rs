@@ -17,6 +17,7 @@ use tokio::sync::watch;
 mod acceptor;
 pub mod backoff;
 mod compatibility;
+mod connection_limits;
 pub mod control;
 pub mod frame;
 pub mod handshake;
@@ -24,7 +25,6 @@ mod problems;
 pub mod rpc;
 mod served;
 pub mod service;
-mod shares;
 mod transport;
 
 use parking_lot::Mutex;
@@ -37,9 +37,9 @@ use walrus_security::tls::Tls;
 pub use self::acceptor::{Acceptor, Claim, PeerListener};
 use self::backoff::Backoff;
 use self::compatibility::PeerLevels;
+use self::connection_limits::Share;
 use self::handshake::{Hello, HelloReply, Membership, Purpose, Verdict};
 use self::problems::Problems;
-use self::shares::Share;
 use self::transport::Transport;
 
 /// Timeout for establishing a TCP connection to one address. It does not cover the lookup of a name.
@@ -283,6 +283,10 @@ impl Peers {
             Verdict::Incompatible => {
                 self.problems.incompatible(answer.node_id, address, PeerLevels::of(self.level()), answer.levels);
                 Err(rejected("no feature level suits both nodes"))
+            }
+            // A node that the Raft leader has just admitted is called before it has received the cluster id.
+            Verdict::OtherCluster if answer.membership.cluster_id == 0 => {
+                Err(rejected("it has not joined a cluster yet"))
             }
             Verdict::OtherCluster => Err(rejected("it belongs to another cluster")),
             Verdict::OtherNode => Err(rejected("another node listens there")),

@@ -39,20 +39,12 @@ impl Problems {
         if !self.is_new(address, &format!("{peer:?}")) {
             return;
         }
-        if peer == PeerLevels::NONE {
-            tracing::error!(
-                peer = %node_id, address, own_levels = %own.supported,
-                "failed to connect to a node that runs a release from before feature levels; \
-                 stop all nodes of that release and start them with this one"
-            );
-        } else {
-            tracing::error!(
-                peer = %node_id, address, own_levels = %own.supported, peer_levels = %peer.supported,
-                cluster_level = %own.applied.max(peer.applied),
-                "failed to connect to a node because no feature level suits both; \
-                 run a release that supports the cluster's level on every node, and skip no release"
-            );
-        }
+        tracing::error!(
+            peer = %node_id, address, own_levels = %own.supported, peer_levels = %peer.supported,
+            cluster_level = %own.applied.max(peer.applied),
+            "failed to connect to a node because no feature level suits both; run a release that supports the \
+             cluster's level on every node, and skip no release. Releases before 0.3.0 must be upgraded to 0.3.0 first"
+        );
     }
 }
 

@@ -3,7 +3,7 @@
 //! The first byte of a data connection gives its [`Purpose`]. Each request and each response is then one frame:
 //!
 //! ```text
-//! console    │ u32 length of the rest │ 1 │ JSON │
+//! status     │ u32 length of the rest │ 1 │ JSON │
 //! all others │ u32 length of the rest │ 8 │ u32 JSON length │ JSON │ attachment: batches or records ...
 //! ```
 
@@ -21,7 +21,7 @@ use crate::frame::{BadMessage, read_frame};
 use crate::rpc::{RpcPool, exchange};
 use crate::{DataConnection, Peers};
 
-/// The kind of the console's frames.
+/// The kind of the frames of [`Purpose::Status`].
 const JSON: u8 = 1;
 /// The kind of all other frames.
 const JSON_WITH_ATTACHMENT: u8 = 8;
@@ -36,14 +36,14 @@ pub enum Purpose {
     Forward = b'F',
     /// Requests for recovery, repair and remote reads.
     Call = b'C',
-    /// The console's requests for metrics and groups.
-    Console = b'O',
+    /// Requests for a node's report, its groups and the timestamps of records.
+    Status = b'O',
     /// Transaction markers, and questions about the outcomes of transactions.
     Markers = b'M',
     /// Requests to transaction coordinators.
     Transactions = b'T',
     /// Requests on behalf of share groups.
-    Queues = b'Q',
+    ShareGroups = b'Q',
 }
 
 impl Purpose {
@@ -51,10 +51,10 @@ impl Purpose {
         Purpose::Replicate,
         Purpose::Forward,
         Purpose::Call,
-        Purpose::Console,
+        Purpose::Status,
         Purpose::Markers,
         Purpose::Transactions,
-        Purpose::Queues,
+        Purpose::ShareGroups,
     ];
 
     /// Parses the first byte of a connection.
@@ -66,9 +66,9 @@ impl Purpose {
     pub const fn idle_max(self) -> usize {
         match self {
             Purpose::Replicate => 0,
-            Purpose::Console => 2,
+            Purpose::Status => 2,
             Purpose::Call | Purpose::Transactions => 4,
-            Purpose::Markers | Purpose::Queues => 16,
+            Purpose::Markers | Purpose::ShareGroups => 16,
             Purpose::Forward => 64,
         }
     }
@@ -166,7 +166,7 @@ fn encode(purpose: Purpose, message: &impl Serialize, attachment: &[u8]) -> Vec<
     // Serializing plain data with string keys cannot fail.
     let json = serde_json::to_vec(message).unwrap_or_default();
     let mut frame = Vec::with_capacity(PREFIX_BYTES + 5 + json.len() + attachment.len());
-    if purpose == Purpose::Console {
+    if purpose == Purpose::Status {
         assert!(attachment.is_empty(), "the console's frames have no attachment");
         put_prefix(&mut frame, 1 + json.len());
         frame.put_u8(JSON);
@@ -183,7 +183,7 @@ fn encode(purpose: Purpose, message: &impl Serialize, attachment: &[u8]) -> Vec<
 /// Decodes the kind and body of a frame into a request or response, and its attachment.
 pub fn decode<T: DeserializeOwned>(purpose: Purpose, (kind, mut body): (u8, Bytes)) -> Result<(T, Bytes), BadMessage> {
     let json_bytes = match (purpose, kind) {
-        (Purpose::Console, _) => body.len(),
+        (Purpose::Status, _) => body.len(),
         (_, JSON_WITH_ATTACHMENT) => body.try_get_u32_le().map_err(|_| BadMessage)? as usize,
         _ => return Err(BadMessage),
     };
@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn frames_keep_their_bytes() {
         for (purpose, attachment, bytes) in [
-            (Purpose::Console, &b""[..], &b"\x03\0\0\0\x0142"[..]),
+            (Purpose::Status, &b""[..], &b"\x03\0\0\0\x0142"[..]),
             (Purpose::Call, b"xyz", b"\x0a\0\0\0\x08\x02\0\0\x0042xyz"),
         ] {
             assert_eq!(encode(purpose, &42, attachment), bytes);

@@ -19,6 +19,7 @@ pub mod acl;
 mod credential;
 #[cfg_attr(not(feature = "crypto"), path = "no_crypto.rs")]
 mod crypto;
+pub mod fair_share;
 #[cfg(feature = "generate")]
 pub mod generate;
 pub mod login_slots;
@@ -27,7 +28,6 @@ mod principal;
 pub mod quota;
 pub mod sasl;
 mod secret;
-pub mod share;
 pub mod tls;
 pub mod token;
 

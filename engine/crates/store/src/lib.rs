@@ -64,6 +64,7 @@ pub use self::flush::throttle::Role;
 use self::flush::throttle::WritebackThrottle;
 use self::flush::writeback_journal::WritebackJournal;
 use self::recovery::data_dir::Identity;
+pub use self::recovery::data_dir::stored_version;
 use self::recovery::startup::{FlushedAtStart, Start, fsync_all};
 use self::replica::fences::Fences;
 pub use self::replica::raw_batches::{BatchError, EncodedBatches};

@@ -17,7 +17,6 @@ pub mod queue;
 pub mod route;
 pub mod runbook;
 pub mod secure;
-pub mod serial;
 mod skipped;
 pub mod text;
 pub mod transactions;

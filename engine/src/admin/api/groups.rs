@@ -1,44 +1,39 @@
-//! Describes consumer groups: those of Kafka, which their coordinators report, and the cursors in the metadata.
+//! The list of groups, and the page of a Kafka group or a cursor.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde::Serialize;
 use serde_json::{Value, json};
+use walrus_client::protocol::status::{GroupKind, GroupRow};
 use walrus_common::platform::exec;
-use walrus_common::types::{NodeId, Offset, PartitionId};
-use walrus_metadata::state::PartitionInfo;
+use walrus_common::types::Offset;
 
-use super::snapshot::Snapshot;
-use super::{Api, LOCKED_PARTITIONS_MAX, page_of};
+use super::{Api, Exact, page_of};
 use crate::access::Session;
-use crate::admin::peers::{GroupSummary, Member, Request, Response};
 use crate::admin::routes::{Failure, List};
 use crate::admin::{shows_group, shows_topic};
-use crate::coordinators::groups::GroupType;
-use crate::coordinators::internal_topic::GROUPS;
+use crate::status::groups::{Group, GroupList};
+use crate::status::peers::{Member, Request, Response};
 
 /// Minimum time for which the groups are cached. Their number is independent of the number of partitions.
 const AGE_MIN: Duration = Duration::from_millis(1500);
 /// Number of topics that a group's row names.
 const TOPICS_MAX: usize = 5;
 
-pub(super) struct GroupList {
-    /// Sorted by name.
-    groups: Vec<Group>,
-    /// False if a coordinator did not report its groups.
-    is_complete: bool,
-    /// The source of the high watermarks, so that a group's lag equals the sum over its partitions.
-    snapshot: Arc<Snapshot>,
-}
-
-struct Group {
-    summary: GroupSummary,
-    /// `None` for cursors.
-    coordinator: Option<NodeId>,
-    /// The lag in each topic.
-    lags: BTreeMap<String, u64>,
+/// A partition on a group's page.
+#[derive(Serialize)]
+struct ProgressView<'a> {
+    topic: String,
+    index: u32,
+    committed: Option<Exact>,
+    next_offset: Option<Exact>,
+    lag: Option<u64>,
+    lag_ms: Option<u64>,
+    client_id: Option<&'a str>,
+    member_id: Option<&'a str>,
 }
 
 /// A group's progress in one partition.
@@ -56,9 +51,9 @@ impl Api {
         let mut groups: Vec<&Group> =
             all.groups.iter().filter(matches).filter(|group| shows_group(session, &group.summary.name)).collect();
         if list.largest_first {
-            groups.sort_by_cached_key(|group| Reverse(group.lag(session)));
+            groups.sort_by_cached_key(|group| Reverse(visible_rows(group, session).map(|row| row.lag).sum::<u64>()));
         }
-        let mut page = page_of(&groups, list.page, |group| group.row(session));
+        let mut page = page_of(&groups, list.page, |group| group_row(group, session));
         page["is_complete"] = all.is_complete.into();
         page
     }
@@ -78,10 +73,10 @@ impl Api {
         };
         // A group's members are not cached, and their assignments can take tens of megabytes.
         let _permit = self.reads.acquire().await;
-        if group.summary.group_type == GroupType::Share.name() {
-            return self.share_group(session, name, group.row(session), &all.snapshot, page).await;
+        if group.kind() == GroupKind::Share {
+            return self.share_group(session, group, &all.ends, page).await;
         }
-        let mut responses = self.nodes.ask(group.coordinator, Request::Members { group: name.to_owned() }).await;
+        let mut responses = self.status.ask(group.coordinator, Request::Members { group: name.to_owned() }).await;
         let mut members =
             if let Some((_, Response::Members(members))) = responses.pop_first() { members } else { vec![] };
         for member in &mut members {
@@ -89,19 +84,20 @@ impl Api {
         }
         let mut partitions = exec::block_in_place(|| self.progress(group, &members));
         partitions.retain(|((topic, _), _)| shows_topic(session, topic));
-        let mut row = group.row(session);
+        let mut row = group_row(group, session);
         row["partition_list"] = page_of(&partitions, page, |((topic, index), Progress { committed, member })| {
             self.broker.context.metadata.view(|state| {
-                let info = state.partition(topic, *index);
-                json!({
-                    "topic": topic,
-                    "index": index,
-                    "committed": committed.map(|offset| offset.to_string()),
-                    "next_offset": info.map(|info| all.snapshot.high_watermark(info).to_string()),
-                    "lag": info.zip(*committed).map(|(info, committed)| lag(&all.snapshot, info, committed)),
-                    "client_id": member.map(|member| &members[member].client_id),
-                    "member_id": member.map(|member| &members[member].id),
-                })
+                let end = state.partition(topic, *index).map(|info| all.ends.get(info));
+                ProgressView {
+                    topic: topic.clone(),
+                    index: *index,
+                    committed: committed.map(Exact),
+                    next_offset: end.as_ref().filter(|end| end.is_known).map(|end| Exact(end.high_watermark)),
+                    lag: end.zip(*committed).map(|(end, committed)| end.records_from(committed)),
+                    lag_ms: partition_lag_ms(group, topic, *index),
+                    client_id: member.map(|member| members[member].client_id.as_str()),
+                    member_id: member.map(|member| members[member].id.as_str()),
+                }
             })
         });
         row["member_list"] = json!(members);
@@ -111,7 +107,7 @@ impl Api {
     /// Returns the partitions in which a group has an offset or an assignment, sorted by topic and index.
     fn progress(&self, group: &Group, members: &[Member]) -> Vec<((String, u32), Progress)> {
         let mut all = BTreeMap::<(String, u32), Progress>::new();
-        self.visit(&group.summary.offsets, |info, offset| {
+        self.status.visit_offsets(&group.summary.offsets, |info, offset| {
             all.entry((info.topic.clone(), info.index)).or_default().committed = Some(offset);
         });
         for (number, member) in members.iter().enumerate() {
@@ -122,91 +118,34 @@ impl Api {
         all.into_iter().collect()
     }
 
-    /// Calls `visit` for each offset whose partition still exists.
-    fn visit(&self, offsets: &[(PartitionId, u64)], mut visit: impl FnMut(&PartitionInfo, Offset)) {
-        for chunk in offsets.chunks(LOCKED_PARTITIONS_MAX) {
-            self.broker.context.metadata.view(|state| {
-                let found = chunk.iter().filter_map(|(id, offset)| Some((state.partition_by_id(*id)?, *offset)));
-                found.for_each(|(info, offset)| visit(info, Offset(offset)));
-            });
-        }
-    }
-
     async fn group_list(&self) -> Arc<GroupList> {
-        self.groups.get(self.max_age().max(AGE_MIN), self.collect_groups()).await
-    }
-
-    async fn collect_groups(&self) -> GroupList {
-        let snapshot = self.snapshot().await;
-        let leaders: Vec<NodeId> = self
-            .broker
-            .context
-            .metadata
-            .view(|state| state.partitions_of(GROUPS.name).map(|info| info.last().leader).collect());
-        let asked: BTreeSet<NodeId> = leaders.iter().copied().filter(|node| snapshot.is_reachable(*node)).collect();
-        let (mut found, mut coordinators) = (Vec::new(), 0);
-        for (node, response) in self.nodes.ask(asked, Request::Groups).await {
-            let Response::Groups(lists) = response else { continue };
-            for list in lists.into_iter().flatten() {
-                coordinators += 1;
-                found.extend(list.into_iter().map(|summary| (summary, Some(node))));
-            }
-        }
-        let with_lag = |(summary, coordinator): (GroupSummary, Option<NodeId>)| {
-            let mut lags = summary.unfinished.clone();
-            self.visit(&summary.offsets, |info, offset| {
-                let lag = lag(&snapshot, info, offset);
-                if let Some(total) = lags.get_mut(&info.topic) {
-                    *total += lag;
-                } else {
-                    lags.insert(info.topic.clone(), lag);
-                }
-            });
-            Group { summary, coordinator, lags }
-        };
-        let groups = exec::block_in_place(|| {
-            let cursors = self.cursors().into_iter().map(|summary| (summary, None));
-            let mut groups: Vec<Group> = found.into_iter().chain(cursors).map(with_lag).collect();
-            groups.sort_by(|a, b| a.summary.name.cmp(&b.summary.name));
-            groups
-        });
-        GroupList { groups, is_complete: coordinators >= leaders.len(), snapshot }
-    }
-
-    /// Returns the groups of the text protocol's `GET`.
-    fn cursors(&self) -> Vec<GroupSummary> {
-        let mut by_name = HashMap::<String, Vec<(PartitionId, u64)>>::new();
-        self.visit_partitions(|_, info| {
-            for (name, cursor) in &info.cursors {
-                by_name.entry(name.clone()).or_default().push((info.id, cursor.offset.0));
-            }
-        });
-        by_name.into_iter().map(|(name, offsets)| GroupSummary { name, offsets, ..GroupSummary::default() }).collect()
+        self.groups.get(self.max_age().max(AGE_MIN), self.status.all_groups()).await
     }
 }
 
-impl Group {
-    fn lag(&self, session: &Session) -> u64 {
-        self.lags.iter().filter(|(topic, _)| shows_topic(session, topic)).map(|(_, lag)| lag).sum()
-    }
-
-    fn row(&self, session: &Session) -> Value {
-        let topics: Vec<_> = self.lags.keys().filter(|topic| shows_topic(session, topic)).collect();
-        json!({
-            "name": self.summary.name,
-            "is_cursor": self.coordinator.is_none(),
-            "coordinator": self.coordinator,
-            "state": self.summary.state,
-            "group_type": self.summary.group_type,
-            "protocol": self.summary.protocol,
-            "members": self.summary.members,
-            "lag": self.lag(session),
-            "topics": topics.iter().take(TOPICS_MAX).collect::<Vec<_>>(),
-            "topics_total": topics.len(),
-        })
-    }
+fn visible_rows<'a>(group: &'a Group, session: &'a Session) -> impl Iterator<Item = &'a GroupRow> + Clone {
+    group.rows.iter().filter(|row| shows_topic(session, &row.topic))
 }
 
-fn lag(snapshot: &Snapshot, info: &PartitionInfo, committed: Offset) -> u64 {
-    info.records_between(committed.max(info.first_offset()), snapshot.high_watermark(info))
+/// Describes a group in the list, and at the top of its page.
+pub(super) fn group_row(group: &Group, session: &Session) -> Value {
+    let (summary, rows) = (&group.summary, visible_rows(group, session));
+    json!({
+        "name": summary.name,
+        "is_cursor": group.coordinator.is_none(),
+        "coordinator": group.coordinator,
+        "state": summary.state,
+        "group_type": summary.group_type,
+        "protocol": summary.protocol,
+        "members": summary.members,
+        "lag": rows.clone().map(|row| row.lag).sum::<u64>(),
+        "partial": rows.clone().any(|row| row.partial),
+        "lag_ms": GroupRow::oldest_ms(rows.clone()),
+        "topics": rows.clone().take(TOPICS_MAX).map(|row| &row.topic).collect::<Vec<_>>(),
+        "topics_total": rows.count(),
+    })
+}
+
+pub(super) fn partition_lag_ms(group: &Group, topic: &str, index: u32) -> Option<u64> {
+    group.rows.iter().find(|row| row.topic == topic)?.partition_lag_ms.get(&index).copied()
 }

@@ -8,8 +8,8 @@ use walrus_common::histogram::HistogramSnapshot;
 use walrus_common::platform::clock::now_ms;
 
 use super::Api;
-use crate::admin::peers::{Request, Response};
-use crate::broker::status::history::{INTERVAL_MS, SAMPLES_MAX, Sample};
+use crate::status::history::{INTERVAL_MS, SAMPLES_MAX, Sample};
+use crate::status::peers::{Request, Response};
 
 const MAX_AGE: Duration = Duration::from_millis(INTERVAL_MS / 2);
 /// How long after the end of an interval all nodes are assumed to have sampled it.
@@ -24,7 +24,7 @@ impl Api {
         let to_ms = now_ms().saturating_sub(SAMPLED_WITHIN_MS) / INTERVAL_MS * INTERVAL_MS;
         let from_ms = to_ms.saturating_sub(INTERVAL_MS * (SAMPLES_MAX as u64 - 2));
         let mut by_time = BTreeMap::<u64, Vec<Sample>>::new();
-        for response in self.nodes.ask(self.members(), Request::History).await.into_values() {
+        for response in self.status.ask(self.status.members(), Request::History).await.into_values() {
             let Response::History(samples) = response else { continue };
             samples.into_iter().for_each(|sample| by_time.entry(sample.at_ms).or_default().push(sample));
         }

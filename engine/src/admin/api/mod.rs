@@ -9,7 +9,6 @@ mod groups;
 mod history;
 mod records;
 mod share_groups;
-mod snapshot;
 mod topics;
 
 use std::collections::BTreeSet;
@@ -17,24 +16,22 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::Instant;
-use walrus_common::types::{NodeId, PartitionId};
+use walrus_common::types::Offset;
 use walrus_metadata::events::{Change, EVENTS_MAX};
-use walrus_metadata::state::{PartitionInfo, State};
 
-use self::groups::GroupList;
-use self::snapshot::Snapshot;
-use super::peers::Nodes;
 use super::shows_topic;
 use crate::access::Session;
 use crate::broker::Broker;
+use crate::status::Status;
+use crate::status::groups::GroupList;
+use crate::status::snapshot::Snapshot;
 
 /// Number of rows on one page of a list.
 const PAGE_ROWS: usize = 50;
-/// Maximum number of partitions that are visited while the metadata lock is held.
-const LOCKED_PARTITIONS_MAX: usize = 256;
 /// How long cluster-wide results are cached: a minimum, plus a time per partition, up to a maximum. The work per second
 /// therefore hardly grows with the cluster.
 const AGE_MIN: Duration = Duration::from_millis(250);
@@ -45,7 +42,7 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) struct Api {
     broker: Arc<Broker>,
-    nodes: Nodes,
+    status: Arc<Status>,
     snapshot: Cached<Snapshot>,
     groups: Cached<GroupList>,
     history: Cached<Value>,
@@ -56,10 +53,10 @@ pub(super) struct Api {
 }
 
 impl Api {
-    pub(super) fn new(broker: Arc<Broker>) -> Self {
+    pub(super) fn new(status: Arc<Status>) -> Self {
         Api {
-            nodes: Nodes::new(Arc::clone(&broker)),
-            broker,
+            broker: Arc::clone(status.broker()),
+            status,
             snapshot: Cached(Mutex::default()),
             groups: Cached(Mutex::default()),
             history: Cached(Mutex::default()),
@@ -84,16 +81,16 @@ impl Api {
     /// Records an event when a node stops or resumes responding, which the metadata does not show.
     pub(super) async fn watch_nodes(&self) -> Infallible {
         let context = &self.broker.context;
-        let mut before = Arc::<BTreeSet<NodeId>>::default();
+        let mut before = BTreeSet::new();
         loop {
             tokio::time::sleep(WATCH_INTERVAL).await;
             // Without a lease, the check reports no node.
             let had_lease = context.lease.is_valid();
-            let now = self.broker.unreachable.check(&self.broker.log).await;
+            let now = self.broker.context.metadata.unreachable_nodes();
             if !had_lease || !context.lease.is_valid() {
                 continue;
             }
-            let members = self.members();
+            let members = self.status.members();
             let lost = now.difference(&before).map(|&node| Change::NodeUnreachable { node });
             let back = before.difference(&now).filter(|node| members.contains(node));
             for change in lost.chain(back.map(|&node| Change::NodeReachable { node })) {
@@ -103,31 +100,13 @@ impl Api {
         }
     }
 
-    /// Returns the ids of all nodes. This node is included even while it is joining.
-    fn members(&self) -> BTreeSet<NodeId> {
-        let context = &self.broker.context;
-        context.metadata.view(|state| state.nodes.keys().copied().chain([context.config.node_id]).collect())
-    }
-
-    /// Calls `visit` for every partition, and releases the metadata lock in between.
-    fn visit_partitions(&self, mut visit: impl FnMut(&State, &PartitionInfo)) {
-        let mut next = Some(PartitionId(0));
-        while let Some(first) = next {
-            next = self.broker.context.metadata.view(|state| {
-                let mut rest = state.partitions.starting_at(first);
-                rest.by_ref().take(LOCKED_PARTITIONS_MAX).for_each(|info| visit(state, info));
-                rest.next().map(|info| info.id)
-            });
-        }
-    }
-
     fn max_age(&self) -> Duration {
         let partitions = self.broker.context.metadata.view(|state| state.partitions.len());
         (AGE_MIN + AGE_PER_PARTITION * partitions as u32).min(AGE_MAX)
     }
 
     async fn snapshot(&self) -> Arc<Snapshot> {
-        self.snapshot.get(self.max_age(), Snapshot::collect(self)).await
+        self.snapshot.get(self.max_age(), self.status.snapshot()).await
     }
 }
 
@@ -147,9 +126,18 @@ impl<T> Cached<T> {
     }
 }
 
+/// An offset that is sent as a string, because JavaScript rounds numbers above 2^53.
+struct Exact(Offset);
+
+impl Serialize for Exact {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&self.0)
+    }
+}
+
 /// Describes the rows of one page. A page past the end stands for the last one, because the list may have shrunk.
-fn page_of<T>(all: &[T], page: usize, describe: impl FnMut(&T) -> Value) -> Value {
+fn page_of<T, R: Serialize>(all: &[T], page: usize, describe: impl FnMut(&T) -> R) -> Value {
     let page = page.min(all.len().saturating_sub(1) / PAGE_ROWS);
-    let rows: Value = all.iter().skip(page * PAGE_ROWS).take(PAGE_ROWS).map(describe).collect();
+    let rows: Vec<R> = all.iter().skip(page * PAGE_ROWS).take(PAGE_ROWS).map(describe).collect();
     json!({ "rows": rows, "page": page, "page_rows": PAGE_ROWS, "total": all.len() })
 }

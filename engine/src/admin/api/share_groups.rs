@@ -1,42 +1,60 @@
-//! The page of a share group. Offsets are strings, because JavaScript's numbers have only 53 bits.
+//! The page of a share group.
 
 use hyper::StatusCode;
+use serde::Serialize;
 use serde_json::{Value, json};
+use walrus_client::protocol::share_group::Unfinished;
+use walrus_common::types::Offset;
+use walrus_metadata::state::State;
 
-use super::snapshot::Snapshot;
-use super::{Api, page_of};
+use super::groups::{group_row, partition_lag_ms};
+use super::{Api, Exact, page_of};
 use crate::access::Session;
-use crate::admin::peers::{MEMBERS_MAX, clip};
 use crate::admin::routes::Failure;
+use crate::log::ends::Ends;
+use crate::status::groups::Group;
+use crate::status::peers::{MEMBERS_MAX, clip};
 
 /// Maximum number of locks on the page.
 const LOCKS_MAX: usize = 100;
 
+/// A partition on the page.
+#[derive(Serialize)]
+struct ProgressView {
+    topic: String,
+    index: u32,
+    start_offset: Exact,
+    next_offset: Option<Exact>,
+    lag: Option<u64>,
+    lag_ms: Option<u64>,
+    unfinished: Unfinished,
+}
+
 impl Api {
-    /// Adds the members, partitions, locks and settings to the group's `row` of the list.
+    /// Adds the members, partitions, locks and settings to the group's row of the list.
     pub(super) async fn share_group(
         &self,
         session: &Session,
-        name: &str,
-        mut row: Value,
-        snapshot: &Snapshot,
+        listed: &Group,
+        ends: &Ends,
         page: usize,
     ) -> Result<Value, Failure> {
+        let (name, mut row) = (&listed.summary.name, group_row(listed, session));
         let group = Box::pin(self.broker.report_share_group(session, name)).await;
         let group = group.map_err(|error| Failure(StatusCode::SERVICE_UNAVAILABLE, error.text.to_string()))?;
         let group = group.ok_or_else(|| Failure::not_found(format!("the group `{name}` has been deleted")))?;
         row["partition_list"] = page_of(&group.partitions, page, |it| {
-            let next_offset = self.broker.context.metadata.view(|state| {
-                state.partition(&it.topic, it.partition as u32).map(|info| snapshot.high_watermark(info).to_string())
-            });
-            json!({
-                "topic": it.topic,
-                "index": it.partition,
-                "start_offset": it.start_offset.to_string(),
-                "next_offset": next_offset,
-                "lag": it.lag,
-                "unfinished": it.unfinished,
-            })
+            let index = it.partition as u32;
+            let end = |state: &State| Some(Exact(ends.get(state.partition(&it.topic, index)?).high_watermark));
+            ProgressView {
+                topic: it.topic.clone(),
+                index,
+                start_offset: Exact(Offset(it.start_offset)),
+                next_offset: self.broker.context.metadata.view(end),
+                lag: it.lag,
+                lag_ms: partition_lag_ms(listed, &it.topic, index),
+                unfinished: it.unfinished,
+            }
         });
         let locks = group.partitions.iter().flat_map(|it| it.locks.iter().map(move |lock| (it, lock)));
         row["locks"] = locks.clone().count().into();

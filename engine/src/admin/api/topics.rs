@@ -2,18 +2,22 @@
 
 use std::cmp::Reverse;
 
+use serde::Serialize;
 use serde_json::{Value, json};
+use walrus_client::protocol::status::Condition;
+use walrus_common::types::NodeId;
 use walrus_metadata::state::segment_spec::record_bytes;
 use walrus_metadata::state::{PartitionInfo, Phase, SegmentInfo, State, TopicConfig};
 
-use super::snapshot::{Snapshot, TopicTotals};
-use super::{Api, page_of};
+use super::{Api, Exact, page_of};
 use crate::access::{Operation, Resource, Session};
 use crate::admin::routes::{Failure, List};
 use crate::admin::shows_topic;
+use crate::broker::partition_state::RemoteStatus;
 use crate::broker::settings::{self, Source};
-use crate::broker::status::{self, RemoteStatus};
 use crate::coordinators::internal_topic::is_internal;
+use crate::status::partitions;
+use crate::status::snapshot::{Snapshot, TopicTotals};
 
 /// Number of segments that are shown per partition, counted from the newest.
 const SEGMENTS_MAX: usize = 24;
@@ -50,8 +54,7 @@ impl Api {
         let indices = if unhealthy { totals.unhealthy.clone() } else { (0..config.partitions).collect() };
         let mut topic = metadata.view(|state| topic_row(state, name, totals));
         topic["partition_list"] = page_of(&indices, page, |index| {
-            metadata
-                .view(|state| state.partition(name, *index).map(|info| partition_row(&snapshot, state, info)).into())
+            metadata.view(|state| state.partition(name, *index).map(|info| PartitionView::new(&snapshot, state, info)))
         });
         let setting = |entry: settings::Entry| {
             let settings::Value { name, text, source } = entry.value;
@@ -82,72 +85,130 @@ fn topic_row(state: &State, name: &str, totals: &TopicTotals) -> Value {
         "remote_bytes": totals.remote_bytes,
         "is_tiered": totals.remote_bytes > 0 || config.is_some_and(TopicConfig::has_remote_storage),
         "under_replicated": totals.under_replicated,
-        "leaderless": totals.leaderless,
-        "losses": totals.losses,
+        "unavailable": totals.unavailable,
+        "incomplete": totals.incomplete,
+        "failing": totals.failing,
         "replicas": config.map(|config| state.target_replicas(config)),
         "durability": config.map(|config| config.effective_durability().to_string()),
-        "is_compacted": config.is_some_and(|config| config.compaction(state.level).is_some()),
+        "is_compacted": config.is_some_and(|config| config.compaction().is_some()),
         "retention_ms": config.and_then(TopicConfig::effective_retention_ms),
         "retention_bytes": config.and_then(TopicConfig::effective_retention_bytes),
     })
 }
 
-fn partition_row(snapshot: &Snapshot, state: &State, info: &PartitionInfo) -> Value {
-    let (first, end, last) = (info.first_offset(), snapshot.high_watermark(info), info.last());
-    let wanted = state.target_replicas(&state.topic_of(info).config);
-    let replicas = |segment: &SegmentInfo| -> Vec<_> {
-        let is_lagging = |node| !segment.is_sealed() && snapshot.states.lags(state, info, node);
-        let health = segment.replicas.iter().map(|replica| {
-            let node = replica.node_id;
-            let is_present = state.exists(replica) && snapshot.is_reachable(node);
-            (node, is_present && !segment.incomplete.contains(&node) && !is_lagging(node))
-        });
-        health.collect()
-    };
-    let describe = |segment: &SegmentInfo| {
-        let (records, bytes, phase) = match segment.phase {
-            Phase::Sealed { count, bytes, .. } => (count, record_bytes(bytes), "sealed"),
-            Phase::Sealing { .. } => (end.since(segment.base_offset), snapshot.open_bytes(info), "sealing"),
-            Phase::Open => (end.since(segment.base_offset), snapshot.open_bytes(info), "open"),
+/// A partition on its topic's page.
+#[derive(Serialize)]
+#[expect(clippy::struct_excessive_bools, reason = "each is one badge")]
+struct PartitionView {
+    index: u32,
+    leader: Option<NodeId>,
+    unavailable: bool,
+    under_replicated: bool,
+    /// It has a gap that no operator has accepted.
+    incomplete: bool,
+    /// Requests to it keep failing.
+    failing: bool,
+    /// The first offset, the next offset, and whether the loss is certain. The newest gap comes first.
+    gaps: Vec<(Exact, Exact, bool)>,
+    first_offset: Exact,
+    next_offset: Exact,
+    compacted_offset: Option<Exact>,
+    last_stable_offset: Option<Exact>,
+    has_open_transaction: bool,
+    records: u64,
+    bytes: u64,
+    remote: Option<RemoteView>,
+    /// Number of segments before those that are listed.
+    earlier_segments: usize,
+    segments: Vec<SegmentView>,
+}
+
+#[derive(Serialize)]
+struct RemoteView {
+    first_local_offset: Exact,
+    next_offset: Exact,
+    evicted_records: u64,
+    segments: u64,
+    bytes: u64,
+}
+
+#[derive(Serialize)]
+struct SegmentView {
+    number: u64,
+    leader: NodeId,
+    phase: &'static str,
+    offset: Exact,
+    records: u64,
+    bytes: u64,
+    opened_at_ms: u64,
+    is_offloaded: bool,
+    is_healthy: bool,
+    /// Each node, and whether its replica is healthy.
+    replicas: Vec<(NodeId, bool)>,
+}
+
+impl PartitionView {
+    fn new(snapshot: &Snapshot, state: &State, info: &PartitionInfo) -> Self {
+        let row = partitions::row(&snapshot.replicas, state, info);
+        let wanted = state.target_replicas(&state.topic_of(info).config);
+        let describe = |segment: &SegmentInfo| {
+            let is_lagging = |node| !segment.is_sealed() && snapshot.replicas.states.lags(state, info, node);
+            let replicas = segment.replicas.iter().map(|replica| {
+                let node = replica.node_id;
+                let is_present = state.exists(replica) && snapshot.is_reachable(node);
+                (node, is_present && !segment.incomplete.contains(&node) && !is_lagging(node))
+            });
+            let replicas: Vec<_> = replicas.collect();
+            SegmentView {
+                number: segment.number,
+                leader: segment.leader,
+                phase: phase_name(&segment.phase),
+                offset: Exact(segment.base_offset),
+                records: row.records_in(segment.base_offset..segment.sealed_end().unwrap_or(row.next_offset)),
+                bytes: match segment.phase {
+                    Phase::Sealed { bytes, .. } => record_bytes(bytes),
+                    Phase::Open | Phase::Sealing { .. } => snapshot.open_bytes(info),
+                },
+                opened_at_ms: segment.opened_at_ms,
+                is_offloaded: segment.sealed_end().is_some_and(|end| end <= info.offloaded_end()),
+                is_healthy: replicas.iter().filter(|(_, is_healthy)| *is_healthy).count() >= wanted,
+                replicas,
+            }
         };
-        let replicas = replicas(segment);
-        json!({
-            "number": segment.number,
-            "leader": segment.leader,
-            "phase": phase,
-            "offset": segment.base_offset.to_string(),
-            "records": records,
-            "bytes": bytes,
-            "opened_at_ms": segment.opened_at_ms,
-            "is_offloaded": segment.sealed_end().is_some_and(|end| end <= info.offloaded_end()),
-            "is_healthy": replicas.iter().filter(|(_, is_healthy)| *is_healthy).count() >= wanted,
-            "replicas": replicas,
-        })
-    };
-    let earlier = info.segments.len().saturating_sub(SEGMENTS_MAX);
-    let stable = snapshot.states.last_stable_offset(info.id);
-    let gaps = info.lost.iter().rev().take(GAPS_MAX);
-    json!({
-        "index": info.index,
-        "leader": (!snapshot.is_leaderless(info)).then_some(last.leader),
-        "under_replicated": snapshot.states.is_under_replicated(state, info),
-        "losses": info.losses,
-        "gaps": gaps.map(|gap| json!([gap.from.to_string(), gap.next.to_string(), gap.exact])).collect::<Value>(),
-        "first_offset": first.to_string(),
-        "next_offset": end.to_string(),
-        "compacted_offset": status::compacted_offset(state, info).map(|offset| offset.to_string()),
-        "last_stable_offset": stable.map(|stable| stable.to_string()),
-        "has_open_transaction": stable.is_some() && stable < snapshot.states.high_watermark(info.id),
-        "records": info.records_between(first, end),
-        "bytes": info.segments.sealed_bytes() + snapshot.open_bytes(info),
-        "remote": RemoteStatus::of(info).map(|remote| json!({
-            "first_local_offset": remote.first_local_offset.to_string(),
-            "next_offset": remote.next_offset.to_string(),
-            "evicted_records": info.records_between(first, remote.first_local_offset),
-            "segments": remote.segments,
-            "bytes": remote.bytes,
-        })),
-        "earlier_segments": earlier,
-        "segments": (earlier..info.segments.len()).map(|index| describe(&info.segments[index])).collect::<Value>(),
-    })
+        let earlier = info.segments.len().saturating_sub(SEGMENTS_MAX);
+        let gaps = row.possible_loss.iter().rev().take(GAPS_MAX);
+        PartitionView {
+            index: info.index,
+            leader: row.leader_node,
+            unavailable: row.condition() == Condition::Unavailable,
+            under_replicated: row.condition() == Condition::UnderReplicated,
+            incomplete: row.has_open_loss(),
+            failing: snapshot.is_failing(info),
+            gaps: gaps.map(|gap| (Exact(gap.from), Exact(gap.next), gap.exact)).collect(),
+            first_offset: Exact(row.first_offset),
+            next_offset: Exact(row.next_offset),
+            compacted_offset: row.compacted_offset.map(Exact),
+            last_stable_offset: row.last_stable_offset.map(Exact),
+            has_open_transaction: row.last_stable_offset.is_some_and(|stable| stable < row.next_offset),
+            records: row.records,
+            bytes: info.segments.sealed_bytes() + snapshot.open_bytes(info),
+            remote: RemoteStatus::of(info).map(|remote| RemoteView {
+                first_local_offset: Exact(remote.first_local_offset),
+                next_offset: Exact(remote.next_offset),
+                evicted_records: row.records_in(row.first_offset..remote.first_local_offset),
+                segments: remote.segments,
+                bytes: remote.bytes,
+            }),
+            earlier_segments: earlier,
+            segments: (earlier..info.segments.len()).map(|index| describe(&info.segments[index])).collect(),
+        }
+    }
+}
+
+pub(super) fn phase_name(phase: &Phase) -> &'static str {
+    match phase {
+        Phase::Open => "open",
+        Phase::Sealing { .. } => "sealing",
+        Phase::Sealed { .. } => "sealed",
+    }
 }

@@ -34,9 +34,16 @@ function state({ is_cursor, state }) {
   return pill({ Stable: "good", Empty: "neutral" }[state] ?? "warning", state);
 }
 
-function lagColumn(rows) {
+const lagCount = ({ lag, partial }) => (partial ? "≥ " : "") + count(lag);
+const behind = ({ lag, partial, lag_ms }) =>
+  !lag && !partial ? quiet("–") : lag_ms == null ? quiet("unknown") : duration(lag_ms);
+
+function lagColumns(rows) {
   const most = Math.max(...rows.map((row) => row.lag));
-  return ["Lag", "number", (row) => [count(row.lag), meter(row.lag / most)]];
+  return [
+    ["Behind", "number", behind],
+    ["Lag", "number", (row) => [lagCount(row), meter(row.lag / most)]],
+  ];
 }
 
 export function groupTable({ rows, is_complete }) {
@@ -53,7 +60,7 @@ export function groupTable({ rows, is_complete }) {
       ["State", "", state],
       ["Topics", "wrap", topics],
       ["Members", "number", (group) => (group.is_cursor ? "–" : count(group.members))],
-      lagColumn(rows),
+      ...lagColumns(rows),
     ]),
   ];
 }
@@ -139,14 +146,20 @@ export function groupPage(view) {
         };
     show(
       body,
-      tiles({ State: state(group), "Total lag": count(group.lag), Topics: count(group.topics_total), ...kafka }),
+      tiles({
+        State: state(group),
+        "Total lag": lagCount(group),
+        Behind: behind(group),
+        Topics: count(group.topics_total),
+        ...kafka,
+      }),
       !group.is_cursor && memberTable(group),
       el("h2", "Partitions"),
       table(partitions.rows, "The group has no committed offsets.", [
         ...PARTITION_COLUMNS,
         ...(isShare(group) ? SHARE_COLUMNS : CONSUMER_COLUMNS),
         ["Next offset", "number", (row) => row.next_offset ?? "–"],
-        lagColumn(partitions.rows),
+        ...lagColumns(partitions.rows),
       ]),
       pager(partitions, view),
       isShare(group) && shareTables(group),

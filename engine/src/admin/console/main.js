@@ -96,14 +96,6 @@ function showFrame(cluster, error) {
             "This node does not respond.",
             `Retrying; other nodes serve the same console. (${error.message})`,
           ),
-    cluster?.needs_upgrade &&
-      notice(
-        "neutral",
-        "Partial view.",
-        "At this feature level, the console shows only this node's metrics and the Kafka groups that it coordinates. ",
-        el("code", "walrus-cli cluster upgrade"),
-        " enables the rest.",
-      ),
   );
 }
 

@@ -2,10 +2,15 @@
 
 import { chart } from "./chart.js";
 import { el, get, meter, nodeBadge, notice, pill, quiet, show, table, tiles } from "./dom.js";
-import { compact, count, counted, duration, latency, size } from "./format.js";
+import { compact, count, counted, duration, latency, size, visible } from "./format.js";
 import { groupTable } from "./groups.js";
 
 const GROUPS_SHOWN = 5;
+const HEALTH = {
+  healthy: ["good", "Healthy"],
+  degraded: ["warning", "Degraded"],
+  unavailable: ["critical", "Unavailable"],
+};
 const CHARTS = [
   { title: "Records per second", series: { Produced: "records_in" }, format: compact, least: 10 },
   { title: "Bytes per second", series: { In: "bytes_in", Out: "bytes_out" }, format: size, least: 1024, base: 1024 },
@@ -13,9 +18,13 @@ const CHARTS = [
 ];
 
 /** Returns the severity and the name of the cluster's state. */
-export function health({ problems }) {
-  if (problems.some((problem) => problem.severity === "critical")) return ["critical", "Unhealthy"];
-  return problems.length ? ["warning", "Degraded"] : ["good", "Healthy"];
+export const health = (cluster) => HEALTH[cluster.health];
+
+const sentence = (text) => visible(text.replace(/^(node|the|all|a) /, (word) => word[0].toUpperCase() + word.slice(1)));
+
+function problemList(problems) {
+  const item = ({ text, runbook }) => el("li", sentence(text), " ", el("code.quiet", runbook));
+  return el("ul", problems.map(item));
 }
 
 function nodeState(node) {
@@ -61,13 +70,11 @@ function nodeTable(cluster) {
 function summary(cluster) {
   const internal = cluster.nodes.reduce((sum, node) => sum + node.leads, 0) - cluster.partitions_total;
   const reasons = cluster.problems.length
-    ? el(
-        "ul",
-        cluster.problems.map((problem) => el("li", problem.text)),
-      )
+    ? problemList(cluster.problems)
     : "All nodes respond, and every partition has a leader and all its replicas.";
   return [
     notice(...health(cluster), reasons),
+    cluster.notes.length > 0 && notice("neutral", "Notes", problemList(cluster.notes)),
     tiles({
       "Nodes reachable": `${cluster.nodes.filter((node) => node.reachable).length} of ${cluster.nodes.length}`,
       Topics: count(cluster.topics_total),

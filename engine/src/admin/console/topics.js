@@ -24,8 +24,6 @@ function retention({ is_compacted, retention_ms, retention_bytes }) {
   return [is_compacted && "compacted", ...limits].filter(Boolean).join(", ") || "unlimited";
 }
 
-/** Counts are differences of offsets, and so only an upper bound after compaction. */
-const recordCount = ({ is_compacted, records }) => (is_compacted && records > 0 ? "≤ " : "") + count(records);
 
 const remoteSize = ({ is_tiered, remote_bytes }) => (is_tiered ? size(remote_bytes) : quiet("–"));
 
@@ -34,9 +32,10 @@ function compactedTo({ first_offset, compacted_offset }) {
   return el("span", { title: "Before this offset, each key has at most one record." }, compacted_offset);
 }
 
-function topicHealth({ leaderless, under_replicated, losses }) {
-  if (leaderless) return pill("critical", `${count(leaderless)} without leader`);
-  if (losses) return pill("critical", "possible data loss");
+function topicHealth({ unavailable, failing, incomplete, under_replicated }) {
+  if (unavailable) return pill("critical", `${count(unavailable)} unavailable`);
+  if (failing) return pill("critical", `${count(failing)} failing`, "The overview has the reason");
+  if (incomplete) return pill("warning", "possible data loss");
   return under_replicated ? pill("warning", `${count(under_replicated)} under-replicated`) : pill("good", "healthy");
 }
 
@@ -61,7 +60,7 @@ export function topicsPage(view) {
         ["Health", "", topicHealth],
         ["Partitions", "number", (topic) => count(topic.partitions)],
         ["Replicas", "number", (topic) => count(topic.replicas)],
-        ["Records", "number", recordCount],
+        ["Records", "number", (topic) => count(topic.records)],
         ["Size", "number", (topic) => size(topic.bytes)],
         ...(topics.rows.some((topic) => topic.is_tiered) ? [["In the bucket", "number", remoteSize]] : []),
         ["Retention", "", retention],
@@ -138,12 +137,13 @@ function replicas({ leader, segments }, wanted) {
     .concat(missing);
 }
 
-function partitionHealth({ leader, losses, gaps, under_replicated }) {
+function partitionHealth({ leader, unavailable, failing, incomplete, gaps, under_replicated }) {
   const lost = gaps.map(
     ([from, next, exact]) => `${exact ? "Lost" : "Possibly lost"}: offsets from ${from}, before ${next}`,
   );
-  if (leader == null) return pill("critical", "no leader");
-  if (losses) return pill("critical", "possible data loss", lost.join("\n"));
+  if (unavailable) return pill("critical", leader == null ? "no leader" : "unavailable");
+  if (failing) return pill("critical", "requests fail", "The overview has the reason");
+  if (incomplete) return pill("warning", "possible data loss", lost.join("\n"));
   return under_replicated ? pill("warning", "under-replicated") : pill("good", "healthy");
 }
 
@@ -181,7 +181,7 @@ export function topicPage(view) {
     show(
       totals,
       tiles({
-        Records: recordCount(topic),
+        Records: count(topic.records),
         ...(topic.is_tiered
           ? { "Size on disk": size(topic.bytes), "In the bucket": size(topic.remote_bytes) }
           : { Size: size(topic.bytes) }),

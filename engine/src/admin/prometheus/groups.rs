@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
-use walrus_client::protocol::metrics::GroupLag;
 use walrus_client::protocol::share_group::Unfinished;
+use walrus_client::protocol::status::GroupRow;
 
 use super::{Labels, Scrape};
 use crate::access::Session;
@@ -25,18 +25,16 @@ pub(super) fn counts(out: &mut Scrape, broker: &Broker) {
 }
 
 /// Adds the lag and size of each group.
-pub(super) fn lags(out: &mut Scrape, consumers: &[GroupLag]) {
-    let mut gauge = |name, help, value: fn(&GroupLag) -> u64| {
-        out.series(
-            name,
-            help,
-            consumers.iter().map(|row| (labels(&row.group, &row.topic), ConstGauge::new(value(row)))),
-        );
-    };
-    gauge("walrus_group_lag", "Records that a group has not read yet, or a share group has not finished", |row| {
-        row.lag
-    });
-    gauge("walrus_group_members", "Members of a group", |row| row.members);
+pub(super) fn lags(out: &mut Scrape, consumers: &[GroupRow]) {
+    let gauge = |row: &GroupRow, value| (labels(&row.group, &row.topic), ConstGauge::new(value));
+    // A lag that lacks a partition would fall just when its consumers are stuck.
+    let lags = consumers.iter().filter(|row| !row.partial).map(|row| gauge(row, row.lag));
+    out.series("walrus_group_lag", "Records that a group has not read yet, or a share group has not finished", lags);
+    out.series("walrus_group_members", "Members of a group", consumers.iter().map(|row| gauge(row, row.members)));
+    let ages = consumers
+        .iter()
+        .filter_map(|row| Some((labels(&row.group, &row.topic), ConstGauge::new(row.lag_ms? as f64 / 1000.0))));
+    out.series("walrus_group_lag_seconds", "Age of the oldest record in a group's lag, by its timestamp", ages);
 }
 
 /// What a share group has in all partitions of one topic.

@@ -17,22 +17,26 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::metrics::{MetricType, TypedMetric};
 use prometheus_client::registry::{Metric, Registry};
 use walrus_client::protocol::metrics::{BalanceMetrics, BrokerMetrics};
+use walrus_client::protocol::status::{ClusterReport, Contact, GroupRow, ImpairedPartitions, ProblemKind, problems};
 use walrus_common::histogram::{Histogram, HistogramSnapshot};
 use walrus_common::platform::{clock, exec};
 use walrus_common::types::NodeId;
 use walrus_metadata::{RaftMetrics, node_of};
 
-use super::{shows_group, shows_topic};
+use super::shows_topic;
 use crate::access::quotas::{Buckets, QuotaKind};
 use crate::access::{Session, audit};
 use crate::broker::Broker;
-use crate::broker::status::{self, ReplicationMetrics, TopicMetrics};
 use crate::coordinators::transactions::Coordinators;
 use crate::log::Log;
 use crate::log::compaction::{Cleaner, Counts};
 use crate::log::fetched_bytes::{Distance, FetchedBytes, Hop};
 use crate::log::transactions::{Unstable, unstable};
 use crate::metrics::{Counters, ProtocolCounters};
+use crate::status::Status;
+use crate::status::cluster::Scraped;
+use crate::status::groups::Ages;
+use crate::status::topic_metrics::{TopicMetrics, topic_metrics};
 
 type Labels = Vec<(&'static str, String)>;
 
@@ -107,16 +111,16 @@ impl Scrape {
 }
 
 /// Returns the body of `/metrics`, or `None` if the task that renders it fails.
-pub(super) async fn scrape(broker: &Arc<Broker>, session: &Session) -> Option<String> {
-    let replication = status::replication_metrics(broker).await;
-    let (broker, session) = (Arc::clone(broker), session.clone());
+pub(super) async fn scrape(status: &Arc<Status>, session: &Session) -> Option<String> {
+    let (cluster, lags) = tokio::join!(status.scraped(), status.own_lags(session, Ages::Wanted));
+    let (status, session) = (Arc::clone(status), session.clone());
     // Rendering is slow with thousands of groups and partitions.
-    exec::spawn_blocking(move || render(&broker, &session, &replication)).await.ok()
+    exec::spawn_blocking(move || render(&status, &session, &cluster, lags)).await.ok()
 }
 
-fn render(broker: &Broker, session: &Session, replication: &ReplicationMetrics) -> String {
-    let (mut out, mut status) = (Scrape::default(), status::node(broker));
-    status.broker.consumers.retain(|row| shows_group(session, &row.group) && shows_topic(session, &row.topic));
+fn render(status: &Status, session: &Session, cluster: &Scraped, lags: Vec<GroupRow>) -> String {
+    let (mut out, broker, status) = (Scrape::default(), &**status.broker(), status.metrics(lags));
+    problem_counts(&mut out, &cluster.report);
     node(&mut out, &status.broker);
     requests(&mut out, &broker.counters);
     fetched_bytes(&mut out, broker.log.fetched_bytes());
@@ -128,7 +132,7 @@ fn render(broker: &Broker, session: &Session, replication: &ReplicationMetrics) 
     groups::counts(&mut out, broker);
     groups::share_groups(&mut out, broker, session);
     transactions(&mut out, &broker.transactions, &broker.log);
-    partitions(&mut out, &status.broker, replication);
+    partitions(&mut out, &status.broker, cluster);
     storage(&mut out, &status.broker, &broker.log);
     compaction(&mut out, &broker.cleaner);
     tiering::add(&mut out, &status.broker.tiering);
@@ -140,6 +144,21 @@ fn render(broker: &Broker, session: &Session, replication: &ReplicationMetrics) 
     // Writing to a `String` cannot fail.
     let _ = encode(&mut text, &out.0);
     text
+}
+
+fn problem_counts(out: &mut Scrape, cluster: &ClusterReport) {
+    let found = problems(cluster);
+    // Only a client can find that a node does not answer it, and a scrape asks for no other node's report.
+    let kinds =
+        ProblemKind::ALL.iter().filter(|it| !matches!(it, ProblemKind::NodeUnreachable | ProblemKind::NodeSilent));
+    let rows = kinds.map(|kind| {
+        let count: u64 = found.iter().filter(|problem| problem.kind == *kind).map(|problem| problem.count).sum();
+        (
+            vec![("kind", kind.name().to_owned()), ("severity", kind.severity().name().to_owned())],
+            ConstGauge::new(count),
+        )
+    });
+    out.series("walrus_problems", "The problems of this node and of the cluster, as in `cluster status`", rows);
 }
 
 fn node(out: &mut Scrape, broker: &BrokerMetrics) {
@@ -235,7 +254,7 @@ fn access(out: &mut Scrape, buckets: &Buckets) {
 }
 
 fn topics(out: &mut Scrape, log: &Log, session: &Session) {
-    let (topics, omitted) = status::topic_metrics(log);
+    let (topics, omitted) = topic_metrics(log);
     let shown = topics.iter().filter(|(name, _)| shows_topic(session, name));
     let rows = shown.map(|(name, topic)| (vec![("topic", name.clone())], topic));
     let mut counter = |name, help, value: fn(&TopicMetrics) -> u64| {
@@ -245,8 +264,11 @@ fn topics(out: &mut Scrape, log: &Log, session: &Session) {
     counter("walrus_topic_bytes_in_total", "Bytes of records appended as partition leader", |topic| topic.bytes_in);
     counter("walrus_topic_records_out_total", "Records delivered to consumers", |topic| topic.records_out);
     counter("walrus_topic_bytes_out_total", "Bytes of records delivered to consumers", |topic| topic.bytes_out);
-    let sizes = rows.map(|(labels, topic)| (labels, ConstGauge::new(topic.size_bytes)));
+    let sizes = rows.clone().map(|(labels, topic)| (labels, ConstGauge::new(topic.size_bytes)));
     out.series("walrus_topic_size_bytes", "Disk space of one replica of the partitions that this node leads", sizes);
+    let tiered = rows.filter(|(_, topic)| topic.remote_bytes > 0);
+    let sizes = tiered.map(|(labels, topic)| (labels, ConstGauge::new(topic.remote_bytes)));
+    out.series("walrus_topic_remote_bytes", "Space in the bucket of the partitions that this node leads", sizes);
     out.gauge("walrus_topics_omitted", "Topics left out of the metrics by topic, because of the limit", omitted);
 }
 
@@ -273,7 +295,7 @@ fn transactions(out: &mut Scrape, coordinators: &Coordinators, log: &Log) {
         "Transaction coordinators that have lost records",
         coordinators.damaged(),
     );
-    let Unstable { records, stalled_for } = unstable(log);
+    let Unstable { records, stalled_for, .. } = unstable(log);
     out.gauge("walrus_unstable_records", "Records past the last stable offset of the partitions led here", records);
     out.gauge(
         "walrus_last_stable_offset_stalled_seconds",
@@ -282,28 +304,27 @@ fn transactions(out: &mut Scrape, coordinators: &Coordinators, log: &Log) {
     );
 }
 
-fn partitions(out: &mut Scrape, broker: &BrokerMetrics, replication: &ReplicationMetrics) {
+fn partitions(out: &mut Scrape, broker: &BrokerMetrics, cluster: &Scraped) {
+    let ClusterReport { stale, nodes, partitions, .. } = &cluster.report;
+    let ImpairedPartitions { unavailable, under_replicated, .. } = partitions.clone().unwrap_or_default();
+    let down = nodes.iter().filter(|member| !stale && member.contact == Contact::Down).count() as u64;
     out.gauge("walrus_topics", "Topics in the cluster", broker.topics);
     out.gauge("walrus_partitions", "Partitions in the cluster", broker.partitions);
     out.gauge("walrus_segments", "Segments in the cluster", broker.segments);
     out.gauge("walrus_leader_partitions", "Partitions that this node leads", broker.leader_partitions);
     out.gauge(
         "walrus_leaderless_partitions",
-        "Partitions that are in recovery or whose leader is unreachable",
-        replication.leaderless_partitions,
+        "Partitions that are unavailable, because they have no reachable leader or no in-sync replica",
+        (!stale).then_some(unavailable.count),
     );
     out.gauge(
         "walrus_under_replicated_partitions",
-        "Partitions with fewer in-sync replicas than they should have",
-        replication.under_replicated_partitions,
+        "Partitions with fewer in-sync replicas than they should have, and the unavailable ones",
+        under_replicated.count + unavailable.count,
     );
     out.gauge("walrus_under_replicated_segments", "Segments with too few replicas", broker.under_replicated_segments);
-    out.gauge(
-        "walrus_lagging_partitions",
-        "Partitions in which this node lacks records",
-        replication.lagging_partitions,
-    );
-    out.gauge("walrus_unreachable_nodes", "Cluster members that this node cannot reach", replication.unreachable_nodes);
+    out.gauge("walrus_lagging_partitions", "Partitions in which this node lacks records", cluster.lagging_partitions);
+    out.gauge("walrus_unreachable_nodes", "Cluster members that this node cannot reach", down);
     out.gauge(
         "walrus_data_loss_events",
         "Events in which acknowledged records were or may have been lost",
@@ -403,8 +424,6 @@ fn balance(out: &mut Scrape, me: NodeId, balance: &BalanceMetrics) {
 
 #[cfg(test)]
 mod tests {
-    use walrus_client::protocol::metrics::GroupLag;
-
     use super::*;
 
     fn rendered(add: impl FnOnce(&mut Scrape)) -> String {
@@ -423,7 +442,13 @@ mod tests {
 
     #[test]
     fn group_names_are_escaped() {
-        let row = GroupLag { group: "a\"b\\c\n".to_owned(), topic: "t".to_owned(), members: 2, lag: 7 };
+        let row = GroupRow {
+            group: "a\"b\\c\n".to_owned(),
+            topic: "t".to_owned(),
+            members: 2,
+            lag: 7,
+            ..GroupRow::default()
+        };
         let text = rendered(|out| groups::lags(out, &[row]));
         assert!(text.contains(r#"walrus_group_lag{group="a\"b\\c\n",topic="t"} 7"#), "{text}");
         assert!(text.contains(r#"walrus_group_members{group="a\"b\\c\n",topic="t"} 2"#), "{text}");

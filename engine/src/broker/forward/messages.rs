@@ -161,8 +161,7 @@ pub fn put_group(out: &mut Vec<u8>, partition: &str, at: SegmentAt, take: SplitP
     put_content(out, partition, at, if take == SplitPolicy::AllOrNone { CONTENT_ATOMIC } else { 0 }, records);
 }
 
-/// Encodes a [`ForwardedGroup`] of one Kafka batch. Needs [`walrus_common::level::Level::FORWARDED_BATCHES`], because
-/// earlier releases would store the batch as the value of a record.
+/// Encodes a [`ForwardedGroup`] of one Kafka batch.
 pub fn put_batch_group(out: &mut Vec<u8>, partition: &str, at: SegmentAt, batch: &[u8]) {
     put_content(out, partition, at, CONTENT_BATCH, &[batch]);
 }

@@ -10,7 +10,7 @@ use super::BrokerResponse;
 use super::forward::messages::{
     BrokerRequest, Remainder, WriteOutcome, put_batch_group, put_group, put_response, put_written,
 };
-use super::queues::peers;
+use super::share_groups::peers;
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::read::Records;
 

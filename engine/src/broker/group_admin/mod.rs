@@ -1,25 +1,19 @@
-//! Makes `GROUPS`, `SEEK` and the lag metrics work for Kafka consumer groups, whose coordinators may be on any node.
+//! Makes `GROUPS` and `SEEK` work for Kafka consumer groups, whose coordinators may be on any node.
 
-use std::cmp::Reverse;
 use std::sync::Arc;
 
 use tokio::time::Instant;
-use walrus_client::protocol::metrics::GroupLag;
 use walrus_common::types::{Offset, PartitionId, SeekTo, split_partition};
-use walrus_metadata::state::State;
 
 use super::forward::messages::BrokerRequest;
 use super::{Broker, BrokerResponse, Origin, RETRY_INTERVAL, RequestContext};
-use crate::coordinators::groups::share::ShareDescription;
 use crate::coordinators::groups::{Committed, GroupError, Positions};
 use crate::cursors::get::CursorError;
 use crate::cursors::{GroupKind, GroupStatus};
 use crate::error::{BrokerError, ErrorKind};
+use crate::log::ends::Ends;
 use crate::log::partition::Partition;
 use crate::log::read::time_search::Search;
-
-/// Maximum number of group rows in a node's metrics, which are polled frequently.
-const SHOWN_MAX: usize = 1000;
 
 impl Broker {
     /// Handles `GROUPS`: returns the offset and lag of each group that reads the topic, with one row per partition.
@@ -34,10 +28,15 @@ impl Broker {
             None => vec![name.to_owned()],
         };
         let consumers = self.positions(None, context).await?;
+        let mut partitions = Vec::new();
+        for name in &names {
+            partitions.push(self.log.partition(name).await?);
+        }
+        let ends = Ends::of(&self.log, partitions.iter().map(|partition| partition.id).collect::<Vec<_>>()).await;
         let mut all = Vec::new();
-        for (number, name) in names.iter().enumerate() {
-            let mut rows = self.cursors_of(name, Origin::Client).await?;
-            rows.extend(self.consumers_of(name, &consumers).await?);
+        for (number, partition) in partitions.iter().enumerate() {
+            let mut rows = self.cursors_of(&partition.name, Origin::Client).await?;
+            rows.extend(self.consumers_of(partition.id, &consumers, &ends));
             if count.is_some() {
                 rows.iter_mut().for_each(|row| row.partition = Some(number));
             }
@@ -46,38 +45,16 @@ impl Broker {
         Ok(all)
     }
 
-    async fn consumers_of(&self, name: &str, consumers: &[Positions]) -> Result<Vec<GroupStatus>, BrokerError> {
-        let partition = self.log.partition(name).await?;
-        let position =
-            |positions: &Positions| positions.offsets.get(&partition.id).map(|offset| Offset(*offset as u64));
-        if !consumers.iter().any(|positions| position(positions).is_some()) {
-            return Ok(Vec::new());
-        }
-        let state = self.state_of(name, Origin::Client).await?;
-        let row = |positions: &Positions| {
-            let offset = position(positions)?;
-            Some(GroupStatus {
-                group: positions.group.clone(),
-                partition: None,
-                offset,
-                lag: self.lag(&partition, offset, (state.first_offset, state.next_offset)),
-                kind: GroupKind::Kafka { members: positions.members },
-            })
-        };
-        Ok(consumers.iter().filter_map(row).collect())
-    }
-
-    /// Returns the number of records between `position` and the high watermark.
-    fn lag(
-        &self,
-        partition: &Partition,
-        position: Offset,
-        (log_start_offset, high_watermark): (Offset, Offset),
-    ) -> u64 {
-        let lag = |state: &State| {
-            Some(state.partition_by_id(partition.id)?.records_between(position.max(log_start_offset), high_watermark))
-        };
-        self.context.metadata.view(lag).unwrap_or_default()
+    fn consumers_of(&self, id: PartitionId, consumers: &[Positions], ends: &Ends) -> Vec<GroupStatus> {
+        self.context.metadata.view(|state| {
+            let Some(end) = state.partition_by_id(id).map(|info| ends.get(info)) else { return Vec::new() };
+            let row = |positions: &Positions| {
+                let offset = Offset(*positions.offsets.get(&id)? as u64);
+                let (group, kind) = (positions.group.clone(), GroupKind::Kafka { members: positions.members });
+                Some(GroupStatus { group, partition: None, offset, lag: end.records_from(offset), lag_ms: None, kind })
+            };
+            consumers.iter().filter_map(row).collect()
+        })
     }
 
     /// Returns a partition's log start offset and high watermark, waiting for a leader up to the request timeout. Only
@@ -182,34 +159,6 @@ impl Broker {
         let committed = Committed { offset: offset.0 as i64, leader_epoch: None, metadata: String::new() };
         let coordinator = self.groups.for_partition(internal);
         coordinator.commit(group, None, &[(partition_id, committed)], None).await.map_err(cursor_error)
-    }
-
-    /// Returns the lag per topic of the groups that this node coordinates, from local state only. Keeps the
-    /// [`SHOWN_MAX`] rows with the largest lag.
-    pub(super) fn lags(&self) -> Vec<GroupLag> {
-        let known = self.groups.here().into_iter().flat_map(|coordinator| coordinator.known_positions());
-        let mut rows: Vec<GroupLag> = known.flat_map(|positions| self.lags_of(&positions)).collect();
-        rows.extend(self.groups.share_groups().iter().flat_map(ShareDescription::lags));
-        if rows.len() > SHOWN_MAX {
-            rows.sort_by_key(|row| Reverse(row.lag));
-            rows.truncate(SHOWN_MAX);
-        }
-        rows
-    }
-
-    fn lags_of(&self, positions: &Positions) -> Vec<GroupLag> {
-        let mut by_topic = std::collections::BTreeMap::<String, u64>::new();
-        for (id, offset) in &positions.offsets {
-            if let Some(partition) = self.log.partitions().by_id(*id) {
-                let offsets = partition.offsets();
-                let lag =
-                    self.lag(&partition, Offset(*offset as u64), (offsets.log_start_offset, offsets.high_watermark));
-                *by_topic.entry(split_partition(&partition.name).0.to_owned()).or_default() += lag;
-            }
-        }
-        let row =
-            |(topic, lag)| GroupLag { group: positions.group.clone(), topic, members: positions.members as u64, lag };
-        by_topic.into_iter().map(row).collect()
     }
 }
 

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use walrus_common::types::{SegmentUid, TopicSettings};
+use walrus_metadata::state::State;
 
 use super::*;
 use crate::broker::topics;

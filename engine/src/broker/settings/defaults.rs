@@ -4,14 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use walrus_common::level::Level;
 use walrus_metadata::state::{Command, Incarnation, SettingValues, State, TopicDefaults};
 
 use super::table::{REPLICAS, SETTINGS, Setting};
 use super::{Change, apply_each, check_lags, reject_unless_reset};
 use crate::broker::{Broker, topics};
 use crate::config::{Config, ConfigError};
-use crate::error::{BrokerError, ErrorKind};
+use crate::error::BrokerError;
 
 /// Interval between the checks of a node whose flags are not in effect.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -78,9 +77,6 @@ pub async fn configure(
     let kept = if replaces { SettingValues::new() } else { current.dynamic().clone() };
     let values = alter(kept, current.agreed(), changes, &broker.context.config)?;
     let is_changed = values != *current.dynamic();
-    if is_changed && broker.context.metadata.level() < Level::TOPIC_DEFAULTS {
-        return Err(BrokerError::new(ErrorKind::BadRequest, needs_level()));
-    }
     if validate_only {
         return Ok(());
     }
@@ -92,19 +88,12 @@ pub async fn configure(
     topics::wait_until_in_effect(broker, None).await
 }
 
-fn needs_level() -> String {
-    format!("defaults for topics need feature level {}; run `walrus-cli cluster upgrade`", Level::TOPIC_DEFAULTS)
-}
-
 /// Makes one attempt to report this node's `flags` to the cluster, unless it knows them. The error says why they are
 /// not in effect.
 pub async fn announce(broker: &Broker, flags: &SettingValues) -> Result<(), String> {
     let metadata = &broker.context.metadata;
     let node_id = broker.context.config.node_id;
     if metadata.view(|state| state.topic_defaults.requested_by(node_id) != flags) {
-        if metadata.level() < Level::TOPIC_DEFAULTS {
-            return Err(needs_level());
-        }
         let by = Incarnation { node_id, incarnation_id: metadata.incarnation_id() };
         let command = Command::RequestDefaults { by, values: flags.clone() };
         topics::propose_and_apply(broker, command).await.map_err(|error| error.to_string())?;

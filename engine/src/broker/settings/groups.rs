@@ -9,7 +9,7 @@ use super::table::{Setting, setting};
 use super::{Change, Entry, Kind, Source, Value, apply_each, reject_unless_reset};
 use crate::access::{Operation, Resource, Session};
 use crate::broker::Broker;
-use crate::broker::queues::explain;
+use crate::broker::share_groups::explain;
 use crate::coordinators::groups::share::{Author, Configure, DELAY_MAX, Key, Start, StoredSettings};
 use crate::error::{BrokerError, ErrorKind};
 
@@ -76,7 +76,6 @@ pub async fn configure(
     replaces: bool,
     validate_only: bool,
 ) -> Result<(), BrokerError> {
-    broker.require_share_groups()?;
     if group.is_empty() {
         return Err(BrokerError::new(ErrorKind::BadRequest, "there are no defaults for all groups; name one"));
     }
@@ -99,7 +98,7 @@ pub async fn configure(
         check_dead_letter_topic(broker, topic).await?;
     }
     let author = session.principal().zip(session.host()).map(|(it, host)| Author { principal: it.into(), host });
-    let owner = broker.context.owners.to_store(session.owner());
+    let owner = session.owner().map(str::to_owned);
     let request =
         Configure { group: group.to_owned(), values: values.into_iter().collect(), validate_only, author, owner };
     broker.configure_share_group(request).await.map(drop).map_err(|error| explain(&error))

@@ -14,7 +14,6 @@ pub(super) mod tiering;
 
 use std::collections::HashSet;
 
-use walrus_common::level::Level;
 use walrus_common::types::{Durability, REPLICAS_DEFAULT, TopicSettings};
 use walrus_metadata::state::{REPLICATION_FACTOR, SEGMENT_BYTES, SettingValues, TopicConfig, TopicDefaults};
 
@@ -91,7 +90,6 @@ pub struct Defaults<'a> {
     /// Number of nodes in the cluster.
     members: usize,
     cluster: TopicDefaults,
-    level: Level,
 }
 
 impl Broker {
@@ -101,7 +99,6 @@ impl Broker {
             node,
             members: state.members(),
             cluster: state.topic_defaults.clone(),
-            level: state.level,
         })
     }
 }
@@ -145,7 +142,7 @@ pub fn alter(
     changes: &[Change<'_>],
     defaults: &Defaults<'_>,
 ) -> Result<TopicConfig, BrokerError> {
-    let known_conflicts = tiering::conflicts(&config, defaults.level);
+    let known_conflicts = tiering::conflicts(&config);
     apply_each(changes, |change| {
         let Some(setting) = SETTINGS.iter().find(|setting| setting.name == change.name) else {
             return reject_unless_reset(change, "unknown topic setting; see docs/topic-settings.md");
@@ -157,7 +154,7 @@ pub fn alter(
     check_lags(&config.overrides)?;
     config.inherit(&defaults.cluster.inheritable());
     // A conflict that a change of the cluster's defaults has caused must not block the topic's other changes.
-    match tiering::conflicts(&config, defaults.level).into_iter().find(|it| !known_conflicts.contains(it)) {
+    match tiering::conflicts(&config).into_iter().find(|it| !known_conflicts.contains(it)) {
         Some(conflict) => Err(BrokerError::new(ErrorKind::InvalidConfig, conflict)),
         None => Ok(config),
     }

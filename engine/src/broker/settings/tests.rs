@@ -1,4 +1,3 @@
-use walrus_common::level::Level;
 use walrus_metadata::state::Compaction;
 
 use super::*;
@@ -8,7 +7,7 @@ fn new_topic() -> TopicConfig {
 }
 
 fn of(node: &Config) -> Defaults<'_> {
-    Defaults { node, members: 3, cluster: TopicDefaults::default(), level: Level::TIERED_STORAGE }
+    Defaults { node, members: 3, cluster: TopicDefaults::default() }
 }
 
 fn changed(config: TopicConfig, name: &str, operation: Operation, value: &str) -> Result<TopicConfig, BrokerError> {
@@ -114,25 +113,24 @@ fn lists_are_edited_starting_from_the_value_in_effect() {
     ] {
         config = changed(config, "cleanup.policy", operation, operand).expect("the change is valid");
         assert_eq!((reported(&config, "cleanup.policy").0.as_str(), config.ignores_retention), (expected, keeps_all));
-        assert_eq!(config.compaction(Level::COMPACTION).is_some(), expected.contains("compact"));
+        assert_eq!(config.compaction().is_some(), expected.contains("compact"));
     }
 }
 
 #[test]
-fn compaction_follows_the_reported_settings_from_its_level_on() {
+fn compaction_follows_the_reported_settings() {
     let policy = ("cleanup.policy", "compact");
     let mut defaults: Vec<_> = SETTINGS.iter().map(|setting| (setting.name, setting.default)).collect();
     defaults[0] = policy;
     let config = with(&[policy]);
-    assert_eq!(config.compaction(Level::COMPACTION), with(&defaults).compaction(Level::COMPACTION));
+    assert_eq!(config.compaction(), with(&defaults).compaction());
     assert_eq!(reported(&config, "segment.ms"), ("604800000".into(), Source::Default));
-    assert_eq!(config.compaction(Level::FIRST), None);
     let lags = [("min.compaction.lag.ms", "2"), ("max.compaction.lag.ms", "3")];
     let chosen = with(&[policy, ("delete.retention.ms", "1"), ("min.cleanable.dirty.ratio", "1e-7"), lags[0], lags[1]]);
     let expected = Compaction { delete_retention_ms: 1, min_dirty_ratio: 1e-7, min_lag_ms: 2, max_lag_ms: Some(3) };
-    assert_eq!(chosen.compaction(Level::COMPACTION), Some(expected));
+    assert_eq!(chosen.compaction(), Some(expected));
     let from_an_old_version = TopicConfig { ignores_retention: true, ..new_topic() };
-    assert_eq!(from_an_old_version.compaction(Level::COMPACTION), None);
+    assert_eq!(from_an_old_version.compaction(), None);
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! The rules of tiered storage that involve several settings. They are Kafka's (KIP-405, KIP-950), except that a
 //! compacted topic may be tiered, and that no upload can be delayed.
 
-use walrus_common::level::Level;
 use walrus_metadata::state::{PartitionInfo, TopicConfig};
 
 use super::table::number;
@@ -15,14 +14,10 @@ const SAME_AS_TOTAL: i64 = -2;
 ///
 /// Only the topic's own values can conflict. An inherited local limit applies where it can, so that one default suits
 /// compacted topics and those with a short retention too.
-pub(super) fn conflicts(config: &TopicConfig, level: Level) -> Vec<String> {
+pub(super) fn conflicts(config: &TopicConfig) -> Vec<String> {
     let mut found = Vec::new();
     if !config.has_remote_storage() {
         return found;
-    }
-    if level < Level::TIERED_STORAGE {
-        let needed = Level::TIERED_STORAGE;
-        found.push(format!("remote.storage.enable: it needs feature level {needed}; run `walrus-cli cluster upgrade`"));
     }
     let own = |name: &str| number::<i64>(config.overrides.get(name).map(String::as_str));
     for (total_name, total) in [("retention.ms", config.retention_ms), ("retention.bytes", config.retention_bytes)] {

@@ -14,8 +14,9 @@ use super::classic::ClassicGroup;
 use super::consumer::Shared;
 use super::group::Group;
 use super::messages::{Description, JoinRequest, Joined};
-use super::pending::{PendingOffsets, Verifying};
-use super::records::{Event, TopicPartition};
+use super::owners::with_owner;
+use super::pending::Verifying;
+use super::records::Event;
 use super::share::{Resources, ShareEvent};
 use super::state::{State, tombstones};
 use crate::budget::{Budget, Ledger};
@@ -115,7 +116,7 @@ impl Coordinator {
                 group.check_assignment(assignments, &self.memory)?;
                 let assigned =
                     Event::Assigned { group: name.to_owned(), assignment: group.assignment(Some(assignments)) };
-                Ok((self.with_owner(state, name, None, vec![assigned]), ()))
+                Ok((with_owner(state, name, None, vec![assigned]), ()))
             })
             .await?;
         self.wait_for(name, member_id, |group| group.partitions(member_id, instance_id, generation)).await
@@ -267,24 +268,6 @@ impl Coordinator {
     fn share_maintenance(&self, group: &Group, now: Instant) -> Vec<ShareEvent> {
         let Some(share) = &group.share else { return Vec::new() };
         self.context.metadata.view(|metadata| share.maintain(metadata, now))
-    }
-
-    /// Returns the partitions whose offsets have expired or that were deleted. May name a partition twice.
-    fn obsolete_offsets<'a>(
-        &self,
-        name: &str,
-        group: &'a Group,
-        pending: &PendingOffsets,
-        cutoff_ms: u64,
-    ) -> Vec<&'a TopicPartition> {
-        let mut obsolete = group.expired_offsets(cutoff_ms);
-        self.context.metadata.view(|known| {
-            let deleted = group.offsets.iter().filter(|(_, offset)| known.is_deleted(offset.partition_id));
-            obsolete.extend(deleted.map(|(partition, _)| partition));
-        });
-        // A tombstone would also delete the pending offsets.
-        obsolete.retain(|partition| !pending.has(name, partition));
-        obsolete
     }
 
     /// Waits until `check` returns the response to a member's request and the state behind it is committed.

@@ -3,7 +3,6 @@
 //! *Invariant:* all members of a group use the same protocol. A consumer with the other one gets a retriable error, and
 //! the first to retry after the last member has left switches the group.
 
-use std::cell::LazyCell;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -130,20 +129,6 @@ impl Group {
             Some(consumer) => (GroupType::Consumer, consumer.state()),
             None => (GroupType::Classic, self.classic.state()),
         }
-    }
-
-    /// Returns the partitions whose offsets were committed before `cutoff_ms` and are abandoned: either the group has
-    /// been empty since then, or it is stable and no member subscribes to their topic. These are Kafka's rules for
-    /// `offsets.retention.minutes`.
-    pub(super) fn expired_offsets(&self, cutoff_ms: u64) -> Vec<&TopicPartition> {
-        let is_settled = match &self.consumer {
-            Some(consumer) => consumer.is_settled(cutoff_ms),
-            None => self.classic.is_settled(cutoff_ms),
-        };
-        let in_use = LazyCell::new(|| self.subscribed_topics());
-        let is_abandoned = |topic: &str| is_settled && in_use.as_ref().is_some_and(|topics| !topics.contains(topic));
-        let old = self.offsets.iter().filter(|(_, offset)| offset.time_ms < cutoff_ms);
-        old.map(|(partition, _)| partition).filter(|partition| is_abandoned(&partition.topic)).collect()
     }
 
     /// Returns the topics that the members subscribe to, or `None` if a member is not a consumer.

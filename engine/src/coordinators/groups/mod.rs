@@ -12,6 +12,7 @@
 mod classic;
 mod consumer;
 mod coordinator;
+mod expiry;
 #[cfg(test)]
 mod golden;
 mod group;
@@ -234,7 +235,6 @@ impl Coordinators {
             // Nothing expires by a clock that has just jumped.
             let trusted_ms = clock.trusted(retention_ms).filter(|_| retention_ms > 0);
             let cutoff_ms = trusted_ms.map_or(0, |now_ms| now_ms.saturating_sub(retention_ms));
-            GROUPS.update_replicas(&self.log).await;
             // Includes the partitions that other nodes lead: their coordinators release the state they still hold.
             for partition in self.partitions().iter().filter(|partition| partition.route() != Route::Wait) {
                 let coordinator = self.for_partition(partition);

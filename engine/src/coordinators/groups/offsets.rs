@@ -8,6 +8,7 @@ use walrus_common::types::PartitionId;
 
 use super::coordinator::Coordinator;
 use super::group::Group;
+use super::owners::with_owner;
 use super::records::{Committed, Event, StoredOffset, TopicPartition};
 use super::state::{State, tombstones};
 use super::{GroupError, Positions};
@@ -44,7 +45,7 @@ impl Coordinator {
                 });
                 let event = |(partition, offset)| Event::Offset { group: name.to_owned(), partition, offset };
                 let events = changes.cloned().map(event).collect();
-                Ok((self.with_owner(state, name, user, events), ()))
+                Ok((with_owner(state, name, user, events), ()))
             })
             .await
     }

@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tokio::time::Instant;
-use walrus_common::level::Level;
 use walrus_security::quota::QuotaKind;
 
 use super::records::Event;
@@ -31,28 +30,21 @@ impl Coordinator {
             _ => Ok(()),
         }
     }
+}
 
-    /// Gives a group that `events` change to `user`, unless it has an owner. Adds the event that stores the owner,
-    /// if the log lacks it.
-    pub(super) fn with_owner(
-        &self,
-        state: &mut State,
-        name: &str,
-        user: Option<&str>,
-        mut events: Vec<Event>,
-    ) -> Vec<Event> {
-        if events.is_empty() {
-            return events;
-        }
-        state.adopt(name, user);
-        if let Some(group) = state.groups.get(name).filter(|group| !group.is_owner_stored)
-            && let Some(owner) = &group.owner
-            && self.context.metadata.level() >= Level::OWNERS
-        {
-            events.insert(0, Event::Owner { group: name.to_owned(), owner: owner.to_string() });
-        }
-        events
+/// Gives a group that `events` change to `user`, unless it has an owner. Adds the event that stores the owner,
+/// if the log lacks it.
+pub(super) fn with_owner(state: &mut State, name: &str, user: Option<&str>, mut events: Vec<Event>) -> Vec<Event> {
+    if events.is_empty() {
+        return events;
     }
+    state.adopt(name, user);
+    if let Some(group) = state.groups.get(name).filter(|group| !group.is_owner_stored)
+        && let Some(owner) = &group.owner
+    {
+        events.insert(0, Event::Owner { group: name.to_owned(), owner: owner.to_string() });
+    }
+    events
 }
 
 impl Coordinators {

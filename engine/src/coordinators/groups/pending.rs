@@ -17,6 +17,7 @@ use walrus_common::platform::clock::now_ms;
 use walrus_common::types::{PartitionId, split_partition};
 
 use super::coordinator::Coordinator;
+use super::owners::with_owner;
 use super::records::{Committed, Event, PendingOffset, StoredOffset, TopicPartition};
 use super::state::offset_bytes;
 use super::{Coordinators, GroupError};
@@ -194,7 +195,7 @@ impl Coordinator {
                 if !self.may_grow(state, name, user, growth) {
                     return Err(GroupError::TooManyOffsets);
                 }
-                Ok((self.with_owner(state, name, user, events), ()))
+                Ok((with_owner(state, name, user, events), ()))
             })
             .await
     }

@@ -8,7 +8,6 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use walrus_common::injected_bugs::{self, Bug};
-use walrus_common::level::Level;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::types::PartitionId;
 use walrus_metadata::state::Phase as SegmentPhase;
@@ -88,7 +87,7 @@ impl Coordinator {
         let timeout_ms = u32::try_from(timeout_ms).ok().filter(|timeout_ms| allowed.contains(&u64::from(*timeout_ms)));
         let timeout_ms = timeout_ms.ok_or(TransactionError::InvalidTimeout)?;
         let deadline = self.deadline();
-        let owner = self.shared.context.owners.to_store(user);
+        let owner = user.map(str::to_owned);
         let quota = self.shared.context.owners.quota(user, QuotaKind::TransactionalIds);
         loop {
             let record = self.change(id, deadline, |state| {
@@ -145,7 +144,7 @@ impl Coordinator {
     }
 
     /// Handles `EndTxn`, and returns the identity with which the producer continues. A commit fails with
-    /// [`TransactionError::Fenced`] if a participant has lost records. Version 2 needs its feature level.
+    /// [`TransactionError::Fenced`] if a participant has lost records.
     pub async fn end(
         &self,
         id: &str,
@@ -154,13 +153,10 @@ impl Coordinator {
         connection: ConnectionNumber,
     ) -> Result<Producer, TransactionError> {
         let decision = end.decision;
-        let may_store_end = self.shared.context.metadata.level() >= Level::TRANSACTION_VERSION_2;
-        assert!(may_store_end || version == Version::One, "the caller checks the feature level");
         let (deadline, mut applied) = (self.deadline(), self.shared.log.reconciled());
         let step = |state: &mut State| {
             let known = state.get(id)?;
-            let Some(mut decided) = known.record.end(end, version)? else { return Ok(None) };
-            decided.ended = decided.ended.filter(|_| may_store_end);
+            let Some(decided) = known.record.end(end, version)? else { return Ok(None) };
             // In version 2, a delayed request has an old epoch.
             let may_be_delayed = version == Version::One && !known.connections.contains(connection);
             if may_be_delayed && !injected_bugs::is_on(Bug::DelayedEndAccepted) {

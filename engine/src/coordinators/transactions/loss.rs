@@ -5,7 +5,6 @@
 
 use std::collections::BTreeSet;
 
-use walrus_common::level::Level;
 use walrus_common::types::{NodeId, PartitionId};
 
 use super::peers::{Request, Response};
@@ -40,14 +39,8 @@ impl Coordinators {
             return Err(BrokerError::new(ErrorKind::NotReady, text));
         }
         if self.drop_orphaned_offsets().await.is_none() {
-            if self.shared.context.metadata.level() >= Level::ORPHANED_OFFSETS {
-                let text = "failed to reach a coordinator while dropping the offsets of lost transactions; try again";
-                return Err(BrokerError::new(ErrorKind::NotReady, text));
-            }
-            tracing::warn!(
-                "failed to drop the offsets of lost transactions; run `walrus-cli cluster upgrade`, then accept the \
-                 loss again"
-            );
+            let text = "failed to reach a coordinator while dropping the offsets of lost transactions; try again";
+            return Err(BrokerError::new(ErrorKind::NotReady, text));
         }
         Ok(resumed)
     }
@@ -100,9 +93,6 @@ impl Coordinators {
     async fn ask(&self, node_id: NodeId, request: Request) -> Option<Response> {
         if node_id == self.shared.context.config.node_id {
             return Some(self.answer(request).await);
-        }
-        if self.shared.context.metadata.level() < request.level() {
-            return None;
         }
         self.shared.context.services.call(node_id, &request).await.ok()
     }

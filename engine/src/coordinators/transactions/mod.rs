@@ -27,7 +27,6 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use walrus_common::histogram::Histogram;
-use walrus_common::level::Level;
 
 use self::background::WriteMarkers;
 pub use self::coordinator::Coordinator;
@@ -135,9 +134,6 @@ impl Coordinators {
     /// Returns the coordinators of all internal partitions, including those that other nodes lead.
     pub fn all(&self) -> &[Arc<Coordinator>] {
         let create = || {
-            if self.shared.context.metadata.level() < Level::TRANSACTIONS {
-                return None;
-            }
             let partitions: Vec<Arc<Partition>> = TRANSACTIONS.partitions(&self.shared.log).collect::<Option<_>>()?;
             let new = |partition| Arc::new(Coordinator::new(Arc::clone(&self.shared), partition));
             Some(self.by_partition.get_or_init(|| partitions.into_iter().map(new).collect()))
@@ -185,7 +181,6 @@ impl Coordinators {
                 tokio::time::sleep(Duration::from_millis(self.shared.context.config.monitor_check_ms)).await;
                 // A stall must be timed from its start, also if no client reads the metrics.
                 unstable(&self.shared.log);
-                TRANSACTIONS.update_replicas(&self.shared.log).await;
             }
         };
         tokio::select! {

@@ -8,7 +8,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
-use walrus_common::level::Level;
 use walrus_common::types::{NodeId, PartitionId};
 use walrus_peer::service::{self, Purpose, Service};
 use walrus_security::Stream;
@@ -40,17 +39,6 @@ pub(super) enum Request {
     PendingOffsets {
         partition_id: PartitionId,
     },
-}
-
-impl Request {
-    /// Returns the feature level from which the request may be sent.
-    pub(super) fn level(&self) -> Level {
-        match self {
-            Request::Verify(requests) if requests.iter().any(|request| request.adds) => Level::TRANSACTION_VERSION_2,
-            Request::Verify(_) | Request::AcceptLoss { .. } => Level::TRANSACTIONS,
-            Request::Unfinished { .. } | Request::PendingOffsets { .. } => Level::ORPHANED_OFFSETS,
-        }
-    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -115,21 +103,5 @@ impl Coordinators {
                 Response::Transactions(self.pending_offsets_here(partition_id).await)
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::log::transactions::Producer;
-
-    #[test]
-    fn only_a_verification_that_adds_partitions_needs_version_2() {
-        let level = |adds| {
-            let producer = Producer { id: 1, epoch: 0 };
-            let verification = Verification { transactional_id: "a".into(), producer, partitions: Vec::new(), adds };
-            Request::Verify(vec![verification]).level()
-        };
-        assert_eq!([false, true].map(level), [Level::TRANSACTIONS, Level::TRANSACTION_VERSION_2]);
     }
 }

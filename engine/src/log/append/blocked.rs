@@ -91,9 +91,12 @@ impl Log {
             return Err(BrokerError::isolated());
         }
         let limit = self.context.config.request_timeout();
+        let failed = |error: &BrokerError| self.failed_for_some_writers(partition, error);
         let waited = match reason {
-            NotReady::UnknownProducers => return producer_replay::load(self, partition).await,
-            NotReady::UnknownTransactions => return last_stable_offset(self, partition).await.map(drop),
+            NotReady::UnknownProducers => return producer_replay::load(self, partition).await.inspect_err(failed),
+            NotReady::UnknownTransactions => {
+                return last_stable_offset(self, partition).await.map(drop).inspect_err(failed);
+            }
             NotReady::RollingOver | NotReady::OtherSegment => timeout(limit, partition.wait_writable()).await,
             NotReady::NoLease => {
                 let led = partition.route();

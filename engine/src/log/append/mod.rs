@@ -6,6 +6,7 @@ pub mod mirror;
 pub mod rules;
 pub mod transactional;
 
+use std::fmt::Display;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -19,6 +20,7 @@ use walrus_store::{Appended, Role, Segment, SplitPolicy, StoreError};
 
 pub use self::blocked::{BackPressure, Blocked, NotReady};
 use super::Log;
+use super::failures::Attempt;
 use super::lifecycle::rollover;
 use super::partition::name_hash::NameHash;
 use super::partition::producer_state::BatchStatus;
@@ -134,6 +136,9 @@ impl Accepted {
         {
             return AppendOutcome { stored: committed, rejection: Some(rejection) };
         }
+        if let Some(error) = &error {
+            log.failed_write(partition, error);
+        }
         AppendOutcome { stored, rejection: error.map(Into::into) }
     }
 }
@@ -205,6 +210,24 @@ impl Log {
         }
         let options = BatchOptions { acks_all: false, ..BatchOptions::INTERNAL };
         append_to(self, partition, target, Payload::Batch { batch, options })
+    }
+
+    /// Goes through the checks of an append without appending, so that a failure that persists is recorded again.
+    pub(super) fn check_writable(self: &Arc<Self>, partition: &Arc<Partition>, acks_all: bool) {
+        drop(open_segment(self, partition, acks_all));
+    }
+
+    /// Records a failure that no append gets past.
+    #[cold]
+    fn failed_write(&self, partition: &Partition, error: &dyn Display) {
+        let high_watermark = Some(partition.offsets().high_watermark);
+        self.failures.record(partition, Attempt::Write { high_watermark }, error);
+    }
+
+    /// Records a failure that concerns only some producers, such as those with `acks=all`.
+    #[cold]
+    fn failed_for_some_writers(&self, partition: &Partition, error: &BrokerError) {
+        self.failures.record(partition, Attempt::Write { high_watermark: None }, &error.text);
     }
 }
 
@@ -282,10 +305,17 @@ fn open_segment(log: &Arc<Log>, partition: &Arc<Partition>, acks_all: bool) -> R
     let segment = match (&chain.writing, &last.segment) {
         (AppendState::Open, Some(segment)) => segment.clone(),
         (AppendState::Open, None) | (AppendState::RollingOver, _) => {
+            drop(chain);
+            log.failed_write(partition, &"its next segment is not open yet");
             return Err(Blocked::NotReady(NotReady::RollingOver));
         }
         (AppendState::Elsewhere(node_id), _) => return Err(Blocked::Elsewhere(*node_id)),
-        (AppendState::Rejecting(rejection), _) => return Err(Blocked::Rejected(rejection.clone())),
+        (AppendState::Rejecting(rejection), _) => {
+            let rejection = rejection.clone();
+            drop(chain);
+            log.failed_write(partition, &rejection.text);
+            return Err(Blocked::Rejected(rejection));
+        }
         (AppendState::Deleted, _) => return Err(Blocked::Deleted),
     };
     let (base_offset, rules, replicas) = (last.base_offset, chain.rules, chain.replicas);
@@ -297,7 +327,8 @@ fn open_segment(log: &Arc<Log>, partition: &Arc<Partition>, acks_all: bool) -> R
         return Err(Blocked::NotReady(NotReady::RollingOver));
     }
     let min_replicas = rules.min_replicas.filter(|_| acks_all).unwrap_or(0);
-    rules::check_available(log, &segment, replicas, min_replicas)?;
+    rules::check_available(log, &segment, replicas, min_replicas)
+        .inspect_err(|rejection| log.failed_for_some_writers(partition, rejection))?;
     Ok(Target { segment, base_offset, rules, min_replicas })
 }
 
@@ -322,7 +353,7 @@ fn append_to(
         log.context.owners.check_storage(partition.config().owner.as_deref())?;
     }
     if rules.requires_keys && !matches!(payload, Payload::Batch { batch, .. } if batch.contents.has_keys) {
-        rules::reject_keyless(log, !matches!(payload, Payload::Batch { .. }))?;
+        return Err(rules::keyless(!matches!(payload, Payload::Batch { .. })).into());
     }
     let mut append_time_ms = None;
     let appended = match payload {
@@ -382,6 +413,7 @@ fn after_append(
             Err(Blocked::Rejected(BrokerError::new(ErrorKind::BadRequest, error.to_string())))
         }
         Err(error) if error.is_shortage() => {
+            log.failed_write(partition, &error);
             rollover::start(log, partition, segment, Some(&error));
             Err(Blocked::Rejected(error.into()))
         }

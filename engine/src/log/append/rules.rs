@@ -11,7 +11,6 @@
 //!
 //! The write quorum stays a majority, so recovery and reads continue while the minimum cannot be met.
 
-use walrus_common::level::Level;
 use walrus_common::records::kafka::{Contents, RecordBatch, TIME_AHEAD_MS_MAX};
 use walrus_common::types::Offset;
 use walrus_metadata::state::{AppendRules, Phase};
@@ -47,13 +46,9 @@ pub fn admit_records<'a>(
     Ok(&records[..records.iter().take_while(|record| record.len() <= limit as usize).count()])
 }
 
-/// Rejects a record without a key, for a topic whose policy has `compact`. Below the level of compaction such a topic
-/// keeps all records, and its writers must not fail in the middle of a rolling upgrade.
+/// Returns the error for a record without a key, in a topic whose policy has `compact`.
 #[cold]
-pub(super) fn reject_keyless(log: &Log, is_text: bool) -> Result<(), BrokerError> {
-    if log.context.metadata.level() < Level::COMPACTION {
-        return Ok(());
-    }
+pub(super) fn keyless(is_text: bool) -> BrokerError {
     let text = if is_text {
         "a compacted topic needs a key in every record, and text records have none; nothing was stored. Use \
          `walrus-cli produce` or a Kafka client"
@@ -61,7 +56,7 @@ pub(super) fn reject_keyless(log: &Log, is_text: bool) -> Result<(), BrokerError
         "a compacted topic needs a key in every record; nothing was stored. Give each record a key, or remove \
          `compact` from the topic's cleanup.policy"
     };
-    Err(BrokerError::new(ErrorKind::InvalidRecord, text))
+    BrokerError::new(ErrorKind::InvalidRecord, text)
 }
 
 /// Checks the size and the timestamps of a producer's batch.

@@ -94,7 +94,7 @@ impl Cleaner {
         self.log.context.metadata.view(|state| {
             let is_dirty = |info: &PartitionInfo| {
                 info.last().leader == self.log.context.config.node_id
-                    && state.topic_of(info).config.compaction(state.level).is_some()
+                    && state.topic_of(info).config.compaction().is_some()
                     && plan::dirty_bytes(info) > 0
             };
             self.dirty.lock().filter(state, is_dirty).map(plan::dirty_bytes).sum()
@@ -171,13 +171,13 @@ impl Cleaner {
             let settings = space::adapt(info, *settings, available_bytes);
             is_pass_due(info, &settings, Offset(u64::MAX), &WallClock::steady_at(at_ms))
         };
-        self.with_led(partition, is_due).is_some_and(|is_due| is_due || self.must_roll_over(partition, available_bytes))
+        self.with_led(partition, is_due)
+            .is_some_and(|is_due| is_due || Self::must_roll_over(partition, available_bytes))
     }
 
     /// Calls `read` with a partition's metadata if it is compacted and this node leads it.
     fn with_led<R>(&self, partition: &Partition, read: impl FnOnce(&PartitionInfo, &Compaction) -> R) -> Option<R> {
-        let settings =
-            partition.config().compaction(self.log.context.metadata.level()).filter(|_| partition.is_led_here())?;
+        let settings = partition.config().compaction().filter(|_| partition.is_led_here())?;
         self.log.context.metadata.view(|state| Some(read(state.partition_by_id(partition.id)?, &settings)))
     }
 }

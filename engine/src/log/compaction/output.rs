@@ -4,10 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::task::JoinSet;
+use walrus_common::counts::Holes;
+use walrus_common::level::Level;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::records::{RecordFormat, kafka};
 use walrus_common::types::{NodeId, Offset};
-use walrus_metadata::state::Replica;
+use walrus_metadata::state::{CompactionStep, Replica};
 use walrus_store::SegmentSpec;
 use walrus_store::format::{BATCH_HEADER_BYTES, BatchHeader, Crc, DATA_START};
 
@@ -35,12 +37,23 @@ pub struct Output {
     kafka_bytes: u64,
     /// Size of the file without `buffer`.
     file_bytes: u64,
+    /// By index.
+    holes: Holes,
 }
 
 impl Output {
     pub(super) fn new(replicas: Replicas, base_offset: Offset) -> Self {
         let (buffer, end) = (Vec::new(), base_offset);
-        Output { replicas, base_offset, buffer, open: None, end, kafka_bytes: 0, file_bytes: DATA_START }
+        Output {
+            replicas,
+            base_offset,
+            buffer,
+            open: None,
+            end,
+            kafka_bytes: 0,
+            file_bytes: DATA_START,
+            holes: Holes::NONE,
+        }
     }
 
     /// Returns the size of the Kafka batches so far.
@@ -70,18 +83,21 @@ impl Output {
             }
             self.buffer.extend_from_slice(batch);
             self.kafka_bytes += batch.len() as u64;
+            self.holes.push(self.end - self.base_offset..end - self.base_offset, header.visible_count());
             self.end = end;
         }
         assert_eq!(self.kafka_bytes, expected_bytes, "an output consists of whole batches");
         Ok(())
     }
 
-    /// Sends the rest, and waits for the fsyncs. Returns the end offset, the file's size and the nodes that have it.
-    pub(super) async fn complete(mut self) -> Result<(Offset, u64, Vec<NodeId>), BrokerError> {
+    /// Sends the rest, and waits for the fsyncs. Returns the step that swaps the file in, and its size.
+    pub(super) async fn complete(mut self) -> Result<(CompactionStep, u64), BrokerError> {
         self.close_batch();
         self.send().await?;
         self.replicas.sync(self.end - self.base_offset).await?;
-        Ok((self.end, self.file_bytes, self.replicas.nodes))
+        let Output { end, file_bytes: bytes, replicas, holes, .. } = self;
+        let holes = if replicas.log.context.metadata.level() >= Level::HOLES { holes } else { Holes::NONE };
+        Ok((CompactionStep::Swap { end, bytes, synced: replicas.nodes, holes }, bytes))
     }
 
     fn close_batch(&mut self) {

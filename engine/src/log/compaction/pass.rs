@@ -47,8 +47,7 @@ pub(super) async fn run(cleaner: &Cleaner, partition: &Arc<Partition>, clock: &W
         return Ok(false);
     }
     let claim = Claim::begin(log, partition).await?;
-    let settings =
-        claim.config.compaction(log.context.metadata.level()).map(|settings| cleaner.adapt(&claim.info, settings));
+    let settings = claim.config.compaction().map(|settings| cleaner.adapt(&claim.info, settings));
     let Some(plan) = settings.and_then(|settings| plan::plan(&claim.info, &settings, settled_end, clock)) else {
         return Ok(false);
     };

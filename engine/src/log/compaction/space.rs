@@ -46,8 +46,8 @@ impl Cleaner {
     }
 
     /// Returns true if this node leads the partition, and the records in its open segment must be compacted now.
-    pub(super) fn must_roll_over(&self, partition: &Partition, available_bytes: u64) -> bool {
-        partition.config().compaction(self.log.context.metadata.level()).is_some()
+    pub(super) fn must_roll_over(partition: &Partition, available_bytes: u64) -> bool {
+        partition.config().compaction().is_some()
             && partition.led_segment().is_some_and(|open| is_urgent(open.size_bytes(), available_bytes))
     }
 
@@ -55,7 +55,7 @@ impl Cleaner {
     pub(super) async fn roll_over_urgent(&self, partitions: &[Arc<Partition>]) {
         let available_bytes = self.available_bytes.load(Ordering::Relaxed);
         let partitions: Vec<_> =
-            partitions.iter().filter(|partition| self.must_roll_over(partition, available_bytes)).cloned().collect();
+            partitions.iter().filter(|partition| Self::must_roll_over(partition, available_bytes)).cloned().collect();
         if !partitions.is_empty() {
             tracing::info!(partitions = partitions.len(), available_bytes, "compacting early to free disk space");
             rollover::hand_over(&self.log, partitions).await;

@@ -14,9 +14,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use walrus_common::injected_bugs::{self, Bug};
-use walrus_common::level::Level;
 use walrus_common::types::{Offset, PartitionId};
-use walrus_metadata::MetadataError;
 use walrus_metadata::state::segment_spec::segment_spec;
 use walrus_metadata::state::{Cleaned, CompactionStep, PartitionInfo, Phase, Replica, State, TopicConfig};
 
@@ -47,9 +45,6 @@ pub struct Claim {
 impl Claim {
     /// Claims a partition. Fails if it is claimed already.
     pub async fn begin(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<Claim, BrokerError> {
-        if log.context.metadata.level() < Level::COMPACTION {
-            return Err(MetadataError::LevelTooLow { feature: "compaction", needed: Level::COMPACTION }.into());
-        }
         let unclaimed = |state: &State| {
             let compaction = &state.partition_by_id(partition.id)?.compaction;
             compaction.claim.is_none().then_some(compaction.steps)
@@ -127,7 +122,7 @@ impl Claim {
     /// Makes the output durable, and puts it in the place of the segments whose offsets it spans. It must end where a
     /// segment ends. Returns the size of its file in bytes, once this node reads from it.
     pub async fn swap(&mut self, output: Output) -> Result<u64, BrokerError> {
-        let (end, bytes, synced) = output.complete().await?;
+        let (swap, bytes) = output.complete().await?;
         // The output has the replicas that its first input had when it was opened. Swapping it in after they have
         // changed would drop a node that has just copied the input, or bring back one that is being decommissioned.
         if self.log.context.metadata.view(|state| undoes_change(state, self.info.id))
@@ -136,7 +131,7 @@ impl Claim {
             self.step(CompactionStep::Release).await?;
             return Err(interrupted());
         }
-        self.step(CompactionStep::Swap { end, bytes, synced }).await?;
+        self.step(swap).await?;
         self.log.wait_reconciled().await;
         Ok(bytes)
     }

@@ -23,7 +23,8 @@ fn call_replies() {
         include_str!("level1/call_replies.json"),
         include_str!("level2/call_replies.json"),
         include_str!("level3/lag_replies.json"),
-        include_str!("level3/index_limits.json")
+        include_str!("level3/index_limits.json"),
+        include_str!("level4/holes.json")
     ));
 }
 

@@ -3,7 +3,7 @@
 //! With page-cache durability, a segment can be sealed before its records reach any disk. If all its replicas then lose
 //! power, their files are shorter than the metadata says. Once every replica has responded or been declared dead, and
 //! none is complete, the missing records cannot come back. The loss is recorded in the metadata, and readers skip the
-//! gap. If the segment is offloaded, `log/offload` first tries to evict it instead.
+//! gap. If the segment is offloaded, `log/tiering/offload` first tries to evict it instead.
 
 use std::io;
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use walrus_metadata::state::{Command, Outcome, Phase, SegmentInfo};
 
 use crate::log::Log;
 use crate::log::partition::Partition;
-use crate::log::remote_storage::LostSegment;
 use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
 use crate::log::rpc::{call, declared_dead};
+use crate::log::tiering::cache::LostSegment;
 
 /// Records a loss if no replica of a sealed segment is complete. Returns false if one is complete, and an error if a
 /// replica that is not declared dead fails to respond, or if the bucket may have the records.

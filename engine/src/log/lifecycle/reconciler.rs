@@ -333,7 +333,7 @@ fn open(log: &Arc<Log>, openings: Vec<Opening>) {
         decline(log, late.iter().map(Opening::at).collect());
     }
     let segments: Vec<(Segment, bool)> = openings.iter().map(|opening| (opening.segment.clone(), true)).collect();
-    if let Err(error) = log.replicas.register(&segments, None, log.context.metadata.level()) {
+    if let Err(error) = log.replicas.register(&segments, None) {
         tracing::error!(%error, "failed to open segments; requesting their recovery");
         return decline(log, openings.iter().map(Opening::at).collect());
     }

@@ -55,7 +55,7 @@ async fn check_periodically(log: &Arc<Log>) {
 /// open, unless it delays offloading.
 fn has_aged(log: &Log, partition: &Partition, clock: &WallClock) -> bool {
     let config = partition.config();
-    let max_lag_ms = config.compaction(log.context.metadata.level()).and_then(|compaction| compaction.max_lag_ms);
+    let max_lag_ms = config.compaction().and_then(|compaction| compaction.max_lag_ms);
     let Some(limit) = config.effective_segment_ms().into_iter().chain(max_lag_ms).min() else { return false };
     let Some(open) = partition.led_segment() else { return false };
     let is_empty = open.committed() == 0;

@@ -19,6 +19,7 @@ use walrus_common::types::PartitionId;
 #[derive(Debug, Clone, Copy)]
 pub enum Watcher {
     Commits,
+    HangingWrites,
     FailedReplicas,
     Retention,
     Compaction,
@@ -29,8 +30,12 @@ pub enum Watcher {
 
 impl Watcher {
     const COUNT: usize = Watcher::CursorExpiry as usize + 1;
-    const WRITES: u8 =
-        Self::Commits.bit() | Self::Retention.bit() | Self::Compaction.bit() | Self::Offload.bit() | Self::Load.bit();
+    const WRITES: u8 = Self::Commits.bit()
+        | Self::HangingWrites.bit()
+        | Self::Retention.bit()
+        | Self::Compaction.bit()
+        | Self::Offload.bit()
+        | Self::Load.bit();
 
     const fn bit(self) -> u8 {
         1 << self as u8

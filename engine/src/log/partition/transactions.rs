@@ -208,7 +208,7 @@ impl Partition {
     }
 
     /// Returns the transaction state. The first call makes the next rollover on this node mark the partition as
-    /// transactional, so the caller must have checked the feature level unless the partition is marked already.
+    /// transactional.
     pub fn transactions(&self) -> &TransactionState {
         self.transactions.get_or_init(Box::default)
     }

@@ -2,23 +2,23 @@
 //!
 //! ```text
 //! Log::read ─▶ may_serve ─▶ sources ─┬─▶ local: this node's replicas
-//!                  │           ▲     ├─▶ remote: a sealed segment on another node
-//!                  │           │     └─▶ evicted: a segment that only the bucket has
+//!                  │           ▲     ├─▶ peer: a sealed segment on another node
+//!                  │           │     └─▶ bucket: a segment that only the bucket has
 //!                  └─────▶ committed ──▶ last_stable: the transaction indexes
 //! ```
 //!
 //! A read never waits for new records and never goes to the leader. Its caller does that: see [`wait_readable`],
 //! [`PartitionVersion`] and [`ReadError::NotHere`].
 
+pub(super) mod bucket;
 pub(super) mod budget;
 mod committed;
 pub mod corruption;
-pub(super) mod evicted;
 pub(super) mod for_peers;
 pub(super) mod last_stable;
 mod local;
+pub(super) mod peer;
 pub mod racks;
-pub(super) mod remote;
 mod request;
 pub mod time_search;
 mod version;
@@ -36,9 +36,10 @@ pub use self::request::{Isolation, ReadError, ReadRequest, ReadResult, Reader, R
 pub use self::version::{LeadershipVersion, PartitionVersion};
 pub use self::wait::wait_readable;
 use super::Log;
+use super::failures::Attempt;
 use super::partition::Partition;
 use super::partition::transactions::try_last_stable_offset;
-use crate::error::BrokerError;
+use crate::error::{BrokerError, ErrorKind};
 
 /// What a node is about to tell a reader.
 #[derive(Clone, Copy)]
@@ -78,7 +79,28 @@ impl Log {
         if denial.is_some_and(|answer| !self.may_serve(partition, request.reader, answer)) {
             return Err(SourceError::not_leader().into());
         }
-        Ok(result?)
+        result.map_err(|error| self.failed_read(partition, request, error.into()))
+    }
+
+    /// Records a failure unless it is the reader's fault, or another node can serve the read. Returns `error`.
+    #[cold]
+    pub fn failed_read(&self, partition: &Partition, request: ReadRequest, error: ReadError) -> ReadError {
+        let failure = match &error {
+            ReadError::Rejected(error) => match error.kind {
+                ErrorKind::Corrupt | ErrorKind::Internal | ErrorKind::Timeout | ErrorKind::NotReady => Some(error),
+                _ => None,
+            },
+            ReadError::NotHere(error) => matches!(error.kind, ErrorKind::Corrupt | ErrorKind::Internal)
+                .then_some(error)
+                .filter(|_| partition.is_led_here()),
+            ReadError::TooLarge { .. } => None,
+        };
+        if let Some(failure) = failure {
+            let ReadRequest { offset, format, isolation, .. } = request;
+            let attempt = Attempt::Read { offset, format, reads_committed: isolation == Isolation::ReadCommitted };
+            self.failures.record(partition, attempt, &failure.text);
+        }
+        error
     }
 
     /// Decides whether this node may give an answer.
@@ -189,13 +211,13 @@ async fn read_sources(
         Err(SourceError::Elsewhere { sealed: Some(number), rejection })
             if request.reader != Reader::Forwarded || partition.is_transactional() =>
         {
-            Box::pin(remote::read(log, partition, number, request, rejection)).await
+            Box::pin(peer::read(log, partition, number, request, rejection)).await
         }
         result => result,
     };
     match result {
         // Checking afterwards also covers a segment that was evicted during the read.
-        Err(_) if partition.is_evicted(request.offset) => Box::pin(evicted::read(log, partition, request)).await,
+        Err(_) if partition.is_evicted(request.offset) => Box::pin(bucket::read(log, partition, request)).await,
         result => result,
     }
 }

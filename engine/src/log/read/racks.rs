@@ -5,7 +5,6 @@
 //!
 //! The other conditions here only keep a consumer from waiting at a follower that gets no records.
 
-use walrus_common::level::Level;
 use walrus_common::types::{NodeId, Offset};
 use walrus_metadata::state::{PartitionInfo, Phase, State};
 
@@ -49,7 +48,7 @@ impl Log {
             let is_nearby = |node_id: &NodeId| {
                 rack_of(state, *node_id) == Some(rack) && state.nodes[node_id].address_of(listener).is_some()
             };
-            let info = state.partition_by_id(partition.id).filter(|_| state.level >= Level::FOLLOWER_READS)?;
+            let info = state.partition_by_id(partition.id)?;
             Some(info.last().replicas.iter().map(|replica| replica.node_id).filter(is_nearby).collect())
         })?;
         if nearby.is_empty() {
@@ -66,16 +65,15 @@ impl Log {
         (!nearby.is_empty()).then(|| nearby[partition.id.spread_over(nearby.len())])
     }
 
-    /// Returns true if the metadata makes this node a follower of the partition's open segment, at a feature level at
-    /// which followers serve consumers. Its replica may not be ready yet.
+    /// Returns true if the metadata makes this node a follower of the partition's open segment. Its replica may not be
+    /// ready yet.
     pub fn is_follower(&self, partition: &Partition) -> bool {
         self.context.metadata.view(|state| {
-            state.level >= Level::FOLLOWER_READS
-                && state.partition_by_id(partition.id).map(PartitionInfo::last).is_some_and(|last| {
-                    last.phase == Phase::Open
-                        && last.leader != self.context.config.node_id
-                        && self.replicas.is_named(&last.replicas)
-                })
+            state.partition_by_id(partition.id).map(PartitionInfo::last).is_some_and(|last| {
+                last.phase == Phase::Open
+                    && last.leader != self.context.config.node_id
+                    && self.replicas.is_named(&last.replicas)
+            })
         })
     }
 

@@ -21,8 +21,8 @@ use walrus_common::records::kafka;
 use walrus_common::types::{Offset, SegmentUid};
 use walrus_metadata::state::{Offloaded, Phase, seal_times};
 
-use super::remote::{Needs, summary_anywhere};
-use super::{ReadRequest, Records, evicted};
+use super::peer::{Needs, summary_anywhere};
+use super::{ReadRequest, Records, bucket};
 use crate::error::BrokerError;
 use crate::log::Log;
 use crate::log::partition::Partition;
@@ -30,6 +30,8 @@ use crate::memory::decompression::DecoderPermit;
 
 /// Number of bytes per read.
 const READ_BYTES: usize = 512 << 10;
+/// Maximum number of reads that look for a record behind markers and empty batches.
+const NEXT_RECORD_READS_MAX: usize = 64;
 
 /// The timestamp and offset of a record. Timestamps are in milliseconds since the Unix epoch.
 pub type Found = (i64, Offset);
@@ -46,6 +48,48 @@ pub async fn first_since(
 /// Returns the first record with the partition's maximum timestamp. Call it on the leader.
 pub async fn max_timestamp(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<Option<Found>, BrokerError> {
     search_here(log, partition, 0..=i64::MAX).await
+}
+
+/// Returns the timestamp of the first record at or after `offset`, or `None` if none is found. Call it on the leader.
+///
+/// An evicted record counts with the latest timestamp of its segment, because monitoring should not download records.
+pub async fn next_timestamp(log: &Arc<Log>, partition: &Arc<Partition>, offset: Offset) -> Option<i64> {
+    let mut offset = offset.max(partition.offsets().log_start_offset);
+    for _ in 0..NEXT_RECORD_READS_MAX {
+        let evicted = partition.chain().evicted_record(offset);
+        if let Some(offset) = evicted {
+            return Some(bucket::segment_at(log, partition, offset).await.ok()?.max_time_ms);
+        }
+        let read = log.read(partition, ReadRequest::batches(offset, 1, 1)).await.ok()?.records;
+        let batches: Vec<_> = read.buffers().flat_map(|chunk| kafka::batches(chunk)).collect();
+        for (head, batch) in batches.into_iter().filter(|(head, _)| head.visible_count() > 0) {
+            let mut permit = DecoderPermit::default();
+            if head.is_compressed() {
+                log.decoders().upgrade(&mut permit).await;
+            }
+            if let Some(time_ms) = exec::block_in_place(|| first_timestamp(&head, batch, offset, permit.decoder())) {
+                return Some(time_ms);
+            }
+        }
+        if read.next_offset <= offset {
+            return None;
+        }
+        offset = read.next_offset;
+    }
+    None
+}
+
+/// Returns the timestamp of a batch's first record at or after `offset`. If `decoder` is too small for the batch,
+/// returns the one in its header.
+fn first_timestamp(head: &kafka::Header, batch: &[u8], offset: Offset, decoder: &mut kafka::Decoder) -> Option<i64> {
+    let mut records = kafka::RecordReader::new(head, batch, decoder);
+    loop {
+        match records.next_record() {
+            Ok(Some(record)) if Offset(head.base_offset as u64) + record.delta < offset => {}
+            Ok(record) => return record.map(|record| record.time_ms),
+            Err(_) => return Some(head.times.about_ms()),
+        }
+    }
 }
 
 async fn search_here(
@@ -150,7 +194,7 @@ impl<'a> Search<'a> {
                 }
                 Kind::Evicted => {
                     let offloaded = self.evicted.expect("the candidate came with its manifest");
-                    let manifest = evicted::manifest(self.log, self.partition, &offloaded).await?;
+                    let manifest = bucket::manifest(self.log, self.partition, &offloaded).await?;
                     for segment in manifest.segments_from(log_start).iter().take_while(|it| it.base_offset < end) {
                         self.add(segment.offsets(), segment.max_time_ms, Kind::Segment(segment.uid(self.partition.id)));
                     }

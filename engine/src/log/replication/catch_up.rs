@@ -34,6 +34,8 @@ impl Sender {
         let read = exec::spawn_blocking(move || reader.read_batches(from, CATCH_UP_BYTES)).await;
         let raw = match read {
             Ok(Ok(raw)) => raw,
+            // The topic was deleted during the read, and the file with it.
+            Ok(Err(_)) if segment.sealed_count() == Some(0) => return,
             Ok(Err(error)) => {
                 tracing::error!(
                     segment = %uid, node = %self.queue.node_id(), %error,

@@ -258,6 +258,11 @@ impl ReplicaSession<'_> {
                     Message::Later { at }.encode(&mut self.out);
                     return Ok(());
                 }
+                // The topic was deleted, or a recovery has ended the segment, while these batches were on their way.
+                Err(BatchError::Sealed { .. }) => {
+                    self.drop_segment(at, Epoch::NONE);
+                    return Ok(());
+                }
                 Err(error) => {
                     tracing::warn!(segment = %at.uid, %error, "failed to append replicated batches");
                     self.drop_segment(at, Epoch::NONE);
@@ -282,8 +287,7 @@ impl ReplicaSession<'_> {
             })
             .collect();
         let replicas = Arc::clone(self.replicas);
-        let level = self.metadata.level();
-        let recorded = exec::spawn_blocking(move || replicas.register(&new, Some(uid), level)).await;
+        let recorded = exec::spawn_blocking(move || replicas.register(&new, Some(uid))).await;
         recorded.map_err(io::Error::other)?.map_err(io::Error::other)
     }
 

@@ -9,11 +9,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
-use walrus_common::level::Level;
 use walrus_common::platform::exec;
 use walrus_common::types::SegmentUid;
 use walrus_metadata::state::{Replica, SegmentAt};
-use walrus_store::format::STORE_VERSION_LEVEL_3;
 use walrus_store::{Batch, Observer, Segment, SegmentSpec, Store, StoreError};
 
 use super::sender::PING_AFTER;
@@ -77,26 +75,8 @@ impl LocalReplicas {
         Ok(replica)
     }
 
-    /// Persists that this node holds these replicas, in the format of `level`. See [`Store::record_replicas`]. Blocks.
-    pub fn register(
-        &self,
-        segments: &[(Segment, bool)],
-        written: Option<SegmentUid>,
-        level: Level,
-    ) -> Result<(), StoreError> {
-        if level >= Level::INDEX_LIMITS {
-            self.store.enable_index_limits();
-        }
-        // An earlier release opens the store before it finds the level in the metadata. After a power failure, it would
-        // invalidate the journal, and hide the failure from the recovery of reused files. Both features only save time,
-        // so they stay off while the version cannot be written.
-        let lock_out_earlier_releases = || self.store.raise_version(STORE_VERSION_LEVEL_3).is_ok();
-        if level >= Level::FILE_REUSE && lock_out_earlier_releases() {
-            self.store.enable_file_reuse();
-        }
-        if level >= Level::WRITEBACK_JOURNAL && lock_out_earlier_releases() {
-            self.store.enable_writeback_journal();
-        }
+    /// Persists that this node holds these replicas. See [`Store::record_replicas`]. Blocks.
+    pub fn register(&self, segments: &[(Segment, bool)], written: Option<SegmentUid>) -> Result<(), StoreError> {
         self.record_ahead(self.store.record_replicas(segments, written)?);
         Ok(())
     }

@@ -12,7 +12,7 @@
 //! Position     │ partition id │ number │ epoch │ next │ token │     resume at `next`; token ≠ 0: suspect
 //! Rejected     │ partition id │ number │ epoch │ fence epoch │
 //! Later        │ partition id │ number │ epoch │ 0 │                transient failure: send Open again
-//! HasConsumers │ partition id │ number │ epoch │ 0 │                level 3: do not delay this segment
+//! HasConsumers │ partition id │ number │ epoch │ 0 │                do not delay this segment
 //! Ping         no body; the follower echoes it
 //! ```
 //! The fields of a body are little-endian `u64` values.

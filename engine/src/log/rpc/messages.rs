@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use walrus_common::counts::Holes;
 use walrus_common::level::is_default;
 use walrus_common::records::RecordFormat;
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
@@ -75,21 +76,21 @@ pub enum ReplicaRequest {
         /// The sender's applied metadata index. The receiver catches up to it first.
         index: u64,
     },
-    /// Requests a [`NodeReport`] with one of its two lists. Needs `Level::BRIEF_REPORTS`.
+    /// Requests a [`ReplicaReport`] with one of its two lists.
     BriefReport {
         /// If true, the report has the led partitions that were written since the last such request, which only the
         /// Raft leader sends. Otherwise it has the lagging ones.
         load: bool,
     },
-    /// Requests a [`NodeReport`].
+    /// Requests a [`ReplicaReport`].
     Report,
     /// Asks the Raft leader for the progress of the Raft group.
     Quorum,
     /// Asks a leader to roll over segments, in order to balance the cluster.
     HandOver { handovers: Vec<Handover> },
-    /// Requests a [`LagReport`]. Needs `Level::LIVENESS`.
+    /// Requests a [`LagReport`].
     Lag,
-    /// Asks about those of these partitions that the node leads. Needs `Level::LIVENESS`.
+    /// Asks about those of these partitions that the node leads.
     Led { partitions: Vec<PartitionId> },
 }
 
@@ -108,7 +109,7 @@ pub struct Limits {
 /// The state of one node's replicas: see [`crate::log::in_sync`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct NodeReport {
+pub struct ReplicaReport {
     #[serde(rename = "run_id")]
     pub incarnation_id: u64,
     /// The node is shutting down.
@@ -119,7 +120,7 @@ pub struct NodeReport {
     pub led: Vec<LedPartition>,
 }
 
-/// The part of a [`NodeReport`] that determines the ISR. It lists nothing while all replicas are in sync.
+/// The part of a [`ReplicaReport`] that determines the ISR. It lists nothing while all replicas are in sync.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LagReport {
@@ -132,8 +133,8 @@ pub struct LagReport {
     pub followers: BTreeSet<(NodeId, SegmentUid)>,
 }
 
-impl From<&NodeReport> for LagReport {
-    fn from(report: &NodeReport) -> Self {
+impl From<&ReplicaReport> for LagReport {
+    fn from(report: &ReplicaReport) -> Self {
         LagReport {
             incarnation_id: report.incarnation_id,
             lagging: report.lagging.clone(),
@@ -151,13 +152,16 @@ pub struct LedPartition {
     pub uid: SegmentUid,
     /// The first offset that is not committed.
     pub high_watermark: Offset,
-    /// Present if the partition is transactional, which needs `Level::TRANSACTIONS`, and its indexes are loaded.
+    /// Present if the partition is transactional and its indexes are loaded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_stable_offset: Option<Offset>,
     /// Average stored size of a record in the open segment, or 0 if it is empty.
     pub record_bytes: u64,
     /// Node ids of the followers that lag in the open segment.
     pub lagging: Vec<NodeId>,
+    /// The holes of the open segment, by index. Needs `Level::HOLES`.
+    #[serde(default, skip_serializing_if = "Holes::is_empty")]
+    pub holes: Holes,
 }
 
 /// Sent instead of a fence epoch while the replica is still being opened. The caller should retry.
@@ -207,7 +211,7 @@ pub enum ReplicaResponse {
     /// The encoded summary is attached.
     Summary,
     /// The response to [`ReplicaRequest::Report`].
-    Report(NodeReport),
+    Report(ReplicaReport),
     /// The response to [`ReplicaRequest::Quorum`], or `None` if the node is not the Raft leader.
     Quorum(Option<QuorumStatus>),
     /// The response to [`ReplicaRequest::Lag`].

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use walrus_metadata::state::segment_spec;
 use walrus_store::Segment;
 
-use super::messages::{LagReport, LedPartition, NodeReport};
+use super::messages::{LagReport, LedPartition, ReplicaReport};
 use crate::log::Log;
 use crate::log::partition::Partition;
 use crate::log::partition::activity::Watcher;
@@ -28,22 +28,24 @@ pub fn led(log: &Log, partitions: impl IntoIterator<Item = Arc<Partition>>) -> V
         let high_watermark = partition.offsets().high_watermark;
         let stable = partition.is_transactional().then(|| try_last_stable_offset(&partition)).flatten();
         let last_stable_offset = stable.map(|stable| stable.min(high_watermark));
-        LedPartition { uid, high_watermark, last_stable_offset, record_bytes, lagging }
+        let open = partition.led_segment().filter(|open| open.spec().uid == uid);
+        let holes = open.map(|open| log.holes_to_send(&open, open.committed())).unwrap_or_default();
+        LedPartition { uid, high_watermark, last_stable_offset, record_bytes, lagging, holes }
     };
     partitions.into_iter().filter(|partition| partition.is_led_here()).map(describe).collect()
 }
 
 /// Returns this node's report.
-pub fn report(log: &Log) -> NodeReport {
-    NodeReport { led: led(log, log.partitions.all()), ..brief_report(log, false) }
+pub fn report(log: &Log) -> ReplicaReport {
+    ReplicaReport { led: led(log, log.partitions.all()), ..brief_report(log, false) }
 }
 
 /// See [`super::messages::ReplicaRequest::BriefReport`].
-pub fn brief_report(log: &Log, load: bool) -> NodeReport {
-    let mut report = NodeReport {
+pub fn brief_report(log: &Log, load: bool) -> ReplicaReport {
+    let mut report = ReplicaReport {
         incarnation_id: log.context.metadata.incarnation_id(),
         is_stopping: log.context.shutdown.is_leaving(),
-        ..NodeReport::default()
+        ..ReplicaReport::default()
     };
     if load {
         // If this report is lost, a partition's next one makes up for it, because high watermarks are cumulative.

@@ -1,5 +1,4 @@
-//! The requests about transactions that a partition's leader serves for other nodes. Only transactions cause them, so
-//! none is sent below `Level::TRANSACTIONS`.
+//! The requests about transactions that a partition's leader serves for other nodes.
 
 use std::time::Duration;
 

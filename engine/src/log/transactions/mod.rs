@@ -15,16 +15,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use walrus_common::level::Level;
 use walrus_common::platform::clock::now_ms;
 pub use walrus_common::records::kafka::{Decision, Producer};
 use walrus_common::types::{Offset, PartitionId};
-use walrus_metadata::MetadataError;
 use walrus_metadata::state::PartitionInfo;
 
 pub use self::markers::{MARKERS_MAX, MarkerTarget, abort_orphan, marker_target, write_markers};
 use super::Log;
 pub use super::append::transactional::{TransactionBlocked, Verified};
+use super::ends::Ends;
 use super::lifecycle::{producer_replay, rollover};
 use super::partition::Partition;
 pub use super::partition::transactions::TransactionNumber;
@@ -55,13 +54,6 @@ async fn prepare(log: &Arc<Log>, partitions: &[Arc<Partition>]) -> Result<(), Br
 
 /// Rolls the partitions over without changing their leader, and marks them as transactional in the same command.
 async fn make_transactional(log: &Arc<Log>, partitions: &[&Arc<Partition>]) -> Result<(), BrokerError> {
-    // The coordinator may have applied the level before this node.
-    if log.context.metadata.level() < Level::TRANSACTIONS {
-        log.context.metadata.catch_up().await?;
-    }
-    if log.context.metadata.level() < Level::TRANSACTIONS {
-        return Err(MetadataError::LevelTooLow { feature: "transactions", needed: Level::TRANSACTIONS }.into());
-    }
     let stay = partitions.iter().map(|partition| {
         partition.transactions();
         (Arc::clone(partition), log.context.config.node_id)
@@ -105,15 +97,17 @@ pub async fn verify_writes(
 /// What open transactions hold back in the partitions that this node leads.
 #[derive(Debug, Default)]
 pub struct Unstable {
-    /// Number of offsets from the last stable offsets to the high watermarks.
+    /// Number of records from the last stable offsets to the high watermarks.
     pub records: u64,
     /// The longest time for which calls of [`unstable`] have found a partition held at the same offset.
     pub stalled_for: Duration,
+    /// That partition.
+    pub stalled_partition: Option<Arc<str>>,
 }
 
 /// Measures how far `read_committed` consumers are held back.
 pub fn unstable(log: &Log) -> Unstable {
-    let mut total = Unstable::default();
+    let (mut total, ends) = (Unstable::default(), Ends::from_reports(log, Vec::new()));
     let is_led = |info: &PartitionInfo| info.transactions.is_some() && info.last().leader == log.context.config.node_id;
     let led: Vec<_> = log.context.metadata.view(|state| {
         log.transactions.led.lock().filter(state, is_led).filter_map(|info| log.partitions.by_id(info.id)).collect()
@@ -121,8 +115,15 @@ pub fn unstable(log: &Log) -> Unstable {
     for partition in led.iter().filter(|it| it.is_transactional() && it.is_led_here()) {
         let high_watermark = partition.offsets().readable_end;
         if let Some(stable) = try_last_stable_offset(partition).filter(|stable| *stable < high_watermark) {
-            total.records += high_watermark.since(stable);
-            total.stalled_for = total.stalled_for.max(partition.transactions().stalled_for(stable));
+            total.records += log.context.metadata.view(|state| {
+                state
+                    .partition_by_id(partition.id)
+                    .map_or(0, |info| ends.get(info).records_between(stable, high_watermark))
+            });
+            let stalled_for = partition.transactions().stalled_for(stable);
+            if stalled_for >= total.stalled_for {
+                (total.stalled_for, total.stalled_partition) = (stalled_for, Some(Arc::clone(&partition.name)));
+            }
         }
     }
     total

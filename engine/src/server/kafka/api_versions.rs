@@ -30,12 +30,10 @@ pub(super) fn describe(
         min_version: *served.versions.start(),
         max_version: *served.versions.end(),
     };
-    let level = node.metadata.level();
     // Other clients guess Kafka's version from the list, and need not cope with keys that Kafka does not have.
-    let is_listed =
-        |served: &&Served| level >= served.level && (!served.api.is_extension() || client_id == Some("walrus-cli"));
+    let is_listed = |served: &&Served| !served.api.is_extension() || client_id == Some("walrus-cli");
     let api_keys = SERVED.iter().filter(is_listed).map(describe).collect();
-    ApiVersionsResponse { error_code, api_keys, ..features::describe(node, level) }
+    ApiVersionsResponse { error_code, api_keys, ..features::describe(node) }
 }
 
 /// Checks that the client has reached the node that it expects. Another one may have taken over the address.

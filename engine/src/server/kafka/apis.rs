@@ -2,13 +2,11 @@
 //!
 //! A row has the API's key, its versions, the [`Requirement`](super::authorize::Requirement) that a client must meet,
 //! and the handler. A version is listed only if Walrus has its semantics. Some clients ignore the minimum version, so
-//! none is dropped merely for its age. With a `level`, `ApiVersions` omits the API below that feature level.
+//! none is dropped merely for its age.
 //!
 //! Six rows have no handler, because they need the state of the connection, which serves them itself.
 
 use std::ops::RangeInclusive;
-
-use walrus_common::level::Level;
 
 use super::access::{acls, delegation_tokens, quotas, users};
 use super::admin::{cluster, configs, features, partitions, producers, reassignments, topic_partitions, topics};
@@ -35,16 +33,12 @@ pub(super) struct Served {
     pub(super) versions: RangeInclusive<i16>,
     /// The first version that uses [`Encoding::Compact`].
     pub(super) first_flexible: i16,
-    /// The feature level from which `ApiVersions` lists the API.
-    pub(super) level: Level,
 }
 
 macro_rules! apis {
-    (@level) => { Level::FIRST };
-    (@level $level:ident) => { Level::$level };
     ($(
         $(#[$doc:meta])* $api:ident = $key:literal, versions $versions:expr, flexible from $flexible:expr
-        $(, level $level:ident)? $(, needs $requirement:expr => $handler:path)?;
+        $(, needs $requirement:expr => $handler:path)?;
     )*) => {
         /// A Kafka API. The discriminant is its key.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,7 +48,7 @@ macro_rules! apis {
         }
 
         pub(super) const SERVED: &[Served] = &[$(
-            Served { api: Api::$api, versions: $versions, first_flexible: $flexible, level: apis!(@level $($level)?) },
+            Served { api: Api::$api, versions: $versions, first_flexible: $flexible },
         )*];
 
         /// Starts the handler of a request's API.
@@ -113,24 +107,19 @@ apis! {
     DeleteTopics = 20, versions 0..=6, flexible from 4, needs PerResource => topics::delete_topics;
     DeleteRecords = 21, versions 0..=2, flexible from 2, needs PerResource => partitions::delete_records;
     InitProducerId = 22, versions 0..=5, flexible from 2, needs PerResource => init_producer_id::init_producer_id;
-    /// Listed even below the level of leader epochs. franz-go ignores the epochs in `Metadata` unless it has seen this
-    /// API, but not those in hints, and the level can rise while it is connected.
+    /// franz-go ignores the epochs in `Metadata` unless it has seen this API.
     OffsetForLeaderEpoch = 23, versions 2..=4, flexible from 4,
         needs PerResource => offset_for_leader_epoch::offset_for_leader_epoch;
     /// Later versions are for brokers.
-    AddPartitionsToTxn = 24, versions 0..=3, flexible from 3, level TRANSACTIONS,
-        needs PerResource => transactions::add_partitions_to_txn;
-    AddOffsetsToTxn = 25, versions 0..=4, flexible from 3, level TRANSACTIONS,
-        needs PerResource => transactions::add_offsets_to_txn;
-    EndTxn = 26, versions 0..=5, flexible from 3, level TRANSACTIONS, needs PerResource => transactions::end_txn;
+    AddPartitionsToTxn = 24, versions 0..=3, flexible from 3, needs PerResource => transactions::add_partitions_to_txn;
+    AddOffsetsToTxn = 25, versions 0..=4, flexible from 3, needs PerResource => transactions::add_offsets_to_txn;
+    EndTxn = 26, versions 0..=5, flexible from 3, needs PerResource => transactions::end_txn;
     /// Only for aborts by an operator.
-    WriteTxnMarkers = 27, versions 1..=1, flexible from 1, level TRANSACTIONS,
-        needs OnCluster(Alter) => producers::write_txn_markers;
-    TxnOffsetCommit = 28, versions 0..=5, flexible from 3, level TRANSACTIONS,
-        needs PerResource => offsets::txn_offset_commit;
+    WriteTxnMarkers = 27, versions 1..=1, flexible from 1, needs OnCluster(Alter) => producers::write_txn_markers;
+    TxnOffsetCommit = 28, versions 0..=5, flexible from 3, needs PerResource => offsets::txn_offset_commit;
     DescribeAcls = 29, versions 0..=3, flexible from 2, needs OnSecureCluster(Describe) => acls::describe_acls;
-    CreateAcls = 30, versions 0..=3, flexible from 2, level ACCESS, needs OnSecureCluster(Alter) => acls::create_acls;
-    DeleteAcls = 31, versions 0..=3, flexible from 2, level ACCESS, needs OnSecureCluster(Alter) => acls::delete_acls;
+    CreateAcls = 30, versions 0..=3, flexible from 2, needs OnSecureCluster(Alter) => acls::create_acls;
+    DeleteAcls = 31, versions 0..=3, flexible from 2, needs OnSecureCluster(Alter) => acls::delete_acls;
     DescribeConfigs = 32, versions 0..=4, flexible from 4, needs PerResource => configs::describe_configs;
     AlterConfigs = 33, versions 0..=2, flexible from 2, needs PerResource => configs::alter_configs;
     AlterReplicaLogDirs = 34, versions 1..=2, flexible from 2,
@@ -151,47 +140,37 @@ apis! {
     ListPartitionReassignments = 46, versions 0..=0, flexible from 0,
         needs OnCluster(Describe) => reassignments::list_reassignments;
     OffsetDelete = 47, versions 0..=0, flexible from i16::MAX, needs PerResource => offsets::offset_delete;
-    DescribeClientQuotas = 48, versions 0..=1, flexible from 1, level ACCESS,
+    DescribeClientQuotas = 48, versions 0..=1, flexible from 1,
         needs OnCluster(DescribeConfigs) => quotas::describe_quotas;
-    AlterClientQuotas = 49, versions 0..=1, flexible from 1, level ACCESS,
+    AlterClientQuotas = 49, versions 0..=1, flexible from 1,
         needs OnSecureCluster(AlterConfigs) => quotas::alter_quotas;
-    DescribeUserScramCredentials = 50, versions 0..=0, flexible from 0, level ACCESS,
+    DescribeUserScramCredentials = 50, versions 0..=0, flexible from 0,
         needs OnCluster(Describe) => users::describe_users;
-    AlterUserScramCredentials = 51, versions 0..=0, flexible from 0, level ACCESS,
-        needs OnSecureCluster(Alter) => users::alter_users;
+    AlterUserScramCredentials = 51, versions 0..=0, flexible from 0, needs OnSecureCluster(Alter) => users::alter_users;
     DescribeQuorum = 55, versions 0..=2, flexible from 0, needs OnCluster(Describe) => cluster::describe_quorum;
     UpdateFeatures = 57, versions 0..=2, flexible from 0, needs OnCluster(Alter) => features::update_features;
     DescribeCluster = 60, versions 0..=2, flexible from 0, needs Login => cluster::describe_cluster;
-    DescribeProducers = 61, versions 0..=0, flexible from 0, level TRANSACTIONS,
-        needs PerResource => producers::describe_producers;
-    DescribeTransactions = 65, versions 0..=0, flexible from 0, level TRANSACTIONS,
+    DescribeProducers = 61, versions 0..=0, flexible from 0, needs PerResource => producers::describe_producers;
+    DescribeTransactions = 65, versions 0..=0, flexible from 0,
         needs PerResource => transactions::describe_transactions;
-    ListTransactions = 66, versions 0..=1, flexible from 0, level TRANSACTIONS,
-        needs PerResource => transactions::list_transactions;
-    /// Listed even below its feature level, because librdkafka otherwise waits for it without reporting an error.
+    ListTransactions = 66, versions 0..=1, flexible from 0, needs PerResource => transactions::list_transactions;
     ConsumerGroupHeartbeat = 68, versions 0..=1, flexible from 0,
         needs PerResource => consumer::consumer_group_heartbeat;
-    ConsumerGroupDescribe = 69, versions 0..=1, flexible from 0, level CONSUMER_GROUPS,
-        needs PerResource => consumer::consumer_group_describe;
+    ConsumerGroupDescribe = 69, versions 0..=1, flexible from 0, needs PerResource => consumer::consumer_group_describe;
     DescribeTopicPartitions = 75, versions 0..=0, flexible from 0,
         needs PerResource => topic_partitions::describe_topic_partitions;
-    ShareGroupHeartbeat = 76, versions 1..=1, flexible from 0, level SHARE_GROUPS,
-        needs PerResource => share::membership::heartbeat;
-    ShareGroupDescribe = 77, versions 1..=1, flexible from 0, level SHARE_GROUPS,
-        needs PerResource => share::membership::describe;
-    ShareFetch = 78, versions 1..=2, flexible from 0, level SHARE_GROUPS;
-    ShareAcknowledge = 79, versions 1..=2, flexible from 0, level SHARE_GROUPS;
-    DescribeShareGroupOffsets = 90, versions 0..=1, flexible from 0, level SHARE_GROUPS,
-        needs PerResource => share::offsets::describe;
-    AlterShareGroupOffsets = 91, versions 0..=0, flexible from 0, level SHARE_GROUPS,
-        needs PerResource => share::offsets::alter;
-    DeleteShareGroupOffsets = 92, versions 0..=0, flexible from 0, level SHARE_GROUPS,
-        needs PerResource => share::offsets::delete;
+    ShareGroupHeartbeat = 76, versions 1..=1, flexible from 0, needs PerResource => share::membership::heartbeat;
+    ShareGroupDescribe = 77, versions 1..=1, flexible from 0, needs PerResource => share::membership::describe;
+    ShareFetch = 78, versions 1..=2, flexible from 0;
+    ShareAcknowledge = 79, versions 1..=2, flexible from 0;
+    DescribeShareGroupOffsets = 90, versions 0..=1, flexible from 0, needs PerResource => share::offsets::describe;
+    AlterShareGroupOffsets = 91, versions 0..=0, flexible from 0, needs PerResource => share::offsets::alter;
+    DeleteShareGroupOffsets = 92, versions 0..=0, flexible from 0, needs PerResource => share::offsets::delete;
     /// The first of Walrus's own APIs. Keys must be below 256, because protocol detection relies on that.
-    CreateMirror = 250, versions 0..=0, flexible from i16::MAX, level MIRRORS, needs PerResource => mirrors::create;
-    DescribeMirror = 251, versions 0..=0, flexible from i16::MAX, level MIRRORS, needs PerResource => mirrors::describe;
-    AppendToMirror = 252, versions 0..=0, flexible from i16::MAX, level MIRRORS, needs PerResource => mirrors::append;
-    PromoteMirror = 253, versions 0..=0, flexible from i16::MAX, level MIRRORS, needs PerResource => mirrors::promote;
+    CreateMirror = 250, versions 0..=0, flexible from i16::MAX, needs PerResource => mirrors::create;
+    DescribeMirror = 251, versions 0..=0, flexible from i16::MAX, needs PerResource => mirrors::describe;
+    AppendToMirror = 252, versions 0..=0, flexible from i16::MAX, needs PerResource => mirrors::append;
+    PromoteMirror = 253, versions 0..=0, flexible from i16::MAX, needs PerResource => mirrors::promote;
 }
 
 impl Api {
@@ -200,8 +179,7 @@ impl Api {
         self as i16 >= Api::CreateMirror as i16
     }
 
-    /// Returns true if this version belongs to transaction version 2 (KIP-890). `ApiVersions` lists those even below
-    /// their feature level: a client that learns of the feature on a new connection also uses it on its older ones.
+    /// Returns true if this version belongs to transaction version 2 (KIP-890).
     pub(super) fn is_transaction_version_2(self, version: i16) -> bool {
         matches!((self, version), (Api::Produce, 12..) | (Api::EndTxn | Api::TxnOffsetCommit, 5..))
     }

@@ -25,7 +25,7 @@ pub async fn find_coordinator<'a>(
     let RequestContext { broker, session, port: listener, .. } = context;
     let mut coordinators = Vec::new();
     // The outcome of creating the internal topic, which only a client with access to some key may trigger.
-    let mut usable: Option<Result<(), (Code, Option<&str>)>> = None;
+    let mut usable: Option<Result<(), Code>> = None;
     for key in if is_batched { coordinator_keys } else { vec![key] } {
         let allowed = match key_type {
             GROUP_KEY => key.group(session, Operation::Describe).map_err(|error| (Code::from(&error), None)),
@@ -34,14 +34,13 @@ pub async fn find_coordinator<'a>(
         };
         let found = async {
             let key = allowed?;
-            match usable {
-                Some(usable) => usable?,
-                None if key_type == GROUP_KEY => {
-                    (*usable.insert(broker.create_offsets_topic().await.map_err(|it| (Code::from(&it), None))))?;
-                }
-                None => (*usable.insert(create_transactions_topic(broker, context.version).await))?,
-            }
-            coordinator_of(broker, &listener.name, key_type, key).await.map_err(|code| (code, None))
+            let created = match usable {
+                Some(created) => created,
+                None if key_type == GROUP_KEY => broker.create_offsets_topic().await.map_err(|it| Code::from(&it)),
+                None => create_transactions_topic(broker).await,
+            };
+            usable.insert(created).map_err(|code| (code, None))?;
+            coordinator_of(broker, &listener.name, key_type, key).map_err(|code| (code, None))
         };
         let found = found.await;
         let (error_code, error_message) = found.as_ref().err().copied().unwrap_or_default();
@@ -57,12 +56,7 @@ pub async fn find_coordinator<'a>(
 }
 
 /// Returns the node id, host and port of the coordinator of a group or transactional id.
-async fn coordinator_of(
-    broker: &Arc<Broker>,
-    listener: &str,
-    key_type: i8,
-    key: &str,
-) -> Result<(i32, String, i32), Code> {
+fn coordinator_of(broker: &Arc<Broker>, listener: &str, key_type: i8, key: &str) -> Result<(i32, String, i32), Code> {
     let route = if key_type == GROUP_KEY {
         broker.groups.partition_of(key).map_err(|error| Code::from(&error))?.route()
     } else {
@@ -74,7 +68,7 @@ async fn coordinator_of(
         Route::Wait | Route::Deleted => return Err(Code::CoordinatorNotAvailable),
     };
     // Do not send the client to an unreachable node: its connection attempt could take ten seconds to fail.
-    if node_id != broker.context.config.node_id && broker.unreachable.check(&broker.log).await.contains(&node_id) {
+    if node_id != broker.context.config.node_id && broker.context.metadata.unreachable_nodes().contains(&node_id) {
         return Err(Code::CoordinatorNotAvailable);
     }
     let address = broker.context.metadata.view(|state| state.nodes.get(&node_id)?.address_of(listener).map(address_of));

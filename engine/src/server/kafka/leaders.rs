@@ -12,9 +12,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::timeout;
-use walrus_common::level::Level;
 use walrus_common::types::{Epoch, NodeId, PartitionId};
-use walrus_metadata::state::{PartitionInfo, Phase, State};
+use walrus_metadata::state::{PartitionInfo, Phase};
 
 use super::messages::records::LeaderIdAndEpoch;
 use super::messages::topics::MetadataResponseBroker;
@@ -31,15 +30,14 @@ const EPOCH_BASE: u64 = 1_000_000;
 /// Limits the delay of a connection's other partitions while Raft has no leader.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Returns the epoch of the leader of a partition's last segment. Returns `None` as long as a node may run a release
-/// that has no epochs, because clients would ignore its `Metadata`.
-pub(super) fn leader_epoch(state: &State, partition: &PartitionInfo) -> Option<i32> {
-    (state.level >= Level::LEADER_EPOCHS).then(|| encode(partition.id, partition.last().epoch))
+/// Returns the epoch of the leader of a partition's last segment.
+pub(super) fn leader_epoch(partition: &PartitionInfo) -> i32 {
+    encode(partition.id, partition.last().epoch)
 }
 
-/// Like [`leader_epoch`]. Also returns `None` if the partition does not exist.
+/// Like [`leader_epoch`]. Returns `None` if the partition does not exist.
 pub(super) fn current_epoch(node: &Context, id: PartitionId) -> Option<i32> {
-    node.metadata.view(|state| leader_epoch(state, state.partition_by_id(id)?))
+    node.metadata.view(|state| state.partition_by_id(id).map(leader_epoch))
 }
 
 /// A partition's id is the number of metadata commands at its creation, and each new epoch takes a command. With the id
@@ -88,7 +86,7 @@ impl Hints {
                 return None;
             }
             let endpoint = endpoint(last.leader, state.nodes.get(&last.leader)?, listener)?;
-            Some((partition.topic.clone(), leader_epoch(state, partition)?, endpoint))
+            Some((partition.topic.clone(), leader_epoch(partition), endpoint))
         })?;
         // Write and Read imply Describe, but an ACL can still deny it.
         if !session.allows(Operation::Describe, Resource::Topic(&topic)) {

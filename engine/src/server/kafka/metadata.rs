@@ -54,7 +54,7 @@ pub async fn metadata(context: &RequestContext<'_>, request: MetadataRequest<'_>
     let wanted = topics.map(|topics| topics.iter().map(|topic| Wanted::new(topic, version)).collect()).transpose()?;
     let RequestContext { broker, session, .. } = context;
     let listener = &context.port.name;
-    let mut unreachable = broker.unreachable.for_listener(&broker.log, listener).await;
+    let mut unreachable = broker.unusable_nodes(listener);
     let mut topics = describe_all(broker, session, wanted, request.allow_auto_topic_creation, &mut unreachable).await;
     if version < TOPIC_ID_VERSION {
         // Such a client is too old for hints. If its address came to name another cluster, it would also lack the
@@ -244,7 +244,7 @@ pub(super) fn describe(
                 error_code: if has_leader { Code::None } else { Code::LeaderNotAvailable },
                 partition_index: info.index as i32,
                 leader_id: if has_leader { broker_id(leader) } else { -1 },
-                leader_epoch: leader_epoch(state, info).unwrap_or(NO_EPOCH),
+                leader_epoch: leader_epoch(info),
                 isr_nodes: in_sync.map(broker_id).collect(),
                 offline_replicas: offline.map(broker_id).collect(),
                 replica_nodes: replicas.into_iter().map(broker_id).collect(),

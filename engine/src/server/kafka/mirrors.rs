@@ -22,8 +22,8 @@ use crate::broker::{Broker, mirrors};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::append::{Accepted, Blocked};
 use crate::log::lifecycle::retention;
-use crate::log::offload;
 use crate::log::partition::Partition;
+use crate::log::tiering::offload;
 use crate::server::connection::Close;
 
 /// Maximum number of partitions per append. Each can get an error message, which is far larger than its request.

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
-use walrus_common::level::Level;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::random::random_u64;
 use walrus_common::types::{PartitionId, split_partition};
@@ -77,21 +76,13 @@ pub(super) fn code<T>(result: &Result<T, Code>, has_fenced: bool) -> Code {
     }
 }
 
-/// Creates `__transaction_state` on first use. Returns the error for `FindCoordinator` in this version.
-pub(super) async fn create_transactions_topic(
-    broker: &Broker,
-    version: i16,
-) -> Result<(), (Code, Option<&'static str>)> {
+/// Creates `__transaction_state` on first use. Returns the error for `FindCoordinator`.
+pub(super) async fn create_transactions_topic(broker: &Broker) -> Result<(), Code> {
     if !broker.transactions.all().is_empty() {
         return Ok(());
     }
-    let unavailable = |_| (Code::CoordinatorNotAvailable, None);
+    let unavailable = |_| Code::CoordinatorNotAvailable;
     broker.log.catch_up().await.map_err(unavailable)?;
-    if broker.context.metadata.level() < Level::TRANSACTIONS {
-        // librdkafka, which sends an old version, retries forever unless the code is about authorization.
-        let code = if version < 3 { Code::TransactionalIdAuthorizationFailed } else { Code::UnsupportedVersion };
-        return Err((code, Some("transactions need feature level 2; run `walrus-cli cluster upgrade`")));
-    }
     topics::create_transaction_log(broker).await.map_err(unavailable)
 }
 
@@ -208,11 +199,7 @@ async fn end(
     end: End,
 ) -> Result<Result<Producer, Code>, Close> {
     let version = if Api::EndTxn.is_transaction_version_2(context.version) {
-        match context.broker.log.has_transaction_version_2().await {
-            Some(true) => Version::Two { spare_id: random_producer_id()? },
-            Some(false) => return Ok(Err(Code::UnsupportedVersion)),
-            None => return Ok(Err(Code::CoordinatorNotAvailable)),
-        }
+        Version::Two { spare_id: random_producer_id()? }
     } else {
         Version::One
     };

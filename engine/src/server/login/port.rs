@@ -20,6 +20,7 @@ use crate::budget::Reservation;
 use crate::config::Auth;
 use crate::error::{BrokerError, ErrorKind};
 use crate::server::Listener;
+use crate::status::Status;
 
 /// Maximum number of pending clients of all listeners in secure mode. It bounds what strangers can leave in the
 /// kernel's socket buffers. A client gets the buffers for TLS and the login only with its turn, so the pace bounds
@@ -53,6 +54,7 @@ impl Drop for LoginThread {
 pub struct Port {
     pub name: Arc<str>,
     pub broker: Arc<Broker>,
+    pub status: Arc<Status>,
     /// True if passwords may be sent, because the listener uses TLS or is on loopback.
     pub is_confidential: bool,
     pub(super) is_plaintext: bool,
@@ -86,7 +88,8 @@ impl Seat {
 
 impl Port {
     /// Returns the port of each listener. `login_runtime` is used only in secure mode.
-    pub fn of_all(listeners: &[Listener], broker: &Arc<Broker>, login_runtime: &Handle) -> Vec<Arc<Port>> {
+    pub fn of_all(listeners: &[Listener], status: &Arc<Status>, login_runtime: &Handle) -> Vec<Arc<Port>> {
+        let broker = status.broker();
         let thread = broker.security.is_some().then_some(login_runtime);
         let spare = fd_limit::for_client_strangers(fd_limit::limit());
         // Pending clients also use the free connections. A full port closes new ones, so the spare descriptors alone
@@ -99,6 +102,7 @@ impl Port {
             Arc::new(Port {
                 name: Arc::clone(&listener.name),
                 broker: Arc::clone(broker),
+                status: Arc::clone(status),
                 is_confidential: !is_plaintext || listener.bound.ip().to_canonical().is_loopback(),
                 is_plaintext,
                 auth: listener.auth.unwrap_or(Auth::Sasl),

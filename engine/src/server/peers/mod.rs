@@ -12,9 +12,9 @@ use walrus_peer::service::Purpose;
 use walrus_peer::{DataConnection, PeerListener};
 use walrus_security::Stream;
 
-use crate::admin;
-use crate::broker::{Broker, queues};
+use crate::broker::{Broker, share_groups};
 use crate::log::{rpc, transactions};
+use crate::status::Status;
 
 /// Timeout for the first byte, which identifies the connection's purpose.
 const PURPOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -23,16 +23,16 @@ const PURPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Accepts connections until the last shutdown stage, then gives in-flight requests `DRAIN_TIMEOUT` to finish.
-pub async fn run(mut listener: PeerListener, broker: Arc<Broker>) {
+pub async fn run(mut listener: PeerListener, status: Arc<Status>) {
     let (mut connections, mut accepted_so_far) = (JoinSet::new(), 0);
-    let stopped = broker.context.shutdown.stopped();
+    let stopped = status.broker().context.shutdown.stopped();
     tokio::pin!(stopped);
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Some(connection) => {
                     accepted_so_far += 1;
-                    connections.spawn(serve(Arc::clone(&broker), connection, accepted_so_far));
+                    connections.spawn(serve(Arc::clone(&status), connection, accepted_so_far));
                 }
                 None => break stopped.await,
             },
@@ -46,30 +46,30 @@ pub async fn run(mut listener: PeerListener, broker: Arc<Broker>) {
     let _ = tokio::time::timeout(DRAIN_TIMEOUT, ended).await;
 }
 
-async fn serve(broker: Arc<Broker>, mut connection: DataConnection, number: u64) {
-    let node = connection.node_id;
+async fn serve(status: Arc<Status>, mut connection: DataConnection, number: u64) {
+    let (broker, node) = (status.broker(), connection.node_id);
     let stopped = broker.context.shutdown.stopped();
     let byte = tokio::time::timeout(PURPOSE_TIMEOUT, connection.stream.read_u8()).await;
     let Ok(Ok(byte)) = byte else { return };
     let ended = match Purpose::from_byte(byte) {
         Some(Purpose::Forward) => {
             let sender = broker.senders.get(node, connection.incarnation_id);
-            forwarded_appends::serve(&broker, &sender, connection.stream).await
+            forwarded_appends::serve(broker, &sender, connection.stream).await
         }
-        Some(Purpose::Console) => tokio::select! {
-            ended = admin::peers::serve(&broker, connection.stream) => ended,
+        Some(Purpose::Status) => tokio::select! {
+            ended = status.serve(connection.stream) => ended,
             () = stopped => Ok(()),
         },
         Some(Purpose::Transactions) => tokio::select! {
             ended = broker.transactions.serve(connection.stream) => ended,
             () = stopped => Ok(()),
         },
-        Some(Purpose::Queues) => tokio::select! {
-            ended = queues::peers::serve(&broker, connection.stream) => ended,
+        Some(Purpose::ShareGroups) => tokio::select! {
+            ended = share_groups::peers::serve(broker, connection.stream) => ended,
             () = stopped => Ok(()),
         },
         Some(purpose) => tokio::select! {
-            ended = serve_log(&broker, purpose, connection.stream, number) => ended,
+            ended = serve_log(broker, purpose, connection.stream, number) => ended,
             () = stopped => Ok(()),
         },
         None => Ok(()),

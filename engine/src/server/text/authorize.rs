@@ -27,12 +27,13 @@ pub(super) fn authorize(session: &Session, request: Request<'_>) -> Result<(), B
         Request::ShareGroup { group } => on_group(Describe, group),
         Request::Delete { topic } => on_topic(Delete, topic),
         Request::Metrics | Request::ClusterStatus => session.require(Describe, Cluster),
-        Request::Leave { .. } | Request::ClusterUpgrade { .. } | Request::ClusterAcceptTransactionLoss => {
-            session.require(Alter, Cluster)
-        }
-        // `register_for` checks `REGISTER`, whose requirement depends on whether the topic exists. `TOPICS` omits what
-        // the client may not describe.
-        Request::Register { .. } | Request::Topics | Request::Ping => Ok(()),
+        Request::Leave { .. }
+        | Request::ClusterUpgrade { .. }
+        | Request::ClusterAcceptLoss
+        | Request::ClusterAcceptTransactionLoss => session.require(Alter, Cluster),
+        // `register_for` checks `REGISTER`, whose requirement depends on whether the topic exists. The listings omit
+        // what the client may not describe.
+        Request::Register { .. } | Request::Topics | Request::AllGroups | Request::Ping => Ok(()),
     }
 }
 

@@ -11,7 +11,7 @@ use super::metrics::count_requests;
 use super::pending_acks::{PendingAcks, Started};
 use super::put_batch::{Gathered, PutBatch};
 use crate::access::quotas::QuotaKind;
-use crate::broker::queues::TextWorker;
+use crate::broker::share_groups::TextWorker;
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::cursors::SHARED_GROUP;
 use crate::server::connection::{Channel, Close, End, Event};

@@ -23,7 +23,7 @@ use super::errors::lone_reply;
 use super::metrics::{count_errors, count_requests};
 use super::requests::fetch_bytes;
 use crate::access::quotas::QuotaKind;
-use crate::broker::queues::{Exchange, TextWorker};
+use crate::broker::share_groups::{Exchange, TextWorker};
 use crate::coordinators::groups::share::{Ack, AckType};
 use crate::error::{BrokerError, ErrorKind};
 use crate::server::connection::Close;
@@ -120,7 +120,7 @@ impl Connection {
             let text = format!("a connection can work in {GROUPS_MAX} share groups; open another one");
             return Err(BrokerError::new(ErrorKind::BadRequest, text));
         }
-        TextWorker::new(&self.channel.broker, group, self.channel.session.owner(), self.channel.client_address())
+        Ok(TextWorker::new(&self.channel.broker, group, self.channel.session.owner(), self.channel.client_address()))
     }
 
     async fn ack(&mut self, worker: &mut TextWorker, partition: &str, acks: Vec<Ack>) -> Result<(), Failure> {

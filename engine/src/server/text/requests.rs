@@ -15,33 +15,35 @@ use super::errors::put_error;
 use super::lines::frames_to_lines;
 use super::metrics::{count_errors, count_requests};
 use crate::access::quotas::QuotaKind;
-use crate::access::{Operation, Resource, Session, audit};
+use crate::access::{Operation, Resource, Session, audit, topic_of};
 use crate::broker::forward::messages::BrokerRequest;
-use crate::broker::{Broker, BrokerResponse, FetchReport, Origin, RequestContext, status, topics};
+use crate::broker::{Broker, BrokerResponse, FetchReport, Origin, RequestContext, topics};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::cursors::SHARED_GROUP;
 use crate::server::connection::Close;
 use crate::server::gate;
 use crate::server::reply_memory::{ReplyMemory, SMALL_BYTES};
 use crate::server::stored_reply::{Part, Source};
+use crate::status::Status;
 
 /// Dispatches a request, behind the lease gate if its response depends on cluster metadata. See [`gate`].
 async fn dispatch_gated(
-    broker: &Arc<Broker>,
+    status: &Status,
     session: &mut Session,
     request: Request<'_>,
     context: RequestContext,
     report: &mut FetchReport,
 ) -> Result<BrokerResponse, BrokerError> {
+    let broker = status.broker();
     if matches!(request, Request::Fetch { .. } | Request::Metrics | Request::Topics) {
-        return dispatch_authorized(broker, session, request, context, report).await;
+        return dispatch_authorized(status, session, request, context, report).await;
     }
     if !broker.context.lease.is_valid() {
         wait_at_gate(broker, request).await?;
     }
     tokio::select! {
         biased;
-        response = dispatch_authorized(broker, session, request, context, report) => response,
+        response = dispatch_authorized(status, session, request, context, report) => response,
         () = broker.context.lease.isolated() => {
             let text = "this node lost contact with the majority of the cluster; the request may have been carried out";
             Err(BrokerError::new(ErrorKind::Timeout, text))
@@ -65,7 +67,7 @@ async fn wait_at_gate(broker: &Broker, request: Request<'_>) -> Result<(), Broke
 
 /// Checks a request against the current ACLs, dispatches it, and audits what it has changed.
 async fn dispatch_authorized(
-    broker: &Arc<Broker>,
+    status: &Status,
     session: &mut Session,
     request: Request<'_>,
     context: RequestContext,
@@ -73,7 +75,7 @@ async fn dispatch_authorized(
 ) -> Result<BrokerResponse, BrokerError> {
     session.refresh();
     authorize(session, request)?;
-    let response = dispatch(broker, session, request, context, report).await;
+    let response = dispatch(status, session, request, context, report).await;
     match request {
         Request::Fetch { .. } => {
             // The permission may have been revoked while the request waited for records.
@@ -84,11 +86,12 @@ async fn dispatch_authorized(
         Request::Seek { .. } => audit::outcome(session, "set a group's offset", request, &response),
         Request::DeleteGroup { .. } => audit::outcome(session, "deleted a group's offsets", request, &response),
         Request::Leave { .. } => audit::outcome(session, "decommissioned a node", request, &response),
+        Request::ClusterAcceptLoss => audit::outcome(session, "accepted the loss of records", request, &response),
         Request::ClusterAcceptTransactionLoss => {
             audit::outcome(session, "accepted the loss of transaction state", request, &response);
         }
         Request::ClusterUpgrade { .. } => {
-            audit::outcome(session, "set the feature level", broker.context.metadata.level(), &response);
+            audit::outcome(session, "set the feature level", status.broker().context.metadata.level(), &response);
         }
         _ => {}
     }
@@ -98,12 +101,13 @@ async fn dispatch_authorized(
 /// Translates a text request into the corresponding broker call. Descriptions omit the topics and groups that
 /// `session` may not describe.
 async fn dispatch(
-    broker: &Arc<Broker>,
+    status: &Status,
     session: &Session,
     request: Request<'_>,
     context: RequestContext,
     report: &mut FetchReport,
 ) -> Result<BrokerResponse, BrokerError> {
+    let broker = status.broker();
     let shows = |resource: Resource<'_>| session.allows(Operation::Describe, resource);
     let broker_request = match request {
         Request::Register { topic, settings } => {
@@ -113,21 +117,25 @@ async fn dispatch(
         Request::Leave { node_id, lost } => {
             return broker.decommission(node_id, lost).await.map(|()| BrokerResponse::Done);
         }
-        Request::ClusterStatus => return broker.level_status().await.map(|json| BrokerResponse::json(&json)),
+        Request::ClusterStatus => return Ok(BrokerResponse::json(&Box::pin(status.verdict(session)).await?)),
+        Request::ClusterAcceptLoss => {
+            let mut accepted = Box::pin(broker.accept_losses()).await?;
+            accepted.retain(|partition| shows(topic_of(partition)));
+            return Ok(BrokerResponse::json(&accepted));
+        }
         Request::ClusterAcceptTransactionLoss => {
             return Box::pin(broker.transactions.accept_loss()).await.map(|resumed| BrokerResponse::json(&resumed));
         }
         Request::ClusterUpgrade { level } => {
             return broker.raise_level(level).await.map(|json| BrokerResponse::json(&json));
         }
-        Request::Metrics => {
-            let mut node = status::node(broker);
-            node.broker
-                .consumers
-                .retain(|row| shows(Resource::Group(&row.group)) && shows(Resource::Topic(&row.topic)));
-            return Ok(BrokerResponse::json(&node));
+        Request::Metrics => return Ok(BrokerResponse::json(&Box::pin(status.metrics_for(session)).await)),
+        Request::Topics => {
+            // Straight to text, because a tree of values for 100,000 rows would take hundreds of megabytes.
+            let json = serde_json::to_vec(&Box::pin(status.partitions(session)).await).unwrap_or_default();
+            return Ok(BrokerResponse::Json(json.into()));
         }
-        Request::Topics => return Ok(BrokerResponse::Json(Box::pin(status::topics(broker, session)).await.into())),
+        Request::AllGroups => return Ok(BrokerResponse::json(&Box::pin(status.all_lags(session)).await?)),
         Request::Get { topic, group } => BrokerRequest::Next { topic, group: group.unwrap_or(SHARED_GROUP) },
         Request::Seek { topic, group, to } => BrokerRequest::Seek { topic, group, to },
         Request::DeleteGroup { topic, group } => BrokerRequest::DeleteGroup { topic, group },
@@ -148,7 +156,7 @@ async fn dispatch(
             return Ok(BrokerResponse::json(&state));
         }
         Request::Groups { topic } => {
-            let mut rows = Box::pin(broker.groups_of(topic, context)).await?;
+            let mut rows = Box::pin(status.groups_of(topic, context)).await?;
             rows.retain(|row| shows(Resource::Group(&row.group)));
             return Ok(BrokerResponse::json(&rows));
         }
@@ -239,7 +247,7 @@ impl Connection {
             let _ = memory.grow(&self.channel.memory.replies, announced_bytes);
         }
         loop {
-            let (broker, mut session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
+            let (status, mut session) = (Arc::clone(&self.channel.port.status), self.channel.session.clone());
             let context = RequestContext {
                 origin: Origin::Client,
                 reply_bytes_max: memory.reply_bytes_max(),
@@ -248,7 +256,7 @@ impl Connection {
                     && matches!(request, Request::Fetch { .. })
                     && !self.uses_lines(),
             };
-            let dispatching = Box::pin(dispatch_gated(&broker, &mut session, request, context, report));
+            let dispatching = Box::pin(dispatch_gated(&status, &mut session, request, context, report));
             let response = self.channel.send_while(dispatching).await?;
             let bytes = match &response {
                 Ok(BrokerResponse::TooLarge { bytes }) => announced_bytes.max(*bytes),

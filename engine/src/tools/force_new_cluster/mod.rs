@@ -12,7 +12,9 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use serde::Serialize;
+use walrus_common::level::Levels;
 use walrus_common::types::{NodeId, SegmentUid};
+use walrus_metadata::MetadataError;
 use walrus_metadata::StoppedMetadata;
 use walrus_metadata::state::{Holdings, Remains, State};
 use walrus_security::tls::{Tls, TlsPaths};
@@ -151,7 +153,10 @@ pub(super) fn run(out: &mut impl Write, dir: &Path, options: Options<'_>) -> Res
 }
 
 fn read_metadata(dir: &Path) -> Result<StoppedMetadata, ToolError> {
-    StoppedMetadata::read(&dir.join("metadata")).map_err(|mut errors| errors.swap_remove(0))?.ok_or_else(no_metadata)
+    let metadata = StoppedMetadata::read(&dir.join("metadata")).map_err(|mut errors| errors.swap_remove(0))?;
+    let metadata = metadata.ok_or_else(no_metadata)?;
+    metadata.check_level(Levels::SUPPORTED).map_err(MetadataError::from)?;
+    Ok(metadata)
 }
 
 fn no_metadata() -> ToolError {

@@ -9,10 +9,9 @@ use walrus_common::platform::clock::now_ms;
 use walrus_testkit::eventually;
 use walrus_testkit::frames::{name, produce_request};
 use walrus_testkit::keyed::{Table, keyed_batch};
-use walrus_testkit::process::Broker;
-use walrus_testkit::text::{RawClient, append_body};
+use walrus_testkit::text::append_body;
 
-use super::{compact, offsets, produce, rows_from, set, start, wait_for_offsets, write};
+use super::{compact, produce, rows_from, set, start, wait_for_offsets, write};
 use crate::kafka::client::{Client, records};
 use crate::support::TestBroker;
 
@@ -179,20 +178,4 @@ fn records_without_a_key_are_rejected_but_older_ones_are_kept() {
     wait_for_offsets(&mut client, &[0, 2]);
     set(&mut client, "cleanup.policy", "delete");
     assert_eq!(text.call("PUT t new"), "OK");
-}
-
-#[test]
-fn a_topic_is_compacted_only_once_the_feature_level_allows_it() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    drop(Broker::start_in(dir.path(), &["--test-levels", "1"]));
-    let broker = Broker::start_in(dir.path(), &["--monitor-check-ms", "50"]);
-    let (mut text, mut client) = (RawClient::connect(broker.address), Client::over(RawClient::connect(broker.address)));
-    assert_eq!(text.call("REGISTER t segment_entries=2"), "OK");
-    compact(&mut client);
-    write(&mut client, &["k=1", "k=2"]);
-    assert_eq!(text.call("PUT t keyless"), "OK");
-    assert_eq!((offsets(&mut client), text.json("TOPICS")[0]["compacted_offset"].is_null()), (vec![0, 1, 2], true));
-    assert_eq!(text.json("CLUSTER upgrade")["previous_level"], 1);
-    wait_for_offsets(&mut client, &[1, 2]);
-    assert!(text.call("PUT t keyless").starts_with("ERR BadRequest "));
 }

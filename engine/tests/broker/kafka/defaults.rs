@@ -118,19 +118,3 @@ fn a_default_that_is_invalid_or_has_no_effect_is_rejected() {
     let codes = [Some("true"), None].map(|value| alter_default(client, "log.preallocate", value));
     assert_eq!(codes, [40, 0], "INVALID_CONFIG, except for a reset");
 }
-
-#[test]
-fn defaults_wait_for_their_feature_level() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    drop(Broker::start_in(dir.path(), &["--test-levels", "1-2"]));
-    let broker = Broker::start_in(dir.path(), &["--topic-default=retention.ms=1h"]);
-    let client = &mut connect(&broker);
-    RawClient::connect(broker.address).call("REGISTER t");
-    assert_eq!(reported(client, TOPIC, "t", "retention.ms"), "-1@5 -1@5");
-    let refusal = client.call(&alter_defaults_request("log.retention.ms", Some("1")), 0).responses.remove(0);
-    assert!(refusal.error_message.is_some_and(|text| text.contains("cluster upgrade")));
-    let mut upgrade = Command::new(env!("CARGO_BIN_EXE_walrus-cli"));
-    upgrade.args(["--addr", &broker.address.to_string(), "cluster", "upgrade"]);
-    assert!(upgrade.output().expect("walrus-cli runs").status.success());
-    eventually("the flag takes effect", || reported(client, TOPIC, "t", "retention.ms").starts_with("3600000@4"));
-}

@@ -62,13 +62,12 @@ pub fn end_of_epoch(client: &mut Client, epoch: i32) -> (i16, i32, i64) {
 }
 
 /// Starts two nodes, of which the first leads `t`. Only the second has the listener `alone`.
-fn start_two(levels: &str) -> [TestBroker; 2] {
+fn start_two() -> [TestBroker; 2] {
     let start = |node_id, join: Option<&TestBroker>, listeners: &[&str]| {
         TestBroker::start_with(|config| {
             config.node_id = NodeId(node_id);
             config.join = join.iter().map(|broker| broker.peer_address()).collect();
             config.listeners = listeners.iter().map(|text| text.parse().expect("a listener")).collect();
-            config.levels = levels.parse().expect("a range");
         })
     };
     let first = start(1, None, &["default=127.0.0.1:0", "outside=127.0.0.1:0,advertise=one.example:1"]);
@@ -79,7 +78,7 @@ fn start_two(levels: &str) -> [TestBroker; 2] {
 
 #[test]
 fn a_rejection_names_the_leader_at_the_address_of_the_clients_listener() {
-    let [first, second] = start_two("1-3");
+    let [first, second] = start_two();
     let connect = |listener| Client::over(RawClient::connect(second.listener_address(listener)));
     let (leader_id, epoch) = leader(&mut connect(0), 12);
     assert!(leader_id == 1 && epoch > 0);
@@ -90,19 +89,6 @@ fn a_rejection_names_the_leader_at_the_address_of_the_clients_listener() {
         assert_eq!(hint(&mut connect(2)), (-1, -1, Vec::new()), "the leader lacks this listener");
     }
     assert_eq!(end_of_epoch(&mut connect(0), epoch).0, NOT_LEADER_OR_FOLLOWER);
-}
-
-#[test]
-fn clients_get_no_epochs_while_a_node_may_run_the_previous_release() {
-    let [first, second] = start_two("1-2");
-    let client = &mut Client::connect(&second);
-    assert_eq!(leader(client, 12), (1, -1));
-    assert_eq!([produce_hint(client), fetch_hint(client)], [(-1, -1, Vec::new()), (-1, -1, Vec::new())]);
-    assert_eq!(end_of_epoch(&mut Client::connect(&first), 77), (0, 77, 0));
-
-    let single = TestBroker::start_with(|config| config.levels = "1-2".parse().expect("a range"));
-    single.client().call("REGISTER t");
-    assert_eq!(commit_and_fetch(&single, Some(77)), -1);
 }
 
 #[test]

@@ -7,16 +7,14 @@ use kafka_protocol::messages::delete_share_group_offsets_request::DeleteShareGro
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
 use kafka_protocol::messages::{
-    AlterShareGroupOffsetsRequest, ApiVersionsRequest, ConsumerGroupHeartbeatRequest, DeleteGroupsRequest,
-    DeleteShareGroupOffsetsRequest, DescribeConfigsRequest, ListGroupsRequest, OffsetCommitRequest,
-    ShareGroupDescribeRequest,
+    AlterShareGroupOffsetsRequest, ConsumerGroupHeartbeatRequest, DeleteGroupsRequest, DeleteShareGroupOffsetsRequest,
+    DescribeConfigsRequest, ListGroupsRequest, OffsetCommitRequest, ShareGroupDescribeRequest,
 };
 use walrus_testkit::eventually;
 use walrus_testkit::frames::name;
 
 use super::{ACCEPT, START, acquired, configure, group, join, start, start_offset};
 use crate::kafka::client::Client;
-use crate::support::TestBroker;
 
 fn reset(client: &mut Client, offset: i64) -> i16 {
     let partition = AlterShareGroupOffsetsRequestPartition::default().with_start_offset(offset);
@@ -115,12 +113,4 @@ fn an_invalid_setting_changes_nothing_and_every_setting_is_documented() {
     for config in configs {
         assert!(include_str!("../../../../docs/queues.md").contains(&format!("| `{}` |", config.name)), "{config:?}");
     }
-}
-
-#[test]
-fn share_groups_wait_for_their_feature_level() {
-    let broker = TestBroker::start_with(|config| config.levels = "1-2".parse().expect("levels"));
-    let client = &mut Client::connect(&broker);
-    assert!(client.call(&ApiVersionsRequest::default(), 0).api_keys.iter().all(|api| api.api_key < 76));
-    assert_eq!([configure(client, START, "earliest"), reset(client, 0)], [42, 35]);
 }

@@ -157,10 +157,8 @@ fn the_partitions_of_one_request_are_added_with_one_record() {
 }
 
 #[test]
-fn a_producer_changes_to_version_2_once_the_feature_level_is_raised() {
-    let mut broker = TestBroker::start_with(|config| config.levels = "1-2".parse().expect("a range"));
-    broker.config.levels = "1-3".parse().expect("a range");
-    broker.restart();
+fn a_producer_changes_to_version_2_in_the_middle_of_a_transaction() {
+    let broker = TestBroker::start();
     assert_eq!(broker.client().call(format!("REGISTER {TOPIC}")), "OK");
     let offered = |client: &mut Client| {
         let features = client.call(&ApiVersionsRequest::default(), 3).finalized_features;
@@ -173,16 +171,8 @@ fn a_producer_changes_to_version_2_once_the_feature_level_is_raised() {
         (feature.map(|feature| feature.max_version_level), apis.map(|versions| *versions.end()))
     };
     let mut producer = Producer::new(&broker, "a");
-    // A client keeps these versions for the life of the connection, even if another one announces the feature.
-    assert_eq!(offered(&mut producer.client), (None, [12, 5, 5]));
-    let early = producer.next_write("early");
-    assert_eq!(producer.deliver(&early), TRANSACTION_ABORTABLE);
-    let abort = producer.end_request(false);
-    assert_eq!(producer.client.call(&abort, 5).error_code, 35, "UNSUPPORTED_VERSION");
-    producer.sequence = 0;
     producer.send(&["a"]).commit();
     producer.send(&["b"]);
-    assert_eq!(broker.client().json("CLUSTER upgrade")["previous_level"], 2);
     assert_eq!(offered(&mut producer.client), (Some(2), [12, 5, 5]));
     producer.write("c").finish(true);
     producer.write("d").finish(true);

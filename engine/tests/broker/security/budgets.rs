@@ -153,14 +153,6 @@ fn partitions_count_against_the_owner_whom_only_an_administrator_can_change() {
 }
 
 #[test]
-fn a_topic_has_no_owner_below_level_3() {
-    let mut node = start(&["--test-levels", "1-2"]);
-    assert_eq!(node.text("greedy").text("REGISTER t"), "OK");
-    assert_ne!(node.admin.kafka(&alter_request("t", "walrus.owner", Some("greedy")), 1).responses[0].error_code, 0);
-    assert_eq!(held(&node, "partitions"), 0);
-}
-
-#[test]
 fn writes_stop_at_the_storage_quota_and_resume_after_a_deletion() {
     let mut node = start(&[]);
     node.set_quota(Some("greedy"), "max_storage_bytes", Some(100.0));

@@ -8,8 +8,8 @@ use kafka_protocol::messages::create_acls_request::AclCreation;
 use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
 use kafka_protocol::messages::describe_client_quotas_request::ComponentData;
 use kafka_protocol::messages::{
-    AlterClientQuotasRequest, AlterUserScramCredentialsRequest, ApiVersionsRequest, CreateAclsRequest,
-    DeleteAclsRequest, DescribeAclsRequest, DescribeClientQuotasRequest, DescribeUserScramCredentialsRequest,
+    AlterClientQuotasRequest, AlterUserScramCredentialsRequest, CreateAclsRequest, DeleteAclsRequest,
+    DescribeAclsRequest, DescribeClientQuotasRequest, DescribeUserScramCredentialsRequest,
 };
 use kafka_protocol::protocol::StrBytes;
 use walrus_security::acl::{Operation, Resource};
@@ -245,14 +245,6 @@ fn a_strict_quota_filter_omits_entities_with_further_parts() {
 }
 
 #[test]
-fn level_2_has_only_the_byte_rates_of_users_as_quotas() {
-    let mut node = Node::start(&["--test-levels", "1-2"]);
-    node.set_quota(None, "producer_byte_rate", Some(1.0));
-    assert_eq!(alter_quota(&mut node.admin, quota("client-id", None, "producer_byte_rate", Some(1.0))), 42);
-    assert_eq!(alter_quota(&mut node.admin, quota("user", None, "request_percentage", Some(1.0))), 42);
-}
-
-#[test]
 fn open_mode_has_no_users_acls_or_quotas_and_rejects_new_ones() {
     let broker = Broker::start();
     let wire = &mut Wire::plain(broker.address);
@@ -264,15 +256,6 @@ fn open_mode_has_no_users_acls_or_quotas_and_rejects_new_ones() {
     assert_eq!((users.error_code, users.results.len()), (0, 0));
     let quotas = wire.kafka(&DescribeClientQuotasRequest::default(), 1);
     assert_eq!((quotas.error_code, quotas.entries), (0, Some(Vec::new())));
-}
-
-#[test]
-fn the_apis_are_listed_only_from_level_2() {
-    for (levels, expected) in [("1-1", 0), ("1-2", 6)] {
-        let broker = Broker::start_with(&["--test-levels", levels]);
-        let apis = Wire::plain(broker.address).kafka(&ApiVersionsRequest::default(), 0).api_keys;
-        assert_eq!(apis.iter().filter(|api| matches!(api.api_key, 30 | 31 | 48..=51)).count(), expected);
-    }
 }
 
 #[test]

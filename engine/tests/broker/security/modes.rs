@@ -31,13 +31,6 @@ fn checking_the_configuration_reads_the_security_directory() {
 }
 
 #[test]
-fn a_node_cannot_be_half_open_at_a_level_that_cannot_record_it() {
-    let files = SecurityFiles::generate();
-    let broker = Broker::start_secure(&files, &["--migrate-security", "--test-levels=1-2"]);
-    broker.logged("need feature level 3");
-}
-
-#[test]
 fn a_new_data_directory_is_private() {
     let parent = tempfile::tempdir().expect("a temporary directory");
     let dir = parent.path().join("data");

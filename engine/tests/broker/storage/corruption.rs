@@ -74,6 +74,6 @@ fn the_log_names_the_record_that_stops_a_share_group() {
     eventually("the worker reaches the record", || {
         worker.take("t", "q", 1, Duration::ZERO).is_err_and(|error| error.code() == Some(ErrorCode::Corrupt))
     });
-    let line = broker.logged("stops a share group");
-    assert!(line.contains(r#"group="q" partition=t offset=1 "#), "{line}");
+    let line = broker.logged("reads of a partition keep failing");
+    assert!(line.contains("partition=t offset=1 "), "{line}");
 }

@@ -15,6 +15,7 @@ use std::process::Command;
 use serde_json::Value;
 use tokio::runtime::Runtime;
 use walrus_common::platform::disk::{Disk, RealDisk};
+use walrus_engine::config::Config;
 use walrus_engine::node::Node;
 use walrus_testkit::text::RawClient;
 
@@ -59,7 +60,9 @@ fn a_directory_written_before_partitions_existed_stays_usable() {
 
 fn with_node(data: &Path, work: impl FnOnce(&mut RawClient)) {
     let runtime = Runtime::new().expect("runtime");
-    let node = runtime.block_on(Node::start(config(data))).expect("the directory opens");
+    // The directory is at level 1. The code that decodes it must stay, because raising the level converts no file.
+    let config = Config { levels: "1-4".parse().expect("a range"), ..config(data) };
+    let node = runtime.block_on(Node::start(config)).expect("the directory opens");
     work(&mut RawClient::connect(node.client_address()));
     runtime.block_on(node.stop());
 }

@@ -92,10 +92,9 @@ fn offsets_are_not_reused_after_a_loss_on_a_mount_that_could_not_be_identified()
 }
 
 /// Appends `count` records, reboots with the first `kept` segments, and returns the offset of the next record.
-fn offset_after_a_reboot(count: usize, kept: usize, levels: &str) -> u64 {
+fn offset_after_a_reboot(count: usize, kept: usize) -> u64 {
     let dir = tempfile::tempdir().expect("temp dir");
-    let flags = [&NO_PERIODIC_FSYNC[..], &["--test-levels", levels]].concat();
-    let broker = Broker::start_in(dir.path(), &flags);
+    let broker = Broker::start_in(dir.path(), &NO_PERIODIC_FSYNC);
     let mut client = RawClient::connect(broker.address);
     assert_eq!(client.call("REGISTER t"), "OK");
     for _ in 0..10 {
@@ -104,7 +103,7 @@ fn offset_after_a_reboot(count: usize, kept: usize, levels: &str) -> u64 {
     drop(broker);
     lose_segments(dir.path(), kept);
     reboot(dir.path());
-    let broker = Broker::start_in(dir.path(), &flags);
+    let broker = Broker::start_in(dir.path(), &NO_PERIODIC_FSYNC);
     let mut client = RawClient::connect(broker.address);
     put_all(&mut client, "t", 0..1);
     client.json("STATE t")["next_offset"].as_u64().expect("a number") - 1
@@ -112,14 +111,9 @@ fn offset_after_a_reboot(count: usize, kept: usize, levels: &str) -> u64 {
 
 #[test]
 fn the_gap_after_a_reboot_is_small_but_covers_every_acknowledged_record() {
-    assert_eq!(offset_after_a_reboot(1_000, 1, "1-3"), 32_768);
-    let next = offset_after_a_reboot(200_000, 0, "1-3");
+    assert_eq!(offset_after_a_reboot(1_000, 1), 32_768);
+    let next = offset_after_a_reboot(200_000, 0);
     assert!((200_000..1_000_000).contains(&next), "{next}");
-}
-
-#[test]
-fn below_feature_level_3_the_gap_covers_the_largest_possible_segment() {
-    assert!(offset_after_a_reboot(1_000, 1, "1-2") > 1 << 30);
 }
 
 #[test]

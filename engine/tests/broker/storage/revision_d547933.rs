@@ -16,9 +16,10 @@
 //! orders      the Kafka group `billing` joined and left, then committed offsets 7, 8 and 9
 //! ```
 
+use std::collections::BTreeMap;
 use std::io::Read;
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use bytes::Bytes;
@@ -31,6 +32,7 @@ use serde_json::{Value, json};
 use walrus_common::platform::disk::{Disk, RealDisk};
 use walrus_testkit::eventually;
 use walrus_testkit::frames::{frame, idempotent_batch, name, produce_request};
+use walrus_testkit::process::binary;
 use walrus_testkit::text::RawClient;
 
 use crate::support::TestBroker;
@@ -41,13 +43,14 @@ const ARCHIVE: &str = "tests/broker/storage/data/written-by-d547933.tar.gz";
 fn opens_with_records_settings_and_offsets_intact() {
     let mut broker = TestBroker::start_with(|config| {
         unpack(&config.data_dir);
+        // The directory is at level 1. The code that decodes it must stay, because raising the level converts no file.
+        config.levels = "1-4".parse().expect("a range");
         // The groups in the archive must not expire as it ages.
         config.group_retention_ms = 0;
     });
     check_contents(&mut broker.client());
     let groups = format!("STATE __consumer_offsets/{}", crc_fast::crc32_iscsi(b"billing") % 16);
     eventually("the group is rewritten in Kafka's format", || broker.client().json(&groups)["first_offset"] != 0);
-    eventually("every node is a replica", || broker.client().json(&groups)["settings"]["replicas"] != 3);
     // Check again after this version has rewritten the files that it updates at startup and shutdown.
     broker.restart();
     let client = &mut broker.client();
@@ -61,6 +64,33 @@ fn opens_with_records_settings_and_offsets_intact() {
         assert_eq!(client.call(format!("PUT {partition} new")), "OK");
         assert_eq!(client.fetch_all(partition, next), [(next, b"new".to_vec())]);
     }
+}
+
+#[test]
+fn a_cluster_below_level_3_is_sent_to_the_release_in_between_and_stays_untouched() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    unpack(dir.path());
+    // The archive lacks the lock file that every broker leaves.
+    std::fs::write(dir.path().join("LOCK"), "").expect("the directory is writable");
+    let before = contents(dir.path());
+    let start = ["--client-port=0", "--raft-port=0", "--admin-port=0", "--data-dir"];
+    for arguments in [&start[..], &["force-new-cluster", "--yes"]] {
+        let output = Command::new(binary()).args(arguments).arg(dir.path()).output().expect("walrus runs");
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && error.contains("at feature level 1"), "{error}");
+        assert!(error.contains("run Walrus 0.3.0 on every node"), "{error}");
+        assert!(contents(dir.path()) == before, "{arguments:?} has changed the directory");
+    }
+}
+
+/// Returns every file below `dir` with its bytes.
+fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let paths = std::fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("an entry").path());
+    let read = |path: PathBuf| match std::fs::read(&path) {
+        Ok(bytes) => BTreeMap::from([(path, bytes)]),
+        Err(_) => contents(&path),
+    };
+    paths.flat_map(read).collect()
 }
 
 /// Unpacks the archive so that it looks like a process crash on this machine, not a power loss.

@@ -17,13 +17,11 @@ impl Tiered {
 }
 
 #[test]
-fn tiering_needs_a_bucket_and_feature_level_3() {
+fn tiering_needs_a_bucket() {
     let enable = "remote.storage.enable";
     let without_bucket = Tiered::start_with(|config| config.remote_storage = None);
     without_bucket.assert_rejected("remote.storage.enable=true", enable, "--remote-storage");
     assert!(without_bucket.alter("", "remote.storage.enable=true").is_err());
-    let not_upgraded = Tiered::start_with(|config| config.levels = "1-2".parse().expect("a range"));
-    not_upgraded.assert_rejected("remote.storage.enable=true", enable, "walrus-cli cluster upgrade");
 }
 
 #[test]

@@ -43,7 +43,8 @@ fn a_share_group_is_listed_described_moved_and_deleted() {
     let mut client = Client::connect(&cli.0).expect("the broker listens");
     client.take("jobs", "g", 2, Duration::ZERO).expect("TAKE succeeds");
     let words = |arguments| cli.run(arguments).split_whitespace().collect::<Vec<_>>().join(" ");
-    assert!(words("group list").ends_with("g share Stable 1 3 jobs"), "{}", words("group list"));
+    let listed = words("group list");
+    assert!(listed.contains("g share Stable 1 3 ") && listed.ends_with("s jobs"), "{listed}");
     assert!(words("group describe g").contains("HELD FOR jobs 1 0-1 1 1"), "{}", words("group describe g"));
     for change in ["seek g --to last", "delete g", "delete g --topic jobs"] {
         cli.fails(&format!("group {change}"), "", "has active members");

@@ -70,16 +70,3 @@ fn a_forwarded_batch_is_accepted_by_a_compacted_topic() {
     to(cluster.other_than(&[leader])).write_all(&request("t", "x", 0)).expect("is sent");
     eventually("the records arrive", || values(&cluster, "t") == ["x", "x"]);
 }
-
-/// The previous release would store the whole batch as the value of one record.
-#[test]
-fn nothing_is_forwarded_below_the_feature_level() {
-    let cluster = Cluster::start_with(3, &["--test-levels=1-2"]);
-    cluster.register("t", &[]);
-    let other = cluster.other_than(&[cluster.leader(1, "t")]);
-    let mut stream = connect(&cluster.node(other).client_address()).expect("connects");
-    stream.write_all(&request("t", "lost", 0)).expect("is sent");
-    assert_eq!(stream.read(&mut [0]).expect("the broker ends the connection"), 0);
-    cluster.client(1).put("t", b"first").expect("is stored");
-    assert_eq!(values(&cluster, "t"), ["first"]);
-}

@@ -4,16 +4,14 @@ use std::path::Path;
 use std::process::Command;
 
 use walrus_testkit::process::binary;
-use walrus_testkit::{serial, skipped};
+use walrus_testkit::skipped;
 
-/// Runs the Python scenario. It picks free ports, but still takes the serial lock, because the timeouts of the other
-/// scenarios assume an idle machine.
+/// Runs the Python scenario, which picks free ports.
 fn run(arguments: &[&str]) {
     if !Command::new("python3").arg("--version").output().is_ok_and(|output| output.status.success()) {
         skipped("python3 is not installed");
         return;
     }
-    let _serial_guard = serial::lock();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/clients/original_clients.py");
     let output =
         Command::new("python3").arg(script).arg("--walrus").arg(binary()).args(arguments).output().expect("it runs");

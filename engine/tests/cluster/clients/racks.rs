@@ -178,17 +178,6 @@ fn a_follower_that_is_cut_off_from_the_leader_sends_its_idle_consumer_back() {
 }
 
 #[test]
-fn below_its_feature_level_the_leader_serves_every_rack() {
-    let cluster = three_racks(&["--test-levels", "1-2"]);
-    cluster.register("t", &[]);
-    put(&cluster, 1);
-    let leader = cluster.leader(1, "t");
-    let follower = cluster.other_than(&[leader]);
-    assert_eq!(Consumer::new(&cluster, leader, &rack_of(follower)).fetch(0, 0), (0, None, vec![0]));
-    assert_eq!(Consumer::new(&cluster, follower, &rack_of(follower)).fetch(0, 0).0, NOT_LEADER_OR_FOLLOWER);
-}
-
-#[test]
 fn a_sealed_segment_that_is_read_from_another_rack_counts_as_crossing() {
     let cluster = three_racks(&["--max-segment-entries", "5"]);
     cluster.register("t", &["replicas=1"]);

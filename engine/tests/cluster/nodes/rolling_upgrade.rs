@@ -97,8 +97,6 @@ fn a_rolling_upgrade_and_downgrade_lose_nothing() {
     let previous = std::env::var_os(PREVIOUS_RELEASE).map_or_else(binary, PathBuf::from);
     let previous = Release { binary: previous, flags: Vec::new() };
     let mut cluster = Cluster::prepare_here(3, &[]);
-    // The previous release has no secure mode.
-    cluster.set_secure(false);
     (1..=3).for_each(|id| previous.install(&mut cluster, id));
     cluster.start_all_fresh();
     cluster.register("t", &["segment_entries=500"]);

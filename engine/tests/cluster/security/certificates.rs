@@ -14,6 +14,7 @@ use walrus_testkit::{WAIT_TIMEOUT, eventually};
 use super::{cluster_status, wait_logged};
 use crate::support::hello::{Hello, WELCOME};
 use crate::support::under_load::UnderLoad;
+use crate::support::verdict::wait_for_verdict;
 
 /// Returns true if `node` welcomes a member that trusts `trusted` and presents `own`.
 fn welcomes(node: &Node, trusted: &SecurityFiles, own: Option<&KeyPairPaths>) -> bool {
@@ -95,6 +96,7 @@ fn the_cluster_status_names_an_expired_certificate() {
         }
         cluster_status(cluster.node(1)).contains("node.pem of node 2 or its issuer has expired")
     });
+    wait_for_verdict(cluster.node(1), 4, &["certificate_expired"]);
 }
 
 #[test]

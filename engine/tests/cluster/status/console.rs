@@ -63,7 +63,9 @@ fn every_node_shows_all_records_groups_and_failovers() {
     let topic = cluster.register_led_by(&[], |leader| leader == 3);
     cluster.node_mut(3).kill();
     for id in [1, 2] {
-        wait_for(&cluster, id, "cluster", |all| has(&all["problems"], |it| it["text"] == "Node 3 is unreachable"));
+        wait_for(&cluster, id, "cluster", |all| {
+            has(&all["problems"], |it| it["kind"] == "node_down" && it["node_id"] == 3)
+        });
         wait_for(&cluster, id, "events", |list| {
             let is_failover = |event: &Value| event["kind"] == "failed_over" && event["from"] == 3;
             has(&list["events"], is_failover) && has(&list["events"], |event| event["kind"] == "node_unreachable")
@@ -113,16 +115,6 @@ fn the_pages_render_a_share_group() {
 }
 
 #[test]
-fn at_level_1_the_console_asks_no_other_node() {
-    // Level 1 has no ACLs.
-    let cluster = Cluster::start_open(3, &["--test-levels", "1"]);
-    wait_for(&cluster, 1, "cluster", |all| {
-        let (own, other) = (&all["nodes"][0], &all["nodes"][1]);
-        all["needs_upgrade"] == true && own["ready"] == true && other["reachable"] == true && other["ready"].is_null()
-    });
-}
-
-#[test]
 #[ignore = "long: starts a browser"]
 fn the_pages_render_untrusted_records_and_a_failed_node() {
     let mut cluster = Cluster::start_open(3, &[]);
@@ -144,7 +136,7 @@ fn the_pages_render_untrusted_records_and_a_failed_node() {
     browse(&cluster, 2, &steps);
     cluster.node_mut(3).kill();
     let steps = json!([
-        { "shows": ["Node 3 is unreachable", "2 of 3"] },
+        { "shows": ["Node 3 is down", "runbooks.md#a-node-is-down", "2 of 3"] },
         { "open": "#/topics/clicks", "shows": ["under-replicated"] },
         { "open": "#/topics/clicks/messages", "shows": [MARKUP] },
         { "open": "#/events", "shows": ["from node 3 to node"] },

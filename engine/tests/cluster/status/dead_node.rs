@@ -25,16 +25,6 @@ pub fn metadata(cluster: &Cluster, asked: u64) -> MetadataResponse {
 }
 
 #[test]
-fn metadata_omits_a_dead_node_until_it_returns() {
-    check_dead_node(Cluster::start(3));
-}
-
-#[test]
-fn metadata_omits_a_dead_node_at_level_2_too() {
-    check_dead_node(Cluster::start_with(3, &["--test-levels", "1-2"]));
-}
-
-#[test]
 fn metadata_omits_a_paused_node_that_holds_no_replica() {
     let cluster = Cluster::start(3);
     cluster.node(3).pause();
@@ -43,7 +33,9 @@ fn metadata_omits_a_paused_node_that_holds_no_replica() {
     eventually("Metadata lists node 3 again", || metadata(&cluster, 2).brokers.len() == 3);
 }
 
-fn check_dead_node(mut cluster: Cluster) {
+#[test]
+fn metadata_omits_a_dead_node_until_it_returns() {
+    let mut cluster = Cluster::start(3);
     cluster.register("t", &["partitions=3"]);
     cluster.node_mut(3).kill();
     eventually("Metadata lists only the live nodes", || {

@@ -2,5 +2,7 @@
 
 mod console;
 mod dead_node;
+mod lag;
 mod monitoring;
+mod problems;
 mod replica_health;

@@ -12,13 +12,14 @@ use kafka_protocol::records::Compression;
 use serde_json::Value;
 use tempfile::TempDir;
 use walrus_client::Client;
+use walrus_client::protocol::status::ProblemKind;
 use walrus_store::format::DATA_START;
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::frames::batch;
 use walrus_testkit::process::Process;
 use walrus_testkit::{eventually, poll_until_timeout, skipped};
 
-use crate::support::kafka_client::KafkaClient;
+use crate::support::kafka_client::{KafkaClient, configure};
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 const CONFIG: &str = include_str!("../../../../deploy/monitoring/prometheus.yml");
@@ -31,16 +32,28 @@ fn values_of(key: &str) -> impl Iterator<Item = &str> {
 }
 
 #[test]
-fn every_alert_links_to_a_runbook_that_exists() {
+fn every_alert_and_problem_links_to_a_runbook_that_exists() {
     assert_eq!(values_of("runbook").count(), values_of("- alert").count());
-    for link in values_of("runbook") {
+    for link in values_of("runbook").chain(ProblemKind::ALL.iter().map(|kind| kind.runbook())) {
         let (file, anchor) = link.split_once('#').expect("a link to a section");
         let page = fs::read_to_string(Path::new(ROOT).join(file)).expect("the page exists");
         let mut headings = page.lines().filter(|line| line.starts_with('#'));
         assert!(
-            headings.any(|line| line.trim_start_matches(['#', ' ']).to_lowercase().replace(' ', "-") == anchor),
+            headings
+                .any(|line| line.trim_start_matches(['#', ' ']).to_lowercase().replace('`', "").replace(' ', "-")
+                    == anchor),
             "{link}"
         );
+    }
+}
+
+#[test]
+fn the_page_on_health_lists_every_problem_with_its_runbook_and_severity() {
+    let page = fs::read_to_string(Path::new(ROOT).join("docs/health.md")).expect("the page exists").to_lowercase();
+    for kind in ProblemKind::ALL {
+        let link = kind.runbook().trim_start_matches("docs/");
+        let row = format!("| [`{}`]({link}) | {} |", kind.name(), kind.severity().name());
+        assert!(page.contains(&row), "{row}");
     }
 }
 
@@ -89,10 +102,15 @@ fn the_dashboard_has_data_and_alerts_fire_only_after_a_node_is_killed() {
 
     // A topic with one replica has no other node to move to.
     let victim = cluster.leader(1, &cluster.register_led_by(&["replicas=1"], |_| true));
+    configure(&cluster, "clicks", &[("min.insync.replicas", "3")]);
     cluster.node_mut(victim).kill();
-    for name in ["NodeDown", "NodeUnreachable", "UnderReplicatedPartitions", "LeaderlessPartitions"] {
+    let mut writer = cluster.client(cluster.other_than(&[victim]));
+    for name in ["NodeDown", "NodeUnreachable", "UnderReplicatedPartitions", "LeaderlessPartitions", "WritesFailing"] {
         let name = format!("Walrus{name}");
-        eventually(&format!("{name} fires"), || prometheus.alerts(r#"ALERTS{alertstate="firing"}"#).contains(&name));
+        eventually(&format!("{name} fires"), || {
+            drop(writer.put("clicks", b"click"));
+            prometheus.alerts(r#"ALERTS{alertstate="firing"}"#).contains(&name)
+        });
     }
     let down = prometheus.query(r#"ALERTS{alertname="WalrusNodeDown", alertstate="firing"}"#);
     assert!(down.iter().any(|(labels, _)| labels["instance"] == cluster.node(victim).admin_address()), "{down:?}");

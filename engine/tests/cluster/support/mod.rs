@@ -10,3 +10,4 @@ pub mod seaweed;
 pub mod transactional_load;
 pub mod under_load;
 pub mod usage;
+pub mod verdict;

@@ -1,6 +1,7 @@
 //! Runs one seed, from bootstrapping the cluster to the final check.
 
 mod panics;
+mod status;
 mod tiering;
 mod verdict;
 mod voters;
@@ -198,6 +199,8 @@ impl Run {
         self.wait_for_nodes("every partition is fully replicated", Probe::pending_repair)?;
         self.wait_for_nodes("every node has its files", Probe::missing_file)?;
         self.wait_for_nodes("the voters are complete", Probe::pending_voter_change)?;
+        // Before the copy of the cluster starts, which is a problem for good.
+        self.check_status()?;
         self.finish_tiering()?;
         self.verdict(shows_history)
     }

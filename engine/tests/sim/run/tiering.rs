@@ -120,7 +120,7 @@ impl Tiering {
         for segment in &self.manifests[&info.id].segments {
             let key = folder.key(info.id, segment.name());
             let offsets = segment.offsets();
-            let needed = info.records_between(offsets.start.max(evicted.start), offsets.end.min(evicted.end));
+            let needed = info.stored_offsets(offsets.start.max(evicted.start), offsets.end.min(evicted.end));
             listed += needed;
             match (self.bucket.is_damaged(&key), self.exists(&key)) {
                 (true, _) if needed > 0 => return Err(format!("B1: {key} is damaged, and its segment is evicted")),
@@ -128,7 +128,7 @@ impl Tiering {
                 _ => {}
             }
         }
-        if listed != info.records_between(evicted.start, evicted.end) {
+        if listed != info.stored_offsets(evicted.start, evicted.end) {
             return Err(format!("B1: the manifest of {} lists only {listed} records of {evicted:?}", info.name()));
         }
         Ok(())

@@ -163,7 +163,7 @@ impl QuotaCommand {
         };
         let entity = owner.entity();
         if changes.is_empty() {
-            // Name only the limits that exist. A cluster at a lower feature level would reject some of the others.
+            // Name only the limits that exist, because not every kind is valid for every entity.
             let existing = cluster.retry(load)?.remove(&entity).unwrap_or_default();
             changes = existing.into_keys().map(|kind| (kind, None)).collect();
         }

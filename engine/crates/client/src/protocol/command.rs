@@ -109,6 +109,8 @@ pub enum Request<'a> {
         /// The topic or partition.
         topic: &'a str,
     },
+    /// Lists the lag of every group in every topic.
+    AllGroups,
     /// Deletes a group's cursor. Using the name again creates a new group.
     DeleteGroup {
         /// The topic or partition.
@@ -130,13 +132,15 @@ pub enum Request<'a> {
         /// True if its disk is lost, so that the cluster does not wait for records that only this node holds.
         lost: bool,
     },
-    /// Returns the cluster's feature level and the levels that each node supports.
+    /// Returns the cluster's problems, its feature level, and the report of each node.
     ClusterStatus,
     /// Raises the cluster's feature level.
     ClusterUpgrade {
         /// The new level. `None` selects the highest that any node supports.
         level: Option<Level>,
     },
+    /// Records that an operator knows of the gaps that losses have left, which ends the problem.
+    ClusterAcceptLoss,
     /// Resumes the transaction coordinators whose logs have lost records.
     ClusterAcceptTransactionLoss,
     /// Checks that the broker responds.
@@ -211,14 +215,15 @@ impl<'a> Request<'a> {
             Request::Ack { .. } => Verb::Ack,
             Request::ShareGroup { .. } => Verb::ShareGroup,
             Request::Seek { .. } => Verb::Seek,
-            Request::Groups { .. } => Verb::Groups,
+            Request::Groups { .. } | Request::AllGroups => Verb::Groups,
             Request::DeleteGroup { .. } => Verb::DeleteGroup,
             Request::Topics => Verb::Topics,
             Request::Delete { .. } => Verb::Delete,
             Request::Leave { .. } => Verb::Leave,
-            Request::ClusterStatus | Request::ClusterUpgrade { .. } | Request::ClusterAcceptTransactionLoss => {
-                Verb::Cluster
-            }
+            Request::ClusterStatus
+            | Request::ClusterUpgrade { .. }
+            | Request::ClusterAcceptLoss
+            | Request::ClusterAcceptTransactionLoss => Verb::Cluster,
             Request::Ping => Verb::Ping,
         }
     }
@@ -272,10 +277,11 @@ impl fmt::Display for Request<'_> {
             Request::Leave { node_id, lost } => write!(f, " {node_id}{}", if lost { " lost" } else { "" }),
             Request::Seek { topic, group, to } => write!(f, " {topic} {group} {to}"),
             Request::ClusterAcceptTransactionLoss => f.write_str(" accept-transaction-loss"),
+            Request::ClusterAcceptLoss => f.write_str(" accept-loss"),
             Request::ClusterStatus => f.write_str(" status"),
             Request::ClusterUpgrade { level: None } => f.write_str(" upgrade"),
             Request::ClusterUpgrade { level: Some(level) } => write!(f, " upgrade {level}"),
-            Request::Metrics | Request::Topics | Request::Ping => Ok(()),
+            Request::Metrics | Request::Topics | Request::AllGroups | Request::Ping => Ok(()),
         }
     }
 }
@@ -368,6 +374,7 @@ fn parse_text(body: &[u8]) -> Result<Request<'_>, RequestError> {
         },
         Verb::ShareGroup => Request::ShareGroup { group: args.group_id()? },
         Verb::Seek => Request::Seek { topic: args.partition()?, group: args.name("group")?, to: args.seek_to()? },
+        Verb::Groups if args.end().is_ok() => Request::AllGroups,
         Verb::Groups => Request::Groups { topic: args.partition()? },
         Verb::DeleteGroup => Request::DeleteGroup { topic: args.partition()?, group: args.name("group")? },
         Verb::Leave => {
@@ -375,6 +382,7 @@ fn parse_text(body: &[u8]) -> Result<Request<'_>, RequestError> {
         }
         Verb::Cluster => match args.required()? {
             b"status" => Request::ClusterStatus,
+            b"accept-loss" => Request::ClusterAcceptLoss,
             b"accept-transaction-loss" => Request::ClusterAcceptTransactionLoss,
             b"upgrade" => {
                 let level = args.optional_number("the level")?.map(u32::try_from).transpose();

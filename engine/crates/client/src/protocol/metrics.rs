@@ -5,19 +5,9 @@ use serde::{Deserialize, Serialize};
 use walrus_common::histogram::HistogramSnapshot;
 use walrus_common::types::{DiskUsage, NodeId};
 
-/// What health checks say about a node with [damaged coordinators](BrokerMetrics::damaged_coordinators), after
-/// "node N".
-pub const DAMAGE_NOTICE: &str = "has a transaction coordinator that has lost records and stopped; start any node that \
-                                 may still have them, or run `walrus-cli cluster accept-transaction-loss`";
+use super::status::{GroupRow, NodeReport};
 
-/// What health checks say about a [half-open](BrokerMetrics::half_open) cluster, after "the cluster".
-pub const HALF_OPEN_NOTICE: &str = "is STILL OPEN to anyone who can connect; to finish turning security on, restart \
-                                    every node without --migrate-security";
-
-/// What health checks say about a node with a [problem of tiered storage](TieringMetrics::problem), after "node N".
-pub const TIERING_NOTICE: &str = "cannot use remote storage";
-
-/// The metrics that a node knows without asking another. Its `admin/prometheus/` has a help text for each.
+/// A node's metrics. Its `admin/prometheus/` has a help text for each.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BrokerMetrics {
@@ -67,8 +57,8 @@ pub struct BrokerMetrics {
     pub damaged_coordinators: u64,
     #[serde(rename = "deadlines_missed")]
     pub connection_timeouts: u64,
-    /// The Kafka consumer groups that the node coordinates.
-    pub consumers: Vec<GroupLag>,
+    /// The groups that the node coordinates, without the ages of their lags.
+    pub consumers: Vec<GroupRow>,
     /// What each user holds. Empty in open mode.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub users: Vec<UserUsage>,
@@ -81,6 +71,23 @@ pub struct BrokerMetrics {
     pub fetch_latency: HistogramSnapshot,
     pub balance: BalanceMetrics,
     pub tiering: TieringMetrics,
+    /// What the node's health depends on. `None` in 0.3.0.
+    pub report: Option<NodeReport>,
+}
+
+impl BrokerMetrics {
+    /// Returns the node's report, or the part of it that 0.3.0 has in other fields.
+    pub fn report(&self) -> NodeReport {
+        self.report.clone().unwrap_or_else(|| NodeReport {
+            not_ready: (!self.ready).then(|| "its /readyz gives the reason".to_owned()),
+            disk_write_blocked: self.disk_write_blocked,
+            damaged_coordinators: self.damaged_coordinators,
+            tiering_problem: self.tiering.problem.clone(),
+            expired_certificates: self.expired_certificates.clone(),
+            unreadable_replicas: self.unreadable_replicas,
+            ..NodeReport::default()
+        })
+    }
 }
 
 /// One node's part in tiered storage. The sizes and the age cover the partitions that it leads, and the counters the
@@ -139,13 +146,4 @@ pub struct NodeShare {
     pub leaders: u64,
     #[serde(flatten)]
     pub disk: DiskUsage,
-}
-
-/// The lag of a Kafka consumer group, summed over the partitions of one topic.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct GroupLag {
-    pub group: String,
-    pub topic: String,
-    pub members: u64,
-    pub lag: u64,
 }

@@ -18,6 +18,7 @@ mod name;
 pub mod queue;
 pub mod reply;
 pub mod share_group;
+pub mod status;
 mod verb;
 
 pub use walrus_common::records;

@@ -48,7 +48,7 @@ pub struct SharePartition {
 }
 
 /// Numbers of unfinished records by state.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct Unfinished {
     /// Records that wait for another delivery.
     pub available: u64,

@@ -192,7 +192,9 @@ fn requests_without_a_topic_round_trip() {
     round_trip(Request::Leave { node_id: NodeId(3), lost: false });
     round_trip(Request::Leave { node_id: NodeId(3), lost: true });
     round_trip(Request::ClusterStatus);
+    round_trip(Request::ClusterAcceptLoss);
     round_trip(Request::ClusterAcceptTransactionLoss);
+    round_trip(Request::AllGroups);
     round_trip(Request::ClusterUpgrade { level: None });
     round_trip(Request::ClusterUpgrade { level: Some(walrus_common::level::Level(2)) });
     assert!(Request::parse(b"CLUSTER upgrade 4294967297").is_err());

@@ -108,7 +108,7 @@ impl Verb {
             ),
             Verb::ShareGroup => ("SHARE-GROUP", "SHARE-GROUP <group>", "show a share group's members and locks"),
             Verb::Seek => ("SEEK", "SEEK <topic> <group> <offset|first|last|time=ms>", "set a group's offset"),
-            Verb::Groups => ("GROUPS", "GROUPS <topic>", "list a topic's consumer groups with their lag"),
+            Verb::Groups => ("GROUPS", "GROUPS [topic]", "list the groups of a topic, or all, with their lag"),
             Verb::DeleteGroup => {
                 ("DELETE-GROUP", "DELETE-GROUP <topic> <group>", "delete a consumer group and its offset")
             }
@@ -117,8 +117,8 @@ impl Verb {
             Verb::Leave => ("LEAVE", "LEAVE <node id> [lost]", "move a node's replicas, then remove the node"),
             Verb::Cluster => (
                 "CLUSTER",
-                "CLUSTER status|upgrade [level]|accept-transaction-loss",
-                "show or raise the feature level, or accept lost transaction state",
+                "CLUSTER status|upgrade [level]|accept-loss|accept-transaction-loss",
+                "show the problems, raise the feature level, or accept a loss",
             ),
             Verb::Ping => ("PING", "PING", "check that the broker responds"),
         }

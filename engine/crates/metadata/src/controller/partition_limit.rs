@@ -5,9 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
 use parking_lot::Mutex;
-use walrus_common::level::Level;
+use walrus_security::fair_share::may_grow;
 use walrus_security::quota::QuotaKind;
-use walrus_security::share::may_grow;
 
 use crate::Metadata;
 use crate::rpc::Rejection;
@@ -32,7 +31,7 @@ pub(super) struct NewPartitions {
 impl PartitionLimit {
     /// Reserves the partitions that a command creates, and returns them for [`PartitionLimit::release`].
     pub(super) fn reserve(&self, state: &State, command: &Command) -> Result<Option<NewPartitions>, Rejection> {
-        let Some(&(limit, exempt)) = self.limit.get().filter(|_| state.level >= Level::PARTITION_LIMIT) else {
+        let Some(&(limit, exempt)) = self.limit.get() else {
             return Ok(None);
         };
         let (added, owner) = match command {

@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use walrus_common::level::Level;
 use walrus_common::platform::clock::Instant;
 use walrus_common::types::NodeId;
 
@@ -55,7 +54,7 @@ impl Liveness {
         };
         let nodes =
             state.nodes.iter().map(|(id, node)| Incarnation { node_id: *id, incarnation_id: node.incarnation_id });
-        nodes.filter(is_overdue).filter(|_| state.level >= Level::LIVENESS).collect()
+        nodes.filter(is_overdue).collect()
     }
 
     pub(super) fn record_grant(&self, unreachable: Vec<Incarnation>) {
@@ -71,8 +70,8 @@ impl Liveness {
 }
 
 impl Metadata {
-    /// Returns the other nodes that have stopped asking for leases. The set is empty below [`Level::LIVENESS`], and
-    /// without a lease, because this node may then be the one that is cut off. Must not be called inside a view.
+    /// Returns the other nodes that have stopped asking for leases. The set is empty without a lease, because this
+    /// node may then be the one that is cut off. Must not be called inside a view.
     pub fn unreachable_nodes(&self) -> BTreeSet<NodeId> {
         if !self.raft_node.holder.lease().is_valid() {
             return BTreeSet::new();
@@ -91,9 +90,7 @@ mod tests {
     use crate::state::fixtures::cluster_in_racks;
 
     fn cluster() -> State {
-        let mut state = cluster_in_racks(&[""; 3]);
-        state.level = Level::LIVENESS;
-        state
+        cluster_in_racks(&[""; 3])
     }
 
     /// Lets the nodes `asking` renew every 250 ms from `from_ms` to `to_ms`. Returns the unreachable nodes.
@@ -131,12 +128,5 @@ mod tests {
         new.record_grant(old.list(&state, 1, at(9000)));
         assert_eq!(renew(&new, &state, 2, &[2], 9500, 10_250), [3]);
         assert_eq!(renew(&new, &state, 2, &[2], 10_500, 10_500), [1, 3]);
-    }
-
-    #[test]
-    fn grants_list_no_node_while_the_previous_release_may_receive_them() {
-        let mut state = cluster();
-        state.level = Level(2);
-        assert!(renew(&Liveness::default(), &state, 1, &[1], 0, 5000).is_empty());
     }
 }

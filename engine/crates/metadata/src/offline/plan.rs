@@ -14,7 +14,6 @@ use std::path::Path;
 
 use openraft::LogId;
 use serde::{Deserialize, Serialize};
-use walrus_common::level::Level;
 use walrus_common::platform::random::random_u128;
 use walrus_common::types::{NodeId, SegmentUid};
 
@@ -26,8 +25,6 @@ use crate::state::State;
 /// Why a plan cannot be made or adopted.
 #[derive(Debug, thiserror::Error)]
 pub enum PlanError {
-    #[error("keeping several nodes needs feature level {}; run the command without --keep-nodes", Level::KEPT_NODES)]
-    Level,
     #[error(
         "this node's metadata does not list node {0}; check the id, or make the plan on a node with newer metadata"
     )]
@@ -104,9 +101,6 @@ fn checksum(bytes: &[u8]) -> [u8; 4] {
 impl StoppedMetadata {
     /// Plans a new cluster of the `kept` nodes. Changes nothing.
     pub fn plan(&self, kept: &BTreeSet<NodeId>) -> Result<RecoveryPlan, PlanError> {
-        if self.state.level < Level::KEPT_NODES {
-            return Err(PlanError::Level);
-        }
         if let Some(unknown) = kept.iter().find(|node_id| !self.state.nodes.contains_key(node_id)) {
             return Err(PlanError::UnknownNode(*unknown));
         }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use walrus_common::counts::Holes;
 use walrus_common::level::Level;
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
 use walrus_security::Secret;
@@ -76,6 +77,9 @@ pub struct Closing {
     /// [`TransactionBounds`](crate::state::TransactionBounds).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stable_before: Option<Offset>,
+    /// The segment's holes, by index. Needs [`Level::HOLES`].
+    #[serde(default, skip_serializing_if = "Holes::is_empty")]
+    pub holes: Holes,
 }
 
 impl Closing {
@@ -95,6 +99,7 @@ impl Closing {
             ahead_ms: None,
             incomplete: Vec::new(),
             stable_before: None,
+            holes: Holes::NONE,
         }
     }
 }
@@ -139,7 +144,7 @@ pub enum Command {
     /// Registers a node. A restarted node presents its current generation and disk id. A new node, or one with an empty
     /// data directory, must present the next generation.
     RegisterNode { node_id: NodeId, info: NodeInfo },
-    /// Records a node's security mode. Proposed only by that node, from `Level::SECURITY_MODES` on.
+    /// Records a node's security mode. Proposed only by that node.
     ReportSecurity { by: Incarnation, mode: SecurityMode },
     /// Starts decommissioning a node, which then gets no new segments. Stale if `generation` is outdated.
     LeaveNode {
@@ -237,6 +242,8 @@ pub enum Command {
         /// Number of surviving records, counted from the start of the segment.
         left: u64,
     },
+    /// Records that an operator knows of each partition's losses up to this count. Needs [`Level::ACCEPTED_LOSSES`].
+    AcceptLosses { partitions: Vec<(PartitionId, u64)> },
     /// Deletes the sealed or evicted segments that end at or below an offset.
     Trim {
         #[serde(rename = "topic_id")]

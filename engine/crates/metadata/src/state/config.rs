@@ -7,7 +7,7 @@
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
-use walrus_common::level::{Level, is_default};
+use walrus_common::level::is_default;
 use walrus_common::types::{AckPolicy, Durability, Rotation};
 use walrus_store::format::DATA_START;
 
@@ -49,7 +49,7 @@ pub struct TopicConfig {
     /// How many replicas an acknowledgement waits for.
     #[serde(default)]
     pub acks: AckPolicy,
-    /// The user whose limits the topic counts against. It grants no access. Needs [`Level::OWNERS`].
+    /// The user whose limits the topic counts against. It grants no access.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
     /// Number of records at which a segment rolls over.
@@ -223,12 +223,12 @@ impl TopicConfig {
         self.retention_bytes.filter(|_| !self.ignores_retention)
     }
 
-    /// Returns the compaction settings, or `None` if the topic is not compacted in a cluster at this level.
+    /// Returns the compaction settings, or `None` if the topic is not compacted.
     ///
-    /// They are read from `overrides`, where level 1 already stores them, so raising the level needs no migration.
-    /// Still older versions discarded them. Their topics have no such entry, and wait until the policy is set again.
-    pub fn compaction(&self, level: Level) -> Option<Compaction> {
-        (level >= Level::COMPACTION && self.has_compact_policy()).then(|| Compaction {
+    /// They are read from `overrides`. Versions before 0.2.0 discarded them, so a topic from then has no such entry,
+    /// and is not compacted until its policy is set again.
+    pub fn compaction(&self) -> Option<Compaction> {
+        self.has_compact_policy().then(|| Compaction {
             delete_retention_ms: self.parsed("delete.retention.ms").unwrap_or(24 * 3_600_000),
             min_dirty_ratio: self.parsed("min.cleanable.dirty.ratio").unwrap_or(0.5),
             min_lag_ms: self.parsed("min.compaction.lag.ms").unwrap_or(0),
@@ -237,7 +237,7 @@ impl TopicConfig {
     }
 
     /// Returns the tiering settings, or `None` if no segments are offloaded or evicted. Those that are in the bucket
-    /// stay readable all the same. `remote.storage.enable` is rejected below [`Level::TIERED_STORAGE`].
+    /// stay readable all the same.
     pub fn tiering(&self) -> Option<Tiering> {
         // A negative limit parses to `None`. That is right for −2 too: what the total limit deletes needs no eviction.
         let limit = |name| self.parsed(name).filter(|_| !self.has_compact_policy());

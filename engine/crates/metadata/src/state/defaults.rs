@@ -20,7 +20,7 @@ pub const REPLICATION_FACTOR: &str = "replication.factor";
 /// state.
 pub const INTERNAL_TOPICS: [&str; 2] = ["__consumer_offsets", "__transaction_state"];
 
-/// The values of the settings that a topic does not set. Empty below `Level::TOPIC_DEFAULTS`.
+/// The values of the settings that a topic does not set.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TopicDefaults {

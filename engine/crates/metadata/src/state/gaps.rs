@@ -8,8 +8,8 @@
 //! Offsets are never reused. A consumer whose position was once valid therefore skips no new record, and can tell from
 //! the offsets that records are missing.
 
-use serde::{Deserialize, Serialize};
-use walrus_common::types::{Offset, SegmentUid};
+use walrus_common::counts::{Holes, Loss, records_between};
+use walrus_common::types::{Offset, PartitionId, SegmentUid};
 
 use super::segment_spec::MIRRORED_OFFSETS;
 use super::{Closing, Outcome, PartitionInfo, Phase, Replica, SegmentInfo, State, TopicConfig};
@@ -20,18 +20,6 @@ const APPEND_RECORDS_MAX: u64 = 1 << 30;
 const _: () = assert!(walrus_store::OVERRUN_RECORDS_MAX <= APPEND_RECORDS_MAX);
 /// Upper bound on the records in a segment, regardless of its settings. No disk holds this many.
 const SEGMENT_RECORDS_MAX: u64 = 1 << 48;
-
-/// A range of offsets whose records were, or may have been, lost.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Loss {
-    /// First offset that is, or may be, missing.
-    pub from: Offset,
-    /// First offset after the gap.
-    pub next: Offset,
-    /// True if every offset in the range had a record. If false, an unknown prefix of the range had records.
-    pub exact: bool,
-}
 
 impl TopicConfig {
     /// Returns the index at which the gap after a possible loss ends: an upper bound on the indices that the segment
@@ -61,6 +49,12 @@ impl State {
         partition.changed = changed;
         Outcome::Applied(vec![true])
     }
+
+    pub(super) fn accept_losses(&mut self, id: PartitionId, losses: u64) -> bool {
+        let Some(partition) = self.partitions.get_mut(&id) else { return false };
+        partition.accepted_losses = partition.accepted_losses.max(losses.min(partition.losses));
+        true
+    }
 }
 
 impl PartitionInfo {
@@ -70,10 +64,15 @@ impl PartitionInfo {
         self.lost.first().map_or(first, |loss| loss.from.min(first)).max(self.log_start_offset)
     }
 
-    /// Returns the number of records from `position` up to `tail`, not counting gaps.
-    pub fn records_between(&self, position: Offset, tail: Offset) -> u64 {
-        let missing = self.lost.iter().map(|loss| loss.next.min(tail).since(loss.from.max(position)));
-        tail.since(position).saturating_sub(missing.sum())
+    /// Returns the number of offsets from `from` up to `to` that segments hold, whether they have a record or not.
+    pub fn stored_offsets(&self, from: Offset, to: Offset) -> u64 {
+        records_between(from..to, &self.lost, &Holes::NONE)
+    }
+
+    /// Returns true if the partition has a gap that is not deleted yet, and has had a loss since an operator last
+    /// accepted its losses.
+    pub fn has_open_loss(&self) -> bool {
+        self.lost.iter().any(|loss| loss.next > self.log_start_offset) && self.losses > self.accepted_losses
     }
 
     /// Returns the base offset of the successor of a segment that ends after `count` records. After a possible loss,
@@ -96,6 +95,8 @@ impl PartitionInfo {
         if left == 0 {
             self.segments.remove(index..index + 1);
         }
+        // Otherwise the holes in the gap would be subtracted from a count twice.
+        self.holes.replace(from..next, &Holes::NONE);
         self.add_gap(Loss { from, next, exact: true });
     }
 
@@ -111,10 +112,11 @@ impl PartitionInfo {
         }
     }
 
-    /// Drops the gaps that retention has passed. A gap that ends where the first segment begins is kept: a consumer
-    /// that had read everything is positioned at its start, and must still be able to continue.
+    /// Drops the gaps and holes that retention has passed. A gap that ends where the first segment begins is kept: a
+    /// consumer that had read everything is positioned at its start, and must still be able to continue.
     pub(crate) fn drop_passed_gaps(&mut self) {
         let mut first = self.stored_from();
+        self.holes.keep(first.0..u64::MAX);
         let passed = self.lost.iter().rposition(|loss| {
             let is_passed = loss.next < first;
             first = first.min(loss.from);

@@ -45,7 +45,6 @@ pub use self::compaction::{CLEANED_MAX, Cleaned, CompactionClaim, CompactionStat
 pub use self::config::{AppendRules, Compaction, Mirror, OWNER, SEGMENT_BYTES, Tiering, TopicConfig};
 pub use self::cursors::CursorInfo;
 pub use self::defaults::{INTERNAL_TOPICS, REPLICATION_FACTOR, SettingValues, TopicDefaults};
-pub use self::gaps::Loss;
 pub use self::nodes::{DEFAULT_LISTENER, NodeInfo};
 pub use self::offload::{Attempt, Offloaded, OldestSegment, OwnerToken, OwnerTokens};
 pub use self::owners::{Held, OwnerIndex};
@@ -58,6 +57,7 @@ pub use self::survivor::{Holdings, Remains};
 pub use self::topics::TopicInfo;
 pub use self::transactions::TransactionBounds;
 use crate::lease;
+pub use walrus_common::counts::Loss;
 
 /// One lifetime of a node's process. Each start draws a new incarnation id, so a restarted process does not inherit the
 /// segments that its predecessor led or was recovering.
@@ -101,7 +101,7 @@ pub struct State {
     /// See [`State::lease_limit`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) lease_limit_ms: Option<u32>,
-    /// Users, ACLs and quotas. Empty below [`Level::ACCESS`].
+    /// Users, ACLs and quotas.
     #[serde(default, skip_serializing_if = "is_default")]
     pub access: Access,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -157,6 +157,9 @@ impl State {
                 proposer.map_or(Outcome::Stale, |proposer| self.set_replicas(proposer, *uid, from, to))
             }
             Command::RecordLoss { uid, replicas, count, left } => self.record_loss(*uid, replicas, *count, *left),
+            Command::AcceptLosses { partitions } => {
+                Outcome::Applied(partitions.iter().map(|(id, losses)| self.accept_losses(*id, *losses)).collect())
+            }
             Command::Trim { partition_id, upto, configured } => {
                 let is_meant = |partition| configured.is_none_or(|known| self.has_settings(partition, known));
                 if self.partition_by_id(*partition_id).is_some_and(is_meant) {

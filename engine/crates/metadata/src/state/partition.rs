@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use walrus_common::counts::Holes;
 use walrus_common::level::is_default;
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid, partition_name};
 
@@ -136,6 +137,12 @@ pub struct PartitionInfo {
     pub lost: Vec<Loss>,
     /// Number of certain or possible data loss events, including those that retention has passed.
     pub losses: u64,
+    /// The value of `losses` that an operator has last accepted.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub accepted_losses: u64,
+    /// The offsets in sealed and evicted segments that have no record.
+    #[serde(default, skip_serializing_if = "Holes::is_empty")]
+    pub holes: Holes,
     /// Number of the command that last changed the chain or the topic's settings.
     #[serde(default)]
     pub changed: u64,
@@ -169,7 +176,16 @@ impl PartitionInfo {
     pub fn with_segments(&self, segments: Segments) -> Self {
         let (topic, cursors, lost) = (self.topic.clone(), self.cursors.clone(), self.lost.clone());
         let compaction = self.compaction.clone();
-        PartitionInfo { topic, segments, cursors, lost, compaction, offloaded: self.offloaded.clone(), ..*self }
+        PartitionInfo {
+            topic,
+            segments,
+            cursors,
+            lost,
+            compaction,
+            holes: self.holes.clone(),
+            offloaded: self.offloaded.clone(),
+            ..*self
+        }
     }
 
     /// Returns the cursor of a group, or the initial cursor if the group is new.
@@ -219,6 +235,7 @@ impl State {
             if let Some(holders) = &closing.holders {
                 last.replicas = holders.clone();
             }
+            partition.holes.append(&closing.holes, last.base_offset);
             partition.segments.push(last);
         }
         partition.segments.push(next);

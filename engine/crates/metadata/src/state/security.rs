@@ -19,7 +19,7 @@ pub enum SecurityMode {
     Secure,
 }
 
-/// The modes that the nodes have reported. Empty below `Level::SECURITY_MODES`.
+/// The modes that the nodes have reported.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SecurityModes {

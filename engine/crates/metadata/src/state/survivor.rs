@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use walrus_common::counts::records_between;
 use walrus_common::types::{Epoch, NodeId, PartitionId, SegmentUid};
 
 use super::{Closing, Loss, NodeInfo, OwnerTokens, PartitionInfo, Phase, Placement, Replica, SegmentAt, State};
@@ -122,7 +123,11 @@ impl State {
             partition.skip_ahead(highest.get(&partition_id).map_or(0, |number| number + 1));
             let tail = partition.last().base_offset;
             missing.push(Loss { from, next: tail, exact: false });
-            Remains { partition_id, records: partition.records_between(partition.first_offset(), tail), missing }
+            Remains {
+                partition_id,
+                records: records_between(partition.first_offset()..tail, &partition.lost, &partition.holes),
+                missing,
+            }
         };
         ids.into_iter().map(reduce).collect()
     }

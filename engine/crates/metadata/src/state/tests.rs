@@ -149,7 +149,7 @@ fn offsets_are_not_reused_after_a_possible_loss() {
     // Ten records fill a segment, and the last append may overshoot.
     assert!(next >= Offset(9 + (1 << 30)), "{next}");
     assert_eq!(partition.lost, [Loss { from: Offset(4), next, exact: false }]);
-    let behind = |position| partition.records_between(Offset(position), next + 3);
+    let behind = |position| partition.stored_offsets(Offset(position), next + 3);
     assert_eq!((behind(1), behind(4), behind(5)), (6, 3, 3), "gaps do not count as lag");
     assert!(partition.cursors["g"].offset <= next);
     assert_eq!((partition.first_offset(), partition.losses), (Offset(0), 1));
@@ -173,6 +173,29 @@ fn losses_without_a_record_between_them_are_one_gap_and_do_not_move_the_first_of
     let partition = state.named("t");
     assert_eq!(partition.lost, [Loss { from: Offset(0), next: partition.last().base_offset, exact: false }]);
     assert_eq!((partition.first_offset(), partition.losses), (Offset(0), 2));
+}
+
+#[test]
+fn a_loss_is_open_until_it_is_accepted_or_its_gap_is_deleted() {
+    let partition_id = PartitionId(1);
+    let (mut state, _) = run(&[create("t"), seal(at(1, 1, 1), 10), seal(at(1, 2, 2), 10), seal(at(1, 3, 3), 10)]);
+    let accept = |losses| Command::AcceptLosses { partitions: vec![(partition_id, losses)] };
+    let delete = |upto| Command::DeleteRecords { partition_id, upto: Offset(upto) };
+    let steps = [
+        (accept(5), false),
+        (record_loss(1, 10, 6), true),
+        (accept(1), false),
+        (accept(0), false),
+        (record_loss(2, 10, 6), true),
+        // This operator had seen only the first loss.
+        (accept(1), true),
+        (delete(19), true),
+        (delete(20), false),
+    ];
+    for (command, is_open) in steps {
+        state.apply(&command);
+        assert_eq!(state.named("t").has_open_loss(), is_open, "{command:?}");
+    }
 }
 
 #[test]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::iter;
 
 use serde::{Deserialize, Serialize};
+use walrus_common::counts::Holes;
 use walrus_common::types::{Offset, PartitionId};
 
 use super::{ConfigChange, Outcome, PartitionInfo, Placement, State, TopicConfig, open_segment};
@@ -123,6 +124,8 @@ impl State {
                 log_start_offset: Offset::default(),
                 lost: Vec::new(),
                 losses: 0,
+                accepted_losses: 0,
+                holes: Holes::NONE,
                 skips_ahead: false,
                 offloaded: None,
                 transactions: None,

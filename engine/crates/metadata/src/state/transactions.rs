@@ -5,7 +5,7 @@ use walrus_common::types::Offset;
 
 use super::PartitionInfo;
 
-/// Limits the segments in which nodes must look for transactions. Exists only from feature level 2 on.
+/// Limits the segments in which nodes must look for transactions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TransactionBounds {

@@ -85,17 +85,6 @@ impl Change {
         }
     }
 
-    /// Returns the feature level that the change needs, and the name of the feature.
-    pub fn needs(&self) -> (Level, &'static str) {
-        match self {
-            Change::SetQuota { kind, .. } if kind.key().level > Level::ACCESS => {
-                (kind.key().level, "quotas other than the byte rates of users")
-            }
-            Change::SetEntityQuota { .. } => (Level::KAFKA_QUOTAS, "quotas for client ids and addresses"),
-            _ => (Level::ACCESS, "users, ACLs and quotas"),
-        }
-    }
-
     /// Returns the one reason for which [`Access::apply`] can skip this change.
     pub fn skip_reason(&self) -> ChangeError {
         match self {

@@ -7,7 +7,6 @@ use std::net::IpAddr;
 use std::num::NonZeroU64;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use walrus_common::level::Level;
 
 pub use self::entity::{Entity, Parts};
 use crate::Principal;
@@ -58,13 +57,11 @@ pub struct QuotaKey {
     /// The flag of `walrus-cli quota`, without its dashes.
     pub flag: &'static str,
     pub unit: Unit,
-    /// The feature level from which the metadata can hold it.
-    pub level: Level,
     pub help: &'static str,
 }
 
 macro_rules! quota_kinds {
-    ($($kind:ident: $name:literal, $flag:literal, $unit:ident, $level:ident, $help:literal;)*) => {
+    ($($kind:ident: $name:literal, $flag:literal, $unit:ident, $help:literal;)*) => {
         /// What a quota limits. The metadata stores the names of the variants.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         pub enum QuotaKind {
@@ -77,7 +74,7 @@ macro_rules! quota_kinds {
             pub fn key(self) -> QuotaKey {
                 match self {
                     $(QuotaKind::$kind => {
-                        QuotaKey { name: $name, flag: $flag, unit: Unit::$unit, level: Level::$level, help: $help }
+                        QuotaKey { name: $name, flag: $flag, unit: Unit::$unit, help: $help }
                     })*
                 }
             }
@@ -86,19 +83,19 @@ macro_rules! quota_kinds {
 }
 
 quota_kinds! {
-    Produce: "producer_byte_rate", "produce", BytesPerSecond, ACCESS, "Bytes per second for producing to each node";
-    Consume: "consumer_byte_rate", "consume", BytesPerSecond, ACCESS, "Bytes per second for consuming from each node";
-    RequestTime: "request_percentage", "request-time", Percent, KAFKA_QUOTAS, "Percent of one core on each node";
-    Mutations: "controller_mutation_rate", "mutations", PerSecond, KAFKA_QUOTAS,
+    Produce: "producer_byte_rate", "produce", BytesPerSecond, "Bytes per second for producing to each node";
+    Consume: "consumer_byte_rate", "consume", BytesPerSecond, "Bytes per second for consuming from each node";
+    RequestTime: "request_percentage", "request-time", Percent, "Percent of one core on each node";
+    Mutations: "controller_mutation_rate", "mutations", PerSecond,
         "Partitions created or deleted, and other metadata changes, per second through each node";
-    ConnectionRate: "connection_creation_rate", "connection-rate", Count, KAFKA_QUOTAS,
+    ConnectionRate: "connection_creation_rate", "connection-rate", Count,
         "New connections per second from an address to each node";
-    Connections: "max_connections", "connections", Count, OWNERS, "Connections to each node";
-    GroupMembers: "max_group_members", "group-members", Count, OWNERS, "Members of consumer groups on each node";
-    Groups: "max_groups", "groups", Count, OWNERS, "Consumer groups on each node";
-    TransactionalIds: "max_transactional_ids", "transactional-ids", Count, OWNERS, "Transactional ids on each node";
-    Partitions: "max_partitions", "partitions", Count, OWNERS, "Partitions of the user's topics";
-    StorageBytes: "max_storage_bytes", "storage", Bytes, OWNERS, "Bytes in the user's topics, not counting replication";
+    Connections: "max_connections", "connections", Count, "Connections to each node";
+    GroupMembers: "max_group_members", "group-members", Count, "Members of consumer groups on each node";
+    Groups: "max_groups", "groups", Count, "Consumer groups on each node";
+    TransactionalIds: "max_transactional_ids", "transactional-ids", Count, "Transactional ids on each node";
+    Partitions: "max_partitions", "partitions", Count, "Partitions of the user's topics";
+    StorageBytes: "max_storage_bytes", "storage", Bytes, "Bytes in the user's topics, not counting replication";
 }
 
 impl QuotaKind {
@@ -127,7 +124,7 @@ pub struct Quotas {
     pub default: Quota,
     /// Quotas by name, without `User:`. None of them is empty.
     pub users: BTreeMap<String, Quota>,
-    /// The quotas of all other entities. None of them is empty. Needs [`Level::KAFKA_QUOTAS`].
+    /// The quotas of all other entities. None of them is empty.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[serde(serialize_with = "to_pairs", deserialize_with = "from_pairs")]
     others: BTreeMap<Entity, Quota>,

@@ -144,7 +144,7 @@ async fn a_login_that_names_no_variant_takes_only_the_newest_password() {
     }
     // The previous release must be able to read the state.
     let (_, mut access) = setup(&Scram::ALL);
-    access.apply(8, Level::ACCESS, &seed, &[set(Scram::Sha256, "new")]);
+    access.apply(8, Level(2), &seed, &[set(Scram::Sha256, "new")]);
     assert_eq!(access.users[USER].superseded, None);
 }
 

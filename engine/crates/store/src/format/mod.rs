@@ -55,12 +55,17 @@
 //! time block:     │ u64 index │ i64 maximum timestamp │
 //! producer batch: │ u64 index │ i64 producer id │ i16 epoch │ i32 first sequence │ i32 last sequence │
 //! ```
-//! The **transaction index** follows if the segment has transactional batches, which needs feature level 2.
+//! The **transaction index** follows if the segment has transactional batches or holes.
 //!
 //! ```text
 //! │ u32 count │ ended transactions │ u32 count │ open transactions │
 //! open transaction:  │ i64 producer id │ i16 epoch │ u64 first index │
 //! ended transaction: │ i64 producer id │ i16 epoch │ u64 first index │ u64 marker index │ u8 1 = commit │
+//! ```
+//! The **holes** follow if some offsets have no record. Releases before feature level 4 ignore them.
+//!
+//! ```text
+//! │ u32 count │ ranges │      range: │ u64 first index │ u64 next index │ u64 records │
 //! ```
 //!
 //! **Journal** (`journal`, see [`crate::write::journal`]): rounds, each starting on a 4 KiB boundary.

@@ -324,6 +324,11 @@ pub(crate) fn lock_unchanged(dir: &Path, is_exclusive: bool) -> Result<File, Sto
     }
 }
 
+/// Returns the format version of a data directory without locking or changing it, or `None` if it cannot be read.
+pub fn stored_version(dir: &Path) -> Option<u32> {
+    Some(check(dir, &fs::read(dir.join("store.json")).ok()?).ok()?.format_version)
+}
+
 fn check(dir: &Path, bytes: &[u8]) -> Result<Record, StoreError> {
     /// The one field that every version has.
     #[derive(Deserialize)]

@@ -21,7 +21,6 @@ pub use self::secure::{allow_all, client_config};
 use crate::checker::{self, Log, Violation};
 use crate::history::{Fetch, FetchResult, FinalState, History, Id, Outcome, decode, now};
 use crate::secure::SecurityFiles;
-use crate::serial::{self, SerialGuard};
 use crate::{eventually, poll_until_timeout};
 
 /// Extracts the node id from a Raft id, whose higher bits hold the generation.
@@ -50,8 +49,6 @@ pub struct Cluster {
     /// `None` in open mode.
     security: Option<SecurityFiles>,
     lacks_anonymous_acls: bool,
-    // Declared last, so that it is released after everything else has been dropped.
-    _serial_guard: SerialGuard,
 }
 
 impl Cluster {
@@ -89,13 +86,11 @@ impl Cluster {
 
     /// Sets up nodes without starting them. `host` maps a node id to its address.
     pub fn prepare(count: u64, flags: &[&str], host: impl Fn(u64) -> String) -> Self {
-        let serial_guard = serial::lock();
         let dir = tempfile::tempdir().expect("a temporary directory");
         let flags: Vec<String> = flags.iter().map(|flag| (*flag).to_owned()).collect();
         let node = |id| Node::new(id, host(id), dir.path().join(format!("node{id}")), &flags);
         let nodes = (1..=count).map(node).collect();
-        let mut cluster =
-            Cluster { nodes, dir: Some(dir), security: None, lacks_anonymous_acls: false, _serial_guard: serial_guard };
+        let mut cluster = Cluster { nodes, dir: Some(dir), security: None, lacks_anonymous_acls: false };
         cluster.set_secure(secure::is_default());
         cluster
     }
@@ -403,7 +398,6 @@ fn is_ready(metrics: &Value) -> bool {
 /// Returns true if the Raft group includes all `members`, and the right number of them and no other nodes vote.
 fn is_complete(metrics: &Value, members: &[u64]) -> bool {
     let seats = match members.len() {
-        all if metrics["walrus"]["feature_level"].as_u64() < Some(3) => all,
         4 => 3,
         all => all.min(5),
     };

@@ -21,13 +21,14 @@ use walrus_common::types::Offset;
 use walrus_metadata::state::{Loss, Phase};
 
 use self::read::Message;
-use super::snapshot::Snapshot;
-use super::{Api, LOCKED_PARTITIONS_MAX, PAGE_ROWS};
+use super::{Api, PAGE_ROWS};
 use crate::admin::routes::{BROWSED_PARTITIONS_MAX, Failure, Positions, Start};
-use crate::broker::{Broker, status};
+use crate::broker::Broker;
 use crate::budget::turns::{self, Queue};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::Partition;
+use crate::status::LOCKED_PARTITIONS_MAX;
+use crate::status::snapshot::Snapshot;
 
 /// Maximum number of partitions that are read at once, by all viewers together.
 pub(super) const READS_MAX: usize = 4;
@@ -93,7 +94,7 @@ impl Api {
             let mut source = self.source(&snapshot, topic, index, from)?;
             // During a rollover or a failover no leader reports the end, and this node may know only an earlier one.
             // A tail that moved back to it would repeat records.
-            if is_tail && snapshot.states.high_watermark(source.partition.id).is_none() {
+            if is_tail && snapshot.replicas.ends.report(source.partition.id).is_none() {
                 source.from = source.from.max(from);
             }
             Some(source)
@@ -148,18 +149,20 @@ impl Api {
 
     fn source(&self, snapshot: &Snapshot, topic: &str, index: u32, from: Offset) -> Option<Source> {
         let log = &self.broker.log;
-        let (id, first, gaps, sealed_average, has_leader) = log.context().metadata.view(|state| {
+        let (id, stored, gaps, record_bytes, has_leader) = log.context().metadata.view(|state| {
             let info = state.partition(topic, index)?;
             let average = match info.segments.iter().nth_back(1).map(|segment| &segment.phase) {
                 Some(Phase::Sealed { count, bytes, .. }) => bytes / count.max(&1),
                 // Otherwise a page of large evicted records would be planned as if they had one byte each.
-                _ => info.evicted().map_or(0, |all| all.bytes / info.records_between(all.start, all.end).max(1)),
+                _ => info.evicted().map_or(0, |all| all.bytes / info.stored_offsets(all.start, all.end).max(1)),
             };
-            Some((info.id, info.first_offset(), info.lost.clone(), average, snapshot.is_reachable(info.last().leader)))
+            // The snapshot may be seconds old, and a local replica then knows of newer records.
+            let local = log.partitions().by_id(info.id)?.offsets().high_watermark;
+            let stored = info.first_offset()..snapshot.high_watermark(info).max(local).max(info.first_offset());
+            let record_bytes = snapshot.record_bytes(info).max(average).max(1);
+            Some((info.id, stored, info.lost.clone(), record_bytes, snapshot.is_reachable(info.last().leader)))
         })?;
         let partition = log.partitions().by_id(id)?;
-        let stored = first..status::high_watermark(&snapshot.states, &partition).max(first);
-        let record_bytes = snapshot.states.record_bytes(id).max(sealed_average).max(1);
         let from = from.clamp(stored.start, stored.end);
         let (messages, error) = (VecDeque::new(), None);
         Some(Source { index, partition, stored, gaps, has_leader, record_bytes, from, to: from, messages, error })

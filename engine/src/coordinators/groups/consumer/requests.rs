@@ -10,6 +10,7 @@ use walrus_common::types::PartitionId;
 use super::pattern::{Identity, Matches, Search};
 use super::{ConsumerDescription, ConsumerGroup, JOIN_EPOCH, TopicInfo, Topics};
 use crate::connection_number::ConnectionNumber;
+use crate::coordinators::groups::owners::with_owner;
 use crate::coordinators::groups::records::{Assignor, Event, PartitionRef};
 use crate::coordinators::groups::state::State;
 use crate::coordinators::groups::{CONSUMER_PROTOCOL_TYPE, Coordinator, GroupError, GroupType};
@@ -71,7 +72,7 @@ impl Coordinator {
                 if is_new == Some(true) && !replaces {
                     self.check_new_member(state, user)?;
                 }
-                Ok((self.with_owner(state, name, user, events), is_new))
+                Ok((with_owner(state, name, user, events), is_new))
             });
             let admitted = admitted.await;
             if admitted == Err(GroupError::OtherProtocol) {

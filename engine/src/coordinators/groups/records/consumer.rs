@@ -94,7 +94,7 @@ pub struct StoredMember {
     pub rack_id: Option<String>,
     pub client_id: String,
     pub address: Option<IpAddr>,
-    /// The user who joined, whose limits the member counts against. Needs `Level::OWNERS`.
+    /// The user who joined, whose limits the member counts against.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
     /// How long the member may take to revoke partitions.

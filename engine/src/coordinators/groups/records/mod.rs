@@ -24,17 +24,17 @@ use crate::log::transactions::TransactionNumber;
 pub(super) enum Event {
     /// An offset was committed, or deleted if it is `None`. This also clears the partition's pending offsets.
     Offset { group: String, partition: TopicPartition, offset: Option<StoredOffset> },
-    /// The offsets that open transactions have written for a partition, oldest first. Needs `Level::TRANSACTIONS`.
+    /// The offsets that open transactions have written for a partition, oldest first.
     Pending { group: String, partition: TopicPartition, list: Vec<PendingOffset> },
     /// A rebalance has completed, or the group has become empty.
     Assigned { group: String, assignment: Assignment },
-    /// A member that uses the consumer protocol has changed, or is gone if `None`. Needs `Level::CONSUMER_GROUPS`.
+    /// A member that uses the consumer protocol has changed, or is gone if `None`.
     Member { group: String, id: String, member: Option<Box<StoredMember>> },
-    /// The epochs of a group that uses the consumer protocol have changed. Needs `Level::CONSUMER_GROUPS`.
+    /// The epochs of a group that uses the consumer protocol have changed.
     Epochs { group: String, epochs: GroupEpochs },
-    /// The group counts against this user until it is deleted. Needs `Level::OWNERS`.
+    /// The group counts against this user until it is deleted.
     Owner { group: String, owner: String },
-    /// A share group has changed. Needs `Level::SHARE_GROUPS`.
+    /// A share group has changed.
     Share { group: String, event: ShareEvent },
     /// The group was deleted.
     Deleted { group: String },
@@ -105,7 +105,7 @@ pub(super) struct PendingOffset {
 pub struct Committed {
     /// The next offset to read, or −1 to delete the committed offset.
     pub offset: i64,
-    /// The leader epoch that the client has sent with the offset (KIP-320). Needs `Level::LEADER_EPOCHS`.
+    /// The leader epoch that the client has sent with the offset (KIP-320).
     #[serde(skip)]
     pub leader_epoch: Option<i32>,
     /// Opaque client metadata, returned with the offset.

@@ -10,6 +10,7 @@ use walrus_metadata::state::{PartitionInfo, State as Metadata};
 use super::partition::{MemberHash, Outcomes, RecordState, SharePartition};
 use super::{ShareGroup, ShareMember};
 use crate::coordinators::groups::{Description, GroupType, PartitionRef};
+use crate::log::ends::Ends;
 
 /// Maximum number of locks that are listed for a partition. Those with the lowest offsets come first.
 const LISTED_LOCKS_MAX: usize = 200;
@@ -83,10 +84,15 @@ pub struct LockDescription {
 }
 
 impl SharePartitionDescription {
-    /// Sets the number of records below `end` that are unfinished or were never handed out.
-    pub fn set_lag(&mut self, metadata: &Metadata, end: Offset) {
-        let waiting = |info: &PartitionInfo| info.records_between(self.next_offset.max(info.first_offset()), end);
-        self.lag = metadata.partition_by_id(self.id).map(|it| waiting(it) + self.available + self.locked + self.dead);
+    /// Returns the number of records that were handed out, and are not finished.
+    pub fn unfinished(&self) -> u64 {
+        self.available + self.locked + self.dead
+    }
+
+    /// Sets the number of records that are unfinished or were never handed out, if the partition's end is known.
+    pub fn set_lag(&mut self, metadata: &Metadata, ends: &Ends) {
+        let end = metadata.partition_by_id(self.id).map(|info| ends.get(info)).filter(|end| end.is_known);
+        self.lag = end.map(|end| end.records_from(self.next_offset) + self.unfinished());
     }
 
     /// Lists the locks if `holders` has the indexes of the members.

@@ -13,6 +13,7 @@ use super::partition::{Cause, Change, RecordState};
 use super::settings::{Author, Key, Settings, StoredSettings};
 use super::{Acquired, ShareDescription, ShareEvent, ShareGroup, ShareHeartbeat, Step, StepReply, Unstarted};
 use crate::budget::Budget;
+use crate::coordinators::groups::owners::with_owner;
 use crate::coordinators::groups::records::Event;
 use crate::coordinators::groups::state::State;
 use crate::coordinators::groups::{Coordinator, Coordinators, GroupError, HeartbeatReply};
@@ -222,7 +223,7 @@ impl Coordinator {
         }
         let owner = state.groups.get(name).and_then(|group| group.owner.as_deref()).or(user);
         state.share_or_empty(name)?.check_growth(&events, &state.share_resources.budget.share(owner))?;
-        Ok(self.with_owner(state, name, user, Event::of_share_group(name, events)))
+        Ok(with_owner(state, name, user, Event::of_share_group(name, events)))
     }
 }
 
@@ -277,7 +278,7 @@ impl State {
 }
 
 impl Coordinators {
-    /// Returns a summary of each share group that this node coordinates. The lag rests on this node's replicas.
+    /// Returns a summary of each share group that this node coordinates. It has no lag.
     pub fn share_groups(&self) -> Vec<ShareDescription> {
         let mut all = Vec::new();
         for coordinator in self.here() {
@@ -286,12 +287,6 @@ impl Coordinators {
                     all.push(self.context.metadata.view(|it| group.describe(name, false, it, Instant::now())));
                 }
             });
-        }
-        for described in all.iter_mut().flat_map(|group| &mut group.partitions) {
-            if let Some(partition) = self.log.partitions().by_id(described.id) {
-                let end = partition.offsets().high_watermark;
-                self.context.metadata.view(|metadata| described.set_lag(metadata, end));
-            }
         }
         all
     }

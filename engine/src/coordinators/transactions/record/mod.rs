@@ -75,11 +75,11 @@ pub struct Record {
     pub started_ms: u64,
     /// When the producer last called `InitProducerId` or began a transaction.
     pub used_ms: u64,
-    /// The first user who initialized the id, whose limits it counts against. Needs `Level::OWNERS`.
+    /// The first user who initialized the id, whose limits it counts against.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
     /// The last `EndTxn`, until a transaction begins or another instance takes over. Its sender may repeat it, or ask
-    /// for the current identity, although the epoch has risen. Needs `Level::TRANSACTION_VERSION_2`.
+    /// for the current identity, although the epoch has risen.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended: Option<End>,
 }

@@ -42,7 +42,7 @@ impl Loads {
             let rate = self.0.entry(partition.id).or_insert_with(|| Rate::new(led.high_watermark, now));
             // A deposed leader may report an older offset.
             let high_watermark = led.high_watermark.max(rate.high_watermark);
-            let records = partition.records_between(rate.high_watermark, high_watermark);
+            let records = partition.stored_offsets(rate.high_watermark, high_watermark);
             rate.high_watermark = high_watermark;
             rate.add(records, led.record_bytes, now);
             rate.reported_at = now;

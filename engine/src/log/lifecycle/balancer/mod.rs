@@ -18,7 +18,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 use walrus_metadata::balance::{Handover, Leases, plan_handovers};
 
@@ -26,7 +25,7 @@ use self::load::Loads;
 use self::pacing::{Backoff, Basis, Stability};
 use super::rollover;
 use crate::log::rpc::call;
-use crate::log::rpc::messages::{NodeReport, ReplicaRequest, ReplicaResponse};
+use crate::log::rpc::messages::{ReplicaReport, ReplicaRequest, ReplicaResponse};
 use crate::log::{Log, in_sync};
 
 /// Maximum number of handovers per request. Their writers all wait until the last of the new segments is open.
@@ -78,17 +77,15 @@ fn warn_of_critical_rack(log: &Log, known: &mut Option<String>) {
     *known = critical;
 }
 
-/// Sends a [`ReplicaRequest::BriefReport`] to the nodes, or asks for full reports if the feature level is too low.
-pub async fn brief_reports(log: &Arc<Log>, nodes: BTreeSet<NodeId>, load: bool) -> BTreeMap<NodeId, NodeReport> {
-    let is_supported = log.context.metadata.level() >= Level::BRIEF_REPORTS;
-    let request = if is_supported { ReplicaRequest::BriefReport { load } } else { ReplicaRequest::Report };
-    in_sync::reports(log, nodes, &request, REPORT_TIMEOUT).await
+/// Sends a [`ReplicaRequest::BriefReport`] to the nodes.
+pub async fn brief_reports(log: &Arc<Log>, nodes: BTreeSet<NodeId>, load: bool) -> BTreeMap<NodeId, ReplicaReport> {
+    in_sync::reports(log, nodes, &ReplicaRequest::BriefReport { load }, REPORT_TIMEOUT).await
 }
 
 /// Returns `nodes` if the same processes have reported and none of them is stopping.
 pub fn all_running(
     nodes: BTreeMap<NodeId, u64>,
-    reports: &BTreeMap<NodeId, NodeReport>,
+    reports: &BTreeMap<NodeId, ReplicaReport>,
 ) -> Option<BTreeMap<NodeId, u64>> {
     let is_running = |(node_id, incarnation_id): (&NodeId, &u64)| {
         reports.get(node_id).is_some_and(|report| report.incarnation_id == *incarnation_id && !report.is_stopping)

@@ -20,9 +20,9 @@ use crate::log::Log;
 use crate::log::partition::producer_state::{Producers, RETRY_WINDOW};
 use crate::log::partition::{Partition, Route, SegmentEntry};
 use crate::log::read::ReadRequest;
+use crate::log::read::bucket;
 use crate::log::read::corruption::offset_after_corruption;
-use crate::log::read::evicted;
-use crate::log::read::remote::{Needs, summary_anywhere};
+use crate::log::read::peer::{Needs, summary_anywhere};
 
 /// [`RETRY_WINDOW`] in milliseconds.
 const RETRY_WINDOW_MS: u64 = RETRY_WINDOW.as_secs() * 1000;
@@ -207,7 +207,7 @@ async fn from_summary(
 ) -> Option<Stretch> {
     let evicted_record = partition.chain().evicted_record(offset);
     let (uid, base_offset, count) = if let Some(first) = evicted_record {
-        let object = evicted::segment_at(log, partition, first).await.ok()?;
+        let object = bucket::segment_at(log, partition, first).await.ok()?;
         (object.uid(partition.id), object.base_offset, object.count)
     } else {
         let chain = partition.chain();
@@ -297,7 +297,7 @@ async fn first_recent_evicted(log: &Log, partition: &Partition) -> Result<Option
         info.evicted().copied().filter(|_| info.segments[0].opened_at_ms >= since_ms)
     });
     let Some(offloaded) = recent.filter(|_| !injected_bugs::is_on(Bug::ReplaySkipsEvicted)) else { return Ok(None) };
-    let manifest = evicted::manifest(log, partition, &offloaded).await?;
+    let manifest = bucket::manifest(log, partition, &offloaded).await?;
     Ok(manifest.segments.iter().find(|segment| segment.sealed_ms >= since_ms).map(|segment| segment.base_offset))
 }
 

@@ -26,7 +26,7 @@ use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::types::{Epoch, NodeId, Offset, SegmentUid};
 use walrus_metadata::MetadataError;
-use walrus_metadata::state::{Closing, Command, Phase, Placement, Replica, SegmentAt};
+use walrus_metadata::state::{Closing, Command, Phase, Replica, SegmentAt};
 use walrus_store::SegmentSpec;
 
 use crate::log::Log;
@@ -90,7 +90,7 @@ enum TaskResult {
     /// The retry delay for a node has elapsed.
     Retry { node_id: NodeId, segments: Vec<SegmentUid> },
     /// A write-back has finished. `closing` is `None` if it failed.
-    WrittenBack { uid: SegmentUid, closing: Option<Closing> },
+    WrittenBack { uid: SegmentUid, closing: Option<Box<Closing>> },
     /// The wait for the remaining replicas has elapsed.
     Waited,
     /// A `SealAndOpen` proposal has completed or failed.
@@ -305,10 +305,10 @@ fn may_ask_again(states: &mut HashMap<SegmentUid, State>, node_id: NodeId, segme
     }
 }
 
-fn record_write_back(states: &mut HashMap<SegmentUid, State>, uid: SegmentUid, closing: Option<Closing>) {
+fn record_write_back(states: &mut HashMap<SegmentUid, State>, uid: SegmentUid, closing: Option<Box<Closing>>) {
     let Some(state) = states.get_mut(&uid) else { return };
     if let Some(closing) = closing {
-        state.progress = Progress::Decided(Box::new(closing));
+        state.progress = Progress::Decided(closing);
     } else {
         state.failing_since.get_or_insert_with(Instant::now);
         // A source may have lost records since it responded, so fence all replicas again.
@@ -348,7 +348,7 @@ fn decide(log: &Arc<Log>, states: &mut HashMap<SegmentUid, State>, tasks: &mut J
             if closing.is_none() {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
-            TaskResult::WrittenBack { uid, closing }
+            TaskResult::WrittenBack { uid, closing: closing.map(Box::new) }
         });
     }
 }
@@ -427,19 +427,11 @@ fn closing(recovery: &Recovery, end: End, bytes: u64, holders: Vec<Replica>) -> 
         );
     }
     Closing {
-        segment: SegmentAt { uid: recovery.spec.uid, epoch: recovery.spec.epoch },
-        count: end.count,
-        bytes,
         possible_loss: end.possible_loss,
         index_limit: end.index_limit,
         holders: Some(holders),
-        next: Placement::default(),
-        cursors: Vec::new(),
-        hands_over: false,
-        max_time_ms: None,
-        ahead_ms: None,
         stable_before: injected_bugs::is_on(Bug::RecoveryAdvancesStable).then_some(Offset(u64::MAX)),
-        incomplete: Vec::new(),
+        ..Closing::new(SegmentAt { uid: recovery.spec.uid, epoch: recovery.spec.epoch }, end.count, bytes)
     }
 }
 
@@ -448,9 +440,10 @@ fn closing(recovery: &Recovery, end: End, bytes: u64, holders: Vec<Replica>) -> 
 fn propose(log: &Arc<Log>, states: &HashMap<SegmentUid, State>, tasks: &mut JoinSet<TaskResult>) -> bool {
     let decided = states.values().filter_map(|state| match &state.progress {
         Progress::Decided(closing) => {
-            let replica = log.replicas.get(closing.segment.uid);
-            let max_time_ms = replica.map_or(i64::MAX, |replica| replica.segment.max_time_ms(closing.count));
-            Some(Closing { max_time_ms: Some(max_time_ms), ..Closing::clone(closing) })
+            let segment = log.replicas.get(closing.segment.uid).map(|replica| replica.segment);
+            let max_time_ms = segment.as_ref().map_or(i64::MAX, |segment| segment.max_time_ms(closing.count));
+            let holes = segment.map(|segment| log.holes_to_send(&segment, closing.count)).unwrap_or_default();
+            Some(Closing { max_time_ms: Some(max_time_ms), holes, ..Closing::clone(closing) })
         }
         _ => None,
     });

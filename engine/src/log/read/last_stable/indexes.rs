@@ -10,7 +10,7 @@ use crate::error::BrokerError;
 use crate::log::Log;
 use crate::log::partition::Partition;
 use crate::log::read::corruption::offset_after_corruption;
-use crate::log::read::remote::{Needs, summary_anywhere};
+use crate::log::read::peer::{Needs, summary_anywhere};
 use crate::log::read::{ReadError, ReadRequest, read_sources};
 
 /// Number of bytes per read when no replica has an index.

@@ -19,7 +19,7 @@ use crate::error::BrokerError;
 use crate::log::Log;
 use crate::log::partition::transactions::{OpenTransactions, try_last_stable_offset};
 use crate::log::partition::{Chain, Partition, Route};
-use crate::log::read::evicted;
+use crate::log::read::bucket;
 use crate::log::rpc::transactions::{Outcomes, Request, Response};
 
 /// Like [`try_last_stable_offset`], but loads the indexes that it needs. Fails with a retriable error if no replica of
@@ -189,7 +189,7 @@ pub async fn outcomes_here(
         let segment = if let Some(segment) = segment {
             segment
         } else {
-            let object = Box::pin(evicted::segment_at(log, partition, offset)).await?;
+            let object = Box::pin(bucket::segment_at(log, partition, offset)).await?;
             Sealed { uid: object.uid(partition.id), base_offset: object.base_offset, count: object.count }
         };
         walk.add_segment(&*indexes::load(log, partition, segment).await?, segment.base_offset, segment.count);

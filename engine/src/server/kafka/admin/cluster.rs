@@ -43,7 +43,7 @@ pub async fn describe_cluster(
     }
     let broker = &context.broker;
     let listener = &context.port.name;
-    let unreachable = broker.unreachable.for_listener(&broker.log, listener).await;
+    let unreachable = broker.unusable_nodes(listener);
     let brokers = broker.context.metadata.view(|state| nodes(state, listener)).into_iter().map(|(id, node)| {
         let MetadataResponseBroker { node_id, host, port, rack } = node;
         DescribeClusterBroker { broker_id: node_id, host, port, rack, is_fenced: unreachable.contains(&id) }

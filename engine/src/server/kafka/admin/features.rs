@@ -1,5 +1,5 @@
 //! Kafka's feature flags. `metadata.version` is the cluster's feature level: both fix the formats that nodes exchange
-//! and store, and both are raised after a rolling upgrade. The other features follow from that level.
+//! and store, and both are raised after a rolling upgrade. The other features are always on.
 
 use walrus_common::level::Level;
 
@@ -16,27 +16,21 @@ use crate::server::kafka::messages::cluster::{
 };
 
 const FEATURE: &str = "metadata.version";
-/// The other features, each with its only version and the level that enables it. Clients use transaction version 2
-/// (KIP-890) once they see it.
-const DERIVED: [(&str, i16, Level); 2] =
-    [("transaction.version", 2, Level::TRANSACTION_VERSION_2), ("share.version", 1, Level::SHARE_GROUPS)];
+/// The other features, each with its only version. Clients use transaction version 2 (KIP-890) once they see it.
+const FIXED: [(&str, i16); 2] = [("transaction.version", 2), ("share.version", 1)];
 /// The `upgrade_type` that raises a level. The others lower it.
 const UPGRADE: i8 = 1;
 
-fn derived(level: Level) -> impl Iterator<Item = (&'static str, i16)> {
-    DERIVED.into_iter().filter(move |(.., needed)| level >= *needed).map(|(name, version, _)| (name, version))
-}
-
-/// Returns the feature fields of an `ApiVersions` response at this feature level.
-pub(in crate::server::kafka) fn describe(node: &Context, level: Level) -> ApiVersionsResponse<'static> {
+/// Returns the feature fields of an `ApiVersions` response.
+pub(in crate::server::kafka) fn describe(node: &Context) -> ApiVersionsResponse<'static> {
     let supported = node.config.levels;
-    let derived = derived(level);
-    let level = level.0 as i16;
+    // A node that has just joined has not applied the level yet, but it would not have been admitted at a lower one.
+    let level = node.metadata.level().max(supported.min).0 as i16;
     let (min_version, max_version) = (supported.min.0 as i16, supported.max.0 as i16);
     let finalized = |name, level| FinalizedFeatureKey { name, max_version_level: level, min_version_level: level };
     let mut supported_features = vec![SupportedFeatureKey { name: FEATURE, min_version, max_version }];
     let mut finalized_features = vec![finalized(FEATURE, level)];
-    for (name, version) in derived {
+    for (name, version) in FIXED {
         supported_features.push(SupportedFeatureKey { name, min_version: version, max_version: version });
         finalized_features.push(finalized(name, version));
     }
@@ -80,9 +74,8 @@ async fn update(
     validate_only: bool,
 ) -> Result<(), ApiError> {
     let invalid = |text: &str| (Code::InvalidUpdateVersion, text.to_owned());
-    let current = broker.context.metadata.level();
     // Level 0 disables a feature, and all unknown ones are disabled already.
-    let version_of = |feature| derived(current).find(|(name, _)| *name == feature).map_or(0, |(_, version)| version);
+    let version_of = |feature| FIXED.into_iter().find(|(name, _)| *name == feature).map_or(0, |(_, version)| version);
     let mut changes =
         updates.iter().filter(|it| it.feature == FEATURE || it.max_version_level != version_of(it.feature));
     let Some(update) = changes.next() else { return Ok(()) };

@@ -34,7 +34,7 @@ pub async fn elect_leaders<'a>(
         let error_code = admin_code(rejection.kind);
         return ElectLeadersResponse { error_code, ..Default::default() };
     }
-    let unreachable = broker.unreachable.check(&broker.log).await;
+    let unreachable = broker.context.metadata.unreachable_nodes();
     let is_led = |info: &PartitionInfo| info.last().phase == Phase::Open && !unreachable.contains(&info.last().leader);
     let result = |partition_id, info: Option<&PartitionInfo>| {
         let (error_code, text) = match info.map(is_led) {

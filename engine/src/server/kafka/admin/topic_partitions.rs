@@ -47,7 +47,7 @@ pub async fn describe_topic_partitions(
 ) -> DescribeTopicPartitionsResponse {
     let RequestContext { broker, session, .. } = context;
     let Page { topics, next, .. } = select(context, request).await;
-    let mut unreachable = broker.unreachable.for_listener(&broker.log, &context.port.name).await;
+    let mut unreachable = broker.unusable_nodes(&context.port.name);
     let found: Vec<&str> = topics.iter().filter(|(_, indexes)| indexes.is_ok()).map(|(name, _)| &**name).collect();
     let states = broker.recent_replica_lag(&found, &mut unreachable).await;
     let topics = topics.into_iter().map(|(name, indexes)| {

@@ -10,11 +10,16 @@ use walrus_store::RecordBytes;
 use super::read::PartitionData;
 
 impl PartitionData {
-    /// Removes the empty batches. If there are no others, keeps the last one and returns true.
+    /// Counts the holes, and removes the empty batches. If there are no others, keeps the last one and returns true.
     pub(super) fn omit_empty_batches(&mut self) -> bool {
         // The reader copies compacted and mirrored segments, so batches that are still in their files have records.
-        let mut copied = self.records.iter().filter_map(RecordBytes::in_memory);
-        if !copied.any(|bytes| kafka::batches(bytes).any(|(header, _)| header.is_empty())) {
+        let copied = self.records.iter().filter_map(RecordBytes::in_memory).flat_map(|bytes| kafka::batches(bytes));
+        let mut has_empty = false;
+        for (header, _) in copied {
+            self.holes += header.span().saturating_sub(header.visible_count());
+            has_empty |= header.is_empty();
+        }
+        if !has_empty {
             return false;
         }
         let mut last_empty = None;

@@ -56,6 +56,8 @@ pub(super) struct PartitionData {
     /// The aborted transactions in `records`, for a `read_committed` consumer.
     pub(super) aborted: Vec<AbortedTransaction>,
     pub(super) records: Vec<RecordBytes>,
+    /// Number of offsets that were read and have no record.
+    pub(super) holes: u64,
     /// How to read `records` again. `None` if they are just one empty batch.
     pub(super) source: Option<Source>,
     /// The partition and the offset behind `records`. `None` unless a read has succeeded.
@@ -72,6 +74,7 @@ impl PartitionData {
             leader: None,
             aborted: Vec::new(),
             records: Vec::new(),
+            holes: 0,
             source: None,
             next: None,
             preferred_follower: None,
@@ -113,6 +116,7 @@ impl PartitionData {
             leader: None,
             aborted: aborted.collect(),
             records: read.chunks,
+            holes: 0,
             source,
             next,
             preferred_follower: None,
@@ -130,7 +134,7 @@ impl PartitionData {
 
     pub(super) fn count_as_consumed(&self) {
         if let (Some((partition, _)), Some(source)) = (&self.next, &self.source) {
-            partition.consumed.add(source.count, self.bytes());
+            partition.consumed.add(source.count.saturating_sub(self.holes), self.bytes());
         }
     }
 

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use walrus_common::level::Level;
 use walrus_common::types::PartitionId;
 
 use super::{client_host, coordinator};
@@ -87,11 +86,6 @@ fn check_heartbeat<'a>(
     let session = &context.session;
     let group = sent.group_id.group(session, Operation::Read).map_err(|error| explain(&error))?;
     let topics = subscribed_topics(session, sent.subscribed_topic_names.as_deref())?;
-    if context.broker.context.metadata.level() < Level::CONSUMER_GROUPS {
-        let text = "group.protocol=consumer needs a higher feature level; run `walrus-cli cluster upgrade`, or use \
-            group.protocol=classic";
-        return Err((Code::UnsupportedVersion, text.to_owned()));
-    }
     validate(group, sent, context.version).map_err(|text| (Code::InvalidRequest, text.to_owned()))?;
     let assignor = sent.server_assignor.map(|name| {
         let text = || format!("there is no assignor `{name}`; set group.remote.assignor to uniform or range");
@@ -110,7 +104,7 @@ fn check_heartbeat<'a>(
         client_id: client_id.to_owned(),
         address: context.client_address,
         identity: login.map_or(Identity::Open, |(principal, host)| Identity::Login(principal, host)),
-        owner: context.broker.context.owners.to_store(context.session.owner()),
+        owner: context.session.owner().map(str::to_owned),
         connection: context.connection,
         rebalance_ms: u64::try_from(sent.rebalance_timeout_ms).ok(),
         topics,

@@ -14,7 +14,6 @@ use std::sync::Arc;
 
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, timeout};
-use walrus_common::level::Level;
 use walrus_common::records::kafka;
 
 use super::PartitionAppend;
@@ -70,8 +69,7 @@ impl Connection {
         let broker = Arc::clone(&self.channel.broker);
         let limit = broker.context.config.request_timeout();
         // Only the leader's own connections keep the batches of an idempotent producer in order.
-        let may_forward = broker.context.metadata.level() >= Level::FORWARDED_BATCHES
-            && kafka::Header::read(batch).is_some_and(|header| header.sequence.is_none());
+        let may_forward = kafka::Header::read(batch).is_some_and(|header| header.sequence.is_none());
         let name = internal_name(topic, index).filter(|_| may_forward);
         while let Some(partition) = name.as_ref().and_then(|name| broker.log.partitions().get(name)) {
             let (route, at) = partition.route_and_last();

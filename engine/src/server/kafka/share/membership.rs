@@ -38,8 +38,8 @@ fn check_heartbeat(
     context: &RequestContext<'_>,
     sent: &ShareGroupHeartbeatRequest<'_>,
 ) -> Result<ShareHeartbeat, ApiError> {
-    let RequestContext { broker, session, .. } = context;
-    let group = check_group(broker, session, sent.group_id, Operation::Read)?;
+    let session = &context.session;
+    let group = check_group(session, sent.group_id, Operation::Read)?;
     let topics = subscribed_topics(session, sent.subscribed_topic_names.as_deref())?;
     if sent.member_id.is_empty() || sent.member_epoch < LEAVE_EPOCH {
         return Err(invalid("a heartbeat needs a member id, and an epoch of at least -1"));
@@ -51,7 +51,7 @@ fn check_heartbeat(
         client_id: context.client_id.unwrap_or_default().to_owned(),
         address: context.client_address,
         rack_id: sent.rack_id.map(str::to_owned),
-        owner: broker.context.owners.to_store(session.owner()),
+        owner: session.owner().map(str::to_owned),
         // The memory that is charged for a topic covers only a valid name.
         topics: topics.into_iter().filter(|topic| valid_name(topic.as_bytes())).collect(),
         is_text: false,
@@ -92,7 +92,7 @@ async fn describe_one<'a>(
     with_operations: bool,
 ) -> Result<DescribedShareGroup<'a>, ApiError> {
     let RequestContext { broker, session, .. } = context;
-    let name = check_group(broker, session, name, Operation::Describe)?;
+    let name = check_group(session, name, Operation::Describe)?;
     let describing = async { broker.groups.of(name)?.describe_share(name).await };
     let group = describing.await.map_err(|error| explain(&error))?;
     let is_shown = |topic: &String| session.allows(Operation::Describe, Resource::Topic(topic));

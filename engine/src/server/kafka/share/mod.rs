@@ -1,4 +1,4 @@
-//! The APIs of share groups (KIP-932). [`crate::broker::queues`] does the work.
+//! The APIs of share groups (KIP-932). [`crate::broker::share_groups`] does the work.
 
 mod acks;
 mod fetch;
@@ -10,25 +10,19 @@ pub(super) use self::session::KeptSession;
 use super::authorize::Guarded;
 use super::errors::{ApiError, Code};
 use crate::access::{Operation, Session};
-use crate::broker::{Broker, queues};
+use crate::broker::share_groups;
 use crate::coordinators::groups::GroupError;
 
 pub(super) fn explain(error: &GroupError) -> ApiError {
-    (error.into(), queues::explain(error).text.to_string())
+    (error.into(), share_groups::explain(error).text.to_string())
 }
 
 fn invalid(text: &str) -> ApiError {
     (Code::InvalidRequest, text.to_owned())
 }
 
-/// Returns the name of a group if the operation is allowed on it, and the cluster has share groups.
-fn check_group<'a>(
-    broker: &Broker,
-    session: &Session,
-    group: Guarded<'a>,
-    operation: Operation,
-) -> Result<&'a str, ApiError> {
+/// Returns the name of a group if the operation is allowed on it.
+fn check_group<'a>(session: &Session, group: Guarded<'a>, operation: Operation) -> Result<&'a str, ApiError> {
     let name = group.group(session, operation).map_err(|error| explain(&error))?;
-    broker.require_share_groups().map_err(|rejection| (Code::UnsupportedVersion, rejection.text.to_string()))?;
     if name.is_empty() { Err(invalid("the group id must not be empty")) } else { Ok(name) }
 }

@@ -54,7 +54,7 @@ async fn describe_group(
     asked: &DescribeShareOffsetsGroup<'_>,
 ) -> Result<Vec<ShareTopicOffsets>, ApiError> {
     let RequestContext { broker, session, .. } = context;
-    let group = check_group(broker, session, asked.group_id, Operation::Describe)?;
+    let group = check_group(session, asked.group_id, Operation::Describe)?;
     let known = match broker.describe_share_group(group).await {
         Ok(described) => described.partitions,
         Err(GroupError::UnknownGroup) => Vec::new(),
@@ -99,7 +99,7 @@ pub async fn alter<'a>(
 ) -> AlterShareGroupOffsetsResponse<'a> {
     let RequestContext { broker, session, .. } = context;
     let altering = async {
-        let group = check_group(broker, session, request.group_id, Operation::Read)?;
+        let group = check_group(session, request.group_id, Operation::Read)?;
         let mut lookup = Lookup::default();
         let mut starts = BTreeMap::new();
         let mut responses = Vec::new();
@@ -146,7 +146,7 @@ pub async fn delete<'a>(
 ) -> DeleteShareGroupOffsetsResponse<'a> {
     let RequestContext { broker, session, .. } = context;
     let deleting = async {
-        let group = check_group(broker, session, request.group_id, Operation::Delete)?;
+        let group = check_group(session, request.group_id, Operation::Delete)?;
         let names: Vec<_> = request.topics.iter().map(|it| it.topic_name.topic(session, Operation::Read)).collect();
         let allowed = names.iter().flatten().copied().collect();
         let deleting = async { broker.groups.of(group)?.delete_share_offsets(group, &allowed).await };

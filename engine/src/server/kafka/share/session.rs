@@ -12,7 +12,7 @@ use walrus_common::records::RecordFormat;
 use super::{acks, check_group, explain, invalid};
 use crate::access::{Operation, Resource, Session, topic_of};
 use crate::broker::Broker;
-use crate::broker::queues::{Exchange, Found, Outcome, ShareSession, Wanted};
+use crate::broker::share_groups::{Exchange, Found, Outcome, ShareSession, Wanted};
 use crate::budget::{Budget, Reservation};
 use crate::coordinators::groups::share::Ack;
 use crate::error::ErrorKind;
@@ -119,7 +119,7 @@ impl KeptSession {
         session: &Session,
         (group, member, epoch): (Option<Guarded<'_>>, Option<&str>, i32),
     ) -> Result<&'a mut Self, ApiError> {
-        let group = check_group(broker, session, group.unwrap_or_default(), Operation::Read)?;
+        let group = check_group(session, group.unwrap_or_default(), Operation::Read)?;
         let member = member.filter(|it| !it.is_empty()).ok_or_else(|| invalid("the member id must not be empty"))?;
         let is_same = |kept: &Self| kept.session.group() == group && kept.session.member() == member;
         if epoch == OPEN_EPOCH {

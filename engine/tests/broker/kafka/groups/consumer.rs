@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use kafka_protocol::messages::consumer_group_describe_response::DescribedGroup;
 use kafka_protocol::messages::consumer_group_heartbeat_request::TopicPartitions;
 use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
-use kafka_protocol::messages::{ApiVersionsRequest, ConsumerGroupDescribeRequest, ConsumerGroupHeartbeatRequest};
+use kafka_protocol::messages::{ConsumerGroupDescribeRequest, ConsumerGroupHeartbeatRequest};
 
 use super::*;
 
@@ -398,15 +398,4 @@ fn invalid_heartbeats_get_the_errors_of_kafka() {
     }
     let joined = client.call(&request.with_member_id(text("")), 0);
     assert!(joined.member_id.is_some_and(|id| !id.is_empty()), "version 0 gets its id from the coordinator");
-}
-
-#[test]
-fn the_protocol_needs_its_feature_level() {
-    let broker = start(|config| config.levels = "1".parse().expect("a level"));
-    let Consumer { mut client, request, .. } = Consumer::new(&broker, "a");
-    let announced = client.call(&ApiVersionsRequest::default(), 3).api_keys;
-    assert_eq!([68, 69].map(|key| announced.iter().any(|api| api.api_key == key)), [true, false]);
-    let response = client.call(&request, 1);
-    assert_eq!(response.error_code, 35);
-    assert!(response.error_message.is_some_and(|message| message.contains("walrus-cli cluster upgrade")));
 }

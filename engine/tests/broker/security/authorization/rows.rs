@@ -68,6 +68,7 @@ pub fn text() -> Vec<Row> {
         Row::text(&[(Describe, Cluster)], "METRICS"),
         Row::text(&[(Describe, Cluster)], "CLUSTER status"),
         Row::text(&[(Alter, Cluster)], "CLUSTER upgrade"),
+        Row::text(&[(Alter, Cluster)], "CLUSTER accept-loss"),
         Row::text(&[(Alter, Cluster)], "CLUSTER accept-transaction-loss"),
         Row::text(&[(Alter, Cluster)], "LEAVE 9").fails_with("BadRequest"),
     ]

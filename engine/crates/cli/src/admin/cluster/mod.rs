@@ -12,8 +12,7 @@ use serde_json::{Value, json};
 use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 
-pub(crate) use self::status::Health;
-use super::parse_reply;
+use super::{count, parse_reply};
 use crate::failure::Failure;
 use crate::session::Session;
 use crate::units;
@@ -45,6 +44,8 @@ pub(crate) enum ClusterCommand {
         /// The new feature level; defaults to the highest that any node supports
         level: Option<u32>,
     },
+    /// Accept the gaps that lost records have left, so that they no longer count as a problem; `state` still lists them
+    AcceptLoss,
     /// Resume the transaction coordinators whose logs have lost records; they forget their transactions, whose
     /// pending offsets are dropped
     AcceptTransactionLoss,
@@ -59,6 +60,7 @@ impl ClusterCommand {
                 wait::decommission(session, node_id, lost, max_wait)
             }
             ClusterCommand::Upgrade { level } => upgrade(session, level.map(Level)),
+            ClusterCommand::AcceptLoss => accept_loss(session),
             ClusterCommand::AcceptTransactionLoss => accept_transaction_loss(session),
         }
     }
@@ -70,6 +72,17 @@ pub(crate) fn start_removal(session: &mut Session, node_id: NodeId, lost: bool) 
     session.confirm(&format!("Remove node {node_id} from the cluster{loss}?"))?;
     let client = session.client()?;
     Ok(if lost { client.leave_lost(node_id) } else { client.leave(node_id) }?)
+}
+
+fn accept_loss(session: &mut Session) -> Result<(), Failure> {
+    session.confirm("Stop reporting the records that have been lost so far?")?;
+    let accepted: Vec<String> = parse_reply(session.client()?.accept_loss()?)?;
+    let message = if accepted.is_empty() {
+        "there is no loss to accept".to_owned()
+    } else {
+        format!("accepted the losses in {}", count(accepted.len() as u64, "partition"))
+    };
+    Ok(session.output.done(json!({ "accepted": accepted }), &message)?)
 }
 
 fn accept_transaction_loss(session: &mut Session) -> Result<(), Failure> {

@@ -6,9 +6,9 @@ use std::time::Duration;
 use kafka_protocol::messages::DescribeClusterRequest;
 use serde::Deserialize;
 use walrus_client::protocol::metrics::BrokerMetrics;
+use walrus_client::protocol::status::{Contact, Member};
 use walrus_client::{Client, ClientConfig};
 use walrus_common::address::host_port;
-use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 use walrus_metadata::{RaftMetrics, node_of};
 
@@ -16,24 +16,8 @@ use crate::admin::parse_reply;
 use crate::failure::Failure;
 use crate::kafka::{Cluster, To, check};
 
-/// A node answers `METRICS` from memory, so one that takes longer than this is stalled.
+/// For `METRICS`, a node waits at most half a second for another, so one that takes longer than this is stalled.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The reply to `CLUSTER status`.
-#[derive(Debug, Deserialize)]
-pub(super) struct Membership {
-    pub(super) level: Level,
-    pub(super) nodes: Vec<Member>,
-}
-
-#[derive(Debug, Deserialize)]
-pub(super) struct Member {
-    pub(super) node_id: NodeId,
-    pub(super) min_level: Level,
-    pub(super) max_level: Level,
-    #[serde(default)]
-    pub(super) leaving: bool,
-}
 
 /// The reply to `METRICS`.
 #[derive(Debug)]
@@ -87,4 +71,14 @@ pub(super) fn all_metrics(config: &ClientConfig, nodes: &BTreeMap<NodeId, Endpoi
         let threads: Vec<_> = up.map(|(node_id, endpoint)| scope.spawn(move || ask(*node_id, endpoint))).collect();
         threads.into_iter().filter_map(|thread| thread.join().ok().flatten()).collect()
     })
+}
+
+/// Adds what this client has found out about a node. Its own answer has every field at every feature level.
+pub(super) fn update(member: &mut Member, endpoint: Option<&Endpoint>, answer: Option<&NodeStatus>) {
+    match answer {
+        _ if member.contact == Contact::Down => {}
+        Some(answer) => member.contact = Contact::Reported(Box::new(answer.broker.report())),
+        None if endpoint.is_some_and(|endpoint| endpoint.is_down) => member.contact = Contact::Down,
+        None => member.is_cut_off = true,
+    }
 }

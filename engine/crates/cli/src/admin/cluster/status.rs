@@ -1,45 +1,26 @@
-//! `cluster status`: judges the cluster's health, and gives the reasons.
+//! `cluster status`: shows the cluster's health, its problems and its nodes.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
 
 use serde::Serialize;
 use walrus_client::protocol::ErrorCode;
-use walrus_client::protocol::metrics::{BrokerMetrics, DAMAGE_NOTICE, HALF_OPEN_NOTICE, TIERING_NOTICE};
+use walrus_client::protocol::status::{
+    ClusterReport, Health, ImpairedPartitions, Member, Problem, ProblemKind, Severity, problems,
+};
 use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 use walrus_metadata::node_of;
 
-use super::nodes::{self, Endpoint, Member, Membership, NodeStatus};
-use crate::admin::partitions::{Disks, Partition, Partitions};
+use super::nodes::{self, NodeStatus};
+use crate::admin::partitions::{Disks, Partitions};
 use crate::admin::{count, parse_reply};
 use crate::failure::Failure;
 use crate::kafka::Cluster;
-use crate::output::table::{self, Table, or_dash};
+use crate::output::table::{Table, cell, or_dash};
 use crate::output::{Output, paint};
 use crate::session::Session;
 use crate::units::show_size;
-
-/// The health of a cluster, from best to worst.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Health {
-    Healthy,
-    /// All partitions are served, but a node, a replica or the bucket is missing.
-    Degraded,
-    /// Some partitions or transactional ids are not served.
-    Unavailable,
-}
-
-impl Health {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Health::Healthy => "healthy",
-            Health::Degraded => "degraded",
-            Health::Unavailable => "unavailable",
-        }
-    }
-}
 
 /// The output of `cluster status`. The field names of these types are a public interface.
 #[derive(Debug, Serialize)]
@@ -49,6 +30,8 @@ struct Status {
     problems: Vec<String>,
     /// Things that an operator should know, but that do not affect `health`.
     notes: Vec<String>,
+    /// The problems and the notes, each with its kind, its partition and its runbook.
+    details: Vec<Problem>,
     level: Level,
     raft_leader: Option<NodeId>,
     /// The nodes that vote in Raft. The cluster needs a majority of them.
@@ -83,123 +66,41 @@ pub(super) fn run(session: &mut Session) -> Result<(), Failure> {
 
 impl Status {
     fn load(session: &mut Session) -> Result<Self, Failure> {
-        let membership = match session.client()?.cluster_status() {
-            Ok(json) => Some(parse_reply::<Membership>(json)?),
+        let reply = match session.client()?.cluster_status() {
+            Ok(json) => Some(parse_reply::<ClusterReport>(json)?),
             Err(error) if matches!(error.code(), Some(ErrorCode::NotReady | ErrorCode::Timeout)) => None,
             Err(error) => return Err(error.into()),
         };
         let own = nodes::metrics(session.client()?)?;
-        let mut status = Status {
-            health: Health::Healthy,
-            problems: Vec::new(),
-            notes: Vec::new(),
-            level: membership.as_ref().map_or(Level(own.broker.feature_level as u32), |it| it.level),
-            raft_leader: own.raft.current_leader.map(node_of).filter(|_| membership.is_some()),
-            voters: own.raft.membership_config.voter_ids().map(node_of).collect(),
+        let mut report = reply.unwrap_or_else(|| without_majority(&own));
+        // The reply of 0.3.0 lacks these.
+        report.voters = own.raft.membership_config.voter_ids().map(node_of).collect();
+        report.half_open = own.broker.half_open;
+        if report.partitions.is_none() && !report.stale {
+            report.partitions = Some(impaired(&Partitions::load(session)?));
+        }
+        let mut nodes = if report.stale { Vec::new() } else { ask_nodes(session, &mut report.nodes, &own)? };
+        let details = problems(&report);
+        for node in &mut nodes {
+            let mut own = details.iter().filter(|problem| problem.node_id == Some(node.id));
+            node.state = own.find_map(|problem| node_state(problem.kind)).unwrap_or(node.state);
+        }
+        let texts = |are_notes: bool| {
+            let wanted = details.iter().filter(|problem| (problem.severity == Severity::Note) == are_notes);
+            wanted.map(|problem| problem.text.clone()).collect()
+        };
+        Ok(Status {
+            health: Health::of(&details),
+            problems: texts(false),
+            notes: texts(true),
+            details,
+            level: report.level,
+            raft_leader: own.raft.current_leader.map(node_of).filter(|_| !report.stale),
+            voters: report.voters,
             topics: own.broker.topics,
             partitions: own.broker.partitions,
-            nodes: Vec::new(),
-        };
-        // Not a problem, because the rolling restart that ends it waits for a healthy cluster after each node.
-        if own.broker.half_open {
-            status.notes.push(format!("the cluster {HALF_OPEN_NOTICE}"));
-        }
-        if let Some(membership) = membership {
-            status.check_nodes(session, &membership.nodes, &own)?;
-            status.check_partitions(&Partitions::load(session)?);
-        } else {
-            let node = node_of(own.raft.id);
-            status.check_certificates(node, &own.broker);
-            let voters = table::list(status.voters.iter().copied());
-            let problem = format!(
-                "node {node} cannot reach a majority of the voters ({voters}); start the nodes that are down, and \
-                 check the network between them"
-            );
-            status.report(Health::Unavailable, problem);
-        }
-        Ok(status)
-    }
-
-    fn report(&mut self, health: Health, problem: String) {
-        self.health = self.health.max(health);
-        self.problems.push(problem);
-    }
-
-    fn check_nodes(&mut self, session: &Session, members: &[Member], own: &NodeStatus) -> Result<(), Failure> {
-        let mut cluster = Cluster::connect(&session.config)?;
-        let endpoints = nodes::endpoints(&mut cluster)?;
-        let all = nodes::all_metrics(&session.config, &endpoints);
-        // A node without a lease resets Kafka connections.
-        let ready = all.iter().filter(|(_, status)| status.broker.ready).map(|(id, _)| id.0 as i32);
-        let disks = Disks::load(&mut cluster, ready, &session.output);
-        for member in members {
-            let id = member.node_id;
-            let (endpoint, metrics) = (endpoints.get(&id), all.get(&id).map(|status| &status.broker));
-            if let Some(metrics) = metrics {
-                self.check_certificates(id, metrics);
-            }
-            let problem = node_problem(endpoint, metrics);
-            if let Some((_, text)) = problem {
-                self.report(Health::Degraded, format!("node {id} {text}"));
-            }
-            if metrics.is_some_and(|metrics| metrics.damaged_coordinators > 0) {
-                self.report(Health::Unavailable, format!("node {id} {DAMAGE_NOTICE}"));
-            }
-            if let Some(problem) = metrics.and_then(|metrics| metrics.tiering.problem.as_ref()) {
-                self.report(Health::Degraded, format!("node {id} {TIERING_NOTICE}: {problem}"));
-            }
-            if member.leaving {
-                self.notes.push(format!("node {id} is being removed; `cluster decommission {id}` shows the progress"));
-            }
-            let share = own.broker.balance.nodes.iter().find(|share| share.node == id);
-            self.nodes.push(Node {
-                id,
-                address: endpoint.map(|endpoint| endpoint.address.clone()),
-                rack: share.and_then(|share| share.rack.clone()),
-                state: problem.map_or(if member.leaving { "leaving" } else { "ready" }, |(state, _)| state),
-                leaders: share.map(|share| share.leaders),
-                stored_bytes: disks.bytes_on(id.0 as i32),
-                free_bytes: metrics.map(|metrics| metrics.free_bytes),
-                version: metrics.map(|metrics| metrics.version.clone()),
-                min_level: member.min_level,
-                max_level: member.max_level,
-            });
-        }
-        if let Some(level) = members.iter().map(|member| member.max_level).min().filter(|level| *level > self.level) {
-            self.notes.push(format!("all nodes support level {level}; `cluster upgrade` enables its features"));
-        }
-        Ok(())
-    }
-
-    fn check_certificates(&mut self, id: NodeId, metrics: &BrokerMetrics) {
-        for name in &metrics.expired_certificates {
-            let file = match name.as_str() {
-                "listener" => "--tls-cert".to_owned(),
-                "client_ca" => "--client-ca".to_owned(),
-                _ => format!("{name}.pem"),
-            };
-            let problem = format!("{file} of node {id} or its issuer has expired, so new connections fail; renew it");
-            self.report(Health::Degraded, problem);
-        }
-    }
-
-    fn check_partitions(&mut self, partitions: &Partitions) {
-        let find = |adjective: &str, is_affected: fn(&Partition) -> bool| {
-            let mut affected = partitions.iter().filter(|(_, _, partition)| is_affected(partition));
-            let (topic, index, _) = affected.next()?;
-            let number = 1 + affected.count() as u64;
-            let such_as = if number > 1 { ", such as" } else { ":" };
-            Some(format!("{}{such_as} {topic}/{index}", count(number, &format!("{adjective} partition"))))
-        };
-        if let Some(found) = find("unavailable", Partition::is_unavailable) {
-            self.report(Health::Unavailable, format!("{found}; `topic describe` shows the nodes to start"));
-        }
-        if let Some(found) = find("under-replicated", |it| !it.fully_replicated && !it.is_unavailable()) {
-            self.report(Health::Degraded, found);
-        }
-        if let Some(found) = find("incomplete", |it| !it.possible_loss.is_empty()) {
-            self.notes.push(format!("{found}; `state` lists the offsets that may be lost"));
-        }
+            nodes,
+        })
     }
 
     fn print(&self, output: &Output) -> io::Result<()> {
@@ -212,8 +113,20 @@ impl Status {
         let health = paint(output.color_stdout(), color, self.health.name());
         let (topics, partitions) = (count(self.topics, "topic"), count(self.partitions, "partition"));
         writeln!(out, "{health}: {topics}, {partitions}, feature level {}", self.level)?;
-        self.problems.iter().try_for_each(|problem| writeln!(out, "  - {problem}"))?;
-        self.notes.iter().try_for_each(|note| writeln!(out, "  note: {note}"))?;
+        for (index, Problem { severity, text, runbook, .. }) in self.details.iter().enumerate() {
+            if *severity == Severity::Note {
+                writeln!(out, "  note: {text}")?;
+                continue;
+            }
+            writeln!(out, "  - {}", cell(text))?;
+            if self
+                .details
+                .get(index + 1)
+                .is_none_or(|next| next.runbook != *runbook || next.severity == Severity::Note)
+            {
+                writeln!(out, "    {}", paint(output.color_stdout(), "2", &format!("see {runbook}")))?;
+            }
+        }
         if self.nodes.is_empty() {
             return Ok(());
         }
@@ -239,24 +152,63 @@ impl Status {
     }
 }
 
-/// Returns the state of a node that has a problem, and the sentence that follows "node N".
-pub(super) fn node_problem(
-    endpoint: Option<&Endpoint>,
-    metrics: Option<&BrokerMetrics>,
-) -> Option<(&'static str, &'static str)> {
-    match metrics {
-        None if endpoint.is_some_and(|endpoint| endpoint.is_down) => {
-            Some(("down", "is down; start it, or remove it with `cluster decommission`"))
+/// Describes a cluster in which the node that was asked cannot catch up with the metadata.
+fn without_majority(own: &NodeStatus) -> ClusterReport {
+    let node_id = node_of(own.raft.id);
+    let mut member = Member { node_id, ..Member::default() };
+    nodes::update(&mut member, None, Some(own));
+    let level = Level(own.broker.feature_level as u32);
+    ClusterReport { node_id, stale: true, level, nodes: vec![member], ..ClusterReport::default() }
+}
+
+fn impaired(partitions: &Partitions) -> ImpairedPartitions {
+    let mut impaired = ImpairedPartitions::default();
+    for (_, _, row) in partitions.iter() {
+        impaired.add(row.condition(), || row.name.clone());
+        if row.has_open_loss() {
+            impaired.lost.add(|| row.name.clone());
         }
-        None => Some((
-            "unreachable",
-            "does not respond to this client; check the node, its advertised address and its certificate",
-        )),
-        Some(metrics) if !metrics.ready => Some(("not-ready", "is not ready; its /readyz gives the reason")),
-        Some(metrics) if metrics.disk_write_blocked => Some(("disk-full", "cannot write to its disk; free some space")),
-        Some(metrics) if metrics.unreadable_replicas > 0 => {
-            Some(("disk-errors", "has unreadable replicas; check its log and its disk"))
+    }
+    impaired
+}
+
+/// Asks each member directly, and adds its answer. Returns the rows of the table, in which no node has a problem.
+fn ask_nodes(session: &Session, members: &mut [Member], own: &NodeStatus) -> Result<Vec<Node>, Failure> {
+    let mut cluster = Cluster::connect(&session.config)?;
+    let endpoints = nodes::endpoints(&mut cluster)?;
+    let all = nodes::all_metrics(&session.config, &endpoints);
+    // A node without a lease resets Kafka connections.
+    let ready = all.iter().filter(|(_, status)| status.broker.ready).map(|(id, _)| id.0 as i32);
+    let disks = Disks::load(&mut cluster, ready, &session.output);
+    let row = |member: &mut Member| {
+        let id = member.node_id;
+        nodes::update(member, endpoints.get(&id), all.get(&id));
+        let metrics = all.get(&id).map(|status| &status.broker);
+        let share = own.broker.balance.nodes.iter().find(|share| share.node == id);
+        Node {
+            id,
+            address: endpoints.get(&id).map(|endpoint| endpoint.address.clone()),
+            rack: share.and_then(|share| share.rack.clone()),
+            state: if member.leaving { "leaving" } else { "ready" },
+            leaders: share.map(|share| share.leaders),
+            stored_bytes: disks.bytes_on(id.0 as i32),
+            free_bytes: metrics.map(|metrics| metrics.free_bytes),
+            version: metrics.map(|metrics| metrics.version.clone()),
+            min_level: member.min_level,
+            max_level: member.max_level,
         }
-        Some(_) => None,
+    };
+    Ok(members.iter_mut().map(row).collect())
+}
+
+/// Returns what the table shows for a node with this problem, if the problem keeps it from taking partitions.
+pub(super) fn node_state(kind: ProblemKind) -> Option<&'static str> {
+    match kind {
+        ProblemKind::NodeDown => Some("down"),
+        ProblemKind::NodeUnreachable => Some("unreachable"),
+        ProblemKind::NodeNotReady => Some("not-ready"),
+        ProblemKind::DiskFull => Some("disk-full"),
+        ProblemKind::ReplicasUnreadable => Some("disk-errors"),
+        _ => None,
     }
 }

@@ -9,11 +9,12 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde_json::json;
 use walrus_client::Client;
 use walrus_client::protocol::Retry;
+use walrus_client::protocol::status::{ClusterReport, Member, problems};
 use walrus_common::types::NodeId;
 use walrus_metadata::node_of;
 
-use super::nodes::{self, Membership};
-use super::status::node_problem;
+use super::nodes;
+use super::status::node_state;
 use crate::admin::{count, parse_reply};
 use crate::failure::Failure;
 use crate::kafka::Cluster;
@@ -84,7 +85,7 @@ pub(super) fn decommission(
     let mut others = Client::with_config(config)?;
     super::start_removal(session, node_id, lost)?;
     let mut remaining = || -> Result<ControlFlow<(), String>, Failure> {
-        let membership: Membership = parse_reply(others.cluster_status()?)?;
+        let membership: ClusterReport = parse_reply(others.cluster_status()?)?;
         if membership.nodes.iter().all(|member| member.node_id != node_id) {
             return Ok(ControlFlow::Break(()));
         }
@@ -116,10 +117,14 @@ pub(super) fn rebalance(session: &mut Session, max_wait: Option<Duration>) -> Re
     let shares = follow(session, max_wait, || {
         let endpoints = nodes::endpoints(&mut cluster)?;
         let mut all = nodes::all_metrics(&session.config, &endpoints);
-        for (id, endpoint) in &endpoints {
-            if let Some((_, text)) = node_problem(Some(endpoint), all.get(id).map(|status| &status.broker)) {
-                return Ok(ControlFlow::Continue(format!("node {id} {text}")));
-            }
+        let members = endpoints.iter().map(|(id, endpoint)| {
+            let mut member = Member { node_id: *id, ..Member::default() };
+            nodes::update(&mut member, Some(endpoint), all.get(id));
+            member
+        });
+        let found = problems(&ClusterReport { nodes: members.collect(), ..ClusterReport::default() });
+        if let Some(problem) = found.into_iter().find(|problem| node_state(problem.kind).is_some()) {
+            return Ok(ControlFlow::Continue(problem.text));
         }
         let leader = all.iter().find(|(id, status)| status.raft.current_leader.map(node_of) == Some(**id));
         let Some((&leader, _)) = leader else {

@@ -8,8 +8,9 @@ use kafka_protocol::messages::offset_delete_request::{OffsetDeleteRequestPartiti
 use kafka_protocol::messages::{DeleteGroupsRequest, OffsetCommitRequest, OffsetDeleteRequest};
 use serde_json::json;
 use walrus_client::protocol::SeekTo;
+use walrus_client::protocol::status::GroupKind;
 
-use super::load::{Group, Groups, Kind};
+use super::load::{Group, Groups};
 use super::share;
 use crate::admin::count;
 use crate::admin::position::{Position, Selection};
@@ -59,12 +60,12 @@ pub(super) fn seek(session: &mut Session, args: &SeekArgs) -> Result<(), Failure
     }
     let Groups { cluster, loaded, .. } = &mut groups;
     if args.share {
-        if loaded.iter().any(|group| group.kind == Kind::Kafka) {
+        if loaded.iter().any(|group| group.kind == GroupKind::Kafka) {
             return Err(Failure::Refused(format!("--share: `{name}` is a consumer group; choose another name")));
         }
-        loaded.retain(|group| group.kind == Kind::Share);
+        loaded.retain(|group| group.kind == GroupKind::Share);
     }
-    let is_share = args.share || loaded.iter().any(|group| group.kind == Kind::Share);
+    let is_share = args.share || loaded.iter().any(|group| group.kind == GroupKind::Share);
     let reads: BTreeSet<&str> = loaded.iter().flat_map(Group::topics).collect();
     let whole = |topic: &&str| Selection { topic: (*topic).into(), partition: None };
     let selections = if args.topic.is_empty() { reads.iter().map(whole).collect() } else { args.topic.clone() };
@@ -86,8 +87,10 @@ pub(super) fn seek(session: &mut Session, args: &SeekArgs) -> Result<(), Failure
         moves.entry(selection.topic.clone()).or_default().extend(offsets);
     }
     if !args.dry_run {
-        let (cursors, kafka): (Moves, Moves) =
-            moves.clone().into_iter().partition(|(topic, _)| owner(topic).is_some_and(|it| it.kind == Kind::Cursor));
+        let (cursors, kafka): (Moves, Moves) = moves
+            .clone()
+            .into_iter()
+            .partition(|(topic, _)| owner(topic).is_some_and(|it| it.kind == GroupKind::Cursor));
         if !kafka.is_empty() {
             let moved = if is_share { share::seek(cluster, name, &kafka) } else { commit(cluster, name, &kafka) };
             moved.map_err(|error| explain(name, error))?;
@@ -147,7 +150,7 @@ pub(super) fn delete(session: &mut Session, args: &DeleteArgs) -> Result<(), Fai
         let all = group.partitions.iter().map(|it| (it.topic.clone(), it.partition));
         all.filter(|(topic, index)| args.topic.as_ref().is_none_or(|only| only.contains(topic, *index))).collect()
     };
-    let is_share = |group: &Group| group.kind == Kind::Share;
+    let is_share = |group: &Group| group.kind == GroupKind::Share;
     let what = match &args.topic {
         None if groups.loaded.iter().any(is_share) => format!("the group `{name}`, its offsets and its settings"),
         None => format!("the group `{name}` and its offsets"),
@@ -167,19 +170,19 @@ pub(super) fn delete(session: &mut Session, args: &DeleteArgs) -> Result<(), Fai
     for group in &groups.loaded {
         let partitions = selected(group);
         match (group.kind, &args.topic) {
-            (Kind::Kafka | Kind::Share, None) => {
+            (GroupKind::Kafka | GroupKind::Share, None) => {
                 delete_group(&mut groups.cluster, name).map_err(|error| explain(name, error))?;
             }
-            (Kind::Kafka | Kind::Share, Some(_)) if partitions.is_empty() => {}
-            (Kind::Kafka, Some(only)) => {
+            (GroupKind::Kafka | GroupKind::Share, Some(_)) if partitions.is_empty() => {}
+            (GroupKind::Kafka, Some(only)) => {
                 let indices = partitions.iter().map(|(_, index)| *index);
                 delete_offsets(&mut groups.cluster, name, &only.topic, indices)
                     .map_err(|error| explain(name, error))?;
             }
-            (Kind::Share, Some(only)) => {
+            (GroupKind::Share, Some(only)) => {
                 share::delete_offsets(&mut groups.cluster, name, &only.topic).map_err(|error| explain(name, error))?;
             }
-            (Kind::Cursor, _) => {
+            (GroupKind::Cursor, _) => {
                 for (topic, index) in partitions {
                     session.client()?.delete_group(&format!("{topic}/{index}"), name)?;
                 }

@@ -8,12 +8,14 @@ use kafka_protocol::messages::describe_groups_response::DescribedGroup;
 use kafka_protocol::messages::list_groups_response::ListedGroup;
 use kafka_protocol::messages::{DescribeGroupsRequest, ListGroupsRequest, OffsetFetchRequest};
 use serde::Serialize;
-use walrus_client::ErrorCode;
 use walrus_client::protocol::share_group::{Lock, Member, ShareGroup, Unfinished};
+use walrus_client::protocol::status::{GroupKind, GroupRow};
+use walrus_client::{Client, ErrorCode};
+use walrus_common::types::Offset;
 
 use super::share::{self, is_share_group};
-use crate::admin::did_you_mean;
 use crate::admin::partitions::Partitions;
+use crate::admin::{did_you_mean, parse_reply};
 use crate::failure::Failure;
 use crate::kafka::{Cluster, KafkaError, To, check};
 use crate::output::Output;
@@ -21,31 +23,13 @@ use crate::session::Session;
 
 const COORDINATOR_MOVING: &str = "a group coordinator is unavailable; see `walrus-cli cluster status`";
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub(super) enum Kind {
-    Kafka,
-    Share,
-    Cursor,
-}
-
-impl Kind {
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Kind::Kafka => "kafka",
-            Kind::Share => "share",
-            Kind::Cursor => "cursor",
-        }
-    }
-}
-
 /// The output of `group describe`. The field names of these types are a public interface.
 #[derive(Debug, Serialize)]
 pub(super) struct Group {
     #[serde(rename = "group")]
     pub(super) name: String,
     #[serde(rename = "type")]
-    pub(super) kind: Kind,
+    pub(super) kind: GroupKind,
     /// Cursors have no state.
     pub(super) state: Option<String>,
     /// The `group.protocol` of a Kafka group: `classic` or `consumer`.
@@ -55,6 +39,8 @@ pub(super) struct Group {
     pub(super) members: Vec<Member>,
     pub(super) partitions: Vec<Progress>,
     pub(super) lag: u64,
+    /// The age of the oldest unread record, if it is known.
+    pub(super) lag_ms: Option<u64>,
     /// Only share groups have settings.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) settings: Option<BTreeMap<String, String>>,
@@ -68,6 +54,7 @@ pub(super) struct Progress {
     pub(super) offset: Option<u64>,
     pub(super) next_offset: u64,
     pub(super) lag: Option<u64>,
+    pub(super) lag_ms: Option<u64>,
     pub(super) member_id: Option<String>,
     #[serde(flatten)]
     pub(super) deliveries: Option<Deliveries>,
@@ -87,7 +74,7 @@ type Offsets = BTreeMap<(String, i32), u64>;
 type KafkaGroup = (DescribedGroup, String, Offsets);
 
 impl Group {
-    fn new(name: String, kind: Kind, members: Vec<Member>, offsets: &Offsets, all: &Partitions) -> Self {
+    fn new(name: String, kind: GroupKind, members: Vec<Member>, offsets: &Offsets, all: &Partitions) -> Self {
         let mut owners: BTreeMap<(String, i32), Option<&Member>> =
             offsets.keys().map(|key| (key.clone(), None)).collect();
         for member in &members {
@@ -101,15 +88,27 @@ impl Group {
                 topic: key.0,
                 partition: key.1,
                 offset,
-                next_offset: partition.next_offset,
-                lag: offset.map(|offset| partition.records_from(offset)),
+                next_offset: partition.next_offset.0,
+                lag: offset.map(|offset| partition.records_from(Offset(offset))),
+                lag_ms: None,
                 member_id: owner.map(|member| member.id.clone()),
                 deliveries: None,
             })
         });
         let partitions: Vec<Progress> = progress.collect();
         let lag = partitions.iter().filter_map(|it| it.lag).sum();
-        Group { name, kind, state: None, protocol: None, notice: None, members, partitions, lag, settings: None }
+        Group {
+            name,
+            kind,
+            state: None,
+            protocol: None,
+            notice: None,
+            members,
+            partitions,
+            lag,
+            lag_ms: None,
+            settings: None,
+        }
     }
 
     fn kafka((described, protocol, offsets): &KafkaGroup, all: &Partitions) -> Self {
@@ -120,7 +119,7 @@ impl Group {
             host: member.client_host.trim_start_matches('/').into(),
             assignment: assignment(&member.member_assignment).filter(|_| is_consumer).unwrap_or_default(),
         });
-        let group = Group::new(described.group_id.to_string(), Kind::Kafka, members.collect(), offsets, all);
+        let group = Group::new(described.group_id.to_string(), GroupKind::Kafka, members.collect(), offsets, all);
         let notice = described.error_message.as_ref().map(ToString::to_string);
         Group { state: Some(described.group_state.to_string()), protocol: Some(protocol.clone()), notice, ..group }
     }
@@ -128,11 +127,12 @@ impl Group {
     fn share(name: String, group: ShareGroup, all: &Partitions) -> Self {
         let progress = group.partitions.into_iter().filter_map(|it| {
             Some(Progress {
-                next_offset: all.get(&it.topic, it.partition)?.next_offset,
+                next_offset: all.get(&it.topic, it.partition)?.next_offset.0,
                 topic: it.topic,
                 partition: it.partition,
                 offset: Some(it.start_offset),
                 lag: it.lag,
+                lag_ms: None,
                 member_id: None,
                 deliveries: Some(Deliveries { unfinished: it.unfinished, locks: it.locks }),
             })
@@ -141,15 +141,29 @@ impl Group {
         let lag = partitions.iter().filter_map(|it| it.lag).sum();
         Group {
             name,
-            kind: Kind::Share,
+            kind: GroupKind::Share,
             state: Some(group.state),
             protocol: None,
             notice: None,
             members: group.members,
             partitions,
             lag,
+            lag_ms: None,
             settings: Some(group.settings),
         }
+    }
+
+    /// Takes the ages from `rows`, which are sorted by group.
+    fn add_ages(&mut self, rows: &[GroupRow]) {
+        let own = rows[rows.partition_point(|row| row.group < self.name)..].iter();
+        let own = own.take_while(|row| row.group == self.name).filter(|row| row.kind == self.kind);
+        let by_topic: BTreeMap<_, _> = own.map(|row| (&row.topic, &row.partition_lag_ms)).collect();
+        for it in &mut self.partitions {
+            let reported = || by_topic.get(&it.topic)?.get(&(it.partition as u32)).copied();
+            it.lag_ms = it.lag.and_then(|lag| if lag == 0 { Some(0) } else { reported() });
+        }
+        let behind = self.partitions.iter().filter(|it| it.lag != Some(0));
+        self.lag_ms = if self.lag == 0 { Some(0) } else { behind.filter_map(|it| it.lag_ms).max() };
     }
 
     pub(super) fn topics(&self) -> BTreeSet<&str> {
@@ -200,18 +214,30 @@ impl Groups {
         let mut cursors: BTreeMap<&String, Offsets> = BTreeMap::new();
         for (topic, index, partition) in partitions.iter() {
             for (name, offset) in &partition.cursors {
-                cursors.entry(name).or_default().insert((topic.into(), index), *offset);
+                cursors.entry(name).or_default().insert((topic.into(), index), offset.0);
             }
         }
         names.extend(cursors.keys().map(|name| (*name).clone()));
         let cursors = cursors.iter().filter(|(name, _)| is_wanted(name));
         let mut loaded: Vec<Group> = cursors
-            .map(|(name, offsets)| Group::new((*name).clone(), Kind::Cursor, Vec::new(), offsets, &partitions))
+            .map(|(name, offsets)| Group::new((*name).clone(), GroupKind::Cursor, Vec::new(), offsets, &partitions))
             .chain(described.iter().map(|group| Group::kafka(group, &partitions)))
             .chain(share_groups.into_iter().map(|(name, group)| Group::share(name, group, &partitions)))
             .collect();
         loaded.sort_by(|a, b| (&a.name, a.kind).cmp(&(&b.name, b.kind)));
         Ok(Groups { cluster, names, loaded, partitions })
+    }
+
+    /// Adds the age of each lag. The ages stay unknown if the broker cannot tell them, as that of 0.3.0.
+    pub(super) fn add_ages(&mut self, session: &mut Session) -> Result<(), Failure> {
+        let is_behind = self.loaded.iter().any(|group| group.lag > 0);
+        let rows: Vec<GroupRow> = match is_behind.then_some(session.client()?).map(Client::all_groups) {
+            Some(Ok(json)) => parse_reply(json)?,
+            Some(Err(error)) if error.code().is_none() => return Err(error.into()),
+            Some(Err(_)) | None => Vec::new(),
+        };
+        self.loaded.iter_mut().for_each(|group| group.add_ages(&rows));
+        Ok(())
     }
 
     /// Fails with the closest name and `remedy` if no group was loaded.

@@ -10,14 +10,16 @@ use std::io::{self, Write};
 
 use clap::Subcommand;
 use serde_json::json;
+use walrus_client::protocol::status::GroupKind;
 
 pub(crate) use self::load::assignment;
-use self::load::{Group, Groups, Kind};
+use self::load::{Group, Groups};
 use crate::failure::Failure;
 use crate::output::table::{self, Table, or_dash, print_fields};
 use crate::output::{Output, thousands};
 use crate::records::RedriveArgs;
 use crate::session::Session;
+use crate::units::show_age;
 
 /// A subcommand of `group`.
 #[derive(Debug, Subcommand)]
@@ -58,7 +60,8 @@ pub(crate) fn names(session: &mut Session) -> Result<Vec<String>, Failure> {
 }
 
 fn list(session: &mut Session) -> Result<(), Failure> {
-    let groups = Groups::load(session, |_| true)?;
+    let mut groups = Groups::load(session, |_| true)?;
+    groups.add_ages(session)?;
     let output = &session.output;
     groups.warn_if_unavailable(output);
     if output.is_json() {
@@ -71,6 +74,7 @@ fn list(session: &mut Session) -> Result<(), Failure> {
                 "members": group.members.len(),
                 "topics": group.topics(),
                 "lag": group.lag,
+                "lag_ms": group.lag_ms,
             })
         };
         return Ok(output.json(&groups.loaded.iter().map(row).collect::<Vec<_>>())?);
@@ -79,14 +83,15 @@ fn list(session: &mut Session) -> Result<(), Failure> {
         output.note("no groups yet; a group appears once it has read a topic");
         return Ok(());
     }
-    let mut table = Table::new(&["GROUP", "TYPE", "STATE", ">MEMBERS", ">LAG", "TOPICS"]);
+    let mut table = Table::new(&["GROUP", "TYPE", "STATE", ">MEMBERS", ">LAG", ">BEHIND", "TOPICS"]);
     for group in &groups.loaded {
         table.row(&[
             group.name.clone(),
             group.kind.name().into(),
             or_dash(group.state.as_ref()),
-            or_dash((group.kind != Kind::Cursor).then_some(group.members.len())),
+            or_dash((group.kind != GroupKind::Cursor).then_some(group.members.len())),
             thousands(group.lag),
+            or_dash(group.lag_ms.map(show_age)),
             table::list(group.topics()),
         ]);
     }
@@ -94,8 +99,9 @@ fn list(session: &mut Session) -> Result<(), Failure> {
 }
 
 fn describe(session: &mut Session, name: &str) -> Result<(), Failure> {
-    let groups = Groups::load(session, |group| group == name)?;
+    let mut groups = Groups::load(session, |group| group == name)?;
     groups.require(name, "`group list` lists the groups")?;
+    groups.add_ages(session)?;
     let output = &session.output;
     groups.warn_if_unavailable(output);
     for (index, group) in groups.loaded.iter().enumerate() {
@@ -117,7 +123,7 @@ fn print(group: &Group, output: &Output) -> io::Result<()> {
     if let Some(state) = &group.state {
         fields.extend([("STATE", state.clone()), ("MEMBERS", group.members.len().to_string())]);
     }
-    fields.push(("TOTAL LAG", thousands(group.lag)));
+    fields.extend([("TOTAL LAG", thousands(group.lag)), ("BEHIND", or_dash(group.lag_ms.map(show_age)))]);
     fields.extend(group.notice.clone().map(|notice| ("NOTICE", notice)));
     print_fields(output, &fields)?;
     // Member ids are long, so the partition table refers to the members by number.
@@ -131,13 +137,13 @@ fn print(group: &Group, output: &Output) -> io::Result<()> {
         writeln!(io::stdout())?;
         table.print(output)?;
     }
-    if group.kind == Kind::Share {
+    if group.kind == GroupKind::Share {
         return share::print(group, output);
     }
     if group.partitions.is_empty() {
         return Ok(());
     }
-    let mut table = Table::new(&["TOPIC", ">PARTITION", ">OFFSET", ">END", ">LAG", ">MEMBER"]);
+    let mut table = Table::new(&["TOPIC", ">PARTITION", ">OFFSET", ">END", ">LAG", ">BEHIND", ">MEMBER"]);
     for it in &group.partitions {
         let member = group.members.iter().position(|member| Some(&member.id) == it.member_id.as_ref());
         table.row(&[
@@ -146,6 +152,7 @@ fn print(group: &Group, output: &Output) -> io::Result<()> {
             or_dash(it.offset),
             it.next_offset.to_string(),
             or_dash(it.lag.map(thousands)),
+            or_dash(it.lag_ms.map(show_age)),
             or_dash(member.map(|index| index + 1)),
         ]);
     }

@@ -19,7 +19,7 @@ use crate::kafka::{Cluster, KafkaError, To, check, text, topic_name};
 use crate::output::table::{Table, or_dash};
 use crate::output::{Output, thousands};
 use crate::session::Session;
-use crate::units::show_duration;
+use crate::units::{show_age, show_duration};
 
 /// The remedy for a share group that a backup or a mirror leaves out. A new group would skip the waiting records.
 pub(crate) const RECREATE: &str = "before its workers start, run `group alter` and `group seek --create --share`";
@@ -80,7 +80,7 @@ pub(super) fn print(group: &Group, output: &Output) -> io::Result<()> {
         settings.row(&[name.clone(), or_dash(Some(value).filter(|value| !value.is_empty()))]);
     }
     let mut partitions =
-        Table::new(&["TOPIC", ">PARTITION", ">START", ">END", ">LAG", ">LOCKED", ">RETRYING", ">DEAD"]);
+        Table::new(&["TOPIC", ">PARTITION", ">START", ">END", ">LAG", ">BEHIND", ">LOCKED", ">RETRYING", ">DEAD"]);
     let mut locks = Table::new(&["TOPIC", ">PARTITION", "LOCKED OFFSETS", ">DELIVERY", ">MEMBER", ">HELD FOR"]);
     for it in &group.partitions {
         let Some(deliveries) = &it.deliveries else { continue };
@@ -90,6 +90,7 @@ pub(super) fn print(group: &Group, output: &Output) -> io::Result<()> {
             or_dash(it.offset),
             it.next_offset.to_string(),
             or_dash(it.lag.map(thousands)),
+            or_dash(it.lag_ms.map(show_age)),
             thousands(deliveries.unfinished.locked),
             thousands(deliveries.unfinished.available),
             thousands(deliveries.unfinished.dead),

@@ -7,6 +7,8 @@ use std::time::Duration;
 use kafka_protocol::messages::BrokerId;
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use serde::Serialize;
+use walrus_client::protocol::status::{Condition, PartitionRow};
+use walrus_common::types::Offset;
 
 use super::settings::{self, CLEANUP_POLICY, FLUSH, RETENTION_BYTES, RETENTION_MS, Setting, Settings};
 use crate::admin::partitions::{Disks, Partitions};
@@ -25,10 +27,11 @@ struct Summary {
     internal: bool,
     partitions: usize,
     replicas: usize,
-    /// Includes the records that compaction has removed.
     records: u64,
     /// On disk, summed over the replicas. Unknown without Describe on the cluster.
     bytes: Option<u64>,
+    /// In the bucket.
+    remote_bytes: u64,
     cleanup_policy: Option<String>,
     /// False if the policy has `compact` but is not in effect yet.
     compacted: bool,
@@ -39,19 +42,22 @@ struct Summary {
 }
 
 #[derive(Debug, Serialize)]
-struct PartitionRow {
+struct PartitionDetails {
     partition: i32,
     leader: Option<i32>,
     replicas: Vec<i32>,
     in_sync: Vec<i32>,
-    first_offset: Option<u64>,
-    next_offset: Option<u64>,
+    first_offset: Option<Offset>,
+    next_offset: Option<Offset>,
     /// Absent for a partition that has never had a transaction.
-    last_stable_offset: Option<u64>,
+    last_stable_offset: Option<Offset>,
     /// Absent unless the topic is compacted.
-    compacted_offset: Option<u64>,
+    compacted_offset: Option<Offset>,
     records: u64,
     bytes: Option<u64>,
+    remote_bytes: u64,
+    #[serde(skip)]
+    condition: Option<Condition>,
 }
 
 #[derive(Debug, Serialize)]
@@ -59,7 +65,7 @@ struct Description {
     #[serde(flatten)]
     summary: Summary,
     settings: Settings,
-    partition_details: Vec<PartitionRow>,
+    partition_details: Vec<PartitionDetails>,
     open_transactions: Vec<Open>,
     /// Absent unless the topic has `remote.storage.enable=true`, of its own or by default.
     tiering: Option<Tiering>,
@@ -104,7 +110,7 @@ fn limits(ms: Option<u64>, bytes: Option<u64>) -> Vec<String> {
 }
 
 impl Summary {
-    fn new(topic: &MetadataResponseTopic, rows: &[PartitionRow], settings: Option<&Settings>) -> Self {
+    fn new(topic: &MetadataResponseTopic, rows: &[PartitionDetails], settings: Option<&Settings>) -> Self {
         let cleanup_policy = settings.and_then(|all| all.get(CLEANUP_POLICY)).map(|policy| policy.value.clone());
         let deletes = cleanup_policy.as_ref().is_none_or(|policy| policy.contains("delete"));
         let limit = |name| settings.filter(|_| deletes)?.get(name).and_then(Setting::limit);
@@ -115,6 +121,7 @@ impl Summary {
             replicas: rows.iter().map(|row| row.replicas.len()).max().unwrap_or(0),
             records: rows.iter().map(|row| row.records).sum(),
             bytes: rows.iter().map(|row| row.bytes).sum(),
+            remote_bytes: rows.iter().map(|row| row.remote_bytes).sum(),
             cleanup_policy,
             compacted: rows.iter().any(|row| row.compacted_offset.is_some()),
             retention_ms: limit(RETENTION_MS),
@@ -135,23 +142,18 @@ impl Summary {
             (true, false) => format!("compacted, {}", limits.join(" or ")),
         }
     }
-
-    /// Counts are differences of offsets, and so only an upper bound after compaction.
-    fn count(&self, records: u64) -> String {
-        format!("{}{}", if self.compacted && records > 0 { "<=" } else { "" }, thousands(records))
-    }
 }
 
 fn rows(
     topic: &MetadataResponseTopic,
     all: &Partitions,
     sizes: Option<&BTreeMap<(&str, i32), u64>>,
-) -> Vec<PartitionRow> {
+) -> Vec<PartitionDetails> {
     let ids = |nodes: &[BrokerId]| nodes.iter().map(|node| node.0).collect();
     let rows = topic.partitions.iter().map(|partition| {
         let index = partition.partition_index;
         let offsets = all.get(name_of(topic), index);
-        PartitionRow {
+        PartitionDetails {
             partition: index,
             leader: Some(partition.leader_id.0).filter(|leader| *leader >= 0),
             replicas: ids(&partition.replica_nodes),
@@ -160,7 +162,9 @@ fn rows(
             next_offset: offsets.map(|it| it.next_offset),
             last_stable_offset: offsets.and_then(|it| it.last_stable_offset),
             compacted_offset: offsets.and_then(|it| it.compacted_offset),
-            records: offsets.map_or(0, |it| it.records_from(0)),
+            records: offsets.map_or(0, |it| it.records_from(it.first_offset)),
+            remote_bytes: offsets.map_or(0, |it| it.remote_bytes),
+            condition: offsets.map(PartitionRow::condition),
             bytes: sizes.map(|sizes| sizes.get(&(name_of(topic), index)).copied().unwrap_or(0)),
         }
     });
@@ -193,17 +197,15 @@ pub(super) fn list(session: &mut Session, internal: bool) -> Result<(), Failure>
         output.note("no topics yet; `topic create <name>` creates one");
         return Ok(());
     }
-    let mut table = Table::new(&["TOPIC", ">PARTITIONS", ">REPLICAS", ">RECORDS", ">SIZE", "RETENTION"]);
+    let is_tiered = summaries.iter().any(|it| it.remote_bytes > 0);
+    let mut columns = vec!["TOPIC", ">PARTITIONS", ">REPLICAS", ">RECORDS", ">SIZE"];
+    columns.extend(is_tiered.then_some(">BUCKET").into_iter().chain(["RETENTION"]));
+    let mut table = Table::new(&columns);
     for it in &summaries {
-        let (partitions, replicas) = (it.partitions.to_string(), it.replicas.to_string());
-        table.row(&[
-            it.topic.clone(),
-            partitions,
-            replicas,
-            it.count(it.records),
-            or_dash(it.bytes.map(show_size)),
-            it.retention(),
-        ]);
+        let mut cells = vec![it.topic.clone(), it.partitions.to_string(), it.replicas.to_string()];
+        cells.extend([thousands(it.records), or_dash(it.bytes.map(show_size))]);
+        cells.extend(is_tiered.then(|| show_size(it.remote_bytes)).into_iter().chain([it.retention()]));
+        table.row(&cells);
     }
     Ok(table.print(output)?)
 }
@@ -220,10 +222,7 @@ pub(super) fn describe(session: &mut Session, topic: &str, all_settings: bool) -
     let partition_details = rows(&described, &partitions, disks.bytes_by_partition().as_ref());
     let summary = Summary::new(&described, &partition_details, Some(&settings));
     if !summary.compacted && summary.cleanup_policy.as_ref().is_some_and(|policy| policy.contains("compact")) {
-        session.output.note(&format!(
-            "`{topic}` is not compacted yet. `walrus-cli cluster upgrade` starts its compaction; if the cluster is \
-             already upgraded, set the topic's cleanup.policy again"
-        ));
+        session.output.note(&format!("`{topic}` is not compacted yet; set the topic's cleanup.policy again"));
     }
     let tiering = Tiering::new(&settings);
     settings.retain(|_, setting| all_settings || setting.source == "topic");
@@ -242,11 +241,12 @@ impl Description {
             ("TOPIC", summary.topic.clone()),
             ("PARTITIONS", summary.partitions.to_string()),
             ("REPLICAS", summary.replicas.to_string()),
-            ("RECORDS", summary.count(summary.records)),
+            ("RECORDS", thousands(summary.records)),
             ("SIZE", or_dash(summary.bytes.map(|bytes| format!("{} on all replicas", show_size(bytes))))),
-            ("RETENTION", summary.retention()),
-            ("DURABILITY", or_dash(summary.durability)),
         ];
+        let is_tiered = self.tiering.is_some() || summary.remote_bytes > 0;
+        fields.extend(is_tiered.then(|| ("BUCKET", show_size(summary.remote_bytes))));
+        fields.extend([("RETENTION", summary.retention()), ("DURABILITY", or_dash(summary.durability))]);
         fields.extend(self.tiering.as_ref().map(|tiering| ("TIERING", tiering.describe())));
         print_fields(output, &fields)?;
         if !self.settings.is_empty() {
@@ -260,13 +260,14 @@ impl Description {
         }
         let mut columns = vec![">PARTITION", ">LEADER", "REPLICAS", "IN-SYNC", ">FIRST"];
         columns.extend(summary.compacted.then_some(">COMPACTED-TO"));
-        columns.extend([">NEXT", ">RECORDS", ">SIZE", ""]);
+        columns.extend([">NEXT", ">RECORDS", ">SIZE"]);
+        columns.extend(is_tiered.then_some(">BUCKET").into_iter().chain([""]));
         let mut table = Table::new(&columns);
         for row in &self.partition_details {
-            let problem = match row.leader {
-                None => "no leader",
-                Some(_) if row.in_sync.len() < row.replicas.len() => "under-replicated",
-                Some(_) => "",
+            let problem = match row.condition {
+                Some(Condition::Unavailable) => "unavailable",
+                Some(Condition::UnderReplicated) => "under-replicated",
+                Some(Condition::Healthy) | None => "",
             };
             let mut cells = vec![
                 row.partition.to_string(),
@@ -277,7 +278,8 @@ impl Description {
             ];
             cells.extend(summary.compacted.then(|| or_dash(row.compacted_offset)));
             let size = or_dash(row.bytes.map(show_size));
-            cells.extend([or_dash(row.next_offset), summary.count(row.records), size, problem.into()]);
+            cells.extend([or_dash(row.next_offset), thousands(row.records), size]);
+            cells.extend(is_tiered.then(|| show_size(row.remote_bytes)).into_iter().chain([problem.into()]));
             table.row(&cells);
         }
         writeln!(io::stdout())?;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::json;
+use walrus_common::types::Offset;
 
 use crate::admin::count;
 use crate::admin::partitions::Partitions;
@@ -34,7 +35,8 @@ pub(super) fn run(session: &mut Session, args: &TrimArgs) -> Result<(), Failure>
     let mut offsets: BTreeMap<i32, u64> =
         selection.resolve(&mut cluster, args.before, "--before")?.into_iter().collect();
     let partitions = Partitions::load(session)?;
-    let doomed = |index: i32, offset: u64| partitions.get(topic, index).map_or(0, |it| it.records_between(0, offset));
+    let doomed =
+        |index: i32, offset: u64| partitions.get(topic, index).map_or(0, |it| it.records_in(Offset(0)..Offset(offset)));
     let records: u64 = offsets.iter().map(|(index, offset)| doomed(*index, *offset)).sum();
     let starts: Vec<_> =
         offsets.iter().map(|(index, offset)| json!({ "partition": index, "first_offset": offset })).collect();
@@ -43,7 +45,7 @@ pub(super) fn run(session: &mut Session, args: &TrimArgs) -> Result<(), Failure>
     if args.dry_run {
         return Ok(session.output.done(fields, &format!("would delete {what}"))?);
     }
-    offsets.retain(|index, offset| partitions.get(topic, *index).is_none_or(|it| it.first_offset < *offset));
+    offsets.retain(|index, offset| partitions.get(topic, *index).is_none_or(|it| it.first_offset.0 < *offset));
     if !offsets.is_empty() {
         session.confirm(&format!("Delete {what}?"))?;
         cluster.retry(|cluster| delete_records(cluster, topic, &mut offsets))?;

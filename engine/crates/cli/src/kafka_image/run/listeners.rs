@@ -1,6 +1,6 @@
 //! Translates Kafka's listeners into `--listener` flags.
 
-use super::variables::{Variables, refusal};
+use super::environment::{Environment, refusal};
 use super::{Flag, USE_SECURE_MODE};
 use crate::failure::Failure;
 
@@ -36,7 +36,7 @@ impl Endpoint {
 }
 
 /// Returns one flag for each listener that is not the controller's.
-pub(super) fn translate(variables: &mut Variables, hostname: &str) -> Result<Vec<Flag>, Failure> {
+pub(super) fn translate(variables: &mut Environment, hostname: &str) -> Result<Vec<Flag>, Failure> {
     let mut bound = take_endpoints(variables, LISTENERS)?;
     let mut advertised = take_endpoints(variables, ADVERTISED)?;
     if bound.is_empty() {
@@ -66,7 +66,7 @@ pub(super) fn translate(variables: &mut Variables, hostname: &str) -> Result<Vec
     bound.iter().map(flag).collect()
 }
 
-fn take_endpoints(variables: &mut Variables, name: &str) -> Result<Vec<Endpoint>, Failure> {
+fn take_endpoints(variables: &mut Environment, name: &str) -> Result<Vec<Endpoint>, Failure> {
     let invalid = |item: &str| refusal(name, &format!("`{item}` is not NAME://HOST:PORT"));
     variables.take_list(name).iter().map(|item| Endpoint::parse(item).ok_or_else(|| invalid(item))).collect()
 }

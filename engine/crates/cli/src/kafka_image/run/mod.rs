@@ -3,17 +3,17 @@
 //! Each variable is translated, refused, or logged as ignored. It is refused if a broker that ignored it would be less
 //! protected than the user asked for, would be a cluster of its own, or would hide existing records.
 
+mod environment;
 mod listeners;
 mod settings;
 #[cfg(test)]
 mod tests;
-mod variables;
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use self::variables::{Variables, refusal};
+use self::environment::{Environment, refusal};
 use crate::failure::Failure;
 use crate::output::Output;
 
@@ -32,7 +32,7 @@ type Flag = (&'static str, String);
 /// Replaces this process with the `walrus` beside it, which thus receives the signals. Returns only on failure.
 pub(super) fn start_broker(output: &Output) -> Result<(), Failure> {
     let all = std::env::vars_os().map(|(name, value)| (name.display().to_string(), value.display().to_string()));
-    let mut variables = Variables::new(all);
+    let mut variables = Environment::new(all);
     // Only Linux has this file, but only Linux runs the image.
     let hostname = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_else(|_| "localhost".into());
     let flags = translate(&mut variables, hostname.trim(), Path::exists)?;
@@ -47,7 +47,7 @@ pub(super) fn start_broker(output: &Output) -> Result<(), Failure> {
 }
 
 /// Returns the broker's arguments, and removes the variables that they account for.
-fn translate(variables: &mut Variables, hostname: &str, exists: fn(&Path) -> bool) -> Result<Vec<String>, Failure> {
+fn translate(variables: &mut Environment, hostname: &str, exists: fn(&Path) -> bool) -> Result<Vec<String>, Failure> {
     if let Some(file) = PROPERTY_FILES.into_iter().find(|file| exists(Path::new(file))) {
         return Err(refusal(file, "Walrus does not read this file; remove it, and set KAFKA_* variables instead"));
     }
@@ -66,7 +66,7 @@ fn translate(variables: &mut Variables, hostname: &str, exists: fn(&Path) -> boo
     Ok(arguments)
 }
 
-fn refuse_unsupported(variables: &mut Variables) -> Result<(), Failure> {
+fn refuse_unsupported(variables: &mut Environment) -> Result<(), Failure> {
     if variables.has("KAFKA_CFG_LISTENERS") && !variables.has("KAFKA_LISTENERS") {
         return Err(refusal("KAFKA_CFG_LISTENERS", "Bitnami's names are not read; rename KAFKA_CFG_* to KAFKA_*"));
     }
@@ -90,7 +90,7 @@ fn refuse_unsupported(variables: &mut Variables) -> Result<(), Failure> {
     Ok(())
 }
 
-fn data_dir(variables: &mut Variables, exists: fn(&Path) -> bool) -> Result<String, Failure> {
+fn data_dir(variables: &mut Environment, exists: fn(&Path) -> bool) -> Result<String, Failure> {
     let mut lists = ["KAFKA_LOG_DIRS", "KAFKA_LOG_DIR"].into_iter().map(|name| variables.take_list(name));
     let mut dirs = lists.find(|dirs| !dirs.is_empty()).unwrap_or_else(|| vec![DEFAULT_DATA_DIR.into()]);
     if let Some(file) = dirs.iter().map(|dir| Path::new(dir).join("meta.properties")).find(|file| exists(file)) {

@@ -3,7 +3,7 @@
 use walrus_client::protocol::CLIENT_FRAME_BYTES_MAX;
 
 use super::Flag;
-use super::variables::{Variables, refusal};
+use super::environment::{Environment, refusal};
 use crate::failure::Failure;
 
 const MINUTE_MS: i64 = 60_000;
@@ -40,7 +40,7 @@ const TOPIC_DEFAULTS: [&str; 12] = [
     "log.cleaner.max.compaction.lag.ms",
 ];
 
-pub(super) fn translate(variables: &mut Variables) -> Result<Vec<Flag>, Failure> {
+pub(super) fn translate(variables: &mut Environment) -> Result<Vec<Flag>, Failure> {
     let mut flags = Vec::new();
     for (name, flag) in FLAGS {
         flags.extend(variables.take_number(name)?.map(|number| (flag, number.to_string())));
@@ -62,7 +62,7 @@ pub(super) fn translate(variables: &mut Variables) -> Result<Vec<Flag>, Failure>
     Ok(flags)
 }
 
-fn topic_defaults(variables: &mut Variables) -> Result<Vec<String>, Failure> {
+fn topic_defaults(variables: &mut Environment) -> Result<Vec<String>, Failure> {
     let message_bytes = variables.take_number("KAFKA_MESSAGE_MAX_BYTES")?.unwrap_or(DEFAULT_MESSAGE_BYTES);
     if message_bytes > CLIENT_FRAME_BYTES_MAX as i64 {
         let problem = format!("Walrus accepts batches of up to {CLIENT_FRAME_BYTES_MAX} bytes; set at most that");
@@ -82,7 +82,7 @@ fn topic_defaults(variables: &mut Variables) -> Result<Vec<String>, Failure> {
 }
 
 /// Reads a time that has one variable per unit. As in Kafka, the finest unit wins.
-fn take_millis(variables: &mut Variables, prefix: &str) -> Result<Option<i64>, Failure> {
+fn take_millis(variables: &mut Environment, prefix: &str) -> Result<Option<i64>, Failure> {
     for (unit, unit_ms) in [("MS", 1), ("MINUTES", MINUTE_MS), ("HOURS", HOUR_MS)] {
         if let Some(number) = variables.take_number(&format!("{prefix}_{unit}"))? {
             return Ok(Some(number.saturating_mul(unit_ms)));

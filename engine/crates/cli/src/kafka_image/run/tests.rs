@@ -1,9 +1,9 @@
 use super::*;
 
 /// Parses `NAME=value` pairs that are separated by semicolons.
-fn variables(text: &str) -> Variables {
+fn variables(text: &str) -> Environment {
     let pairs = text.split(';').filter_map(|pair| pair.split_once('='));
-    Variables::new(pairs.map(|(name, value)| (name.trim().into(), value.into())))
+    Environment::new(pairs.map(|(name, value)| (name.trim().into(), value.into())))
 }
 
 /// Returns the rest of each argument that starts with `prefix`.

@@ -17,7 +17,7 @@ use super::restore::{RestoreArgs, Retention, would_expire};
 use super::target::{APPEND_BYTES, open, own_state, update_retention};
 use super::{Progress, width};
 use crate::failure::Failure;
-use crate::output::{Output, count};
+use crate::output::{Output, count, thousands};
 use crate::records::destination::{Destination, MirrorSpec, MirrorTopic, TopicState};
 use crate::records::reader::{Chunk, ChunkDecoder};
 use crate::records::remote::{Catalog, RemoteTopic};
@@ -91,6 +91,14 @@ fn copy_all(session: &Session, destination: &mut Destination, targets: &[Target<
             None => progress.advance(offset_count(target.topic))?,
         }
         destination.promote(target.name, &target.source)?;
+        if target.skipped_offsets > 0 {
+            session.output.note(&format!(
+                "each partition of `{}` continues {} offsets after its last record (--skip-offsets); Kafka's own tools \
+                 count those as lag",
+                target.name,
+                thousands(target.skipped_offsets.into())
+            ));
+        }
     }
     Ok(records)
 }
@@ -108,6 +116,8 @@ struct Target<'a> {
     settings: BTreeMap<String, String>,
     /// The offset of each partition's first new record.
     next_offsets: Vec<i64>,
+    /// Number of unused offsets before each of those.
+    skipped_offsets: u32,
     state: TopicState,
 }
 
@@ -120,13 +130,14 @@ impl<'a> Target<'a> {
         topic: &'a RemoteTopic,
     ) -> Result<Self, Failure> {
         let name = args.rename.as_ref().unwrap_or(&topic.name);
+        let skipped_offsets = args.skip_offsets.unwrap_or(SKIPPED_OFFSETS);
         let mut next_offsets = Vec::new();
         let mut contents = Vec::new();
         for partition in topic.partitions() {
             let manifest = topic.manifest(partition);
             let end = topic.range(partition).end;
             let used_end = manifest.and_then(|manifest| manifest.gaps.last()).map_or(end, |gap| gap.next.0 as i64);
-            let next_offset = end.max(used_end) + i64::from(args.skip_offsets.unwrap_or(SKIPPED_OFFSETS));
+            let next_offset = end.max(used_end) + i64::from(skipped_offsets);
             next_offsets.push(next_offset);
             let swaps = manifest.map_or(0, |manifest| manifest.swaps);
             contents.extend([end.to_le_bytes(), next_offset.to_le_bytes(), swaps.to_le_bytes()].concat());
@@ -145,7 +156,7 @@ impl<'a> Target<'a> {
             return Err(would_expire(&topic.name, limit, &settings[limit]));
         }
         let register = register_pairs(&topic.config, &mut settings);
-        Ok(Target { name, topic, source, register, settings, next_offsets, state })
+        Ok(Target { name, topic, source, register, settings, next_offsets, skipped_offsets, state })
     }
 
     /// Creates or resumes the topic. Returns `None` if an earlier run has finished it.

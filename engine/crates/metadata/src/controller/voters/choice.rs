@@ -9,8 +9,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use walrus_common::level::Level;
-
 use crate::raft::types::{RaftId, node_of};
 
 /// Five voters survive two failures. Each further one would add to the cost of every commit and lease.
@@ -19,9 +17,8 @@ pub(super) const VOTERS_MAX: usize = 5;
 const TOLERANT_MIN: usize = 3;
 
 /// Returns how many of a cluster's nodes should vote.
-pub fn voter_seats(level: Level, nodes: usize) -> usize {
+pub fn voter_seats(nodes: usize) -> usize {
     match nodes {
-        _ if level < Level::LIMITED_VOTERS => nodes,
         // Four voters survive no more failures than three.
         ..VOTERS_MAX => nodes.min(TOLERANT_MIN),
         _ => VOTERS_MAX,

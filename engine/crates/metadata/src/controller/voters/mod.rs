@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use openraft::{BasicNode, ChangeMembers, Membership};
 use tokio::time::{Instant, sleep, timeout};
-use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 
 pub use self::choice::voter_seats;
@@ -51,7 +50,7 @@ fn addresses(state: &State) -> BTreeMap<RaftId, BasicNode> {
 pub(crate) fn first_membership(state: &State) -> Group {
     let nodes = addresses(state);
     let staying = nodes.keys().copied().filter(|id| !state.leaving.contains(&node_of(*id)));
-    Membership::new(vec![staying.take(voter_seats(state.level, state.members())).collect()], nodes)
+    Membership::new(vec![staying.take(voter_seats(state.members())).collect()], nodes)
 }
 
 /// Returns a rack whose loss would leave the `voters` without a majority.
@@ -64,9 +63,7 @@ pub(crate) fn critical_rack<'a>(state: &'a State, voters: &BTreeSet<RaftId>) -> 
 /// than it should: a seat is empty, or belongs to an earlier Raft id of the same node.
 pub(crate) fn has_final_role(state: &State, group: &Group, id: RaftId) -> bool {
     let is_spare = |voters: &BTreeSet<RaftId>| {
-        state.level >= Level::LIMITED_VOTERS
-            && voters.len() >= voter_seats(state.level, state.members())
-            && voters.iter().all(|voter| node_of(*voter) != node_of(id))
+        voters.len() >= voter_seats(state.members()) && voters.iter().all(|voter| node_of(*voter) != node_of(id))
     };
     group.get_node(&id).is_some()
         && group.get_joint_config().iter().all(|voters| voters.contains(&id) || is_spare(voters))
@@ -165,7 +162,7 @@ fn plan(state: &State, metrics: &RaftMetrics, leases: &Leases, has_failed: impl 
     let members: Vec<Member<'_>> =
         group.nodes().map(|(id, _)| describe(*id, state, metrics, leases, has_failed(node_of(*id)))).collect();
     let nodes = members.iter().filter(|it| !matches!(it.standing, Standing::Replaced | Standing::Removable)).count();
-    match choose(&members, voter_seats(state.level, nodes), metrics.id) {
+    match choose(&members, voter_seats(nodes), metrics.id) {
         Choice::Voters(voters) => Some(Step::Change(ChangeMembers::ReplaceAllVoters(voters))),
         Choice::Successors(successors) => Some(Step::TransferLeadership(successors)),
         Choice::Keep => (!gone.is_empty()).then_some(Step::Change(ChangeMembers::RemoveNodes(gone))),

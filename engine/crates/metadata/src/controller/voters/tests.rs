@@ -28,7 +28,7 @@ struct Scene {
 impl Scene {
     fn new(racks: &[&str], voters: &[RaftId]) -> Self {
         let mut state = cluster_in_racks(racks);
-        state.level = Level::LIMITED_VOTERS;
+        state.level = walrus_common::level::Levels::SUPPORTED.min;
         Scene {
             members: addresses(&state),
             state,
@@ -82,13 +82,11 @@ fn a_registered_node_becomes_a_learner_and_votes_once_it_has_caught_up() {
 }
 
 #[test]
-fn all_nodes_vote_until_the_level_is_raised() {
-    assert_eq!([1, 2, 3, 4, 5, 6, 45].map(|nodes| voter_seats(Level(3), nodes)), [1, 2, 3, 3, 5, 5, 5]);
+fn at_most_five_nodes_vote() {
+    assert_eq!([1, 2, 3, 4, 5, 6, 45].map(voter_seats), [1, 2, 3, 3, 5, 5, 5]);
     let mut scene = Scene::new(&["a", "a", "a", "b", "b", "b", "c"], &[1, 2, 3, 4, 5, 6]);
     scene.down = vec![2];
     assert_eq!(scene.step(), Some(elect(&[1, 3, 4, 5, 7])));
-    scene.state.level = Level(2);
-    assert_eq!(scene.step(), Some(elect(&[1, 2, 3, 4, 5, 6, 7])));
 }
 
 #[test]
@@ -184,7 +182,7 @@ fn count(members: &[Member<'_>], is_counted: impl Fn(&Member<'_>) -> bool) -> us
 
 /// Follows the choices until there are no more, and checks each one. Returns the number of seats.
 fn converge(members: &mut [Member<'_>]) -> usize {
-    let seats = voter_seats(Level::LIMITED_VOTERS, count(members, |it| it.standing != Standing::Removable));
+    let seats = voter_seats(count(members, |it| it.standing != Standing::Removable));
     let mut leader = 1;
     for _ in 0..6 {
         match choose(members, seats, leader) {

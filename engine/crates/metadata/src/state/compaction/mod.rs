@@ -12,6 +12,7 @@
 //! needed again.
 
 use serde::{Deserialize, Serialize};
+use walrus_common::counts::Holes;
 use walrus_common::types::{NodeId, Offset, PartitionId, SegmentUid};
 
 use super::{Incarnation, Offloaded, Outcome, PartitionInfo, Phase, Replica, SegmentInfo, State, TopicConfig};
@@ -19,7 +20,7 @@ use super::{Incarnation, Offloaded, Outcome, PartitionInfo, Phase, Replica, Segm
 /// Maximum length of [`CompactionState::cleaned`].
 pub const CLEANED_MAX: usize = 16;
 
-/// What the metadata records about the compaction of a partition. Exists only from feature level 2 on.
+/// What the metadata records about the compaction of a partition.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CompactionState {
@@ -74,11 +75,14 @@ pub enum CompactionStep {
         bytes: u64,
         /// The replicas that have fsynced the whole output. Repair completes the others.
         synced: Vec<NodeId>,
+        /// The output's holes, by index. Needs `Level::HOLES`.
+        #[serde(default, skip_serializing_if = "Holes::is_empty")]
+        holes: Holes,
     },
     /// Records a complete pass, and ends the claim.
     Finish { cleaned_end: Offset, cleaned: Vec<Cleaned> },
     /// Installs a manifest, evicts the segments that end at or below `evict_before`, and ends the claim. Follows `Claim`
-    /// directly, and needs feature level 3.
+    /// directly.
     Offload { offloaded: Box<Offloaded>, evict_before: Offset },
     /// Ends the claim of a pass that has failed.
     Release,
@@ -122,7 +126,7 @@ impl State {
                 let valid = valid.filter(|_| rewrite != first.rewrite && partition.evicted().is_none())?;
                 next.claim = Some(Box::new(CompactionClaim { output: Some(output), ..*valid }));
             }
-            CompactionStep::Swap { end, bytes, synced } => {
+            CompactionStep::Swap { end, bytes, synced, .. } => {
                 swap = Some(self.completed(partition, valid?.output.as_ref()?, *end, *bytes, synced)?);
                 next.claim = Some(Box::new(CompactionClaim { output: None, ..*valid? }));
                 next.swaps += 1;
@@ -145,7 +149,8 @@ impl State {
             partition.segments.trim(partition.segments_below(evictable_end.min(*evict_before)));
             partition.changed = self.commands;
         }
-        if let Some((output, inputs)) = swap {
+        if let (Some((output, inputs)), CompactionStep::Swap { end, holes, .. }) = (swap, step) {
+            partition.holes.replace(output.base_offset..*end, holes);
             let first = partition.segments.index_of(output.number).expect("the inputs were just found");
             partition.segments.edit(first, |segment| *segment = output);
             if inputs > 1 {

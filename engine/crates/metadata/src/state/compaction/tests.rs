@@ -56,7 +56,7 @@ impl Fixture {
 
     fn swap(&mut self, end: u64, synced: &[u64]) -> bool {
         let synced = synced.iter().copied().map(NodeId).collect();
-        self.step(CompactionStep::Swap { end: Offset(end), bytes: 4200, synced })
+        self.step(CompactionStep::Swap { end: Offset(end), bytes: 4200, synced, holes: Holes::NONE })
     }
 
     fn lose(&mut self, uid: SegmentUid, left: u64) -> bool {
@@ -134,7 +134,8 @@ fn the_steps_of_a_released_claim_are_stale_and_its_file_is_not_allocated_again()
     assert_eq!(fixture.info().changed, fixture.state.commands, "the replicas must notice");
     assert!(fixture.step(CompactionStep::Claim { holder: HOLDER }));
     assert_ne!(fixture.open(1), abandoned);
-    let step = CompactionStep::Swap { end: Offset(10), bytes: 4200, synced: vec![NodeId(1), NodeId(2)] };
+    let step =
+        CompactionStep::Swap { end: Offset(10), bytes: 4200, synced: vec![NodeId(1), NodeId(2)], holes: Holes::NONE };
     assert!(!fixture.apply(&Command::Compact { partition_id: fixture.id, steps, step }));
 }
 

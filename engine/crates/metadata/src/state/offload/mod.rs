@@ -1,4 +1,4 @@
-//! What the metadata records about tiered storage. Exists only from feature level 3 on.
+//! What the metadata records about tiered storage.
 //!
 //! ```text
 //! offsets    log start ─────────────────────────────────────────────────▶ end
@@ -109,9 +109,7 @@ impl State {
 impl PartitionInfo {
     /// Returns the manifest if there are records that only the bucket has. They precede the first segment of the chain.
     pub fn evicted(&self) -> Option<&Offloaded> {
-        self.offloaded
-            .as_deref()
-            .filter(|_| self.records_between(self.first_offset(), self.segments[0].base_offset) > 0)
+        self.offloaded.as_deref().filter(|_| self.stored_offsets(self.first_offset(), self.segments[0].base_offset) > 0)
     }
 
     /// Returns the first offset that is on the nodes' disks, like Kafka's local log start offset.

@@ -1,6 +1,7 @@
 //! Encodes a [`Summary`] for a segment file or for another node. [`crate::format`] shows the layout.
 
 use bytes::{Buf, BufMut};
+use walrus_common::counts::Holes;
 use walrus_common::records::kafka::{Decision, Producer, ProducerSequence};
 
 use super::{EndedTransaction, ProducerBatch, Summary, TimeBlock, TransactionIndex};
@@ -24,9 +25,15 @@ impl Summary {
             out.put_i32_le(sequence.first);
             out.put_i32_le(sequence.last);
         }
-        // Without transactions, the encoding is that of feature level 1.
-        if let Some(index) = &self.transactions {
-            put_transactions(&mut out, index);
+        // Empty sections at the end are left out. A release that does not know a section ignores it.
+        if self.transactions.is_some() || !self.holes.is_empty() {
+            put_transactions(&mut out, self.transactions());
+        }
+        if !self.holes.is_empty() {
+            out.put_u32_le(self.holes.ranges().len() as u32);
+            for (indices, records) in self.holes.ranges() {
+                [indices.start, indices.end, records].into_iter().for_each(|number| out.put_u64_le(number));
+            }
         }
         out
     }
@@ -46,7 +53,14 @@ impl Summary {
             },
         })?;
         let transactions = if bytes.is_empty() { None } else { Some(Box::new(get_transactions(&mut bytes)?)) };
-        Some(Summary { end, blocks, producers, pruned_below, transactions })
+        let transactions = transactions.filter(|index| !index.is_empty());
+        let mut holes = Holes::default();
+        if !bytes.is_empty() {
+            let ranges =
+                list(&mut bytes, 24, |mut entry| (entry.get_u64_le()..entry.get_u64_le(), entry.get_u64_le()))?;
+            ranges.into_iter().for_each(|(indices, records)| holes.push(indices, records));
+        }
+        Some(Summary { end, blocks, producers, pruned_below, transactions, holes })
     }
 }
 

@@ -13,6 +13,7 @@ mod transactions;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use walrus_common::counts::Holes;
 use walrus_common::records::kafka::{BATCHES_IN_FLIGHT_MAX, ProducerSequence};
 
 pub(crate) use self::summarizer::{Budget, Summarizer};
@@ -36,7 +37,7 @@ pub struct ProducerBatch {
     pub sequence: ProducerSequence,
 }
 
-/// The timestamps, idempotent producers and transactions of a segment's first records.
+/// The timestamps, idempotent producers, transactions and holes of a segment's first records.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Summary {
     end: u64,
@@ -48,6 +49,8 @@ pub struct Summary {
     pruned_below: u64,
     /// `None` if it would be empty.
     transactions: Option<Box<TransactionIndex>>,
+    /// By index.
+    holes: Holes,
 }
 
 impl Summary {
@@ -83,6 +86,7 @@ impl Summary {
         self.end = self.end.min(count);
         self.blocks.truncate(self.blocks.partition_point(|block| block.index < count));
         self.producers.truncate(self.producers.partition_point(|batch| batch.index < count));
+        self.holes.keep(0..count);
         if self.pruned_below > self.end {
             self.drop_producers();
         }
@@ -146,6 +150,13 @@ impl Segment {
     pub fn with_transactions<R>(&self, read: impl FnOnce(&TransactionIndex, u64) -> R) -> R {
         let summarizer = self.inner().summarizer.lock();
         read(summarizer.summary.transactions(), self.committed().min(summarizer.summary.end))
+    }
+
+    /// Returns the indices below `count` that are known, without I/O, to have no record.
+    pub fn holes(&self, count: u64) -> Holes {
+        let mut holes = self.inner().summarizer.lock().summary.holes.clone();
+        holes.keep(0..count);
+        holes
     }
 
     /// Returns an upper bound of the timestamps of the first `count` records, or `i64::MAX` if none is known without

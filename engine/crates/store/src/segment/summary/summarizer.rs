@@ -96,6 +96,7 @@ impl Summarizer {
                 let record: [u8; MARKER_RECORD_BYTES] = record.unwrap_or_default();
                 self.summary.transactions.get_or_insert_default().add(index, &head, &record);
             }
+            self.summary.holes.push(index..index + head.span(), head.visible_count());
             index += head.span();
             bytes.start += head.total_bytes;
         }

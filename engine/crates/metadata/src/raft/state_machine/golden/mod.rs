@@ -20,6 +20,7 @@ fn commands() {
         include_str!("level3/quota_commands.json"),
         include_str!("level3/defaults_commands.json"),
         include_str!("level3/offload_commands.json"),
+        include_str!("level4/commands.json"),
     ));
 }
 
@@ -134,4 +135,9 @@ fn a_snapshot_without_topic_records_is_converted() {
 fn snapshot_header() {
     let [header]: [OnlyMeta; 1] = serde_json::from_str(include_str!("level1/snapshot.json")).expect("deserializes");
     assert_eq!(header.cluster_id.as_deref(), Some("0123456789abcdef0123456789abcdef"));
+}
+
+#[test]
+fn partition_with_holes_and_accepted_losses() {
+    golden::check::<PartitionInfo>(include_str!("level4/partition.json"));
 }

@@ -1,0 +1,53 @@
+//! The container's environment. Reading a variable removes it, so those that remain are the ignored ones.
+
+use std::collections::BTreeMap;
+
+use crate::failure::Failure;
+use crate::kafka_image::boolean;
+
+pub(super) struct Environment(BTreeMap<String, String>);
+
+/// Returns the failure for a variable or file that the image cannot honour. Its exit code is 2.
+pub(super) fn refusal(name: &str, problem: &str) -> Failure {
+    Failure::Usage(format!("{name}: {problem}"))
+}
+
+impl Environment {
+    /// Treats an empty variable as not set, because templates often produce those.
+    pub(super) fn new(all: impl Iterator<Item = (String, String)>) -> Self {
+        let normalized = all.map(|(name, value)| {
+            // Kafka's image ignores the case of what follows the prefix, and leaves dots as they are.
+            let name = if name.starts_with("KAFKA_") { name.to_uppercase().replace('.', "_") } else { name };
+            (name, value.trim().to_owned())
+        });
+        Environment(normalized.filter(|(_, value)| !value.is_empty()).collect())
+    }
+
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.0.contains_key(name)
+    }
+
+    pub(super) fn take(&mut self, name: &str) -> Option<String> {
+        self.0.remove(name)
+    }
+
+    pub(super) fn take_list(&mut self, name: &str) -> Vec<String> {
+        let list = self.take(name).unwrap_or_default();
+        list.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect()
+    }
+
+    pub(super) fn take_boolean(&mut self, name: &str) -> Result<Option<bool>, Failure> {
+        self.take(name).map(|value| boolean(name, &value)).transpose()
+    }
+
+    pub(super) fn take_number(&mut self, name: &str) -> Result<Option<i64>, Failure> {
+        let parse =
+            |value: String| value.parse().map_err(|_| refusal(name, &format!("`{value}` is not a whole number")));
+        self.take(name).map(parse).transpose()
+    }
+
+    /// Returns the names of Kafka's variables that were not read. Their values may be passwords.
+    pub(super) fn unused(&self) -> Vec<&str> {
+        self.0.keys().map(String::as_str).filter(|name| name.starts_with("KAFKA_") || *name == "CLUSTER_ID").collect()
+    }
+}

@@ -1,0 +1,134 @@
+//! Everything that the health of a cluster depends on.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use walrus_common::level::Level;
+use walrus_common::types::NodeId;
+
+use super::{Condition, NodeReport};
+
+/// The cluster as one node sees it. This is the reply to `CLUSTER status`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ClusterReport {
+    /// The node that has collected the report.
+    pub node_id: NodeId,
+    /// That node has no lease, so all that it knows about the others may be out of date.
+    pub stale: bool,
+    /// The cluster's feature level.
+    pub level: Level,
+    /// The nodes that vote in Raft.
+    pub voters: BTreeSet<NodeId>,
+    /// A node has `--migrate-security`.
+    pub half_open: bool,
+    /// The members, by id.
+    pub nodes: Vec<Member>,
+    /// `None` in the reply of 0.3.0.
+    pub partitions: Option<ImpairedPartitions>,
+}
+
+impl ClusterReport {
+    /// Returns a member.
+    pub fn node(&self, node_id: NodeId) -> Option<&Member> {
+        self.nodes.iter().find(|member| member.node_id == node_id)
+    }
+
+    /// Removes the names of the partitions and groups that a user may not describe. The problems remain.
+    pub fn redact(&mut self, shows_partition: impl Fn(&str) -> bool, shows_group: impl Fn(&str) -> bool) {
+        for member in &mut self.nodes {
+            if let Contact::Reported(report) = &mut member.contact {
+                report.redact(&shows_partition, &shows_group);
+            }
+        }
+        if let Some(ImpairedPartitions { unavailable, under_replicated, lost }) = &mut self.partitions {
+            for affected in [unavailable, under_replicated, lost] {
+                affected.examples.retain(|name| shows_partition(name));
+            }
+        }
+    }
+}
+
+/// A member of the cluster.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Member {
+    /// The node's id.
+    pub node_id: NodeId,
+    /// The lowest feature level that the node supported when it last started.
+    pub min_level: Level,
+    /// The highest such level.
+    pub max_level: Level,
+    /// The node is being decommissioned.
+    pub leaving: bool,
+    /// What the node has answered.
+    pub contact: Contact,
+    /// The node does not answer a client, which only that client can know.
+    #[serde(skip)]
+    pub is_cut_off: bool,
+}
+
+impl Member {
+    /// Returns the node's own report.
+    pub fn report(&self) -> Option<&NodeReport> {
+        if let Contact::Reported(report) = &self.contact { Some(report) } else { None }
+    }
+}
+
+/// The outcome of asking a node for its report.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Contact {
+    /// It was not asked. A scrape asks no other node, because each is scraped by itself.
+    #[default]
+    NotAsked,
+    /// It answers no request of the node that collects the report.
+    Down,
+    /// It is up, but its report has not arrived in time.
+    Silent,
+    /// Its report.
+    Reported(Box<NodeReport>),
+}
+
+/// The partitions that are not healthy.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct ImpairedPartitions {
+    /// See [`Condition::Unavailable`].
+    pub unavailable: Affected,
+    /// See [`Condition::UnderReplicated`].
+    pub under_replicated: Affected,
+    /// Those with a gap that no operator has accepted.
+    pub lost: Affected,
+}
+
+impl ImpairedPartitions {
+    /// Counts a partition under its condition.
+    pub fn add(&mut self, condition: Condition, name: impl FnOnce() -> String) {
+        match condition {
+            Condition::Healthy => {}
+            Condition::UnderReplicated => self.under_replicated.add(name),
+            Condition::Unavailable => self.unavailable.add(name),
+        }
+    }
+}
+
+/// A number of partitions, and the first of their names.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Affected {
+    /// The number of partitions.
+    pub count: u64,
+    /// At most 10 names.
+    pub examples: Vec<String>,
+}
+
+impl Affected {
+    const EXAMPLES_MAX: usize = 10;
+
+    /// Counts a partition.
+    pub fn add(&mut self, name: impl FnOnce() -> String) {
+        self.count += 1;
+        if self.examples.len() < Self::EXAMPLES_MAX {
+            self.examples.push(name());
+        }
+    }
+}

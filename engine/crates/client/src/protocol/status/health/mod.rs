@@ -1,0 +1,212 @@
+//! Decides whether a cluster is healthy. No other code does.
+
+use std::cmp::Reverse;
+
+use serde::Serialize;
+use walrus_common::level::Level;
+use walrus_common::types::{NodeId, split_partition};
+
+use super::{
+    Affected, ClusterReport, Contact, FailingRequest, ImpairedPartitions, Member, NodeReport, Problem, ProblemKind,
+    RequestKind, Severity,
+};
+
+/// What is said about a node with [damaged coordinators](NodeReport::damaged_coordinators), after "node N".
+pub const DAMAGE_NOTICE: &str = "has a transaction coordinator that has lost records and stopped; start any node that \
+                                 may still have them, or run `walrus-cli cluster accept-transaction-loss`";
+
+/// What is said about a [half-open](ClusterReport::half_open) cluster, after "the cluster".
+pub const HALF_OPEN_NOTICE: &str = "is STILL OPEN to anyone who can connect; to finish turning security on, restart \
+                                    every node without --migrate-security";
+
+/// What is said about a node with a [problem of tiered storage](NodeReport::tiering_problem), after "node N".
+pub const TIERING_NOTICE: &str = "cannot use remote storage";
+
+/// An open transaction is a problem after this long. Kafka would have aborted it after 15 minutes.
+const STALLED_MINUTES: u64 = 20;
+
+/// The health of a cluster, from best to worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Health {
+    /// There are at most notes.
+    Healthy,
+    /// There are warnings.
+    Degraded,
+    /// There are critical problems.
+    Unavailable,
+}
+
+impl Health {
+    /// Returns the health that the worst of these problems leaves.
+    pub fn of(problems: &[Problem]) -> Self {
+        match problems.iter().map(|problem| problem.severity).max() {
+            None | Some(Severity::Note) => Health::Healthy,
+            Some(Severity::Warning) => Health::Degraded,
+            Some(Severity::Critical) => Health::Unavailable,
+        }
+    }
+
+    /// Returns the name that the JSON has.
+    pub fn name(self) -> &'static str {
+        match self {
+            Health::Healthy => "healthy",
+            Health::Degraded => "degraded",
+            Health::Unavailable => "unavailable",
+        }
+    }
+}
+
+/// Returns the problems of a cluster, the most severe first.
+pub fn problems(cluster: &ClusterReport) -> Vec<Problem> {
+    let mut all = Vec::new();
+    if cluster.stale {
+        let voters: Vec<String> = cluster.voters.iter().map(ToString::to_string).collect();
+        let text = format!(
+            "cannot reach a majority of the voters ({}); start the nodes that are down, and check the network between \
+             them",
+            voters.join(",")
+        );
+        all.push(of_node(ProblemKind::NoMajority, cluster.node_id, &text));
+        // The node's view of the others is out of date, and the missing majority is the reason why it is not ready.
+        if let Some(own) = cluster.node(cluster.node_id).and_then(Member::report) {
+            check_report(cluster.node_id, own, &mut all);
+        }
+    } else {
+        cluster.nodes.iter().for_each(|member| check_member(member, &mut all));
+        cluster.partitions.iter().for_each(|partitions| check_partitions(partitions, cluster.level, &mut all));
+        if let Some(level) = cluster.nodes.iter().map(|it| it.max_level).min().filter(|level| *level > cluster.level) {
+            let text = format!("all nodes support level {level}; `cluster upgrade` enables its features");
+            all.push(of_cluster(ProblemKind::UpgradePending, text));
+        }
+    }
+    if cluster.half_open {
+        all.push(of_cluster(ProblemKind::SecurityHalfOpen, format!("the cluster {HALF_OPEN_NOTICE}")));
+    }
+    all.sort_by_key(|problem| Reverse(problem.severity));
+    all
+}
+
+fn check_member(member: &Member, all: &mut Vec<Problem>) {
+    let id = member.node_id;
+    let mut add = |kind, text: &str| all.push(of_node(kind, id, text));
+    if member.leaving {
+        add(ProblemKind::NodeLeaving, &format!("is being removed; `cluster decommission {id}` shows the progress"));
+    }
+    match &member.contact {
+        Contact::Down => add(ProblemKind::NodeDown, "is down; start it, or remove it with `cluster decommission`"),
+        _ if member.is_cut_off => add(
+            ProblemKind::NodeUnreachable,
+            "does not respond to this client; check the node, its advertised address and its certificate",
+        ),
+        Contact::Silent => add(ProblemKind::NodeSilent, "has not reported its state in time; check its load"),
+        Contact::NotAsked | Contact::Reported(_) => {}
+    }
+    if let Some(report) = member.report() {
+        if let Some(reason) = &report.not_ready {
+            add(ProblemKind::NodeNotReady, &format!("is not ready: {reason}"));
+        }
+        check_report(id, report, all);
+    }
+}
+
+fn check_report(id: NodeId, report: &NodeReport, all: &mut Vec<Problem>) {
+    let mut add = |kind, text: &str| all.push(of_node(kind, id, text));
+    if report.disk_write_blocked {
+        add(ProblemKind::DiskFull, "cannot write to its disk; free some space");
+    }
+    if report.unreadable_replicas > 0 {
+        add(ProblemKind::ReplicasUnreadable, "has unreadable replicas; check its log and its disk");
+    }
+    if report.damaged_coordinators > 0 {
+        add(ProblemKind::CoordinatorDamaged, DAMAGE_NOTICE);
+    }
+    if let Some(problem) = &report.tiering_problem {
+        add(ProblemKind::BucketUnusable, &format!("{TIERING_NOTICE}: {problem}"));
+    }
+    for name in &report.expired_certificates {
+        let file = match name.as_str() {
+            "listener" => "--tls-cert".to_owned(),
+            "client_ca" => "--client-ca".to_owned(),
+            _ => format!("{name}.pem"),
+        };
+        let text = format!("{file} of node {id} or its issuer has expired, so new connections fail; renew it");
+        all.push(Problem { node_id: Some(id), ..of_cluster(ProblemKind::CertificateExpired, text) });
+    }
+    let minutes = report.stalled_ms / 60_000;
+    if minutes >= STALLED_MINUTES {
+        let name = report.stalled_partition.as_deref();
+        let text = format!(
+            "a transaction has held up the consumers of {} on node {id} for {minutes} minutes; run `transaction list`",
+            name.map_or_else(|| "a partition".to_owned(), full_name)
+        );
+        all.push(Problem { node_id: Some(id), ..of_partitions(ProblemKind::TransactionStalled, name, 1, text) });
+    }
+    all.extend(report.failing.iter().map(|failing| of_failing(id, failing)));
+}
+
+fn of_failing(id: NodeId, failing: &FailingRequest) -> Problem {
+    let FailingRequest { kind, count, partition, group, offset, error } = failing;
+    let (kind, action) = match kind {
+        RequestKind::Read => (ProblemKind::ReadsFailing, "read"),
+        RequestKind::Write => (ProblemKind::WritesFailing, "write to"),
+        RequestKind::Offload => (ProblemKind::OffloadFailing, "offload"),
+        RequestKind::Deliver => (ProblemKind::DeliveryFailing, "deliver the dead letters of"),
+    };
+    let parts = [
+        Some(format!("node {id} cannot {action} ")),
+        Some(partition.as_deref().map_or_else(|| partitions(*count, "other"), full_name)),
+        offset.map(|offset| format!(" at offset {offset}")),
+        group.as_ref().map(|group| format!(" for group {group:?}")),
+        Some(error.as_ref().map_or_else(|| "; its log has the details".to_owned(), |error| format!(": {error}"))),
+    ];
+    let text = parts.into_iter().flatten().collect();
+    Problem { node_id: Some(id), ..of_partitions(kind, partition.as_deref(), *count, text) }
+}
+
+fn check_partitions(impaired: &ImpairedPartitions, level: Level, all: &mut Vec<Problem>) {
+    let mut add = |kind, Affected { count, examples }: &Affected, adjective: &str, remedy: &str| {
+        let first = examples.first().map(String::as_str);
+        let such_as = if *count > 1 { ", such as" } else { ":" };
+        let example = first.map(|name| format!("{such_as} {}", full_name(name))).unwrap_or_default();
+        let text = format!("{}{example}{remedy}", partitions(*count, adjective));
+        all.extend((*count > 0).then(|| of_partitions(kind, first, *count, text)));
+    };
+    let ImpairedPartitions { unavailable, under_replicated, lost } = impaired;
+    add(ProblemKind::PartitionsUnavailable, unavailable, "unavailable", "; `topic describe` shows the nodes to start");
+    add(ProblemKind::PartitionsUnderReplicated, under_replicated, "under-replicated", "");
+    let remedy = "; `state` lists the offsets that may be lost";
+    if level >= Level::ACCEPTED_LOSSES {
+        add(ProblemKind::RecordsLost, lost, "incomplete", &format!("{remedy}, and `cluster accept-loss` accepts that"));
+    } else {
+        add(ProblemKind::RecordsLostBeforeUpgrade, lost, "incomplete", remedy);
+    }
+}
+
+fn of_cluster(kind: ProblemKind, text: String) -> Problem {
+    let (severity, runbook) = (kind.severity(), kind.runbook().to_owned());
+    Problem { kind, severity, node_id: None, topic: None, partition: None, count: 1, text, runbook }
+}
+
+/// `text` follows "node N".
+fn of_node(kind: ProblemKind, id: NodeId, text: &str) -> Problem {
+    Problem { node_id: Some(id), ..of_cluster(kind, format!("node {id} {text}")) }
+}
+
+fn of_partitions(kind: ProblemKind, first: Option<&str>, count: u64, text: String) -> Problem {
+    let (topic, partition) = first.map(split_partition).map(|(topic, index)| (topic.to_owned(), index)).unzip();
+    Problem { topic, partition, count, ..of_cluster(kind, text) }
+}
+
+/// Returns a partition's name with its index, even if that is 0.
+fn full_name(name: &str) -> String {
+    let (topic, index) = split_partition(name);
+    format!("{topic}/{index}")
+}
+
+fn partitions(count: u64, adjective: &str) -> String {
+    format!("{count} {adjective} partition{}", if count == 1 { "" } else { "s" })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,162 @@
+use std::collections::BTreeSet;
+
+use super::*;
+use crate::protocol::status::Condition;
+
+const LEVEL: Level = Level::ACCEPTED_LOSSES;
+
+/// Returns the report of node 1 on three healthy nodes, after `change` has edited it.
+fn cluster(change: impl FnOnce(&mut ClusterReport)) -> ClusterReport {
+    let member = |id| Member {
+        node_id: NodeId(id),
+        max_level: LEVEL,
+        contact: Contact::Reported(Box::default()),
+        ..Member::default()
+    };
+    let mut cluster = ClusterReport {
+        node_id: NodeId(1),
+        level: LEVEL,
+        voters: [1, 2, 3].map(NodeId).into(),
+        nodes: [1, 2, 3].map(member).into(),
+        partitions: Some(ImpairedPartitions::default()),
+        ..ClusterReport::default()
+    };
+    change(&mut cluster);
+    cluster
+}
+
+fn with_report(change: impl FnOnce(&mut NodeReport)) -> ClusterReport {
+    let mut report = NodeReport::default();
+    change(&mut report);
+    cluster(|cluster| cluster.nodes[1].contact = Contact::Reported(Box::new(report)))
+}
+
+fn with_partitions(change: impl FnOnce(&mut ImpairedPartitions)) -> ClusterReport {
+    cluster(|cluster| change(cluster.partitions.as_mut().expect("is set")))
+}
+
+fn failing(kind: RequestKind) -> FailingRequest {
+    FailingRequest { partition: Some("t/3".into()), error: Some("bad".into()), ..FailingRequest::unnamed(kind, 1) }
+}
+
+fn texts(cluster: &ClusterReport) -> Vec<String> {
+    problems(cluster).into_iter().map(|problem| problem.text).collect()
+}
+
+#[test]
+fn each_kind_has_a_cause_that_gives_no_other_problem() {
+    use Health::{Degraded, Healthy, Unavailable};
+    use ProblemKind as Kind;
+
+    let name = || "t".to_owned();
+    let fails = |kind| with_report(|it| it.failing.push(failing(kind)));
+    let mut old_loss = with_partitions(|it| it.lost.add(name));
+    old_loss.level = Level(3);
+    old_loss.nodes[2].max_level = Level(3);
+    let cases = [
+        (Kind::NoMajority, Unavailable, cluster(|it| it.stale = true)),
+        (Kind::PartitionsUnavailable, Unavailable, with_partitions(|it| it.add(Condition::Unavailable, name))),
+        (Kind::ReadsFailing, Unavailable, fails(RequestKind::Read)),
+        (Kind::WritesFailing, Unavailable, fails(RequestKind::Write)),
+        (Kind::CoordinatorDamaged, Unavailable, with_report(|it| it.damaged_coordinators = 1)),
+        (Kind::NodeDown, Degraded, cluster(|it| it.nodes[1].contact = Contact::Down)),
+        (Kind::NodeSilent, Degraded, cluster(|it| it.nodes[1].contact = Contact::Silent)),
+        (Kind::NodeUnreachable, Degraded, cluster(|it| it.nodes[1].is_cut_off = true)),
+        (Kind::NodeNotReady, Degraded, with_report(|it| it.not_ready = Some("it starts".into()))),
+        (Kind::DiskFull, Degraded, with_report(|it| it.disk_write_blocked = true)),
+        (Kind::ReplicasUnreadable, Degraded, with_report(|it| it.unreadable_replicas = 1)),
+        (Kind::CertificateExpired, Degraded, with_report(|it| it.expired_certificates.push("ca".into()))),
+        (Kind::BucketUnusable, Degraded, with_report(|it| it.tiering_problem = Some("it is gone".into()))),
+        (Kind::OffloadFailing, Degraded, fails(RequestKind::Offload)),
+        (Kind::DeliveryFailing, Degraded, fails(RequestKind::Deliver)),
+        (Kind::TransactionStalled, Degraded, with_report(|it| it.stalled_ms = 20 * 60_000)),
+        (Kind::PartitionsUnderReplicated, Degraded, with_partitions(|it| it.add(Condition::UnderReplicated, name))),
+        (Kind::RecordsLost, Degraded, with_partitions(|it| it.lost.add(name))),
+        (Kind::RecordsLostBeforeUpgrade, Healthy, old_loss),
+        (Kind::SecurityHalfOpen, Healthy, cluster(|it| it.half_open = true)),
+        (Kind::NodeLeaving, Healthy, cluster(|it| it.nodes[1].leaving = true)),
+        (Kind::UpgradePending, Healthy, cluster(|it| it.level = Level(3))),
+    ];
+    assert_eq!(cases.iter().map(|(kind, ..)| *kind).collect::<Vec<_>>(), Kind::ALL);
+    for (kind, health, cluster) in cases {
+        let found = problems(&cluster);
+        assert_eq!(found.iter().map(|problem| problem.kind).collect::<Vec<_>>(), [kind]);
+        assert_eq!(Health::of(&found), health, "{kind:?}");
+        assert_eq!(
+            serde_json::json!([kind, kind.severity()]),
+            serde_json::json!([kind.name(), kind.severity().name()])
+        );
+    }
+}
+
+#[test]
+fn a_healthy_cluster_has_no_problem() {
+    assert_eq!(problems(&with_partitions(|it| it.add(Condition::Healthy, String::new))), []);
+    assert_eq!(problems(&with_report(|it| it.stalled_ms = 20 * 60_000 - 1)), []);
+    assert_eq!(problems(&cluster(|it| it.nodes[1].contact = Contact::NotAsked)), []);
+}
+
+#[test]
+fn a_node_without_a_majority_judges_only_itself() {
+    let stale = cluster(|it| {
+        let own = NodeReport { not_ready: Some("no lease".into()), disk_write_blocked: true, ..NodeReport::default() };
+        it.stale = true;
+        it.nodes[0].contact = Contact::Reported(Box::new(own));
+        it.nodes[1].contact = Contact::Down;
+    });
+    let kinds: Vec<_> = problems(&stale).iter().map(|problem| problem.kind).collect();
+    assert_eq!(kinds, [ProblemKind::NoMajority, ProblemKind::DiskFull]);
+}
+
+#[test]
+fn a_problem_names_its_node_and_partition_and_the_worst_comes_first() {
+    let found = problems(&with_report(|it| {
+        it.disk_write_blocked = true;
+        it.failing.push(FailingRequest { offset: Some(7), ..failing(RequestKind::Read) });
+    }));
+    let Problem { node_id, topic, partition, text, .. } = &found[0];
+    assert_eq!((*node_id, topic.as_deref(), *partition), (Some(NodeId(2)), Some("t"), Some(3)));
+    assert_eq!(text, "node 2 cannot read t/3 at offset 7: bad");
+}
+
+#[test]
+fn many_partitions_are_one_problem() {
+    let many = with_partitions(|it| (0..12).for_each(|_| it.add(Condition::UnderReplicated, || "t".into())));
+    assert_eq!(texts(&many), ["12 under-replicated partitions, such as t/0"]);
+    assert_eq!(many.partitions.expect("is set").under_replicated.examples.len(), 10);
+    let one = with_partitions(|it| it.add(Condition::UnderReplicated, || "t/1".into()));
+    assert_eq!(texts(&one), ["1 under-replicated partition: t/1"]);
+}
+
+#[test]
+fn redaction_removes_names_but_no_problem() {
+    let mut report = with_report(|it| {
+        it.stalled_ms = u64::MAX;
+        it.stalled_partition = Some("secret".into());
+        it.failing = vec![
+            FailingRequest { partition: Some("secret".into()), ..failing(RequestKind::Read) },
+            FailingRequest { group: Some("secret".into()), ..failing(RequestKind::Deliver) },
+            failing(RequestKind::Write),
+        ];
+    });
+    report.partitions.iter_mut().for_each(|it| it.lost.add(|| "secret".into()));
+    let kinds = |report: &ClusterReport| problems(report).iter().map(|it| it.kind).collect::<BTreeSet<_>>();
+    let before = kinds(&report);
+    report.redact(|name| name != "secret", |name| name != "secret");
+    let json = serde_json::json!([report, problems(&report)]).to_string();
+    assert!(!json.contains("secret") && json.contains("node 2 cannot write to t/3"), "{json}");
+    assert_eq!(kinds(&report), before);
+}
+
+#[test]
+fn a_report_for_level_3_has_no_newer_field() {
+    let new = NodeReport {
+        stalled_partition: Some("t".into()),
+        expired_certificates: vec!["ca".into()],
+        unreadable_replicas: 1,
+        failing: vec![failing(RequestKind::Read)],
+        ..NodeReport::default()
+    };
+    assert_eq!(new.clone().for_level(Level::PROBLEM_REPORTS), new);
+    assert_eq!(new.for_level(Level(3)), NodeReport::default());
+}

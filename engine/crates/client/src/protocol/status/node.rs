@@ -1,0 +1,119 @@
+//! What only a node itself knows. Nodes send these types to each other, so a new field needs a new feature level.
+
+use serde::{Deserialize, Serialize};
+use walrus_common::level::{Level, is_default};
+
+/// The state of one node.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NodeReport {
+    /// The release that the node runs.
+    pub version: String,
+    /// Why the node does not serve requests.
+    pub not_ready: Option<String>,
+    /// Index of the last applied Raft entry.
+    pub applied: u64,
+    /// `None` if the lease does not expire, as in a single-node cluster.
+    pub lease_left_ms: Option<u64>,
+    /// Time since the node started.
+    pub uptime_ms: u64,
+    /// Number of open client connections.
+    pub connections: u64,
+    /// Records that the node has accepted as a leader.
+    pub records_in: u64,
+    /// Bytes read from clients.
+    pub bytes_in: u64,
+    /// Bytes written to clients.
+    pub bytes_out: u64,
+    /// Free space on the data directory's device.
+    pub free_bytes: u64,
+    /// The disk rejects writes.
+    pub disk_write_blocked: bool,
+    /// The longest time for which one transaction has held back a partition that the node leads.
+    pub stalled_ms: u64,
+    /// Number of transaction coordinators that have lost records.
+    pub damaged_coordinators: u64,
+    /// Why the node cannot use remote storage.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tiering_problem: Option<String>,
+    /// The partition that `stalled_ms` refers to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stalled_partition: Option<String>,
+    /// The certificates that have expired, or whose issuer has: `ca`, `node`, `listener` or `client_ca`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub expired_certificates: Vec<String>,
+    /// Number of local replicas whose files cannot be opened.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub unreadable_replicas: u64,
+    /// The requests that keep failing on this node.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failing: Vec<FailingRequest>,
+}
+
+impl NodeReport {
+    /// Removes the fields that the nodes of a cluster at this level may not know.
+    #[must_use]
+    pub fn for_level(self, level: Level) -> Self {
+        if level >= Level::PROBLEM_REPORTS {
+            return self;
+        }
+        NodeReport {
+            stalled_partition: None,
+            expired_certificates: Vec::new(),
+            unreadable_replicas: 0,
+            failing: Vec::new(),
+            ..self
+        }
+    }
+
+    /// Removes the names of the partitions and groups that a user may not describe. The problems remain.
+    pub fn redact(&mut self, shows_partition: impl Fn(&str) -> bool, shows_group: impl Fn(&str) -> bool) {
+        self.stalled_partition.take_if(|name| !shows_partition(name));
+        for failing in &mut self.failing {
+            if !failing.partition.as_deref().is_none_or(&shows_partition)
+                || !failing.group.as_deref().is_none_or(&shows_group)
+            {
+                *failing = FailingRequest::unnamed(failing.kind, failing.count);
+            }
+        }
+    }
+}
+
+/// What a request does with a partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum RequestKind {
+    /// Reads records, for a client or for the broker.
+    Read,
+    /// Appends records.
+    Write,
+    /// Uploads sealed segments to the bucket.
+    Offload,
+    /// Delivers a share group's dead records to its dead-letter topic.
+    Deliver,
+}
+
+/// A request that has failed again and again, and still does.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct FailingRequest {
+    /// What fails.
+    pub kind: RequestKind,
+    /// Number of partitions that this entry stands for. It is 1 if the entry names its partition.
+    pub count: u64,
+    /// `None` if too many partitions fail to list them all, or the user may not describe this one.
+    pub partition: Option<String>,
+    /// The share group of a delivery.
+    pub group: Option<String>,
+    /// The offset of a read.
+    pub offset: Option<u64>,
+    /// The last error.
+    pub error: Option<String>,
+}
+
+impl FailingRequest {
+    /// Returns an entry for `count` partitions that names none of them.
+    pub fn unnamed(kind: RequestKind, count: u64) -> Self {
+        FailingRequest { kind, count, partition: None, group: None, offset: None, error: None }
+    }
+}

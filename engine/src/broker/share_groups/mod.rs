@@ -1,0 +1,161 @@
+//! A node's part in share groups: it serves the clients, and leaves all decisions to the group's coordinator.
+//!
+//! ```text
+//! client ──▶ session ──▶ one step: acknowledgements and bounds ──▶ coordinator (through peers)
+//!               │ ◀───── the offsets that are now locked ◀────────────┘  │
+//!               ├──▶ read those offsets, and report what was not sent     └──▶ dead_letters
+//!               └──▶ waiters, if there are none
+//! ```
+//! Any node accepts acknowledgements. Only acquiring needs the partition's leader.
+
+mod bounds;
+pub mod dead_letters;
+mod letter;
+pub mod peers;
+mod read;
+mod report;
+mod session;
+#[cfg(all(test, not(feature = "sim")))]
+mod tests;
+mod text_worker;
+mod waiters;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use walrus_common::platform::clock::now_ms;
+use walrus_common::types::{Offset, PartitionId};
+
+use self::peers::{Request, Response, Steps};
+pub use self::read::Found;
+pub use self::session::{Exchange, Outcome, ShareSession, Wanted};
+pub use self::text_worker::{Taken, TextWorker};
+use self::waiters::Waiters;
+use super::Broker;
+use crate::budget::WeakTable;
+use crate::context::Context;
+use crate::coordinators::batcher::Batcher;
+use crate::coordinators::groups::share::{
+    Configure, ShareDescription, ShareHeartbeat, Start, StoredSettings, Unstarted,
+};
+use crate::coordinators::groups::{GroupError, HeartbeatReply};
+use crate::coordinators::internal_topic::GROUPS;
+use crate::error::{BrokerError, ErrorKind};
+use crate::log::ends::Ends;
+
+/// Maximum heartbeat interval of a member that lacks partitions because their leaders have not answered.
+const UNSTARTED_INTERVAL: Duration = Duration::from_millis(500);
+
+/// What the share sessions of a node have in common.
+pub(super) struct ShareGroups {
+    steps: Arc<Batcher<Steps>>,
+    /// By share partition.
+    waiters: WeakTable<Waiters>,
+}
+
+impl ShareGroups {
+    pub(super) fn new(context: &Arc<Context>) -> Self {
+        ShareGroups { steps: Batcher::new(Steps(Arc::clone(context))), waiters: WeakTable::default() }
+    }
+}
+
+impl Broker {
+    /// Handles a heartbeat for a group that this node coordinates, and starts the partitions that are new to it.
+    pub async fn share_heartbeat(&self, request: &ShareHeartbeat) -> Result<HeartbeatReply, GroupError> {
+        let coordinator = self.groups.of(&request.group)?;
+        if request.member.is_some() {
+            // Otherwise a topic that was just created would count as newer than the subscription.
+            self.log.catch_up().await.map_err(|_| GroupError::NoCoordinator)?;
+        }
+        let (reply, unstarted) = coordinator.share_heartbeat(request).await?;
+        if unstarted.is_empty() {
+            return Ok(reply);
+        }
+        coordinator.start_partitions(&request.group, &self.start_offsets(unstarted).await).await?;
+        let (mut reply, unstarted) = coordinator.share_heartbeat(request).await?;
+        if !unstarted.is_empty() {
+            reply.interval = reply.interval.min(UNSTARTED_INTERVAL);
+        }
+        Ok(reply)
+    }
+
+    /// Omits the partitions whose leaders do not answer.
+    async fn start_offsets(&self, unstarted: Unstarted) -> BTreeMap<PartitionId, Offset> {
+        let Unstarted { from_beginning, others, start, reads_committed } = unstarted;
+        let since_ms = match start {
+            Start::ByDuration(age) => Some(u128::from(now_ms()).saturating_sub(age.as_millis()) as i64),
+            Start::Earliest | Start::Latest => None,
+        };
+        let found = bounds::from_leaders(self, others, since_ms).await.into_iter();
+        let found = found.map(|(id, it)| (id, if since_ms.is_some() { it.log_start } else { it.end(reads_committed) }));
+        found.chain(from_beginning.into_iter().map(|id| (id, Offset(0)))).collect()
+    }
+
+    /// Describes a share group with its locks and its lag, on any node.
+    ///
+    /// Fails with [`GroupError::UnknownGroup`] if there is no such share group.
+    pub async fn describe_share_group(self: &Arc<Self>, group: &str) -> Result<ShareDescription, GroupError> {
+        if !self.may_have_share_groups().await? {
+            return Err(GroupError::UnknownGroup);
+        }
+        let response = peers::ask_coordinator(self, group, &Request::Describe(group.to_owned())).await?;
+        let Response::Described(mut described) = response else { return Err(GroupError::NotCoordinator) };
+        let ends = Ends::of(&self.log, described.partitions.iter().map(|it| it.id).collect::<Vec<_>>()).await;
+        self.context.metadata.view(|state| described.partitions.iter_mut().for_each(|it| it.set_lag(state, &ends)));
+        Ok(described)
+    }
+
+    /// Reads or changes a share group's settings, on any node.
+    pub(super) async fn configure_share_group(
+        self: &Arc<Self>,
+        request: Configure,
+    ) -> Result<StoredSettings, GroupError> {
+        if !request.values.is_empty() {
+            self.create_offsets_topic().await?;
+        } else if !self.may_have_share_groups().await? {
+            return Ok(StoredSettings::default());
+        }
+        match peers::ask_coordinator(self, &request.group.clone(), &Request::Configure(request)).await? {
+            Response::Settings(settings) => Ok(settings),
+            _ => Err(GroupError::NotCoordinator),
+        }
+    }
+
+    async fn may_have_share_groups(&self) -> Result<bool, GroupError> {
+        match self.log.partition(GROUPS.name).await {
+            Ok(_) => Ok(true),
+            Err(rejection) if rejection.kind == ErrorKind::UnknownTopic => Ok(false),
+            Err(_) => Err(GroupError::NoCoordinator),
+        }
+    }
+}
+
+/// Adds the cause and the remedy to the error of a request for a share group.
+pub fn explain(error: &GroupError) -> BrokerError {
+    let (kind, text) = match error {
+        GroupError::UnknownGroup => (ErrorKind::BadRequest, "there is no share group with this name"),
+        GroupError::NotShareGroup => {
+            (ErrorKind::InvalidConfig, "this is a consumer group, not a share group; use another name, or delete it")
+        }
+        GroupError::NotEmpty => (ErrorKind::BadRequest, "the group has members; stop them first"),
+        GroupError::Forbidden => (ErrorKind::BadRequest, "no ACL allows this on the group; ask an administrator"),
+        GroupError::UnknownMember | GroupError::FencedMemberEpoch => {
+            (ErrorKind::NotReady, "the member's session has ended; join the group again")
+        }
+        GroupError::InvalidSessionTimeout => {
+            (ErrorKind::InvalidConfig, "share.heartbeat.interval.ms must be less than share.session.timeout.ms")
+        }
+        GroupError::TooManyMembers => (
+            ErrorKind::PolicyViolation,
+            "there are too many groups or members; remove unused ones, or raise the user's quota, --group-member-bytes \
+             or --group-state-bytes",
+        ),
+        GroupError::ShareStateFull => (
+            ErrorKind::PolicyViolation,
+            "there is no memory for further share partitions; delete unused share groups, or raise --share-state-bytes",
+        ),
+        _ => (ErrorKind::Timeout, "the group's coordinator did not respond; the request may have taken effect"),
+    };
+    BrokerError::new(kind, text)
+}

@@ -1,0 +1,366 @@
+//! A share session: what one connection does for one member, in either protocol.
+//!
+//! *Invariant:* the records of a lock go to the client at most once, and only a lock whose records were never sent is
+//! returned. A delivery count is therefore never too low. It is too high if a response or a return is lost.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use tokio::task::JoinHandle;
+use tokio::time::{Duration, Instant, sleep, sleep_until};
+use walrus_common::platform::random::random_u64;
+use walrus_common::records::RecordFormat;
+use walrus_common::types::{Offset, PartitionId};
+
+use super::bounds;
+use super::peers::{may_retry, retry_deadline, send_step};
+use super::read::{Found, read};
+use super::waiters::{Observed, POLL_INTERVAL, Waiters};
+use crate::broker::Broker;
+use crate::coordinators::groups::GroupError;
+use crate::coordinators::groups::share::{Ack, AckError, Bounds, PartitionStep, Step, StepReply, Token};
+use crate::error::ErrorKind;
+use crate::log::partition::{Partition, Route};
+
+/// A response takes no further batch at this size. Its memory is reserved only after the read.
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
+/// How long an exchange may skip offsets that have no record before it returns without one.
+const SKIP_TIMEOUT: Duration = Duration::from_millis(500);
+/// Pause after a failed read. Each attempt takes two commits, one to lock the records and one to return them.
+const FAILED_READ_DELAY: Duration = Duration::from_millis(250);
+
+/// What a client wants from one partition.
+pub struct Wanted {
+    pub partition: Arc<Partition>,
+    /// Ascending, and without overlaps.
+    pub acks: Vec<Ack>,
+    pub acquires: bool,
+}
+
+/// What a client gets from one partition.
+pub struct Outcome {
+    pub partition: Arc<Partition>,
+    pub ack_error: Option<AckError>,
+    pub found: Found,
+    /// The session holds a lock in the partition.
+    pub has_locks: bool,
+}
+
+pub struct Exchange {
+    /// Only members acquire records.
+    pub is_member: bool,
+    pub lock_duration: Duration,
+    /// In no particular order.
+    pub outcomes: Vec<Outcome>,
+}
+
+impl Exchange {
+    /// Returns the size of the records.
+    pub fn bytes(&self) -> usize {
+        self.outcomes.iter().map(|outcome| outcome.found.bytes).sum()
+    }
+}
+
+/// Releases its locks when it is dropped.
+pub struct ShareSession {
+    broker: Arc<Broker>,
+    group: String,
+    member: String,
+    format: RecordFormat,
+    /// The token of the last step.
+    token: Token,
+    /// Every partition that the session has used.
+    partitions: BTreeMap<PartitionId, Arc<Waiters>>,
+    /// The partitions that the last exchange could acquire from, with their routes before it.
+    awaited: Vec<(PartitionId, Route)>,
+    /// The partition that was first in the last response. The next one starts behind it, so that none starves.
+    last_served: PartitionId,
+    /// Limits a step to about what fits in a response, so that few locks have to be returned.
+    records_max: u64,
+}
+
+impl ShareSession {
+    /// Memory of a session for each of its partitions, including the wait.
+    pub const PARTITION_BYTES: usize = 1024;
+
+    /// Creates a session that reads Kafka batches from the partitions that this node leads, or values from any.
+    pub fn new(broker: &Arc<Broker>, group: &str, member: &str, format: RecordFormat) -> Self {
+        ShareSession {
+            broker: Arc::clone(broker),
+            group: group.to_owned(),
+            member: member.to_owned(),
+            format,
+            token: Token { session: random_u64().unwrap_or_default(), request: 0 },
+            partitions: BTreeMap::new(),
+            awaited: Vec::new(),
+            last_served: PartitionId(0),
+            records_max: u64::MAX,
+        }
+    }
+
+    pub fn group(&self) -> &str {
+        &self.group
+    }
+
+    pub fn member(&self) -> &str {
+        &self.member
+    }
+
+    /// Returns the memory that the session needs once it has also used these partitions.
+    pub fn bytes_with(&self, ids: impl Iterator<Item = PartitionId>) -> usize {
+        let partitions = self.partitions.len() + ids.filter(|id| !self.partitions.contains_key(id)).count();
+        (1 + partitions) * (Self::PARTITION_BYTES + self.group.len()) + self.member.len()
+    }
+
+    /// Applies acknowledgements, then acquires and reads up to `max_records` and about `max_bytes`. It never waits for
+    /// new records. `wanted` must not name a partition twice.
+    ///
+    /// The caller must send the records, or call [`ShareSession::give_back`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if no coordinator has answered in time. The acknowledgements may have been applied.
+    pub async fn exchange(
+        &mut self,
+        mut wanted: Vec<Wanted>,
+        max_records: u64,
+        max_bytes: usize,
+    ) -> Result<Exchange, GroupError> {
+        wanted.sort_by_key(|it| (it.partition.id <= self.last_served, it.partition.id));
+        let deadline = Instant::now() + SKIP_TIMEOUT;
+        loop {
+            let reply = self.step(&mut wanted, max_records.min(self.records_max)).await?;
+            let (exchange, correction) = self.read_locked(&wanted, reply, max_bytes.clamp(1, RESPONSE_BYTES_MAX)).await;
+            // The correction takes a commit of its own, which records need not wait for.
+            let Some(correction) = correction.filter(|_| exchange.bytes() == 0) else { return Ok(exchange) };
+            let is_corrected = correction.await.unwrap_or(false);
+            if exchange.outcomes.iter().any(|outcome| outcome.found.error.is_some()) {
+                // The same records are available again, so the caller's next wait would end at once.
+                sleep(FAILED_READ_DELAY).await;
+                return Ok(exchange);
+            }
+            if !is_corrected || Instant::now() >= deadline || exchange.outcomes.iter().any(|it| it.ack_error.is_some())
+            {
+                return Ok(exchange);
+            }
+            // None of the locked offsets had a record, but the next ones may.
+        }
+    }
+
+    /// Undoes the locks of the last exchange, whose records the caller will not send.
+    pub async fn give_back(&self, exchange: &mut Exchange) {
+        let with_records = exchange.outcomes.iter_mut().filter(|outcome| outcome.found.bytes > 0);
+        let partitions = with_records.map(|outcome| {
+            outcome.found = Found::default();
+            (outcome.partition.id, PartitionStep::default())
+        });
+        let returning = self.correct(self.token.request, partitions.collect(), false);
+        let _ = returning.await;
+    }
+
+    /// Waits after an exchange without records, until another one may succeed. Returns false at the deadline, and when
+    /// the broker stops.
+    pub async fn wait(&self, max_records: u64, deadline: Instant) -> bool {
+        if Instant::now() >= deadline {
+            return false;
+        }
+        let waits = self.awaited.iter().map(|(id, route)| self.partitions[id].wait(*route, max_records));
+        let mut waits: FuturesUnordered<_> = waits.collect();
+        tokio::select! {
+            biased;
+            () = self.broker.context.shutdown.stopping() => false,
+            () = sleep_until(deadline) => false,
+            () = sleep(POLL_INTERVAL), if self.awaited.is_empty() => true,
+            Some(()) = waits.next() => true,
+        }
+    }
+
+    /// Releases the session's locks, and waits until that is committed or has failed.
+    pub async fn close(mut self) {
+        if let Some(releasing) = self.release() {
+            let _ = releasing.await;
+        }
+    }
+
+    fn release(&mut self) -> Option<JoinHandle<bool>> {
+        let partitions: Vec<_> = self.partitions.keys().map(|id| (*id, PartitionStep::default())).collect();
+        let releasing = (!partitions.is_empty()).then(|| self.correct(self.token.request + 1, partitions, true));
+        self.partitions.clear();
+        releasing
+    }
+
+    /// Sends a step until the coordinator answers. It takes the acknowledgements out of `wanted`.
+    async fn step(&mut self, wanted: &mut [Wanted], max_records: u64) -> Result<StepReply, GroupError> {
+        self.awaited.clear();
+        if self.partitions.len() > wanted.len() {
+            self.partitions.retain(|_, waiters| waiters.partition.route() != Route::Deleted);
+        }
+        let waiters: Vec<_> = wanted.iter().map(|it| self.waiters_of(&it.partition)).collect();
+        let partitions = wanted.iter_mut().map(|Wanted { partition, acks, acquires }| {
+            (partition.id, PartitionStep { acks: std::mem::take(acks), acquires: *acquires, ..Default::default() })
+        });
+        let mut step = Step { max_records, partitions: partitions.collect(), ..self.empty_step() };
+        let observed = add_bounds(&self.broker, &mut step, &waiters, self.format).await;
+        let deadline = retry_deadline(&self.broker);
+        let first = self.token.request + 1;
+        loop {
+            // With the same token, a late return of an earlier attempt would unlock records that have been sent.
+            self.token.request += 1;
+            step.token = self.token;
+            step.returned = first..self.token.request;
+            if let Some(reply) = send_step(&self.broker, &step, deadline).await {
+                record(&waiters, &observed, &reply);
+                let acquiring = wanted.iter().zip(&observed).filter(|(it, _)| it.acquires && reply.is_member);
+                self.awaited.extend(acquiring.map(|(it, before)| (it.partition.id, before.route)));
+                return Ok(reply);
+            }
+            if !may_retry(&self.broker, deadline).await {
+                self.correct(
+                    first,
+                    wanted.iter().map(|it| (it.partition.id, PartitionStep::default())).collect(),
+                    false,
+                );
+                return Err(GroupError::NoCoordinator);
+            }
+        }
+    }
+
+    /// Reads what a step has locked. Starts a correction if the client does not get all of it.
+    async fn read_locked(
+        &mut self,
+        wanted: &[Wanted],
+        reply: StepReply,
+        max_bytes: usize,
+    ) -> (Exchange, Option<JoinHandle<bool>>) {
+        let StepReply { is_member, lock_duration, reads_committed, partitions } = reply;
+        let mut outcomes = Vec::with_capacity(wanted.len());
+        let mut corrections = Vec::new();
+        let mut bytes = 0;
+        let mut records = 0;
+        if let Some(index) = partitions.iter().position(|reply| !reply.acquired.is_empty()) {
+            self.last_served = wanted[index].partition.id;
+        }
+        for (Wanted { partition, .. }, reply) in wanted.iter().zip(partitions) {
+            let bytes_left = max_bytes.saturating_sub(bytes);
+            let mut found =
+                read(&self.broker, partition, &reply.acquired, self.format, reads_committed, bytes_left).await;
+            // A client that cannot receive more than it asked for would use up the deliveries of these records.
+            if bytes > 0 && found.bytes > bytes_left {
+                found = Found::default();
+            }
+            if let Some(ErrorKind::OffsetOutOfRange { log_start_offset, .. }) = found.error.as_ref().map(|it| it.kind) {
+                found.skipped.push(Offset(0)..log_start_offset);
+            }
+            if found.acquired != reply.acquired {
+                let skipped = std::mem::take(&mut found.skipped);
+                corrections.push((partition.id, PartitionStep { sent_end: found.end, skipped, ..Default::default() }));
+            }
+            bytes += found.bytes;
+            records += found.count();
+            let partition = Arc::clone(partition);
+            outcomes.push(Outcome { partition, ack_error: reply.ack_error, found, has_locks: reply.has_locks });
+        }
+        self.records_max = next_records_max(self.records_max, records, bytes, max_bytes, !corrections.is_empty());
+        let correction = (!corrections.is_empty()).then(|| self.correct(self.token.request, corrections, false));
+        (Exchange { is_member, lock_duration, outcomes }, correction)
+    }
+
+    /// Starts a task that returns the locks of the requests from `first` on, and reports whether it has succeeded.
+    /// Otherwise they expire.
+    fn correct(&self, first: u64, partitions: Vec<(PartitionId, PartitionStep)>, closes: bool) -> JoinHandle<bool> {
+        let waiters: Vec<_> = partitions.iter().map(|(id, _)| Arc::clone(&self.partitions[id])).collect();
+        let token = Token { request: self.token.request + 1, ..self.token };
+        let mut step = Step { token, returned: first..token.request, closes, partitions, ..self.empty_step() };
+        let broker = Arc::clone(&self.broker);
+        let format = self.format;
+        tokio::spawn(async move {
+            let observed = add_bounds(&broker, &mut step, &waiters, format).await;
+            let deadline = retry_deadline(&broker);
+            loop {
+                if let Some(reply) = send_step(&broker, &step, deadline).await {
+                    record(&waiters, &observed, &reply);
+                    return true;
+                }
+                if !may_retry(&broker, deadline).await {
+                    return false;
+                }
+            }
+        })
+    }
+
+    fn empty_step(&self) -> Step {
+        Step { group: self.group.clone(), member: self.member.clone(), ..Step::default() }
+    }
+
+    fn waiters_of(&mut self, partition: &Arc<Partition>) -> Arc<Waiters> {
+        let find = || {
+            let key = format!("{}/{}", partition.id.0, self.group);
+            self.broker.share_groups.waiters.get(&key, || Waiters::new(Arc::clone(partition)))
+        };
+        Arc::clone(self.partitions.entry(partition.id).or_insert_with(find))
+    }
+}
+
+impl Drop for ShareSession {
+    fn drop(&mut self) {
+        // If this node has ended the connection, a Kafka client is still working, and may acknowledge on another node.
+        let context = &self.broker.context;
+        let may_continue =
+            self.format == RecordFormat::Kafka && (context.shutdown.is_stopping() || context.lease.is_isolated());
+        if !may_continue && tokio::runtime::Handle::try_current().is_ok() {
+            self.release();
+        }
+    }
+}
+
+/// Returns the limit for the step after a response with this many `records` and `bytes`, which `is_partial` if it lacks
+/// some of the locked offsets.
+///
+/// A batch that is sent whole may have further records, so the mean size can be far too high. The limit therefore falls
+/// only if records have not fitted, and otherwise always rises.
+fn next_records_max(current: u64, records: u64, bytes: usize, max_bytes: usize, is_partial: bool) -> u64 {
+    let fitting = records * max_bytes as u64 / bytes.max(1) as u64;
+    if is_partial && bytes > max_bytes / 2 {
+        records
+    } else {
+        fitting.max(current.saturating_add(records.div_ceil(16)))
+    }
+}
+
+/// Fills in the bounds of a step's partitions, which `waiters` has in the same order.
+async fn add_bounds(broker: &Broker, step: &mut Step, waiters: &[Arc<Waiters>], format: RecordFormat) -> Vec<Observed> {
+    let observed = waiters.iter().map(|waiters| waiters.observe()).collect();
+    for (waiters, (_, asked)) in waiters.iter().zip(&mut step.partitions) {
+        asked.bounds = bounds::here(&broker.log, &waiters.partition).await;
+    }
+    if format == RecordFormat::Plain {
+        let missing = step.partitions.iter().filter(|(_, asked)| asked.acquires && asked.bounds.is_none());
+        let missing = missing.map(|(id, _)| *id).collect();
+        let mut found = Box::pin(bounds::from_leaders(broker, missing, None)).await;
+        for (id, asked) in &mut step.partitions {
+            // Values cannot be read beyond the last stable offset, whatever the group's isolation level.
+            asked.bounds = found.remove(id).or(asked.bounds).map(|it| Bounds { high_watermark: it.last_stable, ..it });
+        }
+    }
+    observed
+}
+
+fn record(waiters: &[Arc<Waiters>], observed: &[Observed], reply: &StepReply) {
+    for ((waiters, before), reply) in waiters.iter().zip(observed).zip(&reply.partitions) {
+        waiters.record(*before, reply);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_size_of_a_step_follows_the_size_of_the_records() {
+        assert_eq!(next_records_max(u64::MAX, 2, 900, 1000, true), 2, "large records have not fitted");
+        assert_eq!(next_records_max(2, 2, 20, 1000, false), 100, "small ones follow");
+        assert_eq!(next_records_max(100, 1, 900, 1000, false), 101, "one record of a large batch");
+        assert_eq!(next_records_max(100, 0, 0, 1000, true), 100, "only markers");
+    }
+}

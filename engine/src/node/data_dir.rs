@@ -1,0 +1,34 @@
+//! Opens the store of a data directory, unless an earlier release must upgrade the directory first.
+
+use std::sync::Arc;
+
+use walrus_common::level::Levels;
+use walrus_common::platform::disk::Disk;
+use walrus_metadata::{MetadataError, StoppedMetadata};
+use walrus_store::format::STORE_VERSION_LEVEL_3;
+use walrus_store::{Store, StoreConfig, stored_version};
+
+use super::NodeError;
+
+/// Recovers the store, and enables the formats of feature level 3. Blocks.
+///
+/// # Errors
+///
+/// [`MetadataError::Level`] if the directory's cluster is below the `supported` levels. No file has changed then.
+pub(super) fn open_store(config: StoreConfig, supported: Levels, disk: Arc<dyn Disk>) -> Result<Store, NodeError> {
+    // The level is checked before the store starts, because that replays the journals and rewrites `store.json`. Only a
+    // directory of an old version can be below level 3, so other starts do not pay for reading the metadata twice.
+    // Damaged metadata is reported when it is opened.
+    if stored_version(&config.data_dir).is_some_and(|version| version < STORE_VERSION_LEVEL_3)
+        && let Ok(Some(metadata)) = StoppedMetadata::read(&config.data_dir.join("metadata"))
+    {
+        metadata.check_level(supported).map_err(MetadataError::from)?;
+    }
+    let store = Store::begin(config, disk)?;
+    // A release before 0.3.0 would not replay the writeback journal, and would misread reused files.
+    store.raise_version(STORE_VERSION_LEVEL_3)?;
+    store.enable_index_limits();
+    store.enable_file_reuse();
+    store.enable_writeback_journal();
+    Ok(store)
+}

@@ -1,0 +1,115 @@
+//! Collects the [`ClusterReport`], without visiting the healthy partitions.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+use walrus_client::protocol::status::{ClusterReport, Contact, Member, NodeReport, Problem, problems};
+use walrus_common::types::NodeId;
+use walrus_metadata::node_of;
+
+use super::Status;
+use super::peers::{Request, Response};
+use crate::access::{Operation, Resource, Session, topic_of};
+use crate::error::BrokerError;
+use crate::log::in_sync::ReplicaStates;
+
+/// The reply to `CLUSTER status`.
+#[derive(Serialize)]
+pub struct Verdict {
+    #[serde(flatten)]
+    pub report: ClusterReport,
+    pub problems: Vec<Problem>,
+}
+
+impl Verdict {
+    /// Judges the cluster, without naming what `session` may not describe.
+    pub fn of(mut report: ClusterReport, session: &Session) -> Self {
+        report.redact(
+            |partition| session.allows(Operation::Describe, topic_of(partition)),
+            |group| session.allows(Operation::Describe, Resource::Group(group)),
+        );
+        Verdict { problems: problems(&report), report }
+    }
+}
+
+/// What a scrape knows about the cluster.
+pub struct Scraped {
+    /// It has no other node's own report.
+    pub report: ClusterReport,
+    /// Number of partitions in which this node lacks records.
+    pub lagging_partitions: u64,
+}
+
+impl Status {
+    /// Handles `CLUSTER status`. Fails unless this node can catch up with the metadata.
+    pub async fn verdict(&self, session: &Session) -> Result<Verdict, BrokerError> {
+        self.broker.context.metadata.catch_up().await?;
+        Ok(Verdict::of(self.cluster().await, session))
+    }
+
+    /// Asks every node for its report and for the state of its replicas.
+    pub async fn cluster(&self) -> ClusterReport {
+        let had_lease = self.broker.context.lease.is_valid();
+        let (responses, states) = tokio::join!(self.ask(self.members(), Request::Node), self.replica_lag());
+        let reports = responses.into_iter().filter_map(|(node_id, response)| match response {
+            Response::Node(report) => Some((node_id, report)),
+            _ => None,
+        });
+        self.combine(had_lease, &states, reports.collect(), &Contact::Silent)
+    }
+
+    /// Like [`Status::cluster`], but asks the other nodes only for the state of their replicas.
+    pub async fn scraped(&self) -> Scraped {
+        let (context, me) = (&self.broker.context, self.broker.context.config.node_id);
+        let had_lease = context.lease.is_valid();
+        let states = self.replica_lag().await;
+        let own = BTreeMap::from([(me, Box::new(self.node_report()))]);
+        Scraped {
+            report: self.combine(had_lease, &states, own, &Contact::NotAsked),
+            lagging_partitions: context.metadata.view(|state| states.lagging_partitions(state, me).len() as u64),
+        }
+    }
+
+    async fn replica_lag(&self) -> ReplicaStates {
+        let me = self.broker.context.config.node_id;
+        self.broker.replica_lag(|state| state.nodes.keys().copied().chain([me]).collect()).await
+    }
+
+    /// `otherwise` is the contact with a node that is up and has no report.
+    fn combine(
+        &self,
+        had_lease: bool,
+        states: &ReplicaStates,
+        mut reports: BTreeMap<NodeId, Box<NodeReport>>,
+        otherwise: &Contact,
+    ) -> ClusterReport {
+        let context = &self.broker.context;
+        let voters = context.metadata.raft_metrics().membership_config.voter_ids().map(node_of).collect();
+        let half_open = context.metadata.is_half_open();
+        // Without a lease, no other node was asked.
+        let stale = !had_lease || !context.lease.is_valid();
+        context.metadata.view(|state| {
+            let nodes = state.nodes.iter().map(|(&node_id, node)| {
+                let unreported = || if states.has_report(node_id) { otherwise.clone() } else { Contact::Down };
+                Member {
+                    node_id,
+                    min_level: node.levels.min,
+                    max_level: node.levels.max,
+                    leaving: state.leaving.contains(&node_id),
+                    contact: reports.remove(&node_id).map_or_else(unreported, Contact::Reported),
+                    is_cut_off: false,
+                }
+            });
+            let (nodes, partitions) = (nodes.collect(), Some(self.degraded.impaired(state, states)));
+            ClusterReport {
+                node_id: context.config.node_id,
+                stale,
+                level: state.level,
+                voters,
+                half_open,
+                nodes,
+                partitions,
+            }
+        })
+    }
+}
