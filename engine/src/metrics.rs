@@ -5,8 +5,9 @@
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use tokio::time::Instant;
 use walrus_common::histogram::Histogram;
 
 /// Counters of client traffic.

@@ -46,7 +46,8 @@ impl Status {
             records_in: counters.records_in.load(Ordering::Relaxed),
             bytes_in: counters.bytes_in.load(Ordering::Relaxed),
             bytes_out: counters.bytes_out.load(Ordering::Relaxed),
-            free_bytes: log.store().free_bytes(),
+            // The simulation keeps its files on a real file system, whose free space would make no two runs alike.
+            free_bytes: if cfg!(feature = "sim") { 0 } else { log.store().free_bytes() },
             disk_write_blocked: log.store().health().write_error().is_some(),
             stalled_ms: unstable.stalled_for.as_millis() as u64,
             damaged_coordinators: broker.transactions.damaged(),

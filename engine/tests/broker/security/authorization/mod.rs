@@ -157,6 +157,12 @@ impl Admin {
         assert!(created.results.iter().all(|result| result.error_code == 0), "{created:?}");
     }
 
+    /// Revokes one permission of [`USER`]. Unlike [`Self::set_acls`], it keeps the others at every moment.
+    fn deny(&mut self, grant: Grant) {
+        let request = CreateAclsRequest::default().with_creations(vec![creation(USER, grant, Permission::Deny)]);
+        assert_eq!(self.kafka.call(&request, 2).results[0].error_code, 0);
+    }
+
     fn run(&mut self, requests: &[&str]) {
         for request in requests {
             assert_eq!(self.text.call(request), "OK", "{request}");

@@ -93,7 +93,7 @@ fn a_member_whose_permission_is_revoked_during_a_wait_gets_and_acknowledges_noth
     let mut member = Member::join(admin.kafka_user(), "a");
     member.take(1);
     member.send_fetch(1, 20_000);
-    admin.set_acls(&[(Read, Q)], &[]);
+    admin.deny((Read, T));
     admin.run(&["PUT t secret"]);
     assert_eq!((acquired(&member.receive()), member.ack(0, &[ACCEPT])), (vec![], 29));
     assert_eq!(Member::join(admin.kafka, "b").take(9), [(1, 1)]);
