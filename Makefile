@@ -212,6 +212,18 @@ test-kafka-clients: build ## Run librdkafka during failovers, and the test suite
 	  $(VENV)/python interop/kafka_failover.py $$scenario --walrus $(TARGET)/release/walrus || exit 1; done
 	python3 interop/kafka_suites.py --walrus $(TARGET)/release/walrus --work $(WORK)
 
+damage: ## Damage every kind of file and object in every way and check the outcome, or QUICK=1, or ONLY=manifest (needs Linux, Python)
+	$(PLAIN) build --bin walrus --bin walrus-cli
+	$(call install_python,scripts/damage)
+	$(VENV)/python scripts/damage --walrus $(TARGET)/debug/walrus --logs $(WORK)/logs \
+	  $(if $(QUICK),--quick) $(if $(ONLY),--only '$(ONLY)') $(if $(UPDATE_DOCS),--page docs/damage.md)
+
+test-object-stores: ## Run tiered storage against MinIO, Garage and rclone (needs Linux, Python, micromamba)
+	$(PLAIN) build --bin walrus --bin walrus-cli
+	$(call install_python,scripts/damage)
+	micromamba create -q -y -p $(WORK)/servers -c conda-forge minio-server=2025.01.20.14.49.07 garage=2.2.0 rclone=1.73.3
+	$(VENV)/python scripts/damage/servers.py --walrus $(TARGET)/debug/walrus --programs $(WORK)/servers/bin
+
 test-leader-changes: build ## Run three Kafka clients through handovers, and time the Java producer (needs Python, Java, Maven, Go)
 	$(call install_python,interop)
 	$(call install_jars,interop/pom.xml,jars)

@@ -11,7 +11,8 @@
 (*   chain                        local    local      1 and 2 are evicted                               *)
 (*                                                                                                      *)
 (* Every segment holds one record. Which segments a pass uploads and evicts is arbitrary, which covers  *)
-(* size limits, open transactions, and the pass that evicts a segment whose replicas are lost.          *)
+(* size limits, open transactions, and the pass that only replaces a manifest or an object.             *)
+(* A damaged object stands for a missing one too, and a torn manifest for a lost one.                   *)
 (* OffloadOwner.tla adds a copy of the cluster.                                                         *)
 (********************************************************************************************************)
 EXTENDS Integers
@@ -19,7 +20,7 @@ EXTENDS Integers
 CONSTANTS
     Segments,       \* number of segments
     MaxAttempts,    \* bound on passes
-    Events,         \* some of "release", "damage", "loss", "trim", "disable" and "policy"
+    Events,         \* some of "release", "damage", "decay", "loss", "trim", "disable" and "policy"
     MaxEvents,      \* bound on those
     Compacted,      \* the topic starts with the policy `compact`
     MaxSweeps       \* bound on observations by the sweeper
@@ -35,6 +36,7 @@ VARIABLES
     steps,          \* `CompactionState::steps`
     claim,          \* "none", "valid" or "void"
     current,        \* the installed manifest, or None
+    beforeLoss,     \* `PartitionInfo::before_loss`, or None
     \* The bucket.
     objects,        \* [version, segment, isRewritten]
     manifests,      \* [version, start, end, gaps, rewritten, named]
@@ -43,14 +45,15 @@ VARIABLES
     \* The nodes.
     gone,           \* the segments of which no replica is left
     passes,         \* the attempts in progress
-    observed,       \* what the sweeper has seen: [endedBelow, manifest]
+    observed,       \* what the sweeper has seen: [endedBelow, manifest, beforeLoss]
     \* Only for the properties and the bounds.
     start,          \* the first segment that no committed command has deleted
     mapped,         \* compaction has removed values that the segments up to this one supersede
+    decayed,        \* the segments whose object was damaged after it had been read back
     used            \* [attempts, events, sweeps]
 
-chain == <<sealed, local, kept, gaps, rewritten, compact, start, mapped>>
-bucket == <<objects, manifests, damaged, torn>>
+chain == <<sealed, local, kept, gaps, rewritten, compact, start, mapped, beforeLoss>>
+bucket == <<objects, manifests, damaged, torn, decayed>>
 vars == <<chain, steps, claim, current, bucket, gone, passes, observed, used>>
 
 Max(a, b) == IF a > b THEN a ELSE b
@@ -67,24 +70,33 @@ Local == (local..sealed) \ gaps
 
 Init ==
     /\ sealed = 1 /\ local = 1 /\ kept = 1 /\ gaps = {} /\ rewritten = {} /\ compact = Compacted
-    /\ steps = 0 /\ claim = "none" /\ current = None
-    /\ objects = {} /\ manifests = {} /\ damaged = {} /\ torn = {}
-    /\ gone = {} /\ passes = {} /\ observed = [endedBelow |-> 0, manifest |-> None]
+    /\ steps = 0 /\ claim = "none" /\ current = None /\ beforeLoss = None
+    /\ objects = {} /\ manifests = {} /\ damaged = {} /\ torn = {} /\ decayed = {}
+    /\ gone = {} /\ passes = {} /\ observed = [endedBelow |-> 0, manifest |-> None, beforeLoss |-> None]
     /\ start = 1 /\ mapped = 0 /\ used = [attempts |-> 0, events |-> 0, sweeps |-> 0]
 
 ----------------------------------------------------------------------------
 \* A pass: `log/tiering/offload/pass.rs`.
 
-\* What a pass takes from the current manifest. Reading that can fail although it is intact.
-Listings == {current.named} \cup (IF Evicted = {} THEN {{}} ELSE {})
+\* `Listing::rebuild`: of the objects whose labels can be read, the best one of each segment.
+Rebuilt(labelled) ==
+    LET found == {o \in labelled : o.segment \in current.start..current.end}
+        IsBetter(a, b) == IF IsIntact(a) # IsIntact(b) THEN IsIntact(a) ELSE a.version > b.version
+    IN  {o \in found : ~\E other \in found : other.segment = o.segment /\ IsBetter(other, o)}
+
+\* A node may have the list in its cache although the manifest is lost.
+Listings ==
+    {current.named} \cup (IF current = None \/ IsReadable(current) THEN {} ELSE {Rebuilt(objects), Rebuilt(objects \ damaged)})
 IsCopyOfFile(o) == o.isRewritten = (o.segment \in rewritten)
 RequiredEnd == IF current.rewritten = rewritten THEN current.end ELSE sealed
 
 Claims(listed, end, evictTo) ==
-    /\ claim = "none" /\ used.attempts < MaxAttempts
+    /\ claim = "none" /\ used.attempts < MaxAttempts /\ Evicted \subseteq SegmentsOf(listed)
     /\ claim' = "valid" /\ steps' = steps + 1 /\ used' = [used EXCEPT !.attempts = @ + 1]
     /\ LET from == First
-           named == {o \in listed : o.segment \in (from..sealed) \ gaps /\ (o.segment < local \/ IsCopyOfFile(o))}
+           \* With a rebuilt list, the segments on disk are uploaded again.
+           IsKept(o) == IsCopyOfFile(o) /\ listed = current.named
+           named == {o \in listed : o.segment \in (from..sealed) \ gaps /\ (o.segment < local \/ IsKept(o))}
            draft == [version |-> steps', start |-> from, end |-> end, gaps |-> gaps, rewritten |-> rewritten, named |-> named]
        IN  passes' = passes \cup {[draft |-> draft, phase |-> "uploading", evictTo |-> evictTo,
                                   missing |-> {s \in Local : s <= end} \ SegmentsOf(named),
@@ -101,7 +113,7 @@ Uploads(p, s) ==
     /\ LET new == [version |-> p.draft.version, segment |-> s, isRewritten |-> s \in p.draft.rewritten]
        IN  /\ objects' = objects \cup {new}
            /\ Becomes(p, [p EXCEPT !.missing = @ \ {s}, !.draft.named = {o \in @ : o.segment # s} \cup {new}])
-    /\ UNCHANGED <<manifests, damaged, torn>>
+    /\ UNCHANGED <<manifests, damaged, torn, decayed>>
 
 ReadsBack(p, s) ==
     /\ IsNext(p, s)
@@ -113,7 +125,7 @@ WritesManifest(p) ==
     /\ p.phase = "uploading" /\ p.missing = {} /\ p.unread = {}
     /\ manifests' = manifests \cup {p.draft}
     /\ Becomes(p, [p EXCEPT !.phase = "written"])
-    /\ UNCHANGED <<objects, damaged, torn>>
+    /\ UNCHANGED <<objects, damaged, torn, decayed>>
 
 Proposes(p) ==
     /\ p.phase = "written" /\ IsReadable(p.draft)
@@ -130,25 +142,28 @@ Installs(p) ==
     /\ current' = p.draft /\ kept' = First
     /\ local' = IF compact THEN local ELSE Max(local, p.evictTo + 1)
     /\ claim' = "none" /\ steps' = steps + 1 /\ passes' = passes \ {p}
-    /\ UNCHANGED <<sealed, gaps, rewritten, compact, start, mapped, bucket, gone, observed, used>>
+    /\ UNCHANGED <<sealed, gaps, rewritten, compact, start, mapped, beforeLoss, bucket, gone, observed, used>>
 
 ----------------------------------------------------------------------------
 \* The sweeper: `log/tiering/offload/sweep.rs`. It may act on an observation of any age.
 
 Observes ==
     /\ used.sweeps < MaxSweeps /\ used' = [used EXCEPT !.sweeps = @ + 1]
-    /\ observed' = [endedBelow |-> steps, manifest |-> current]
+    /\ observed' = [endedBelow |-> steps, manifest |-> current, beforeLoss |-> beforeLoss]
     /\ UNCHANGED <<chain, steps, claim, current, bucket, gone, passes>>
 
 HasEnded(version) == version < observed.endedBelow
 
+\* A rebuilt list could name it.
+IsSpare(o) == \E listed \in observed.manifest.named : listed.segment = o.segment /\ listed.version < o.version
+
 Deletes ==
     /\ observed.manifest = None \/ IsReadable(observed.manifest)
-    /\ \/ \E m \in manifests \ {observed.manifest} :
+    /\ \/ \E m \in manifests \ {observed.manifest, observed.beforeLoss} :
             HasEnded(m.version) /\ manifests' = manifests \ {m} /\ UNCHANGED objects
-       \/ \E o \in objects \ observed.manifest.named :
-            HasEnded(o.version) /\ objects' = objects \ {o} /\ UNCHANGED manifests
-    /\ UNCHANGED <<chain, steps, claim, current, damaged, torn, gone, passes, observed, used>>
+       \/ \E o \in objects \ (observed.manifest.named \cup observed.beforeLoss.named) :
+            HasEnded(o.version) /\ ~IsSpare(o) /\ objects' = objects \ {o} /\ UNCHANGED manifests
+    /\ UNCHANGED <<chain, steps, claim, current, damaged, torn, decayed, gone, passes, observed, used>>
 
 ----------------------------------------------------------------------------
 \* Everything else that happens to the partition.
@@ -158,7 +173,7 @@ Voided == IF claim = "valid" THEN "void" ELSE claim
 
 Seals ==
     /\ sealed < Segments /\ sealed' = sealed + 1
-    /\ UNCHANGED <<local, kept, gaps, rewritten, compact, start, mapped, steps, claim, current, bucket, gone, passes, observed, used>>
+    /\ UNCHANGED <<local, kept, gaps, rewritten, compact, start, mapped, beforeLoss, steps, claim, current, bucket, gone, passes, observed, used>>
 
 \* The pass does not learn of it.
 Releases ==
@@ -171,35 +186,51 @@ Trims(upto) ==
     /\ Happens("trim")
     /\ start' = upto /\ local' = Max(local, upto)
     /\ kept' = IF current = None THEN kept ELSE upto
-    /\ UNCHANGED <<sealed, gaps, rewritten, compact, mapped, steps, claim, current, bucket, gone, passes, observed>>
+    /\ UNCHANGED <<sealed, gaps, rewritten, compact, mapped, beforeLoss, steps, claim, current, bucket, gone, passes, observed>>
 
 \* `remote.log.delete.on.disable`. The next pass stands for enabling tiering again.
 Disables ==
     /\ Happens("disable") /\ current # None
-    /\ current' = None /\ claim' = Voided
+    /\ current' = None /\ claim' = Voided /\ beforeLoss' = None
     /\ kept' = local /\ start' = local
     /\ UNCHANGED <<sealed, local, gaps, rewritten, compact, mapped, steps, bucket, gone, passes, observed>>
 
 ChangesPolicy ==
     /\ Happens("policy") /\ compact' = ~compact /\ claim' = Voided
-    /\ UNCHANGED <<sealed, local, kept, gaps, rewritten, start, mapped, steps, current, bucket, gone, passes, observed>>
+    /\ UNCHANGED <<sealed, local, kept, gaps, rewritten, start, mapped, beforeLoss, steps, current, bucket, gone, passes, observed>>
 
 \* One swap of Compaction.tla, with its claim.
 Swaps(s) ==
     /\ compact /\ claim = "none" /\ Evicted = {}
     /\ s \in Local \ rewritten /\ \A t \in Local \ rewritten : s <= t
     /\ rewritten' = rewritten \cup {s} /\ mapped' = sealed
-    /\ UNCHANGED <<sealed, local, kept, gaps, compact, start, steps, claim, current, bucket, gone, passes, observed, used>>
+    /\ UNCHANGED <<sealed, local, kept, gaps, compact, start, beforeLoss, steps, claim, current, bucket, gone, passes, observed, used>>
 
 LosesReplicas(s) ==
     /\ Happens("loss") /\ s \in Local \ gone /\ gone' = gone \cup {s}
     /\ UNCHANGED <<chain, steps, claim, current, bucket, passes, observed>>
 
-\* A node first tries to evict the segment with a pass. It may decide otherwise just before a manifest is installed.
+HasCopy(listed, s) == \E o \in listed : o.segment = s /\ IsIntact(o) /\ IsCopyOfFile(o)
+
+\* Repair, with the object as its source.
+Refetches(s) ==
+    /\ s \in Local \cap gone /\ \E listed \in Listings : HasCopy(listed, s)
+    /\ gone' = gone \ {s}
+    /\ UNCHANGED <<chain, steps, claim, current, bucket, passes, observed, used>>
+
+\* `log/lifecycle/data_loss.rs`. An object of an earlier file is of no use to repair, but it has the records.
 RecordsLoss(s) ==
-    /\ s \in Local \cap gone /\ claim' = Voided
-    /\ gaps' = gaps \cup {s} /\ UNCHANGED local
+    /\ s \in Local \cap gone /\ \E listed \in Listings : ~HasCopy(listed, s)
+    /\ gaps' = gaps \cup {s} /\ UNCHANGED local /\ claim' = Voided
+    /\ beforeLoss' = IF beforeLoss = None /\ current.rewritten # rewritten /\ s <= current.end THEN current ELSE beforeLoss
     /\ UNCHANGED <<sealed, kept, rewritten, compact, start, mapped, steps, current, bucket, gone, passes, observed, used>>
+
+\* `topic repair --accept-loss`.
+GivesUp(s) ==
+    /\ s \in Evicted /\ ~HasCopy(objects, s)
+    /\ gaps' = gaps \cup {s} /\ claim' = Voided
+    /\ UNCHANGED <<sealed, local, kept, rewritten, compact, start, mapped, beforeLoss, steps, current, bucket, gone, passes,
+                   observed, used>>
 
 \* Once an object has been read back for an eviction, its durability is the store's.
 IsTrusted(o) ==
@@ -210,29 +241,46 @@ Damages ==
     /\ Happens("damage")
     /\ \/ \E o \in objects \ damaged : ~IsTrusted(o) /\ damaged' = damaged \cup {o} /\ UNCHANGED torn
        \/ \E p \in passes : p.phase = "written" /\ torn' = torn \cup {p.draft.version} /\ UNCHANGED damaged
+    /\ UNCHANGED <<chain, steps, claim, current, objects, manifests, decayed, gone, passes, observed>>
+
+\* The store loses what it has once returned intact.
+Decays ==
+    /\ Happens("decay") /\ current # None
+    /\ \/ torn' = torn \cup {current.version} /\ UNCHANGED <<damaged, decayed>>
+       \/ \E o \in current.named \ damaged :
+            IsTrusted(o) /\ damaged' = damaged \cup {o} /\ decayed' = decayed \cup {o.segment} /\ UNCHANGED torn
     /\ UNCHANGED <<chain, steps, claim, current, objects, manifests, gone, passes, observed>>
 
 Next ==
     \/ \E listed \in Listings, end \in Max(1, RequiredEnd)..sealed : \E evictTo \in {0} \cup (local..end) :
         Claims(listed, end, evictTo)
     \/ \E p \in passes : Works(p) \/ Installs(p)
-    \/ Observes \/ Deletes \/ Seals \/ Releases \/ Disables \/ ChangesPolicy \/ Damages
-    \/ \E s \in 1..Segments : Swaps(s) \/ LosesReplicas(s) \/ RecordsLoss(s)
+    \/ Observes \/ Deletes \/ Seals \/ Releases \/ Disables \/ ChangesPolicy \/ Damages \/ Decays
+    \/ \E s \in 1..Segments : Swaps(s) \/ LosesReplicas(s) \/ Refetches(s) \/ RecordsLoss(s) \/ GivesUp(s)
     \/ \E upto \in (First + 1)..(sealed + 1) : Trims(upto)
 
 Spec == Init /\ [][Next]_vars
 
 ----------------------------------------------------------------------------
-\* B1: every record from the log start on is in the chain, in a gap, or in an intact object of the current manifest.
+\* B1: every record from the log start on is in the chain, in a gap, or in an intact object of the current manifest,
+\* unless the store has destroyed that object. Losing the manifest destroys no record.
 NothingLost ==
-    \A s \in (start..(local - 1)) \ gaps :
-        IsReadable(current) /\ \E o \in current.named : o.segment = s /\ IsIntact(o)
+    \A s \in (start..(local - 1)) \ (gaps \cup decayed) :
+        /\ "decay" \in Events \/ IsReadable(current)
+        /\ \E o \in current.named : o.segment = s /\ IsIntact(o)
+
+\* B4: a record enters a gap only if the current manifest names no intact copy of its file. An object of an earlier file
+\* is kept then.
+GapsAreNecessary ==
+    [][\A s \in gaps' \ gaps : \A o \in current.named :
+        o.segment = s /\ IsIntact(o) => ~IsCopyOfFile(o) /\ beforeLoss' # None]_vars
 
 \* The log start offset that readers see neither skips a record nor brings a deleted one back.
 StartIsExact == First = start
 
-\* B2: the sweeper deletes nothing that the current manifest names.
-NamedExist == current # None => current \in manifests /\ current.named \subseteq objects
+\* B2: the sweeper deletes nothing that the current manifest names, or one from before a loss. An older upload that
+\* replaces a destroyed object may be due for deletion already.
+NamedExist == \A m \in {current, beforeLoss} \ {None} : m \in manifests /\ SegmentsOf(m.named \ objects) \subseteq decayed
 
 \* Compaction replaces files oldest first. Any other mix could hold a value without the tombstone that deletes it.
 AreOfOneChain(files) == \A a, b \in files : a.segment < b.segment /\ b.isRewritten => a.isRewritten
@@ -255,6 +303,7 @@ ReadsOneChain ==
 \* Deliberately false; see reach/.
 ReachReplaced == ~\E old \in damaged, new \in current.named :
     old.segment = new.segment /\ new.segment \in Evicted /\ \E m \in manifests : old \in m.named
-ReachRescued == Evicted \cap gone = {}
+ReachMended == ~(Evicted # {} /\ IsReadable(current) /\ \E o \in current.named : o.version \in torn)
+ReachGivenUp == ~(gaps \cap decayed # {} /\ current.gaps = gaps)
 ReachLateManifest == ~\E m \in manifests : m.version > current.version /\ ~(m.named \subseteq objects)
 =============================================================================

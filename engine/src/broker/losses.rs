@@ -1,16 +1,30 @@
-//! Lets an operator accept the gaps that losses have left, so that they are no longer a problem.
+//! Lets an operator deal with damaged objects, and accept the gaps that losses have left.
 
+use walrus_client::protocol::status::VerifiedObject;
 use walrus_common::level::Level;
+use walrus_common::types::Offset;
 use walrus_metadata::MetadataError;
 use walrus_metadata::state::Command;
 
 use super::Broker;
 use crate::error::BrokerError;
+use crate::log::tiering::offload::repair::verify_object;
 
 /// Maximum number of partitions in one Raft entry.
 const COMMAND_PARTITIONS_MAX: usize = 10_000;
 
 impl Broker {
+    /// Handles `CLUSTER repair`. See [`verify_object`].
+    pub async fn repair_object(
+        &self,
+        name: &str,
+        offset: u64,
+        accepts_loss: bool,
+    ) -> Result<Option<VerifiedObject>, BrokerError> {
+        let partition = self.log.partition(name).await?;
+        verify_object(&self.log, &partition, Offset(offset), accepts_loss).await
+    }
+
     /// Handles `CLUSTER accept-loss`. Returns the names of the partitions. A loss that happens meanwhile stays open.
     pub async fn accept_losses(&self) -> Result<Vec<String>, BrokerError> {
         let metadata = &self.context.metadata;

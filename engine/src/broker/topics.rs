@@ -24,7 +24,6 @@ use crate::coordinators::internal_topic::{GROUPS, TRANSACTIONS, is_internal};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::lifecycle::producer_replay;
 use crate::log::partition::Offsets;
-use crate::log::read::corruption::find_unreadable;
 use crate::log::rpc::call;
 use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
 
@@ -120,6 +119,7 @@ pub async fn create(
     if is_internal(name) {
         settings::tiering::check_internal(name, &requested)?;
     }
+    settings::tiering::check_store(broker, None, &requested).await?;
     let config = if name == GROUPS.name { config_of(node, GROUPS.settings(&broker.context)) } else { requested };
     let exists = || BrokerError::new(ErrorKind::TopicExists, format!("topic {name} already exists"));
     if broker.log.partitions().get(name).is_some() {
@@ -284,6 +284,7 @@ pub async fn configure(
     let (id, configured, current) = found.ok_or_else(|| BrokerError::unknown_topic(name))?;
     let config = super::owner::alter(broker, current.clone(), changes)?;
     settings::tiering::check_change(broker, name, &current, &config)?;
+    settings::tiering::check_store(broker, Some(&current), &config).await?;
     if validate_only {
         return Ok(());
     }
@@ -331,13 +332,8 @@ pub async fn delete_records(broker: &Broker, name: &str, upto: Option<Offset>) -
     let upto = upto.unwrap_or_else(|| offsets.end_of_records(high_watermark));
     let config = partition.config();
     if config.ignores_retention && !config.is_mirror() && config.compaction().is_some() {
-        // Kafka always refuses. But an unreadable record stops consumers and compaction until it is deleted.
-        let Some(offset) = find_unreadable(&broker.log, &partition, log_start_offset..upto.min(high_watermark)).await
-        else {
-            let text = "a compacted topic keeps the last record of each key; add `delete` to its cleanup.policy first";
-            return Err(BrokerError::new(ErrorKind::PolicyViolation, text));
-        };
-        tracing::warn!(partition = name, %offset, "allowing a trim of a compacted topic; no replica can read a record");
+        let text = "a compacted topic keeps the last record of each key; add `delete` to its cleanup.policy first";
+        return Err(BrokerError::new(ErrorKind::PolicyViolation, text));
     }
     if upto > high_watermark {
         return Err(BrokerError::out_of_range(log_start_offset, high_watermark));

@@ -1,4 +1,4 @@
-//! Opens the store of a data directory, unless an earlier release must upgrade the directory first.
+//! Opens the store of a data directory, unless an earlier release must upgrade it first, or its metadata is outdated.
 
 use std::sync::Arc;
 
@@ -15,16 +15,30 @@ use super::NodeError;
 /// # Errors
 ///
 /// [`MetadataError::Level`] if the directory's cluster is below the `supported` levels. No file has changed then.
-pub(super) fn open_store(config: StoreConfig, supported: Levels, disk: Arc<dyn Disk>) -> Result<Store, NodeError> {
+/// [`NodeError::OutdatedMetadata`] if the node is alone, and its Raft log has lost entries.
+pub(super) fn open_store(
+    config: StoreConfig,
+    supported: Levels,
+    has_peers: bool,
+    disk: Arc<dyn Disk>,
+) -> Result<Store, NodeError> {
+    let dir = config.data_dir.join("metadata");
     // The level is checked before the store starts, because that replays the journals and rewrites `store.json`. Only a
-    // directory of an old version can be below level 3, so other starts do not pay for reading the metadata twice.
+    // directory of an old version can be below level 3, so other starts of a cluster do not read the metadata twice.
     // Damaged metadata is reported when it is opened.
     if stored_version(&config.data_dir).is_some_and(|version| version < STORE_VERSION_LEVEL_3)
-        && let Ok(Some(metadata)) = StoppedMetadata::read(&config.data_dir.join("metadata"))
+        && let Ok(Some(metadata)) = StoppedMetadata::read(&dir)
     {
         metadata.check_level(supported).map_err(MetadataError::from)?;
     }
     let store = Store::begin(config, disk)?;
+    // A member of a cluster gets the missing entries from the others.
+    if !has_peers
+        && let Ok(Some(metadata)) = StoppedMetadata::read(&dir)
+        && let Some(uid) = metadata.first_unknown(store.list()?)
+    {
+        return Err(NodeError::OutdatedMetadata(uid, dir.join("log")));
+    }
     // A release before 0.3.0 would not replay the writeback journal, and would misread reused files.
     store.raise_version(STORE_VERSION_LEVEL_3)?;
     store.enable_index_limits();

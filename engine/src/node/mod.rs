@@ -34,6 +34,7 @@ use walrus_client::protocol::status::HALF_OPEN_NOTICE;
 use walrus_common::address::host_port;
 use walrus_common::platform::net::DetachedListener;
 use walrus_common::platform::{Platform, exec, fd_limit, net};
+use walrus_common::types::SegmentUid;
 use walrus_metadata::{Metadata, MetadataError, Setup};
 use walrus_peer::PeerListener;
 use walrus_security::SecurityError;
@@ -79,6 +80,13 @@ pub enum NodeError {
     /// The metadata cannot be opened, or Raft has failed.
     #[error(transparent)]
     Metadata(#[from] MetadataError),
+    /// A single node has a segment that its metadata has never created, so it would use that segment's offsets again.
+    #[error(
+        "{log} is older than segment {0}, so it has been restored or has lost its end. Put back the right file, or run \
+         `walrus force-new-cluster`, which keeps the newer segments aside and skips their offsets",
+        log = .1.display()
+    )]
+    OutdatedMetadata(SegmentUid, std::path::PathBuf),
     /// A port cannot be bound.
     #[error("cannot listen on {address}: {error}; choose another {flags}")]
     Listen {
@@ -120,6 +128,8 @@ pub struct Node {
 
 /// How long a cluster member waits to become ready before it starts to serve clients without a lease.
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval at which a single node that waits for a partition checks whether its file has failed to open.
+const UNREADABLE_CHECK: Duration = Duration::from_millis(50);
 /// Delay between attempts to remove the leftovers of earlier incarnations.
 const CLEANUP_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -400,7 +410,8 @@ async fn open(
     // The metadata of secure mode holds credentials. In open mode an existing directory keeps the mode that it has.
     let must_be_private = security.is_some() || !config.data_dir.exists();
     let (store_config, levels) = (config.store_config(), config.levels);
-    let store = exec::spawn_blocking(move || data_dir::open_store(store_config, levels, platform.disk));
+    let has_peers = config.has_peers();
+    let store = exec::spawn_blocking(move || data_dir::open_store(store_config, levels, has_peers, platform.disk));
     let store = store.await.map_err(|_| NodeError::Aborted)??;
     if must_be_private && let Err(error) = fs::set_permissions(&config.data_dir, Permissions::from_mode(0o700)) {
         tracing::warn!(%error, "failed to make the data directory private; let this user own it, or run `chmod o-rwx`");
@@ -476,7 +487,10 @@ async fn initialize(broker: &Arc<Broker>) -> Result<(), NodeError> {
     let alone = broker.context.metadata.view(|state| state.nodes.len() <= 1);
     if alone {
         for partition in broker.log.partitions().all() {
-            partition.wait_writable().await;
+            // One unreadable file must not keep the node from serving the other partitions.
+            let is_unreadable = || broker.log.unreadable_replicas().iter().any(|uid| uid.partition_id == partition.id);
+            while tokio::time::timeout(UNREADABLE_CHECK, partition.wait_writable()).await.is_err() && !is_unreadable() {
+            }
         }
     }
     broker.mark_initialized();

@@ -173,6 +173,12 @@ mod tests {
     use super::*;
 
     #[test]
+    fn only_an_id_above_the_limit_is_clipped() {
+        let is_clipped = |bytes| clip("x".repeat(bytes)).ends_with('…');
+        assert_eq!([1, ID_BYTES_MAX, ID_BYTES_MAX + 1].map(is_clipped), [false, false, true]);
+    }
+
+    #[test]
     fn the_messages_keep_their_format() {
         golden::check::<Request>(concat!(
             include_str!("golden/level2/requests.json"),

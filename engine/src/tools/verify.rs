@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
+use std::ops::Range;
 use std::path::Path;
 
 use serde_json::json;
 use walrus_common::types::SegmentUid;
-use walrus_metadata::state::{Phase, Replica, State};
+use walrus_metadata::state::{PartitionInfo, Phase, Replica, SegmentInfo, State};
 use walrus_metadata::{MetadataError, StoppedMetadata};
 use walrus_store::inspect::{Finding, SegmentScan, StoppedStore, StoreRecord};
 
@@ -22,6 +23,9 @@ pub(super) fn run(out: &mut impl Write, dir: &Path, json: bool) -> Result<Outcom
         findings.push(Finding::damage(&dir.join("segments"), error.to_string()));
         Vec::new()
     });
+    if let Some(uid) = metadata.as_ref().and_then(|metadata| metadata.first_unknown(uids.iter().copied())) {
+        findings.push(Finding::damage(&dir.join("metadata/log"), format!("the file is older than segment {uid}")));
+    }
     let mut problems: Vec<Problem> = findings.into_iter().map(|finding| Problem::new(finding, None)).collect();
     let mut scans = BTreeMap::new();
     for uid in uids {
@@ -36,7 +40,7 @@ pub(super) fn run(out: &mut impl Write, dir: &Path, json: bool) -> Result<Outcom
             }
         };
         let segment = metadata.as_ref().and_then(|metadata| locate(&metadata.state, uid));
-        problems.extend(scan.findings.iter().map(|finding| Problem::new(finding.clone(), segment)));
+        problems.extend(scan.findings.iter().map(|finding| Problem::new(unless_given_up(finding, segment), segment)));
         scans.insert(uid, scan);
     }
     if let Some((metadata, record)) = metadata.as_ref().zip(record) {
@@ -45,7 +49,8 @@ pub(super) fn run(out: &mut impl Write, dir: &Path, json: bool) -> Result<Outcom
     }
 
     let total = |field: fn(&SegmentScan) -> u64| scans.values().map(field).sum::<u64>();
-    let (batches, records, bytes) = (total(|it| it.batches), total(|it| it.records), total(|it| it.bytes));
+    let (batches, records, bytes) =
+        (total(|it| it.batches), total(|it| it.records.saturating_sub(it.placeholders)), total(|it| it.bytes));
     let (segments, damaged) = (scans.len(), problems.iter().filter(|problem| problem.is_damage()).count());
     if json {
         let report = json!({
@@ -100,7 +105,16 @@ fn verify_metadata(dir: &Path, record: Option<&StoreRecord>, findings: &mut Vec<
     Some(metadata)
 }
 
-/// Returns the local replicas of sealed segments that have fewer records than the metadata says.
+/// Turns damage into a warning if it lies past the end at which the segment was cut after a loss.
+fn unless_given_up(finding: &Finding, segment: Option<(&PartitionInfo, &SegmentInfo)>) -> Finding {
+    let is_past_end = |(records, (_, segment)): (&Range<u64>, (_, &SegmentInfo))| {
+        segment.sealed_end().is_some_and(|end| segment.base_offset + records.start >= end)
+    };
+    let is_given_up = finding.records.as_ref().zip(segment).is_some_and(is_past_end);
+    Finding { is_damage: finding.is_damage && !is_given_up, ..finding.clone() }
+}
+
+/// Returns the local replicas that have fewer records than the metadata, or their fence entry, says.
 fn short_replicas(
     store: &StoppedStore,
     state: &State,
@@ -108,10 +122,17 @@ fn short_replicas(
     scans: &BTreeMap<SegmentUid, SegmentScan>,
 ) -> Vec<Problem> {
     let mut problems = Vec::new();
+    // The check of the control files reports an error.
+    let minimum_lengths = store.minimum_lengths().unwrap_or_default();
     for partition in state.partitions.values() {
         for segment in partition.segments.iter().filter(|segment| segment.replicas.contains(local)) {
-            let Phase::Sealed { count, .. } = segment.phase else { continue };
             let uid = segment.uid(partition.id);
+            let count = match segment.phase {
+                Phase::Sealed { count, .. } => count,
+                // A power failure takes the records that were not fsynced, and the next start reports that.
+                _ if store.has_lost_page_cache() => 0,
+                _ => minimum_lengths.get(&uid).copied().unwrap_or(0),
+            };
             let scan = scans.get(&uid);
             let held = scan.map_or(0, |scan| scan.records);
             let is_reported = |finding: &Finding| finding.records.as_ref().is_some_and(|records| records.end >= count);

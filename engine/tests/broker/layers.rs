@@ -32,6 +32,7 @@ const ENGINE: &[&str] = &[
     "log/in_sync",
     "log/rpc",
     "log/read/for_peers",
+    "log/read/replicas",
     "log/read/local",
     "log/read/request",
     "log/rpc/messages",

@@ -249,7 +249,11 @@ fn the_cluster_commands_follow_a_failure_a_removal_and_a_lost_majority() {
     assert_eq!(cli.json("cluster status")["voters"], json!(cluster.voters(1)));
     cluster.node_mut(1).kill();
     wait_for(4, "node 1 is down");
-    cli.fails("cluster rebalance --max-wait 1ms", 1, "node 1 is down");
+    // Another node may answer, which does not count node 1 as down yet.
+    eventually("the rebalancing names it", || {
+        let run = cli.run("cluster rebalance --max-wait 1ms");
+        run.code == 1 && run.stderr.contains("node 1 is down")
+    });
     eventually("all records are counted", || cli.json("topic list")[0]["records"] == 16);
     cluster.start_node(1);
     assert_eq!(column(&cli.json("cluster rebalance --max-wait 2m")["nodes"], "leaders"), json!([2, 2, 2, 2]));

@@ -1,7 +1,7 @@
 //! The object store of a run with tiered storage. While faults are injected, its requests are slow, fail, lose their
-//! response or take effect late, it has outages, and it damages some objects.
+//! response or take effect late, it has outages, and it damages or loses some objects.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +21,9 @@ use crate::plan::Plan;
 pub const URL: &str = "s3://simulated";
 /// The nodes' `--remote-delete-delay-ms`.
 pub const DELETE_DELAY: Duration = Duration::from_secs(1);
+
+/// Of this many calls of [`SimBucket::lose_sometimes`], three lose an object.
+const LOSS_ODDS: u64 = 100;
 
 /// What happens to a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,6 +56,8 @@ struct State {
     next_outage: Duration,
     late: Vec<(Duration, Effect)>,
     damaged: BTreeSet<String>,
+    /// The objects that are missing until the faults end.
+    withheld: BTreeMap<String, Bytes>,
 }
 
 /// The store that all nodes share.
@@ -73,6 +78,7 @@ impl SimBucket {
             next_outage: Duration::ZERO,
             late: Vec::new(),
             damaged: BTreeSet::new(),
+            withheld: BTreeMap::new(),
         };
         Arc::new(SimBucket {
             memory: MemoryObjects::default(),
@@ -92,6 +98,30 @@ impl SimBucket {
         let mut state = self.state.lock();
         state.has_faults = has_faults;
         state.next_outage = sim::elapsed() + state.rng.ms(0, 4000);
+        self.memory.contents().append(&mut state.withheld);
+    }
+
+    /// Sometimes loses a manifest for good, or one of its `segments` until the faults end. No node may give up on that
+    /// one, since only an operator can know that it will not return.
+    pub fn lose_sometimes(&self, manifest: &str, segments: &[String]) {
+        let mut state = self.state.lock();
+        let draw = state.rng.below(LOSS_ODDS);
+        if !state.has_faults || draw > 2 {
+            return;
+        }
+        let chosen = segments.get(state.rng.below(segments.len().max(1) as u64) as usize).filter(|_| draw == 0);
+        let key = chosen.map_or(manifest, String::as_str);
+        let Some(bytes) = self.memory.contents().remove(key) else { return };
+        trace::note("bucket", format!("{key} is lost"));
+        if chosen.is_some() {
+            state.withheld.insert(key.to_owned(), bytes);
+        } else if state.damaged.insert(key.to_owned()) && draw == 1 {
+            self.memory.contents().insert(key.to_owned(), bytes.slice(..bytes.len() / 2));
+        }
+    }
+
+    pub fn is_withheld(&self, key: &str) -> bool {
+        self.state.lock().withheld.contains_key(key)
     }
 
     /// Returns true if the store has not kept what was written under this key.

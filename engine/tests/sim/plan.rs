@@ -169,9 +169,11 @@ impl Plan {
             Bug::CompactionStarvesRepair => &[Feature::Compaction, Feature::Repair],
             Bug::DecommissionUnchecked => &[Feature::Settings, Feature::Decommission],
             Bug::UnfetchedReplicaListed => &[Feature::Settings, Feature::Repair],
-            Bug::BucketErrorSkips | Bug::EvictedUnverified | Bug::ForeignTokenIgnored | Bug::SweepIgnoresAttempts => {
-                &[Feature::Tiering]
-            }
+            Bug::BucketErrorSkips
+            | Bug::EvictedUnverified
+            | Bug::LossIgnoresBucket
+            | Bug::ForeignTokenIgnored
+            | Bug::SweepIgnoresAttempts => &[Feature::Tiering],
             // With retention, three idempotent producers write and repeat their requests.
             Bug::ReplaySkipsEvicted => &[Feature::Retention, Feature::Settings, Feature::Tiering],
             Bug::AbortedRecordAcquired => &[Feature::Transactions, Feature::ShareGroup],

@@ -4,10 +4,12 @@
 //! <cluster id>/<partition id>/<version>-<nonce>.manifest         lists a partition's segments, with its topic's settings
 //! <cluster id>/<partition id>/<version>-<nonce>-<number>.seg     a segment, in the format of a sealed file
 //! <cluster id>/owner/<sequence>-<nonce>                          empty; shows which cluster uses the folder
+//! <cluster id>/probe                                             shows that the store can return a range of bytes
 //! ```
 //! No key of a manifest or a segment is written twice, so the store needs neither conditional writes nor ordered lists.
 //! `docs/decisions/038-tiered-storage.md` gives the reasons.
 
+mod damage;
 mod keys;
 mod manifest;
 pub mod memory;
@@ -23,8 +25,12 @@ use walrus_common::types::PartitionId;
 use walrus_metadata::state::Attempt;
 use walrus_store::sealed::{Extent, Trailer};
 
+pub use self::damage::{Labels, tile};
 pub use self::keys::ObjectName;
 pub use self::manifest::{Manifest, SegmentObject};
+
+/// The name of the object in the [owner folder](Folder::owner_folder) that shows that two clusters use one folder.
+pub const CONFLICT: &str = "conflict";
 
 /// The reason why a request to the bucket failed. The text names the object.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -150,6 +156,33 @@ impl Folder {
         format!("{}/{:016x}", self.cluster_id, partition_id.0)
     }
 
+    pub fn probe_key(&self) -> String {
+        format!("{}/probe", self.cluster_id)
+    }
+
+    /// Checks that the store returns ranges of bytes, without which no segment could be read again.
+    ///
+    /// # Errors
+    ///
+    /// [`BucketError::Invalid`] if the store returns the whole object, but not the range.
+    pub async fn probe(&self) -> Result<(), BucketError> {
+        const CONTENTS: &[u8] = b"Walrus reads a part of this object.";
+        let key = self.probe_key();
+        let has_range = async || Ok(self.objects().get(&key, Some(7..12)).await? == CONTENTS[7..12]);
+        if has_range().await == Ok::<_, BucketError>(true) {
+            return Ok(());
+        }
+        self.objects().put(&key, vec![Bytes::from_static(CONTENTS)]).await?;
+        let whole = self.objects().get(&key, None).await?;
+        let reason = match has_range().await {
+            Ok(true) => return Ok(()),
+            _ if whole != CONTENTS => "it does not return what was written".to_owned(),
+            Ok(false) => "it returns other bytes than the requested range".to_owned(),
+            Err(error) => format!("it does not return ranges of bytes ({error})"),
+        };
+        Err(BucketError::Invalid(reason))
+    }
+
     /// Returns the partitions that have objects, in ascending order.
     pub async fn partitions(&self) -> Result<Vec<PartitionId>, BucketError> {
         let names = self.objects().list(&self.cluster_id).await?;
@@ -181,6 +214,9 @@ impl Folder {
 
     /// Reads and verifies the index and the summary of a segment.
     pub async fn trailer(&self, partition_id: PartitionId, segment: &SegmentObject) -> Result<Trailer, BucketError> {
+        if segment.is_unknown() {
+            return Err(self.missing(partition_id, segment));
+        }
         let key = self.key(partition_id, segment.name());
         let bytes = self.objects().get(&key, Some(segment.data_end..segment.size)).await?;
         Trailer::decode(&bytes, segment.uid(partition_id), segment.count, segment.data_end)
@@ -190,6 +226,15 @@ impl Folder {
     /// Returns the bytes of some batches of a segment. [`Extent::read`] verifies them.
     pub fn extent(&self, partition_id: PartitionId, segment: &SegmentObject, extent: &Extent) -> Response<Bytes> {
         self.objects().get(&self.key(partition_id, segment.name()), Some(extent.bytes.clone()))
+    }
+
+    /// Returns the error for a segment that has no object.
+    pub fn missing(&self, partition_id: PartitionId, segment: &SegmentObject) -> BucketError {
+        BucketError::NotFound(if segment.is_unknown() {
+            format!("with offset {} in {}", segment.base_offset, self.partition_folder(partition_id))
+        } else {
+            self.key(partition_id, segment.name())
+        })
     }
 
     /// Returns the error for a segment whose bytes have a defect.

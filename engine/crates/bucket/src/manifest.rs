@@ -12,7 +12,7 @@ use walrus_common::level::is_default;
 use walrus_common::types::{Offset, PartitionId, SegmentUid};
 use walrus_metadata::state::segment_spec::record_bytes;
 use walrus_metadata::state::{Attempt, Loss, Offloaded, OldestSegment, TopicConfig};
-use walrus_store::format::Crc;
+use walrus_store::format::{Crc, DATA_START};
 
 use crate::ObjectName;
 
@@ -48,7 +48,7 @@ pub struct Manifest {
     pub gaps: Vec<Loss>,
     /// How often compaction had replaced a file.
     pub swaps: u64,
-    /// In the order of their offsets. Only `gaps` lie between them.
+    /// In the order of their offsets. Only `gaps` lie between them, and some may lie within them.
     pub segments: Vec<SegmentObject>,
 }
 
@@ -78,6 +78,37 @@ pub struct SegmentObject {
 }
 
 impl SegmentObject {
+    /// Stands for records whose object neither a manifest nor a label names. It is treated like a missing object, and
+    /// is never written to a manifest. `number` is that of the segment before it, and `at_ms` bounds its age.
+    pub fn unknown(offsets: Range<Offset>, number: u64, at_ms: u64) -> Self {
+        SegmentObject {
+            attempt: Attempt { version: 0, nonce: 0 },
+            number,
+            rewrite: SegmentUid::REWRITE_MAX,
+            base_offset: offsets.start,
+            count: offsets.end - offsets.start,
+            data_end: DATA_START,
+            size: 0,
+            sealed_ms: at_ms,
+            age_from_ms: at_ms,
+            max_time_ms: i64::MAX,
+        }
+    }
+
+    /// Describes the object `name` as a copy of the file `uid`, if it has that file's number. Its size is unknown, so only
+    /// a [survey](crate::Folder::survey) finds its batches. It is never written to a manifest.
+    pub fn unlabelled(name: ObjectName, uid: SegmentUid, offsets: Range<Offset>) -> Option<Self> {
+        let (attempt, number, data_end) = (name.attempt(), uid.position(), crate::damage::OBJECT_BYTES_MAX - 1);
+        let rewrite = uid.rewrite();
+        let object = Self { attempt, rewrite, data_end, size: data_end + 1, ..Self::unknown(offsets, number, 0) };
+        Some(object).filter(|object| object.name() == name)
+    }
+
+    /// Returns true if it comes from [`SegmentObject::unknown`].
+    pub fn is_unknown(&self) -> bool {
+        self.size == 0
+    }
+
     pub fn name(&self) -> ObjectName {
         ObjectName::Segment(self.attempt, self.number)
     }

@@ -51,12 +51,9 @@ pub(crate) enum Failure {
          raise the topic's retention during a backup"
     )]
     BackupOvertaken,
-    /// A command has finished with an older manifest of a partition, and has printed which.
-    #[error(
-        "the newest manifest of a partition is unusable, so its latest records may be missing; to get them, put the \
-         damaged object back"
-    )]
-    OlderManifest,
+    /// A command has finished, and has printed what the bucket lacks or cannot tell.
+    #[error("finished, but records are or may be missing; the warnings above say which")]
+    Incomplete,
     /// The user did not confirm a destructive command.
     #[error("cancelled; nothing was changed")]
     Cancelled,
@@ -114,7 +111,7 @@ impl Failure {
             Failure::NoRecord => ExitCode::from(3),
             Failure::Unhealthy(Health::Degraded) => ExitCode::from(4),
             Failure::Unhealthy(Health::Unavailable) => ExitCode::from(5),
-            Failure::BackupOvertaken | Failure::OlderManifest => ExitCode::from(6),
+            Failure::BackupOvertaken | Failure::Incomplete => ExitCode::from(6),
             _ => ExitCode::FAILURE,
         }
     }

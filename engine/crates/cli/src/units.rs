@@ -109,6 +109,11 @@ mod tests {
     }
 
     #[test]
+    fn an_age_is_rounded_down_to_two_units() {
+        assert_eq!([42_999, 12_059_000, 614_000_000].map(show_age), ["42s", "3h20m", "7d2h"]);
+    }
+
+    #[test]
     fn sizes_and_durations_round_trip() {
         assert_eq!(["4096", "10mb", "10GiB"].map(size), [4096, 10_000_000, 10 << 30].map(Ok));
         assert_eq!([512, 1536].map(show_size), ["512 B", "1.5 KiB"]);

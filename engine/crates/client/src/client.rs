@@ -248,6 +248,16 @@ impl Client {
         self.expect_json(&Request::ClusterAcceptLoss)
     }
 
+    /// Verifies a partition's first object in the bucket that ends after `offset`. Returns a
+    /// [`VerifiedObject`](crate::protocol::status::VerifiedObject) as JSON, or `None` if there is none. The node downloads
+    /// the whole object, so this may need a longer request timeout.
+    ///
+    /// # Errors
+    /// Those of [`Client::call`], with the code `NotReady` if the node cannot use the bucket.
+    pub fn repair(&mut self, topic: &str, offset: u64, accepts_loss: bool) -> Result<Option<&str>, ClientError> {
+        self.expect_json_or_empty(&Request::ClusterRepair { topic, offset, accepts_loss })
+    }
+
     /// Resumes the transaction coordinators whose logs have lost records. This cannot be undone. Returns the names
     /// of their partitions as JSON.
     ///
@@ -335,9 +345,15 @@ impl Client {
 
     fn expect_json(&mut self, request: &Request<'_>) -> Result<&str, ClientError> {
         let addr = self.config.addr.clone();
+        self.expect_json_or_empty(request)?.ok_or_else(|| unexpected(&addr, request.verb().name()))
+    }
+
+    fn expect_json_or_empty(&mut self, request: &Request<'_>) -> Result<Option<&str>, ClientError> {
+        let addr = self.config.addr.clone();
         let verb = request.verb().name();
         match self.call(request)? {
-            Reply::Json(json) => std::str::from_utf8(json).map_err(|_| unexpected(&addr, verb)),
+            Reply::Json(json) => std::str::from_utf8(json).map(Some).map_err(|_| unexpected(&addr, verb)),
+            Reply::Empty => Ok(None),
             _ => Err(unexpected(&addr, verb)),
         }
     }
@@ -354,6 +370,7 @@ pub(crate) fn check_names(request: &Request<'_>) -> Result<(), ClientError> {
         Request::Register { topic, .. }
         | Request::Put { topic, .. }
         | Request::State { topic }
+        | Request::ClusterRepair { topic, .. }
         | Request::Groups { topic }
         | Request::Append { topic, .. }
         | Request::Fetch { topic, .. }

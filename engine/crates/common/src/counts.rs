@@ -33,6 +33,23 @@ pub fn records_between(offsets: Range<Offset>, lost: &[Loss], holes: &Holes) -> 
     end.since(start).saturating_sub(missing + empty)
 }
 
+/// Returns `offset`, or the end of the gaps that it is in. `lost` is in the order of its offsets.
+pub fn skip_gaps(offset: Offset, lost: &[Loss]) -> Offset {
+    lost.iter().fold(offset, |offset, gap| if (gap.from..gap.next).contains(&offset) { gap.next } else { offset })
+}
+
+/// Returns the parts of `offsets` that are in no gap, in order. `lost` is in the order of its offsets.
+pub fn outside_gaps(offsets: Range<Offset>, lost: &[Loss]) -> Vec<Range<Offset>> {
+    let (mut parts, mut next) = (Vec::new(), offsets.start);
+    for gap in lost {
+        parts.push(next..gap.from.min(offsets.end));
+        next = next.max(gap.next);
+    }
+    parts.push(next..offsets.end);
+    parts.retain(|part| !part.is_empty());
+    parts
+}
+
 /// A range in which not every offset has a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "[u64; 3]", into = "[u64; 3]")]

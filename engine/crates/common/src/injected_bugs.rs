@@ -13,6 +13,8 @@ pub enum Bug {
     BucketErrorSkips,
     /// A segment is evicted although its object has not been read back.
     EvictedUnverified,
+    /// Repair does not look in the bucket, and records a loss although an intact object exists.
+    LossIgnoresBucket,
     /// A node goes on using the bucket although it has found the token of a copy of its cluster.
     ForeignTokenIgnored,
     /// A new leader does not look for producers in evicted segments.
@@ -139,6 +141,7 @@ pub const ALL: &[(&str, Bug)] = &[
     ("verification-outlives-segment", Bug::VerificationOutlivesSegment),
     ("bucket-error-skips", Bug::BucketErrorSkips),
     ("evicted-unverified", Bug::EvictedUnverified),
+    ("loss-ignores-bucket", Bug::LossIgnoresBucket),
     ("foreign-token-ignored", Bug::ForeignTokenIgnored),
     ("replay-skips-evicted", Bug::ReplaySkipsEvicted),
     ("sweep-ignores-attempts", Bug::SweepIgnoresAttempts),

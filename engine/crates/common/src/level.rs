@@ -40,6 +40,10 @@ impl Level {
     pub const HOLES: Level = Level(4);
     /// Nodes ask a partition's leader for the timestamp of a group's next record.
     pub const LAG_TIMES: Level = Level(4);
+    /// A gap may lie within a segment, and nodes ask each other where its intact records resume.
+    pub const INNER_GAPS: Level = Level(4);
+    /// A pass may skip the versions of another history, and records the producers of the segments that it evicts.
+    pub const REPAIRED_MANIFESTS: Level = Level(4);
 }
 
 impl Default for Level {

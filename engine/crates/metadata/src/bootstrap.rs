@@ -334,7 +334,7 @@ type Queue = mpsc::Receiver<Proposal>;
 
 async fn start_raft(
     setup: &Setup,
-    files: Files,
+    mut files: Files,
     identity: Identity,
     peers: Peers,
     info: NodeInfo,
@@ -344,6 +344,10 @@ async fn start_raft(
     let view = files.machine.view();
     let read_index = ReadIndex::new(files.log.last_index());
     let stopped = |error: &dyn std::fmt::Display| MetadataError::Raft(error.to_string().into());
+    let membership = openraft::StorageHelper::new(&mut files.log, &mut files.machine).get_membership().await;
+    if membership.map_err(|error| stopped(&error))?.effective().nodes().count() > 1 {
+        files.log.step_down(raft_id);
+    }
     let raft = Raft::new(
         raft_id,
         Arc::new(raft_config(setup.timeouts)),

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use walrus_common::level::Level;
 use walrus_common::platform::clock::now_ms;
-use walrus_common::types::{NodeId, PartitionId};
+use walrus_common::types::{NodeId, PartitionId, SegmentUid};
 
 use crate::state::{Closing, Command, Outcome, PartitionInfo, Phase, SegmentAt, State};
 
@@ -185,7 +185,11 @@ fn expected(state: &State, command: &Command) -> Vec<Expected> {
             of_topic(Change::PartitionsAdded { partitions: *partitions }, name)
         }
         Command::DeleteRecords { partition_id, .. } => of_partition(Change::RecordsDeleted, *partition_id),
-        Command::RecordLoss { uid, .. } => of_partition(Change::DataLost { certain: true }, uid.partition_id),
+        Command::RecordLoss { uid: SegmentUid { partition_id, .. }, .. }
+        | Command::RecordGap { uid: SegmentUid { partition_id, .. }, .. }
+        | Command::RecordEvictedLoss { partition_id, .. } => {
+            of_partition(Change::DataLost { certain: true }, *partition_id)
+        }
         Command::SetReplicas { incarnation_id, uid, from, to } => {
             let proposer = state.nodes.iter().find(|(_, node)| node.incarnation_id == *incarnation_id);
             let only_removes = to.len() < from.len() && to.iter().all(|replica| from.contains(replica));

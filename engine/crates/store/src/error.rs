@@ -118,6 +118,16 @@ impl StoreError {
         matches!(self, StoreError::DiskFull | StoreError::TooManyFiles)
     }
 
+    /// Returns true if the device has failed to read or write (`EIO`).
+    pub fn is_device_error(&self) -> bool {
+        matches!(self, StoreError::Io { error, .. } if crate::recovery::salvage::is_unreadable(error))
+    }
+
+    /// Returns true if the process may not access a file.
+    pub fn is_permission_denied(&self) -> bool {
+        matches!(self, StoreError::Io { error, .. } if error.kind() == io::ErrorKind::PermissionDenied)
+    }
+
     /// Returns the shortage that `error` stands for, if any.
     pub(crate) fn shortage(error: &io::Error) -> Option<Self> {
         match error.raw_os_error()? {

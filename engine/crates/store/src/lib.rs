@@ -66,6 +66,7 @@ use self::flush::writeback_journal::WritebackJournal;
 use self::recovery::data_dir::Identity;
 pub use self::recovery::data_dir::stored_version;
 use self::recovery::startup::{FlushedAtStart, Start, fsync_all};
+pub use self::replica::damage::{Boundary, Examined};
 use self::replica::fences::Fences;
 pub use self::replica::raw_batches::{BatchError, EncodedBatches};
 pub use self::replica::{Certainty, FencedReplica};
@@ -477,6 +478,7 @@ impl Running {
     fn stop(&self, graceful: bool) {
         let Some(threads) = self.threads.lock().take() else { return };
         let flushed = threads.stop(&self.shared);
+        flush::clean_marker::record_lengths(&self.shared, &self.shared.open_segments.writers(), 1);
         // A reused file has the length that `open_segments` needs only once it is trimmed.
         self.shared.spares.release_all(&self.shared);
         // The threads fsynced only this incarnation's writes. Those of a crashed predecessor may still be dirty.

@@ -10,7 +10,7 @@ pub mod defaults;
 pub mod groups;
 mod kind;
 mod table;
-pub(super) mod tiering;
+pub(crate) mod tiering;
 
 use std::collections::HashSet;
 

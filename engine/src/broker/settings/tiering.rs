@@ -6,6 +6,7 @@ use walrus_metadata::state::{PartitionInfo, TopicConfig};
 use super::table::number;
 use crate::broker::Broker;
 use crate::error::{BrokerError, ErrorKind};
+use crate::log::tiering::why_unsuitable;
 
 /// The local limit that stands for the total one.
 const SAME_AS_TOTAL: i64 = -2;
@@ -56,6 +57,18 @@ pub fn check_internal(name: &str, requested: &TopicConfig) -> Result<(), BrokerE
         return Err(BrokerError::new(ErrorKind::InvalidConfig, text));
     }
     Ok(())
+}
+
+/// Rejects turning tiering on if this node has found that nothing could be restored from its store.
+pub async fn check_store(broker: &Broker, old: Option<&TopicConfig>, new: &TopicConfig) -> Result<(), BrokerError> {
+    let is_asked = |config: &TopicConfig| config.overrides.get("remote.storage.enable").is_some_and(|it| it == "true");
+    let Some(storage) = broker.log.remote_storage().filter(|_| is_asked(new) && !old.is_some_and(is_asked)) else {
+        return Ok(());
+    };
+    match why_unsuitable(storage).await {
+        Some(problem) => Err(BrokerError::new(ErrorKind::InvalidConfig, format!("remote.storage.enable: {problem}"))),
+        None => Ok(()),
+    }
 }
 
 /// Rejects the changes that an existing topic's records in the bucket do not allow.

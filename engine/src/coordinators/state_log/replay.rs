@@ -12,7 +12,6 @@ use crate::log::append::Accepted;
 use crate::log::partition::producer_state::Opened;
 use crate::log::partition::{LastSegment, Route};
 use crate::log::read::ReadRequest;
-use crate::log::read::corruption::offset_after_corruption;
 
 /// Number of bytes per read when the log is replayed.
 const READ_BYTES: usize = 1 << 20;
@@ -102,18 +101,8 @@ impl<S: StateMachine> StateLog<S> {
         let partition = &self.partition.name;
         while offset < end {
             let request = ReadRequest::batches(offset, u64::MAX, READ_BYTES);
-            let read = match self.log.read(&self.partition, request).await {
-                Ok(read) => read.records,
-                Err(error) => {
-                    let next = offset_after_corruption(&self.log, &self.partition, &error, offset).await;
-                    let next = next.ok_or(NotLeader)?;
-                    let (from, to) = (offset.0, next.0);
-                    tracing::error!(%partition, from, to, "skipped corrupt events; their changes may be lost");
-                    state.skip(offset..next);
-                    offset = next;
-                    continue;
-                }
-            };
+            // Repair restores corrupt events or records a gap, and a later attempt gets past them.
+            let read = self.log.read(&self.partition, request).await.map_err(|_| NotLeader)?.records;
             // A read skips a gap at its start, and ends at the next one.
             let first = read.first_offset();
             if first > offset {

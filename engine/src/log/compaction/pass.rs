@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use walrus_common::counts::skip_gaps;
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::{exec, random};
@@ -21,7 +22,6 @@ use super::mapper::{AbortedSet, Mapped, Mapper, offsets_of};
 use super::plan::{self, Input, Plan};
 use super::rewriter::Rewriter;
 use crate::error::{BrokerError, ErrorKind};
-use crate::log::Log;
 use crate::log::compaction::output::Output;
 use crate::log::compaction::swap::Claim;
 use crate::log::lifecycle::producer_replay;
@@ -34,9 +34,6 @@ use crate::memory::decompression::{DecoderPermit, Decoders};
 const STEP_BYTES: usize = if cfg!(feature = "sim") { 512 } else { 1 << 20 };
 /// A producer that has been idle for this long is forgotten, as in Kafka by default (`producer.id.expiration.ms`).
 const PRODUCER_IDLE_MAX: Duration = Duration::from_hours(24);
-/// Timeout for a rollover, or the batches in the producer state, to be committed.
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// Compacts a partition. Returns false if no pass is due after all, if this node no longer leads the partition, or if
 /// the pass has given way to a change of a replica set.
 pub(super) async fn run(cleaner: &Cleaner, partition: &Arc<Partition>, clock: &WallClock) -> Result<bool, BrokerError> {
@@ -51,7 +48,10 @@ pub(super) async fn run(cleaner: &Cleaner, partition: &Arc<Partition>, clock: &W
     let Some(plan) = settings.and_then(|settings| plan::plan(&claim.info, &settings, settled_end, clock)) else {
         return Ok(false);
     };
-    let Some(listed) = listed_batches(log, partition).await? else { return Ok(false) };
+    let Some(listed) = producer_replay::committed_batches(log, partition, PRODUCER_IDLE_MAX).await? else {
+        return Ok(false);
+    };
+    let listed: Vec<Offset> = listed.into_iter().map(|(offset, _)| offset).collect();
     let mut pass = Pass { cleaner, partition, claim };
     pass.confirm(&plan).await?;
     let mapped = pass.map(plan.dirty.clone()).await?;
@@ -76,33 +76,6 @@ pub(super) async fn run(cleaner: &Cleaner, partition: &Arc<Partition>, clock: &W
     let (reason, elapsed) = (plan.reason, began.elapsed());
     tracing::info!(partition = %partition.name, ?reason, %end, keys, input_bytes, output_bytes, ?elapsed, "compacted");
     Ok(true)
-}
-
-/// Returns the sorted offsets of the batches that the producer state lists, once all of them are committed. Otherwise a
-/// failover could truncate the batches for which earlier ones lost their producer id. Returns `None` unless this node
-/// leads the partition.
-async fn listed_batches(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<Option<Vec<Offset>>, BrokerError> {
-    // The state must cover every segment that the claim has seen.
-    log.wait_reconciled().await;
-    // Giving up during a rollover would starve a partition that rolls over as often as a claim can be committed.
-    if tokio::time::timeout(log.context.scaled(COMMIT_TIMEOUT), partition.wait_writable()).await.is_err() {
-        return Ok(None);
-    }
-    producer_replay::load(log, partition).await?;
-    let (open, base_offset, mut listed) = {
-        let mut producers = partition.producers();
-        let chain = partition.chain();
-        let open = chain.last().segment.clone().filter(|_| chain.is_led() && producers.follow(chain.opened()));
-        let Some(open) = open else { return Ok(None) };
-        (open, chain.last().base_offset, producers.batch_offsets(PRODUCER_IDLE_MAX).collect::<Vec<_>>())
-    };
-    listed.sort_unstable();
-    if let Some(newest) = listed.last().filter(|newest| **newest >= base_offset) {
-        let committed =
-            tokio::time::timeout(log.context.scaled(COMMIT_TIMEOUT), open.wait_committed(*newest - base_offset + 1));
-        committed.await.map_err(|_| BrokerError::not_ready("the latest records are not committed"))??;
-    }
-    Ok(Some(listed))
 }
 
 struct Pass<'a> {
@@ -134,7 +107,7 @@ impl Pass<'_> {
         let mut mapper = Mapper::new(dirty.clone(), KEYS_MAX, seed);
         let inputs: Vec<Input> = plan::inputs_from(&self.claim.info, dirty.start).collect();
         for input in inputs {
-            let (mut offset, end) = (self.undeleted(&input).max(dirty.start), input.offsets.end);
+            let (mut offset, end) = (self.after_gap(self.undeleted(&input).max(dirty.start)), input.offsets.end);
             if offset >= mapper.end() {
                 break;
             }
@@ -144,7 +117,7 @@ impl Pass<'_> {
                 let batches = batches_in(&read, offset..end);
                 let add = |batch: (&Header, &[u8]), permit: &mut _| mapper.add(batch, &aborted, permit).map(|()| true);
                 feed(self.decoders(), &mut batches.as_slice(), add).await?;
-                offset = read.next_offset;
+                offset = self.after_gap(read.next_offset);
             }
         }
         Ok(exec::block_in_place(|| mapper.finish()))
@@ -194,7 +167,7 @@ impl Pass<'_> {
     async fn copy(&self, input: &Input, rewriter: &mut Rewriter, output: &mut Output) -> Result<(), BrokerError> {
         let (start, end) = (self.undeleted(input), input.offsets.end);
         let aborted = self.aborted(start..end).await?;
-        let mut offset = rewriter.first_needed(start);
+        let mut offset = self.after_gap(rewriter.first_needed(start));
         while offset < end {
             let read = self.read(offset..end).await?;
             let batches = batches_in(&read, offset..end);
@@ -208,7 +181,7 @@ impl Pass<'_> {
                     self.write(rewriter, output).await?;
                 }
             }
-            offset = rewriter.first_needed(read.next_offset);
+            offset = self.after_gap(rewriter.first_needed(read.next_offset));
         }
         Ok(())
     }
@@ -216,6 +189,11 @@ impl Pass<'_> {
     /// Returns the first offset of a segment that `DeleteRecords` has not removed, or its end.
     fn undeleted(&self, input: &Input) -> Offset {
         self.partition.offsets().log_start_offset.clamp(input.offsets.start, input.offsets.end)
+    }
+
+    /// Returns `offset`, or the end of the gap that it is in. A later loss makes the claim void.
+    fn after_gap(&self, offset: Offset) -> Offset {
+        skip_gaps(offset, &self.claim.info.lost)
     }
 
     /// Returns the aborted transactions in a part of one segment.

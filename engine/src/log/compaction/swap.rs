@@ -141,6 +141,13 @@ impl Claim {
         self.end_with(CompactionStep::Finish { cleaned_end, cleaned }).await
     }
 
+    /// Continues the count of steps after `version`, which must not be below [`Claim::steps`].
+    pub async fn overtake(&mut self, version: u64) -> Result<(), BrokerError> {
+        self.step(CompactionStep::Overtake { version }).await?;
+        self.steps = version + 1;
+        Ok(())
+    }
+
     /// Takes a step that ends the claim.
     pub async fn end_with(mut self, step: CompactionStep) -> Result<(), BrokerError> {
         self.step(step).await

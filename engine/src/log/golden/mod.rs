@@ -13,7 +13,8 @@ fn calls() {
         include_str!("level1/calls.json"),
         include_str!("level2/calls.json"),
         include_str!("level3/lag_calls.json"),
-        include_str!("level3/brief_report.json")
+        include_str!("level3/brief_report.json"),
+        include_str!("level4/next_intact.json")
     ));
 }
 
@@ -24,7 +25,8 @@ fn call_replies() {
         include_str!("level2/call_replies.json"),
         include_str!("level3/lag_replies.json"),
         include_str!("level3/index_limits.json"),
-        include_str!("level4/holes.json")
+        include_str!("level4/holes.json"),
+        include_str!("level4/next_intact_replies.json")
     ));
 }
 

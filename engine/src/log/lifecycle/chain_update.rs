@@ -30,6 +30,7 @@ pub(super) fn follow(
     partition.change(|chain| {
         chain.log_start_offset = info.first_offset();
         chain.evicted = Evicted::of(info);
+        chain.gaps.clone_from(&info.lost);
         (chain.transactions, chain.losses, chain.swaps) = (info.transactions, info.losses, info.compaction.swaps);
         let trimmed = chain.segments.partition_point(|entry| entry.number < info.segments[0].number);
         removed.extend(chain.segments.drain(..trimmed));

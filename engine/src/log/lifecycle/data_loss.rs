@@ -1,74 +1,95 @@
-//! Detects and records data loss in sealed segments.
+//! Decides that records of a sealed segment are lost, and records the gap.
 //!
-//! With page-cache durability, a segment can be sealed before its records reach any disk. If all its replicas then lose
-//! power, their files are shorter than the metadata says. Once every replica has responded or been declared dead, and
-//! none is complete, the missing records cannot come back. The loss is recorded in the metadata, and readers skip the
-//! gap. If the segment is offloaded, `log/tiering/offload` first tries to evict it instead.
+//! With page-cache durability, a segment can be sealed before its records reach any disk, and all its replicas can then
+//! lose power. Files can also be damaged later. Repair comes here when no copy has returned a record.
+//!
+//! *Invariant:* a record is recorded as lost only after the bucket, and every replica that is not declared dead, has
+//! shown that it lacks the record. The gap ends at the first record that any of them has.
 
 use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use walrus_metadata::MetadataError;
+use walrus_common::level::Level;
 use walrus_metadata::state::segment_spec::segment_spec;
-use walrus_metadata::state::{Command, Outcome, Phase, SegmentInfo};
+use walrus_metadata::state::{Command, Outcome, Phase, Replica, SegmentInfo};
+use walrus_store::Boundary;
 
 use crate::log::Log;
 use crate::log::partition::Partition;
 use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
 use crate::log::rpc::{call, declared_dead};
-use crate::log::tiering::cache::LostSegment;
+use crate::log::tiering::copies;
 
-/// Records a loss if no replica of a sealed segment is complete. Returns false if one is complete, and an error if a
-/// replica that is not declared dead fails to respond, or if the bucket may have the records.
-pub async fn record(log: &Arc<Log>, partition: &Partition, info: &SegmentInfo) -> io::Result<bool> {
-    let Phase::Sealed { count, .. } = info.phase else { return Ok(false) };
+/// Records the loss of the records from the index `from` on, up to the next batch that a copy has. Returns that batch,
+/// or `None` if the segment now ends at `from`. `own` is the next intact batch of the caller's file.
+///
+/// # Errors
+///
+/// Fails if a copy has the record after all, if one does not tell, or if the segment has changed.
+pub async fn record(
+    log: &Arc<Log>,
+    partition: &Partition,
+    info: &SegmentInfo,
+    from: u64,
+    own: Option<Boundary>,
+) -> io::Result<Option<Boundary>> {
+    let Phase::Sealed { count, .. } = info.phase else { return Err(io::Error::other("the segment is not sealed")) };
     let uid = info.uid(partition.id);
-    let mut left = 0;
+    let mut found = vec![own];
     for replica in &info.replicas {
-        let ask = ReplicaRequest::Held {
-            spec: segment_spec(partition.id, &partition.config(), info).into(),
-            disk_id: replica.disk_id.clone(),
-            count,
-        };
-        match call(log, replica.node_id, ask, &Bytes::new()).await {
-            Ok((ReplicaResponse::Held(held), _)) => left = held.max(left),
-            Ok((ReplicaResponse::Failed { reason }, _)) => return Err(io::Error::other(reason)),
-            Err(_) if declared_dead(log).contains(&replica.node_id) => {}
-            Err(error) => return Err(error),
-            _ => return Err(io::ErrorKind::InvalidData.into()),
+        found.push(next_intact(log, partition, info, replica, from).await?);
+    }
+    found.push(copies::next_intact(log, uid, info.base_offset, from).await.map_err(io::Error::other)?);
+    let next = found.into_iter().flatten().min().filter(|next| next.index < count);
+    let replicas = info.replicas.clone();
+    let command = match next {
+        None => Command::RecordLoss { uid, replicas, count, left: from },
+        Some(next) if next.index <= from => {
+            return Err(io::Error::other("a copy has the records, but did not send them"));
         }
-    }
-    if left >= count {
-        return Ok(false);
-    }
-    if let Some(storage) = log.remote_storage() {
-        // Otherwise this node could miss the manifest that lists the segment.
-        log.context.metadata.catch_up().await.map_err(io::Error::other)?;
-        if log.context.metadata.view(|state| state.is_evictable(uid)) {
-            storage.report_lost(uid, LostSegment { info: info.clone(), left });
-            return Err(io::Error::other("no replica is complete; the segment will be evicted if the bucket has it"));
+        Some(next) if log.context.metadata.level() >= Level::INNER_GAPS => {
+            Command::RecordGap { uid, replicas, records: from..next.index }
         }
-    }
-    commit(log, partition, info, left).await.map_err(io::Error::other)?;
-    Ok(true)
-}
-
-/// Records that only the first `left` records of a sealed segment remain.
-pub async fn commit(log: &Log, partition: &Partition, info: &SegmentInfo, left: u64) -> Result<(), MetadataError> {
-    let Phase::Sealed { count, .. } = info.phase else { unreachable!("only sealed segments are inspected") };
-    let uid = info.uid(partition.id);
-    let (from, next) = (info.base_offset + left, info.base_offset + count);
-    let command = Command::RecordLoss { uid, replicas: info.replicas.clone(), count, left };
+        Some(_) => return Err(io::Error::other("a gap within a segment needs feature level 4; run `cluster upgrade`")),
+    };
     let outcome = log.context.metadata.propose(command).await;
     // Stale: the replicas were deleted, moved or compacted since the repair was planned.
-    if !matches!(outcome, Ok(Outcome::Stale)) {
-        tracing::error!(
-            partition = %partition.name, segment = %uid, %from, %next,
-            "acknowledged records are lost: no replica holds them"
-        );
+    if matches!(outcome, Ok(Outcome::Stale)) {
+        return Err(io::Error::other("the segment has changed during the repair"));
     }
-    outcome?;
+    tracing::error!(
+        partition = %partition.name, segment = %uid,
+        from = %(info.base_offset + from), next = %(info.base_offset + next.map_or(count, |next| next.index)),
+        "acknowledged records are lost: no replica holds them"
+    );
+    outcome.map_err(io::Error::other)?;
     log.wait_reconciled().await;
-    Ok(())
+    Ok(next)
+}
+
+/// Returns a replica's first intact batch that ends after the record `from`.
+async fn next_intact(
+    log: &Arc<Log>,
+    partition: &Partition,
+    info: &SegmentInfo,
+    replica: &Replica,
+    from: u64,
+) -> io::Result<Option<Boundary>> {
+    let (spec, disk_id) = (segment_spec(partition.id, &partition.config(), info).into(), replica.disk_id.clone());
+    let ask = match info.phase {
+        Phase::Sealed { count, .. } if log.context.metadata.level() < Level::INNER_GAPS => {
+            ReplicaRequest::Held { spec, disk_id, count }
+        }
+        _ => ReplicaRequest::NextIntact { spec, disk_id, from },
+    };
+    match call(log, replica.node_id, ask, &Bytes::new()).await {
+        Ok((ReplicaResponse::NextIntact(next), _)) => Ok(next),
+        // Such a replica tells only its length, so it counts as having the record.
+        Ok((ReplicaResponse::Held(held), _)) => Ok((held > from).then_some(Boundary { index: from, position: 0 })),
+        Ok((ReplicaResponse::Failed { reason }, _)) => Err(io::Error::other(reason)),
+        Err(_) if declared_dead(log).contains(&replica.node_id) => Ok(None),
+        Err(error) => Err(error),
+        _ => Err(io::ErrorKind::InvalidData.into()),
+    }
 }

@@ -186,7 +186,7 @@ pub fn max_ahead_ms(config: &TopicConfig) -> u64 {
 
 /// The times of a sealed segment, in milliseconds since the Unix epoch.
 pub struct SegmentAge {
-    end_offset: Offset,
+    pub end_offset: Offset,
     pub sealed_ms: u64,
     /// The time from which its age counts.
     pub from_ms: u64,

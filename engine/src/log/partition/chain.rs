@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use tokio::time::Instant;
+use walrus_common::counts::skip_gaps;
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
 use walrus_metadata::state::{AppendRules, Loss, Offloaded, PartitionInfo, TransactionBounds};
 use walrus_store::Segment;
@@ -45,8 +46,6 @@ impl SegmentEntry {
 /// The records before the chain, which only the bucket has.
 pub struct Evicted {
     pub manifest: Offloaded,
-    /// The gaps that start before the chain, in order.
-    gaps: Vec<Loss>,
     /// The offset after the last evicted record. Only a gap can lie between it and the chain.
     end: Offset,
 }
@@ -56,16 +55,9 @@ impl Evicted {
     pub fn of(info: &PartitionInfo) -> Option<Box<Self>> {
         let manifest = *info.evicted()?;
         let first_local = info.segments[0].base_offset;
-        let gaps: Vec<Loss> = info.lost.iter().copied().take_while(|gap| gap.from < first_local).collect();
-        let end = gaps.iter().rev().fold(first_local, |end, gap| if gap.next >= end { gap.from } else { end });
-        Some(Box::new(Evicted { manifest, gaps, end }))
-    }
-
-    /// Returns `offset`, or the end of the gaps that it is in.
-    pub fn skip_gaps(&self, offset: Offset) -> Offset {
-        self.gaps
-            .iter()
-            .fold(offset, |offset, gap| if (gap.from..gap.next).contains(&offset) { gap.next } else { offset })
+        let gaps = info.lost.iter().rev().filter(|gap| gap.from < first_local);
+        let end = gaps.fold(first_local, |end, gap| if gap.next >= end { gap.from } else { end });
+        Some(Box::new(Evicted { manifest, end }))
     }
 }
 
@@ -135,6 +127,8 @@ pub struct Chain {
     /// Never empty, and all but the last are sealed. A gap between two segments means that records were lost.
     pub segments: VecDeque<SegmentEntry>,
     pub evicted: Option<Box<Evicted>>,
+    /// See [`walrus_metadata::state::PartitionInfo::lost`].
+    pub gaps: Vec<Loss>,
     pub log_start_offset: Offset,
     pub writing: AppendState,
     /// This node may move the partition's cursors. Cleared when a rollover collects their final positions.
@@ -215,8 +209,8 @@ impl Chain {
 
     /// Returns the offset of the first record at or after `offset`, if that record is evicted and not deleted.
     pub fn evicted_record(&self, offset: Offset) -> Option<Offset> {
-        let evicted = self.evicted.as_ref().filter(|evicted| (self.log_start_offset..evicted.end).contains(&offset))?;
-        Some(evicted.skip_gaps(offset))
+        self.evicted.as_ref().filter(|evicted| (self.log_start_offset..evicted.end).contains(&offset))?;
+        Some(skip_gaps(offset, &self.gaps))
     }
 
     /// Returns the segment and offset of the first record at or after `offset`, skipping gaps. Offsets at or past the
@@ -226,6 +220,7 @@ impl Chain {
         if offset < self.log_start_offset || self.evicted_record(offset).is_some() {
             return None;
         }
+        let offset = skip_gaps(offset, &self.gaps);
         let next = self.segments.partition_point(|entry| entry.base_offset <= offset);
         let over = next.checked_sub(1).map(|index| &self.segments[index]).filter(|entry| {
             let ended = entry.sealed_count.is_some() && entry.end_offset() <= offset;

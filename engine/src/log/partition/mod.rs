@@ -48,8 +48,6 @@ pub struct Partition {
     /// Held while `producers` is rebuilt from the log.
     pub(super) loading_producers: AsyncMutex<()>,
     transactions: OnceLock<Box<TransactionState>>,
-    /// The offset at which a read last got no record from any replica.
-    last_failed_read: Mutex<Option<Offset>>,
     /// Number of passes and pins on this node that have the partition's compaction claim, or are about to take it.
     claim_uses: AtomicU32,
     /// The records that this node has appended as the leader.
@@ -85,7 +83,6 @@ impl Partition {
             producers: Mutex::default(),
             loading_producers: AsyncMutex::default(),
             transactions: OnceLock::new(),
-            last_failed_read: Mutex::default(),
             claim_uses: AtomicU32::new(0),
             produced: Traffic::default(),
             consumed: Traffic::default(),
@@ -93,6 +90,7 @@ impl Partition {
             chain: RwLock::new(Chain {
                 segments: VecDeque::from([entry]),
                 evicted: Evicted::of(info),
+                gaps: Vec::new(),
                 log_start_offset: info.first_offset(),
                 writing: AppendState::RollingOver,
                 cursors_here: false,
@@ -291,16 +289,6 @@ impl Partition {
     /// takes this first, and starts over if [`Partition::has_swapped_since`] is true at its end.
     pub fn swaps(&self) -> u64 {
         self.chain().swaps
-    }
-
-    /// Records that no replica has returned the record at `offset`.
-    pub fn record_failed_read(&self, offset: Offset) {
-        *self.last_failed_read.lock() = Some(offset);
-    }
-
-    /// Returns the last offset that [`Partition::record_failed_read`] was given. It may be readable by now.
-    pub fn last_failed_read(&self) -> Option<Offset> {
-        *self.last_failed_read.lock()
     }
 
     /// Returns true if this node's count of compaction swaps differs from `swaps`. The count comes from the metadata,

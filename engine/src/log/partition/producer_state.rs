@@ -252,11 +252,15 @@ impl Producers {
         })
     }
 
-    /// Returns the offsets of the remembered batches of the producers that have written within `idle_max`.
-    pub fn batch_offsets(&self, idle_max: Duration) -> impl Iterator<Item = Offset> {
+    /// Returns the remembered batches of the producers that have written within `idle_max`.
+    pub fn batches(&self, idle_max: Duration) -> impl Iterator<Item = (Offset, ProducerSequence)> {
         let now = Instant::now();
-        let active = self.by_id.values().filter(move |producer| now.duration_since(producer.used) <= idle_max);
-        active.flat_map(|producer| producer.batches()).map(|batch| batch.offset)
+        let active = self.by_id.iter().filter(move |(_, producer)| now.duration_since(producer.used) <= idle_max);
+        active.flat_map(|(&producer_id, producer)| {
+            producer.batches().iter().map(move |&StoredBatch { first, last, offset }| {
+                (offset, ProducerSequence { producer_id, epoch: producer.epoch, first, last })
+            })
+        })
     }
 
     /// Removes the producers that have not written after the cutoff of their user, if it has one.

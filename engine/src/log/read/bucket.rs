@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use tokio::time::{Instant, timeout, timeout_at};
-use walrus_bucket::{BucketError, Manifest, SegmentObject};
+use walrus_bucket::{BucketError, SegmentObject};
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::records::kafka::Decoder;
 use walrus_common::types::{Offset, SegmentUid};
@@ -20,14 +20,14 @@ use super::{ReadRequest, Reader, Records};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
 use crate::log::partition::Partition;
-use crate::log::tiering::cache::RemoteStorage;
-use crate::log::tiering::cache::chunks::{CHUNK_BYTES, Chunk, Lookup};
+use crate::log::tiering::cache::chunks::{CHUNK_BYTES, Chunk, Lookup, Wanted, permits_for};
+use crate::log::tiering::cache::{Listing, RemoteStorage};
 
 /// How long a reader waits for the bucket. A chunk goes on loading afterwards, for the reader's next attempt.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before a load reports its failure. Consumers repeat a failed fetch at once, and would flood the bucket.
 const FAILURE_DELAY: Duration = Duration::from_millis(500);
-/// Number of chunks that are loaded ahead of a consumer, so that it is not limited to the speed of one request.
+/// Maximum number of chunks that are loaded ahead of a consumer, so that it is not limited to the speed of one request.
 const CHUNKS_AHEAD: usize = 3;
 
 /// Reads evicted records, up to the end of their chunk.
@@ -51,14 +51,14 @@ pub(super) async fn read(
         if request.max_records == 0 {
             return Ok(Records::none(offset));
         }
-        match chunks.find((partition.id, offset)) {
+        match chunks.find((partition.id, offset), request.max_bytes) {
             Lookup::Ready(chunk) => match read_chunk(log, partition, chunk, offset, request).await? {
                 Some(records) => return Ok(records),
                 None => continue,
             },
             Lookup::Failed(_) if injected_bugs::is_on(Bug::BucketErrorSkips) => break,
             Lookup::Failed(error) => return Err(SourceError::Rejected(error)),
-            Lookup::Missing => spawn_load(log, partition, offset, Need::Now),
+            Lookup::Missing(wanted) => spawn_load(log, partition, wanted, Need::Now),
             Lookup::Loading => {}
         }
         if request.reader.is_kafka_consumer() {
@@ -83,7 +83,7 @@ async fn read_chunk(
     request: ReadRequest,
 ) -> Result<Option<Records>, SourceError> {
     let chunks = storage(log).map_err(SourceError::Rejected)?.chunks();
-    for next in chunk.ahead.iter().filter(|next| chunks.begin_prefetch((partition.id, **next))) {
+    for next in chunk.ahead.iter().filter(|next| chunks.begin_prefetch((partition.id, next.offset))) {
         spawn_load(log, partition, *next, Need::Later);
     }
     let offsets = chunk.offsets();
@@ -93,9 +93,9 @@ async fn read_chunk(
         chunks.discard((partition.id, offsets.start));
         return Ok(None);
     }
-    if records.next_offset == offsets.end {
-        chunks.release((partition.id, offset));
-    }
+    // A search by time does not come back for the rest.
+    let next = if request.reader == Reader::Internal { offsets.end } else { records.next_offset };
+    chunks.record_read((partition.id, offset), next);
     Ok(Some(records))
 }
 
@@ -131,12 +131,12 @@ enum Need {
     Later,
 }
 
-fn spawn_load(log: &Arc<Log>, partition: &Arc<Partition>, offset: Offset, need: Need) {
+fn spawn_load(log: &Arc<Log>, partition: &Arc<Partition>, wanted: Wanted, need: Need) {
     let log = Arc::clone(log);
     let partition = Arc::clone(partition);
     tokio::spawn(async move {
         let storage = storage(&log).expect("the reader has found the cache");
-        let result = match load(storage, &partition, offset, need).await {
+        let result = match load(storage, &partition, wanted, need).await {
             Err(_) if need == Need::Later => Ok(None),
             Err(error) => {
                 storage.update_status(|status| status.read_failures += 1);
@@ -145,75 +145,91 @@ fn spawn_load(log: &Arc<Log>, partition: &Arc<Partition>, offset: Offset, need: 
             }
             Ok(chunk) => Ok(chunk),
         };
-        storage.chunks().finish_load((partition.id, offset), result);
+        storage.chunks().finish_load((partition.id, wanted.offset), result);
         partition.change(|_| ());
     });
 }
 
-/// Loads the chunk with the record at `offset`. Returns `None` if it is not needed after all.
+/// Loads a chunk. Returns `None` if it is not needed after all, or if there is no memory for it now.
 async fn load(
     storage: &RemoteStorage,
     partition: &Partition,
-    offset: Offset,
+    wanted: Wanted,
     need: Need,
 ) -> Result<Option<Chunk>, BucketError> {
+    let reserve = async |bytes| match need {
+        Need::Now => storage.chunks().reserve(bytes).await,
+        Need::Later => storage.chunks().try_reserve(bytes),
+    };
+    // Reserve first. Otherwise each repetition of a load could download the manifest and the index again.
+    let Some(mut memory) = reserve(wanted.bytes).await else { return Ok(None) };
     let _running = storage.chunks().running.acquire().await;
+    let Wanted { offset, preceding_bytes, .. } = wanted;
     let evicted = {
         let chain = partition.chain();
         chain.evicted.as_ref().filter(|_| chain.evicted_record(offset) == Some(offset)).map(|evicted| evicted.manifest)
     };
     let Some(offloaded) = evicted else { return Ok(None) };
-    let manifest = storage.manifest(partition.id, &offloaded).await?;
-    let segment = holder(storage, &manifest, offset)?;
-    // Where the chunks of a later segment begin is not known without its trailer, unless it has only one.
-    let later = &manifest.segments_from(offset)[1..];
+    let listing = storage.listing(partition.id, &offloaded).await?;
+    let segment = holder(&listing, offset)?;
+    // Where the second chunk of a later segment begins is not known without its trailer.
+    let later = &listing.segments_from(offset)[1..];
     let known = later.iter().take(CHUNKS_AHEAD).take_while(|segment| segment.data_end <= CHUNK_BYTES).count() + 1;
-    let later: Vec<Offset> = later.iter().take(known).map(|segment| segment.base_offset).collect();
-    drop(manifest);
+    let later = later.iter().take(known).map(|segment| (segment.base_offset, segment.data_end.min(CHUNK_BYTES)));
+    let later: Vec<(Offset, u64)> = later.collect();
+    drop(listing);
 
     let trailer = storage.trailer(partition.id, &segment).await?;
     let from = offset - segment.base_offset;
-    let mut extents: Vec<_> = trailer.extents(from, CHUNK_BYTES).take(1 + CHUNKS_AHEAD).collect();
-    drop(trailer);
-    let extent = extents.remove(0);
-    let following = extents.iter().map(|extent| segment.base_offset + extent.records.start);
-    let ahead = following.chain(later).take(CHUNKS_AHEAD).collect();
-
+    let extent = trailer.extents(from, wanted.bytes).next().expect("the segment has the record");
     let size = extent.bytes.end - extent.bytes.start;
-    let memory = match need {
-        Need::Now => Some(storage.chunks().reserve(size).await),
-        Need::Later => storage.chunks().try_reserve(size),
-    };
-    let Some(memory) = memory else { return Ok(None) };
+    let following = trailer.extents(extent.records.end, CHUNK_BYTES).filter(|_| extent.records.end < segment.count);
+    let following = following.map(|next| (segment.base_offset + next.records.start, next.bytes.end - next.bytes.start));
+    let ahead = read_ahead(wanted, size, following.chain(later));
+    drop(trailer);
+
+    let fitting = memory.split(permits_for(size) as usize);
+    drop(memory);
+    // A single batch may exceed what was asked for.
+    let fitting = if fitting.is_some() { fitting } else { reserve(size).await };
+    let Some(memory) = fitting else { return Ok(None) };
     let bytes = storage.folder().extent(partition.id, &segment, &extent).await?;
     storage.update_status(|status| status.downloaded_bytes += size);
     // Without this check, a reader would drop the chunk and load it again without end.
     extent
         .read(&bytes, from, 1, 1)
         .map_err(|defect| storage.folder().corrupt(partition.id, segment.name(), &defect))?;
-    Ok(Some(Chunk { base_offset: segment.base_offset, extent, bytes, ahead, _memory: memory }))
+    Ok(Some(Chunk { base_offset: segment.base_offset, extent, bytes, preceding_bytes, ahead, _memory: memory }))
+}
+
+/// Returns those of the `following` offsets and sizes to load ahead of a chunk of `size`. A reader that stops has then
+/// left no more unread than it has read or asked for.
+fn read_ahead(wanted: Wanted, size: u64, following: impl Iterator<Item = (Offset, u64)>) -> Vec<Wanted> {
+    let mut unread_bytes = size;
+    let ahead = following.take(CHUNKS_AHEAD).map_while(|(offset, bytes)| {
+        let next = Wanted { offset, bytes, preceding_bytes: wanted.preceding_bytes + unread_bytes };
+        unread_bytes += bytes;
+        (unread_bytes <= wanted.preceding_bytes.max(wanted.bytes)).then_some(next)
+    });
+    ahead.collect()
 }
 
 /// Returns the segment that has the record at `offset`.
-fn holder(storage: &RemoteStorage, manifest: &Manifest, offset: Offset) -> Result<SegmentObject, BucketError> {
-    let first = manifest.segments_from(offset).first().filter(|segment| segment.base_offset <= offset);
-    first.copied().ok_or_else(|| {
-        let name = walrus_bucket::ObjectName::Manifest(manifest.attempt);
-        storage.folder().corrupt(manifest.partition_id, name, &format!("it lists no segment for offset {offset}"))
-    })
+fn holder(listing: &Listing, offset: Offset) -> Result<SegmentObject, BucketError> {
+    let first = listing.segments_from(offset).first().filter(|segment| segment.base_offset <= offset);
+    first.copied().ok_or_else(|| BucketError::NotFound(format!("with offset {offset}")))
 }
 
-/// Returns a partition's manifest. Fails with a retriable error if the bucket does not return it in time.
-pub async fn manifest(log: &Log, partition: &Partition, offloaded: &Offloaded) -> Result<Arc<Manifest>, BrokerError> {
-    Ok(timeout(READ_TIMEOUT, storage(log)?.manifest(partition.id, offloaded)).await.map_err(|_| timed_out())??)
+/// Returns the segments of a partition's manifest. Fails with a retriable error if the bucket does not tell in time.
+pub async fn listing(log: &Log, partition: &Partition, offloaded: &Offloaded) -> Result<Arc<Listing>, BrokerError> {
+    Ok(timeout(READ_TIMEOUT, storage(log)?.listing(partition.id, offloaded)).await.map_err(|_| timed_out())??)
 }
 
 /// Returns the evicted segment that has the record at `offset`.
 pub async fn segment_at(log: &Log, partition: &Partition, offset: Offset) -> Result<SegmentObject, BrokerError> {
     let removed = || BrokerError::not_ready("the records were just removed; try again");
     let offloaded = partition.chain().evicted.as_ref().map(|evicted| evicted.manifest).ok_or_else(removed)?;
-    let manifest = manifest(log, partition, &offloaded).await?;
-    holder(storage(log)?, &manifest, offset).map_err(|_| removed())
+    holder(&*listing(log, partition, &offloaded).await?, offset).map_err(|_| removed())
 }
 
 /// Returns the summary of a segment, or `None` unless it is evicted and the bucket returns the summary in time.
@@ -222,9 +238,7 @@ pub(super) async fn summary(log: &Log, partition: &Partition, uid: SegmentUid) -
         let chain = partition.chain();
         chain.evicted.as_ref().filter(|_| uid.position() < chain.segments[0].number)?.manifest
     };
-    let manifest = manifest(log, partition, &offloaded).await.ok()?;
-    let index = manifest.segments.binary_search_by_key(&uid.position(), |segment| segment.number).ok()?;
-    let segment = Some(manifest.segments[index]).filter(|segment| segment.uid(partition.id) == uid)?;
+    let segment = listing(log, partition, &offloaded).await.ok()?.copy_of(uid)?;
     let trailer = timeout(READ_TIMEOUT, storage(log).ok()?.trailer(partition.id, &segment)).await;
     Some(trailer.ok()?.ok()?.summary())
 }
@@ -236,4 +250,22 @@ fn storage(log: &Log) -> Result<&RemoteStorage, BrokerError> {
 
 fn timed_out() -> BrokerError {
     BucketError::Unavailable("the bucket has not returned the records in time; try again".to_owned()).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_more_is_loaded_ahead_than_a_reader_has_read_or_asked_for() {
+        let ahead = |preceding_bytes, bytes| {
+            let ahead =
+                read_ahead(Wanted { offset: Offset(0), bytes, preceding_bytes }, 10, (1..9).map(|at| (Offset(at), 10)));
+            ahead.iter().map(|next| next.preceding_bytes).collect::<Vec<_>>()
+        };
+        assert_eq!(
+            [ahead(19, 10), ahead(20, 10), ahead(0, 30), ahead(90, 10)],
+            [&[][..], &[30], &[10, 20], &[100, 110, 120]]
+        );
+    }
 }

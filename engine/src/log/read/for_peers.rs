@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::local::{self, SourceError};
+use super::local::SourceError;
+use super::replicas;
 use super::request::ReadRequest;
 use crate::log::Log;
 use crate::log::partition::Partition;
@@ -21,7 +22,7 @@ pub async fn serve_records(
     let max_bytes = max_bytes.min(reply_bytes_max);
     let request = ReadRequest { reply_bytes_max, format, ..ReadRequest::batches(offset, max_records, max_bytes) };
     let was_same_chain = !partition.has_swapped_since(swaps);
-    let response = match local::read(&log.reads, partition, request).await {
+    let response = match replicas::read(log, partition, request).await {
         // The other node would pair these records with the transaction indexes of other files.
         _ if !was_same_chain || partition.has_swapped_since(swaps) => {
             return Err("compaction has replaced a segment".to_owned());

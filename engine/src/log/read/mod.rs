@@ -13,12 +13,12 @@
 pub(super) mod bucket;
 pub(super) mod budget;
 mod committed;
-pub mod corruption;
 pub(super) mod for_peers;
 pub(super) mod last_stable;
 mod local;
 pub(super) mod peer;
 pub mod racks;
+mod replicas;
 mod request;
 pub mod time_search;
 mod version;
@@ -206,7 +206,7 @@ async fn read_sources(
         // The response is full and needs only the offsets, so no other node should be asked.
         return Ok(Records::none(request.offset));
     }
-    let result = match local::read(&log.reads, partition, request).await {
+    let result = match replicas::read(log, partition, request).await {
         // A forwarding node reads a sealed segment itself, unless it has to wait here for an open transaction in it.
         Err(SourceError::Elsewhere { sealed: Some(number), rejection })
             if request.reader != Reader::Forwarded || partition.is_transactional() =>

@@ -12,7 +12,7 @@ use walrus_store::Summary;
 use super::local::SourceError;
 use super::{ReadRequest, Reader, Records, bucket};
 use crate::budget::turns::{self, Queue};
-use crate::error::{BrokerError, ErrorKind};
+use crate::error::BrokerError;
 use crate::log::Log;
 use crate::log::fetched_bytes::{Distance, Hop};
 use crate::log::partition::Partition;
@@ -23,7 +23,7 @@ use crate::log::rpc::messages::{Limits, ReplicaRequest, ReplicaResponse};
 const FIRST_READ_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Reads a sealed segment from another node, or the file that has replaced it since. The records come from files of
-/// this node's chain. If the local replica is corrupt, schedules its repair.
+/// this node's chain.
 pub(super) async fn read(
     log: &Arc<Log>,
     partition: &Partition,
@@ -40,8 +40,7 @@ pub(super) async fn read(
         };
         (uid, swaps, replicas_of(log, uid))
     };
-    let first = locate();
-    let mut tried = first.clone();
+    let mut tried = locate();
     let mut read = read_sealed(log, partition, tried.1, &tried.2, request).await?;
     // The replica may just have moved to another node, or compaction may have replaced a file.
     while read.is_none() && log.context.lease.is_valid() && log.catch_up().await.is_ok() {
@@ -49,20 +48,6 @@ pub(super) async fn read(
             break;
         }
         read = read_sealed(log, partition, tried.1, &tried.2, request).await?;
-    }
-    let uid = first.0;
-    // Repair finds missing records by itself, so only corruption is reported.
-    if read.is_some()
-        && matches!(rejection.kind, ErrorKind::Corrupt | ErrorKind::Internal)
-        && uid.position() == number
-        && let Some(entry) = partition.chain().entry(uid)
-        && entry.segment.is_some()
-    {
-        let index = request.offset.since(entry.base_offset);
-        log.replicas.record_corruption(uid, index);
-    }
-    if read.is_none() {
-        partition.record_failed_read(request.offset);
     }
     read.ok_or(SourceError::Rejected(rejection))
 }

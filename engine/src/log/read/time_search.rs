@@ -194,7 +194,7 @@ impl<'a> Search<'a> {
                 }
                 Kind::Evicted => {
                     let offloaded = self.evicted.expect("the candidate came with its manifest");
-                    let manifest = bucket::manifest(self.log, self.partition, &offloaded).await?;
+                    let manifest = bucket::listing(self.log, self.partition, &offloaded).await?;
                     for segment in manifest.segments_from(log_start).iter().take_while(|it| it.base_offset < end) {
                         self.add(segment.offsets(), segment.max_time_ms, Kind::Segment(segment.uid(self.partition.id)));
                     }

@@ -2,7 +2,7 @@
 //! replication stream or a recovery opens on first use.
 
 use std::collections::hash_map::Entry as Slot;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -32,8 +32,8 @@ pub struct LocalReplicas {
     pub me: Replica,
     partitions: Arc<PartitionRegistry>,
     by_uid: Mutex<HashMap<SegmentUid, Arc<Entry>>>,
-    /// Replicas that failed to open, with the time of the first failure.
-    unreadable: Mutex<HashMap<SegmentUid, Instant>>,
+    /// Replicas that failed to open, with the time of the first failure that may mean a loss.
+    unreadable: Mutex<HashMap<SegmentUid, Option<Instant>>>,
     /// Time of the last attempt to salvage each unreadable replica.
     salvages: Mutex<HashMap<SegmentUid, Instant>>,
     /// Held while replicas are opened for a fence request.
@@ -41,7 +41,7 @@ pub struct LocalReplicas {
     /// Complete replicas that this node has proposed to add to a replica set, with the outcome still unknown.
     offered: Mutex<HashSet<SegmentUid>>,
     /// Corruption found by reads: the segment and the index of the first corrupt record.
-    corrupt: Mutex<HashSet<(SegmentUid, u64)>>,
+    corrupt: Mutex<BTreeSet<(SegmentUid, u64)>>,
 }
 
 struct Entry {
@@ -100,7 +100,7 @@ impl LocalReplicas {
     }
 
     /// Takes the corruption reports that have accumulated since the last call.
-    pub fn take_corruption(&self) -> HashSet<(SegmentUid, u64)> {
+    pub fn take_corruption(&self) -> BTreeSet<(SegmentUid, u64)> {
         std::mem::take(&mut self.corrupt.lock())
     }
 
@@ -143,13 +143,16 @@ impl LocalReplicas {
             drop(by_uid);
             // Otherwise another caller has recorded the failure, or the segment has been removed.
             if is_current {
-                self.unreadable.lock().entry(spec.uid).or_insert_with(|| {
+                let mut unreadable = self.unreadable.lock();
+                let since = unreadable.entry(spec.uid).or_insert_with(|| {
                     tracing::error!(
                         partition = %self.partitions.name_of(spec.uid), segment = %spec.uid, %error,
                         "failed to open the local replica; will retry"
                     );
-                    Instant::now()
+                    None
                 });
+                // A lack of permission says nothing about the records, however long it lasts.
+                *since = (!error.is_permission_denied()).then(|| since.unwrap_or_else(Instant::now));
             }
         } else {
             let unreadable = self.unreadable.lock().remove(&spec.uid);
@@ -165,7 +168,7 @@ impl LocalReplicas {
 
     /// Returns true if the replica has been unreadable for [`LOST_AFTER`].
     pub fn is_lost(&self, uid: SegmentUid) -> bool {
-        self.unreadable.lock().get(&uid).is_some_and(|since| since.elapsed() >= LOST_AFTER)
+        self.unreadable.lock().get(&uid).copied().flatten().is_some_and(|since| since.elapsed() >= LOST_AFTER)
     }
 
     /// Returns true if the last attempt to open the replica failed.

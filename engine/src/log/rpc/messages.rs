@@ -57,6 +57,14 @@ pub enum ReplicaRequest {
         /// The segment's record count according to the metadata.
         count: u64,
     },
+    /// Asks for the first intact batch of a sealed segment that ends after the record `from`. Needs
+    /// [`Level::INNER_GAPS`](walrus_common::level::Level::INNER_GAPS).
+    NextIntact {
+        spec: Spec,
+        /// The disk id that the replica set lists.
+        disk_id: String,
+        from: u64,
+    },
     /// Requests the [`walrus_store::Summary`] of the node's replica.
     Summary {
         uid: SegmentUid,
@@ -206,6 +214,8 @@ pub enum ReplicaResponse {
     Transactional,
     /// Number of leading records that the node holds, or 0 if its disk was replaced.
     Held(u64),
+    /// `None` if the node has no such batch, or if its disk was replaced.
+    NextIntact(Option<walrus_store::Boundary>),
     /// The fsync is still in progress, so the caller must repeat [`ReplicaRequest::Sync`].
     Syncing,
     /// The encoded summary is attached.

@@ -48,9 +48,11 @@ impl Service for ReplicaRequest {
 
     fn timeout(&self) -> Duration {
         match self {
-            Self::Records { .. } | Self::HandOver { .. } | Self::WriteOutput { .. } | Self::Sync { .. } => {
-                RECORDS_TIMEOUT
-            }
+            Self::Records { .. }
+            | Self::NextIntact { .. }
+            | Self::HandOver { .. }
+            | Self::WriteOutput { .. }
+            | Self::Sync { .. } => RECORDS_TIMEOUT,
             _ => CALL_TIMEOUT,
         }
     }
@@ -164,14 +166,12 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
             compaction::write(&log, spec.into(), &batches).map(|reply| (reply, Bytes::new()))
         }
         ReplicaRequest::Held { spec, disk_id, count } => {
-            let held = if disk_id == log.local_replica().disk_id.clone() {
-                log.store.held(spec.into(), count)
-            } else if is_current(&log) {
-                Ok(0)
-            } else {
-                Err(StoreError::Closed)
-            };
-            held.map(|held| (ReplicaResponse::Held(held), Bytes::new())).map_err(BatchError::from)
+            let held = on_disk(&log, &disk_id, || log.store.held(spec.into(), count))?;
+            Ok((ReplicaResponse::Held(held), Bytes::new()))
+        }
+        ReplicaRequest::NextIntact { spec, disk_id, from } => {
+            let next = on_disk(&log, &disk_id, || Ok(find(&log, spec.into())?.examine(from)?.next))?;
+            Ok((ReplicaResponse::NextIntact(next), Bytes::new()))
         }
     });
     match answered.await {
@@ -185,6 +185,21 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
 /// itself be the replaced one, restarted with its old disk.
 fn is_current(log: &Log) -> bool {
     log.context.lease.is_valid()
+}
+
+/// Inspects a replica on the disk `disk_id`. If this node has another disk by now, the replica has nothing.
+fn on_disk<T: Default>(
+    log: &Log,
+    disk_id: &str,
+    inspect: impl FnOnce() -> Result<T, StoreError>,
+) -> Result<T, StoreError> {
+    if disk_id == log.local_replica().disk_id {
+        inspect()
+    } else if is_current(log) {
+        Ok(T::default())
+    } else {
+        Err(StoreError::Closed)
+    }
 }
 
 fn failed(reason: impl Into<String>) -> (ReplicaResponse, Bytes) {
@@ -339,7 +354,9 @@ fn find(log: &Log, spec: SegmentSpec) -> Result<Segment, StoreError> {
 }
 
 fn read(log: &Log, spec: Spec, from: u64, max_bytes: usize) -> Result<(ReplicaResponse, Bytes), StoreError> {
-    let raw = find(log, spec.into())?.read_batches(from, max_bytes.min(READ_BYTES_MAX))?;
+    let segment = find(log, spec.into())?;
+    let raw = segment.read_batches(from, max_bytes.min(READ_BYTES_MAX));
+    let raw = raw.inspect_err(|_| log.replicas.record_corruption(segment.spec().uid, from))?;
     Ok((ReplicaResponse::Batches { base_index: raw.base_index, end_index: raw.end_index }, raw.bytes))
 }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures_util::{StreamExt, stream};
 use walrus_common::types::Offset;
 
 use super::errors::Code;
@@ -9,12 +10,12 @@ use super::handler::RequestContext;
 use super::leader_wait::LeaderWait;
 use super::lookup::Lookup;
 use super::messages::records::{
-    ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic, ListOffsetsTopicResponse,
+    ListOffsetsPartition, ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
+    ListOffsetsTopicResponse,
 };
 use super::{Isolation, internal_name};
 use crate::access::{Operation, Session};
 use crate::broker::{Broker, RETRY_INTERVAL};
-use crate::error::BrokerError;
 use crate::log::partition::{Partition, Route};
 use crate::log::read::time_search::{first_since, max_timestamp};
 
@@ -30,6 +31,9 @@ const EARLIEST_LOCAL: i64 = -4;
 const LATEST_TIERED: i64 = -5;
 /// The timestamp that requests the first record of a tiered topic that is not offloaded yet (KIP-1023).
 const EARLIEST_PENDING_UPLOAD: i64 = -6;
+
+/// Maximum number of partitions that a request searches at once. A search of evicted records mostly waits for the bucket.
+const SEARCHES_MAX: usize = 32;
 
 pub async fn list_offsets<'a>(
     context: &RequestContext<'_>,
@@ -52,62 +56,67 @@ async fn find_all<'a>(
     // All partitions share one deadline, because the client has a timeout for the whole request.
     let timeout = broker.context.config.request_timeout();
     let deadline = LeaderWait::new(timeout, requested.iter().map(|topic| topic.partitions.len()).sum());
-    let mut all = Vec::new();
     let mut lookup = Lookup::default();
+    let mut wanted = Vec::new();
     for topic in requested {
         let name = topic.name.topic(session, Operation::Describe).map_err(|(code, _)| code);
-        let mut partitions = Vec::new();
-        for wanted in &topic.partitions {
-            let found = match name.map(|name| internal_name(name, wanted.partition_index)) {
-                Ok(Some(name)) => find(broker, &mut lookup, &name, wanted.timestamp, isolation, deadline).await,
+        for asked in &topic.partitions {
+            let partition = match name.map(|name| internal_name(name, asked.partition_index)) {
+                Ok(Some(name)) => lookup.partition(&broker.log, &name).await.map_err(|error| Code::from(error.kind)),
                 Ok(None) => Err(Code::UnknownTopicOrPartition),
                 Err(code) => Err(code),
             };
-            let (timestamp, offset) = found.unwrap_or((-1, -1));
-            partitions.push(ListOffsetsPartitionResponse {
-                partition_index: wanted.partition_index,
-                error_code: found.err().unwrap_or_default(),
-                timestamp,
-                offset,
-                ..Default::default()
-            });
+            wanted.push((partition, asked.timestamp));
         }
-        all.push(ListOffsetsTopicResponse { name: topic.name.echo(), partitions });
     }
-    all
+    let search = |(partition, time_ms): (Result<Arc<Partition>, Code>, i64)| async move {
+        find(broker, &partition?, time_ms, isolation, deadline).await
+    };
+    let mut found = stream::iter(wanted).map(search).buffered(SEARCHES_MAX).collect::<Vec<_>>().await.into_iter();
+    let mut answer = |asked: &ListOffsetsPartition| {
+        let found = found.next().expect("each partition has been searched");
+        let (timestamp, offset) = found.unwrap_or((-1, -1));
+        let (partition_index, error_code) = (asked.partition_index, found.err().unwrap_or_default());
+        ListOffsetsPartitionResponse { partition_index, error_code, timestamp, offset, ..Default::default() }
+    };
+    let topics = requested.iter().map(|topic| ListOffsetsTopicResponse {
+        name: topic.name.echo(),
+        partitions: topic.partitions.iter().map(&mut answer).collect(),
+    });
+    topics.collect()
 }
 
 /// Returns the timestamp and offset of the first record at or after `time_ms`. Both are −1 if there is none.
 async fn find(
     broker: &Arc<Broker>,
-    lookup: &mut Lookup,
-    name: &str,
+    partition: &Arc<Partition>,
     time_ms: i64,
     isolation: Isolation,
     deadline: LeaderWait,
 ) -> OffsetLookup {
-    let code = |rejection: BrokerError| Code::from(rejection.kind);
-    let partition = lookup.partition(&broker.log, name).await.map_err(code)?;
     match time_ms {
         EARLIEST => return Ok((-1, partition.offsets().log_start_offset.0 as i64)),
-        LATEST => return end(broker, &partition, isolation, deadline).await.map(|end| (-1, end)),
+        LATEST => return end(broker, partition, isolation, deadline).await.map(|end| (-1, end)),
         EARLIEST_LOCAL | LATEST_TIERED | EARLIEST_PENDING_UPLOAD => {
-            let found = find_tiered(broker, &partition, time_ms, deadline).await?;
+            let found = find_tiered(broker, partition, time_ms, deadline).await?;
             return Ok((-1, found.map_or(-1, |offset| offset.0 as i64)));
         }
         MAX_TIMESTAMP | 0.. => {}
         _ => return Err(Code::InvalidRequest),
     }
     // The search ends at the high watermark, which only the leader knows.
-    end(broker, &partition, Isolation::ReadUncommitted, deadline).await?;
-    let found = match time_ms {
-        MAX_TIMESTAMP => max_timestamp(&broker.log, &partition).await,
-        _ => first_since(&broker.log, &partition, time_ms).await,
+    end(broker, partition, Isolation::ReadUncommitted, deadline).await?;
+    let search = async {
+        match time_ms {
+            MAX_TIMESTAMP => max_timestamp(&broker.log, partition).await,
+            _ => first_since(&broker.log, partition, time_ms).await,
+        }
     };
-    let Some((time_ms, offset)) = found.map_err(code)? else { return Ok((-1, -1)) };
+    let found = tokio::time::timeout_at(deadline.deadline, search).await.map_err(|_| Code::RequestTimedOut)?;
+    let Some((time_ms, offset)) = found.map_err(|error| Code::from(error.kind))? else { return Ok((-1, -1)) };
     let offset = offset.0 as i64;
     let is_visible =
-        isolation == Isolation::ReadUncommitted || offset < end(broker, &partition, isolation, deadline).await?;
+        isolation == Isolation::ReadUncommitted || offset < end(broker, partition, isolation, deadline).await?;
     Ok(if is_visible { (time_ms, offset) } else { (-1, -1) })
 }
 

@@ -27,6 +27,9 @@ pub(super) fn authorize(session: &Session, request: Request<'_>) -> Result<(), B
         Request::ShareGroup { group } => on_group(Describe, group),
         Request::Delete { topic } => on_topic(Delete, topic),
         Request::Metrics | Request::ClusterStatus => session.require(Describe, Cluster),
+        Request::ClusterRepair { topic, .. } => {
+            session.require(Alter, Cluster).and_then(|()| on_topic(Describe, topic))
+        }
         Request::Leave { .. }
         | Request::ClusterUpgrade { .. }
         | Request::ClusterAcceptLoss

@@ -87,6 +87,9 @@ async fn dispatch_authorized(
         Request::DeleteGroup { .. } => audit::outcome(session, "deleted a group's offsets", request, &response),
         Request::Leave { .. } => audit::outcome(session, "decommissioned a node", request, &response),
         Request::ClusterAcceptLoss => audit::outcome(session, "accepted the loss of records", request, &response),
+        Request::ClusterRepair { accepts_loss: true, .. } => {
+            audit::outcome(session, "accepted the loss of evicted records", request, &response);
+        }
         Request::ClusterAcceptTransactionLoss => {
             audit::outcome(session, "accepted the loss of transaction state", request, &response);
         }
@@ -122,6 +125,10 @@ async fn dispatch(
             let mut accepted = Box::pin(broker.accept_losses()).await?;
             accepted.retain(|partition| shows(topic_of(partition)));
             return Ok(BrokerResponse::json(&accepted));
+        }
+        Request::ClusterRepair { topic, offset, accepts_loss } => {
+            let verified = Box::pin(broker.repair_object(topic, offset, accepts_loss)).await?;
+            return Ok(verified.map_or(BrokerResponse::NoRecord, |object| BrokerResponse::json(&object)));
         }
         Request::ClusterAcceptTransactionLoss => {
             return Box::pin(broker.transactions.accept_loss()).await.map(|resumed| BrokerResponse::json(&resumed));

@@ -84,7 +84,7 @@ fn an_expired_tombstone_stays_while_it_holds_the_last_offset() {
 }
 
 #[test]
-fn a_trim_is_accepted_if_it_removes_a_corrupt_record_that_has_no_other_replica() {
+fn a_corrupt_record_without_another_replica_becomes_a_gap_and_compaction_goes_on() {
     let (mut broker, mut client) = start(2);
     set(&mut client, "cleanup.policy", "compact");
     set(&mut client, "min.compaction.lag.ms", "3600000");
@@ -94,31 +94,11 @@ fn a_trim_is_accepted_if_it_removes_a_corrupt_record_that_has_no_other_replica()
     corrupt(&mut broker, b"damaged");
     client = Client::connect(&broker);
     write(&mut client, &["a=2", "b=2", "c=2", "d=2"]);
-    assert_eq!(delete_records(&mut client, 2), 44, "the records below that offset are intact");
-    assert_eq!(delete_records(&mut client, 4), 0);
-    assert_eq!(delete_records(&mut client, 5), 44, "the corrupt record is gone");
     write(&mut client, &["a=3"]);
     set(&mut client, "min.compaction.lag.ms", "0");
     compact(&mut client);
-    eventually("compaction goes on", || rows_from(&mut client, 4).iter().map(|row| row.0).eq(5..9));
-}
-
-#[test]
-#[ignore = "slow"]
-fn a_trim_finds_corruption_deep_in_a_partition_once_a_read_has_failed_there() {
-    let (mut broker, mut client) = start(10);
-    set(&mut client, "min.compaction.lag.ms", "3600000");
-    set(&mut client, "cleanup.policy", "compact");
-    let large = format!("large={}", "x".repeat(1 << 20));
-    (0..70).for_each(|_| write(&mut client, &[&large]));
-    write(&mut client, &["k=damaged"]);
-    (0..10).for_each(|_| write(&mut client, &["k=intact"]));
-    corrupt(&mut broker, b"damaged");
-    client = Client::connect(&broker);
-    write(&mut client, &["k=new"]);
-    assert_eq!(delete_records(&mut client, 81), 44, "the search is limited");
-    eventually("a consumer gets KAFKA_STORAGE_ERROR", || client.fetch("t", 70, 0).error_code == 56);
-    assert_eq!([70, 81].map(|offset| delete_records(&mut client, offset)), [44, 0]);
+    eventually("the gap is recorded", || broker.client().json("STATE t")["possible_loss"][0]["from"] == 2);
+    wait_for_offsets(&mut client, &[5, 6, 7, 8]);
 }
 
 /// Restarts the broker with a flipped bit where its segments hold `value`.

@@ -1,8 +1,9 @@
-//! A corrupt batch is reported to readers and never skipped.
+//! A corrupt batch without another copy becomes a reported gap, and costs no other record.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use serde_json::json;
 use walrus_client::{Client, ErrorCode};
 use walrus_testkit::eventually;
 use walrus_testkit::process::Broker;
@@ -34,38 +35,45 @@ fn corrupt(dir: &Path, value: &[u8]) {
     std::fs::write(&path, bytes).expect("writes");
 }
 
-#[test]
-fn a_corrupt_batch_fails_fetch_and_get_and_its_neighbors_stay_readable() {
-    let mut broker = TestBroker::start();
-    let mut client = broker.client();
-    client.call("REGISTER t");
-    // Send one request at a time, so that each record is its own batch.
-    for n in 0..9 {
-        assert_eq!(client.call(format!("PUT t the record number {n}")), "OK");
-    }
-    broker.stop();
-    corrupt(broker.dir.path(), b"the record number 4");
-    broker.restart();
-    let mut client = broker.client();
-    client.send("FETCH t 0 100");
-    let (next, records) = parse_fetched(&client.receive());
-    assert_eq!((next, records.len()), (4, 4));
-    assert!(client.call("FETCH t 4 100").starts_with("ERR Corrupt "));
-    (0..4).for_each(|n| assert_eq!(client.call("GET t"), format!("OK the record number {n}")));
-    assert!(client.call("GET t").starts_with("ERR Corrupt "));
-    assert!(client.call("GET t").starts_with("ERR Corrupt "), "a retry must not skip the corrupt batch");
-    client.send("FETCH t 5 100");
-    assert_eq!(parse_fetched(&client.receive()).1.len(), 4, "the later batches are intact");
+/// Writes each record as a batch of its own.
+fn put_records(client: &mut RawClient, count: usize) {
+    assert_eq!(client.call("REGISTER t"), "OK");
+    (0..count).for_each(|n| assert_eq!(client.call(format!("PUT t the record number {n}")), "OK"));
 }
 
 #[test]
-fn the_log_names_the_record_that_stops_a_share_group() {
+fn a_corrupt_batch_becomes_a_gap_in_a_sealed_segment_and_in_an_open_one() {
+    for restarts in [true, false] {
+        let mut broker = TestBroker::start();
+        put_records(&mut broker.client(), 9);
+        if restarts {
+            broker.stop();
+        }
+        corrupt(&broker.dir.path().join("segments"), b"the record number 4");
+        if restarts {
+            broker.restart();
+        }
+        let mut client = broker.client();
+        client.send("FETCH t 0 100");
+        let (next, records) = parse_fetched(&client.receive());
+        assert_eq!((next, records.len()), (4, 4));
+        assert!(client.call("FETCH t 4 100").starts_with("ERR Corrupt "));
+        for n in [0, 1, 2, 3, 5, 6, 7, 8] {
+            let reply =
+                eventually("the gap is recorded", || Some(client.call("GET t")).filter(|it| !it.starts_with("ERR")));
+            assert_eq!(reply, format!("OK the record number {n}"));
+        }
+        assert_eq!(client.json("STATE t")["possible_loss"], json!([{ "from": 4, "next": 5, "exact": true }]));
+        assert_eq!(client.json("TOPICS")[0]["records"], 8);
+        assert_eq!(client.json("CLUSTER status")["problems"][0]["kind"], "records_lost");
+    }
+}
+
+#[test]
+fn the_log_names_the_record_that_stops_a_share_group_at_level_3() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut broker = Broker::start_in(dir.path(), &[]);
-    let mut client = RawClient::connect(broker.address);
-    assert_eq!(client.call("REGISTER t"), "OK");
-    (0..3).for_each(|n| assert_eq!(client.call(format!("PUT t the record number {n}")), "OK"));
-    drop(client);
+    let mut broker = Broker::start_in(dir.path(), &["--test-levels", "3"]);
+    put_records(&mut RawClient::connect(broker.address), 3);
     broker.process.signal(libc::SIGTERM);
     broker.process.wait();
     corrupt(dir.path(), b"the record number 1");
@@ -76,4 +84,6 @@ fn the_log_names_the_record_that_stops_a_share_group() {
     });
     let line = broker.logged("reads of a partition keep failing");
     assert!(line.contains("partition=t offset=1 "), "{line}");
+    worker.cluster_upgrade(None).expect("the node supports level 4");
+    eventually("the worker gets past the gap", || worker.take("t", "q", 1, Duration::ZERO).is_ok());
 }

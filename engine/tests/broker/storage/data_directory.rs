@@ -78,6 +78,34 @@ fn remove(path: &Path) {
     let _ = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
 }
 
+/// A power cut of a faulty disk can do each of these, and the stamps of the files still agree.
+#[test]
+fn a_single_node_that_has_forgotten_its_segments_or_its_disk_does_not_start() {
+    let root = tempfile::tempdir().expect("temp dir");
+    let (data, mut older_log) = (root.path().join("data"), Vec::new());
+    let write = |client: &mut RawClient| {
+        assert_eq!([client.call("REGISTER t segment_entries=1"), client.call("PUT t x")], ["OK", "OK"]);
+        older_log = fs::read(data.join("metadata/log")).expect("reads");
+        (0..3).for_each(|_| assert_eq!(client.call("PUT t x"), "OK"));
+    };
+    run(&data, write).expect("starts");
+    let read = |part| fs::read(data.join(part)).expect("reads");
+    let other_disk = String::from_utf8_lossy(&read("store.json")).replace("\"disk_id\": \"", "\"disk_id\": \"1");
+    for (part, damaged, problem) in [
+        ("store.json", other_disk.into_bytes(), "store.json is corrupt"),
+        ("fences", read("fences")[..150].to_vec(), "fences does not match"),
+        ("metadata/log", read("metadata/log").split_last().expect("is not empty").1.to_vec(), "it is truncated"),
+        ("metadata/log", older_log, "log is older than segment"),
+    ] {
+        let intact = read(part);
+        fs::write(data.join(part), damaged).expect("writes");
+        let error = run(&data, |_| {}).expect_err(part).to_string();
+        assert!(error.contains(problem), "{error}");
+        fs::write(data.join(part), intact).expect("writes");
+    }
+    run(&data, |client| assert_eq!(client.fetch_all("t", 0).len(), 4)).expect("starts");
+}
+
 /// Overlayfs has the same effect on a directory from a container image: each part is created again when first written.
 #[test]
 fn a_directory_starts_after_any_of_its_parts_is_replaced_by_an_exact_copy() {
@@ -130,7 +158,10 @@ fn an_inconsistent_directory_is_rejected_or_loses_nothing() {
                 Err(error) => {
                     let text = error.to_string();
                     assert!(rejected.contains(&damage), "{part}: {damage:?}: {text}");
-                    assert!(text.contains("--join"), "{part}: {damage:?}: no remedy in: {text}");
+                    assert!(
+                        text.contains("--join") || text.contains("force-new-cluster"),
+                        "{part}: {damage:?}: no remedy in: {text}"
+                    );
                     // Restore the original. The failed start must not have changed anything.
                     remove(&path);
                     fs::rename(&aside, &path).expect("is put back");

@@ -9,7 +9,7 @@ use walrus_testkit::runbook::{contents, tool};
 use super::Tiered;
 use crate::admin::get;
 use crate::metrics::{scrape, value};
-use crate::read_committed::cli::{command, run};
+use crate::read_committed::cli::command;
 
 impl Tiered {
     fn metric(&self, name: &str) -> f64 {
@@ -118,21 +118,19 @@ fn a_missing_object_is_counted_and_holds_consumers_up_until_it_is_restored() {
 }
 
 #[test]
-fn a_partition_that_has_lost_its_manifest_offloads_again_after_a_trim() {
+fn a_partition_that_has_lost_its_manifest_is_read_and_offloaded_as_before() {
     let mut tiered = Tiered::evicted();
     tiered.broker.stop();
     for path in contents(&tiered.folder()).keys().filter(|path| path.extension().is_some_and(|it| it == "manifest")) {
         fs::remove_file(path).expect("the manifest is deleted");
     }
     tiered.broker.restart();
-    let reply = tiered.broker.client().call("FETCH t 0 1");
-    assert!(reply.starts_with("ERR Corrupt") && reply.contains(".manifest is missing"), "{reply}");
+    tiered.assert_readable(0..35);
     tiered.produce(35..40);
     tiered.set("segment.ms=1");
-    eventually("the failure is counted", || tiered.metric("offload_failures_total") > 0.0);
-    run(&tiered.broker, "topic trim t/0 --before 30");
     tiered.await_eviction(40);
-    tiered.assert_readable(30..40);
+    tiered.assert_readable(0..40);
+    tiered.await_no_problem();
 }
 
 #[test]

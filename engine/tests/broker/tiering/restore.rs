@@ -1,5 +1,8 @@
 //! `walrus-cli` reads and restores a topic from the bucket of a cluster that has stopped.
 
+use serde_json::{Value, json};
+use walrus_testkit::eventually;
+
 use super::Tiered;
 use crate::read_committed::cli::{command, json, run};
 use crate::support::TestBroker;
@@ -44,4 +47,61 @@ fn a_restore_that_exceeds_the_retention_needs_a_choice() {
     assert!(String::from_utf8_lossy(&refused.stderr).contains("has retention.bytes=100"), "{refused:?}");
     assert_eq!(json(&target, &format!("{restore} --retention unlimited"))["records"], 1);
     assert!(target.client().json("STATE t")["settings"]["retention_bytes"].is_null());
+}
+
+/// Runs a command with `--json`. Returns its exit code, its output and its messages.
+fn attempt(broker: &TestBroker, line: &str) -> (Option<i32>, Value, String) {
+    let output = command(broker, &format!("{line} --json")).output().expect("walrus-cli runs");
+    let printed = serde_json::from_slice(&output.stdout).unwrap_or_default();
+    (output.status.code(), printed, String::from_utf8_lossy(&output.stderr).into_owned())
+}
+
+#[test]
+fn a_missing_object_is_named_and_costs_only_itself_once_its_loss_is_accepted() {
+    let mut tiered = Tiered::evicted();
+    let partition = tiered.folder().read_dir().expect("lists").flatten().find(|it| it.file_name().len() == 16);
+    let objects = partition.expect("the partition has a folder").path().read_dir().expect("lists").flatten();
+    objects
+        .filter(|it| it.path().to_string_lossy().ends_with("2.seg"))
+        .for_each(|it| std::fs::remove_file(it.path()).expect("exists"));
+    let remote = stop(&mut tiered);
+    let target = TestBroker::start();
+    let restore = |flag| attempt(&target, &format!("topic restore {remote} {flag}"));
+    let (code, _, messages) = restore("--skip-offsets 0");
+    assert!(code == Some(1) && messages.contains("offsets 10 to 19 of t/0"), "{messages}");
+    for (flag, expected) in [("--check", 1), ("--accept-loss", 6)] {
+        let (code, printed, _) = restore(flag);
+        let row = &printed["partitions"][0];
+        let found = json!([code, printed["records"], printed["complete"], row["last_offset"], row["lost"][0]["from"]]);
+        assert_eq!(found, json!([expected, 20, false, 29, 10]));
+    }
+    assert_eq!(run(&target, "consume t").0.lines().count(), 20);
+    assert_eq!(attempt(&target, &format!("consume t {remote} --accept-loss")).0, Some(6));
+
+    tiered.broker.restart();
+    let repair = |words: &str| attempt(&tiered.broker, &format!("topic repair {words}"));
+    let (code, printed, _) =
+        eventually("the bucket is usable", || Some(repair("t")).filter(|(_, it, _)| !it.is_null()));
+    assert_eq!((code, &printed["damaged"][0]["state"]), (Some(1), &json!("damaged")));
+    assert_eq!(["t/0 --offset 5", "t/1"].map(|words| repair(words).0), [Some(0), Some(1)]);
+    let (code, printed, _) = repair("t --offset 15 --accept-loss");
+    let found = json!([code, printed["objects"], printed["damaged"][0]["lost"]]);
+    assert_eq!(found, json!([0, 1, [{ "from": 10, "next": 20, "exact": true }]]));
+    tiered.assert_readable(20..35);
+    eventually("the bucket states the gap", || restore("--check").0 == Some(0));
+
+    // What the CLI and the console make of the gap.
+    let status = command(&tiered.broker, "cluster status").output().expect("walrus-cli runs");
+    let text = String::from_utf8_lossy(&status.stdout);
+    let lines: Vec<&str> = text.lines().map(str::trim).collect();
+    assert!(
+        lines[0].starts_with("degraded: ") && lines[2].starts_with("see docs/") && text.contains(" ready "),
+        "{text}"
+    );
+    let page = crate::admin::get(tiered.broker.admin_address().expect("has an admin port"), "/status.json").2;
+    let page: Value = serde_json::from_str(&page).expect("is JSON");
+    let totals = ["possible_losses", "under_replicated_partitions", "under_replicated"].map(|name| &page[name]);
+    assert_eq!((json!(totals), page["remote_bytes_total"].as_u64() > Some(0)), (json!([1, 0, 0]), true));
+    assert_eq!(json(&tiered.broker, "cluster accept-loss")["accepted"], json!(["t"]));
+    assert_eq!(attempt(&tiered.broker, "cluster status").0, Some(0));
 }

@@ -86,7 +86,8 @@ fn a_write_that_hangs_on_a_single_node_is_a_problem() {
 
 #[test]
 fn a_corrupt_record_is_logged_once_and_is_a_problem_until_it_is_deleted() {
-    let mut cluster = Cluster::start_open(2, &[]);
+    // A higher level would turn the record into a gap.
+    let mut cluster = Cluster::start_open(2, &["--test-levels=3"]);
     cluster.register("t", &["replicas=1", "segment_entries=3"]);
     let holder = cluster.leader(1, "t");
     (0..4).for_each(|number| put(&cluster, holder, "t", &format!("the record number {number}")));
@@ -99,14 +100,14 @@ fn a_corrupt_record_is_logged_once_and_is_a_problem_until_it_is_deleted() {
         }
     }
     cluster.start_node(holder);
-    let (node, other) = (cluster.node(holder), cluster.node(3 - holder));
+    let node = cluster.node(holder);
     let is_corrupt = || {
         let fetched = node.client().fetch("t", 1, 1, 1000, Duration::ZERO).map(drop);
         fetched.is_err_and(|error| error.to_string().contains("corrupt"))
     };
     // The reader gives up after one error. The problem must not depend on its retries.
     eventually("the read fails", is_corrupt);
-    let problems = wait_for_verdict(other, 5, &["reads_failing"]);
+    let problems = wait_for_verdict(node, 5, &["reads_failing"]);
     let text = problems[0]["text"].as_str().expect("a text");
     assert!(text.starts_with(&format!("node {holder} cannot read t/0 at offset 1: ")), "{text}");
     assert_eq!(exported(node, "reads_failing"), 1);

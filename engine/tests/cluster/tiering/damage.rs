@@ -1,4 +1,5 @@
 //! A damaged object is replaced while the disks have its records. Afterwards it gives an error, and never a skip.
+//! A damaged manifest is rebuilt.
 
 use walrus_client::protocol::ErrorCode;
 use walrus_store::format::DATA_START;
@@ -41,13 +42,9 @@ fn after_eviction(tiered: &Tiered) {
     assert_stuck(tiered, &written, 1, offsets[1], &keys[1]);
     eventually("the next object is read", || written.read(&tiered.cluster, 1, offsets[2]).is_ok());
 
-    // Older manifests would hide the missing object.
-    let manifests =
-        tiered.store.keys(&tiered.folder_of(&manifest)).into_iter().filter(|key| key.ends_with(".manifest"));
-    manifests.filter(|key| *key != tiered.manifest_key(&manifest)).for_each(|key| _ = tiered.store.delete(&key));
     let consume = |from: u64| tiered.cli(&format!("consume after --json --offset {from} --remote {URL}"));
     assert_eq!(consume(0).expect(1, name_of(&keys[0])).rows(), written.rows(offsets[0]));
-    assert_eq!(consume(offsets[1]).expect(1, &format!("--offset {}", offsets[2])).rows(), []);
+    assert_eq!(consume(offsets[1]).expect(1, &format!("offsets {} to {}", offsets[1], offsets[2] - 1)).rows(), []);
     tiered.cli(&format!("topic restore after --as copy --remote {URL}")).expect(1, "is missing");
     tiered.cli("topic describe copy").expect(1, "does not exist");
 
@@ -64,18 +61,14 @@ fn of_the_manifest(tiered: &mut Tiered) {
     tiered.wait_evicted("manifest");
     let manifest = tiered.manifest("manifest").expect("is intact");
     let key = tiered.manifest_key(&manifest);
-    let intact = tiered.store.corrupt(&key, 100);
-    // The nodes keep manifests in memory.
+    // The nodes keep manifests in memory, and each new Raft leader would replace a damaged one.
     (1..=3).for_each(|id| tiered.cluster.node_mut(id).stop());
+    tiered.store.corrupt(&key, 100);
+    let read = tiered.cli(&format!("consume manifest --json --remote {URL}")).expect(6, name_of(&key));
+    assert_eq!(read.rows(), written.rows(manifest.end.0));
     (1..=3).for_each(|id| tiered.cluster.start_node(id));
     tiered.cluster.wait_healthy();
-    assert_stuck(tiered, &written, 2, 0, &key);
-
-    let older = tiered.manifest("manifest").expect("has not been swept");
-    let read = tiered.cli(&format!("consume manifest --json --remote {URL}")).expect(6, "older manifest");
-    assert_eq!(read.rows(), written.rows(older.end.0));
-
-    tiered.store.put(&key, &intact);
+    written.verify(&tiered.cluster);
     written.write_segments(1, 100);
     tiered.wait_evicted("manifest");
     written.verify(&tiered.cluster);

@@ -14,6 +14,9 @@ use crate::support::kafka_client::KafkaClient;
 /// The number of offsets that a restore skips by default.
 const SKIPPED: u64 = 1_000_000_000;
 
+/// What a restore says about the transaction whose marker is not in the bucket.
+const LEFT_OUT: &str = "of payments/0 are left out, because the bucket lacks the end of 1 transaction";
+
 /// What `consume --json` prints, by topic.
 type Records = BTreeMap<&'static str, Vec<Value>>;
 
@@ -34,7 +37,7 @@ fn a_destroyed_cluster_is_read_and_restored_from_its_bucket() {
 
     assert_has(&tiered, &format!("--remote {URL}"), &offloaded);
     check_options(&tiered, &offloaded["events"]);
-    let checked = tiered.cli(&format!("topic restore --check --json --remote {URL}")).expect(0, "").json();
+    let checked = tiered.cli(&format!("topic restore --check --json --remote {URL}")).expect(6, LEFT_OUT).json();
     assert_eq!(checked[0]["records"], offloaded.values().map(Vec::len).sum::<usize>());
 
     tiered.cluster.start_all_fresh();
@@ -49,10 +52,10 @@ fn a_destroyed_cluster_is_read_and_restored_from_its_bucket() {
     });
     tiered.store.put(&last_object, &intact);
     restore(URL).expect(2, &format!("{old_url} (last written ")).expect(2, "topics: events, payments, table)");
-    let done = restore(&old_url).expect(0, "resuming the restore of `events`").json();
+    let done = restore(&old_url).expect(6, "resuming the restore of `events`").json();
     assert_eq!(done[0]["next_offsets"]["events"][0], events.end.0 + SKIPPED);
     assert_has(&tiered, "", &offloaded);
-    assert_eq!(restore(&old_url).expect(0, "already been restored").json()[0]["records"], 0);
+    assert_eq!(restore(&old_url).expect(6, "already been restored").expect(6, LEFT_OUT).json()[0]["records"], 0);
 
     tiered.cli("produce events new --partition 0").expect(0, "");
     let new = tiered.cli(&format!("consume events --json --partition 0 --offset {}", events.end)).expect(0, "");
@@ -65,7 +68,7 @@ fn a_destroyed_cluster_is_read_and_restored_from_its_bucket() {
     let plain = Broker::start_with(&["--topic-default", "retention.ms=1", "--monitor-check-ms", "50"]);
     let addr = format!("--addr {}", plain.address);
     let restore = format!("topic restore payments table {addr} --skip-offsets 0 --remote {old_url}");
-    tiered.cli(&restore).expect(0, "`payments` is restored without its tiering settings");
+    tiered.cli(&restore).expect(6, "`payments` is restored without its tiering settings");
     assert_has(&tiered, &addr, &offloaded.into_iter().skip(1).collect());
 }
 

@@ -1,4 +1,4 @@
-//! Checks the guarantees B1 to B3 of tiered storage against the bucket itself. The clients' checkers cover the reading
+//! Checks the guarantees B1 to B4 of tiered storage against the bucket itself. The clients' checkers cover the reading
 //! of evicted records.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use walrus_bucket::{Bucket, Folder, Manifest, ObjectName, SegmentObject};
+use walrus_bucket::{Bucket, Folder, Manifest, ObjectName};
 use walrus_common::records::kafka::{Decoder, batches, views};
 use walrus_common::records::{RecordFormat, Records};
 use walrus_common::sim::trace;
 use walrus_common::types::{Offset, PartitionId, split_partition};
 use walrus_engine::node::probe::Probe;
 use walrus_metadata::sim::replicas;
-use walrus_metadata::state::{Attempt, PartitionInfo, State};
+use walrus_metadata::state::{Attempt, Loss, PartitionInfo, State};
 use walrus_store::ReadBatch;
 use walrus_testkit::history::{FetchResult, Id, Outcome, Read, decode};
 use walrus_testkit::transactions::{Decision, History, Write};
@@ -36,6 +36,10 @@ pub struct Tiering {
     commands: u64,
     /// The last manifest that was found intact, by partition.
     manifests: BTreeMap<PartitionId, Manifest>,
+    /// The gaps of each partition in that state.
+    gaps: BTreeMap<PartitionId, Vec<Loss>>,
+    /// The partitions that keep an earlier manifest because of a loss.
+    keeping: BTreeSet<PartitionId>,
     /// What a restore would have returned when the faults ended.
     restored_early: Vec<Restored>,
     has_copy: bool,
@@ -66,8 +70,15 @@ fn manifest_of(folder: &Folder, id: PartitionId, attempt: Attempt) -> Option<Man
 
 impl Tiering {
     pub fn new(seed: u64, plan: &Plan) -> Self {
-        let bucket = SimBucket::new(seed, plan);
-        Tiering { bucket, commands: 0, manifests: BTreeMap::new(), restored_early: Vec::new(), has_copy: false }
+        Tiering {
+            bucket: SimBucket::new(seed, plan),
+            commands: 0,
+            manifests: BTreeMap::new(),
+            gaps: BTreeMap::new(),
+            keeping: BTreeSet::new(),
+            restored_early: Vec::new(),
+            has_copy: false,
+        }
     }
 
     pub fn bucket(&self) -> Arc<SimBucket> {
@@ -108,9 +119,12 @@ impl Tiering {
     }
 
     fn check_partition(&mut self, folder: &Folder, info: &PartitionInfo) -> Result<(), String> {
+        self.check_new_gaps(folder, info)?;
+        self.keeping.extend(info.before_loss.as_ref().map(|_| info.id));
         let Some(attempt) = info.offloaded.as_deref().map(|offloaded| offloaded.attempt) else { return Ok(()) };
         let is_known = self.manifests.get(&info.id).is_some_and(|known| known.attempt == attempt);
-        if !is_known || !self.exists(&folder.key(info.id, ObjectName::Manifest(attempt))) {
+        let key = folder.key(info.id, ObjectName::Manifest(attempt));
+        if !is_known || !self.exists(&key) && !self.bucket.is_damaged(&key) {
             let manifest = manifest_of(folder, info.id, attempt)
                 .ok_or_else(|| format!("B2: the current manifest of {} is missing or damaged", info.name()))?;
             self.manifests.insert(info.id, manifest);
@@ -122,7 +136,7 @@ impl Tiering {
             let offsets = segment.offsets();
             let needed = info.stored_offsets(offsets.start.max(evicted.start), offsets.end.min(evicted.end));
             listed += needed;
-            match (self.bucket.is_damaged(&key), self.exists(&key)) {
+            match (self.bucket.is_damaged(&key), self.exists(&key) || self.bucket.is_withheld(&key)) {
                 (true, _) if needed > 0 => return Err(format!("B1: {key} is damaged, and its segment is evicted")),
                 (false, false) => return Err(format!("B2: {key} was deleted, but the current manifest names it")),
                 _ => {}
@@ -134,13 +148,46 @@ impl Tiering {
         Ok(())
     }
 
-    /// Describes an object that no current manifest names.
+    /// Checks B4: no record has become part of a gap although the previous manifest listed an intact object with it.
+    fn check_new_gaps(&mut self, folder: &Folder, info: &PartitionInfo) -> Result<(), String> {
+        let known = self.gaps.insert(info.id, info.lost.clone()).unwrap_or_default();
+        // An object cannot replace the file that compaction has made of it.
+        let Some(manifest) = self.manifests.get(&info.id).filter(|it| it.swaps == info.compaction.swaps) else {
+            return Ok(());
+        };
+        for gap in info.lost.iter().filter(|gap| !known.iter().any(|old| old.from <= gap.from && gap.from < old.next)) {
+            let holder = manifest.segments.iter().find(|segment| segment.offsets().contains(&gap.from));
+            let key = holder.map(|segment| folder.key(info.id, segment.name()));
+            if let Some(key) = key.filter(|key| self.exists(key) && !self.bucket.is_damaged(key)) {
+                return Err(format!("B4: {gap:?} of {} is recorded, but {key} is intact", info.name()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Lets the bucket lose current manifests and their objects. Nothing would notice that for the `idle` partition.
+    fn lose_objects(&self, idle: Option<PartitionId>) {
+        let Some(folder) = self.folder() else { return };
+        for (id, manifest) in self.manifests.iter().filter(|(id, _)| Some(**id) != idle) {
+            let segments: Vec<_> = manifest.segments.iter().map(|segment| folder.key(*id, segment.name())).collect();
+            self.bucket.lose_sometimes(&folder.key(*id, ObjectName::Manifest(manifest.attempt)), &segments);
+        }
+    }
+
+    /// Describes an object that the sweeper should have deleted.
     fn unused_object(&self) -> Option<String> {
         let folder = self.folder()?;
-        let mut used = BTreeSet::new();
+        let mut used = BTreeSet::from([folder.probe_key()]);
         for (id, manifest) in &self.manifests {
-            let names = manifest.segments.iter().map(SegmentObject::name);
-            used.extend(names.chain([ObjectName::Manifest(manifest.attempt)]).map(|name| folder.key(*id, name)));
+            let is_kept = |name: &ObjectName| match *name {
+                _ if self.keeping.contains(id) => true,
+                ObjectName::Manifest(attempt) => attempt == manifest.attempt,
+                ObjectName::Segment(attempt, number) => {
+                    manifest.segments.iter().any(|listed| listed.number == number && listed.attempt <= attempt)
+                }
+            };
+            let names = at_once(folder.list(*id)).expect("the store has no faults");
+            used.extend(names.into_iter().filter(is_kept).map(|name| folder.key(*id, name)));
         }
         let owner = folder.owner_folder();
         let contents = self.bucket.memory.contents();
@@ -213,7 +260,12 @@ impl Run {
         let Some(tiering) = &self.tiering else { return Ok(()) };
         let now = self.sim.elapsed();
         tiering.bucket.step(now);
-        if now.as_millis().is_multiple_of(CHECK_INTERVAL_MS) { self.check_bucket() } else { Ok(()) }
+        if now.as_millis().is_multiple_of(CHECK_INTERVAL_MS) {
+            self.check_bucket()?;
+            let idle = self.shared.topics.last().filter(|_| self.plan.has_idle_topic);
+            self.tiering().lose_objects(idle.map(|topic| topic.id.get()));
+        }
+        Ok(())
     }
 
     fn check_bucket(&mut self) -> Result<(), Vec<String>> {

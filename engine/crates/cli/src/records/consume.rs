@@ -10,7 +10,7 @@ use super::consumer::{Consumer, Options};
 use super::origin::Origin;
 use super::printer::Printer;
 use super::reader::{ENDLESS, Ranges};
-use super::remote::Catalog;
+use super::remote::{Catalog, ReadOptions};
 use super::share_consumer::ShareConsumer;
 use crate::failure::Failure;
 use crate::kafka::Cluster;
@@ -71,6 +71,9 @@ pub(crate) struct ConsumeArgs {
     /// Read the offloaded records from a bucket, without a cluster; give the value of its --remote-storage
     #[arg(long, value_name = "URL", conflicts_with_all = ["group", "follow"])]
     remote: Option<String>,
+    /// With --remote: skip the records of missing or damaged objects, and exit with 6 if there are any
+    #[arg(long, requires = "remote")]
+    accept_loss: bool,
     #[command(flatten)]
     _defaults: Defaults,
 }
@@ -127,14 +130,18 @@ impl ConsumeArgs {
             let topic = cluster.topic(&self.topic)?;
             return self.print(session, Origin::Cluster(Box::new(cluster), topic));
         };
-        let topic = Catalog::open(url)?.select(std::slice::from_ref(&self.topic), &session.output)?.remove(0);
+        let catalog = Catalog::open(url, ReadOptions { accepts_loss: self.accept_loss, before_loss: false })?;
+        let topic = catalog.select(std::slice::from_ref(&self.topic), &session.output)?.remove(0);
         let origin = Origin::Bucket(Arc::clone(&topic));
         let partitions = self.partitions(&origin);
         topic.warn(&partitions, &session.output)?;
         let printed = self.print(session, origin);
         topic.warn_of_unfinished(&session.output);
+        topic.warn_of_damage(&session.output);
         match printed {
-            Ok(()) | Err(Failure::NoRecord) if topic.has_fallback(&partitions) => Err(Failure::OlderManifest),
+            Ok(()) | Err(Failure::NoRecord) if topic.has_doubts(&partitions) || topic.has_damage() => {
+                Err(Failure::Incomplete)
+            }
             printed => printed,
         }
     }

@@ -141,6 +141,15 @@ pub enum Request<'a> {
     },
     /// Records that an operator knows of the gaps that losses have left, which ends the problem.
     ClusterAcceptLoss,
+    /// Verifies one object of a partition in the bucket, and uploads it again if that is needed and possible.
+    ClusterRepair {
+        /// The topic or partition.
+        topic: &'a str,
+        /// Selects the first object that ends after this offset.
+        offset: u64,
+        /// Turns the evicted records that the object has lost into a gap.
+        accepts_loss: bool,
+    },
     /// Resumes the transaction coordinators whose logs have lost records.
     ClusterAcceptTransactionLoss,
     /// Checks that the broker responds.
@@ -223,6 +232,7 @@ impl<'a> Request<'a> {
             Request::ClusterStatus
             | Request::ClusterUpgrade { .. }
             | Request::ClusterAcceptLoss
+            | Request::ClusterRepair { .. }
             | Request::ClusterAcceptTransactionLoss => Verb::Cluster,
             Request::Ping => Verb::Ping,
         }
@@ -278,6 +288,9 @@ impl fmt::Display for Request<'_> {
             Request::Seek { topic, group, to } => write!(f, " {topic} {group} {to}"),
             Request::ClusterAcceptTransactionLoss => f.write_str(" accept-transaction-loss"),
             Request::ClusterAcceptLoss => f.write_str(" accept-loss"),
+            Request::ClusterRepair { topic, offset, accepts_loss } => {
+                write!(f, " repair {topic} {offset}{}", if accepts_loss { " accept-loss" } else { "" })
+            }
             Request::ClusterStatus => f.write_str(" status"),
             Request::ClusterUpgrade { level: None } => f.write_str(" upgrade"),
             Request::ClusterUpgrade { level: Some(level) } => write!(f, " upgrade {level}"),
@@ -384,6 +397,11 @@ fn parse_text(body: &[u8]) -> Result<Request<'_>, RequestError> {
             b"status" => Request::ClusterStatus,
             b"accept-loss" => Request::ClusterAcceptLoss,
             b"accept-transaction-loss" => Request::ClusterAcceptTransactionLoss,
+            b"repair" => Request::ClusterRepair {
+                topic: args.partition()?,
+                offset: args.number("the offset")?,
+                accepts_loss: args.optional_word("accept-loss")?,
+            },
             b"upgrade" => {
                 let level = args.optional_number("the level")?.map(u32::try_from).transpose();
                 let level = level.map_err(|_| RequestError::BadNumber { what: "the level", verb })?;

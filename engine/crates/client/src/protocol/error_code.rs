@@ -131,7 +131,8 @@ impl ErrorCode {
             ErrorCode::Corrupt => (
                 "Corrupt",
                 Retry::FailsAgain,
-                "The records are corrupt and no intact replica is available. They are never skipped silently.",
+                "The records are corrupt and no intact copy is available. This ends when they are repaired, or \
+                 are reported as a gap.",
             ),
             ErrorCode::Overloaded => (
                 "Overloaded",

@@ -19,7 +19,7 @@ pub enum Reply<'a> {
     Ok,
     /// Success with a payload: the rest of the frame, verbatim.
     Payload(&'a [u8]),
-    /// `GET` found no record, or `SHARE-GROUP` no group.
+    /// `GET` found no record, `SHARE-GROUP` no group, or `CLUSTER repair` no object.
     Empty,
     /// The request failed.
     Err {

@@ -193,6 +193,9 @@ fn requests_without_a_topic_round_trip() {
     round_trip(Request::Leave { node_id: NodeId(3), lost: true });
     round_trip(Request::ClusterStatus);
     round_trip(Request::ClusterAcceptLoss);
+    for accepts_loss in [false, true] {
+        round_trip(Request::ClusterRepair { topic: "t/1", offset: 7, accepts_loss });
+    }
     round_trip(Request::ClusterAcceptTransactionLoss);
     round_trip(Request::AllGroups);
     round_trip(Request::ClusterUpgrade { level: None });

@@ -117,8 +117,8 @@ impl Verb {
             Verb::Leave => ("LEAVE", "LEAVE <node id> [lost]", "move a node's replicas, then remove the node"),
             Verb::Cluster => (
                 "CLUSTER",
-                "CLUSTER status|upgrade [level]|accept-loss|accept-transaction-loss",
-                "show the problems, raise the feature level, or accept a loss",
+                "CLUSTER status|upgrade [level]|repair <topic> <offset> [accept-loss]|accept-loss|accept-transaction-loss",
+                "show the problems, raise the feature level, verify an object, or accept a loss",
             ),
             Verb::Ping => ("PING", "PING", "check that the broker responds"),
         }

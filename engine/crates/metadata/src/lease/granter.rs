@@ -263,7 +263,7 @@ impl RaftNode {
     }
 }
 
-/// Resets the granter whenever this node gains or loses Raft leadership. A restarted process can resume as leader
+/// Resets the granter whenever this node gains or loses Raft leadership. A restarted single node resumes as leader
 /// without an election. It has forgotten its grants, so that counts as gaining leadership too.
 pub(crate) async fn watch_leadership(raft_node: Arc<RaftNode>) {
     let mut metrics = raft_node.raft.server_metrics();

@@ -18,7 +18,7 @@ use walrus_common::level::{LevelTracker, Levels, UnsupportedLevel};
 use walrus_common::platform::atomic_file::sync_dir;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::random::random_u128;
-use walrus_common::types::{DirectoryStamp, Member, NodeId};
+use walrus_common::types::{DirectoryStamp, Member, NodeId, SegmentUid};
 use walrus_peer::backoff::Backoff;
 use walrus_peer::handshake::fingerprint;
 use walrus_peer::{Local, NodeRecord, PeerError, Peers};
@@ -107,6 +107,11 @@ impl StoppedMetadata {
         let level = self.state.level;
         let is_registered = self.state.generation(self.node_id()) == Some(self.identity.generation);
         if is_registered && level < supported.min { Err(UnsupportedLevel { level, supported }) } else { Ok(()) }
+    }
+
+    /// Returns the first of a single node's segments that no entry of its Raft log has created.
+    pub fn first_unknown(&self, segments: impl IntoIterator<Item = SegmentUid>) -> Option<SegmentUid> {
+        segments.into_iter().find(|uid| self.state.nodes.len() <= 1 && self.state.is_older_than(*uid))
     }
 
     pub fn node_id(&self) -> NodeId {

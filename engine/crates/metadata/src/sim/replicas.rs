@@ -91,6 +91,8 @@ pub(crate) fn applied(state: &State, command: &Command, outcome: &Outcome) {
             Command::SetReplicas { .. }
                 | Command::SealAndOpen { .. }
                 | Command::RecordLoss { .. }
+                | Command::RecordGap { .. }
+                | Command::RecordEvictedLoss { .. }
                 | Command::Trim { .. }
                 | Command::Compact { .. }
         ) {

@@ -1,6 +1,7 @@
 //! The commands that change the metadata, and their outcomes.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use walrus_common::counts::Holes;
@@ -242,6 +243,17 @@ pub enum Command {
         /// Number of surviving records, counted from the start of the segment.
         left: u64,
     },
+    /// Records that no copy of a sealed segment has these records, although one has later ones. Needs
+    /// [`Level::INNER_GAPS`].
+    RecordGap {
+        uid: SegmentUid,
+        /// The replicas that were inspected. Must equal the segment's replica set.
+        replicas: Vec<Replica>,
+        /// The indices of the lost records.
+        records: Range<u64>,
+    },
+    /// Records that an operator has given up these evicted records. Needs [`Level::INNER_GAPS`].
+    RecordEvictedLoss { partition_id: PartitionId, offsets: Range<Offset> },
     /// Records that an operator knows of each partition's losses up to this count. Needs [`Level::ACCEPTED_LOSSES`].
     AcceptLosses { partitions: Vec<(PartitionId, u64)> },
     /// Deletes the sealed or evicted segments that end at or below an offset.

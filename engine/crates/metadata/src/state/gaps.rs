@@ -5,14 +5,19 @@
 //!           [1: 500 left]     [2: 0 left]        [3: Open]
 //!                    └ exact ┘└ possible ──────┘
 //! ```
+//! A gap may also lie within a segment, whose file has placeholders there, or whose object is damaged there.
+//!
 //! Offsets are never reused. A consumer whose position was once valid therefore skips no new record, and can tell from
 //! the offsets that records are missing.
 
-use walrus_common::counts::{Holes, Loss, records_between};
+use std::ops::Range;
+
+use walrus_common::counts::{Holes, Loss, outside_gaps, records_between};
+use walrus_common::level::Level;
 use walrus_common::types::{Offset, PartitionId, SegmentUid};
 
 use super::segment_spec::MIRRORED_OFFSETS;
-use super::{Closing, Outcome, PartitionInfo, Phase, Replica, SegmentInfo, State, TopicConfig};
+use super::{Closing, Offloaded, Outcome, PartitionInfo, Phase, Replica, SegmentInfo, State, TopicConfig};
 
 /// Upper bound on the records in one append: a frame is smaller than 4 GiB, and a record takes at least 4 bytes.
 const APPEND_RECORDS_MAX: u64 = 1 << 30;
@@ -45,7 +50,36 @@ impl State {
             matches!(segment.phase, Phase::Sealed { count: is, .. } if is == count) && segment.replicas == replicas
         });
         let Some(index) = meant.filter(|_| left < count) else { return Outcome::Stale };
+        if self.level >= Level::INNER_GAPS {
+            partition.keep_manifest_before_loss(partition.segments[index].base_offset + left);
+        }
         partition.truncate_sealed(index, left);
+        partition.changed = changed;
+        Outcome::Applied(vec![true])
+    }
+
+    pub(super) fn record_gap(&mut self, uid: SegmentUid, replicas: &[Replica], records: &Range<u64>) -> Outcome {
+        let changed = self.commands;
+        let Some(partition) = self.partitions.get_mut(&uid.partition_id) else { return Outcome::Stale };
+        let meant = partition.segments.by_file(uid).filter(|segment| {
+            let is_inside = matches!(segment.phase, Phase::Sealed { count, .. } if records.end < count);
+            is_inside && !records.is_empty() && segment.replicas == replicas
+        });
+        let Some(base_offset) = meant.map(|segment| segment.base_offset) else { return Outcome::Stale };
+        partition.keep_manifest_before_loss(base_offset + records.start);
+        partition.add_exact_gap(base_offset + records.start..base_offset + records.end);
+        partition.changed = changed;
+        Outcome::Applied(vec![true])
+    }
+
+    pub(super) fn record_evicted_loss(&mut self, id: PartitionId, offsets: &Range<Offset>) -> Outcome {
+        let changed = self.commands;
+        let Some(partition) = self.partitions.get_mut(&id) else { return Outcome::Stale };
+        let evicted = offsets.start.max(partition.first_offset())..offsets.end;
+        if evicted.is_empty() || evicted.end > partition.segments[0].base_offset {
+            return Outcome::Stale;
+        }
+        partition.add_exact_gap(evicted);
         partition.changed = changed;
         Outcome::Applied(vec![true])
     }
@@ -53,6 +87,7 @@ impl State {
     pub(super) fn accept_losses(&mut self, id: PartitionId, losses: u64) -> bool {
         let Some(partition) = self.partitions.get_mut(&id) else { return false };
         partition.accepted_losses = partition.accepted_losses.max(losses.min(partition.losses));
+        partition.before_loss.take_if(|_| partition.accepted_losses == partition.losses);
         true
     }
 }
@@ -95,9 +130,26 @@ impl PartitionInfo {
         if left == 0 {
             self.segments.remove(index..index + 1);
         }
+        self.add_exact_gap(from..next);
+    }
+
+    /// Keeps the current manifest if it lists `offset` in a file that compaction has replaced since. Repair cannot use
+    /// that object, but it may be the only copy of the records, and the next manifest would leave it to the sweeper.
+    fn keep_manifest_before_loss(&mut self, offset: Offset) {
+        let has_other_files =
+            |offloaded: &Offloaded| offloaded.swaps != self.compaction.swaps && offset < offloaded.end;
+        if self.before_loss.is_none() && self.offloaded.as_deref().is_some_and(has_other_files) {
+            self.before_loss.clone_from(&self.offloaded);
+        }
+    }
+
+    /// Records the loss of those of `offsets` that no gap covers yet.
+    fn add_exact_gap(&mut self, offsets: Range<Offset>) {
         // Otherwise the holes in the gap would be subtracted from a count twice.
-        self.holes.replace(from..next, &Holes::NONE);
-        self.add_gap(Loss { from, next, exact: true });
+        self.holes.replace(offsets.clone(), &Holes::NONE);
+        for part in outside_gaps(offsets, &self.lost) {
+            self.add_gap(Loss { from: part.start, next: part.end, exact: true });
+        }
     }
 
     fn add_gap(&mut self, loss: Loss) {

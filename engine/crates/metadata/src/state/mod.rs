@@ -46,7 +46,7 @@ pub use self::config::{AppendRules, Compaction, Mirror, OWNER, SEGMENT_BYTES, Ti
 pub use self::cursors::CursorInfo;
 pub use self::defaults::{INTERNAL_TOPICS, REPLICATION_FACTOR, SettingValues, TopicDefaults};
 pub use self::nodes::{DEFAULT_LISTENER, NodeInfo};
-pub use self::offload::{Attempt, Offloaded, OldestSegment, OwnerToken, OwnerTokens};
+pub use self::offload::{Attempt, EvictedBatch, Offloaded, OldestSegment, OwnerToken, OwnerTokens};
 pub use self::owners::{Held, OwnerIndex};
 use self::partition::open_segment;
 pub use self::partition::{PartitionInfo, Phase, Replica, SegmentInfo};
@@ -157,6 +157,8 @@ impl State {
                 proposer.map_or(Outcome::Stale, |proposer| self.set_replicas(proposer, *uid, from, to))
             }
             Command::RecordLoss { uid, replicas, count, left } => self.record_loss(*uid, replicas, *count, *left),
+            Command::RecordGap { uid, replicas, records } => self.record_gap(*uid, replicas, records),
+            Command::RecordEvictedLoss { partition_id, offsets } => self.record_evicted_loss(*partition_id, offsets),
             Command::AcceptLosses { partitions } => {
                 Outcome::Applied(partitions.iter().map(|(id, losses)| self.accept_losses(*id, *losses)).collect())
             }

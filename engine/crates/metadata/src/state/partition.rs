@@ -10,8 +10,8 @@ use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid, parti
 use super::cursors::{CursorInfo, move_cursors};
 use super::survivor::SEGMENTS_SKIPPED;
 use super::{
-    Closing, CompactionState, Incarnation, Loss, Offloaded, Outcome, Placement, SegmentAt, Segments, State,
-    TopicConfig, TransactionBounds,
+    Closing, CompactionState, EvictedBatch, Incarnation, Loss, Offloaded, Outcome, Placement, SegmentAt, Segments,
+    State, TopicConfig, TransactionBounds,
 };
 
 /// The location of one replica. It includes the disk id, because a node that returns with a new disk no longer has the
@@ -157,6 +157,12 @@ pub struct PartitionInfo {
     /// The current manifest in the bucket. `None` if nothing was offloaded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offloaded: Option<Box<Offloaded>>,
+    /// An earlier manifest that may list lost records. The bucket keeps it until an operator accepts the loss.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub before_loss: Option<Box<Offloaded>>,
+    /// The evicted batches that a producer may still retry, in order. `None` if only the bucket can tell.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub evicted_batches: Option<Vec<EvictedBatch>>,
 }
 
 impl PartitionInfo {
@@ -184,6 +190,8 @@ impl PartitionInfo {
             compaction,
             holes: self.holes.clone(),
             offloaded: self.offloaded.clone(),
+            before_loss: self.before_loss.clone(),
+            evicted_batches: self.evicted_batches.clone(),
             ..*self
         }
     }

@@ -128,6 +128,8 @@ impl State {
                 holes: Holes::NONE,
                 skips_ahead: false,
                 offloaded: None,
+                before_loss: None,
+                evicted_batches: None,
                 transactions: None,
                 compaction: super::CompactionState::default(),
                 changed: number,

@@ -76,6 +76,9 @@ impl Background {
     pub(crate) fn record_write(&self, segment: &Arc<Inner>, state: &mut State, bytes: u64) {
         if state.set_active(true) {
             self.active.lock().push(Arc::clone(segment));
+            if state.note_written() {
+                segment.shared.clean_markers.note_first_write(segment);
+            }
         }
         if segment.spec.durability == Durability::Synced {
             // The size of the journal bounds the dirty data of synced segments, so it is no part of the backlog.

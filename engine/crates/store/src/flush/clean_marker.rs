@@ -14,6 +14,8 @@
 //! reordered.
 //!
 //! The same thread renews the [index limits](crate::replica::fences::index_limits), which a write may also wait for.
+//! It also records the [minimum length](crate::format::FenceEntry::length_min) of each replica, which no write waits
+//! for: after its first write, whenever it has doubled, and when it goes idle.
 
 use std::collections::HashSet;
 use std::io;
@@ -29,6 +31,9 @@ use crate::replica::fences::EntryKind;
 use crate::segment::Inner;
 use crate::write::group_commit::{Write, prepare};
 use crate::{Shared, StoreError};
+
+/// Recording the length of a busy segment only after this growth takes few writes, however many segments there are.
+const DOUBLED: u64 = 2;
 
 /// Tracks the segments whose clean marker is to be added or removed.
 #[derive(Debug, Default)]
@@ -48,6 +53,8 @@ struct Queue {
     fresh: Vec<Arc<Inner>>,
     /// Segments whose next write waits for the removal of their marker, or for a higher index limit.
     waking: Vec<Arc<Inner>>,
+    /// Segments that have been written to.
+    grown: Vec<Arc<Inner>>,
     /// An index limit is due for renewal.
     renews: bool,
     stopping: bool,
@@ -56,7 +63,7 @@ struct Queue {
 impl Queue {
     #[cfg(not(feature = "sim"))]
     fn is_empty(&self) -> bool {
-        self.idle.is_empty() && self.fresh.is_empty() && self.waking.is_empty() && !self.renews
+        self.idle.is_empty() && self.fresh.is_empty() && self.waking.is_empty() && self.grown.is_empty() && !self.renews
     }
 }
 
@@ -75,15 +82,33 @@ impl CleanMarkers {
     /// them are now idle.
     pub(crate) fn end_interval(&self, shared: &Shared, active: Vec<Arc<Inner>>) {
         let is_active: HashSet<*const Inner> = active.iter().map(Arc::as_ptr).collect();
+        self.submit_grown(shared, active.iter().cloned());
         let mut idle = std::mem::replace(&mut *self.candidates.lock(), active);
         idle.retain(|segment| !is_active.contains(&Arc::as_ptr(segment)));
         // Writeback may be more than an interval behind, so check these again next time.
-        let mut dirty: Vec<Arc<Inner>> = idle.extract_if(.., |segment| segment.state().is_dirty()).collect();
+        let is_behind = |segment: &mut Arc<Inner>| is_page_cache(segment) && segment.state().is_dirty();
+        let mut dirty: Vec<Arc<Inner>> = idle.extract_if(.., is_behind).collect();
         self.candidates.lock().append(&mut dirty);
         self.submit_idle(shared, idle);
         if shared.fences.review_limits(Instant::now()) {
             if cfg!(feature = "sim") { renew_limits(shared) } else { self.request_renewal() }
         }
+    }
+
+    /// Has the length of a segment recorded soon after its first write. The caller may hold the segment's state. In the
+    /// simulation, that happens at the end of the flush interval.
+    pub(crate) fn note_first_write(&self, segment: &Arc<Inner>) {
+        if !cfg!(feature = "sim") {
+            self.submit_grown(&segment.shared, std::iter::once(Arc::clone(segment)));
+        }
+    }
+
+    fn submit_grown(&self, shared: &Shared, grown: impl Iterator<Item = Arc<Inner>>) {
+        if cfg!(feature = "sim") {
+            return record_lengths(shared, &grown.collect::<Vec<_>>(), DOUBLED);
+        }
+        self.queue.lock().grown.extend(grown);
+        self.arrived.notify_one();
     }
 
     /// Has the due index limits renewed in the background. In the simulation, that happens at the end of the flush
@@ -95,7 +120,6 @@ impl CleanMarkers {
 
     /// Requests markers for segments that appear to be idle. Each is checked again before its marker is written.
     pub(crate) fn submit_idle(&self, shared: &Shared, mut idle: Vec<Arc<Inner>>) {
-        idle.retain(|segment| segment.spec.durability == Durability::PageCache);
         if idle.is_empty() {
             return;
         }
@@ -158,8 +182,8 @@ fn run(shared: &Shared) {
             return;
         }
         queue.renews = false;
-        let Queue { idle, fresh, waking, .. } = &mut *queue;
-        let [idle, fresh, waking] = [idle, fresh, waking].map(std::mem::take);
+        let Queue { idle, fresh, waking, grown, .. } = &mut *queue;
+        let [idle, fresh, waking, grown] = [idle, fresh, waking, grown].map(std::mem::take);
         drop(queue);
         // Remove markers first, because appends are waiting for that.
         if waking.is_empty() {
@@ -169,6 +193,24 @@ fn run(shared: &Shared) {
         }
         mark_fresh_clean(shared, &fresh);
         mark_clean(shared, &idle);
+        record_lengths(shared, &grown, DOUBLED);
+    }
+}
+
+fn is_page_cache(segment: &Inner) -> bool {
+    segment.spec.durability == Durability::PageCache
+}
+
+/// Records the lengths of the segments that have grown by more than the factor `growth`.
+pub(crate) fn record_lengths(shared: &Shared, segments: &[Arc<Inner>], growth: u64) {
+    let length_of = |segment: &Arc<Inner>| {
+        // The lock waits for the write that has asked for this, and so for its records.
+        let state = segment.state();
+        state.sealed_count().is_none().then(|| (segment.spec.uid, segment.local_end()))
+    };
+    let lengths: Vec<_> = segments.iter().filter_map(length_of).collect();
+    if let Err(error) = shared.fences.record_lengths(&lengths, growth) {
+        tracing::warn!(%error, "failed to record the lengths of replicas");
     }
 }
 
@@ -179,8 +221,10 @@ fn renew_limits(shared: &Shared) {
     }
 }
 
-/// Writes markers for the segments that are still idle and not suspect.
+/// Writes markers for the segments that are still idle and not suspect. A synced one needs only its length.
 fn mark_clean(shared: &Shared, idle: &[Arc<Inner>]) {
+    let (idle, synced): (Vec<_>, Vec<_>) = idle.iter().cloned().partition(|segment| is_page_cache(segment));
+    record_lengths(shared, &synced, 1);
     let _order_guard = shared.clean_markers.lock_order();
     let complete = idle.iter().filter(|segment| shared.fences.is_registered(segment.spec.uid, true));
     let flagged: Vec<(SegmentUid, u64)> =

@@ -18,6 +18,9 @@ pub struct FenceEntry {
     pub suspect: bool,
     /// The clean marker: the replica has this many records, all fsynced, so a power failure cannot lose any.
     pub clean_length: Option<u64>,
+    /// The replica has had at least this many records, so a shorter file is damaged. Equals the clean marker if there is
+    /// one, and shares its place in the entry.
+    pub length_min: u64,
     /// The replica has never stored a record at or past this index. Needs feature level 3, and is never 0.
     pub index_limit: Option<u64>,
     /// A tombstone: the segment is sealed or deleted, and its earlier entries are void.
@@ -41,7 +44,7 @@ impl FenceEntry {
             40,
             u64::from(self.suspect) | u64::from(self.forgotten) << 1 | u64::from(self.clean_length.is_some()) << 2,
         );
-        put_u64(&mut out, 48, self.clean_length.unwrap_or(0));
+        put_u64(&mut out, 48, self.clean_length.unwrap_or(self.length_min));
         put_u64(&mut out, 56, self.index_limit.unwrap_or(0));
         let crc = Crc::of(&out[8..]);
         put_u32(&mut out, 4, crc);
@@ -61,6 +64,7 @@ impl FenceEntry {
             complete_since: u64_at(bytes, 32),
             suspect: flags & 1 != 0,
             clean_length: (flags & 4 != 0).then(|| u64_at(bytes, 48)),
+            length_min: u64_at(bytes, 48),
             index_limit: Some(u64_at(bytes, 56)).filter(|limit| *limit != 0),
             forgotten: flags & 2 != 0,
         })

@@ -1,6 +1,8 @@
 //! The structures in a segment file: file header, flushed mark, reuse mark, batch header and footer.
 
-use walrus_common::records::RecordFormat;
+use std::ops::Range;
+
+use walrus_common::records::{RecordFormat, Records, kafka};
 use walrus_common::types::{Durability, Epoch, PartitionId, SegmentUid};
 
 use super::{
@@ -148,6 +150,32 @@ impl BatchHeader {
         BatchHeader { form, crc: 0, length: 0, uid, epoch, base_index: 0, count: 0, filler: 0, timestamp_ms }
     }
 
+    /// Encodes a *placeholder* of `total_bytes`: a batch that stands for the lost `records`, and holds only padding.
+    /// Returns `None` if a batch cannot have that size or count.
+    pub(crate) fn placeholder(uid: SegmentUid, epoch: Epoch, records: Range<u64>, total_bytes: u64) -> Option<Vec<u8>> {
+        let length = u32::try_from(total_bytes.checked_sub(BATCH_HEADER_BYTES as u64)?).ok()?;
+        let count = u32::try_from(records.end.checked_sub(records.start)?).ok().filter(|count| *count > 0)?;
+        let blank = BatchHeader::blank(uid, epoch, 0);
+        let header = BatchHeader {
+            form: RecordFormat::Kafka,
+            length,
+            base_index: records.start,
+            count,
+            filler: length,
+            ..blank
+        };
+        let mut bytes = vec![0; total_bytes as usize];
+        let mut crc = Crc::new();
+        crc.update(&bytes[BATCH_HEADER_BYTES..]);
+        bytes[..BATCH_HEADER_BYTES].copy_from_slice(&header.seal(crc));
+        Some(bytes)
+    }
+
+    /// Returns true if the batch stands for lost records. Readers skip it, because the metadata has a gap there.
+    pub fn is_placeholder(&self) -> bool {
+        self.filler == self.length
+    }
+
     /// Returns the index after the last record.
     pub fn end_index(&self) -> u64 {
         self.base_index + u64::from(self.count)
@@ -193,7 +221,7 @@ impl BatchHeader {
     }
 
     /// Returns the byte range of the records within the encoded batch.
-    pub fn records(&self) -> std::ops::Range<usize> {
+    pub fn records(&self) -> Range<usize> {
         let end = (self.total_bytes() as usize).saturating_sub(self.filler as usize);
         BATCH_HEADER_BYTES..end.max(BATCH_HEADER_BYTES)
     }
@@ -212,7 +240,19 @@ impl BatchHeader {
         let mut crc = Crc::new();
         crc.update(&bytes[BATCH_HEADER_BYTES..total]);
         crc.update(&bytes[12..BATCH_HEADER_BYTES]);
-        if crc.finish() == self.crc { Ok(()) } else { Err(FormatError::Checksum) }
+        let is_intact = crc.finish() == self.crc && self.has_form(&bytes[self.records()]);
+        if is_intact { Ok(()) } else { Err(FormatError::Checksum) }
+    }
+
+    /// Returns true if `records` are in the batch's format. The checksum does not cover the format, and one changed bit
+    /// turns each of the two into the other.
+    fn has_form(&self, records: &[u8]) -> bool {
+        let resembles_kafka = self.is_placeholder() || kafka::batches(records).next().is_some();
+        let is_plain = || Records::parse(records).is_ok_and(|records| records.len() == u64::from(self.count));
+        match self.form {
+            RecordFormat::Kafka => resembles_kafka,
+            RecordFormat::Plain => !resembles_kafka || is_plain(),
+        }
     }
 }
 

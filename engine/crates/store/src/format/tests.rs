@@ -14,11 +14,11 @@ proptest! {
     fn batch_survives_round_trip_and_any_flipped_bit_is_noticed(
         records in proptest::collection::vec(any::<u8>(), 0..300), partition_id in any::<u64>().prop_map(PartitionId),
         number: u64, epoch in any_epoch(),
-        base_index: u64, count: u32, filler: u32, timestamp_ms: u64, is_kafka: bool, flip in 12usize..364,
+        base_index: u64, count: u32, filler: u32, timestamp_ms: u64, flip in 12usize..364,
     ) {
-        let form = if is_kafka { RecordFormat::Kafka } else { RecordFormat::Plain };
+        prop_assume!(!records.is_empty() && walrus_common::records::kafka::batches(&records).next().is_none());
         let header = BatchHeader {
-            form, crc: 0, length: records.len() as u32, uid: SegmentUid { partition_id, number }, epoch, base_index, count, filler,
+            form: RecordFormat::Plain, crc: 0, length: records.len() as u32, uid: SegmentUid { partition_id, number }, epoch, base_index, count, filler,
             timestamp_ms,
         };
         let mut crc = Crc::new();
@@ -51,11 +51,13 @@ proptest! {
     #[test]
     fn a_fence_survives_round_trip_and_any_flipped_bit_is_noticed(
         partition_id in any::<u64>().prop_map(PartitionId), number: u64, fence_epoch in any_epoch(),
-        complete_since: u64, suspect: bool, clean_length: Option<u64>,
+        complete_since: u64, suspect: bool, clean_length: Option<u64>, length_min: u64,
         index_limit in proptest::option::of(1u64..), forgotten: bool, flip in 0usize..512,
     ) {
         let uid = SegmentUid { partition_id, number };
-        let entry = FenceEntry { uid, fence_epoch, complete_since, suspect, clean_length, index_limit, forgotten };
+        let length_min = clean_length.unwrap_or(length_min);
+        let entry =
+            FenceEntry { uid, fence_epoch, complete_since, suspect, clean_length, length_min, index_limit, forgotten };
         let mut bytes = entry.encode();
         prop_assert_eq!(FenceEntry::decode(&bytes), Ok(entry));
         bytes[flip / 8] ^= 1 << (flip % 8);

@@ -141,16 +141,26 @@ impl StoppedStore {
         Ok(self.fences()?.entries.into_keys().collect())
     }
 
+    /// Returns the number of records that each unsealed replica is known to have had.
+    pub fn minimum_lengths(&self) -> Result<BTreeMap<SegmentUid, u64>, StoreError> {
+        Ok(self.fences()?.entries.into_values().map(|entry| (entry.uid, entry.length_min)).collect())
+    }
+
     /// Returns the path of a segment's file, which need not exist.
     pub fn segment_path(&self, uid: SegmentUid) -> PathBuf {
         self.dir.join("segments").join(segment_files::file_name(uid))
+    }
+
+    /// Returns true if the power may have failed since a broker last ran on the directory.
+    pub fn has_lost_page_cache(&self) -> bool {
+        self.identity.as_ref().is_ok_and(Identity::machine_crashed)
     }
 
     /// Opens a segment file of this store.
     pub fn open_segment(&self, path: &Path) -> io::Result<SegmentFile<'_>> {
         let mut file = SegmentFile::open(path)?;
         file.journaled = self.journaled.get(&file.uid);
-        file.lost_page_cache = self.identity.as_ref().is_ok_and(Identity::machine_crashed);
+        file.lost_page_cache = self.has_lost_page_cache();
         Ok(file)
     }
 

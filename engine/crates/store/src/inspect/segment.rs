@@ -40,6 +40,8 @@ pub struct SegmentScan {
     pub batches: u64,
     /// The index after the last valid record that a broker would keep. Corrupt records may lie below it.
     pub records: u64,
+    /// Number of indices below that whose records are recorded as lost.
+    pub placeholders: u64,
     /// The file position after that record.
     pub bytes: u64,
     pub findings: Vec<Finding>,
@@ -82,7 +84,9 @@ impl SegmentFile<'_> {
             };
             if let Some((header, bytes)) = batch.filter(|(header, _)| header.base_index == index) {
                 let (records, end) = (&bytes[header.records()], index + u64::from(header.count));
-                if has_valid_records(&header, records) {
+                if header.is_placeholder() {
+                    scan.placeholders += u64::from(header.count);
+                } else if has_valid_records(&header, records) {
                     scan.batches += 1;
                     visit(position, &header, records)?;
                 } else {

@@ -65,6 +65,14 @@ pub(super) struct Record {
 }
 
 impl Record {
+    /// Covers the fields that no other file confirms. With another disk id, the node would give up all its replicas.
+    fn checksum(&self) -> u32 {
+        let mut crc = crate::format::Crc::new();
+        crc.update(self.disk_id.as_bytes());
+        crc.update(&self.crashes.to_le_bytes());
+        crc.finish()
+    }
+
     /// Returns true if the page cache is known to have survived since the record was written. An unknown mount id
     /// proves nothing: if it counted as unchanged, the offsets of records that a failed volume lost would be reused.
     fn has_kept_page_cache(&self, boot_id: &str, mount_id: Option<u64>) -> bool {
@@ -278,7 +286,14 @@ impl Identity {
     }
 
     fn write(&self, record: &Record) -> io::Result<()> {
-        atomic_file::replace_text(&self.path, serde_json::to_vec_pretty(record)?)
+        #[derive(Serialize)]
+        struct Stored<'a> {
+            #[serde(flatten)]
+            record: &'a Record,
+            checksum: u32,
+        }
+        let stored = Stored { record, checksum: record.checksum() };
+        atomic_file::replace_text(&self.path, serde_json::to_vec_pretty(&stored)?)
     }
 }
 
@@ -335,6 +350,11 @@ fn check(dir: &Path, bytes: &[u8]) -> Result<Record, StoreError> {
     struct Version {
         format_version: u32,
     }
+    /// Releases up to 0.3.0 write none.
+    #[derive(Deserialize)]
+    struct Checksum {
+        checksum: Option<u32>,
+    }
     let failed = |error: serde_json::Error| {
         StoreError::io(format!("reading {}", dir.join("store.json").display()), error.into())
     };
@@ -342,7 +362,11 @@ fn check(dir: &Path, bytes: &[u8]) -> Result<Record, StoreError> {
     if !(STORE_VERSION_MIN..=STORE_VERSION).contains(&found) {
         return Err(StoreError::Version { path: dir.to_path_buf(), found, wanted: STORE_VERSION });
     }
-    serde_json::from_slice(bytes).map_err(failed)
+    let record: Record = serde_json::from_slice(bytes).map_err(failed)?;
+    if serde_json::from_slice::<Checksum>(bytes).map_err(failed)?.checksum.is_some_and(|it| it != record.checksum()) {
+        return Err(StoreError::IdentityLost { path: dir.join("store.json"), found: "is corrupt" });
+    }
+    Ok(record)
 }
 
 fn fresh(boot_id: &str, mount_id: Option<u64>) -> io::Result<Record> {

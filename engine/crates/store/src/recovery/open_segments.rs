@@ -95,6 +95,12 @@ impl OpenSegments {
         matches!(self.entries.lock().get(&uid), Some(Entry::Live { .. }))
     }
 
+    /// Returns the handles that write the files.
+    pub(crate) fn writers(&self) -> Vec<Arc<Inner>> {
+        let writer = |entry: &Entry| if let Entry::Live { writer, .. } = entry { writer.upgrade() } else { None };
+        self.entries.lock().values().filter_map(writer).collect()
+    }
+
     /// Makes the next open scan the file. It keeps its writer, which the writeback journal may still have to fsync.
     pub(crate) fn require_scan(&self, uid: SegmentUid) {
         let mut entries = self.entries.lock();

@@ -14,7 +14,8 @@ use walrus_common::types::{Durability, Epoch, SegmentUid};
 
 use super::marks::Marks;
 use crate::format::{
-    BATCH_HEADER_BYTES, BATCH_MAGIC_BYTES, BatchHeader, DATA_START, FileHeader, FlushedMark, FormatError,
+    BATCH_HEADER_BYTES, BATCH_MAGIC_BYTES, BatchHeader, DATA_START, FOOTER_BYTES, FileHeader, FlushedMark, Footer,
+    FormatError,
 };
 use crate::segment::state::Contents;
 use crate::segment::summary::Summarizer;
@@ -49,13 +50,15 @@ pub(super) fn scan(file: &File, shared: &Shared, spec: &SegmentSpec, limit: u64)
     let is_unmarked = mark == FlushedMark::default();
     // After a power failure, any page that was not fsynced may be missing. Otherwise a gap is corruption, even if the
     // flushed mark that would prove it is lost.
-    let is_torn =
-        spec.durability == Durability::PageCache && (shared.machine_crashed || shared.fences.may_be_torn(uid));
+    let is_torn = spec.durability == Durability::PageCache
+        && (shared.machine_crashed || shared.fences.may_be_torn(uid))
+        && !(is_unmarked && window.ends_with_footer(uid)?);
     let mut scan = Scan::default();
     scan.contents.data_end = DATA_START;
     scan.header_corrupt = match header {
         Some(Ok(header)) if header.uid == uid => false,
-        Some(Err(FormatError::Version(found))) => {
+        // The checksum does not cover the version, but intact batches show that it is damaged.
+        Some(Err(FormatError::Version(found))) if !window.has_batches(uid, is_torn)? => {
             return Err(io::Error::other(format!("unsupported format version {found}")));
         }
         Some(Ok(header)) if !is_unmarked => {
@@ -162,6 +165,13 @@ impl<'a> Window<'a> {
     fn has_batches(&mut self, uid: SegmentUid, is_torn: bool) -> io::Result<bool> {
         let first = self.batch(DATA_START, uid)?;
         Ok(first.is_some() || (!is_torn && self.next_batch(DATA_START, uid, 0)?.is_some()))
+    }
+
+    /// Returns true if the file was finished, and so fsynced as a whole.
+    fn ends_with_footer(&mut self, uid: SegmentUid) -> io::Result<bool> {
+        let Some(position) = self.length.checked_sub(FOOTER_BYTES as u64) else { return Ok(false) };
+        let footer = self.at(position, FOOTER_BYTES as u64)?.and_then(|bytes| Footer::decode(bytes).ok());
+        Ok(footer.is_some_and(|footer| footer.uid == uid))
     }
 
     /// Returns the position and header of the next valid batch from `position` that starts at `from_index` or later.

@@ -28,10 +28,8 @@ pub(crate) fn reopen(
         length: recovered.count,
         epoch: entry.map_or(Epoch::NONE, |entry| entry.fence_epoch),
     });
-    let clean_length = entry.and_then(|entry| entry.clean_length);
-    if segment.sealed_count().is_none() && clean_length.is_some_and(|length| recovered.count < length) {
-        // Durable records are gone, for example with the writeback journal. The next append removes the marker, which
-        // is the only evidence of that.
+    if segment.sealed_count().is_none() && entry.is_some_and(|entry| recovered.count < entry.length_min) {
+        // Records are gone, for example with the writeback journal or the file itself. The next appends would hide that.
         shared.fences.record([spec.uid], |entry| entry.suspect = true)?;
     }
     segment.inner().state().restore(entry);

@@ -11,6 +11,7 @@
 //!               past that length, even after a restart.
 //! ```
 
+pub(crate) mod damage;
 pub(crate) mod fences;
 pub(crate) mod raw_batches;
 

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, IoSlice};
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 #[cfg(feature = "sim")]
 use walrus_common::platform::disk;
 #[cfg(feature = "sim")]
@@ -14,7 +14,7 @@ use walrus_common::types::{Durability, Epoch};
 use crate::flush::background::with_sticky_failure;
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader, DATA_START};
 use crate::segment::Inner;
-use crate::segment::read::{failed, length_of};
+use crate::segment::read::{failed, read_range};
 use crate::segment::state::FooterState;
 use crate::write::group_commit;
 use crate::{Segment, StoreError, recovery};
@@ -179,14 +179,12 @@ impl Segment {
         let range = state.read_range(state.index().position_before(from_index).unwrap_or(DATA_START), max_bytes);
         drop(state);
         let file = inner.shared.files.get(inner.spec.uid).map_err(|error| failed(inner, error))?;
-        let mut bytes = BytesMut::zeroed(length_of(&range));
-        inner.shared.disk.read(&file, range.start, &mut bytes).map_err(|error| failed(inner, error))?;
-        cut_raw(inner, bytes.freeze(), from_index, limit, max_bytes)
+        cut_raw(inner, read_range(inner, &file, &range)?, from_index, limit, max_bytes)
     }
 }
 
 /// Returns the file position of the batch that starts with record `index`, even if that batch is corrupt.
-fn position_of(inner: &Inner, file: &File, index: u64) -> io::Result<u64> {
+pub(super) fn position_of(inner: &Inner, file: &File, index: u64) -> io::Result<u64> {
     let (mut position, end) = {
         let state = inner.state();
         if let Some(position) = state.index().position_of(index) {

@@ -38,6 +38,12 @@ impl SparseIndex {
         self.entries.push((index, position));
     }
 
+    /// Adds a batch that follows damage in the middle of the file. Removes the entries that contradict it.
+    pub fn insert(&mut self, index: u64, position: u64) {
+        self.entries.retain(|(first, at)| (*first < index && *at < position) || (*first > index && *at > position));
+        self.entries.insert(self.entries.partition_point(|(first, _)| *first < index), (index, position));
+    }
+
     /// Returns the position of a batch at or before the one that holds record `index`.
     pub fn position_before(&self, index: u64) -> Option<u64> {
         let after = self.entries.partition_point(|(first, _)| *first <= index);

@@ -65,9 +65,23 @@ pub(crate) fn read(
     let length = length_of(&range);
     let _reading = shared.readers.start(length);
     prefetch(segment, &file, &range);
-    let bytes = shared.disk.read_new(&file, range.start, length).map_err(|error| failed(segment, error))?;
-    let outcome = cut.add_buffer(segment, range.start, bytes.into());
+    let outcome = cut.add_buffer(segment, range.start, read_range(segment, &file, &range)?);
     cut.finish(segment, outcome)
+}
+
+/// Reads batches without verifying them. If the file was cut short, zeros stand for the rest, so that the batches before
+/// the cut are served, and the first one after it is found corrupt.
+pub(crate) fn read_range(segment: &Inner, file: &File, range: &Range<u64>) -> Result<Bytes, StoreError> {
+    let (disk, length) = (&segment.shared.disk, length_of(range));
+    let read = || match disk.read_new(file, range.start, length) {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+            let left = length_of(&(range.start..range.end.min(file.metadata()?.len())));
+            let mut bytes = BytesMut::zeroed(length);
+            disk.read(file, range.start, &mut bytes[..left]).map(|()| bytes.freeze())
+        }
+        read => read.map(Into::into),
+    };
+    read().map_err(|error| failed(segment, error))
 }
 
 /// See [`crate::Segment::try_read`].
@@ -264,6 +278,8 @@ impl Cut {
     /// Adds the requested part of a batch. Returns false if the read ends with this batch.
     pub(crate) fn add(&mut self, header: &BatchHeader, records: &Bytes) -> bool {
         match header.form {
+            // Only the metadata's gap may make a reader skip these records.
+            _ if header.is_placeholder() => false,
             RecordFormat::Plain => self.add_records(header, records),
             RecordFormat::Kafka => self.add_record_batches(header, records),
         }

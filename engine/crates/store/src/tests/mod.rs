@@ -140,6 +140,7 @@ macro_rules! on_every_backend {
 mod appends;
 mod blocking;
 mod clean_restarts;
+mod damage;
 mod faults;
 mod files;
 mod inspection;

@@ -349,7 +349,8 @@ pub(crate) fn restore(
     let results = Mutex::new(Vec::with_capacity(segments.len()));
     background::each(&segments, |(uid, parts)| {
         // Fail the startup: the error may be transient, and only the journal has these batches.
-        let failed = |error| StoreError::io(format!("replaying the journal into segment {uid}"), error);
+        let failed =
+            |error| StoreError::io(format!("replaying the journal into {}", files.path(*uid).display()), error);
         let result = replay_segment(*uid, parts, files, disk).map_err(failed);
         results.lock().push(result.map(|written| written.then_some(*uid)));
     });

@@ -21,13 +21,14 @@ use crate::log::partition::producer_state::{Producers, RETRY_WINDOW};
 use crate::log::partition::{Partition, Route, SegmentEntry};
 use crate::log::read::ReadRequest;
 use crate::log::read::bucket;
-use crate::log::read::corruption::offset_after_corruption;
 use crate::log::read::peer::{Needs, summary_anywhere};
 
 /// [`RETRY_WINDOW`] in milliseconds.
 const RETRY_WINDOW_MS: u64 = RETRY_WINDOW.as_secs() * 1000;
 /// Number of bytes per read.
 const READ_BYTES: usize = 1 << 20;
+/// Timeout for a rollover, or the batches in the producer state, to be committed.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Loads the producer state up to the open segment. Returns at once if it is already loaded.
 pub async fn load(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<(), BrokerError> {
@@ -67,6 +68,37 @@ pub async fn load_before_deletion(log: &Arc<Log>, partition: &Arc<Partition>) ->
     } else {
         Ok(())
     }
+}
+
+/// Returns the batches that the producer state has of the producers that have written within `idle_max`, in order, once
+/// all of them are committed. Otherwise a failover could truncate the batches for which earlier ones were left out.
+/// Returns `None` unless this node leads the partition.
+pub async fn committed_batches(
+    log: &Arc<Log>,
+    partition: &Arc<Partition>,
+    idle_max: Duration,
+) -> Result<Option<Vec<(Offset, ProducerSequence)>>, BrokerError> {
+    // The state must cover every segment that the claim has seen.
+    log.wait_reconciled().await;
+    // Giving up during a rollover would starve a partition that rolls over as often as a claim can be committed.
+    if tokio::time::timeout(log.context.scaled(COMMIT_TIMEOUT), partition.wait_writable()).await.is_err() {
+        return Ok(None);
+    }
+    load(log, partition).await?;
+    let (open, base_offset, mut listed) = {
+        let mut producers = partition.producers();
+        let chain = partition.chain();
+        let open = chain.last().segment.clone().filter(|_| chain.is_led() && producers.follow(chain.opened()));
+        let Some(open) = open else { return Ok(None) };
+        (open, chain.last().base_offset, producers.batches(idle_max).collect::<Vec<_>>())
+    };
+    listed.sort_unstable_by_key(|(offset, _)| *offset);
+    if let Some((newest, _)) = listed.last().filter(|(newest, _)| *newest >= base_offset) {
+        let committed =
+            tokio::time::timeout(log.context.scaled(COMMIT_TIMEOUT), open.wait_committed(*newest - base_offset + 1));
+        committed.await.map_err(|_| BrokerError::not_ready("the latest records are not committed"))??;
+    }
+    Ok(Some(listed))
 }
 
 /// Replays the segments that other nodes seal, until the broker stops. After a failover, producers then wait only for
@@ -170,7 +202,10 @@ async fn read_sealed(log: &Arc<Log>, partition: &Arc<Partition>, end: Offset) ->
         if offset >= end {
             return Ok(());
         }
-        let summarized = from_summary(log, partition, offset, &mut consulted).await;
+        let summarized = match from_metadata(log, partition, offset) {
+            None => from_summary(log, partition, offset, &mut consulted).await,
+            listed => listed,
+        };
         let stretch = match summarized {
             Some(stretch) => stretch,
             None => from_records(log, partition, offset, end).await?,
@@ -183,6 +218,9 @@ async fn read_sealed(log: &Arc<Log>, partition: &Arc<Partition>, end: Offset) ->
             added +=
                 usize::from(producers.record(sequence, first, sequence.count(), written_at(first + sequence.count())));
         }
+        if stretch.has_gap {
+            producers.record_loss();
+        }
         drop(producers);
         log.producer_budget.charge(added, &log.partitions);
         offset = stretch.end;
@@ -194,7 +232,21 @@ struct Stretch {
     /// Records are missing before the batches.
     follows_loss: bool,
     batches: Vec<(Offset, ProducerSequence)>,
+    /// Records are missing among the batches, or after them.
+    has_gap: bool,
     end: Offset,
+}
+
+/// Returns the evicted batches from `offset` on, if the metadata lists them. No producer waits for the bucket then.
+fn from_metadata(log: &Log, partition: &Partition, offset: Offset) -> Option<Stretch> {
+    log.context.metadata.view(|state| {
+        let info = state.partition_by_id(partition.id)?;
+        let end = info.segments[0].base_offset;
+        let listed = info.evicted_batches.as_ref().filter(|_| offset < end && info.evicted().is_some())?;
+        let batches = listed.iter().filter(|batch| (offset..end).contains(&batch.offset()));
+        let batches = batches.map(|batch| (batch.offset(), batch.sequence())).collect();
+        Some(Stretch { follows_loss: false, batches, has_gap: info.stored_offsets(offset, end) < end - offset, end })
+    })
 }
 
 /// Returns the batches from `offset` to the end of its segment, unless that segment's summary does not list them or was
@@ -221,7 +273,9 @@ async fn from_summary(
     let listed = summary.producer_batches().filter(|_| summary.end() == count)?.iter();
     let batches = listed.map(|batch| (base_offset + batch.index, batch.sequence));
     let batches = batches.filter(|(first, sequence)| *first + sequence.count() > offset).collect();
-    Some(Stretch { follows_loss: base_offset > offset, batches, end: base_offset + count })
+    let end = base_offset + count;
+    let has_gap = partition.chain().gaps.iter().any(|gap| (base_offset..end).contains(&gap.from));
+    Some(Stretch { follows_loss: base_offset > offset, batches, has_gap, end })
 }
 
 /// Reads some of the records from `offset` to `end`.
@@ -232,21 +286,19 @@ async fn from_records(
     end: Offset,
 ) -> Result<Stretch, BrokerError> {
     let request = ReadRequest::batches(offset, end.since(offset), READ_BYTES);
-    let without_batches = |follows_loss, end| Ok(Stretch { follows_loss, batches: Vec::new(), end });
+    let without_batches = |follows_loss, end| Ok(Stretch { follows_loss, batches: Vec::new(), has_gap: false, end });
     match log.read(partition, request).await.map(|read| read.records) {
         Ok(read) if read.count == 0 => without_batches(true, end),
         Ok(read) => {
             let headers = read.buffers().flat_map(|chunk| kafka::batches(chunk));
             let batches =
                 headers.filter_map(|(head, _)| Some((Offset(head.base_offset as u64), head.sequence?))).collect();
-            Ok(Stretch { follows_loss: read.first_offset() > offset, batches, end: read.next_offset })
+            Ok(Stretch { follows_loss: read.first_offset() > offset, batches, has_gap: false, end: read.next_offset })
         }
         // The caller skips the deleted records.
         Err(_) if offset < partition.offsets().log_start_offset => without_batches(false, offset),
-        // No replica has these records, so continue after them.
-        Err(error) => {
-            without_batches(true, offset_after_corruption(log, partition, &error, offset).await.ok_or(error)?)
-        }
+        // Repair restores corrupt records or records a gap, and a later attempt gets past them.
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -285,8 +337,8 @@ fn first_recent(log: &Log, partition: &Partition) -> Option<Offset> {
     })
 }
 
-/// Returns the start of the oldest evicted segment that was sealed within the retry window. That needs the bucket only
-/// if the local retention is shorter than the window.
+/// Returns the offset of the oldest evicted batch that a producer may still retry, or an earlier one. That needs the
+/// bucket only if the metadata does not list those batches.
 ///
 /// The window ends now, unlike that of [`first_recent`]. Otherwise it would not move on while the bucket is
 /// unreachable, and producers would wait for as long as that lasts.
@@ -294,10 +346,15 @@ async fn first_recent_evicted(log: &Log, partition: &Partition) -> Result<Option
     let since_ms = now_ms().saturating_sub(RETRY_WINDOW_MS);
     let recent = log.context.metadata.view(|state| {
         let info = state.partition_by_id(partition.id)?;
-        info.evicted().copied().filter(|_| info.segments[0].opened_at_ms >= since_ms)
+        let offloaded = info.evicted().copied().filter(|_| info.segments[0].opened_at_ms >= since_ms)?;
+        Some((offloaded, info.evicted_batches.as_ref().map(|listed| listed.first().map(|batch| batch.offset()))))
     });
-    let Some(offloaded) = recent.filter(|_| !injected_bugs::is_on(Bug::ReplaySkipsEvicted)) else { return Ok(None) };
-    let manifest = bucket::manifest(log, partition, &offloaded).await?;
+    let offloaded = match recent.filter(|_| !injected_bugs::is_on(Bug::ReplaySkipsEvicted)) {
+        None => return Ok(None),
+        Some((_, Some(first_listed))) => return Ok(first_listed),
+        Some((offloaded, None)) => offloaded,
+    };
+    let manifest = bucket::listing(log, partition, &offloaded).await?;
     Ok(manifest.segments.iter().find(|segment| segment.sealed_ms >= since_ms).map(|segment| segment.base_offset))
 }
 

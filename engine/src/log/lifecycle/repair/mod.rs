@@ -2,8 +2,9 @@
 //!
 //! | problem | action |
 //! |---|---|
-//! | the local replica is incomplete or missing | fetch the rest from another node, or record a loss if none has it |
-//! | the local replica has corrupt records | overwrite them with another replica's bytes |
+//! | the local replica is incomplete or missing | fetch the rest from another node or the bucket |
+//! | the local replica has corrupt records | overwrite them with the bytes of such a copy |
+//! | no copy has some records | record a gap, and write placeholders for them: see [`super::data_loss`] |
 //! | a segment is under-replicated and has no replica here | fetch it, fsync it, and propose `SetReplicas` |
 //! | this node stores less than the others | the same, in place of another node's replica: see [`mover`] |
 //!
@@ -36,9 +37,9 @@ use walrus_store::{Segment, StoreError};
 use self::limits::Limits;
 use self::mover::Mover;
 use self::pending::Pending;
-use self::transfer::{blocking, open, pull, repair_ranges, repair_reported_corruption};
+use self::transfer::{Repaired, blocking, open, pull, repair_ranges, repair_reported_corruption};
 use super::claim::Pin;
-use super::{data_loss, decommission, removal};
+use super::{decommission, removal};
 use crate::log::Log;
 use crate::log::partition::Partition;
 
@@ -70,6 +71,8 @@ struct RepairState {
     abandoned: Vec<SegmentUid>,
     /// When each segment's repair last failed. Retries have the lowest priority, because they may keep failing.
     failed_at: HashMap<SegmentUid, Instant>,
+    /// When the device first failed to read a replica that no other copy has replaced since.
+    unreadable: HashMap<SegmentUid, Instant>,
     pending: Pending,
     /// See [`decommission::round`].
     departing: PartitionIndex,
@@ -162,7 +165,7 @@ pub async fn run(log: Arc<Log>) {
 
 /// Repairs up to [`JOBS_MAX`] segments. Returns whether the next round should start at once.
 async fn round(log: &Arc<Log>, limits: &Arc<Limits>, memory: &mut RepairState) -> bool {
-    repair_reported_corruption(log, limits).await;
+    repair_reported_corruption(log, limits, &mut memory.unreadable).await;
     let jobs = log.context.metadata.view(|state| plan(log, state, memory));
     // The reconciler removes a replica that a seal has left out. That must not hit the one fetched in its place.
     log.wait_reconciled().await;
@@ -287,15 +290,7 @@ async fn perform(log: &Arc<Log>, limits: &Limits, job: &Job) -> io::Result<bool>
                 checked => checked,
             }
         }
-        Kind::Adopt => match adopt(log, limits, &partition, job).await {
-            // No replica could supply it. If none holds it, recording the loss ends the wait.
-            Err(error)
-                if error.kind() == io::ErrorKind::NotFound && data_loss::record(log, &partition, &job.info).await? =>
-            {
-                Ok(false)
-            }
-            adopted => adopted.map(|()| true),
-        },
+        Kind::Adopt => adopt(log, limits, &partition, job).await,
     }
 }
 
@@ -332,7 +327,7 @@ async fn check(
     }
     if let Some(corrupt) = interior_corruption(&segment).await? {
         // The next round verifies that the whole replica is on disk.
-        return repair_ranges(log, limits, partition, &segment, &job.info, corrupt).await.map(|()| false);
+        return repair_ranges(log, limits, partition, &segment, &job.info, corrupt).await.map(|_| false);
     }
     tracing::info!(partition = %partition.name, segment = %uid, "the local replica is incomplete; fetching the rest");
     let mut replica = segment;
@@ -349,11 +344,10 @@ async fn check(
     }
     let completed = complete(log, limits, partition, &replica, job).await;
     drop(slot);
-    match completed {
-        Err(_) if data_loss::record(log, partition, &job.info).await? => Ok(false),
-        Ok(()) if replica.finished().await => Ok(true),
-        Ok(()) => Err(not_ended()),
-        Err(error) => Err(error),
+    match completed? {
+        Repaired::Shortened => Ok(false),
+        Repaired::Done if replica.finished().await => Ok(true),
+        Repaired::Done => Err(not_ended()),
     }
 }
 
@@ -381,8 +375,10 @@ async fn complete(
     partition: &Arc<Partition>,
     segment: &Segment,
     job: &Job,
-) -> io::Result<()> {
-    pull(log, limits, partition, segment, job).await?;
+) -> io::Result<Repaired> {
+    if pull(log, limits, partition, segment, job).await? == Repaired::Shortened {
+        return Ok(Repaired::Shortened);
+    }
     let handle = segment.clone();
     let corrupt = blocking(move || handle.corrupt_ranges()).await?;
     repair_ranges(log, limits, partition, segment, &job.info, corrupt).await
@@ -401,8 +397,8 @@ async fn interior_corruption(segment: &Segment) -> io::Result<Option<Vec<std::op
     Ok(inside.then_some(corrupt))
 }
 
-/// Fetches a complete replica and adds this node to the replica set.
-async fn adopt(log: &Arc<Log>, limits: &Limits, partition: &Arc<Partition>, job: &Job) -> io::Result<()> {
+/// Fetches a complete replica and adds this node to the replica set. Returns false if a loss has shortened the segment.
+async fn adopt(log: &Arc<Log>, limits: &Limits, partition: &Arc<Partition>, job: &Job) -> io::Result<bool> {
     let uid = job.uid();
     let slot = limits.admit(job.bytes()).await;
     // An earlier attempt may already have fetched part of it.
@@ -415,15 +411,16 @@ async fn adopt(log: &Arc<Log>, limits: &Limits, partition: &Arc<Partition>, job:
         return Err(io::Error::new(io::ErrorKind::StorageFull, "the remaining disk space is reserved for new records"));
     }
     let segment = open(log, partition, &job.info).await?;
-    let fetched = async {
-        pull(log, limits, partition, &segment, job).await?;
+    if !injected_bugs::is_on(Bug::UnfetchedReplicaListed) {
+        if pull(log, limits, partition, &segment, job).await? == Repaired::Shortened {
+            return Ok(false);
+        }
         drop(slot);
-        Ok::<bool, io::Error>(segment.finished().await)
-    };
-    if !injected_bugs::is_on(Bug::UnfetchedReplicaListed) && !fetched.await? {
-        // The next attempt opens a new handle.
-        log.replicas.remove(uid);
-        return Err(not_ended());
+        if !segment.finished().await {
+            // The next attempt opens a new handle.
+            log.replicas.remove(uid);
+            return Err(not_ended());
+        }
     }
     let mut to = job.surviving.clone();
     to.push(Replica { node_id: log.context.config.node_id, disk_id: log.local_replica().disk_id.clone() });
@@ -442,7 +439,7 @@ async fn adopt(log: &Arc<Log>, limits: &Limits, partition: &Arc<Partition>, job:
         return Err(io::Error::other("the replica set changed during the repair"));
     }
     tracing::info!(partition = %partition.name, segment = %uid, "added a local replica");
-    Ok(())
+    Ok(true)
 }
 
 #[cfg(test)]

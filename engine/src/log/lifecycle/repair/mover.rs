@@ -22,7 +22,7 @@ use walrus_metadata::balance::disks::{Layout, SegmentMove, may_move};
 use walrus_metadata::state::State;
 
 use super::limits::Limits;
-use super::transfer::{open, pull_next};
+use super::transfer::{Repaired, open, pull_next};
 use super::{Job, Kind, adopt, complete, discard};
 use crate::log::Log;
 use crate::log::lifecycle::balancer::pacing::{self, Stability};
@@ -226,7 +226,7 @@ async fn advance(log: &Arc<Log>, limits: &Limits, job: &Job, until: Instant) -> 
         pull_next(log, limits, &partition, &segment, job).await?;
     }
     // A file that an earlier attempt left may have been damaged since.
-    complete(log, limits, &partition, &segment, job).await?;
+    let is_whole = complete(log, limits, &partition, &segment, job).await? == Repaired::Done;
     drop(slot);
-    adopt(log, limits, &partition, job).await.map(|()| true)
+    Ok(is_whole && adopt(log, limits, &partition, job).await?)
 }

@@ -1,13 +1,16 @@
-//! Fetches the batches of a sealed segment from other nodes and writes them to the local replica.
+//! Fetches the batches of a sealed segment from other nodes or the bucket, and writes them to the local replica.
+//! Records that no copy has become a gap.
 
+use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::platform::exec;
-use walrus_common::types::Epoch;
+use walrus_common::types::{Epoch, SegmentUid};
 use walrus_metadata::state::segment_spec::segment_spec;
 use walrus_metadata::state::{Phase, SegmentInfo};
 use walrus_store::{BatchError, Segment, StoreError};
@@ -16,9 +19,12 @@ use super::limits::{FETCH_BYTES, Limits};
 use super::{Job, Kind};
 use crate::log::Log;
 use crate::log::lifecycle::claim::Pin;
+use crate::log::lifecycle::{data_loss, rollover};
 use crate::log::partition::Partition;
+use crate::log::replication::local_replicas::LOST_AFTER;
 use crate::log::rpc::call;
 use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
+use crate::log::tiering::copies;
 
 /// Pause before an append is retried while the write buffers are full.
 const POOL_RETRY: Duration = Duration::from_millis(20);
@@ -43,6 +49,15 @@ pub(super) async fn open(log: &Arc<Log>, partition: &Arc<Partition>, info: &Segm
     Ok(replica.segment)
 }
 
+/// Whether a segment is still the one whose repair was planned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[must_use]
+pub(super) enum Repaired {
+    Done,
+    /// Its last records are lost. It has a new count and a new handle.
+    Shortened,
+}
+
 /// Fetches and stores all batches that the local replica lacks.
 pub(super) async fn pull(
     log: &Arc<Log>,
@@ -50,12 +65,41 @@ pub(super) async fn pull(
     partition: &Arc<Partition>,
     segment: &Segment,
     job: &Job,
-) -> io::Result<()> {
+) -> io::Result<Repaired> {
     let count = segment.sealed_count().unwrap_or(0);
     while segment.local_end() < count {
-        pull_next(log, limits, partition, segment, job).await?;
+        match pull_next(log, limits, partition, segment, job).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                if give_up(log, partition, segment, &job.info, segment.local_end()).await?.is_none() {
+                    return Ok(Repaired::Shortened);
+                }
+            }
+            pulled => pulled?,
+        }
     }
-    Ok(())
+    Ok(Repaired::Done)
+}
+
+/// Records the loss of the records that no copy has from the index `from` on, and writes placeholders for them. Returns
+/// the index after them, or `None` if the segment now ends before them.
+async fn give_up(
+    log: &Arc<Log>,
+    partition: &Partition,
+    segment: &Segment,
+    info: &SegmentInfo,
+    from: u64,
+) -> io::Result<Option<u64>> {
+    let handle = segment.clone();
+    let own = blocking(move || handle.examine(from)).await?.next;
+    let Some(next) = data_loss::record(log, partition, info, from, own).await? else { return Ok(None) };
+    let (segment, epoch) = (segment.clone(), info.epoch.max(segment.fence_epoch()));
+    let write = move || {
+        let appends = segment.local_end() == from;
+        segment.placeholders(from, next)?.try_for_each(|placeholder| {
+            if appends { store(&segment, epoch, &placeholder?) } else { segment.repair(&placeholder?) }
+        })
+    };
+    blocking(write).await.map(|()| Some(next.index))
 }
 
 /// Fetches and stores the batches that follow the end of the local replica, up to [`FETCH_BYTES`].
@@ -87,7 +131,7 @@ fn needs_pin(job: &Job) -> bool {
     job.kind == Kind::Adopt && job.info.rewrite != 0 && !injected_bugs::is_on(Bug::CompactionStarvesRepair)
 }
 
-fn store(segment: &Segment, epoch: Epoch, bytes: &Bytes) -> Result<(), BatchError> {
+fn store(segment: &Segment, epoch: Epoch, bytes: &[u8]) -> Result<(), BatchError> {
     while let Err(error) = segment.append_batches(epoch, bytes) {
         match error {
             BatchError::Store(StoreError::PoolEmpty) => std::thread::sleep(POOL_RETRY),
@@ -98,8 +142,8 @@ fn store(segment: &Segment, epoch: Epoch, bytes: &Bytes) -> Result<(), BatchErro
     Ok(segment.wait_local_end_blocking(segment.next_index())?)
 }
 
-/// Fetches whole batches from index `from` on, from any other replica. Returns them with the index after their last
-/// record.
+/// Fetches whole batches from index `from` on, from any other replica or else from the bucket. Returns them with the
+/// index after their last record. Fails with [`io::ErrorKind::NotFound`] if no copy has returned them.
 async fn fetch(log: &Arc<Log>, partition: &Partition, info: &SegmentInfo, from: u64) -> io::Result<(Bytes, u64)> {
     let spec = segment_spec(partition.id, &partition.config(), info).into();
     let mut sources: Vec<_> =
@@ -115,28 +159,49 @@ async fn fetch(log: &Arc<Log>, partition: &Partition, info: &SegmentInfo, from: 
             return Ok((bytes, end_index));
         }
     }
-    Err(io::Error::new(io::ErrorKind::NotFound, "failed to read from any other replica"))
+    if let Phase::Sealed { count, .. } = info.phase
+        && let Some(copied) = copies::read(log, info.uid(partition.id), from..count, FETCH_BYTES).await
+    {
+        return Ok((copied.bytes, copied.end_index));
+    }
+    Err(io::Error::new(io::ErrorKind::NotFound, "failed to read from any other copy"))
 }
 
-/// Repairs the corrupt records that readers have found.
-pub(super) async fn repair_reported_corruption(log: &Arc<Log>, limits: &Limits) {
-    let found = log.replicas.take_corruption();
-    for (uid, index) in found {
+/// Repairs the damage that reads have met. `unreadable` has the time of the first device error of each replica.
+pub(super) async fn repair_reported_corruption(
+    log: &Arc<Log>,
+    limits: &Limits,
+    unreadable: &mut HashMap<SegmentUid, Instant>,
+) {
+    log.context.metadata.view(|state| unreadable.retain(|uid, _| state.segment(*uid).is_some()));
+    for (uid, index) in log.replicas.take_corruption() {
         let Some(partition) = log.partitions.by_id(uid.partition_id) else { continue };
         let info = log.context.metadata.view(|state| state.segment(uid).cloned());
         let (Some(segment), Some(info)) = (partition.segment(uid), info) else { continue };
-        // If the corruption extends further, later reads will report it.
-        let range = index..index + 1;
-        if let Err(error) = repair_ranges(log, limits, &partition, &segment, &info, vec![range]).await {
-            tracing::warn!(
-                partition = %log.partitions.name_of(uid), segment = %uid, index, %error,
-                "failed to repair corrupt records"
-            );
+        let handle = segment.clone();
+        let Ok(examined) = exec::spawn_blocking(move || handle.examine(index)).await else { continue };
+        let has_bad_sector = examined.as_ref().is_err_and(StoreError::is_device_error);
+        // If the damage extends further, later reads will report it.
+        let damaged = examined.map_or_else(|_| std::iter::once(index..index + 1).collect(), |found| found.damaged);
+        let Err(error) = repair_ranges(log, limits, &partition, &segment, &info, damaged).await else {
+            unreadable.remove(&uid);
+            continue;
+        };
+        tracing::info!(partition = %partition.name, segment = %uid, index, %error, "failed to repair corrupt records");
+        if !info.is_sealed() && partition.led_segment().is_some_and(|led| led.spec().uid == uid) {
+            // Only a sealed segment can have a gap.
+            rollover::start(log, &partition, &segment, None);
+        } else if has_bad_sector && unreadable.entry(uid).or_insert_with(Instant::now).elapsed() >= LOST_AFTER {
+            tracing::error!(partition = %partition.name, segment = %uid, "discarding the unreadable part of a replica");
+            unreadable.remove(&uid);
+            let store = log.store.clone();
+            // If this fails, the next read reports the replica again.
+            let _ = blocking(move || store.salvage(uid)).await;
         }
     }
 }
 
-/// Overwrites the corrupt ranges with batches from another replica.
+/// Overwrites the corrupt ranges with batches from another copy, or with placeholders if there is none.
 pub(super) async fn repair_ranges(
     log: &Arc<Log>,
     limits: &Limits,
@@ -144,22 +209,31 @@ pub(super) async fn repair_ranges(
     segment: &Segment,
     info: &SegmentInfo,
     corrupt: Vec<std::ops::Range<u64>>,
-) -> io::Result<()> {
+) -> io::Result<Repaired> {
     for range in corrupt {
-        let mut next = range.start;
-        while next < range.end {
-            let (bytes, end_index) = fetch(log, partition, info, next).await?;
+        // The records past the sealed count are no part of the segment.
+        let (mut next, end) = (range.start, range.end.min(segment.sealed_count().unwrap_or(u64::MAX)));
+        while next < end {
+            let Ok((bytes, end_index)) = fetch(log, partition, info, next).await else {
+                match give_up(log, partition, segment, info, next).await? {
+                    Some(resumed) => next = resumed,
+                    None => return Ok(Repaired::Shortened),
+                }
+                continue;
+            };
             limits.throttle(bytes.len()).await;
             let handle = segment.clone();
             blocking(move || handle.repair(&bytes)).await?;
             next = end_index;
+            if next >= end {
+                tracing::warn!(
+                    partition = %partition.name, segment = %segment.spec().uid, ?range,
+                    "repaired corrupt records from another copy"
+                );
+            }
         }
-        tracing::warn!(
-            partition = %partition.name, segment = %segment.spec().uid, ?range,
-            "repaired corrupt records from another replica"
-        );
     }
-    Ok(())
+    Ok(Repaired::Done)
 }
 
 /// Runs `work` on the blocking thread pool.

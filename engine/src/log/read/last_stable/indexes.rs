@@ -9,7 +9,6 @@ use walrus_store::TransactionIndex;
 use crate::error::BrokerError;
 use crate::log::Log;
 use crate::log::partition::Partition;
-use crate::log::read::corruption::offset_after_corruption;
 use crate::log::read::peer::{Needs, summary_anywhere};
 use crate::log::read::{ReadError, ReadRequest, read_sources};
 
@@ -49,7 +48,8 @@ pub(super) async fn load(
     Ok(index)
 }
 
-/// Completes an index from the records, starting at index `from`. Needed only if no replica has a complete summary.
+/// Completes an index from the records, starting at index `from`. Needed only if no copy has a complete summary, as
+/// after a loss within the segment.
 async fn add_records(
     log: &Arc<Log>,
     partition: &Arc<Partition>,
@@ -59,23 +59,25 @@ async fn add_records(
 ) -> Result<(), BrokerError> {
     let (mut offset, end) = (base_offset + from, base_offset + count);
     while offset < end {
+        // Lost or deleted records may have included markers.
+        let next = partition.skip_gap(offset).unwrap_or_else(|| partition.offsets().log_start_offset);
+        if next > offset {
+            index.add_gap(offset - base_offset);
+            offset = next;
+            continue;
+        }
         let request = ReadRequest::batches(offset, end - offset, READ_BYTES);
         let read = read_sources(log, partition, request).await.map_err(ReadError::from);
-        if partition.chain().entry(uid).is_none() {
+        // Compaction does not replace evicted segments.
+        if partition.chain().entry(uid).is_none() && !partition.is_evicted(offset) {
             // The read may have returned the batches of another file.
             return Err(BrokerError::not_ready("the records were just removed; try again"));
         }
         let read = match read {
             Ok(read) if read.count > 0 && read.first_offset() <= offset => read,
             Ok(_) => return Err(BrokerError::not_ready("records were just lost; try again")),
-            Err(error) => {
-                let log_start = Some(partition.offsets().log_start_offset).filter(|log_start| offset < *log_start);
-                let after_corruption = offset_after_corruption(log, partition, &error, offset).await;
-                let next = log_start.or(after_corruption).ok_or(error)?;
-                index.add_gap(offset - base_offset);
-                offset = next;
-                continue;
-            }
+            Err(_) if offset < partition.offsets().log_start_offset => continue,
+            Err(error) => return Err(error.into()),
         };
         for (header, batch) in read.buffers().flat_map(|chunk| kafka::batches(chunk)) {
             let first = Offset(header.base_offset as u64);

@@ -10,6 +10,7 @@ mod walk;
 use std::ops::Range;
 use std::sync::Arc;
 
+use walrus_common::counts::skip_gaps;
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::types::{Offset, PartitionId};
 
@@ -221,7 +222,7 @@ fn stored_from(chain: &Chain) -> Offset {
 /// Unlike [`Chain::locate`], this ignores the log start offset, because a batch may begin before it.
 fn part_at(partition_id: PartitionId, chain: &Chain, offset: Offset) -> Part {
     if let Some(evicted) = chain.evicted.as_ref().filter(|_| offset < chain.segments[0].base_offset) {
-        let next = evicted.skip_gaps(offset.max(evicted.manifest.start));
+        let next = skip_gaps(offset.max(evicted.manifest.start), &chain.gaps);
         return if next == offset { Part::Evicted } else { Part::Gap { next } };
     }
     let next = chain.segments.partition_point(|entry| entry.base_offset <= offset);

@@ -1,8 +1,13 @@
 //! The evicted records that a node holds in memory, and those that it is loading.
 //!
-//! Consumers may want more chunks at once than fit. A plain LRU cache would then drop each chunk before its consumer
-//! came back for it, and no consumer would make progress. Loads therefore wait for memory in order, and a chunk keeps
-//! its memory while a consumer is working through it.
+//! Consumers may want more chunks at once than fit, and may come back for theirs only after minutes. A plain LRU cache
+//! would then download each chunk many times before it is read. Three rules prevent that:
+//!
+//! - A reader's first chunk has the size of its request. Later ones, with those that are loaded ahead, are at most as
+//!   large as all that it has read without a pause.
+//! - A load waits for memory only briefly. It is repeated if its reader is still there.
+//! - Unread records are dropped only in exchange for [`READ_PER_DROPPED`] times as many that were read, or if the cache
+//!   has stalled, because its chunks are abandoned.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -18,8 +23,10 @@ use walrus_store::sealed::Extent;
 
 use crate::error::BrokerError;
 
-/// The usual size of a chunk. It is larger if it ends with a large batch.
+/// The size of a sequential reader's chunks. One is larger only if it consists of a single large batch.
 pub const CHUNK_BYTES: u64 = if cfg!(feature = "sim") { 512 } else { 4 << 20 };
+/// The size of a chunk for a small request.
+const CHUNK_BYTES_MIN: u64 = CHUNK_BYTES / 16;
 /// Memory for all chunks. A single chunk that is larger takes all of it.
 pub(super) const BYTES_MAX: usize = if cfg!(feature = "sim") { 32 << 10 } else { 48 << 20 };
 /// The least that a chunk is charged. It also bounds their number, and so the cost of choosing one to drop.
@@ -28,8 +35,15 @@ const OVERHEAD_BYTES: u64 = CHUNK_BYTES / 64;
 const PROTECTION: Duration = Duration::from_secs(1);
 /// How long it can be protected in all. Otherwise a consumer that repeats its reads could keep the memory for good.
 const PROTECTION_MAX: Duration = Duration::from_secs(8);
-/// A chunk or a failure that no reader has asked for in this time is dropped.
+/// A failure, or a chunk that has been read, is dropped if no reader has asked for it in this time.
 const IDLE_MAX: Duration = Duration::from_secs(10);
+/// Bytes that must have been read for each unread byte that is dropped.
+const READ_PER_DROPPED: u64 = 4;
+/// How long a load waits for memory.
+const MEMORY_TIMEOUT: Duration = Duration::from_millis(200);
+/// The cache has stalled if nothing was read for this long. It exceeds [`MEMORY_TIMEOUT`], so that a consumer which has just
+/// got its records does not displace its own chunks with the loads that its request has left behind.
+const STALLED_AFTER: Duration = Duration::from_millis(300);
 /// Interval at which the first waiting load looks for chunks that are no longer protected.
 const MEMORY_CHECK: Duration = Duration::from_millis(5);
 /// Maximum number of loads that are running or waiting.
@@ -40,20 +54,36 @@ const RUNNING_MAX: usize = 16;
 /// A partition, and the offset of one of its evicted records.
 pub type Key = (PartitionId, Offset);
 
+/// A chunk that is to be loaded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Wanted {
+    /// The offset of a record that it must hold.
+    pub offset: Offset,
+    pub bytes: u64,
+    /// Size of the chunks that its reader has read directly before it.
+    pub preceding_bytes: u64,
+}
+
 /// Consecutive batches of an evicted segment, as the bucket has returned them. A read verifies those that it returns.
 pub struct Chunk {
     /// The base offset of the segment.
     pub base_offset: Offset,
     pub extent: Extent,
     pub bytes: Bytes,
-    /// The first offsets of the next few chunks.
-    pub ahead: Vec<Offset>,
+    /// See [`Wanted::preceding_bytes`].
+    pub preceding_bytes: u64,
+    /// The chunks to load once this one is being read.
+    pub ahead: Vec<Wanted>,
     pub _memory: OwnedSemaphorePermit,
 }
 
 impl Chunk {
     pub fn offsets(&self) -> Range<Offset> {
         self.base_offset + self.extent.records.start..self.base_offset + self.extent.records.end
+    }
+
+    fn size(&self) -> u64 {
+        self.extent.bytes.end - self.extent.bytes.start
     }
 }
 
@@ -65,20 +95,20 @@ pub enum Lookup {
     /// A load is in progress, or too many others are.
     Loading,
     /// The caller must load the chunk, and then call [`Chunks::finish_load`].
-    Missing,
+    Missing(Wanted),
 }
 
 struct Cached {
     chunk: Arc<Chunk>,
     loaded: Instant,
     used: Instant,
-    /// A read has reached its end.
-    is_finished: bool,
+    /// Estimated size of the records after the furthest read.
+    unread_bytes: u64,
 }
 
 impl Cached {
     fn is_protected(&self) -> bool {
-        !self.is_finished && self.used.elapsed() < PROTECTION && self.loaded.elapsed() < PROTECTION_MAX
+        self.used.elapsed() < PROTECTION && self.loaded.elapsed() < PROTECTION_MAX
     }
 }
 
@@ -88,6 +118,10 @@ struct Contents {
     ready: BTreeMap<Key, Cached>,
     /// By the offset that was asked for. A load that has failed stays until a reader has seen its error.
     loads: BTreeMap<Key, Option<(BrokerError, Instant)>>,
+    /// Size of the unread records that may be dropped.
+    credit_bytes: u64,
+    /// When unread records were last read, or dropped because of a stall.
+    progressed_at: Option<Instant>,
 }
 
 pub struct Chunks {
@@ -127,8 +161,8 @@ impl Contents {
 }
 
 impl Chunks {
-    /// Looks for the chunk with a record, on behalf of a reader.
-    pub fn find(&self, key: Key) -> Lookup {
+    /// Looks for the chunk with a record, on behalf of a reader that asks for `request_bytes`.
+    pub fn find(&self, key: Key, request_bytes: usize) -> Lookup {
         let mut contents = self.contents.lock();
         if let Some(cached) = contents.holder(key) {
             cached.used = Instant::now();
@@ -138,7 +172,13 @@ impl Chunks {
             contents.loads.remove(&key);
             return Lookup::Failed(error);
         }
-        if contents.begin_load(key) { Lookup::Missing } else { Lookup::Loading }
+        if !contents.begin_load(key) {
+            return Lookup::Loading;
+        }
+        let preceding = key.1.0.checked_sub(1).and_then(|before| contents.holder((key.0, Offset(before))));
+        let preceding_bytes = preceding.map_or(0, |cached| cached.chunk.preceding_bytes + cached.chunk.size());
+        let bytes = preceding_bytes.max(request_bytes as u64).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES);
+        Lookup::Missing(Wanted { offset: key.1, bytes, preceding_bytes })
     }
 
     /// Returns true if the caller should load a chunk in advance, and then call [`Chunks::finish_load`]. That never
@@ -156,7 +196,7 @@ impl Chunks {
         match result {
             Ok(Some(chunk)) => {
                 let first = (key.0, chunk.offsets().start);
-                let cached = Cached { chunk: Arc::new(chunk), loaded: now, used: now, is_finished: false };
+                let cached = Cached { unread_bytes: chunk.size(), chunk: Arc::new(chunk), loaded: now, used: now };
                 contents.ready.insert(first, cached);
             }
             Ok(None) => {}
@@ -164,10 +204,19 @@ impl Chunks {
         }
     }
 
-    /// Records that a read has reached the end of the chunk with this record, so that its memory may be taken.
-    pub fn release(&self, key: Key) {
-        if let Some(cached) = self.contents.lock().holder(key) {
-            cached.is_finished = true;
+    /// Records that a reader does not need the records before `next` of the chunk with this record again.
+    pub fn record_read(&self, key: Key, next: Offset) {
+        let mut contents = self.contents.lock();
+        let Some(cached) = contents.holder(key) else { return };
+        let Range { start, end } = cached.chunk.offsets();
+        let unread_bytes =
+            (u128::from(cached.chunk.size()) * u128::from(end.since(next))).div_ceil(u128::from(end - start));
+        let read_bytes = cached.unread_bytes.saturating_sub(unread_bytes as u64);
+        cached.unread_bytes -= read_bytes;
+        if read_bytes > 0 {
+            let credit_max = BYTES_MAX as u64 / READ_PER_DROPPED;
+            contents.credit_bytes = credit_max.min(contents.credit_bytes + read_bytes / READ_PER_DROPPED);
+            contents.progressed_at = Some(Instant::now());
         }
     }
 
@@ -176,49 +225,66 @@ impl Chunks {
         self.contents.lock().ready.remove(&first);
     }
 
-    /// Drops what no reader is using. Call it periodically.
+    /// Drops what no reader has a use for. Call it periodically.
     pub fn drop_idle(&self) {
         let mut contents = self.contents.lock();
-        contents.ready.retain(|_, cached| cached.used.elapsed() < IDLE_MAX);
+        contents.ready.retain(|_, cached| cached.unread_bytes > 0 || cached.used.elapsed() < IDLE_MAX);
         contents.loads.retain(|_, failure| failure.as_ref().is_none_or(|(_, at)| at.elapsed() < IDLE_MAX));
     }
 
-    /// Waits for the memory of a chunk that a reader needs now.
-    pub async fn reserve(&self, bytes: u64) -> OwnedSemaphorePermit {
-        let _first = self.waiting.lock().await;
-        loop {
-            if let Some(memory) = self.take_memory(bytes, |cached| !cached.is_protected()) {
-                return memory;
+    /// Returns the memory for a chunk that a reader needs now, or `None` if there is none within [`MEMORY_TIMEOUT`].
+    pub async fn reserve(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
+        let reserve = async {
+            let _first = self.waiting.lock().await;
+            // The request that has started this load may be about to read other chunks, so this is no stall yet.
+            let mut has_waited = false;
+            loop {
+                if let Some(memory) = self.take_memory(bytes, has_waited) {
+                    return memory;
+                }
+                tokio::time::sleep(MEMORY_CHECK).await;
+                has_waited = true;
             }
-            tokio::time::sleep(MEMORY_CHECK).await;
-        }
+        };
+        tokio::time::timeout(MEMORY_TIMEOUT, reserve).await.ok()
     }
 
-    /// Returns the memory for a chunk that is loaded in advance, unless that would cost another one that is in use.
+    /// Returns the memory for a chunk that is loaded in advance, unless a reader is waiting for memory.
     pub fn try_reserve(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
         let _first = self.waiting.try_lock().ok()?;
-        self.take_memory(bytes, |cached| cached.is_finished || cached.used.elapsed() > IDLE_MAX / 2)
+        self.take_memory(bytes, false)
     }
 
-    /// Drops chunks that `may_drop` until the memory is free: first those that were read to their end, and then the
-    /// least recently used.
-    fn take_memory(&self, bytes: u64, may_drop: impl Fn(&Cached) -> bool) -> Option<OwnedSemaphorePermit> {
-        let permits = bytes.max(OVERHEAD_BYTES).min(BYTES_MAX as u64) as u32;
+    /// Drops chunks until the memory is free: first those that were read, and then the least recently used.
+    fn take_memory(&self, bytes: u64, may_end_stall: bool) -> Option<OwnedSemaphorePermit> {
+        let mut contents = self.contents.lock();
+        let is_stalled = may_end_stall && contents.progressed_at.is_none_or(|at| at.elapsed() >= STALLED_AFTER);
         loop {
-            if let Ok(memory) = Arc::clone(&self.memory).try_acquire_many_owned(permits) {
+            if let Ok(memory) = Arc::clone(&self.memory).try_acquire_many_owned(permits_for(bytes)) {
                 return Some(memory);
             }
-            let mut contents = self.contents.lock();
+            let may_drop = |cached: &Cached| {
+                cached.unread_bytes == 0
+                    || !cached.is_protected() && (is_stalled || cached.unread_bytes <= contents.credit_bytes)
+            };
             let candidates = contents.ready.iter().filter(|(_, cached)| may_drop(cached));
-            let victim = *candidates.min_by_key(|(_, cached)| (!cached.is_finished, cached.used))?.0;
-            contents.ready.remove(&victim);
+            let victim = *candidates.min_by_key(|(_, cached)| (cached.unread_bytes > 0, cached.used))?.0;
+            let unread_bytes = contents.ready.remove(&victim).map_or(0, |cached| cached.unread_bytes);
+            match contents.credit_bytes.checked_sub(unread_bytes) {
+                Some(left) => contents.credit_bytes = left,
+                None => contents.progressed_at = Some(Instant::now()),
+            }
         }
     }
 }
 
+/// Returns the memory that a chunk of this size is charged.
+pub fn permits_for(bytes: u64) -> u32 {
+    bytes.max(OVERHEAD_BYTES).min(BYTES_MAX as u64) as u32
+}
+
 #[cfg(all(test, not(feature = "sim")))]
 mod tests {
-    use futures_util::FutureExt;
     use walrus_common::types::SegmentUid;
 
     use super::*;
@@ -227,15 +293,29 @@ mod tests {
     const ID: PartitionId = PartitionId(1);
     const HALF: u64 = BYTES_MAX as u64 / 2;
 
-    /// Loads a chunk of ten records that takes half of the memory.
-    async fn load(chunks: &Chunks, first: u64) {
-        let key = (ID, Offset(first));
-        assert!(matches!(chunks.find(key), Lookup::Missing) && matches!(chunks.find(key), Lookup::Loading));
-        let extent = Extent::new(SegmentUid { partition_id: ID, number: 1 }, first..first + 10, 0..HALF);
-        let memory = chunks.reserve(HALF).await;
-        let chunk = Chunk { base_offset: Offset(0), extent, bytes: Bytes::new(), ahead: Vec::new(), _memory: memory };
-        assert_eq!(chunk.offsets(), key.1..key.1 + 10);
-        chunks.finish_load(key, Ok(Some(chunk)));
+    fn key(offset: u64) -> Key {
+        (ID, Offset(offset))
+    }
+
+    /// Loads a chunk of ten records, and asks again for as long as there is no memory.
+    async fn load(chunks: &Chunks, first: u64, bytes: u64) -> Wanted {
+        let Lookup::Missing(wanted) = chunks.find(key(first), 0) else { panic!("the chunk is known") };
+        assert!(matches!(chunks.find(key(first), 0), Lookup::Loading));
+        let memory = loop {
+            if let Some(memory) = chunks.reserve(bytes).await {
+                break memory;
+            }
+        };
+        let chunk = Chunk {
+            base_offset: Offset(0),
+            extent: Extent::new(SegmentUid { partition_id: ID, number: 1 }, first..first + 10, 0..bytes),
+            bytes: Bytes::new(),
+            preceding_bytes: wanted.preceding_bytes,
+            ahead: Vec::new(),
+            _memory: memory,
+        };
+        chunks.finish_load(key(first), Ok(Some(chunk)));
+        wanted
     }
 
     fn cached(chunks: &Chunks) -> Vec<u64> {
@@ -243,52 +323,74 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_chunk_keeps_its_memory_until_it_is_read_or_has_waited_long_enough() {
+    async fn chunks_grow_with_what_their_reader_has_read() {
         let chunks = Chunks::default();
-        let start = Instant::now();
-        load(&chunks, 0).await;
-        load(&chunks, 10).await;
-        assert!(chunks.try_reserve(HALF).is_none() && chunks.reserve(HALF).now_or_never().is_none());
-        assert!(matches!(chunks.find((PartitionId(2), Offset(19))), Lookup::Missing));
+        let mut sizes = vec![load(&chunks, 0, CHUNK_BYTES_MIN).await.bytes];
+        for first in (10..70).step_by(10) {
+            let bytes = sizes.iter().sum::<u64>().min(CHUNK_BYTES);
+            sizes.push(load(&chunks, first, bytes).await.bytes);
+        }
+        assert_eq!(sizes, [1, 1, 2, 4, 8, 16, 16].map(|factor| factor * CHUNK_BYTES_MIN));
+        let elsewhere = chunks.find((PartitionId(2), Offset(70)), 1 << 20);
+        assert!(matches!(elsewhere, Lookup::Missing(Wanted { bytes: 1_048_576, preceding_bytes: 0, .. })));
+    }
 
-        chunks.release((ID, Offset(19)));
-        load(&chunks, 20).await;
-        assert_eq!((cached(&chunks), start.elapsed()), (vec![0, 20], Duration::ZERO));
-
-        tokio::time::advance(PROTECTION / 2).await;
-        assert!(matches!(chunks.find((ID, Offset(9))), Lookup::Ready(_)));
-        load(&chunks, 30).await;
-        assert!((PROTECTION..PROTECTION + 2 * MEMORY_CHECK).contains(&start.elapsed()));
-        assert_eq!(cached(&chunks), [0, 30], "the least recently used one goes");
-        assert!(!chunks.begin_prefetch((ID, Offset(35))) && chunks.begin_prefetch((ID, Offset(40))));
-
-        tokio::time::advance(IDLE_MAX / 2).await;
-        assert!(chunks.try_reserve(HALF).is_some());
+    #[tokio::test(start_paused = true)]
+    async fn an_unread_chunk_waits_for_a_slow_reader_and_a_read_one_gives_way_at_once() {
+        let chunks = Chunks::default();
+        load(&chunks, 0, HALF).await;
+        load(&chunks, 10, HALF).await;
+        tokio::time::advance(100 * IDLE_MAX).await;
         chunks.drop_idle();
-        assert_eq!(cached(&chunks), [30]);
-        tokio::time::advance(IDLE_MAX / 2).await;
+        chunks.record_read(key(10), Offset(11));
+        assert!(chunks.reserve(HALF).await.is_none() && chunks.try_reserve(HALF).is_none());
+        assert_eq!(cached(&chunks), [0, 10]);
+
+        chunks.record_read(key(11), Offset(20));
+        assert!(chunks.try_reserve(HALF).is_some());
+        assert!(!chunks.begin_prefetch(key(5)) && chunks.begin_prefetch(key(10)));
+        chunks.record_read(key(0), Offset(10));
         chunks.drop_idle();
         assert_eq!(chunks.memory.available_permits(), BYTES_MAX);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn abandoned_chunks_give_way_one_per_stall_or_for_what_others_have_read() {
+        const SIZE: u64 = BYTES_MAX as u64 / 8;
+        let chunks = Chunks::default();
+        let start = Instant::now();
+        for first in (0..80).step_by(10) {
+            load(&chunks, first, SIZE).await;
+        }
+        load(&chunks, 100, SIZE).await;
+        assert!((PROTECTION..PROTECTION + 3 * MEMORY_CHECK).contains(&start.elapsed()));
+        assert!(chunks.reserve(SIZE).await.is_none(), "the stall has just ended");
+        for first in (100..).step_by(10).take(READ_PER_DROPPED as usize) {
+            assert!(chunks.try_reserve(SIZE).is_none());
+            chunks.record_read(key(first), Offset(first + 10));
+            load(&chunks, first + 10, SIZE).await;
+        }
+        let memory = chunks.try_reserve(SIZE);
+        assert!(memory.is_some() && chunks.try_reserve(SIZE).is_none());
+        assert_eq!(cached(&chunks), [20, 30, 40, 50, 60, 70, 140]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn reads_protect_a_chunk_only_for_a_limited_time() {
         let chunks = Chunks::default();
         let start = Instant::now();
-        load(&chunks, 0).await;
-        while chunks.reserve(2 * HALF).now_or_never().is_none() {
-            tokio::time::advance(PROTECTION / 2).await;
-            assert!(matches!(chunks.find((ID, Offset(0))), Lookup::Ready(_)) && start.elapsed() <= PROTECTION_MAX);
+        load(&chunks, 0, HALF).await;
+        while chunks.reserve(2 * HALF).await.is_none() {
+            assert!(matches!(chunks.find(key(0), 0), Lookup::Ready(_)));
         }
-        assert_eq!(start.elapsed(), PROTECTION_MAX);
+        assert!((PROTECTION_MAX..PROTECTION_MAX + MEMORY_TIMEOUT).contains(&start.elapsed()));
     }
 
     #[test]
     fn a_failure_is_reported_once_and_then_the_load_is_repeated() {
         let chunks = Chunks::default();
-        let key = (ID, Offset(0));
-        assert!(matches!(chunks.find(key), Lookup::Missing));
-        chunks.finish_load(key, Err(BrokerError::new(ErrorKind::Timeout, "")));
-        assert!(matches!(chunks.find(key), Lookup::Failed(_)) && matches!(chunks.find(key), Lookup::Missing));
+        assert!(matches!(chunks.find(key(0), 0), Lookup::Missing(_)));
+        chunks.finish_load(key(0), Err(BrokerError::new(ErrorKind::Timeout, "")));
+        assert!(matches!([0; 2].map(|_| chunks.find(key(0), 0)), [Lookup::Failed(_), Lookup::Missing(_)]));
     }
 }

@@ -3,17 +3,19 @@
 //! [`crate::log::tiering::offload`] writes to the bucket, and `log/read/bucket.rs` reads records from it.
 
 pub(in crate::log) mod chunks;
+mod listing;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use walrus_bucket::{BucketError, Folder, Manifest, ObjectName, SegmentObject};
-use walrus_common::types::{PartitionId, SegmentUid};
-use walrus_metadata::state::{Offloaded, SegmentInfo};
+use walrus_common::types::PartitionId;
+use walrus_metadata::state::Offloaded;
 use walrus_store::sealed::Trailer;
 
 use self::chunks::Chunks;
+pub use self::listing::Listing;
 use crate::error::{BrokerError, ErrorKind};
 use crate::memory::lru::Lru;
 
@@ -36,20 +38,13 @@ const _: () = assert!(
 /// The cluster's folder in the bucket, as this node uses it.
 pub struct RemoteStorage {
     folder: Folder,
-    /// The manifest of each partition that was last read or written.
-    manifests: Mutex<Lru<PartitionId, Arc<Manifest>>>,
+    /// The segments of each partition's manifest that was last read or written.
+    listings: Mutex<Lru<PartitionId, Arc<Listing>>>,
     trailers: Mutex<Lru<(PartitionId, ObjectName), Arc<Trailer>>>,
     chunks: Chunks,
-    /// Repair adds a segment again after each of its attempts, so the offloader may drop one after a failure.
-    lost: Mutex<BTreeMap<SegmentUid, LostSegment>>,
+    /// The partitions that need a new manifest because of damage, each with the objects to upload again.
+    repairs: Mutex<BTreeMap<PartitionId, BTreeSet<ObjectName>>>,
     status: Mutex<Status>,
-}
-
-/// An offloaded segment of which no replica is complete.
-pub(in crate::log) struct LostSegment {
-    pub info: SegmentInfo,
-    /// Number of records in the longest replica.
-    pub left: u64,
 }
 
 /// What a node has done with the bucket since it started, and whether it can go on.
@@ -59,6 +54,8 @@ pub struct Status {
     pub problem: Option<String>,
     /// The problem is that a copy of this cluster uses the same folder.
     pub has_conflict: bool,
+    /// Whether records could be read back from this store. `None` until the store has shown that.
+    pub suitability: Option<bool>,
     /// Size of the segments that were uploaded.
     pub uploaded_bytes: u64,
     /// Size of the batches that were read for consumers.
@@ -75,10 +72,10 @@ impl RemoteStorage {
     pub(in crate::log) fn new(folder: Folder) -> Self {
         RemoteStorage {
             folder,
-            manifests: Mutex::new(Lru::new(MANIFEST_BYTES_MAX)),
+            listings: Mutex::new(Lru::new(MANIFEST_BYTES_MAX)),
             trailers: Mutex::new(Lru::new(TRAILER_BYTES_MAX)),
             chunks: Chunks::default(),
-            lost: Mutex::default(),
+            repairs: Mutex::default(),
             status: Mutex::default(),
         }
     }
@@ -91,14 +88,19 @@ impl RemoteStorage {
         &self.chunks
     }
 
-    /// Asks this node's offloader to evict a segment, or to record its loss if the bucket lacks it too.
-    pub(in crate::log) fn report_lost(&self, uid: SegmentUid, segment: LostSegment) {
-        self.lost.lock().insert(uid, segment);
+    /// Asks this node's offloader for a new manifest of a partition, in which the `damaged` objects are replaced.
+    pub(in crate::log) fn request_repair(&self, id: PartitionId, damaged: Option<ObjectName>) {
+        self.repairs.lock().entry(id).or_default().extend(damaged);
     }
 
-    /// Returns the segments that were reported since the last call.
-    pub(in crate::log) fn take_lost(&self) -> BTreeMap<SegmentUid, LostSegment> {
-        std::mem::take(&mut self.lost.lock())
+    /// Returns the requests that have not been carried out yet.
+    pub(in crate::log) fn repairs(&self) -> BTreeMap<PartitionId, BTreeSet<ObjectName>> {
+        self.repairs.lock().clone()
+    }
+
+    /// Ends a request, unless more objects than the `replaced` ones have been added to it.
+    pub(in crate::log) fn finish_repair(&self, id: PartitionId, replaced: &BTreeSet<ObjectName>) {
+        self.repairs.lock().retain(|requested, damaged| *requested != id || damaged != replaced);
     }
 
     pub fn status(&self) -> Status {
@@ -109,16 +111,42 @@ impl RemoteStorage {
         update(&mut self.status.lock())
     }
 
-    /// Returns the manifest that the metadata describes as `offloaded`, from the cache if possible.
-    pub async fn manifest(&self, id: PartitionId, offloaded: &Offloaded) -> Result<Arc<Manifest>, BucketError> {
-        let cached = self.manifests.lock().get(id);
-        match cached.filter(|manifest| manifest.attempt == offloaded.attempt) {
-            Some(manifest) => Ok(manifest),
-            None => Ok(self.keep_manifest(self.read_manifest(id, offloaded).await?)),
+    /// Returns the segments of the manifest that the metadata describes as `offloaded`, from the cache if possible. If
+    /// that manifest is damaged, rebuilds the list from the other objects, and has a new manifest written.
+    pub async fn listing(&self, id: PartitionId, offloaded: &Offloaded) -> Result<Arc<Listing>, BucketError> {
+        let cached = self.listings.lock().get(id);
+        match cached.filter(|listing| listing.is_valid_for(offloaded)) {
+            Some(listing) => Ok(listing),
+            None => self.load_listing(id, offloaded).await,
         }
     }
 
-    /// Like [`RemoteStorage::manifest`], but always asks the bucket, which shows that the object is intact.
+    /// Like [`RemoteStorage::listing`], but always asks the bucket.
+    pub(in crate::log) async fn load_listing(
+        &self,
+        id: PartitionId,
+        offloaded: &Offloaded,
+    ) -> Result<Arc<Listing>, BucketError> {
+        match self.read_manifest(id, offloaded).await {
+            Ok(manifest) => Ok(self.keep_listing(id, manifest.into())),
+            Err(error) if error.is_damage() => {
+                let rebuilt = Listing::rebuild(&self.folder, id, offloaded).await?;
+                self.report_lost_manifest(id, &error);
+                Ok(self.keep_listing(id, rebuilt))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Has a new manifest written, and logs the reason unless that is in progress.
+    pub(in crate::log) fn report_lost_manifest(&self, id: PartitionId, error: &BucketError) {
+        self.repairs.lock().entry(id).or_insert_with(|| {
+            tracing::warn!(partition_id = %id, %error, "failed to read a manifest; writing a new one");
+            BTreeSet::new()
+        });
+    }
+
+    /// Reads the manifest that the metadata describes as `offloaded`, which shows that the object is intact.
     pub(in crate::log) async fn read_manifest(
         &self,
         id: PartitionId,
@@ -131,15 +159,16 @@ impl RemoteStorage {
         Ok(manifest)
     }
 
-    /// Caches a manifest in place of its partition's previous one.
-    pub(in crate::log) fn keep_manifest(&self, manifest: Manifest) -> Arc<Manifest> {
-        let bytes = OVERHEAD_BYTES + manifest.segments.capacity() * size_of::<SegmentObject>();
-        let manifest = Arc::new(manifest);
-        self.manifests.lock().insert(manifest.partition_id, Arc::clone(&manifest), bytes);
-        manifest
+    /// Caches a listing in place of its partition's previous one.
+    pub(in crate::log) fn keep_listing(&self, id: PartitionId, listing: Listing) -> Arc<Listing> {
+        let bytes = OVERHEAD_BYTES + listing.segments.capacity() * size_of::<SegmentObject>();
+        let listing = Arc::new(listing);
+        self.listings.lock().insert(id, Arc::clone(&listing), bytes);
+        listing
     }
 
-    /// Returns the index and the summary of a segment, from the cache if possible.
+    /// Returns the index and the summary of a segment, from the cache if possible. If they are corrupt, scans the
+    /// object for its intact batches.
     pub(in crate::log) async fn trailer(
         &self,
         id: PartitionId,
@@ -149,8 +178,14 @@ impl RemoteStorage {
         if let Some(trailer) = self.trailers.lock().get(key) {
             return Ok(trailer);
         }
-        let trailer = Arc::new(self.folder.trailer(id, segment).await?);
-        let bytes = OVERHEAD_BYTES + (segment.size - segment.data_end) as usize;
+        let trailer = match self.folder.trailer(id, segment).await {
+            Err(error @ BucketError::Corrupt { .. }) => {
+                tracing::warn!(%error, "failed to read the index of an object; scanning the object instead");
+                self.folder.survey(id, segment).await?.trailer
+            }
+            read => read?,
+        };
+        let (bytes, trailer) = (OVERHEAD_BYTES + trailer.memory_bytes(), Arc::new(trailer));
         self.trailers.lock().insert(key, Arc::clone(&trailer), bytes);
         Ok(trailer)
     }

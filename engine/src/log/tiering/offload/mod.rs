@@ -3,26 +3,28 @@
 //! ```text
 //! every node      cluster_token::check   is this the cluster's bucket, and does no copy of the cluster use it?
 //! leaders         pass::run              claim ─▶ upload ─▶ read back ─▶ write the manifest ─▶ install it and evict
-//! replicas        rescue::run            evict a segment that has lost its replicas, if its object is intact
-//! Raft leader     sweep::run             delete what no manifest can name again
+//! any node        pass::repair             the same without an eviction, to replace a manifest or an object
+//! Raft leader     sweep::run             find lost objects, and delete what no manifest can name again
+//! an operator     repair::verify_object  verify one object, and replace it or give up what it has lost
 //! ```
 //! *Invariant:* a segment is evicted only by the command that installs a manifest which lists it, and only after its
 //! object and that manifest were read back. A pass can therefore stop at any point, and leaves only unused objects.
 //!
 //! `tla/Offload.tla` specifies the protocol, and `docs/decisions/038-tiered-storage.md` gives the reasons.
 
-mod cluster_token;
 mod pass;
 mod plan;
-mod rescue;
+pub mod repair;
 mod sweep;
 mod transfer;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use tokio::time::Instant;
+use walrus_bucket::ObjectName;
 use walrus_client::protocol::status::RequestKind;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::wall_clock::WallClock;
@@ -31,6 +33,7 @@ pub use self::pass::expired_after_promotion;
 pub use self::plan::pending_segments;
 use self::transfer::Transfers;
 use super::cache::RemoteStorage;
+use super::cluster_token::{self, require_own_bucket};
 use crate::log::Log;
 use crate::log::failures::Attempt;
 use crate::log::partition::activity::Watcher;
@@ -71,22 +74,29 @@ async fn offload_periodically(log: &Arc<Log>, storage: &RemoteStorage) {
     let mut retries = Retries::new(check_interval(log));
     let mut clock = WallClock::default();
     loop {
-        rescue::run(&transfers).await;
         clock.observe(now_ms(), Instant::now());
         let has_work_at = |partition: &Partition, at_ms| pass::is_due(log, partition, &WallClock::steady_at(at_ms));
         let mut due = schedule.due(log, now_ms(), has_work_at);
         retries.forget_deleted(log);
+        let mut repairs = storage.repairs();
+        for (id, damaged) in repairs.extract_if(.., |id, _| log.partitions.by_id(*id).is_none()) {
+            storage.finish_repair(id, &damaged);
+        }
         for id in log.failures.partitions(RequestKind::Offload) {
             // During a rollover no pass is due, although the work remains.
             let has_work = |it: Arc<Partition>| pass::is_due(log, &it, &clock) || it.route() == Route::Wait;
-            if !log.partitions.by_id(id).is_some_and(has_work) {
+            if !log.partitions.by_id(id).is_some_and(has_work) && !repairs.contains_key(&id) {
                 log.failures.end(id, &Attempt::Offload);
             }
         }
-        due.retain(|partition| retries.allows(partition.id) && pass::is_due(log, partition, &clock));
+        due.retain(|partition| !repairs.contains_key(&partition.id) && pass::is_due(log, partition, &clock));
+        due.extend(repairs.keys().filter_map(|id| log.partitions.by_id(*id)));
+        due.retain(|partition| retries.allows(partition.id));
         let mut has_progressed = false;
         if !due.is_empty() && cluster_token::check(log, storage).await {
-            let passes: Vec<_> = due.iter().map(|partition| run_pass(&transfers, partition, &clock)).collect();
+            let passes =
+                due.iter().map(|partition| run_pass(&transfers, partition, &clock, repairs.get(&partition.id)));
+            let passes: Vec<_> = passes.collect();
             let mut passes = stream::iter(passes).buffer_unordered(PASSES_MAX);
             while let Some((partition, outcome)) = passes.next().await {
                 retries.record(partition.id, outcome.is_some());
@@ -100,17 +110,21 @@ async fn offload_periodically(log: &Arc<Log>, storage: &RemoteStorage) {
     }
 }
 
-/// Returns whether the pass has changed anything, or `None` if it has failed.
+/// Returns whether the pass has changed anything, or `None` if it has failed. With `damaged`, it repairs the partition.
 async fn run_pass<'a>(
     transfers: &Transfers<'_>,
     partition: &'a Arc<Partition>,
     clock: &WallClock,
+    damaged: Option<&BTreeSet<ObjectName>>,
 ) -> (&'a Partition, Option<bool>) {
     // A round can take long, and each pass would wait for its own timeouts.
     if transfers.storage.status().problem.is_some() {
         return (partition, Some(false));
     }
-    let result = pass::run(transfers, partition, clock).await;
+    let result = match damaged {
+        Some(damaged) => pass::repair(transfers, partition, clock, damaged).await,
+        None => pass::run(transfers, partition, clock).await,
+    };
     match &result {
         Ok(_) => transfers.log.failures.end(partition.id, &Attempt::Offload),
         Err(error) => {

@@ -1,24 +1,35 @@
 //! One pass over a partition: deletes expired segments, uploads new ones, and installs a manifest that evicts old ones.
 
+use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 
-use walrus_bucket::{BucketError, Manifest, ObjectName, SegmentObject};
+use walrus_bucket::{Manifest, ObjectName, SegmentObject};
+use walrus_common::counts::skip_gaps;
 use walrus_common::injected_bugs::{self, Bug};
+use walrus_common::level::Level;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::{exec, random};
 use walrus_common::types::Offset;
 use walrus_common::wall_clock::WallClock;
 use walrus_metadata::state::segment_spec::segment_spec;
-use walrus_metadata::state::{Attempt, Command, CompactionStep, Outcome, Phase, SegmentInfo, TopicConfig, seal_times};
+use walrus_metadata::state::{
+    Attempt, Command, CompactionStep, EvictedBatch, Loss, Outcome, Phase, SegmentInfo, TopicConfig, seal_times,
+};
 
 use super::plan::{Facts, Plan};
 use super::transfer::Transfers;
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
 use crate::log::compaction::Claim;
-use crate::log::lifecycle::retention;
+use crate::log::lifecycle::{producer_replay, retention};
 use crate::log::partition::Partition;
+use crate::log::partition::producer_state::RETRY_WINDOW;
 use crate::log::read::bucket;
+use crate::log::tiering::cache::Listing;
+
+/// No partition takes this many steps. An object with a higher version was not written by Walrus.
+pub(super) const VERSION_MAX: u64 = 1 << 56;
 
 /// Returns true if this node leads the partition, and a pass would change it.
 pub(super) fn is_due(log: &Log, partition: &Partition, clock: &WallClock) -> bool {
@@ -75,15 +86,63 @@ pub(super) async fn run(
         clock,
         recapture_ms: log.context.config.remote_delete_delay_ms,
     };
-    let Some(plan) = facts.plan() else { return Ok(has_expired) };
-    execute(transfers, claim, plan).await.map(|()| true)
+    let Some(mut plan) = facts.plan() else { return Ok(has_expired) };
+    let mut batches = None;
+    if let Plan::Upload { evict_before, .. } = &mut plan
+        && evicts_recent(log, &claim, *evict_before)
+    {
+        match producer_replay::committed_batches(log, partition, RETRY_WINDOW).await {
+            Ok(Some(listed)) => {
+                let evicted = listed.into_iter().take_while(|(offset, _)| offset < evict_before);
+                batches = Some(evicted.map(|(offset, sequence)| EvictedBatch::new(offset, sequence)).collect());
+            }
+            // The next leader, or a later pass, evicts.
+            _ => *evict_before = Offset(0),
+        }
+    }
+    let batches = batches.filter(|batches: &Vec<_>| batches.len() <= EvictedBatch::PER_PARTITION_MAX);
+    let is_idle = matches!(plan, Plan::Upload { required_end, end, evict_before: Offset(0) } if required_end == end);
+    // The folder may have objects of an earlier partition with this id, if the cluster was restored from a backup.
+    let names =
+        if claim.info.offloaded.is_none() { transfers.storage.folder().list(partition.id).await? } else { Vec::new() };
+    Pass::begin(transfers, claim, &names, batches).await?.run(plan, |_| true).await.map(|()| !is_idle)
 }
 
-/// Carries out a plan for the claimed partition.
-pub(super) async fn execute(transfers: &Transfers<'_>, claim: Claim, plan: Plan) -> Result<(), BrokerError> {
-    let nonce = random::random_u64().map_err(|error| BrokerError::new(ErrorKind::Internal, error.to_string()))?;
-    let attempt = Attempt { version: claim.steps(), nonce };
-    Pass { transfers, claim, attempt }.run(plan).await
+/// Returns true if the metadata should list the batches that an eviction takes from the disks.
+fn evicts_recent(log: &Log, claim: &Claim, evict_before: Offset) -> bool {
+    let evicted = claim.info.segments_below(evict_before);
+    let since_ms = now_ms().saturating_sub(RETRY_WINDOW.as_millis() as u64);
+    evicted > 0
+        && claim.info.segments[evicted].opened_at_ms >= since_ms
+        && log.context.metadata.level() >= Level::REPAIRED_MANIFESTS
+}
+
+/// Writes a new manifest, for which the segments on disk are uploaded again if their objects are missing or `damaged`.
+/// Any node may do this. Returns true if it has changed the partition.
+pub(super) async fn repair(
+    transfers: &Transfers<'_>,
+    partition: &Arc<Partition>,
+    clock: &WallClock,
+    damaged: &BTreeSet<ObjectName>,
+) -> Result<bool, BrokerError> {
+    // Retention must go on even if the rest keeps failing.
+    let has_expired = expire(transfers, partition, clock).await?;
+    let claim = Claim::begin(transfers.log, partition).await?;
+    let is_tiered = claim.info.offloaded.is_some() || claim.config.tiering().is_some();
+    if is_tiered {
+        let plan = Plan::repairing(&claim.info, &claim.config);
+        let names = transfers.storage.folder().list(partition.id).await?;
+        let is_usable = |name| names.binary_search(&name).is_ok() && !damaged.contains(&name);
+        let is_evicted = |name: &_| matches!(name, ObjectName::Segment(_, it) if *it < claim.info.segments[0].number);
+        if let Some(offloaded) = claim.info.evicted().filter(|_| damaged.iter().any(is_evicted)) {
+            // The bucket may have another upload of a damaged segment.
+            let storage = transfers.storage;
+            storage.keep_listing(partition.id, Listing::rebuild(storage.folder(), partition.id, offloaded).await?);
+        }
+        Pass::begin(transfers, claim, &names, None).await?.run(plan, is_usable).await?;
+    }
+    transfers.storage.finish_repair(partition.id, damaged);
+    Ok(has_expired || is_tiered)
 }
 
 /// Applies the topic's retention to the evicted segments. Returns true if that has moved the log start offset.
@@ -93,7 +152,7 @@ async fn expire(transfers: &Transfers<'_>, partition: &Partition, clock: &WallCl
     let log = transfers.log;
     let due = with_facts(log, partition, clock, |facts| facts.info.evicted().copied().filter(|_| may_expire(facts)));
     let Some(offloaded) = due.flatten() else { return Ok(false) };
-    let manifest = transfers.storage.manifest(partition.id, &offloaded).await?;
+    let manifest = transfers.storage.listing(partition.id, &offloaded).await?;
     let trim = with_facts(log, partition, clock, |facts| {
         // The size of the partition comes from the current manifest, so the segments must too.
         facts.info.evicted().filter(|current| **current == offloaded)?;
@@ -114,7 +173,7 @@ pub async fn expired_after_promotion(log: &Log, partition: &Partition) -> Option
         facts.info.evicted().copied().filter(|_| is_due)
     });
     let offloaded = due.flatten()?;
-    let manifest = bucket::manifest(log, partition, &offloaded).await;
+    let manifest = bucket::listing(log, partition, &offloaded).await;
     with_facts(log, partition, &clock, |facts| {
         let Ok(manifest) = &manifest else { return Some(facts.info.first_local_offset()) };
         let segments = manifest.segments.iter().map(SegmentObject::for_retention);
@@ -126,22 +185,57 @@ struct Pass<'a> {
     transfers: &'a Transfers<'a>,
     claim: Claim,
     attempt: Attempt,
+    /// See [`walrus_metadata::state::PartitionInfo::evicted_batches`].
+    batches: Option<Vec<EvictedBatch>>,
 }
 
-impl Pass<'_> {
-    async fn run(self, plan: Plan) -> Result<(), BrokerError> {
+impl<'a> Pass<'a> {
+    /// Starts an attempt whose version is above those of the objects `names`.
+    async fn begin(
+        transfers: &'a Transfers<'a>,
+        mut claim: Claim,
+        names: &[ObjectName],
+        batches: Option<Vec<EvictedBatch>>,
+    ) -> Result<Self, BrokerError> {
+        let highest = names.iter().map(|name| name.attempt().version).filter(|version| *version < VERSION_MAX).max();
+        if let Some(version) = highest.filter(|version| *version >= claim.steps())
+            && transfers.log.context.metadata.level() >= Level::REPAIRED_MANIFESTS
+        {
+            claim.overtake(version).await?;
+        }
+        let nonce = random::random_u64().map_err(|error| BrokerError::new(ErrorKind::Internal, error.to_string()))?;
+        Ok(Pass { transfers, attempt: Attempt { version: claim.steps(), nonce }, claim, batches })
+    }
+
+    /// Carries out a plan. A segment on disk keeps its object only if that `is_usable`.
+    async fn run(self, plan: Plan, is_usable: impl Fn(ObjectName) -> bool) -> Result<(), BrokerError> {
         let info = &self.claim.info;
-        let mut segments = self.listed_segments(plan).await?;
+        let first_local = info.segments[0].base_offset;
+        let listing = match info.offloaded.as_deref() {
+            Some(offloaded) => Some(self.transfers.storage.listing(info.id, offloaded).await?),
+            None => None,
+        };
+        // A rebuilt list may name an object that the sweeper is about to delete, so no eviction may rely on it.
+        let is_uploaded_again = listing.as_ref().is_some_and(|listing| listing.is_rebuilt()) && plan != Plan::Restate;
+        let mut segments = listing.map_or_else(Vec::new, |listing| listing.segments.clone());
         segments.retain(|segment| {
-            let offsets = segment.offsets();
-            info.stored_offsets(offsets.start.max(info.first_offset()), offsets.end) > 0
+            let Range { start, end } = segment.offsets();
+            info.stored_offsets(
+                start.max(info.first_offset()),
+                if is_uploaded_again { end.min(first_local) } else { end },
+            ) > 0
         });
+        // A manifest without these records would leave their object to the sweeper, if it turns up again.
+        if let Some(unknown) = segments.iter().find(|segment| segment.is_unknown()) {
+            let missing = self.transfers.storage.folder().missing(info.id, unknown);
+            return Err(BrokerError::new(ErrorKind::Corrupt, format!("the manifest is lost, and {missing}")));
+        }
         let Plan::Upload { required_end, end, evict_before } = plan else {
             let swaps = info.offloaded.as_deref().map_or(0, |offloaded| offloaded.swaps);
             return self.install(segments, swaps, Offset(0)).await;
         };
-        let first_local = info.segments[0].base_offset;
-        let listed = segments.split_off(segments.partition_point(|segment| segment.base_offset < first_local));
+        let mut listed = segments.split_off(segments.partition_point(|segment| segment.base_offset < first_local));
+        listed.retain(|object| is_usable(object.name()));
         let mut failure = None;
         let mut has_progressed = false;
         for (segment, times) in info.segments.iter().zip(self.times()).take(info.segments_below(end)) {
@@ -163,23 +257,6 @@ impl Pass<'_> {
         let swaps = info.compaction.swaps;
         self.install(segments, swaps, evict_before).await?;
         failure.map_or(Ok(()), Err)
-    }
-
-    /// Returns the segments of the current manifest.
-    async fn listed_segments(&self, plan: Plan) -> Result<Vec<SegmentObject>, BucketError> {
-        let info = &self.claim.info;
-        let Some(offloaded) = info.offloaded.as_deref() else { return Ok(Vec::new()) };
-        match self.transfers.storage.manifest(info.id, offloaded).await {
-            Ok(manifest) => Ok(manifest.segments.clone()),
-            Err(error) if error.is_damage() && info.evicted().is_none() && plan != Plan::Restate => {
-                tracing::warn!(
-                    partition = %info.name(), %error,
-                    "failed to read the manifest; uploading all segments again"
-                );
-                Ok(Vec::new())
-            }
-            Err(error) => Err(error),
-        }
     }
 
     /// Returns the times of each sealed segment in the chain.
@@ -222,33 +299,40 @@ impl Pass<'_> {
         let SegmentInfo { number, rewrite, base_offset, .. } = *segment;
         let key = self.transfers.storage.folder().key(id, ObjectName::Segment(self.attempt, number));
         let spec = segment_spec(id, &self.claim.config, segment);
-        let (data_end, size) = self.transfers.upload(&key, spec, &segment.replicas, count, bytes).await?;
-        let attempt = self.attempt;
-        let object = SegmentObject {
-            attempt,
+        let mut object = SegmentObject {
+            attempt: self.attempt,
             number,
             rewrite,
             base_offset,
             count,
-            data_end,
-            size,
+            data_end: bytes,
+            size: bytes,
             sealed_ms,
             age_from_ms,
             max_time_ms,
         };
+        let label = self.label(object);
+        (object.data_end, object.size) =
+            self.transfers.upload(&key, spec, &segment.replicas, count, bytes, &label).await?;
         if must_verify {
             self.transfers.verify(id, &object).await?;
         }
         Ok(object)
     }
 
-    /// Writes a manifest that lists `segments`, reads it back, and makes it the current one.
-    async fn install(self, segments: Vec<SegmentObject>, swaps: u64, evict_before: Offset) -> Result<(), BrokerError> {
+    /// Returns the label of an object: a manifest with only this segment, and the gaps before it and within it.
+    fn label(&self, object: SegmentObject) -> Vec<u8> {
+        let Range { start, end } = object.offsets();
+        let is_near = |gap: &Loss| gap.from < end && skip_gaps(gap.next, &self.claim.info.lost) >= start;
+        let mut label = Manifest { end, ..self.manifest(vec![object], self.claim.info.compaction.swaps) };
+        label.gaps.retain(is_near);
+        label.encode().0
+    }
+
+    fn manifest(&self, segments: Vec<SegmentObject>, swaps: u64) -> Manifest {
         let Claim { info, config, .. } = &self.claim;
-        let storage = self.transfers.storage;
         let previous_end = info.offloaded.as_deref().map_or(Offset(0), |offloaded| offloaded.end);
-        let listed_end = segments.last().map_or(Offset(0), |last| last.offsets().end);
-        let manifest = Manifest {
+        Manifest {
             partition_id: info.id,
             attempt: self.attempt,
             at_ms: now_ms(),
@@ -258,11 +342,18 @@ impl Pass<'_> {
             config: config.clone(),
             configured: self.claim.configured,
             log_start_offset: info.first_offset(),
-            end: previous_end.max(listed_end),
+            end: segments.last().map_or(previous_end, |last| last.offsets().end.max(previous_end)),
             gaps: info.lost.clone(),
             swaps,
             segments,
-        };
+        }
+    }
+
+    /// Writes a manifest that lists `segments`, reads it back, and makes it the current one.
+    async fn install(self, segments: Vec<SegmentObject>, swaps: u64, evict_before: Offset) -> Result<(), BrokerError> {
+        let (info, storage) = (&self.claim.info, self.transfers.storage);
+        let listed_end = segments.last().map_or(Offset(0), |last| last.offsets().end);
+        let manifest = self.manifest(segments, swaps);
         assert_complete(&manifest, &self.claim);
         let (bytes, checksum) = exec::block_in_place(|| manifest.encode());
         let offloaded = manifest.describe(checksum);
@@ -271,8 +362,9 @@ impl Pass<'_> {
         storage.read_manifest(info.id, &offloaded).await?;
         let name = info.name();
         let evict_before = evict_before.min(listed_end);
-        self.claim.end_with(CompactionStep::Offload { offloaded: Box::new(offloaded), evict_before }).await?;
-        storage.keep_manifest(manifest);
+        let step = CompactionStep::Offload { offloaded: Box::new(offloaded), evict_before, batches: self.batches };
+        self.claim.end_with(step).await?;
+        storage.keep_listing(manifest.partition_id, manifest.into());
         tracing::debug!(
             partition = %name, end = %offloaded.end, segments = offloaded.segments, %evict_before,
             "offloaded"

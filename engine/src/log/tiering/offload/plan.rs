@@ -6,6 +6,7 @@ use walrus_metadata::state::segment_spec::record_bytes;
 use walrus_metadata::state::{OldestSegment, PartitionInfo, Phase, SegmentInfo, TopicConfig};
 
 use crate::log::lifecycle::retention;
+use crate::log::partition::producer_state::RETRY_WINDOW;
 
 /// A pass ends at the segment with which it has uploaded this much, and likewise for eviction. A failure then costs
 /// little, and one partition does not hold up the others for long.
@@ -40,10 +41,16 @@ pub(super) enum Plan {
 }
 
 impl Plan {
-    /// Returns a plan that evicts offloaded segments up to `upto`, or as many as fit in one pass, and adds none.
-    pub(super) fn evicting(info: &PartitionInfo, upto: Offset) -> Self {
-        let end = info.offloaded_end();
-        Plan::Upload { required_end: end, end, evict_before: limited_end(info, Offset(0), upto) }
+    /// Returns a plan that lists the offloaded records again, and evicts none.
+    pub(super) fn repairing(info: &PartitionInfo, config: &TopicConfig) -> Self {
+        let offloaded = info.offloaded.as_deref();
+        let end = match offloaded.filter(|offloaded| offloaded.swaps == info.compaction.swaps) {
+            _ if config.tiering().is_none() => return Plan::Restate,
+            Some(offloaded) => offloaded.end,
+            None if info.compaction.swaps == 0 => Offset(0),
+            None => info.last().base_offset,
+        };
+        Plan::Upload { required_end: end, end, evict_before: Offset(0) }
     }
 }
 
@@ -72,7 +79,14 @@ impl Facts<'_> {
         let by_size =
             tiering.local_retention_bytes.and_then(|limit| retention::too_large(info, limit, self.open_bytes));
         let by_age = tiering.local_retention_ms.and_then(|limit| {
-            retention::too_old(info, limit, retention::max_ahead_ms(self.config), self.clock.trusted(limit)?)
+            let now_ms = self.clock.trusted(limit)?;
+            // Old timestamps must not evict the batches that producers may still retry.
+            let kept_ms = limit.min(RETRY_WINDOW.as_millis() as u64);
+            let ages = retention::ages(info, limit, retention::max_ahead_ms(self.config), now_ms);
+            let old = ages.take_while(|age| {
+                now_ms.saturating_sub(age.from_ms) > limit && now_ms.saturating_sub(age.sealed_ms) >= kept_ms
+            });
+            old.last().map(|age| age.end_offset)
         });
         let evict_before = limited_end(info, Offset(0), by_size.max(by_age).unwrap_or_default().min(info.stable_end()));
         let evict_before = evict_before.min(end);
@@ -195,6 +209,31 @@ mod tests {
         assert_eq!(plan(100, "250"), Some(upload(40, 60, 40)));
         assert_eq!(plan(PASS_BYTES_MAX - 1, "0"), Some(upload(40, 60, 50)));
         assert_eq!(plan(PASS_BYTES_MAX, "0"), Some(upload(40, 50, 40)));
+    }
+
+    #[test]
+    fn old_timestamps_do_not_evict_a_segment_that_was_just_sealed() {
+        let mut info = partition(100);
+        let sealed = Phase::Sealed { count: 10, bytes: DATA_START, at_ms: NOW_MS - 100 };
+        let change = |it: &SegmentInfo| {
+            let phase = if it.is_sealed() { sealed.clone() } else { Phase::Open };
+            let opened_at_ms = if it.number == 4 { 0 } else { NOW_MS - 100 };
+            SegmentInfo { phase, opened_at_ms, max_time_ms: Some(1), ..it.clone() }
+        };
+        info.segments = info.segments.iter().map(change).collect::<Vec<_>>().into();
+        let plan = |limit| with_setting(&info, "local.retention.ms", limit, |facts| facts.plan());
+        assert_eq!(["101", "100"].map(plan), [Some(upload(40, 60, 0)), Some(upload(40, 60, 60))]);
+    }
+
+    #[test]
+    fn repairing_uploads_nothing_new_unless_compaction_has_replaced_files() {
+        let mut info = partition(100);
+        let plan = |info: &PartitionInfo, is_paused| {
+            with_setting(info, "remote.log.copy.disable", is_paused, |facts| Plan::repairing(info, facts.config))
+        };
+        assert_eq!(["false", "true"].map(|is_paused| plan(&info, is_paused)), [upload(40, 40, 0), Plan::Restate]);
+        info.compaction.swaps = 1;
+        assert_eq!(plan(&info, "false"), upload(60, 60, 0));
     }
 
     #[test]

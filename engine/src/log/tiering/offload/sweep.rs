@@ -4,26 +4,35 @@
 //! deletes what was unused by then. The delay lets readers finish with an older manifest, and lets a copy of the
 //! cluster find the token that came with the observation.
 //!
+//! The sweeper also [audits](audit) each folder that it lists, and all of them when it starts.
+//!
 //! *Invariant:* an object is deleted only if its attempt can no longer succeed, and the manifest that was current then
-//! does not name it. A later manifest names only that one's objects and those of later attempts.
+//! names neither it nor an earlier upload of its segment. A later manifest, also one that is rebuilt, names no such
+//! object unless the newer ones are damaged.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::time::Instant;
 use walrus_bucket::{ObjectName, SegmentObject};
+use walrus_common::counts::skip_gaps;
 use walrus_common::injected_bugs::{self, Bug};
+use walrus_common::level::Level;
+use walrus_common::records::RecordFormat;
 use walrus_common::types::PartitionId;
-use walrus_metadata::state::{Offloaded, State};
+use walrus_metadata::state::{Offloaded, PartitionInfo, State};
 
+use super::pass::VERSION_MAX;
 use super::{check_interval, cluster_token};
 use crate::error::BrokerError;
 use crate::log::Log;
+use crate::log::failures::Attempt;
 use crate::log::tiering::cache::RemoteStorage;
 
-/// Maximum number of deletions in flight.
-const DELETIONS_MAX: usize = 8;
+/// Maximum number of deletions or audits in flight.
+const REQUESTS_MAX: usize = 8;
 /// Interval at which a node checks whether it has become the Raft leader.
 const LEADER_CHECK: Duration = Duration::from_millis(200);
 
@@ -33,15 +42,19 @@ struct Observed {
     /// The attempts with a lower version have ended.
     ended_below: u64,
     manifest: Option<Offloaded>,
+    /// See [`walrus_metadata::state::PartitionInfo::before_loss`].
+    before_loss: Option<Offloaded>,
 }
 
 /// Returns `None` for an id that the cluster has not assigned yet.
 fn observe(state: &State, id: PartitionId) -> Option<Observed> {
     match state.partition_by_id(id) {
-        Some(info) => {
-            Some(Observed { ended_below: info.compaction.steps, manifest: info.offloaded.as_deref().copied() })
-        }
-        None => state.is_deleted(id).then_some(Observed { ended_below: u64::MAX, manifest: None }),
+        Some(info) => Some(Observed {
+            ended_below: info.compaction.steps,
+            manifest: info.offloaded.as_deref().copied(),
+            before_loss: info.before_loss.as_deref().copied(),
+        }),
+        None => state.is_deleted(id).then_some(Observed { ended_below: u64::MAX, manifest: None, before_loss: None }),
     }
 }
 
@@ -52,6 +65,7 @@ struct Sweeper {
     due: BTreeMap<PartitionId, Observed>,
     /// The partitions that were swept, so that an unchanged one costs no request.
     clean: BTreeMap<PartitionId, Observed>,
+    has_audited_all: bool,
 }
 
 pub(super) async fn run(log: &Log, storage: &RemoteStorage) {
@@ -62,6 +76,10 @@ pub(super) async fn run(log: &Log, storage: &RemoteStorage) {
         // The first sweep deletes nothing, but its token exposes a copy of the cluster as soon as that has started.
         let mut next = Instant::now();
         while is_leader() {
+            if sweeper.has_audited_all && storage.status().has_conflict {
+                // The other cluster has written to the folders.
+                (sweeper, next) = (Sweeper::default(), Instant::now());
+            }
             if Instant::now() >= next {
                 let swept = sweeper.sweep(log, storage).await.unwrap_or_else(|error| {
                     storage.update_status(|status| status.offload_failures += 1);
@@ -84,7 +102,7 @@ impl Sweeper {
                 return Ok(false);
             }
             self.due.remove(&id);
-            match delete_unused(storage, id, observed).await {
+            match delete_unused(log, storage, id, &observed).await {
                 // A deleted partition has no folder left, unless a late upload has created it again.
                 Ok(()) if observed.ended_below == u64::MAX => {}
                 Ok(()) => _ = self.clean.insert(id, observed),
@@ -107,20 +125,96 @@ impl Sweeper {
         }
         self.clean.retain(|id, clean| observed.get(id) == Some(clean));
         self.due = observed.into_iter().filter(|(id, _)| !self.clean.contains_key(id)).collect();
+        if !std::mem::replace(&mut self.has_audited_all, true) {
+            let audits: Vec<_> = self.due.iter().map(|(id, observed)| audit(log, storage, *id, observed)).collect();
+            // The next sweep repeats an audit that has failed.
+            stream::iter(audits).buffer_unordered(REQUESTS_MAX).for_each(async |_| ()).await;
+        }
         Ok(true)
     }
 }
 
-async fn delete_unused(storage: &RemoteStorage, id: PartitionId, observed: Observed) -> Result<(), BrokerError> {
-    let folder = storage.folder();
-    let mut used = BTreeSet::new();
+/// Lists a partition's objects and compares them with its observed manifest. Has the partition repaired if that manifest is
+/// lost, if an object of a segment on disk is, or if the newest objects are of another history. Reports a missing
+/// evicted segment as a failed read.
+///
+/// Returns the objects that the manifest has no use for.
+async fn audit(
+    log: &Log,
+    storage: &RemoteStorage,
+    id: PartitionId,
+    observed: &Observed,
+) -> Result<Vec<ObjectName>, BrokerError> {
+    let mut names = storage.folder().list(id).await?;
+    let current = log.context.metadata.view(|state| state.partition_by_id(id).cloned());
+    let mut segments = Vec::new();
     if let Some(offloaded) = &observed.manifest {
-        // Not from the cache: if this manifest is damaged, the older ones are what an operator has left.
-        let manifest = storage.read_manifest(id, offloaded).await?;
-        used.extend(manifest.segments.iter().map(SegmentObject::name));
-        used.insert(ObjectName::Manifest(offloaded.attempt));
+        // Not from the cache: if this manifest is damaged, the next one is built from the other objects.
+        let read = storage.read_manifest(id, offloaded).await.inspect_err(|error| {
+            if error.is_damage() && current.as_ref().is_some_and(|info| info.offloaded.as_deref() == Some(offloaded)) {
+                storage.report_lost_manifest(id, error);
+            }
+        });
+        segments = read?.segments;
     }
-    let mut unused = folder.list(id).await?;
+    let missing: Vec<_> = segments.iter().filter(|segment| names.binary_search(&segment.name()).is_err()).collect();
+    if let Some(info) = current.filter(|info| info.offloaded.as_deref() == observed.manifest.as_ref()) {
+        if has_other_history(&info, &names) && log.context.metadata.level() >= Level::REPAIRED_MANIFESTS {
+            storage.request_repair(id, None);
+        }
+        missing.iter().for_each(|segment| report_missing(log, storage, &info, segment));
+    }
+    // Another upload of a missing segment may be its only copy. A later upload is the one that a rebuilt list names.
+    let is_spare = |name: &ObjectName| {
+        let ObjectName::Segment(attempt, number) = *name else { return false };
+        let listed = segments.binary_search_by_key(&number, |segment| segment.number).map(|index| &segments[index]);
+        listed.is_ok_and(|listed| listed.attempt < attempt || missing.contains(&listed))
+    };
+    let used = used_by(observed.manifest, &segments);
+    names.retain(|name| !used.contains(name) && !is_spare(name));
+    Ok(names)
+}
+
+/// Returns true if a restore would prefer objects that this cluster has not written, or has never installed.
+fn has_other_history(info: &PartitionInfo, names: &[ObjectName]) -> bool {
+    let is_rival = |name: &ObjectName| match (name, info.offloaded.as_deref()) {
+        (ObjectName::Manifest(attempt), Some(current)) => *attempt > current.attempt && info.compaction.claim.is_none(),
+        _ => false,
+    };
+    let is_future = |name: &ObjectName| name.attempt().version > info.compaction.steps;
+    names.iter().any(|name| name.attempt().version < VERSION_MAX && (is_future(name) || is_rival(name)))
+}
+
+fn report_missing(log: &Log, storage: &RemoteStorage, info: &PartitionInfo, segment: &SegmentObject) {
+    let Range { start, end } = segment.offsets();
+    let offset = skip_gaps(start.max(info.first_offset()), &info.lost);
+    let Some(partition) = log.partitions.by_id(info.id).filter(|_| offset < end) else { return };
+    let error = storage.folder().missing(info.id, segment);
+    if offset < info.first_local_offset() {
+        let read = Attempt::Read { offset, format: RecordFormat::Kafka, reads_committed: false };
+        log.failures.record(&partition, read, &error);
+    } else if partition.config().tiering().is_some() {
+        tracing::warn!(partition = %partition.name, %error, "an offloaded segment is lost; uploading it again");
+        storage.request_repair(info.id, None);
+    }
+}
+
+fn used_by(manifest: Option<Offloaded>, segments: &[SegmentObject]) -> BTreeSet<ObjectName> {
+    segments.iter().map(SegmentObject::name).chain(manifest.map(|it| ObjectName::Manifest(it.attempt))).collect()
+}
+
+async fn delete_unused(
+    log: &Log,
+    storage: &RemoteStorage,
+    id: PartitionId,
+    observed: &Observed,
+) -> Result<(), BrokerError> {
+    let folder = storage.folder();
+    let mut unused = audit(log, storage, id, observed).await?;
+    let mut used = BTreeSet::new();
+    if let Some(kept) = &observed.before_loss {
+        used = used_by(observed.before_loss, &storage.read_manifest(id, kept).await?.segments);
+    }
     let has_ended = |name: &ObjectName| {
         name.attempt().version < observed.ended_below || injected_bugs::is_on(Bug::SweepIgnoresAttempts)
     };
@@ -128,7 +222,7 @@ async fn delete_unused(storage: &RemoteStorage, id: PartitionId, observed: Obser
     // Manifests go first, oldest first. A restore takes the newest one, and would otherwise find deleted segments in
     // it, or find a state that is older than the deletion.
     let (manifests, segments) = unused.split_at(unused.partition_point(|name| matches!(name, ObjectName::Manifest(_))));
-    for (names, at_once) in [(manifests, 1), (segments, DELETIONS_MAX)] {
+    for (names, at_once) in [(manifests, 1), (segments, REQUESTS_MAX)] {
         let keys: Vec<String> = names.iter().map(|name| folder.key(id, *name)).collect();
         let deletions = stream::iter(keys).map(|key| folder.objects().delete(&key));
         deletions.buffer_unordered(at_once).try_collect::<()>().await?;

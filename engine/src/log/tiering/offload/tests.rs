@@ -5,6 +5,7 @@ use parking_lot::Mutex;
 use tempfile::{TempDir, tempdir};
 use walrus_bucket::memory::MemoryObjects;
 use walrus_bucket::{Bucket, BucketError, Objects, Response, Upload};
+use walrus_client::protocol::status::ObjectState;
 use walrus_common::records::kafka::{self, RecordBatch};
 use walrus_common::types::{Offset, SegmentUid, TopicSettings};
 use walrus_metadata::state::{Command, ConfigChange, OwnerToken, OwnerTokens, PartitionInfo};
@@ -18,7 +19,7 @@ use crate::log::append::{BatchOptions, Payload};
 use crate::log::lifecycle::producer_replay;
 use crate::log::partition::producer_state::BatchStatus;
 use crate::log::read::{Isolation, ReadRequest, Reader, peer, time_search};
-use crate::log::tiering::cache::{LostSegment, PART_BYTES};
+use crate::log::tiering::cache::PART_BYTES;
 use crate::node::test_nodes::{RECORDS, Running, eventually};
 
 const EVICT_ALL: (&str, &str) = ("local.retention.bytes", "0");
@@ -48,9 +49,16 @@ impl Fixture {
 
     /// Restarts the node, which empties its caches.
     fn restart(self) -> Self {
+        let store = Arc::new(self.objects.clone());
+        self.restart_on(store, |_| {})
+    }
+
+    /// Restarts the node with another way to its objects, and lets `change` at its directory in between.
+    fn restart_on(self, store: Arc<dyn Objects>, change: impl FnOnce(&std::path::Path)) -> Self {
         let Fixture { node, objects, dir } = self;
         drop(node);
-        let node = Running::start_tiered(dir.path(), Bucket::new("memory:", Arc::new(objects.clone())));
+        change(dir.path());
+        let node = Running::start_tiered(dir.path(), Bucket::new("memory:", store));
         let fixture = Fixture { node, objects, dir };
         eventually("it leads", || fixture.node.log().leader_offsets(&fixture.partition()));
         fixture
@@ -123,6 +131,30 @@ impl Fixture {
         contents.insert(key, bytes.into());
     }
 
+    /// Waits until each segment has one object, and the partition one manifest.
+    fn wait_for_sweep(&self) {
+        eventually("the unused objects are deleted", || {
+            let segments = self.info().offloaded.map_or(0, |offloaded| offloaded.segments);
+            self.keys(".seg").len() as u64 == segments && self.keys(".manifest").len() == 1
+        });
+    }
+
+    fn remove(&self, suffix: &str) -> Vec<(String, Bytes)> {
+        self.objects.contents().extract_if(.., |key, _| key.ends_with(suffix)).collect()
+    }
+
+    fn gaps(&self) -> Vec<(u64, u64)> {
+        self.info().lost.iter().map(|gap| (gap.from.0, gap.next.0)).collect()
+    }
+
+    fn repair(&self, offset: u64, accepts_loss: bool) -> Result<Option<ObjectState>, ErrorKind> {
+        let verified = eventually("the bucket is usable", || {
+            let verified = self.node.runtime.block_on(self.node.broker().repair_object("t", offset, accepts_loss));
+            Some(verified.map_err(|error| error.kind)).filter(|verified| *verified != Err(ErrorKind::NotReady))
+        });
+        verified.map(|object| object.map(|object| object.state))
+    }
+
     fn problem(&self) -> Option<String> {
         self.node.log().remote_storage().expect("has a bucket").status().problem
     }
@@ -190,12 +222,113 @@ fn a_damaged_object_is_replaced_before_eviction_and_stops_readers_after_it() {
     fixture.flip("1.seg", in_third_batch);
     let fixture = fixture.restart();
     assert_eq!(fixture.read(0), (offsets(0..2), Some(ErrorKind::Corrupt)));
+    assert_eq!(fixture.read(3), (offsets(3..20), None));
     fixture.flip("1.seg", in_third_batch);
     assert_eq!(fixture.read(2), (offsets(2..20), None));
+}
 
-    fixture.flip(".manifest", 100);
+/// The position of a bit in the record `index` of a segment.
+fn in_record(index: usize) -> usize {
+    4096 + index * 73 + 70
+}
+
+#[test]
+fn only_an_operator_gives_up_evicted_records_and_only_the_damaged_ones() {
+    let fixture = Fixture::start();
+    fixture.set(&[EVICT_ALL]);
+    fixture.fill(4);
+    fixture.wait_for(40, 40);
+    fixture.wait_for_sweep();
+    fixture.flip("1.seg", in_record(2));
+    fixture.remove("2.seg");
+    let [third, fourth] = ["3.seg", "4.seg"].map(|suffix| fixture.keys(suffix).remove(0));
+    fixture.objects.contents().get_mut(&third).expect("exists").truncate(in_record(5));
+    fixture.objects.contents().get_mut(&fourth).expect("exists").truncate(in_record(10));
     let fixture = fixture.restart();
-    assert_eq!(fixture.read(0), (Vec::new(), Some(ErrorKind::Corrupt)));
+    eventually("the audit finds the missing object", || {
+        !fixture.node.log().failures.partitions(RequestKind::Read).is_empty()
+    });
+    assert_eq!(fixture.read(20), (offsets(20..25), Some(ErrorKind::Corrupt)));
+    assert_eq!(fixture.read(30), (offsets(30..40), None));
+
+    let repair =
+        |accepts_loss| [0, 10, 25, 39, 40].map(|offset| fixture.repair(offset, accepts_loss).expect("is verified"));
+    let states = |state| [Some(state), Some(state), Some(state), Some(ObjectState::Readable), None];
+    assert_eq!((repair(false), fixture.gaps()), (states(ObjectState::Damaged), Vec::new()));
+    assert_eq!((repair(true), fixture.gaps()), (states(ObjectState::GivenUp), vec![(2, 3), (10, 20), (25, 30)]));
+    assert_eq!(fixture.repair(0, false), Ok(Some(ObjectState::Intact)));
+    assert_eq!(fixture.read(0), ([0..2, 3..10, 20..25, 30..40].into_iter().flatten().collect(), None));
+    eventually("the manifest has the gaps", || fixture.info().offloaded.is_some_and(|it| it.segments == 3));
+}
+
+#[test]
+fn the_object_of_a_segment_on_disk_is_uploaded_again() {
+    let fixture = Fixture::start();
+    fixture.fill(2);
+    fixture.wait_for(20, 0);
+    fixture.wait_for_sweep();
+    fixture.flip("1.seg", in_record(2));
+    fixture.remove("2.seg");
+    let fixture = fixture.restart();
+    eventually("the audit has the missing one replaced", || fixture.keys("2.seg").len() == 1);
+    assert_eq!(
+        [0; 2].map(|_| fixture.repair(5, true)),
+        [ObjectState::Replaced, ObjectState::Intact].map(|it| Ok(Some(it)))
+    );
+    assert_eq!(fixture.gaps(), []);
+}
+
+#[test]
+fn a_lost_manifest_is_rebuilt_from_the_labels() {
+    let fixture = Fixture::start();
+    fixture.set(&[EVICT_ALL]);
+    fixture.fill(3);
+    fixture.wait_for(30, 30);
+    fixture.wait_for_sweep();
+    let before = fixture.info().offloaded.expect("has a manifest");
+    fixture.remove(".manifest");
+    let fixture = fixture.restart();
+    let after = eventually("a new manifest is written", || fixture.info().offloaded.filter(|it| *it != before));
+    assert_eq!((after.segments, after.bytes, after.oldest), (before.segments, before.bytes, before.oldest));
+    assert_eq!(fixture.read(0), (offsets(0..30), None));
+}
+
+#[test]
+fn no_manifest_leaves_out_records_whose_object_may_come_back() {
+    let fixture = Fixture::start();
+    fixture.set(&[EVICT_ALL]);
+    fixture.fill(3);
+    fixture.wait_for(30, 30);
+    fixture.wait_for_sweep();
+    fixture.flip("2.seg", 1600);
+    assert_eq!(fixture.repair(10, false), Ok(Some(ObjectState::Readable)), "the label is verified");
+    fixture.remove(".manifest");
+    let fixture = fixture.restart();
+    eventually("the pass fails", || !fixture.node.log().failures.partitions(RequestKind::Offload).is_empty());
+    assert_eq!(
+        (fixture.read(0), fixture.read(20)),
+        ((offsets(0..10), Some(ErrorKind::Corrupt)), (offsets(20..30), None))
+    );
+    assert_eq!((fixture.repair(10, true), fixture.keys(".manifest").len()), (Err(ErrorKind::PolicyViolation), 0));
+    fixture.remove("2.seg");
+    eventually("the loss is accepted", || fixture.repair(10, true) == Ok(Some(ObjectState::GivenUp)));
+    fixture.fill(1);
+    fixture.wait_for(40, 40);
+    assert_eq!(fixture.read(0), ([offsets(0..10), offsets(20..40)].concat(), None));
+}
+
+#[test]
+fn the_newest_manifest_is_that_of_the_history_that_continues() {
+    let fixture = Fixture::start();
+    fixture.fill(1);
+    fixture.wait_for(10, 0);
+    fixture.wait_for_sweep();
+    let own = fixture.keys(".manifest").remove(0);
+    let abandoned = format!("{}/0000000099-0000000000000001.manifest", own.rsplit_once('/').expect("has a folder").0);
+    fixture.objects.contents().insert(abandoned.clone(), Bytes::new());
+    let fixture = fixture.restart();
+    eventually("it is overtaken", || fixture.info().offloaded.is_some_and(|it| it.attempt.version == 100));
+    eventually("it is swept", || !fixture.objects.contents().contains_key(&abandoned));
 }
 
 #[test]
@@ -227,7 +360,7 @@ fn retention_and_deletion_remove_the_objects() {
 }
 
 #[test]
-fn a_new_leader_recognises_the_retry_of_an_evicted_batch() {
+fn a_new_leader_recognises_the_retry_of_an_evicted_batch_without_the_bucket() {
     let fixture = Fixture::start();
     fixture.set(&[EVICT_ALL]);
     let bytes = frames::idempotent_batch(&["x"; RECORDS as usize], (7, 0, 0));
@@ -243,7 +376,8 @@ fn a_new_leader_recognises_the_retry_of_an_evicted_batch() {
         assert_eq!(accepted.expect("is accepted").outcome(log, &partition).await.rejection, None);
     });
     fixture.wait_for(10, 10);
-    let fixture = fixture.restart();
+    // The node finds nothing in this bucket.
+    let fixture = fixture.restart_on(Arc::new(MemoryObjects::default()), |_| {});
     load(&fixture);
     let sequence = kafka::batches(&bytes).next().and_then(|(header, _)| header.sequence).expect("is idempotent");
     assert_eq!(fixture.partition().producers().classify(&sequence), Ok(BatchStatus::Duplicate(Offset(0))));
@@ -303,22 +437,49 @@ fn the_owner_folder_keeps_only_the_last_two_tokens() {
 }
 
 #[test]
-fn a_segment_without_a_replica_is_lost_only_if_its_object_is_damaged_too() {
+fn a_replica_is_repaired_from_its_object_and_only_what_both_lack_is_lost() {
     let fixture = Fixture::start();
-    fixture.fill(3);
-    fixture.wait_for(30, 0);
-    let before = fixture.info();
-    let report = |index: usize| {
-        let info = before.segments[index].clone();
+    fixture.fill(4);
+    fixture.wait_for(40, 0);
+    let (id, store) = (fixture.info().id, Arc::new(fixture.objects.clone()));
+    for (suffix, index) in [("1.seg", 3), ("2.seg", 5), ("2.seg", 6), ("3.seg", 9)] {
+        fixture.flip(suffix, in_record(index));
+    }
+    let fixture = fixture.restart_on(store, |dir| {
+        let path = |number: u64| dir.join(format!("segments/{:016x}-{number:010}.seg", id.0));
+        let mut second = std::fs::read(path(2)).expect("exists");
+        second[in_record(4)..in_record(5)].fill(0);
+        std::fs::write(path(2), second).expect("is written");
+        [1, 3, 4].into_iter().for_each(|number| std::fs::remove_file(path(number)).expect("exists"));
+    });
+    let intact: Vec<u64> = (0..40).filter(|offset| ![3, 15, 29].contains(offset)).collect();
+    eventually("all other records are back", || fixture.read(0) == (intact.clone(), None));
+    assert_eq!(fixture.gaps(), [(3, 4), (15, 16), (29, 30)]);
+    fixture.set(&[EVICT_ALL]);
+    fixture.wait_for(40, 40);
+    let summarized = fixture.node.runtime.block_on(async {
         let storage = fixture.node.log().remote_storage().expect("has a bucket");
-        storage.report_lost(info.uid(before.id), LostSegment { info, left: 0 });
-    };
-    fixture.flip("2.seg", 4096 + 70);
-    report(1);
-    eventually("the loss is recorded", || !fixture.info().lost.is_empty());
-    report(2);
-    fixture.wait_for(30, 30);
-    assert_eq!(fixture.read(0), ([offsets(0..10), offsets(20..30)].concat(), None));
+        let listing = storage.listing(id, &fixture.info().offloaded.expect("has a manifest")).await.expect("is intact");
+        storage.trailer(id, &listing.segments[1]).await.expect("is intact").summary().end()
+    });
+    assert_eq!(summarized, RECORDS, "the upload has the summary from before the loss, which knows its transactions");
+    assert_eq!(fixture.restart().read(0), (intact, None));
+}
+
+#[test]
+fn an_object_that_nothing_describes_still_repairs_its_replica() {
+    let fixture = Fixture::start();
+    fixture.fill(2);
+    fixture.wait_for(20, 0);
+    fixture.wait_for_sweep();
+    let (id, store) = (fixture.info().id, Arc::new(fixture.objects.clone()));
+    fixture.flip("1.seg", 1600);
+    fixture.flip("2.seg", 1600);
+    fixture.remove(".manifest");
+    let file = format!("segments/{:016x}-0000000001.seg", id.0);
+    let fixture = fixture.restart_on(store, |dir| std::fs::remove_file(dir.join(file)).expect("exists"));
+    let read = eventually("the segment is repaired", || Some(fixture.read(0)).filter(|(_, error)| error.is_none()));
+    assert_eq!((read.0, fixture.gaps()), (offsets(0..20), Vec::new()));
 }
 
 #[test]
@@ -341,6 +502,7 @@ fn the_summary_of_an_evicted_segment_comes_from_the_bucket() {
 struct WatchedObjects {
     objects: MemoryObjects,
     part_sizes: Arc<Mutex<Vec<usize>>>,
+    ignores_ranges: bool,
 }
 
 impl WatchedObjects {
@@ -361,7 +523,7 @@ impl Objects for WatchedObjects {
     }
 
     fn get(&self, key: &str, range: Option<std::ops::Range<u64>>) -> Response<Bytes> {
-        self.objects.get(key, range)
+        self.objects.get(key, range.filter(|_| !self.ignores_ranges))
     }
 
     fn list(&self, folder: &str) -> Response<Vec<String>> {
@@ -415,4 +577,25 @@ fn a_deletion_that_fails_is_counted_and_repeated() {
     fixture.propose(Command::DeleteTopic { name: "t".into(), id: fixture.info().id });
     let storage = fixture.node.log().remote_storage().expect("has a bucket");
     eventually("two sweeps have failed", || storage.status().offload_failures >= 2);
+}
+
+#[test]
+fn a_store_that_returns_no_ranges_is_refused() {
+    let fixture = Fixture::start();
+    let store = WatchedObjects { objects: fixture.objects.clone(), ignores_ranges: true, ..WatchedObjects::default() };
+    let fixture = fixture.restart_on(Arc::new(store), |_| {});
+    eventually("the probe fails", || fixture.problem().is_some_and(|it| it.contains("nothing could be restored")));
+    let tiered = fixture.partition().config();
+    let check = |old| {
+        fixture
+            .node
+            .runtime
+            .block_on(crate::broker::settings::tiering::check_store(fixture.node.broker(), old, &tiered))
+            .is_ok()
+    };
+    assert_eq!(
+        [None, Some(&*tiered)].map(check),
+        [false, true],
+        "other settings of a tiered topic can still be changed"
+    );
 }

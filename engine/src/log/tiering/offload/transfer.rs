@@ -16,6 +16,7 @@ use walrus_store::sealed::{Encoder, Extent};
 
 use crate::error::BrokerError;
 use crate::log::Log;
+use crate::log::read::peer::{Needs, summary_anywhere};
 use crate::log::rpc::call;
 use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
 use crate::log::tiering::cache::chunks::CHUNK_BYTES;
@@ -57,17 +58,24 @@ impl<'a> Transfers<'a> {
         replicas: &[Replica],
         count: u64,
         bytes: u64,
+        label: &[u8],
     ) -> Result<(u64, u64), BrokerError> {
         let part_bytes = PART_BYTES.max((bytes / PARTS_PER_OBJECT_MAX) as usize);
         let mut parts = Parts { transfers: self, key, part_bytes, next: None, upload: None, in_flight: JoinSet::new() };
         let mut encoder = Encoder::new(spec, count);
-        parts.push(encoder.header().into()).await?;
+        parts.push(encoder.header(label).into()).await?;
         while let Some(from) = encoder.missing() {
             let batches = self.next_batches(&mut encoder, spec, replicas, from).await?;
             self.uploads.pace(batches.len()).await;
             parts.push(batches).await?;
         }
-        let (data_end, trailer) = encoder.finish();
+        let before_loss = match self.log.partitions.by_id(spec.uid.partition_id) {
+            Some(partition) if !encoder.has_whole_summary() => {
+                Some(summary_anywhere(self.log, &partition, spec.uid, count, Needs::Transactions).await)
+            }
+            _ => None,
+        };
+        let (data_end, trailer) = encoder.finish(before_loss);
         let size = data_end + trailer.len() as u64;
         parts.push(trailer.into()).await?;
         parts.finish().await?;

@@ -69,6 +69,7 @@ pub fn text() -> Vec<Row> {
         Row::text(&[(Describe, Cluster)], "CLUSTER status"),
         Row::text(&[(Alter, Cluster)], "CLUSTER upgrade"),
         Row::text(&[(Alter, Cluster)], "CLUSTER accept-loss"),
+        Row::text(&[(Alter, Cluster), (Describe, T)], "CLUSTER repair t 0 accept-loss").fails_with("NotReady"),
         Row::text(&[(Alter, Cluster)], "CLUSTER accept-transaction-loss"),
         Row::text(&[(Alter, Cluster)], "LEAVE 9").fails_with("BadRequest"),
     ]

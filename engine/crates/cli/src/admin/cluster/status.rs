@@ -212,3 +212,14 @@ pub(super) fn node_state(kind: ProblemKind) -> Option<&'static str> {
         _ => None,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_problem_that_keeps_a_node_from_serving_is_its_state() {
+        let kinds = [ProblemKind::NodeUnreachable, ProblemKind::NodeNotReady, ProblemKind::BucketUnusable];
+        assert_eq!(kinds.map(node_state), [Some("unreachable"), Some("not-ready"), None]);
+    }
+}

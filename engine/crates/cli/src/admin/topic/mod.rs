@@ -1,6 +1,7 @@
 //! `walrus-cli topic`. The doc comments on the clap types are the `--help` text.
 
 mod change;
+mod repair;
 mod replicas;
 mod settings;
 mod show;
@@ -42,6 +43,8 @@ pub(crate) enum TopicCommand {
     },
     /// Delete the oldest records of a topic
     Trim(trim::TrimArgs),
+    /// Verify a tiered topic's objects in the bucket, and replace the damaged ones whose records are still on disk
+    Repair(repair::RepairArgs),
     /// Copy topics, with their settings and their groups' offsets, to a directory
     Backup(BackupArgs),
     /// Create topics from a backup or a bucket, or resume an interrupted restore
@@ -57,6 +60,7 @@ impl TopicCommand {
             TopicCommand::Alter(args) => change::alter(session, args),
             TopicCommand::Delete { topic } => delete(session, topic),
             TopicCommand::Trim(args) => trim::run(session, args),
+            TopicCommand::Repair(args) => repair::run(session, args),
             TopicCommand::Backup(args) => args.run(session),
             TopicCommand::Restore(args) => args.run(session),
         }

@@ -4,10 +4,11 @@
 //! another state could revive the deleted keys of a compacted topic, or put the final hole in the place of records.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use serde_json::json;
+use serde_json::{Value, json};
 use walrus_bucket::{Manifest, SegmentObject};
 use walrus_metadata::state::TopicConfig;
 
@@ -20,7 +21,7 @@ use crate::failure::Failure;
 use crate::output::{Output, count, thousands};
 use crate::records::destination::{Destination, MirrorSpec, MirrorTopic, TopicState};
 use crate::records::reader::{Chunk, ChunkDecoder};
-use crate::records::remote::{Catalog, RemoteTopic};
+use crate::records::remote::{Catalog, Prefix, ReadOptions, RemoteTopic, Skipped};
 use crate::session::Session;
 use crate::units::now_ms;
 
@@ -32,17 +33,20 @@ const SAME_AS_TOTAL: &str = "-2";
 
 pub(super) fn restore(args: &RestoreArgs, session: &Session, url: &str) -> Result<(), Failure> {
     let output = &session.output;
-    let catalog = Catalog::open(url)?;
+    // A check reports all damage, and not only the first.
+    let options = ReadOptions { accepts_loss: args.accept_loss || args.check, before_loss: args.before_loss };
+    let catalog = Catalog::open(url, options)?;
     let topics = catalog.select(&args.topics, output)?;
     args.check_rename(topics.len())?;
     topics.iter().try_for_each(|topic| topic.warn(&topic.partitions(), output))?;
     topics.iter().try_for_each(|topic| topic.require_objects())?;
-    let mut fields = json!({ "url": catalog.url, "topics": topics.len() });
+    let sources = topics.into_iter().map(Source::inspect).collect::<Result<Vec<_>, _>>()?;
+    let mut fields = json!({ "url": catalog.url, "topics": sources.len() });
     let (verb, records) = if args.check {
-        ("verified", check(session, &topics)?)
+        ("verified", check(session, &sources)?)
     } else {
         let mut destination = Destination::connect(&session.config)?;
-        let targets = topics.iter().map(|topic| Target::inspect(args, &mut destination, &catalog, topic));
+        let targets = sources.iter().map(|source| Target::inspect(args, &mut destination, &catalog, source));
         let targets = targets.collect::<Result<Vec<_>, _>>()?;
         // The restored topics may be offloaded to the same bucket, whose URL is ambiguous from then on.
         let records = copy_all(session, &mut destination, &targets).map_err(|failure| {
@@ -53,23 +57,102 @@ pub(super) fn restore(args: &RestoreArgs, session: &Session, url: &str) -> Resul
         fields["next_offsets"] = json!(next_offsets);
         ("restored", records)
     };
-    let has_fallback = topics.iter().any(|topic| topic.has_fallback(&topic.partitions()));
+    let reports = sources.iter().map(|source| source.report(output)).collect::<Result<Vec<_>, _>>()?;
+    let topics = || sources.iter().map(|source| &source.topic);
+    let has_doubts = topics().any(|topic| topic.has_doubts(&topic.partitions()));
+    let has_unreadable = catalog.has_unreadable() && args.topics.is_empty();
+    let is_lost = |topic: &Arc<RemoteTopic>| topic.partitions().iter().any(|index| !topic.skipped(*index).is_empty());
+    let has_losses = has_unreadable || topics().any(is_lost);
+    let open: u64 = sources.iter().flat_map(|source| &source.prefixes).map(|prefix| prefix.open_transactions).sum();
+    let is_complete = !has_losses && !has_doubts && open == 0 && !topics().any(|topic| topic.has_damage());
     fields["records"] = records.into();
-    fields["unfinished_transactions"] = topics.iter().map(|topic| topic.warn_of_unfinished(output)).sum::<u64>().into();
-    fields["used_older_manifest"] = has_fallback.into();
-    let contents = format!("{} of {}", count(records, "record"), count(topics.len() as u64, "topic"));
-    output.done(fields, &format!("{verb} {contents} from {}", catalog.url))?;
-    if has_fallback { Err(Failure::OlderManifest) } else { Ok(()) }
+    fields["partitions"] = reports.concat().into();
+    fields["complete"] = is_complete.into();
+    fields["unfinished_transactions"] = open.into();
+    fields["used_older_manifest"] = has_doubts.into();
+    let contents = format!("{} of {}", count(records, "record"), count(sources.len() as u64, "topic"));
+    let message = format!("{verb} {contents} from {}", catalog.url);
+    if is_complete || output.is_json() {
+        output.done(fields, &message)?;
+    } else {
+        output.note(&message);
+    }
+    if has_losses && args.check {
+        let text = "the bucket has lost records; put the objects back, or restore the rest with --accept-loss";
+        return Err(Failure::Refused(text.into()));
+    }
+    if is_complete { Ok(()) } else { Err(Failure::Incomplete) }
 }
 
-/// Reads all objects, and returns the number of records.
-fn check(session: &Session, topics: &[Arc<RemoteTopic>]) -> Result<u64, Failure> {
-    let progress = Progress::new(session, "Checking", topics.iter().map(|topic| offset_count(topic)).sum());
+/// A topic in the bucket, with the part of each partition that is restored.
+struct Source {
+    topic: Arc<RemoteTopic>,
+    prefixes: Vec<Prefix>,
+}
+
+impl Source {
+    fn inspect(topic: Arc<RemoteTopic>) -> Result<Self, Failure> {
+        let prefixes = topic.partitions().into_iter().map(|partition| topic.prefix(partition));
+        Ok(Source { prefixes: prefixes.collect::<Result<_, _>>()?, topic })
+    }
+
+    fn ranges(&self) -> impl Iterator<Item = (i32, Range<i64>)> {
+        (0..).zip(self.prefixes.iter().map(|prefix| prefix.offsets.clone()))
+    }
+
+    fn offset_count(&self) -> u64 {
+        self.ranges().map(|(_, range)| width(&range)).sum()
+    }
+
+    /// Prints where each partition ends, and what it lacks. Returns the same as JSON.
+    fn report(&self, output: &Output) -> Result<Vec<Value>, Failure> {
+        let (topic, mut decoder) = (&self.topic, ChunkDecoder::new());
+        let mut rows = Vec::new();
+        for (partition, Prefix { offsets, open_transactions }) in (0..).zip(&self.prefixes) {
+            let (name, beyond) = (format!("{}/{partition}", topic.name), offsets.end..topic.range(partition).end);
+            let last_offset = (!offsets.is_empty()).then_some(offsets.end - 1);
+            if let Some(last) = last_offset {
+                output.note(&format!("{name}: offsets {} to {last}", offsets.start));
+            }
+            let mut committed = 0;
+            topic.read(partition, beyond.clone(), |chunk| {
+                decoder.count(&chunk).map(|it| committed += it).map(|()| true)
+            })?;
+            let left_out = (!beyond.is_empty()).then(|| {
+                output.note(&format!(
+                    "warning: offsets {} to {} of {name} are left out, because the bucket lacks the end of {}. They \
+                     include {}, which `consume --remote` prints with `--partition {partition} --offset {}`",
+                    beyond.start,
+                    beyond.end - 1,
+                    count(*open_transactions, "transaction"),
+                    count(committed, "committed record"),
+                    beyond.start
+                ));
+                json!({
+                    "from": beyond.start, "next": beyond.end,
+                    "open_transactions": open_transactions, "committed_records": committed,
+                })
+            });
+            let describe = |it: Skipped| json!({ "from": it.offsets.start, "next": it.offsets.end, "error": it.error.to_string() });
+            let lost: Vec<Value> = topic.skipped(partition).into_iter().map(describe).collect();
+            rows.push(json!({
+                "topic": topic.name, "partition": partition, "first_offset": offsets.start, "last_offset": last_offset,
+                "left_out": left_out, "lost": lost,
+            }));
+        }
+        topic.warn_of_damage(output);
+        Ok(rows)
+    }
+}
+
+/// Reads all objects, and returns the number of records that a restore would write.
+fn check(session: &Session, sources: &[Source]) -> Result<u64, Failure> {
+    let progress = Progress::new(session, "Checking", sources.iter().map(Source::offset_count).sum());
     let mut decoder = ChunkDecoder::new();
     let mut records = 0;
-    for topic in topics {
-        for partition in topic.partitions() {
-            topic.read(partition, topic.range(partition), |chunk| {
+    for source in sources {
+        for (partition, range) in source.ranges() {
+            source.topic.read(partition, range, |chunk| {
                 records += decoder.count(&chunk)?;
                 progress.advance(width(&chunk.offsets)).map(|()| true)
             })?;
@@ -83,12 +166,12 @@ fn copy_all(session: &Session, destination: &mut Destination, targets: &[Target<
     // All topics are created first, so that no client creates an ordinary one with such a name meanwhile.
     let mirrors = targets.iter().map(|target| target.begin(destination, &session.output));
     let mirrors = mirrors.collect::<Result<Vec<_>, _>>()?;
-    let progress = Progress::new(session, "Restoring", targets.iter().map(|target| offset_count(target.topic)).sum());
+    let progress = Progress::new(session, "Restoring", targets.iter().map(|target| target.from.offset_count()).sum());
     let mut records = 0;
     for (target, mirror) in targets.iter().zip(mirrors) {
         match mirror {
             Some(mirror) => records += target.copy(destination, mirror, &progress)?,
-            None => progress.advance(offset_count(target.topic))?,
+            None => progress.advance(target.from.offset_count())?,
         }
         destination.promote(target.name, &target.source)?;
         if target.skipped_offsets > 0 {
@@ -103,14 +186,10 @@ fn copy_all(session: &Session, destination: &mut Destination, targets: &[Target<
     Ok(records)
 }
 
-fn offset_count(topic: &RemoteTopic) -> u64 {
-    topic.partitions().into_iter().map(|partition| width(&topic.range(partition))).sum()
-}
-
 /// The topic that a restore writes to.
 struct Target<'a> {
     name: &'a str,
-    topic: &'a RemoteTopic,
+    from: &'a Source,
     source: String,
     register: String,
     settings: BTreeMap<String, String>,
@@ -127,8 +206,9 @@ impl<'a> Target<'a> {
         args: &'a RestoreArgs,
         destination: &mut Destination,
         catalog: &Catalog,
-        topic: &'a RemoteTopic,
+        from: &'a Source,
     ) -> Result<Self, Failure> {
+        let topic = &from.topic;
         let name = args.rename.as_ref().unwrap_or(&topic.name);
         let skipped_offsets = args.skip_offsets.unwrap_or(SKIPPED_OFFSETS);
         let mut next_offsets = Vec::new();
@@ -156,7 +236,7 @@ impl<'a> Target<'a> {
             return Err(would_expire(&topic.name, limit, &settings[limit]));
         }
         let register = register_pairs(&topic.config, &mut settings);
-        Ok(Target { name, topic, source, register, settings, next_offsets, skipped_offsets, state })
+        Ok(Target { name, from, source, register, settings, next_offsets, skipped_offsets, state })
     }
 
     /// Creates or resumes the topic. Returns `None` if an earlier run has finished it.
@@ -186,19 +266,17 @@ impl<'a> Target<'a> {
         mut mirror: MirrorTopic,
         progress: &Progress<'_>,
     ) -> Result<u64, Failure> {
-        let partitions = self.topic.partitions();
-        let starts = partitions.iter().map(|&partition| (partition, self.topic.range(partition).start));
+        let starts = self.from.ranges().map(|(partition, range)| (partition, range.start));
         destination.trim(&mut mirror, &starts.collect())?;
         let mut decoder = ChunkDecoder::new();
         let mut records = 0;
         let mut pace = Pace::new(self.name);
         let mut chunks = Vec::new();
         let mut bytes = 0;
-        for (partition, &next_offset) in partitions.into_iter().zip(&self.next_offsets) {
-            let range = self.topic.range(partition);
+        for ((partition, range), &next_offset) in self.from.ranges().zip(&self.next_offsets) {
             let resumed_at = mirror.ends()[partition as usize].clamp(range.start, range.end);
             progress.advance(width(&(range.start..resumed_at)))?;
-            self.topic.read(partition, resumed_at..range.end, |chunk| {
+            self.from.topic.read(partition, resumed_at..range.end, |chunk| {
                 records += decoder.count(&chunk)?;
                 progress.advance(width(&chunk.offsets))?;
                 bytes += chunk.batches.len();

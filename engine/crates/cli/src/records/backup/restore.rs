@@ -19,6 +19,7 @@ use crate::session::Session;
 use crate::units::{now_ms, show_time};
 
 #[derive(Debug, clap::Args)]
+#[expect(clippy::struct_excessive_bools, reason = "they are flags of the command")]
 pub(crate) struct RestoreArgs {
     /// The topics to restore; by default, all in the backup or the bucket
     #[arg(value_name = "TOPIC")]
@@ -32,6 +33,12 @@ pub(crate) struct RestoreArgs {
     /// With --remote: how many offsets new records skip, because the old cluster may have used them; by default 10^9
     #[arg(long, value_name = "N", conflicts_with_all = ["from", "check"])]
     pub(super) skip_offsets: Option<u32>,
+    /// With --remote: restore everything else if objects are missing or damaged; prints the lost offsets, and exits with 6
+    #[arg(long, conflicts_with_all = ["from", "check"])]
+    pub(super) accept_loss: bool,
+    /// With --remote: restore a compacted topic as the bucket had it before the cluster recorded a gap in it
+    #[arg(long, conflicts_with = "from")]
+    pub(super) before_loss: bool,
     /// Restore a single topic under this name
     #[arg(long = "as", value_name = "NAME")]
     pub(super) rename: Option<String>,

@@ -1,13 +1,13 @@
-//! Finds the cluster's folder, its topics, and the manifest from which each partition is read.
+//! Finds the cluster's folder, its topics, and their partitions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use walrus_bucket::{Bucket, BucketError, Folder, Manifest, ObjectName, SegmentObject};
-use walrus_common::types::PartitionId;
+use walrus_bucket::{Bucket, BucketError, CONFLICT, Folder};
 
-use super::{RemoteTopic, Requests, ahead, unusable};
+use super::choice::{Choice, Found, choose};
+use super::{ReadOptions, RemoteTopic, Requests, ahead, unusable};
 use crate::failure::Failure;
 use crate::output::{Output, count};
 use crate::units::show_time;
@@ -26,27 +26,11 @@ pub(in crate::records) struct Catalog {
     pub(in crate::records) url: String,
     /// Of the topics with one name, only the last one that was created.
     topics: BTreeMap<String, Arc<RemoteTopic>>,
-    /// The errors of the partitions that have no intact manifest. Nothing else says which topic they belong to.
+    /// The errors of the partitions that have objects, of which none says which topic they belong to.
     unreadable: Vec<BucketError>,
+    options: ReadOptions,
     /// When the newest manifest was written, in milliseconds since the Unix epoch.
     written_ms: u64,
-}
-
-/// What a partition's folder holds.
-enum Found {
-    /// No manifest. The first upload has not finished, or the last sweep of a deleted partition has not.
-    Nothing,
-    Manifest(Box<Choice>),
-    Unreadable(BucketError),
-}
-
-/// The manifest from which a partition is read.
-struct Choice {
-    manifest: Manifest,
-    /// What is wrong with the newest manifest, if that is another one.
-    defect: Option<BucketError>,
-    /// Its first segment whose object is missing.
-    missing: Option<SegmentObject>,
 }
 
 impl Catalog {
@@ -55,7 +39,7 @@ impl Catalog {
     /// # Errors
     ///
     /// Fails if the store is unusable, or unless exactly one cluster has manifests there.
-    pub(in crate::records) fn open(url: &str) -> Result<Self, Failure> {
+    pub(in crate::records) fn open(url: &str, options: ReadOptions) -> Result<Self, Failure> {
         let url = url.trim_end_matches('/');
         let requests = Requests::new()?;
         let load = || {
@@ -65,9 +49,9 @@ impl Catalog {
             ids.sort();
             match url.rsplit_once('/') {
                 Some((parent, id)) if ids.is_empty() && is_cluster_id(id) => {
-                    Ok(vec![Catalog::load(&requests, &Bucket::open(parent)?, id)?])
+                    Ok(vec![Catalog::load(&requests, &Bucket::open(parent)?, id, options)?])
                 }
-                _ => ids.iter().map(|id| Catalog::load(&requests, &bucket, id)).collect(),
+                _ => ids.iter().map(|id| Catalog::load(&requests, &bucket, id, options)).collect(),
             }
         };
         let mut catalogs: Vec<Catalog> = load().map_err(|error: BucketError| unusable(url, &error))?;
@@ -83,13 +67,20 @@ impl Catalog {
         })
     }
 
-    pub(super) fn load(requests: &Requests, bucket: &Bucket, cluster_id: &str) -> Result<Self, BucketError> {
+    pub(super) fn load(
+        requests: &Requests,
+        bucket: &Bucket,
+        cluster_id: &str,
+        options: ReadOptions,
+    ) -> Result<Self, BucketError> {
         let folder = bucket.folder(cluster_id);
         let ids = requests.run(folder.partitions())?;
         let mut by_name = BTreeMap::<String, Vec<Choice>>::new();
         let mut unreadable = Vec::new();
         let mut written_ms = 0;
-        for request in ahead(ids.into_iter().map(|id| requests.start(choose(folder.clone(), id))), PARTITIONS_AT_ONCE) {
+        for request in
+            ahead(ids.into_iter().map(|id| requests.start(choose(folder.clone(), id, options))), PARTITIONS_AT_ONCE)
+        {
             match requests.wait(request)? {
                 Found::Nothing => {}
                 Found::Unreadable(error) => unreadable.push(error),
@@ -99,9 +90,21 @@ impl Catalog {
                 }
             }
         }
-        let topics = by_name.into_iter().map(|(name, found)| (name, Arc::new(assemble(requests, &folder, found))));
-        let topics = topics.collect();
-        Ok(Catalog { cluster_id: cluster_id.to_owned(), url: folder.url(), topics, unreadable, written_ms })
+        let mut doubts: Vec<String> = Vec::new();
+        if requests.run(folder.objects().list(&folder.owner_folder()))?.iter().any(|name| name == CONFLICT) {
+            let url = folder.url();
+            doubts.push(format!(
+                "two histories of the cluster have written to {url}, and these records may be of either"
+            ));
+        }
+        let assemble = |found| Arc::new(assemble(requests, &folder, found, &doubts, options));
+        let topics = by_name.into_iter().map(|(name, found)| (name, assemble(found))).collect();
+        Ok(Catalog { cluster_id: cluster_id.to_owned(), url: folder.url(), topics, unreadable, options, written_ms })
+    }
+
+    /// Returns true if a partition of an unknown topic has objects that cannot be read.
+    pub(in crate::records) fn has_unreadable(&self) -> bool {
+        !self.unreadable.is_empty()
     }
 
     /// Returns the topics with these names, or all if there are no names.
@@ -119,10 +122,10 @@ impl Catalog {
         let missing = names.iter().find(|name| !self.topics.contains_key(*name));
         let lacks_partition = topics.iter().any(|topic| topic.manifests.iter().any(Option::is_none));
         for error in &self.unreadable {
-            if names.is_empty() || missing.is_some() || lacks_partition {
+            if (names.is_empty() || missing.is_some() || lacks_partition) && !self.options.accepts_loss {
                 return Err(Failure::Refused(format!(
-                    "{error}, and its partition has no other manifest; put an intact copy back in {}, or move the \
-                     partition's folder away to go on without it",
+                    "{error}, and no other object describes its partition; put an intact copy back in {}, or add \
+                     --accept-loss to go on without that partition",
                     self.url
                 )));
             }
@@ -151,30 +154,14 @@ fn is_cluster_id(name: &str) -> bool {
     name.len() == CLUSTER_ID_DIGITS && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Chooses a partition's newest manifest that is intact and whose objects exist. If each one lacks an object, chooses
-/// the newest intact one, so that the records around that object can be read.
-async fn choose(folder: Folder, id: PartitionId) -> Result<Found, BucketError> {
-    let names = folder.list(id).await?;
-    let mut defect = None;
-    let mut incomplete = None;
-    for name in names.iter().rev().filter(|name| matches!(name, ObjectName::Manifest(_))) {
-        match folder.manifest(id, name.attempt()).await {
-            Ok((manifest, _)) => {
-                let missing = manifest.segments.iter().copied().find(|it| names.binary_search(&it.name()).is_err());
-                let found = Found::Manifest(Box::new(Choice { manifest, defect: defect.clone(), missing }));
-                let Some(missing) = missing else { return Ok(found) };
-                incomplete.get_or_insert(found);
-                defect.get_or_insert_with(|| BucketError::NotFound(folder.key(id, missing.name())));
-            }
-            Err(error) if error.is_damage() => _ = defect.get_or_insert(error),
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(incomplete.or(defect.map(Found::Unreadable)).unwrap_or(Found::Nothing))
-}
-
 /// Builds a topic from the manifests with its name, of which there is at least one.
-fn assemble(requests: &Requests, folder: &Folder, found: Vec<Choice>) -> RemoteTopic {
+fn assemble(
+    requests: &Requests,
+    folder: &Folder,
+    found: Vec<Choice>,
+    doubts: &[String],
+    options: ReadOptions,
+) -> RemoteTopic {
     let newest = found.iter().map(|choice| &choice.manifest);
     let newest = newest.max_by_key(|it| (it.topic_id, it.configured, it.config.partitions)).expect("has a manifest");
     let mut topic = RemoteTopic {
@@ -182,19 +169,21 @@ fn assemble(requests: &Requests, folder: &Folder, found: Vec<Choice>) -> RemoteT
         id: newest.topic_id,
         config: newest.config.clone(),
         manifests: vec![None; newest.config.partitions as usize],
-        fallbacks: BTreeMap::new(),
+        doubts: doubts.iter().map(|doubt| (None, doubt.clone())).collect(),
         missing: BTreeMap::new(),
         unfinished: Mutex::default(),
+        damage: Mutex::default(),
+        accepts_loss: options.accepts_loss,
         requests: requests.clone(),
         folder: folder.clone(),
     };
     // The objects of a deleted topic stay until they are swept.
-    for Choice { manifest, defect, missing } in found.into_iter().filter(|it| it.manifest.topic_id == topic.id) {
+    for Choice { manifest, doubts, missing } in found.into_iter().filter(|it| it.manifest.topic_id == topic.id) {
         let index = manifest.index as usize;
         let partitions = topic.manifests.len().max(index + 1);
         topic.manifests.resize(partitions, None);
         topic.manifests[index] = Some(manifest);
-        topic.fallbacks.extend(defect.map(|defect| (index as i32, defect)));
+        topic.doubts.extend(doubts.into_iter().map(|doubt| (Some(index as i32), doubt)));
         topic.missing.extend(missing.map(|missing| (index as i32, missing)));
     }
     topic

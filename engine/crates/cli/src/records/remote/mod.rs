@@ -1,9 +1,10 @@
 //! Reads the bucket of tiered storage without a cluster, for `consume --remote` and `topic restore --remote`.
 //!
-//! *Invariant:* a partition is read as one manifest describes it. A missing or corrupt object ends the read with an
-//! error, and an older manifest is never used without a warning.
+//! *Invariant:* no record is left out without a word. A missing or corrupt object ends a read with an error, unless the
+//! user has accepted the loss, and whatever the bucket cannot tell is a warning that changes the exit code.
 
 mod catalog;
+mod choice;
 mod read;
 mod transactions;
 
@@ -15,13 +16,39 @@ use parking_lot::Mutex;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 use walrus_bucket::{BucketError, Folder, Manifest, SegmentObject};
-use walrus_common::types::PartitionId;
+use walrus_common::types::{Offset, PartitionId};
 use walrus_metadata::state::TopicConfig;
 
 pub(super) use self::catalog::Catalog;
+pub(super) use self::read::Prefix;
 use crate::failure::Failure;
 use crate::kafka::KafkaError;
 use crate::output::{Output, count};
+
+/// How a bucket is read.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct ReadOptions {
+    /// Skip the records of missing and corrupt objects instead of failing.
+    pub(super) accepts_loss: bool,
+    /// Prefer the manifests from before a partition's gaps.
+    pub(super) before_loss: bool,
+}
+
+/// Records that a read has skipped, because their object is missing or corrupt.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Skipped {
+    pub(super) offsets: Range<Offset>,
+    pub(super) error: BucketError,
+}
+
+/// The damage that the reads so far have met.
+#[derive(Default)]
+struct Damage {
+    /// By partition and first offset.
+    skipped: BTreeMap<(i32, Offset), Skipped>,
+    /// The errors of the objects that had to be scanned, because their index is corrupt.
+    scanned: BTreeSet<String>,
+}
 
 /// A topic as the bucket has it.
 pub(super) struct RemoteTopic {
@@ -31,12 +58,14 @@ pub(super) struct RemoteTopic {
     pub(super) config: TopicConfig,
     /// By index. A partition that has never offloaded a segment has no manifest.
     manifests: Vec<Option<Manifest>>,
-    /// Why a partition's manifest is not its newest one, by index.
-    fallbacks: BTreeMap<i32, BucketError>,
+    /// Why the bucket may have had more records than a manifest lists, by index. `None` concerns all partitions.
+    doubts: Vec<(Option<i32>, String)>,
     /// The first segment of each manifest whose object is missing, by index.
     missing: BTreeMap<i32, SegmentObject>,
     /// The partition and the producer of each transaction that a read has left out, because its end is unknown.
     unfinished: Mutex<BTreeSet<(i32, i64)>>,
+    damage: Mutex<Damage>,
+    accepts_loss: bool,
     requests: Requests,
     folder: Folder,
 }
@@ -59,9 +88,38 @@ impl RemoteTopic {
         })
     }
 
-    /// Returns true if any of `partitions` is read from an older manifest than its newest one.
-    pub(super) fn has_fallback(&self, partitions: &[i32]) -> bool {
-        partitions.iter().any(|partition| self.fallbacks.contains_key(partition))
+    /// Returns true if the bucket cannot tell whether any of `partitions` is complete.
+    pub(super) fn has_doubts(&self, partitions: &[i32]) -> bool {
+        self.doubts_about(partitions).next().is_some()
+    }
+
+    fn doubts_about(&self, partitions: &[i32]) -> impl Iterator<Item = &String> {
+        let concerns = |(partition, _): &&(Option<i32>, String)| partition.is_none_or(|it| partitions.contains(&it));
+        self.doubts.iter().filter(concerns).map(|(_, doubt)| doubt)
+    }
+
+    /// Returns true if the reads so far have met a damaged object.
+    pub(super) fn has_damage(&self) -> bool {
+        let damage = self.damage.lock();
+        !damage.skipped.is_empty() || !damage.scanned.is_empty()
+    }
+
+    /// Returns the records of a partition that the reads so far have skipped.
+    pub(super) fn skipped(&self, partition: i32) -> Vec<Skipped> {
+        let of_partition = (partition, Offset(0))..=(partition, Offset(u64::MAX));
+        self.damage.lock().skipped.range(of_partition).map(|(_, skipped)| skipped.clone()).collect()
+    }
+
+    /// Warns of the damage that the reads so far have met.
+    pub(super) fn warn_of_damage(&self, output: &Output) {
+        let damage = self.damage.lock();
+        for ((partition, _), Skipped { offsets, error }) in &damage.skipped {
+            let (first, last) = (offsets.start, offsets.end.0 - 1);
+            output.note(&format!("warning: offsets {first} to {last} of {}/{partition} are lost: {error}", self.name));
+        }
+        for error in &damage.scanned {
+            output.note(&format!("warning: {error}; it was read without its index"));
+        }
     }
 
     /// Warns of all that the bucket is known to lack of `partitions`. Fails if one of them does not exist.
@@ -77,31 +135,25 @@ impl RemoteTopic {
                 empty.push(partition.to_string());
                 continue;
             };
-            if let Some(error) = self.fallbacks.get(&partition) {
-                output.note(&format!(
-                    "warning: {error}, so {name}/{partition} is read from an older manifest, which ends before offset {}",
-                    manifest.end
-                ));
-            }
             for gap in manifest.gaps.iter().filter(|gap| gap.next > manifest.log_start_offset) {
                 let last = gap.next.0 - 1;
                 output.note(&format!("the cluster had lost offsets {} to {last} of {name}/{partition}", gap.from));
             }
         }
+        self.doubts_about(partitions).for_each(|doubt| output.note(&format!("warning: {doubt}")));
         if !empty.is_empty() {
             output.note(&format!("the bucket has no records of these partitions of `{name}`: {}", empty.join(", ")));
         }
         Ok(())
     }
 
-    /// Warns if the reads so far have left out transactions whose outcome the bucket lacks. Returns their number.
-    pub(super) fn warn_of_unfinished(&self, output: &Output) -> u64 {
+    /// Warns if the reads so far have left out transactions whose outcome the bucket lacks.
+    pub(super) fn warn_of_unfinished(&self, output: &Output) {
         let unfinished = self.unfinished.lock().len() as u64;
         if unfinished > 0 {
             let what = count(unfinished, "transaction");
             output.note(&format!("warning: left out {what} of `{}` whose end was not offloaded", self.name));
         }
-        unfinished
     }
 }
 

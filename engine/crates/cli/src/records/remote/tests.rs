@@ -6,13 +6,13 @@ use walrus_common::records::kafka::{Decision, Producer, RecordBatch, RecordView,
 use walrus_common::records::{RecordFormat, put_record};
 use walrus_common::types::{Durability, Epoch, Offset, PartitionId, SegmentUid};
 use walrus_metadata::state::fixtures::topic_config;
-use walrus_metadata::state::{Attempt, TopicConfig};
+use walrus_metadata::state::{Attempt, Loss, TopicConfig};
 use walrus_store::SegmentSpec;
 use walrus_store::format::{BatchHeader, Crc, DATA_START};
 use walrus_store::sealed::Encoder;
 
 use self::Write::{Abort, Commit, Hole, Plain, Text, Transactional};
-use super::{Catalog, RemoteTopic, Requests};
+use super::{Catalog, Prefix, ReadOptions, RemoteTopic, Requests};
 use crate::args::ColorChoice;
 use crate::failure::Failure;
 use crate::output::Output;
@@ -83,6 +83,11 @@ impl Uploader {
         format!("c/{:016x}/{name}", self.manifest.partition_id.0)
     }
 
+    fn lose_until(&mut self, next: u64) {
+        self.manifest.gaps.push(Loss { from: self.manifest.end, next: Offset(next), exact: true });
+        self.manifest.end = Offset(next);
+    }
+
     /// Adds a segment and a manifest, and returns their keys.
     fn offload(&mut self, writes: &[Write]) -> (String, String) {
         self.manifest.attempt.version += 1;
@@ -115,20 +120,23 @@ impl Uploader {
         }
         let spec = SegmentSpec { uid, epoch, durability: Durability::Synced, segment_entries: 0, segment_bytes: 0 };
         let mut encoder = Encoder::new(spec, count);
-        let file = [encoder.header(), encoder.add(&stored.into()).expect("the batches follow").to_vec()].concat();
-        let (data_end, trailer) = encoder.finish();
-        let segment = SegmentObject {
+        let mut segment = SegmentObject {
             attempt,
             number,
             rewrite: 0,
             base_offset,
             count,
-            data_end,
-            size: data_end + trailer.len() as u64,
+            data_end: DATA_START + stored.len() as u64,
+            size: 1,
             sealed_ms: 0,
             age_from_ms: 0,
             max_time_ms: i64::MAX,
         };
+        let label =
+            Manifest { segments: vec![segment], end: segment.offsets().end, ..self.manifest.clone() }.encode().0;
+        let file = [encoder.header(&label), encoder.add(&stored.into()).expect("the batches follow").to_vec()].concat();
+        let (data_end, trailer) = encoder.finish(None);
+        segment.size = data_end + trailer.len() as u64;
         self.manifest.segments.push(segment);
         self.manifest.end = segment.offsets().end;
         let keys = (self.key(segment.name()), self.key(ObjectName::Manifest(attempt)));
@@ -139,8 +147,14 @@ impl Uploader {
 }
 
 fn open(objects: &MemoryObjects) -> Result<Arc<RemoteTopic>, Failure> {
+    open_with(objects, ReadOptions::default())
+}
+
+const ACCEPTING: ReadOptions = ReadOptions { accepts_loss: true, before_loss: false };
+
+fn open_with(objects: &MemoryObjects, options: ReadOptions) -> Result<Arc<RemoteTopic>, Failure> {
     let bucket = Bucket::new("memory", Arc::new(objects.clone()));
-    let catalog = Catalog::load(&Requests::new()?, &bucket, "c").expect("the store responds");
+    let catalog = Catalog::load(&Requests::new()?, &bucket, "c", options).expect("the store responds");
     Ok(catalog.select(&["t".into()], &Output::new(false, false, ColorChoice::Never))?.remove(0))
 }
 
@@ -173,7 +187,7 @@ fn only_committed_transactions_are_read_wherever_the_read_starts() {
     uploader.offload(&[Abort(1), Commit(2), Transactional(1), Transactional(2)]);
     uploader.offload(&[Commit(1), Abort(2), Transactional(4), Plain]);
     // The gap may have held an abort of the transaction at offset 15.
-    uploader.manifest.end = Offset(100);
+    uploader.lose_until(100);
     uploader.offload(&[Transactional(4), Commit(4), Transactional(5), Plain]);
     let topic = open(&objects).expect("the topic exists");
     let committed = [1, 4, 7, 8, 11, 16, 100, 103];
@@ -181,6 +195,22 @@ fn only_committed_transactions_are_read_wherever_the_read_starts() {
         assert_eq!(read(&topic, from), (committed.into_iter().filter(|offset| *offset >= from).collect(), None));
     }
     assert_eq!(*topic.unfinished.lock(), [(0, 5)].into());
+    assert_eq!(topic.prefix(0).ok(), Some(Prefix { offsets: 0..102, open_transactions: 1 }));
+}
+
+#[test]
+fn the_consistent_prefix_ends_at_the_first_transaction_without_a_marker() {
+    let objects = MemoryObjects::default();
+    let mut uploader = Uploader::new(&objects, 1, 0);
+    let prefix =
+        || open(&objects).and_then(|topic| topic.prefix(0)).map(|it| (it.offsets.end, it.open_transactions)).ok();
+    uploader.offload(&[Plain, Transactional(1), Plain, Transactional(2)]);
+    uploader.offload(&[Transactional(1), Plain]);
+    assert_eq!(prefix(), Some((1, 2)));
+    uploader.offload(&[Commit(1), Transactional(1)]);
+    assert_eq!(prefix(), Some((3, 2)));
+    uploader.offload(&[Abort(2), Commit(1)]);
+    assert_eq!(prefix(), Some((10, 0)));
 }
 
 #[test]
@@ -205,26 +235,103 @@ fn a_damaged_object_ends_the_read_after_the_records_before_it() {
     flip(&objects, second, DATA_START as usize + 1500);
     let (offsets, error) = read(&open(&objects).expect("the topic exists"), 0);
     assert_eq!(offsets, [0, 1, 2]);
-    assert!(error.is_some_and(|error| error.contains(second) && error.contains("--offset 4")));
+    assert!(error.is_some_and(|error| error.contains(second) && error.contains("offsets 3 to 3")));
 
     objects.contents().retain(|key, _| ![second, &keys[0].1].contains(&key));
     let topic = open(&objects).expect("the topic exists");
-    assert!(topic.require_objects().is_err() && !topic.has_fallback(&[0]));
+    assert!(topic.require_objects().is_err() && !topic.has_doubts(&[0]));
     assert!(matches!(read(&topic, 0), (offsets, Some(_)) if offsets == [0, 1]));
     assert_eq!(read(&topic, 4), (vec![4, 5], None));
 }
 
+fn skipped(topic: &RemoteTopic) -> Vec<(u64, u64)> {
+    topic.skipped(0).into_iter().map(|it| (it.offsets.start.0, it.offsets.end.0)).collect()
+}
+
+fn truncate(objects: &MemoryObjects, key: &str, length: usize) {
+    objects.contents().get_mut(key).expect("the object exists").truncate(length);
+}
+
 #[test]
-fn an_older_manifest_is_used_only_with_a_warning() {
+fn an_accepted_loss_costs_only_the_damaged_batches_and_never_commits_an_abort() {
+    let objects = MemoryObjects::default();
+    let mut uploader = Uploader::new(&objects, 1, 0);
+    let flipped = uploader.offload(&[Plain, Plain, Plain]).0;
+    uploader.offload(&[Transactional(1), Plain]);
+    let missing = uploader.offload(&[Abort(1)]).0;
+    let truncated = uploader.offload(&[Transactional(1), Commit(1), Transactional(2), Abort(2), Plain]).0;
+    uploader.offload(&[Transactional(2), Commit(2)]);
+    flip(&objects, &flipped, DATA_START as usize + 1500);
+    objects.contents().remove(&missing);
+    truncate(&objects, &truncated, DATA_START as usize + 2450);
+    let topic = open_with(&objects, ACCEPTING).expect("the topic exists");
+    for _ in 0..2 {
+        assert_eq!(read(&topic, 0), (vec![0, 2, 4, 6, 11], None));
+        assert_eq!(skipped(&topic), [(1, 2), (5, 6), (9, 11)]);
+    }
+}
+
+#[test]
+fn a_damaged_index_costs_no_record() {
+    let objects = MemoryObjects::default();
+    let (key, _) = Uploader::new(&objects, 1, 0).offload(&[Transactional(1), Abort(1), Plain]);
+    let length = objects.contents()[&key].len();
+    flip(&objects, &key, length - 20);
+    let topic = open(&objects).expect("the topic exists");
+    assert_eq!((read(&topic, 0), skipped(&topic), topic.has_damage()), ((vec![2], None), vec![], true));
+}
+
+#[test]
+fn segments_are_found_by_their_labels_if_their_manifests_are_lost() {
+    let objects = MemoryObjects::default();
+    let mut uploader = Uploader::new(&objects, 1, 0);
+    let first = uploader.offload(&[Plain]);
+    uploader.lose_until(5);
+    let keys = [first, uploader.offload(&[Text(1)]), uploader.offload(&[Plain])];
+    let state = || open(&objects).map(|topic| (read(&topic, 0), topic.has_doubts(&[0]))).ok();
+    let all = (vec![0, 5, 6], None);
+    assert_eq!(state(), Some((all.clone(), false)));
+    flip(&objects, &keys[2].1, 60);
+    assert_eq!(state(), Some((all.clone(), true)));
+    objects.contents().retain(|key, _| ![&keys[1].1, &keys[2].1].contains(&key));
+    assert_eq!(state(), Some((all.clone(), false)), "this is also what an interrupted pass leaves");
+    truncate(&objects, &keys[2].0, 100);
+    assert_eq!(state(), Some(((vec![0, 5], None), true)));
+    objects.contents().remove(&keys[0].1);
+    assert_eq!(state(), Some(((vec![0, 5], None), true)));
+}
+
+#[test]
+fn a_hole_between_labels_is_a_missing_object() {
     let objects = MemoryObjects::default();
     let mut uploader = Uploader::new(&objects, 1, 0);
     let keys = [0; 3].map(|_| uploader.offload(&[Plain]));
-    let state = || open(&objects).map(|topic| (topic.range(0).end, topic.has_fallback(&[0]))).ok();
-    assert_eq!(state(), Some((3, false)));
-    flip(&objects, &keys[2].1, 60);
-    assert_eq!(state(), Some((2, true)));
-    objects.contents().remove(&keys[1].0);
-    assert_eq!(state(), Some((1, true)));
+    objects.contents().retain(|key, _| [&keys[0].0, &keys[2].0].contains(&key));
+    assert!(open(&objects).expect("the topic exists").require_objects().is_err());
+    let topic = open_with(&objects, ACCEPTING).expect("the topic exists");
+    assert_eq!((read(&topic, 0), skipped(&topic)), ((vec![0, 2], None), vec![(1, 2)]));
+}
+
+#[test]
+fn the_files_from_before_a_compaction_are_used_only_with_a_warning_or_on_request() {
+    let objects = MemoryObjects::default();
+    let mut uploader = Uploader::new(&objects, 1, 0);
+    uploader.offload(&[Plain, Plain]);
+    (uploader.manifest.swaps, uploader.manifest.end) = (1, Offset(0));
+    uploader.manifest.segments.clear();
+    uploader.lose_until(2);
+    let (segment, manifest) = uploader.offload(&[Plain]);
+    let state = |options| open_with(&objects, options).map(|topic| (read(&topic, 0).0, topic.has_doubts(&[0]))).ok();
+    assert_eq!(state(ReadOptions::default()), Some((vec![2], false)));
+    assert_eq!(state(ReadOptions { before_loss: true, accepts_loss: false }), Some((vec![0, 1], false)));
+    let removed = objects.contents().remove_entry(&segment);
+    assert_eq!((state(ReadOptions::default()), state(ACCEPTING)), (Some((vec![0, 1], true)), Some((vec![], false))));
+    objects.contents().extend(removed);
+    objects.contents().remove(&manifest);
+    assert_eq!(state(ReadOptions::default()), Some((vec![0, 1], true)));
+    objects.contents().retain(|key, _| *key != segment);
+    objects.contents().insert("c/owner/conflict".into(), bytes::Bytes::new());
+    assert_eq!(state(ReadOptions::default()), Some((vec![0, 1], true)));
 }
 
 #[test]
@@ -236,7 +343,11 @@ fn a_partition_without_a_manifest_is_empty_unless_a_corrupt_one_may_be_its_own()
     let topic = open(&objects).expect("the topic exists");
     assert_eq!([0, 1].map(|partition| topic.range(partition)), [0..0, 0..1]);
 
-    let (_, manifest) = Uploader::new(&objects, 10, 0).offload(&[Plain]);
+    let (segment, manifest) = Uploader::new(&objects, 10, 0).offload(&[Plain]);
     flip(&objects, &manifest, 60);
+    flip(&objects, &segment, 1600);
     assert!(open(&objects).is_err_and(|failure| failure.to_string().contains(&manifest)));
+    objects.contents().remove(&manifest);
+    assert!(open(&objects).is_err_and(|failure| failure.to_string().contains(&segment)));
+    assert!(open_with(&objects, ACCEPTING).is_ok());
 }

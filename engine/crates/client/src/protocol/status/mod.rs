@@ -12,6 +12,7 @@ mod cluster;
 mod group;
 mod health;
 mod node;
+mod object;
 mod partition;
 mod problem;
 
@@ -19,5 +20,6 @@ pub use self::cluster::{Affected, ClusterReport, Contact, ImpairedPartitions, Me
 pub use self::group::{GroupKind, GroupRow};
 pub use self::health::{DAMAGE_NOTICE, HALF_OPEN_NOTICE, Health, TIERING_NOTICE, problems};
 pub use self::node::{FailingRequest, NodeReport, RequestKind};
+pub use self::object::{ObjectState, VerifiedObject};
 pub use self::partition::{Condition, PartitionRow};
 pub use self::problem::{Problem, ProblemKind, Severity};

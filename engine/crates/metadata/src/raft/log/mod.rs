@@ -100,6 +100,16 @@ impl RaftLog {
         Ok(RaftLog { shared })
     }
 
+    /// Makes a node that was the leader win an election before it leads again. Call it before Raft starts.
+    ///
+    /// openraft would resume the old term. If the file has lost its end, the node would then write new entries under the
+    /// ids of the lost ones, and the followers would take them for those that they have.
+    pub(crate) fn step_down(&self, own_id: super::types::RaftId) {
+        if let Some(vote) = self.log().vote.as_mut().filter(|vote| vote.leader_id.node_id == own_id) {
+            vote.committed = false;
+        }
+    }
+
     /// Returns true if no vote and no entry was ever written.
     pub(crate) fn is_pristine(&self) -> bool {
         let log = self.log();

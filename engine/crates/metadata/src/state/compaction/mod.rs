@@ -15,7 +15,9 @@ use serde::{Deserialize, Serialize};
 use walrus_common::counts::Holes;
 use walrus_common::types::{NodeId, Offset, PartitionId, SegmentUid};
 
-use super::{Incarnation, Offloaded, Outcome, PartitionInfo, Phase, Replica, SegmentInfo, State, TopicConfig};
+use super::{
+    EvictedBatch, Incarnation, Offloaded, Outcome, PartitionInfo, Phase, Replica, SegmentInfo, State, TopicConfig,
+};
 
 /// Maximum length of [`CompactionState::cleaned`].
 pub const CLEANED_MAX: usize = 16;
@@ -81,9 +83,18 @@ pub enum CompactionStep {
     },
     /// Records a complete pass, and ends the claim.
     Finish { cleaned_end: Offset, cleaned: Vec<Cleaned> },
+    /// Continues the count of steps after `version`, which another history of the partition has reached. A restore takes
+    /// the manifest with the highest version. Needs `Level::REPAIRED_MANIFESTS`.
+    Overtake { version: u64 },
     /// Installs a manifest, evicts the segments that end at or below `evict_before`, and ends the claim. Follows `Claim`
-    /// directly.
-    Offload { offloaded: Box<Offloaded>, evict_before: Offset },
+    /// or `Overtake` directly.
+    Offload {
+        offloaded: Box<Offloaded>,
+        evict_before: Offset,
+        /// The new [`PartitionInfo::evicted_batches`], if the step evicts. Needs `Level::REPAIRED_MANIFESTS`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        batches: Option<Vec<EvictedBatch>>,
+    },
     /// Ends the claim of a pass that has failed.
     Release,
 }
@@ -135,6 +146,10 @@ impl State {
                 valid.filter(|_| cleaned.len() <= CLEANED_MAX)?;
                 (next.cleaned_end, next.cleaned) = (*cleaned_end, cleaned.clone());
             }
+            CompactionStep::Overtake { version } => {
+                next.claim = Some(Box::new(valid?.clone()));
+                next.steps = version.checked_add(1).filter(|next| *next > steps)?;
+            }
             CompactionStep::Offload { offloaded, .. } => _ = valid.filter(|_| offloaded.attempt.version == steps)?,
             CompactionStep::Release => _ = claim?,
         }
@@ -143,14 +158,22 @@ impl State {
             partition.changed = self.commands;
         }
         partition.compaction = next;
-        if let CompactionStep::Offload { offloaded, evict_before } = step {
+        if let CompactionStep::Offload { offloaded, evict_before, batches } = step {
             partition.offload(offloaded);
             let evictable_end = partition.evictable_end(&self.topics[&partition.topic].config);
-            partition.segments.trim(partition.segments_below(evictable_end.min(*evict_before)));
+            let evicted = partition.segments_below(evictable_end.min(*evict_before));
+            if evicted > 0 {
+                partition.evicted_batches.clone_from(batches);
+            }
+            partition.segments.trim(evicted);
             partition.changed = self.commands;
         }
         if let (Some((output, inputs)), CompactionStep::Swap { end, holes, .. }) = (swap, step) {
             partition.holes.replace(output.base_offset..*end, holes);
+            // The output has holes in the place of its gaps, and a count must not subtract both.
+            for gap in partition.lost.iter().filter(|gap| gap.from < *end && output.base_offset < gap.next) {
+                partition.holes.replace(gap.from..gap.next, &Holes::NONE);
+            }
             let first = partition.segments.index_of(output.number).expect("the inputs were just found");
             partition.segments.edit(first, |segment| *segment = output);
             if inputs > 1 {

@@ -11,9 +11,10 @@
 //! a recorded gap. `tla/Offload.tla` specifies the protocol.
 
 use serde::{Deserialize, Serialize};
-use walrus_common::types::{Offset, SegmentUid};
+use walrus_common::records::kafka::ProducerSequence;
+use walrus_common::types::Offset;
 
-use super::{Outcome, PartitionInfo, Phase, SegmentInfo, State, TopicConfig};
+use super::{Outcome, PartitionInfo, Phase, State, TopicConfig};
 
 /// Identifies one attempt to write a manifest, and so the objects that it has uploaded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -67,6 +68,28 @@ pub struct OldestSegment {
     pub age_from_ms: u64,
 }
 
+/// A batch of an idempotent producer: its offset, producer id, epoch, and first and last sequence number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct EvictedBatch(Offset, i64, i16, i32, i32);
+
+impl EvictedBatch {
+    /// Bounds the metadata of a partition. A producer has up to five batches that it may retry.
+    pub const PER_PARTITION_MAX: usize = 100;
+
+    pub fn new(offset: Offset, ProducerSequence { producer_id, epoch, first, last }: ProducerSequence) -> Self {
+        EvictedBatch(offset, producer_id, epoch, first, last)
+    }
+
+    pub fn offset(self) -> Offset {
+        self.0
+    }
+
+    pub fn sequence(self) -> ProducerSequence {
+        let EvictedBatch(_, producer_id, epoch, first, last) = self;
+        ProducerSequence { producer_id, epoch, first, last }
+    }
+}
+
 /// A value that a cluster commits and then writes to its bucket. A cluster that finds a recent token that it has not
 /// committed shares the bucket with a copy of itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,14 +110,6 @@ pub struct OwnerTokens {
 }
 
 impl State {
-    /// Returns true if the segment is in the chain, and a pass could evict it without a replica.
-    pub fn is_evictable(&self, uid: SegmentUid) -> bool {
-        self.partition_by_id(uid.partition_id).is_some_and(|partition| {
-            let end = partition.segments.by_file(uid).and_then(SegmentInfo::sealed_end);
-            end.is_some_and(|end| end <= partition.evictable_end(&self.topic_of(partition).config))
-        })
-    }
-
     /// Makes `token` the current one. Stale unless it directly follows the current one.
     pub(super) fn renew_owner_token(&mut self, token: OwnerToken) -> Outcome {
         let previous = self.owner_tokens.current;
@@ -158,7 +173,7 @@ impl PartitionInfo {
     /// Forgets the manifest, which deletes the evicted records.
     pub(super) fn drop_offloaded(&mut self) {
         self.log_start_offset = self.first_local_offset();
-        self.offloaded = None;
+        (self.offloaded, self.before_loss, self.evicted_batches) = (None, None, None);
         self.drop_passed_gaps();
     }
 }

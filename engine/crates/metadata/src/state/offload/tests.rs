@@ -73,7 +73,7 @@ impl Fixture {
 
     fn offload(&mut self, end: u64, evict_before: u64) {
         let offloaded = Box::new(self.claim(end));
-        assert!(self.step(CompactionStep::Offload { offloaded, evict_before: Offset(evict_before) }));
+        assert!(self.step(CompactionStep::Offload { offloaded, evict_before: Offset(evict_before), batches: None }));
     }
 
     fn trim(&mut self, upto: u64) -> bool {
@@ -113,7 +113,7 @@ fn a_manifest_is_rejected_after_a_change_of_settings_a_loss_or_under_another_cla
         let mut fixture = Fixture::new();
         let offloaded = Box::new(fixture.claim(20));
         change(&mut fixture);
-        assert!(!fixture.step(CompactionStep::Offload { offloaded, evict_before: Offset(20) }));
+        assert!(!fixture.step(CompactionStep::Offload { offloaded, evict_before: Offset(20), batches: None }));
         assert_eq!((fixture.offsets(), &fixture.info().offloaded), ((0, 0, false), &None));
     }
 }
@@ -123,7 +123,7 @@ fn trimmed_records_stay_deleted_although_a_manifest_lists_them() {
     let mut fixture = Fixture::new();
     let offloaded = Box::new(fixture.claim(40));
     assert!(fixture.trim(10));
-    assert!(fixture.step(CompactionStep::Offload { offloaded, evict_before: Offset(0) }));
+    assert!(fixture.step(CompactionStep::Offload { offloaded, evict_before: Offset(0), batches: None }));
     assert_eq!(fixture.offsets(), (10, 10, false), "it was trimmed during the upload");
     assert!(fixture.trim(25) && !fixture.trim(25));
     assert_eq!(fixture.offsets(), (20, 20, false));
@@ -149,10 +149,66 @@ fn a_gap_among_evicted_segments_stays_until_the_log_start_has_passed_it() {
 fn a_loss_evicts_nothing_because_no_object_was_read_back_for_it() {
     let mut fixture = Fixture::new();
     fixture.offload(30, 10);
-    let is_evictable = |number| fixture.state.is_evictable(SegmentUid { partition_id: fixture.id, number });
-    assert_eq!([1, 2, 3, 4].map(is_evictable), [false, true, true, false]);
     fixture.lose(3, 0);
     assert_eq!((fixture.offsets(), fixture.info().losses), ((0, 10, true), 1));
+}
+
+#[test]
+fn gaps_within_segments_never_overlap_and_are_recorded_only_where_they_can_be() {
+    let mut fixture = Fixture::new();
+    fixture.offload(40, 20);
+    let id = fixture.id;
+    let gap = |number, records| Command::RecordGap {
+        uid: SegmentUid { partition_id: id, number },
+        replicas: vec![replica(1)],
+        records,
+    };
+    let evicted = |from, next| Command::RecordEvictedLoss { partition_id: id, offsets: Offset(from)..Offset(next) };
+    let moved =
+        Command::RecordGap { uid: SegmentUid { partition_id: id, number: 3 }, replicas: Vec::new(), records: 1..2 };
+    for stale in [gap(1, 1..2), gap(3, 9..10), gap(3, 2..2), gap(5, 0..1), moved, evicted(15, 21), evicted(5, 5)] {
+        assert!(!fixture.apply(&stale), "{stale:?}");
+    }
+    assert!([gap(3, 4..6), gap(3, 4..6), gap(3, 2..9), evicted(12, 20)].iter().all(|it| fixture.apply(it)));
+    fixture.lose(3, 1);
+    assert_eq!(fixture.info().stored_offsets(Offset(0), Offset(40)), 12 + 1 + 10);
+    assert!(fixture.info().lost.is_sorted_by(|a, b| a.next <= b.from) && fixture.info().before_loss.is_none());
+}
+
+#[test]
+fn a_manifest_with_older_files_of_lost_records_is_kept_until_the_loss_is_accepted() {
+    let mut fixture = Fixture::new();
+    fixture.state.level = walrus_common::level::Level::INNER_GAPS;
+    fixture.offload(25, 0);
+    let before = fixture.info().offloaded.clone();
+    fixture.state.named_mut("t").compaction.swaps = 1;
+    fixture.lose(3, 5);
+    assert_eq!(fixture.info().before_loss, None, "the manifest ends before the gap");
+    fixture.lose(2, 9);
+    fixture.offload(40, 0);
+    fixture.state.named_mut("t").compaction.swaps = 2;
+    fixture.lose(1, 0);
+    for (accepted, kept) in [(2, before), (3, None)] {
+        fixture.apply(&Command::AcceptLosses { partitions: vec![(fixture.id, accepted)] });
+        assert_eq!(fixture.info().before_loss, kept);
+    }
+}
+
+#[test]
+fn a_pass_overtakes_another_history_and_lists_batches_only_with_an_eviction() {
+    let mut fixture = Fixture::new();
+    assert!(!fixture.step(CompactionStep::Overtake { version: 7 }), "it needs the claim");
+    let mut offloaded = Box::new(fixture.claim(40));
+    assert!(
+        !fixture.step(CompactionStep::Overtake { version: 0 }) && fixture.step(CompactionStep::Overtake { version: 7 })
+    );
+    offloaded.attempt.version = 8;
+    let batches = Some(vec![EvictedBatch(Offset(3), 1, 0, 0, 0)]);
+    assert!(fixture.step(CompactionStep::Offload { offloaded, evict_before: Offset(10), batches: batches.clone() }));
+    fixture.offload(40, 10);
+    assert_eq!(fixture.info().evicted_batches, batches);
+    fixture.offload(40, 20);
+    assert_eq!(fixture.info().evicted_batches, None);
 }
 
 #[test]

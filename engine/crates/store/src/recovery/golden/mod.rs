@@ -30,9 +30,18 @@ fn binary_structures() {
         header.seal(Crc::new()).to_vec()
     };
     let fence = |suspect, forgotten, clean_length| {
-        FenceEntry { uid, fence_epoch: epoch, complete_since: 5, suspect, clean_length, index_limit: None, forgotten }
-            .encode()
-            .to_vec()
+        FenceEntry {
+            uid,
+            fence_epoch: epoch,
+            complete_since: 5,
+            suspect,
+            clean_length,
+            length_min: 0,
+            index_limit: None,
+            forgotten,
+        }
+        .encode()
+        .to_vec()
     };
     let round = RoundHeader { crc: 0, sequence: 5, length: 4, parts: 1, journal_id: 6 };
     let structures = [
@@ -63,6 +72,7 @@ fn fence_entry_with_an_index_limit() {
         complete_since: 5,
         suspect: false,
         clean_length: None,
+        length_min: 0,
         index_limit: Some(7),
         forgotten: false,
     };

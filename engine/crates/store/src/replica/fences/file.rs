@@ -144,6 +144,7 @@ fn stamp_entry(stamp: u64) -> FenceEntry {
         complete_since: 0,
         suspect: false,
         clean_length: None,
+        length_min: 0,
         index_limit: None,
         forgotten: false,
     }
@@ -187,6 +188,9 @@ pub(crate) fn read(path: &Path) -> io::Result<StoredFences> {
             Err(error) => tracing::warn!(path = %path.display(), %error, "skipping a torn fence entry"),
         }
     }
-    let stamp = entries.remove(&STAMP_UID).map(|entry| entry.fence_epoch.0);
-    Ok(StoredFences { entries, stamp, end, capacity: bytes.len() as u64 })
+    // The file is created with room to spare. One that is cut off has forgotten promises, like one of another start.
+    let capacity = bytes.len() as u64;
+    let is_truncated = capacity < CAPACITY_BYTES_MIN && end + FenceEntry::BYTES as u64 > capacity;
+    let stamp = entries.remove(&STAMP_UID).map(|entry| entry.fence_epoch.0).filter(|_| !is_truncated);
+    Ok(StoredFences { entries, stamp, end, capacity })
 }

@@ -1,4 +1,5 @@
-//! The `fences` file, which stores the fence epoch, suspect flag, clean marker and index limit of each local replica.
+//! The `fences` file, which stores the fence epoch, suspect flag, clean marker, minimum length and index limit of each
+//! local replica.
 //!
 //! A fence epoch must survive a restart. A replica that forgot it could accept a record from a stale leader, which
 //! would then acknowledge a record that the seal truncates. [`Fences::record`] therefore returns only after the change
@@ -124,6 +125,7 @@ impl Fences {
                 complete_since: self.crashes,
                 suspect: false,
                 clean_length: None,
+                length_min: 0,
                 index_limit: None,
                 forgotten: false,
             });
@@ -141,10 +143,28 @@ impl Fences {
         let mut inner = self.inner.lock();
         let clean = lengths.iter().filter_map(|(uid, length)| {
             let entry = self.get(*uid).filter(|entry| self.is_complete(entry))?;
-            Some(FenceEntry { clean_length: Some(*length), ..entry })
+            Some(FenceEntry { clean_length: Some(*length), length_min: *length, ..entry })
         });
         let clean = clean.collect();
         inner.put(clean)
+    }
+
+    /// Records that replicas have reached these lengths. Skips those that are unregistered or have a clean marker, and
+    /// those whose recorded length is more than `1 / growth` of the new one.
+    ///
+    /// A segment's own file cannot show that it is missing, empty or outdated.
+    pub(crate) fn record_lengths(&self, lengths: &[(SegmentUid, u64)], growth: u64) -> Result<(), StoreError> {
+        let raised = |(uid, length): &(SegmentUid, u64)| {
+            let entry = self.get(*uid).filter(|entry| entry.clean_length.is_none())?;
+            let is_due = *length > entry.length_min.saturating_mul(growth);
+            is_due.then_some(FenceEntry { length_min: *length, ..entry })
+        };
+        // Most calls change nothing, and need not wait for a write in progress.
+        if lengths.iter().all(|length| raised(length).is_none()) {
+            return Ok(());
+        }
+        let mut inner = self.inner.lock();
+        inner.put(lengths.iter().filter_map(raised).collect())
     }
 
     /// Removes the clean markers before an append. If this fails, the caller must not write to the replicas.
@@ -204,6 +224,7 @@ impl Fences {
                 entry.complete_since = self.crashes;
                 entry.suspect = false;
                 entry.clean_length = (kind == EntryKind::Clean).then_some(0);
+                entry.length_min = 0;
             }
         })
     }

@@ -14,6 +14,8 @@ pub(super) struct DurabilityState {
     dirty: bool,
     /// The segment was written to in the current flush interval.
     active: bool,
+    /// This handle has written to the file.
+    written: bool,
     /// The current half of the journal holds batches of this segment.
     journaled: bool,
     /// The segment may have a [clean marker](crate::flush::clean_marker), so new batches stay pending. The flag is set
@@ -105,6 +107,11 @@ impl State {
     /// Returns true if the segment is dirty. The caller must then fsync it.
     pub(crate) fn take_dirty(&mut self) -> bool {
         take(&mut self.durability.dirty)
+    }
+
+    /// Records a write. Returns true if it is this handle's first.
+    pub(crate) fn note_written(&mut self) -> bool {
+        !replace(&mut self.durability.written, true)
     }
 
     /// Records whether the current flush interval has seen a write. Returns true if that is a change.

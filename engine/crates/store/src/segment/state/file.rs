@@ -98,6 +98,11 @@ impl State {
         start..self.index().end_of_read(start, bytes as u64).unwrap_or(u64::MAX).min(self.data_end())
     }
 
+    /// Makes the batch at `position` reachable although the header of an earlier one is damaged.
+    pub(crate) fn record_resumption(&mut self, index: u64, position: u64) {
+        self.file.contents.index.insert(index, position);
+    }
+
     /// Remembers that a read has ended at the batch that starts with record `index`.
     pub(crate) fn bookmark(&mut self, index: u64, position: u64) {
         self.file.bookmarks.record(index, position);

@@ -64,7 +64,8 @@ impl Summarizer {
         let mut input = Pieces { rest: pieces.into_iter(), piece: &[], piece_start: 0 };
         let mut start = 0;
         while let Some(Ok(batch)) = input.read::<BATCH_HEADER_BYTES>(start).map(|bytes| BatchHeader::decode(&bytes)) {
-            if batch.base_index == self.summary.end {
+            // A placeholder may stand for an abort. Summarizing past it would let the next commit cover those records.
+            if batch.base_index == self.summary.end && !batch.is_placeholder() {
                 let records = start + batch.records().start..start + batch.records().end;
                 let max_ms = match batch.form {
                     RecordFormat::Plain => batch.timestamp_ms as i64,

@@ -1,6 +1,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
+use crate::protocol::metrics::BrokerMetrics;
 use crate::protocol::status::Condition;
 
 const LEVEL: Level = Level::ACCEPTED_LOSSES;
@@ -159,4 +160,20 @@ fn a_report_for_level_3_has_no_newer_field() {
     };
     assert_eq!(new.clone().for_level(Level::PROBLEM_REPORTS), new);
     assert_eq!(new.for_level(Level(3)), NodeReport::default());
+}
+
+#[test]
+fn the_name_of_a_health_is_that_in_its_json() {
+    for health in [Health::Healthy, Health::Degraded, Health::Unavailable] {
+        assert_eq!(serde_json::to_value(health).ok(), Some(health.name().into()));
+    }
+}
+
+#[test]
+fn a_node_of_the_previous_release_reports_through_its_metrics() {
+    let expired_certificates = vec!["ca".to_owned()];
+    let old = BrokerMetrics { damaged_coordinators: 2, expired_certificates, ..BrokerMetrics::default() };
+    let report = old.report();
+    assert_eq!((report.damaged_coordinators, report.expired_certificates.len()), (2, 1));
+    assert!(report.not_ready.is_some() && BrokerMetrics { ready: true, ..old }.report().not_ready.is_none());
 }

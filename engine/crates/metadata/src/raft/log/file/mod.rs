@@ -144,6 +144,10 @@ impl LogFile {
             Some(libc::EIO) => MetadataError::corrupt(path, "the device reported a read error"),
             _ => MetadataError::io("read", path, error),
         })?;
+        // The file is preallocated, so no crash makes it shorter.
+        if (bytes.len() as u64) < DATA_START + 2 * half_bytes {
+            return Err(MetadataError::corrupt(path, "it is truncated"));
+        }
         let halves = [half(&bytes, half_bytes, 0), half(&bytes, half_bytes, 1)];
         let mut log = LogFile { path: path.to_owned(), file, half_bytes, checkpoint: 0, sequence: 0, position: 0 };
         let newest = halves.iter().filter_map(|half| decode(half)).filter(|first| first.sequence == 0);
@@ -330,8 +334,7 @@ fn each_operation(mut bytes: &[u8], each: &mut impl FnMut(Kind, &[u8]) -> Result
 
 fn half(bytes: &[u8], half_bytes: u64, index: u64) -> &[u8] {
     let start = (DATA_START + index * half_bytes) as usize;
-    let end = start + half_bytes as usize;
-    &bytes[start.min(bytes.len())..end.min(bytes.len())]
+    &bytes[start..start + half_bytes as usize]
 }
 
 fn open_file(path: &Path, is_writable: bool) -> Result<(File, u64), MetadataError> {

@@ -9,18 +9,19 @@
 
 use std::time::Duration;
 
-use walrus_bucket::BucketError;
+use walrus_bucket::{BucketError, CONFLICT};
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::platform::random;
 use walrus_metadata::state::{Command, Outcome, OwnerToken, OwnerTokens};
 
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
-use crate::log::tiering::cache::RemoteStorage;
+use crate::log::tiering::cache::{RemoteStorage, Status};
 
-const CONFLICT: &str = "conflict";
 /// Timeout for listing the tokens. A store that accepts connections but does not respond is reported after this time.
 const LIST_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long a client's request waits for a probe of the store.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What the folder `owner` says about this cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,7 +71,16 @@ fn parse(name: &str) -> Option<OwnerToken> {
 /// Returns true if this node may upload, evict and delete. Records the reason in the status if it may not.
 pub(super) async fn check(log: &Log, storage: &RemoteStorage) -> bool {
     // The first token is written without any proof that this is the right store, so it is not enough.
-    inspect(log, storage).await.is_some_and(|found| found.tokens.previous.is_some())
+    let found = inspect(log, storage).await;
+    found.is_some_and(|found| found.tokens.previous.is_some() && storage.status().suitability == Some(true))
+}
+
+/// Returns this node's bucket if it is usable, so that an object which it lacks is really lost.
+pub(super) async fn require_own_bucket(log: &Log) -> Result<&RemoteStorage, BrokerError> {
+    match log.remote_storage() {
+        Some(storage) if check(log, storage).await => Ok(storage),
+        _ => Err(BrokerError::not_ready("this node cannot use remote storage; `cluster status` gives the reason")),
+    }
 }
 
 /// The folder `owner`, if nothing is wrong with it.
@@ -97,6 +107,11 @@ async fn inspect(log: &Log, storage: &RemoteStorage) -> Option<Found> {
     match verdict {
         Verdict::Current | Verdict::Unwritten => {
             let has_current = verdict == Verdict::Current;
+            if tokens.previous.is_some()
+                && let Err(problem) = probe(storage).await
+            {
+                return report(storage, problem, false);
+            }
             // Writing may be what fails, so only the current token shows that all is well.
             if has_current && storage.update_status(|status| status.problem.take()).is_some() {
                 storage.update_status(|status| status.has_conflict = false);
@@ -123,6 +138,36 @@ async fn inspect(log: &Log, storage: &RemoteStorage) -> Option<Found> {
             report(storage, problem, true)
         }
     }
+}
+
+/// Returns why nothing could be restored from this node's store. Finds that out now if the node has only just started.
+pub async fn why_unsuitable(storage: &RemoteStorage) -> Option<String> {
+    let Status { problem, suitability, .. } = storage.status();
+    let problem = match (problem, suitability) {
+        (None, None | Some(false)) => tokio::time::timeout(PROBE_TIMEOUT, probe(storage)).await.ok()?.err(),
+        (problem, _) => problem,
+    };
+    problem.filter(|_| storage.status().suitability == Some(false))
+}
+
+/// Checks once per start that records could be read back from the store. Fails with the problem.
+async fn probe(storage: &RemoteStorage) -> Result<(), String> {
+    if storage.status().suitability == Some(true) {
+        return Ok(());
+    }
+    let probed = storage.folder().probe().await;
+    let suitability = match probed {
+        Ok(()) => Some(true),
+        Err(BucketError::Invalid(_)) => Some(false),
+        Err(_) => None,
+    };
+    storage.update_status(|status| status.suitability = suitability);
+    probed.map_err(|error| match error {
+        BucketError::Invalid(reason) => {
+            format!("nothing could be restored from {}, because {reason}; use another store", storage.folder().url())
+        }
+        error => unusable(storage, &error),
+    })
 }
 
 fn unusable(storage: &RemoteStorage, error: &BucketError) -> String {

@@ -1,0 +1,22 @@
+//! Connects reads of the local replicas to their repair.
+
+use std::sync::Arc;
+
+use super::local::{self, SourceError};
+use super::request::{ReadRequest, Records};
+use crate::error::ErrorKind;
+use crate::log::Log;
+use crate::log::partition::Partition;
+
+/// Reads from this node's replicas, and has repair look at any that fails.
+pub(super) async fn read(log: &Log, partition: &Arc<Partition>, request: ReadRequest) -> Result<Records, SourceError> {
+    let result = local::read(&log.reads, partition, request).await;
+    // Repair finds missing records by itself.
+    if let Err(SourceError::Elsewhere { rejection, .. }) = &result
+        && matches!(rejection.kind, ErrorKind::Corrupt | ErrorKind::Internal)
+        && let Some((entry, offset)) = partition.chain().locate(request.offset)
+    {
+        log.replicas.record_corruption(entry.uid(partition.id), offset - entry.base_offset);
+    }
+    result
+}
