@@ -323,7 +323,7 @@ fn the_files_from_before_a_compaction_are_used_only_with_a_warning_or_on_request
     let (segment, manifest) = uploader.offload(&[Plain]);
     let state = |options| open_with(&objects, options).map(|topic| (read(&topic, 0).0, topic.has_doubts(&[0]))).ok();
     assert_eq!(state(ReadOptions::default()), Some((vec![2], false)));
-    assert_eq!(state(ReadOptions { before_loss: true, accepts_loss: false }), Some((vec![0, 1], false)));
+    assert_eq!(state(ReadOptions { before_loss: true, accepts_loss: false }), Some((vec![0, 1], true)));
     let removed = objects.contents().remove_entry(&segment);
     assert_eq!((state(ReadOptions::default()), state(ACCEPTING)), (Some((vec![0, 1], true)), Some((vec![], false))));
     objects.contents().extend(removed);
