@@ -1,6 +1,6 @@
 """Offloads, damages, repairs and restores a topic with MinIO and Garage, and is refused by rclone.
 
-Use `make test-object-stores`. It also checks what "S3 servers" in docs/tiered-storage.md says about each server.
+Use `make test-object-stores`. It also checks that MinIO and Garage accept the settings in docs/tiered-storage.md.
 """
 
 import argparse
