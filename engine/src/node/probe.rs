@@ -34,6 +34,10 @@ impl Probe {
         self.0.upgrade().is_some_and(|broker| broker.context.metadata.leader() == Some(broker.context.config.node_id))
     }
 
+    pub fn has_lease(&self) -> bool {
+        self.0.upgrade().is_some_and(|broker| broker.context.lease.is_valid())
+    }
+
     /// Returns the open segments that the node believes it leads under a valid lease, as (partition id, segment
     /// number).
     pub fn writable(&self) -> Vec<(PartitionId, u64)> {

@@ -11,6 +11,7 @@ use tokio::sync::Notify;
 use turmoil::Sim;
 use walrus_common::platform::disk::Disk;
 use walrus_common::platform::{Platform, disk};
+use walrus_common::sim::link_faults::PEER_PORT;
 use walrus_common::sim::steps::Step;
 use walrus_common::sim::{steps, trace};
 use walrus_common::types::{NodeId, PartitionId};
@@ -129,7 +130,7 @@ impl Host {
 
     fn config(&self) -> Config {
         // The founders are the seeds, and the nodes that are added later use `--join`.
-        let founders: Vec<String> = (1..=FOUNDERS).map(|id| format!("n{id}:6000")).collect();
+        let founders: Vec<String> = (1..=FOUNDERS).map(|id| format!("n{id}:{PEER_PORT}")).collect();
         let (seeds, join) = if self.id <= NodeId(FOUNDERS) { (founders, Vec::new()) } else { (Vec::new(), founders) };
         let is_cleaned = self.features.has_any([Feature::Compaction, Feature::Retention, Feature::Tiering]);
         // Without compaction, there is so much to copy that a slow repair would dominate the run.
@@ -144,7 +145,7 @@ impl Host {
             client_port: PORT,
             client_advertise_host: Some(self.name()),
             raft_host: "0.0.0.0".into(),
-            raft_port: 6000,
+            raft_port: PEER_PORT,
             raft_advertise_host: Some(self.name()),
             seeds,
             join,

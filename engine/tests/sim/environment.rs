@@ -58,7 +58,7 @@ impl Environment for Simulated {
     }
 
     fn nodes(&self) -> Vec<u64> {
-        (1..=self.shared.nodes.get()).collect()
+        self.shared.bootstrap_nodes()
     }
 
     fn is_stopped(&self) -> bool {

@@ -67,6 +67,10 @@ impl Features {
         Features(features.into_iter().fold(0, |bits, feature| bits | (1 << feature as u8)))
     }
 
+    pub fn without(self, features: impl IntoIterator<Item = Feature>) -> Self {
+        Features(self.0 & !Features::of(features).0)
+    }
+
     pub fn has(self, feature: Feature) -> bool {
         self.has_any([feature])
     }

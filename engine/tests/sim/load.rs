@@ -34,6 +34,7 @@ const READERS: u64 = 2;
 pub struct Topic {
     pub name: String,
     pub durability: Durability,
+    pub replicas: u32,
     pub segment_entries: u64,
     pub segment_bytes: Option<u64>,
     pub has_retention: bool,
@@ -55,7 +56,8 @@ impl Topic {
         let (is_idle, id, history, logs) = Default::default();
         // Every second one is partition 1 of a topic with two partitions.
         let name = if number.is_multiple_of(2) { format!("t{number}/1") } else { format!("t{number}") };
-        Topic { name, durability, segment_entries, segment_bytes, has_retention, is_idle, id, history, logs }
+        let replicas = plan.replicas();
+        Topic { name, durability, replicas, segment_entries, segment_bytes, has_retention, is_idle, id, history, logs }
     }
 
     /// Counts an error reply or a lost connection.
@@ -71,6 +73,8 @@ pub struct Shared {
     pub topics: Vec<Topic>,
     /// Number of nodes that have ever been started. Their ids count from 1.
     pub nodes: Cell<u64>,
+    /// The nodes to which a client connects only if another node sends it there.
+    pub avoided: RefCell<Vec<u64>>,
     /// The node being decommissioned, until it has been removed.
     pub leaving: Cell<Option<NodeId>>,
     /// Number of clients that are still running.
@@ -93,6 +97,7 @@ impl Shared {
             has_mirror: plan.has_mirror,
             topics,
             nodes: Cell::new(nodes),
+            avoided: RefCell::default(),
             leaving,
             working,
             stop,
@@ -107,8 +112,14 @@ impl Shared {
         histories.fold((0, 0), |(acked, sent), history| (acked + history.acked(), sent + history.sent.len()))
     }
 
+    /// Returns the nodes through which clients reach the cluster.
+    pub fn bootstrap_nodes(&self) -> Vec<u64> {
+        (1..=self.nodes.get()).filter(|node| !self.avoided.borrow().contains(node)).collect()
+    }
+
     pub fn any_node(&self) -> u64 {
-        1 + random::next() % self.nodes.get()
+        let nodes = self.bootstrap_nodes();
+        nodes[(random::next() % nodes.len() as u64) as usize]
     }
 
     /// Returns the index of a random topic that is not idle. The first topic is never idle.
@@ -258,7 +269,7 @@ async fn register(node: u64, topic: &Topic) -> io::Result<bool> {
     let name = split_partition(&topic.name).0;
     let settings = TopicSettings {
         partitions: (name != topic.name).then_some(2),
-        replicas: Some(3),
+        replicas: Some(topic.replicas),
         durability: Some(topic.durability),
         segment_entries: Some(topic.segment_entries),
         segment_bytes: topic.segment_bytes,

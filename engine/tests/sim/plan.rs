@@ -8,6 +8,7 @@ use walrus_store::format::DATA_START;
 
 use crate::cluster::FOUNDERS;
 use crate::disk::DiskFault;
+use crate::faults::permanent::{KINDS, Kind};
 use crate::faults::{FaultLimits, Rng};
 use crate::features::{Feature, Features};
 
@@ -18,6 +19,28 @@ const LARGE_NODES: u64 = 7;
 /// One in this many seeds has a large cluster. They are slow.
 const LARGE_EVERY: u64 = 25;
 const TOPICS_MAX: u64 = 3;
+/// The seeds from this one on run the liveness mode.
+pub const FIRST_LIVENESS_SEED: u64 = 1_000_000;
+
+/// The node that gets a permanent fault. Every node coordinates some groups and transactions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    RaftLeader,
+    Voter,
+    Learner,
+    PartitionLeader,
+}
+
+/// The faults of a run in the liveness mode.
+#[derive(Debug, Clone)]
+pub struct Liveness {
+    /// One for each faulty node.
+    pub faults: Vec<(Role, Kind)>,
+    /// They begin at the moment at which random faults of all nodes end.
+    pub follows_faults: bool,
+    /// For the details of the faults.
+    pub seed: u64,
+}
 
 /// A fault at the end of a run that lasts until a client is stuck.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,6 +89,7 @@ pub struct Plan {
     /// Disk I/O is delayed during that phase.
     pub disks_are_late: bool,
     pub lasting_fault: Option<LastingFault>,
+    pub liveness: Option<Liveness>,
 }
 
 impl Plan {
@@ -79,12 +103,60 @@ impl Plan {
 
     /// Returns true if the specifications and their bounds describe the run.
     pub fn is_specified(&self) -> bool {
-        self.features.is_specified() && !self.is_large()
+        self.features.is_specified() && !self.is_large() && self.liveness.is_none()
+    }
+
+    /// Returns the replication factor of the topics, which leaves a write quorum despite the permanent faults.
+    pub fn replicas(&self) -> u32 {
+        self.liveness.as_ref().map_or(3, |liveness| 2 * liveness.faults.len() as u32 + 1)
+    }
+
+    /// Returns what distinguishes the run, for its result line.
+    pub fn describe(&self) -> String {
+        let faults = self.liveness.iter().map(|liveness| {
+            let after = if liveness.follows_faults { " after random faults" } else { "" };
+            format!(", {} nodes, {:?}{after}", self.first_nodes, liveness.faults)
+        });
+        format!("{:?}{}", self.features, faults.collect::<String>())
     }
 
     pub fn draw(seed: u64, rng: &mut Rng) -> Self {
-        let is_large = seed % LARGE_EVERY == LARGE_EVERY - 1;
         let features = Features::draw(seed, rng);
+        match seed.checked_sub(FIRST_LIVENESS_SEED) {
+            Some(number) => Plan::draw_liveness(number, features, rng),
+            None => Plan::draw_with(seed, features, rng),
+        }
+    }
+
+    /// Each 36 consecutive seeds give every kind of fault to three, five and seven nodes.
+    fn draw_liveness(number: u64, features: Features, rng: &mut Rng) -> Self {
+        // These come with faults of their own, after which the other nodes would not be a majority that can serve.
+        let features = features.without([Feature::Repair, Feature::Decommission, Feature::Tiering]);
+        let first_nodes = [FOUNDERS, 5, LARGE_NODES][(number / KINDS.len() as u64 % 3) as usize];
+        let roles = [Role::RaftLeader, Role::PartitionLeader, Role::RaftLeader, Role::Voter, Role::Learner];
+        let mut faults = vec![(roles[rng.below(5) as usize], KINDS[number as usize % KINDS.len()])];
+        if first_nodes > FOUNDERS && rng.below(2) == 0 {
+            faults.push((roles[rng.below(5) as usize], KINDS[rng.below(KINDS.len() as u64) as usize]));
+        }
+        Plan {
+            has_mirror: false,
+            first_nodes,
+            slowest: Duration::from_millis([4, 10][rng.below(2) as usize]),
+            rates: (0..first_nodes).map(|_| 0.991 + rng.below(18) as f64 / 1000.0).collect(),
+            clocks_in_bounds: true,
+            // After a power failure, a recovery may have to wait for a faulty node's replica.
+            limits: FaultLimits { power: false, blackouts: false, three_nodes: false, fixed_members: true, calm: 1 },
+            fragile: NodeId::NONE,
+            has_idle_topic: false,
+            away: None,
+            lasting_fault: None,
+            liveness: Some(Liveness { faults, follows_faults: rng.below(3) == 0, seed: rng.below(u64::MAX) }),
+            ..Plan::draw_with(number, features, rng)
+        }
+    }
+
+    fn draw_with(seed: u64, features: Features, rng: &mut Rng) -> Self {
+        let is_large = seed % LARGE_EVERY == LARGE_EVERY - 1;
         let is_keyed = features.is_keyed();
         let is_compacted = features.has(Feature::Compaction);
         let replaces_disk = features.has(Feature::Repair);
@@ -95,7 +167,7 @@ impl Plan {
         let blackouts = is_keyed && !all_synced && rng.below(3) == 0;
         let power = all_synced || blackouts || rng.below(4) == 0;
         let three_nodes = rng.below(4) == 0 && !replaces_disk && !is_large;
-        let limits = FaultLimits { power, blackouts, three_nodes, calm };
+        let limits = FaultLimits { power, blackouts, three_nodes, fixed_members: false, calm };
         // The fourth node may never start, and then has no disk to replace.
         let fragile = NodeId(1 + rng.below(if replaces_disk { FOUNDERS } else { NODES }));
         let mut durability =
@@ -144,6 +216,7 @@ impl Plan {
             away,
             disks_are_late,
             lasting_fault: has_lasting_fault.then(|| LASTING_FAULTS[(seed / 3) as usize % LASTING_FAULTS.len()]),
+            liveness: None,
         }
     }
 

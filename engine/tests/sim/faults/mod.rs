@@ -1,6 +1,7 @@
 //! The fault schedule, derived from the seed.
 
 mod operator;
+pub mod permanent;
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -63,6 +64,7 @@ enum ActiveFault {
 
 /// Limits on the faults of a run, so that the guarantees still apply.
 #[derive(Debug, Clone, Copy)]
+#[allow(clippy::struct_excessive_bools, reason = "they are independent choices")]
 pub struct FaultLimits {
     /// Any number of machines may lose power at any time. Either all topics are synced, or reported losses are allowed.
     pub power: bool,
@@ -70,6 +72,8 @@ pub struct FaultLimits {
     pub blackouts: bool,
     /// The cluster has only three nodes, and one may leave. Two voters cannot survive a disk loss, so none is injected.
     pub three_nodes: bool,
+    /// No node joins or leaves.
+    pub fixed_members: bool,
     /// Multiplies the intervals between random faults.
     pub calm: u32,
 }
@@ -206,6 +210,7 @@ impl Faults {
             }
             100..104 => self.crash(sim, now, Loss::Disk),
             104..120 => self.inject_disk_fault(now),
+            120..126 if self.limits.fixed_members => {}
             120..123 => self.join(sim, now),
             123..126 => self.leave(sim, now),
             _ => self.crash_all(sim, now),

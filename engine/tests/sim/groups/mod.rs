@@ -84,6 +84,10 @@ impl Group {
         }
     }
 
+    pub fn protocol(&self) -> Protocol {
+        self.protocol
+    }
+
     pub fn finish(&self) {
         self.is_done.set(true);
     }

@@ -1,5 +1,6 @@
 //! Runs one seed, from bootstrapping the cluster to the final check.
 
+mod liveness;
 mod panics;
 mod status;
 mod tiering;
@@ -84,15 +85,15 @@ pub fn one(seed: u64, options: &Options) -> bool {
     let outcome = Run::new(seed, Path::new(".")).go(options.trace);
     steps::finish().expect("the steps can be written");
     let (hash, events) = trace::digest();
-    let features = Plan::of_seed(seed).features;
+    let features = Plan::of_seed(seed).describe();
     match outcome {
         Ok(summary) => {
-            println!("seed {seed}: ok, trace {hash:016x} of {events} events, {features:?}, {summary}");
+            println!("seed {seed}: ok, trace {hash:016x} of {events} events, {features}, {summary}");
             true
         }
         Err(broken) => {
             report(seed, options, &broken);
-            println!("seed {seed}: FAILED, trace {hash:016x} of {events} events, {features:?}");
+            println!("seed {seed}: FAILED, trace {hash:016x} of {events} events, {features}");
             false
         }
     }
@@ -176,14 +177,12 @@ impl Run {
         if let Some(queue) = self.queue.clone() {
             self.run_until(BOOT_TIMEOUT, "a record is accepted", false, |_| queue.history().accepted() > 0)?;
         }
-        self.inject_faults()?;
-        self.continue_with_two_nodes()?;
-        if self.plan.features.has_any([Feature::Repair, Feature::Decommission]) {
-            self.finish_decommission()?;
-            self.wait_for_nodes("every partition is fully replicated under load", Probe::pending_repair)?;
-        }
-        if self.plan.is_large() {
-            self.replace_voter()?;
+        let mut longest_pause = String::new();
+        if let Some(liveness) = self.plan.liveness.clone() {
+            longest_pause = format!(", longest pause {:.1} s", self.check_liveness(&liveness)?.as_secs_f64());
+        } else {
+            self.inject_faults()?;
+            self.recover_under_load()?;
         }
         self.shared.stop.set(true);
         let stopped_at = load::now();
@@ -202,7 +201,17 @@ impl Run {
         // Before the copy of the cluster starts, which is a problem for good.
         self.check_status()?;
         self.finish_tiering()?;
-        self.verdict(shows_history)
+        Ok(self.verdict(shows_history)? + &longest_pause)
+    }
+
+    /// Checks the work that must finish while the clients are still busy.
+    fn recover_under_load(&mut self) -> Result<(), Vec<String>> {
+        self.continue_with_two_nodes()?;
+        if self.plan.features.has_any([Feature::Repair, Feature::Decommission]) {
+            self.finish_decommission()?;
+            self.wait_for_nodes("every partition is fully replicated under load", Probe::pending_repair)?;
+        }
+        if self.plan.is_large() { self.replace_voter() } else { Ok(()) }
     }
 
     /// Injects the random faults and the operator's actions, and then ends all faults.

@@ -70,7 +70,7 @@ impl Run {
         self.wait_until_healthy(&seen)
     }
 
-    fn start_client(&mut self, name: &str, task: impl Future<Output = ()> + 'static) {
+    pub(super) fn start_client(&mut self, name: &str, task: impl Future<Output = ()> + 'static) {
         self.sim.client(name, async move {
             task.await;
             Ok(())

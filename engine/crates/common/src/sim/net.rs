@@ -10,8 +10,9 @@ use bytes::{Buf, BufMut, BytesMut};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::runtime::Handle;
-pub use turmoil::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+pub use turmoil::net::tcp::OwnedReadHalf;
 
+use super::link_faults::{self, Path, Rule};
 use super::trace;
 
 /// Simulated sockets are not tied to a runtime, so detaching a listener changes nothing.
@@ -116,18 +117,29 @@ struct Inner {
     /// Why the input ended, if it has.
     ended: Option<io::ErrorKind>,
     ends: [u64; 2],
+    path: Path,
 }
 
 impl TcpStream {
     fn new(stream: turmoil::net::TcpStream) -> Self {
         let number = |addr: io::Result<SocketAddr>| addr.map_or(0, number_of);
         let ends = [number(stream.local_addr()), number(stream.peer_addr())];
-        TcpStream { inner: Mutex::new(Inner { stream, input: BytesMut::new(), ended: None, ends }) }
+        let path = Path::new(stream.local_addr().ok().zip(stream.peer_addr().ok()).map(Into::into));
+        TcpStream { inner: Mutex::new(Inner { stream, input: BytesMut::new(), ended: None, ends, path }) }
     }
 
     /// Connects to `host:port`.
     pub async fn connect(address: &str) -> io::Result<Self> {
-        turmoil::net::TcpStream::connect(address).await.map(Self::new)
+        // Only a connected stream knows the local address. The other side sees one that closes at once.
+        let stream = turmoil::net::TcpStream::connect(address).await?;
+        match link_faults::rule_for(stream.local_addr()?, stream.peer_addr()?) {
+            None => Ok(Self::new(stream)),
+            Some(Rule::Refuse) => Err(io::ErrorKind::ConnectionRefused.into()),
+            Some(Rule::Drop) => {
+                drop(stream);
+                std::future::pending().await
+            }
+        }
     }
 
     /// Does nothing, because the simulated network has no Nagle algorithm.
@@ -144,7 +156,8 @@ impl TcpStream {
     pub fn into_split(self) -> (OwnedReadHalf, OwnedWriteHalf) {
         let inner = self.inner.into_inner();
         assert!(inner.input.is_empty(), "cannot split a stream that has buffered input");
-        inner.stream.into_split()
+        let (read, half) = inner.stream.into_split();
+        (read, OwnedWriteHalf { half, path: inner.path })
     }
 
     /// Polls until data is available or the input has ended.
@@ -190,7 +203,10 @@ impl TcpStream {
         if Handle::try_current().is_err() {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
-        let inner = self.lock();
+        let mut inner = self.lock();
+        if !inner.path.carries(bytes.len())? {
+            return Ok(bytes.len());
+        }
         let written = inner.stream.try_write(&bytes[..bytes.len().min(PIECE_BYTES)])?;
         inner.trace("send", &bytes[..written]);
         Ok(written)
@@ -265,6 +281,9 @@ impl AsyncRead for TcpStream {
 impl AsyncWrite for TcpStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let inner = self.get_mut().get_mut();
+        if !inner.path.carries(bytes.len())? {
+            return Poll::Ready(Ok(bytes.len()));
+        }
         let written = ready!(Pin::new(&mut inner.stream).poll_write(cx, bytes))?;
         inner.trace("send", &bytes[..written]);
         Poll::Ready(Ok(written))
@@ -276,6 +295,30 @@ impl AsyncWrite for TcpStream {
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.get_mut().get_mut().stream).poll_shutdown(cx)
+    }
+}
+
+/// The simulated `tokio::net::tcp::OwnedWriteHalf`.
+#[derive(Debug)]
+pub struct OwnedWriteHalf {
+    half: turmoil::net::tcp::OwnedWriteHalf,
+    path: Path,
+}
+
+impl AsyncWrite for OwnedWriteHalf {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        if !self.path.carries(bytes.len())? {
+            return Poll::Ready(Ok(bytes.len()));
+        }
+        Pin::new(&mut self.half).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.half).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.half).poll_shutdown(cx)
     }
 }
 
