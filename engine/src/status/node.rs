@@ -16,7 +16,7 @@ use crate::broker::Broker;
 use crate::log::in_sync::own_leaders;
 use crate::log::transactions::unstable;
 
-/// The `METRICS` response: openraft's metrics, with the broker's under the key `walrus`.
+/// The `METRICS` response: Raft's metrics, with the broker's under the key `walrus`.
 #[derive(Debug, Serialize)]
 pub struct NodeMetrics {
     #[serde(flatten)]

@@ -17,17 +17,12 @@ use serde_json::Value;
 
 /// The fields of each of openraft's structs, in alphabetical order. They ignore unknown fields, so only these fixtures
 /// notice when a new version of openraft changes them.
-const OPENRAFT_STRUCTS: [&str; 15] = [
+const OPENRAFT_STRUCTS: [&str; 10] = [
     "addr",
     "committed leader_id",
     "configs nodes",
-    "data done meta offset vote",
     "entries leader_commit prev_log_id vote",
-    "expect got",
-    "id offset",
     "index leader_id",
-    "last_log_id last_membership snapshot_id",
-    "last_log_id vote",
     "last_log_id vote vote_granted",
     "log_id membership",
     "log_id payload",

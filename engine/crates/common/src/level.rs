@@ -44,6 +44,8 @@ impl Level {
     pub const INNER_GAPS: Level = Level(4);
     /// A pass may skip the versions of another history, and records the producers of the segments that it evicts.
     pub const REPAIRED_MANIFESTS: Level = Level(4);
+    /// A candidate asks for pre-votes first, and a Raft leader announces its successor to the voters.
+    pub const PRE_VOTE: Level = Level(4);
 }
 
 impl Default for Level {

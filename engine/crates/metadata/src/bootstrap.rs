@@ -43,19 +43,17 @@ use crate::lease::liveness::Liveness;
 use crate::lease::{DEFAULT_LENGTH, self_check};
 use crate::raft::election::Election;
 use crate::raft::log::{RaftLog, file};
-use crate::raft::network::RaftConnections;
+use crate::raft::network::{Network, RaftConnections};
 use crate::raft::read_index::{self, ReadIndex};
+use crate::raft::snapshot_transfer::IncomingSnapshot;
 use crate::raft::state_machine::StateMachine;
 use crate::raft::types::{Raft, raft_id};
-use crate::raft::{RaftNode, election_watch, fast_election, overload, snapshots};
+use crate::raft::{RaftNode, fast_election, overload, snapshots};
 use crate::state::{NodeInfo, SecurityMode};
 use crate::{MetadataError, identity, offline, security, seeds};
 
-/// Raft heartbeat interval.
-const HEARTBEAT_MS: u64 = 50;
-/// Timeout for sending one snapshot chunk.
-const SNAPSHOT_CHUNK_TIMEOUT_MS: u64 = 2000;
-const SNAPSHOT_CHUNK_BYTES: u64 = 256 << 10;
+/// Raft heartbeat interval. It is shorter if the election timeout is below eight times as much.
+const HEARTBEAT_MS: u64 = 75;
 /// How long a node with an empty directory and no `--join` waits to be contacted by a former cluster. Members retry an
 /// unreachable node about every 100 ms.
 const FOUNDING_PAUSE: Duration = Duration::from_millis(400);
@@ -70,7 +68,7 @@ pub struct Timeouts {
     /// The length of the leases that this node asks for.
     pub lease: Duration,
     /// A follower starts an election after hearing no heartbeat for a random time between three quarters of this and
-    /// all of it. Must exceed four heartbeat intervals.
+    /// all of it.
     pub election: Duration,
 }
 
@@ -206,7 +204,6 @@ impl Files {
         if machine.view().snapshot_index() < log.purged_index() {
             return Err(MetadataError::forgotten(&snapshot_path, "is missing or older than the Raft log"));
         }
-        log.track_snapshots(machine.view().snapshots());
         Ok(Files { identity_path, identity, log, machine })
     }
 }
@@ -334,7 +331,7 @@ type Queue = mpsc::Receiver<Proposal>;
 
 async fn start_raft(
     setup: &Setup,
-    mut files: Files,
+    files: Files,
     identity: Identity,
     peers: Peers,
     info: NodeInfo,
@@ -342,21 +339,17 @@ async fn start_raft(
     let raft_id = raft_id(identity.generation, setup.node_id);
     let connections = RaftConnections::new(peers.clone());
     let view = files.machine.view();
-    let read_index = ReadIndex::new(files.log.last_index());
+    let election = Arc::<Election>::default();
     let stopped = |error: &dyn std::fmt::Display| MetadataError::Raft(error.to_string().into());
-    let membership = openraft::StorageHelper::new(&mut files.log, &mut files.machine).get_membership().await;
-    if membership.map_err(|error| stopped(&error))?.effective().nodes().count() > 1 {
-        files.log.step_down(raft_id);
-    }
-    let raft = Raft::new(
-        raft_id,
-        Arc::new(raft_config(setup.timeouts)),
-        connections.clone(),
-        files.log.clone(),
-        files.machine,
-    )
-    .await
-    .map_err(|error| stopped(&error))?;
+    let network = Network {
+        connections: connections.clone(),
+        view: Arc::clone(&view),
+        election: Arc::clone(&election),
+        timeouts: setup.timeouts,
+    };
+    let config = raft_config(setup.timeouts).validate().map_err(|error| stopped(&error))?;
+    let raft = Raft::new(raft_id, Arc::new(config), network, files.log.clone(), files.machine).await;
+    let raft = raft.map_err(|error| stopped(&error))?;
     if identity.origin == Origin::Founding {
         if files.log.is_pristine() {
             let member = BasicNode::new(setup.peer_address.clone());
@@ -383,8 +376,9 @@ async fn start_raft(
         holder: Holder::new(Arc::clone(&setup.clock), setup.timeouts.lease, Arc::clone(&setup.health)),
         granter: Granter::default(),
         liveness: Liveness::default(),
-        election: Election::default(),
-        read_index,
+        election,
+        incoming_snapshot: IncomingSnapshot::default(),
+        read_index: ReadIndex::new(),
         proposals,
     };
     Ok((Arc::new(raft_node), queued))
@@ -395,11 +389,16 @@ fn raft_config(timeouts: Timeouts) -> openraft::Config {
     let stickiness_ms = timeouts.leader_stickiness().as_millis() as u64;
     openraft::Config {
         cluster_name: "walrus".into(),
-        heartbeat_interval: HEARTBEAT_MS,
+        heartbeat_interval: HEARTBEAT_MS.min(stickiness_ms / 4),
         election_timeout_min: stickiness_ms / 2,
         election_timeout_max: stickiness_ms,
-        install_snapshot_timeout: SNAPSHOT_CHUNK_TIMEOUT_MS,
-        snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES,
+        enable_pre_vote: Some(true),
+        // A restarted leader would otherwise campaign without a pre-vote, and depose its successor.
+        enable_leader_restore: Some(false),
+        // The log of a follower may have lost its end; see `docs/damage.md`.
+        allow_log_reversion: Some(true),
+        // The delay before retrying an unreachable node. A restarted node should hear from the cluster quickly.
+        backoff: Some("100ms 100ms 100ms".into()),
         // Snapshots and purges are triggered by log size instead; see `raft::snapshots`.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
@@ -426,7 +425,6 @@ fn spawn_tasks(
     tokio::spawn(membership::register(Arc::clone(raft_node)));
     tokio::spawn(security::report(Arc::clone(raft_node)));
     tokio::spawn(voters::reconcile(Arc::clone(raft_node)));
-    tokio::spawn(election_watch::run(Arc::clone(raft_node)));
     tokio::spawn(fast_election::run(Arc::clone(raft_node)));
     tokio::spawn(snapshots::run(Arc::clone(raft_node)));
     tokio::spawn(membership::introduce(Arc::clone(raft_node), join));

@@ -17,6 +17,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
+use openraft::async_runtime::WatchReceiver;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 
@@ -58,9 +59,9 @@ use self::identity::Identity;
 use self::lease::Lease;
 use self::lease::holder::Holder;
 pub use self::offline::{PlanError, RecoveryPlan, StoppedMetadata};
-pub use self::quorum::{QuorumMember, QuorumStatus};
+pub use self::quorum::{QuorumMember, QuorumStatus, RaftMetrics};
 use self::raft::RaftNode;
-pub use self::raft::types::{RaftMetrics, node_of};
+pub use self::raft::types::node_of;
 use self::state::{Command, Outcome, State};
 
 /// Proof that the local state includes everything that was committed when this process started. Code that deletes data
@@ -176,7 +177,7 @@ impl Metadata {
     /// Returns true if this node votes, or is a learner whose vote is not needed. For a node with a new disk, that
     /// requires that its previous identity no longer counts for any Raft quorum.
     pub fn has_final_role(&self) -> bool {
-        let group = Arc::clone(&self.raft_node.raft.metrics().borrow().membership_config);
+        let group = Arc::clone(&self.raft_node.raft.metrics().borrow_watched().membership_config);
         self.view(|state| voters::has_final_role(state, group.membership(), self.raft_node.raft_id()))
     }
 
@@ -216,11 +217,6 @@ impl Metadata {
     #[doc(hidden)]
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.runtime.spawn(task);
-    }
-
-    /// Returns openraft's metrics.
-    pub fn raft_metrics(&self) -> RaftMetrics {
-        self.raft_node.raft.metrics().borrow().clone()
     }
 
     /// Proposes a change through the Raft leader, and waits until it is committed and applied *on this node*. After
@@ -280,8 +276,7 @@ impl Metadata {
         self.raft_node.view.level.refused().await.into()
     }
 
-    /// Completes with the cause when Raft has stopped permanently. openraft stops when its log fails, and occasionally
-    /// when it is about to send a snapshot to a node that has just been elected.
+    /// Completes with the cause when Raft has stopped permanently. openraft stops when its log fails.
     pub async fn raft_stopped(&self) -> MetadataError {
         let mut metrics = self.raft_node.raft.metrics();
         loop {
@@ -302,7 +297,7 @@ impl Metadata {
         let _ = self.runtime.spawn(async move { raft_node.request_lease(raft_node.timeouts.lease).await }).await;
     }
 
-    /// Transfers Raft leadership if this node has it, which takes about 0.3 s. Call it before shutting down: this
+    /// Transfers Raft leadership if this node has it. Call it before shutting down: this
     /// process never leads again. Returns true if another node has taken over.
     pub async fn transfer_leadership(&self) -> bool {
         let has_led = self.raft_node.leads();

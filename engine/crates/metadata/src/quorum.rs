@@ -1,9 +1,64 @@
 //! Describes the progress of the Raft group, for operators.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use openraft::async_runtime::WatchReceiver;
+use openraft::{Instant, ServerState};
 use serde::{Deserialize, Serialize};
 use walrus_common::types::NodeId;
 
+use crate::raft::types::{LogId, Metrics, RaftId, StoredMembership, Vote};
 use crate::{Metadata, node_of};
+
+/// One node's view of the group. The ids are Raft ids: see [`node_of`].
+///
+/// The fields are those of the metrics of openraft 0.9, which the reply to `METRICS` has always had.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RaftMetrics {
+    /// The reason if Raft has stopped.
+    pub running_state: Result<(), String>,
+    pub id: RaftId,
+    pub current_term: u64,
+    pub vote: Vote,
+    pub last_log_index: Option<u64>,
+    pub last_applied: Option<LogId>,
+    pub snapshot: Option<LogId>,
+    pub purged: Option<LogId>,
+    /// A voter that asks for pre-votes counts as a candidate without a leader.
+    pub state: ServerState,
+    pub current_leader: Option<RaftId>,
+    pub millis_since_quorum_ack: Option<u64>,
+    pub membership_config: Arc<StoredMembership>,
+    /// On the leader: the last entry that each member is known to hold.
+    pub replication: Option<BTreeMap<RaftId, Option<LogId>>>,
+}
+
+impl RaftMetrics {
+    /// Returns the metrics of a node without a log.
+    pub fn new_initial(id: RaftId) -> Self {
+        RaftMetrics::new(&Metrics::new_initial(id), false)
+    }
+
+    fn new(metrics: &Metrics, is_campaigning: bool) -> Self {
+        let is_candidate = is_campaigning && metrics.state == ServerState::Follower;
+        RaftMetrics {
+            running_state: metrics.running_state.as_ref().copied().map_err(ToString::to_string),
+            id: metrics.id,
+            current_term: metrics.current_term,
+            vote: metrics.vote,
+            last_log_index: metrics.last_log_index,
+            last_applied: metrics.last_applied,
+            snapshot: metrics.snapshot,
+            purged: metrics.purged,
+            state: if is_candidate { ServerState::Candidate } else { metrics.state },
+            current_leader: metrics.current_leader.filter(|_| !is_candidate),
+            millis_since_quorum_ack: metrics.last_quorum_acked.as_ref().map(|at| at.elapsed().as_millis() as u64),
+            membership_config: Arc::clone(&metrics.membership_config),
+            replication: metrics.replication.clone(),
+        }
+    }
+}
 
 /// The Raft leader's view of the group. An end is the index after the last entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +81,10 @@ pub struct QuorumMember {
 }
 
 impl Metadata {
+    pub fn raft_metrics(&self) -> RaftMetrics {
+        RaftMetrics::new(&self.raft_node.raft.metrics().borrow_watched(), self.raft_node.election.is_campaigning())
+    }
+
     /// Returns `None` unless this node is the Raft leader, which alone knows how far the others are.
     pub fn quorum_status(&self) -> Option<QuorumStatus> {
         let metrics = self.raft_metrics();

@@ -2,11 +2,7 @@
 //!
 //! A body is `[u32 length of the JSON][JSON][raw bytes]`. Only snapshot chunks have raw bytes.
 
-use openraft::error::{InstallSnapshotError, RaftError};
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse, VoteRequest,
-    VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse, VoteResponse};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use walrus_common::level::Level;
@@ -14,7 +10,8 @@ use walrus_common::types::NodeId;
 use walrus_peer::control::{CallError, Control};
 
 use crate::MetadataError;
-use crate::raft::types::{RaftId, TypeConfig};
+use crate::raft::messages::{Appended, Candidacy, RaftFailure, SnapshotChunk};
+use crate::raft::types::{LogId, RaftId, TypeConfig, Vote};
 use crate::state::{Command, Incarnation, NodeInfo, Outcome};
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -24,9 +21,14 @@ pub(crate) enum Request {
     /// empty directory.
     Append { target: RaftId, request: AppendEntriesRequest<TypeConfig> },
     /// A Raft vote request.
-    Vote { target: RaftId, request: VoteRequest<RaftId> },
+    Vote { target: RaftId, request: Candidacy },
+    /// Asks whether the recipient would grant that vote, and changes nothing. The reply is [`Reply::Vote`].
+    PreVote { target: RaftId, request: Candidacy },
+    /// Tells a voter that the leader `from` hands over to `to`, which campaigns once it holds `last_log_id`. The reply
+    /// is [`Reply::Elect`].
+    TransferLeadership { target: RaftId, from: Vote, to: RaftId, last_log_id: Option<LogId> },
     /// A chunk of a Raft snapshot. Its data follows the JSON.
-    Snapshot { target: RaftId, piece: InstallSnapshotRequest<TypeConfig> },
+    Snapshot { target: RaftId, piece: SnapshotChunk },
     /// Asks the Raft leader to commit a command.
     Propose(Command),
     /// Asks the Raft leader for the index that the sender must apply to see every committed entry.
@@ -43,7 +45,7 @@ pub(crate) enum Request {
         /// True if the sender is shutting down, so that it should get no new segments.
         stopping: bool,
     },
-    /// Asks a follower to start an election, as part of a leadership transfer.
+    /// Asks a follower to start an election, as part of a leadership transfer at level 3.
     Elect { target: RaftId },
     /// Asks any member to admit a node with an empty directory. The member assigns the generation.
     Join { node_id: NodeId, info: NodeInfo },
@@ -52,9 +54,9 @@ pub(crate) enum Request {
 /// The reply to the [`Request`] of the same name.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Reply {
-    Append(Result<AppendEntriesResponse<RaftId>, RaftError<RaftId>>),
-    Vote(Result<VoteResponse<RaftId>, RaftError<RaftId>>),
-    Snapshot(Result<InstallSnapshotResponse<RaftId>, RaftError<RaftId, InstallSnapshotError>>),
+    Append(Result<Appended, RaftFailure>),
+    Vote(Result<VoteResponse<TypeConfig>, RaftFailure>),
+    Snapshot(Result<SnapshotResponse<TypeConfig>, RaftFailure>),
     /// The log index of the entry and the outcome of the command.
     Propose(Result<(u64, Outcome), Rejection>),
     ReadIndex(Result<u64, Rejection>),

@@ -2,12 +2,12 @@
 //! batches it with others into one entry.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use openraft::error::{ClientWriteError, RaftError};
+use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{ClientWriteError, RaftError};
 use openraft::raft::ClientWriteResponse;
-use openraft::{BasicNode, ServerState};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use walrus_peer::control::CallError;
@@ -16,7 +16,7 @@ use super::partition_limit::{NewPartitions, PartitionLimit};
 use super::placement::{self, LeaderCounts};
 use crate::MetadataError;
 use crate::balance::Leases;
-use crate::raft::types::{Batch, RaftId, TypeConfig};
+use crate::raft::types::{Batch, TypeConfig};
 use crate::raft::{RETRY, RaftNode};
 use crate::rpc::{Rejection, Reply, Request};
 use crate::state::{Command, NodeInfo, Outcome};
@@ -42,8 +42,6 @@ const QUEUED_MAX: usize = 4096;
 /// The proposals that this node handles while it is the Raft leader.
 pub(crate) struct Proposals {
     queue: mpsc::Sender<Proposal>,
-    /// Number of the last batch that this process proposed.
-    batches: AtomicU64,
     pub(super) partition_limit: PartitionLimit,
 }
 
@@ -51,7 +49,7 @@ impl Proposals {
     /// Also returns the queue's other end, for [`run_queue`].
     pub(crate) fn new() -> (Self, mpsc::Receiver<Proposal>) {
         let (queue, queued) = mpsc::channel(QUEUED_MAX);
-        (Proposals { queue, batches: AtomicU64::new(0), partition_limit: PartitionLimit::default() }, queued)
+        (Proposals { queue, partition_limit: PartitionLimit::default() }, queued)
     }
 }
 
@@ -253,27 +251,18 @@ pub(crate) async fn write(
     term: Option<u64>,
     commands: Vec<Command>,
 ) -> Result<(u64, Vec<Outcome>), Rejection> {
-    // Do not await between taking the number and submitting the batch. If a higher number reached the log first,
-    // `has_appended` would report this batch too.
-    let number = raft_node.proposals.batches.fetch_add(1, Ordering::AcqRel) + 1;
-    let batch = Batch { term, commands, number };
-    let Some(written) = written(raft_node, batch).await else { return Err(Rejection::Unknown) };
-    match written {
-        Ok(response) => Ok((response.log_id.index, response.data)),
+    match written(raft_node, Batch { term, commands }).await {
+        Some(Ok(response)) => Ok((response.log_id.index, response.data)),
+        Some(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => Err(Rejection::NotLeader),
         // An entry that reached the log may still be committed by the next leader.
-        Err(_) if raft_node.log.has_appended(number) => Err(Rejection::Unknown),
-        Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => Err(Rejection::NotLeader),
-        Err(error) => {
-            tracing::error!(%error, "failed to write a metadata change");
-            Err(Rejection::NotLeader)
-        }
+        _ => Err(Rejection::Unknown),
     }
 }
 
-type Written = Result<ClientWriteResponse<TypeConfig>, RaftError<RaftId, ClientWriteError<RaftId, BasicNode>>>;
+type Written = Result<ClientWriteResponse<TypeConfig>, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>;
 
 /// Submits an entry and waits for the result. Returns `None` if this node loses leadership and no result arrives in
-/// time: openraft 0.9 never responds for entries that a snapshot from the next leader has covered.
+/// time: that takes the next leader's entries, which may never arrive.
 async fn written(raft_node: &RaftNode, batch: Batch) -> Option<Written> {
     let mut metrics = raft_node.raft.server_metrics();
     let write = raft_node.raft.client_write(batch);
@@ -281,7 +270,7 @@ async fn written(raft_node: &RaftNode, batch: Batch) -> Option<Written> {
     tokio::select! {
         biased;
         written = &mut write => return Some(written),
-        _ = metrics.wait_for(|metrics| metrics.state != ServerState::Leader) => {}
+        _ = metrics.wait_until(|metrics| metrics.state != ServerState::Leader) => {}
     }
     timeout(DEPOSED_TIMEOUT, write).await.ok()
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::sync::Notify;
 use walrus_common::injected_bugs::{self, Bug};
@@ -263,8 +264,7 @@ impl RaftNode {
     }
 }
 
-/// Resets the granter whenever this node gains or loses Raft leadership. A restarted single node resumes as leader
-/// without an election. It has forgotten its grants, so that counts as gaining leadership too.
+/// Resets the granter whenever this node gains or loses Raft leadership.
 pub(crate) async fn watch_leadership(raft_node: Arc<RaftNode>) {
     let mut metrics = raft_node.raft.server_metrics();
     loop {

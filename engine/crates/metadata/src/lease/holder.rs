@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use openraft::async_runtime::WatchReceiver;
 use tokio::sync::{Notify, watch};
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::platform::clock::{Clock, Instant};
@@ -231,7 +232,7 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
                 Event::Rejected => rejected = true,
             },
             // A new leader does not know about this lease, so renew immediately.
-            _ = metrics.changed(), if metrics.has_changed().is_ok() => {
+            Ok(()) = metrics.changed() => {
                 holder.self_check.clear_pending();
                 tokio::time::sleep(Duration::from_millis(1)).await;
                 renewal.hurry();
@@ -248,7 +249,7 @@ impl RaftNode {
         let lease = self.timeouts.lease * self.peers.backoff().factor();
         let self_check = &self.holder.self_check;
         let is_behind = self_check.is_behind(self.holder.reached(self.view.applied_index()), lease, self.clock.now());
-        let has_stopped = self.raft.metrics().borrow().running_state.is_err();
+        let has_stopped = self.raft.metrics().borrow_watched().running_state.is_err();
         self.is_alone() || !(self_check.is_stalled() || is_behind || has_stopped)
     }
 

@@ -13,7 +13,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::{fs, io};
 
-use openraft::{CommittedLeaderId, LogId};
 use walrus_common::level::{LevelTracker, Levels, UnsupportedLevel};
 use walrus_common::platform::atomic_file::sync_dir;
 use walrus_common::platform::clock::now_ms;
@@ -32,7 +31,7 @@ use crate::lease::DEFAULT_LENGTH;
 use crate::raft::log::file;
 use crate::raft::log::stored::{self, StoredLog};
 use crate::raft::state_machine::stored::{StoredState, write_first_snapshot};
-use crate::raft::types::RaftId;
+use crate::raft::types::{LeaderId, LogId};
 use crate::state::{Holdings, NodeInfo, Remains, State};
 
 const IDENTITY: &str = "cluster.json";
@@ -53,7 +52,7 @@ pub struct StoppedMetadata {
     /// The Raft log ends with an invalid record, as after a crash during a write.
     pub is_log_torn: bool,
     /// Id of the last entry. It also orders the leaders of one term, of which openraft can have several.
-    last: Option<LogId<RaftId>>,
+    last: Option<LogId>,
     dir: PathBuf,
     identity: Identity,
     stamp: Option<u64>,
@@ -188,7 +187,7 @@ impl StoppedMetadata {
         let cluster_id = identity.member().cluster_id;
         // The log starts purged, so that nodes that join receive the snapshot. All survivors derive the same log id.
         let voter = voters::first_membership(&self.state).voter_ids().min().expect("this node stays");
-        let first = LogId::new(CommittedLeaderId::new(1, voter), self.last_index + 1);
+        let first = LogId::new(LeaderId { term: 1, node_id: voter }, self.last_index + 1);
         write_first_snapshot(&staged.join(SNAPSHOT), first, &cluster_id, self.state).map_err(failed)?;
         stored::write_purged(&staged.join(LOG), first)?;
         file::write_stamp(&staged.join(LOG), self.stamp.unwrap_or(0))?;

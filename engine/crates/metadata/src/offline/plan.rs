@@ -12,14 +12,13 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use openraft::LogId;
 use serde::{Deserialize, Serialize};
 use walrus_common::platform::random::random_u128;
 use walrus_common::types::{NodeId, SegmentUid};
 
 use super::StoppedMetadata;
 use crate::MetadataError;
-use crate::raft::types::RaftId;
+use crate::raft::types::LogId;
 use crate::state::State;
 
 /// Why a plan cannot be made or adopted.
@@ -53,7 +52,7 @@ pub struct RecoveryPlan {
     old_cluster_id: u128,
     new_cluster_id: u128,
     /// The last entry of the log from which the plan was made.
-    last: Option<LogId<RaftId>>,
+    last: Option<LogId>,
     /// [`State::commands`] after that entry.
     last_command: u64,
     state: State,

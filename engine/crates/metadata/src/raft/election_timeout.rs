@@ -6,7 +6,6 @@
 //!   therefore suspended after each vote, for a time derived from this node's fsync latency.
 //! - **Overload.** During a [backoff](walrus_peer::backoff), each vote and each message from the leader suspends the
 //!   timer for the scaled election timeout. So does a pause of this process, during which it could hear nothing.
-//! - **Snapshots.** While it installs one, a node processes so few heartbeats that it would keep starting elections.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -43,8 +42,10 @@ struct Paced {
 
 #[derive(Default, Clone, Copy, PartialEq, Eq)]
 struct Suspension {
-    /// Number of votes and snapshots that are being written.
-    writes: usize,
+    /// A vote is being written.
+    is_voting: bool,
+    /// This node must not campaign.
+    is_stopped: bool,
     until: Option<Instant>,
 }
 
@@ -56,9 +57,9 @@ impl ElectionTimer {
         let mut changes = self.suspension.subscribe();
         tokio::spawn(async move {
             loop {
-                let Suspension { writes, until } = *changes.borrow_and_update();
+                let Suspension { is_voting, is_stopped, until } = *changes.borrow_and_update();
                 let until = until.filter(|until| *until > Instant::now());
-                raft.runtime_config().elect(writes == 0 && until.is_none());
+                raft.runtime_config().elect(!is_voting && !is_stopped && until.is_none());
                 let changed = match until {
                     Some(until) => timeout_at(until, changes.changed()).await.unwrap_or(Ok(())),
                     None => changes.changed().await,
@@ -80,23 +81,17 @@ impl ElectionTimer {
     /// further writes are needed.
     pub(crate) async fn vote<R>(&self, is_elected: bool, written: impl Future<Output = R>) -> R {
         let began = Instant::now();
-        self.change(|suspension| suspension.writes += 1);
+        self.change(|suspension| suspension.is_voting = true);
         let result = written.await;
         self.vote_us.store(began.elapsed().as_micros() as u64, Ordering::Release);
-        self.end_write(if is_elected { Duration::ZERO } else { self.time() });
+        self.suspend(self.backed_off() + if is_elected { Duration::ZERO } else { self.time() });
+        self.change(|suspension| suspension.is_voting = false);
         result
     }
 
-    /// Suspends the election timer until a snapshot from the leader is `durable`, and permanently if that yields false.
-    pub(crate) fn await_snapshot(self: &Arc<Self>, durable: impl Future<Output = bool> + Send + 'static) {
-        self.change(|suspension| suspension.writes += 1);
-        let this = Arc::clone(self);
-        tokio::spawn(async move {
-            if durable.await {
-                // Leave time to receive another heartbeat.
-                this.end_write(TIME_MAX);
-            }
-        });
+    /// Stops the timer, or lets it run again.
+    pub(crate) fn set_stopped(&self, is_stopped: bool) {
+        self.change(|suspension| suspension.is_stopped = is_stopped);
     }
 
     /// Restarts the timeout, because the leader has sent a message. Without a backoff, openraft does that.
@@ -112,11 +107,6 @@ impl ElectionTimer {
         if let Some(paced) = self.paced.get() {
             self.suspend(paced.timeout * paced.backoff.factor());
         }
-    }
-
-    fn end_write(&self, wait: Duration) {
-        self.suspend(wait + self.backed_off());
-        self.change(|suspension| suspension.writes -= 1);
     }
 
     /// Returns a random time between three quarters of the scaled timeout and all of it. Without a backoff it returns

@@ -15,6 +15,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use openraft::async_runtime::WatchReceiver;
 use tokio::time::sleep;
 
 use super::RaftNode;
@@ -42,7 +43,7 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
         let mut candidates = raft_node.voters().into_iter().filter(|id| *id != leader);
         let Some(turn) = candidates.position(|id| id == raft_node.raft_id()) else { continue };
         sleep(raft_node.timeouts.stickiness_wait() + STAGGER * turn as u32).await;
-        let is_still_leader = raft_node.raft.server_metrics().borrow().current_leader == Some(leader);
+        let is_still_leader = raft_node.raft.server_metrics().borrow_watched().current_leader == Some(leader);
         if is_still_leader && raft_node.peers.is_gone(node_of(leader)).await {
             tracing::info!(leader = %node_of(leader), "the Raft leader's process is gone; starting an election");
             raft_node.start_election().await;

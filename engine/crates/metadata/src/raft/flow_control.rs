@@ -9,29 +9,23 @@
 //! success. So the leader treats a response without progress as a failed request ([`crate::raft::network`]). It then
 //! purges, and the follower catches up from a snapshot once it has space.
 
-use openraft::error::RaftError;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 
 use super::log::RaftLog;
-use super::types::{Raft, RaftId, TypeConfig};
+use super::messages::{Appended, RaftFailure};
+use super::types::{Raft, TypeConfig};
 
 /// Passes the leader's request to Raft, dropping the entries that do not fit in the log.
 pub(crate) async fn append(
     raft: &Raft,
     log: &RaftLog,
     mut request: AppendEntriesRequest<TypeConfig>,
-) -> Result<AppendEntriesResponse<RaftId>, RaftError<RaftId>> {
-    let count = log.count_that_fit(&request.entries);
-    if count == request.entries.len() {
-        return raft.append_entries(request).await;
+) -> Result<Appended, RaftFailure> {
+    let (last, count) = (request.last_log_id(), log.count_that_fit(&request.entries));
+    if count < request.entries.len() {
+        // Only a snapshot and a purge free space.
+        log.wake_snapshots();
+        request.entries.truncate(count);
     }
-    // Only a snapshot and a purge free space.
-    log.wake_snapshots();
-    request.entries.truncate(count);
-    let taken = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
-    let response = raft.append_entries(request).await?;
-    Ok(match response {
-        AppendEntriesResponse::Success => AppendEntriesResponse::PartialSuccess(taken),
-        rejection => rejection,
-    })
+    Ok(Appended::new(raft.append_entries(request).await.map_err(RaftFailure::stopped)?, last))
 }

@@ -3,15 +3,15 @@
 mod compression;
 pub(crate) mod election;
 mod election_timeout;
-pub(crate) mod election_watch;
 pub(crate) mod fast_election;
 mod flow_control;
 pub(crate) mod log;
+pub(crate) mod messages;
 pub(crate) mod network;
 pub(crate) mod overload;
 pub(crate) mod read_index;
-mod runtime;
 mod serve;
+pub(crate) mod snapshot_transfer;
 pub(crate) mod snapshots;
 pub(crate) mod state_machine;
 pub(crate) mod types;
@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver;
 use tokio::time::sleep;
 use walrus_common::platform::clock::Clock;
 use walrus_common::types::NodeId;
@@ -30,6 +31,7 @@ use self::election::Election;
 use self::log::RaftLog;
 use self::network::RaftConnections;
 use self::read_index::ReadIndex;
+use self::snapshot_transfer::IncomingSnapshot;
 use self::state_machine::View;
 use self::types::{Raft, RaftId, node_of, raft_id};
 use crate::controller::proposals::Proposals;
@@ -62,7 +64,8 @@ pub(crate) struct RaftNode {
     pub(crate) holder: Holder,
     pub(crate) granter: Granter,
     pub(crate) liveness: Liveness,
-    pub(crate) election: Election,
+    pub(crate) election: Arc<Election>,
+    pub(crate) incoming_snapshot: IncomingSnapshot,
     pub(crate) read_index: ReadIndex,
     pub(crate) proposals: Proposals,
 }
@@ -74,13 +77,13 @@ impl RaftNode {
 
     /// Returns the node id of the Raft leader, if this node knows one.
     pub(crate) fn leader(&self) -> Option<NodeId> {
-        self.raft.server_metrics().borrow().current_leader.map(node_of)
+        self.raft.server_metrics().borrow_watched().current_leader.map(node_of)
     }
 
     /// Returns true if this node believes that it is the leader and has not resigned.
     pub(crate) fn leads(&self) -> bool {
         let metrics = self.raft.server_metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         metrics.state == ServerState::Leader
             && metrics.current_leader == Some(self.raft_id())
             && !self.election.has_resigned()
@@ -101,7 +104,7 @@ impl RaftNode {
         let other = |now: Option<RaftId>| now.is_some_and(|now| node_of(now) != leader);
         // An error means that Raft has stopped, and the callers with it.
         let mut metrics = self.raft.server_metrics();
-        let _ = metrics.wait_for(|metrics| other(metrics.current_leader)).await;
+        let _ = metrics.wait_until(|metrics| other(metrics.current_leader)).await;
         sleep(LATE_REPLY_GRACE).await;
     }
 

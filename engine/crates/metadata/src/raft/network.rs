@@ -4,28 +4,36 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::error::{Infallible, InstallSnapshotError, NetworkError, RPCError, RaftError, RemoteError, Unreachable};
-use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse, VoteRequest,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
     VoteResponse,
 };
-use openraft::{AnyError, BasicNode};
+use openraft::{BasicNode, OptionalSend};
 use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, sleep_until};
+use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 use walrus_peer::Peers;
 use walrus_peer::control::{CallError, Control};
 
-use super::types::{RaftId, TypeConfig, node_of};
-use crate::rpc;
+use super::election::Election;
+use super::messages::Appended;
+use super::snapshot_transfer;
+use super::state_machine::View;
+use super::types::{RaftId, Snapshot, TypeConfig, Vote, node_of};
 use crate::rpc::{Reply, Request};
+use crate::{Timeouts, rpc};
 
-/// Delay before retrying an unreachable node. It is short, so that a restarted node hears from the cluster quickly.
-const BACKOFF: Duration = Duration::from_millis(100);
-
-/// Minimum timeout for a reply. A lost connection fails a request immediately, so this matters only for slow nodes. A
-/// vote is fsynced before it is sent, which may take almost a second before the disk counts as stalled.
+/// Timeout for a reply. A lost connection fails a request immediately, so this matters only for slow nodes. A vote is
+/// fsynced before it is sent, which may take almost a second before the disk counts as stalled.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same for a chunk of a snapshot.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(2);
+/// Minimum time between two heartbeats to a learner. openraft sends one to every member for each `ReadIndex` round,
+/// although only the voters' replies count. A learner has no election timer that would need them more often.
+const LEARNER_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// This node's control connections, one per peer.
 #[derive(Clone)]
@@ -46,83 +54,152 @@ impl RaftConnections {
     }
 }
 
-impl RaftNetworkFactory<TypeConfig> for RaftConnections {
+/// Makes openraft's clients.
+#[derive(Clone)]
+pub(crate) struct Network {
+    pub(crate) connections: RaftConnections,
+    pub(crate) view: Arc<View>,
+    pub(crate) election: Arc<Election>,
+    pub(crate) timeouts: Timeouts,
+}
+
+impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = RaftClient;
 
     async fn new_client(&mut self, target: RaftId, _node: &BasicNode) -> RaftClient {
-        RaftClient { target, control: self.control(node_of(target)), peers: self.peers.clone() }
+        RaftClient { target, network: self.clone(), learner_heartbeat_at: None }
+    }
+
+    async fn new_heartbeat_client(&mut self, target: RaftId, _node: &BasicNode) -> RaftClient {
+        RaftClient { target, network: self.clone(), learner_heartbeat_at: Some(Instant::now()) }
     }
 }
 
 /// openraft's client for one Raft id.
 pub(crate) struct RaftClient {
     target: RaftId,
-    control: Control,
-    peers: Peers,
+    network: Network,
+    /// Set if it sends only heartbeats: the earliest time for the next one if the target is a learner.
+    learner_heartbeat_at: Option<Instant>,
 }
 
-type Failed<E = Infallible> = RPCError<RaftId, BasicNode, RaftError<RaftId, E>>;
+type Failed = RPCError<TypeConfig>;
 
 impl RaftClient {
     /// Sends a request and waits for the reply.
-    async fn ask<T, E: std::error::Error>(
+    async fn ask<T>(
         &self,
         request: Request,
-        option: RPCOption,
-        unpack: impl FnOnce(Reply) -> Option<Result<T, RaftError<RaftId, E>>>,
-    ) -> Result<T, Failed<E>> {
-        let timeout = self.peers.backoff().scale(REPLY_TIMEOUT).max(option.hard_ttl());
-        let Ok(reply) = tokio::time::timeout(timeout, rpc::call(&self.control, request)).await else {
-            return Err(NetworkError::new(&AnyError::error("the request timed out")).into());
-        };
-        let reply = match reply {
-            Err(error @ CallError::NotSent(_)) => return Err(Unreachable::new(&error).into()),
-            Err(error @ CallError::Lost) => return Err(NetworkError::new(&error).into()),
-            Ok(reply) => reply,
-        };
-        match unpack(reply) {
-            Some(result) => result.map_err(|error| RemoteError::new(self.target, error).into()),
+        timeout: Duration,
+        unpack: impl FnOnce(Reply) -> Option<T>,
+    ) -> Result<T, Failed> {
+        let connections = &self.network.connections;
+        let control = connections.control(node_of(self.target));
+        let timeout = connections.peers.backoff().scale(timeout).max(self.network.timeouts.election / 4);
+        match tokio::time::timeout(timeout, rpc::call(&control, request)).await {
+            Err(elapsed) => Err(NetworkError::new(&elapsed).into()),
+            Ok(Err(error @ CallError::NotSent(_))) => Err(Unreachable::new(&error).into()),
+            Ok(Err(error @ CallError::Lost)) => Err(NetworkError::new(&error).into()),
             // Most likely the node has rejoined under another Raft id, and the target no longer exists.
-            None => Err(Unreachable::new(&AnyError::error("unexpected reply")).into()),
+            Ok(Ok(reply)) => unpack(reply).ok_or_else(|| Unreachable::from_string("the request was refused").into()),
         }
+    }
+
+    async fn ask_for_vote(&self, request: Request) -> Result<VoteResponse<TypeConfig>, Failed> {
+        self.ask(request, REPLY_TIMEOUT, |reply| if let Reply::Vote(vote) = reply { vote.ok() } else { None }).await
+    }
+
+    fn level(&self) -> Level {
+        self.network.view.level.applied()
     }
 }
 
-impl RaftNetwork<TypeConfig> for RaftClient {
+impl RaftNetworkV2<TypeConfig> for RaftClient {
+    type SnapshotData = Vec<u8>;
+
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> Result<AppendEntriesResponse<RaftId>, Failed> {
-        let prev_log_id = request.prev_log_id;
-        let response = self.ask(Request::Append { target: self.target, request }, option, |reply| match reply {
-            Reply::Append(result) => Some(result),
-            _ => None,
-        });
-        match response.await? {
-            // Only an error makes openraft release the entries in flight and back off. See `flow_control`.
-            AppendEntriesResponse::PartialSuccess(matching) if matching == prev_log_id => {
-                Err(Unreachable::new(&AnyError::error("the follower's log is full")).into())
+        _option: RPCOption,
+    ) -> Result<AppendResult<TypeConfig>, Failed> {
+        if let Some(at) = self.learner_heartbeat_at.as_mut().filter(|_| self.network.view.is_learner(self.target)) {
+            sleep_until(*at).await;
+            *at = Instant::now() + LEARNER_HEARTBEAT_INTERVAL;
+        }
+        let (previous, last) = (request.prev_log_id, request.last_log_id());
+        let unpack = |reply| match reply {
+            // Only an error makes openraft release the entries in flight. See `flow_control`.
+            Reply::Append(Ok(appended)) if appended != Appended::PartialSuccess(previous) => {
+                appended.result(previous, last)
             }
-            response => Ok(response),
+            _ => None,
+        };
+        self.ask(Request::Append { target: self.target, request }, REPLY_TIMEOUT, unpack).await
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: Snapshot,
+        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        _option: RPCOption,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let sent = async {
+            for piece in snapshot_transfer::chunks(vote, &snapshot) {
+                let unpack = |reply| if let Reply::Snapshot(response) = reply { response.ok() } else { None };
+                let response =
+                    self.ask(Request::Snapshot { target: self.target, piece }, CHUNK_TIMEOUT, unpack).await?;
+                if response.vote != vote {
+                    // openraft takes any response without a higher vote for a complete transfer.
+                    let refused = Unreachable::from_string("the snapshot was refused").into();
+                    return if response.vote > vote { Ok(response) } else { Err(refused) };
+                }
+            }
+            Ok(SnapshotResponse::new(vote))
+        };
+        tokio::select! {
+            sent = sent => sent,
+            closed = cancel => Err(closed.into()),
         }
     }
 
-    async fn install_snapshot(
+    async fn vote(
         &mut self,
-        piece: InstallSnapshotRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> Result<InstallSnapshotResponse<RaftId>, Failed<InstallSnapshotError>> {
-        let unpack = |reply| if let Reply::Snapshot(result) = reply { Some(result) } else { None };
-        self.ask(Request::Snapshot { target: self.target, piece }, option, unpack).await
+        request: VoteRequest<TypeConfig>,
+        _option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, Failed> {
+        self.ask_for_vote(Request::Vote { target: self.target, request: request.into() }).await
     }
 
-    async fn vote(&mut self, request: VoteRequest<RaftId>, option: RPCOption) -> Result<VoteResponse<RaftId>, Failed> {
-        let unpack = |reply| if let Reply::Vote(result) = reply { Some(result) } else { None };
-        self.ask(Request::Vote { target: self.target, request }, option, unpack).await
+    async fn pre_vote(
+        &mut self,
+        request: VoteRequest<TypeConfig>,
+        _option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, Failed> {
+        if self.level() < Level::PRE_VOTE {
+            return Ok(VoteResponse::new(request.vote, None, true));
+        }
+        self.network.election.set_campaigning(true);
+        self.ask_for_vote(Request::PreVote { target: self.target, request: request.into() }).await
     }
 
-    fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(BACKOFF))
+    async fn transfer_leader(
+        &mut self,
+        request: TransferLeaderRequest<TypeConfig>,
+        _option: RPCOption,
+    ) -> Result<TransferLeaderResponse<TypeConfig>, Failed> {
+        let target = self.target;
+        let request = if self.level() >= Level::PRE_VOTE {
+            let (from, to, last_log_id) =
+                (*request.from_leader(), *request.to_node_id(), request.last_log_id().copied());
+            Request::TransferLeadership { target, from, to, last_log_id }
+        } else if *request.to_node_id() == target {
+            // The voters cannot be told to accept a candidate, so their leader stickiness must pass first.
+            sleep(self.network.timeouts.stickiness_wait()).await;
+            Request::Elect { target }
+        } else {
+            return Ok(Ok(()));
+        };
+        self.ask(request, REPLY_TIMEOUT, |reply| matches!(reply, Reply::Elect).then_some(Ok(()))).await
     }
 }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::LogIdOptionExt;
+use openraft::raft::linearizable_read::LinearizerOption;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, timeout};
@@ -23,15 +23,13 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The callers that wait for a read index.
 pub(crate) struct ReadIndex {
-    /// Last index of the log when this process started.
-    inherited: u64,
     rounds: Waiters<Result<u64, Rejection>>,
     catch_ups: Waiters<Result<(), MetadataError>>,
 }
 
 impl ReadIndex {
-    pub(crate) fn new(inherited: u64) -> Self {
-        ReadIndex { inherited, rounds: Waiters::new(), catch_ups: Waiters::new() }
+    pub(crate) fn new() -> Self {
+        ReadIndex { rounds: Waiters::new(), catch_ups: Waiters::new() }
     }
 
     /// Returns the read index, after a round that starts after this call has confirmed that this node is the leader and
@@ -127,16 +125,12 @@ async fn confirm_leadership(raft_node: &Arc<RaftNode>) -> Result<u64, Rejection>
     }
     // Read the term first, so that the round confirms this leadership or a later one.
     let term = raft_node.granter.term();
-    // A leader that restarts within its term remains leader, but openraft does not initially know how much of its log
-    // was committed. The read index must therefore cover all inherited entries.
-    let held = raft_node.log.last_index().min(raft_node.read_index.inherited);
     let round = tokio::spawn(round(Arc::clone(raft_node)));
     let Ok(Ok(Some(index))) = timeout(raft_node.peers.backoff().scale(ROUND_TIMEOUT), round).await else {
         return Err(Rejection::NotLeader);
     };
-    let index = index.max(held);
-    // The lease limit is known only once the inherited entries are applied.
-    if let Some(term) = term.filter(|_| raft_node.view.applied_index() >= index) {
+    // The round has waited until the inherited entries were applied, so the lease limit is known.
+    if let Some(term) = term {
         let factor = raft_node.peers.backoff().factor();
         if raft_node.granter.confirm(term, raft_node.view.read(State::lease_limit)) && factor > 1 {
             // A slow election may have outlasted every lease, so give the nodes time to ask for a new one.
@@ -151,8 +145,10 @@ async fn confirm_leadership(raft_node: &Arc<RaftNode>) -> Result<u64, Rejection>
 async fn round(raft_node: Arc<RaftNode>) -> Option<u64> {
     let began = Instant::now();
     let backoff = raft_node.peers.backoff();
-    let confirmed = timeout(ROUNDS_AWAITED * backoff.scale(ROUND_TIMEOUT), raft_node.raft.ensure_linearizable()).await;
-    let index = confirmed.ok()?.ok()?.index().unwrap_or(0);
+    let time = ROUNDS_AWAITED * backoff.scale(ROUND_TIMEOUT);
+    // An acknowledgement of an earlier heartbeat must not count. That would be a lease, with an assumption on clocks.
+    let fresh_quorum = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(time);
+    let index = timeout(time, raft_node.raft.ensure_linearizable(fresh_quorum)).await.ok()?.ok()?.index();
     backoff.record_delay(began.elapsed(), raft_node.timeouts.lease / 2);
     Some(index)
 }

@@ -3,11 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use openraft::raft::{SnapshotResponse, TransferLeaderRequest};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use walrus_peer::control::Incoming;
 use walrus_peer::handshake::{Hello, Purpose};
 
+use super::messages::{Appended, RaftFailure, SnapshotChunk};
+use super::types::TypeConfig;
 use super::{RaftNode, flow_control};
 use crate::rpc::{Rejection, Reply, Request};
 
@@ -42,6 +45,8 @@ impl RaftNode {
         match request {
             Request::Append { target, .. }
             | Request::Vote { target, .. }
+            | Request::PreVote { target, .. }
+            | Request::TransferLeadership { target, .. }
             | Request::Snapshot { target, .. }
             | Request::Elect { target }
                 if target != self.raft_id() =>
@@ -51,16 +56,28 @@ impl RaftNode {
             Request::Append { request, .. } => {
                 self.election.record_term(request.vote.leader_id.term, self.peers.backoff());
                 self.log.election_timer().heard();
-                Reply::Append(flow_control::append(&self.raft, &self.log, request).await)
+                let appended = flow_control::append(&self.raft, &self.log, request).await;
+                if !matches!(appended, Ok(Appended::HigherVote(_))) {
+                    self.election.set_campaigning(false);
+                }
+                Reply::Append(appended)
             }
             Request::Vote { request, .. } => {
-                let response = self.raft.vote(request).await;
+                let response = self.raft.vote(request.into()).await.map_err(RaftFailure::stopped);
                 if let Some(granted) = response.as_ref().ok().filter(|response| response.vote_granted) {
                     self.election.record_vote(granted.vote.leader_id, self.peers.backoff());
                 }
                 Reply::Vote(response)
             }
-            Request::Snapshot { piece, .. } => Reply::Snapshot(self.raft.install_snapshot(piece).await),
+            Request::PreVote { request, .. } => {
+                Reply::Vote(self.raft.pre_vote(request.into()).await.map_err(RaftFailure::stopped))
+            }
+            Request::TransferLeadership { from, to, last_log_id, .. } => {
+                // If the successor cannot take over, the voters' timeouts start an election.
+                let _ = self.raft.handle_transfer_leader(TransferLeaderRequest::new(from, to, last_log_id)).await;
+                Reply::Elect
+            }
+            Request::Snapshot { piece, .. } => Reply::Snapshot(self.receive_snapshot(piece).await),
             Request::Propose(command) => {
                 Reply::Propose(if self.leads() { self.lead(command).await } else { Err(Rejection::NotLeader) })
             }
@@ -76,6 +93,15 @@ impl RaftNode {
             Request::Join { node_id, info } => {
                 self.admit_node(node_id, info).await.unwrap_or_else(|rejection| Reply::Join(Err(rejection)))
             }
+        }
+    }
+
+    async fn receive_snapshot(&self, chunk: SnapshotChunk) -> Result<SnapshotResponse<TypeConfig>, RaftFailure> {
+        let vote = chunk.vote;
+        match self.incoming_snapshot.add(chunk).map_err(RaftFailure::Snapshot)? {
+            Some(snapshot) => self.raft.install_full_snapshot(vote, snapshot).await.map_err(RaftFailure::stopped),
+            // Raft checks the vote when the snapshot is complete. A deposed leader learns of that from its heartbeats.
+            None => Ok(SnapshotResponse::new(vote)),
         }
     }
 }

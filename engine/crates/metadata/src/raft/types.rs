@@ -1,11 +1,12 @@
 //! The openraft type configuration, and the mapping between node ids and Raft ids.
 
-use std::io::Cursor;
+use std::fmt;
 
+use openraft::type_config::alias;
 use serde::{Deserialize, Serialize};
 use walrus_common::types::NodeId;
 
-use super::runtime::TolerantRuntime;
+use super::state_machine::StateMachine;
 use crate::state::{Command, Outcome};
 
 openraft::declare_raft_types!(
@@ -15,18 +16,22 @@ openraft::declare_raft_types!(
         R = Vec<Outcome>,
         NodeId = RaftId,
         Node = openraft::BasicNode,
-        SnapshotData = Cursor<Vec<u8>>,
-        AsyncRuntime = TolerantRuntime,
 );
 
 /// A Raft id: `generation * 65536 + node id`. A node that rejoins with an empty directory gets a new one, because it
 /// has lost its vote and log.
 pub(crate) type RaftId = u64;
-pub(crate) type Entry = openraft::Entry<TypeConfig>;
-pub(crate) type EntryPayload = openraft::EntryPayload<TypeConfig>;
-pub(crate) type Raft = openraft::Raft<TypeConfig>;
-/// openraft's metrics. The ids in them are Raft ids: see [`node_of`].
-pub type RaftMetrics = openraft::RaftMetrics<RaftId, openraft::BasicNode>;
+pub(crate) type Entry = alias::EntryOf<TypeConfig>;
+pub(crate) type EntryPayload = alias::EntryPayloadOf<TypeConfig>;
+pub(crate) type LeaderId = alias::LeaderIdOf<TypeConfig>;
+pub(crate) type LogId = alias::LogIdOf<TypeConfig>;
+pub(crate) type Metrics = openraft::RaftMetrics<TypeConfig>;
+pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
+/// Its data is the body of a [snapshot file](super::state_machine).
+pub(crate) type Snapshot = alias::SnapshotOf<TypeConfig, Vec<u8>>;
+pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
+pub(crate) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
+pub(crate) type Vote = alias::VoteOf<TypeConfig>;
 
 /// Exclusive upper bound on node ids.
 const NODE_IDS: u64 = 65_536;
@@ -48,8 +53,10 @@ pub struct Batch {
     /// If set and different from the entry's term, every command is stale.
     pub term: Option<u64>,
     pub commands: Vec<Command>,
-    /// Sequence number, starting at 1, by which the proposing process can tell whether the batch reached its log.
-    /// Neither stored nor sent.
-    #[serde(skip)]
-    pub number: u64,
+}
+
+impl fmt::Display for Batch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} commands", self.commands.len())
+    }
 }

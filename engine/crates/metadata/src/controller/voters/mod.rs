@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use openraft::async_runtime::WatchReceiver;
 use openraft::{BasicNode, ChangeMembers, Membership};
 use tokio::time::{Instant, sleep, timeout};
 use walrus_common::types::NodeId;
@@ -18,7 +19,7 @@ use self::choice::{Choice, Member, Standing, choose};
 use super::decommission;
 use crate::balance::Leases;
 use crate::raft::RaftNode;
-use crate::raft::types::{RaftId, RaftMetrics, node_of, raft_id};
+use crate::raft::types::{Metrics, RaftId, node_of, raft_id};
 use crate::state::State;
 
 /// Delay before retrying a membership change.
@@ -50,7 +51,7 @@ fn addresses(state: &State) -> BTreeMap<RaftId, BasicNode> {
 pub(crate) fn first_membership(state: &State) -> Group {
     let nodes = addresses(state);
     let staying = nodes.keys().copied().filter(|id| !state.leaving.contains(&node_of(*id)));
-    Membership::new(vec![staying.take(voter_seats(state.members())).collect()], nodes)
+    Membership::new(vec![staying.take(voter_seats(state.members())).collect()], nodes).expect("every voter is a node")
 }
 
 /// Returns a rack whose loss would leave the `voters` without a majority.
@@ -72,18 +73,18 @@ pub(crate) fn has_final_role(state: &State, group: &Group, id: RaftId) -> bool {
 impl RaftNode {
     /// Returns the voters in the newest membership that this node has, which may not be committed.
     pub(crate) fn voters(&self) -> BTreeSet<RaftId> {
-        self.raft.server_metrics().borrow().membership_config.voter_ids().collect()
+        self.raft.server_metrics().borrow_watched().membership_config.voter_ids().collect()
     }
 
     /// Returns true if a Raft id of the node is a voter, or may be one because a membership change is not yet applied.
     pub(super) fn may_vote(&self, node_id: NodeId) -> bool {
         let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         !is_applied(&metrics) || metrics.membership_config.voter_ids().any(|id| node_of(id) == node_id)
     }
 }
 
-fn is_applied(metrics: &RaftMetrics) -> bool {
+fn is_applied(metrics: &Metrics) -> bool {
     *metrics.membership_config.log_id() <= metrics.last_applied
 }
 
@@ -136,7 +137,7 @@ async fn take(raft_node: &RaftNode, step: Step) {
 
 /// Returns the next step from the current Raft membership towards the desired one.
 fn next_step(raft_node: &RaftNode) -> Option<Step> {
-    let metrics = raft_node.raft.metrics().borrow().clone();
+    let metrics = raft_node.raft.metrics().borrow_watched().clone();
     if !is_applied(&metrics) {
         // The state may not list the newest members yet, which would then look as if they had left.
         return None;
@@ -147,10 +148,10 @@ fn next_step(raft_node: &RaftNode) -> Option<Step> {
     raft_node.view.read(|state| plan(state, &metrics, &leases, has_failed))
 }
 
-fn plan(state: &State, metrics: &RaftMetrics, leases: &Leases, has_failed: impl Fn(NodeId) -> bool) -> Option<Step> {
+fn plan(state: &State, metrics: &Metrics, leases: &Leases, has_failed: impl Fn(NodeId) -> bool) -> Option<Step> {
     let group = metrics.membership_config.membership();
     let mut new = addresses(state);
-    let gone: BTreeSet<RaftId> = group.learner_ids().filter(|id| !new.contains_key(id)).collect();
+    let gone: BTreeSet<RaftId> = group.non_write_voter_ids().filter(|id| !new.contains_key(id)).collect();
     new.retain(|id, _| group.get_node(id).is_none());
     if !new.is_empty() {
         return Some(Step::Change(ChangeMembers::AddNodes(new)));
@@ -169,7 +170,7 @@ fn plan(state: &State, metrics: &RaftMetrics, leases: &Leases, has_failed: impl 
     }
 }
 
-fn describe<'a>(id: RaftId, state: &'a State, metrics: &RaftMetrics, leases: &Leases, has_failed: bool) -> Member<'a> {
+fn describe<'a>(id: RaftId, state: &'a State, metrics: &Metrics, leases: &Leases, has_failed: bool) -> Member<'a> {
     let node_id = node_of(id);
     let registered_id = state.nodes.get(&node_id).map(|info| raft_id(info.generation, node_id));
     let is_voter = metrics.membership_config.voter_ids().any(|voter| voter == id);

@@ -1,8 +1,8 @@
-use openraft::{LogId, StoredMembership};
 use proptest::prelude::*;
 
 use super::choice::VOTERS_MAX;
 use super::*;
+use crate::raft::types::{LeaderId, LogId, StoredMembership};
 use crate::state::fixtures::cluster_in_racks;
 use crate::state::{Command, NodeInfo};
 
@@ -53,7 +53,7 @@ impl Scene {
     }
 
     fn group(&self) -> Group {
-        Membership::new(self.configs.clone(), self.members.clone())
+        Membership::new(self.configs.clone(), self.members.clone()).expect("every voter is a node")
     }
 
     fn is_ready(&self, id: RaftId) -> bool {
@@ -61,9 +61,10 @@ impl Scene {
     }
 
     fn step(&self) -> Option<Step> {
-        let mut metrics = RaftMetrics::new_initial(1);
+        let mut metrics = Metrics::new_initial(1);
         metrics.membership_config = Arc::new(StoredMembership::new(None, self.group()));
-        let progress = |id: &RaftId| (*id, (!self.behind.contains(id)).then(LogId::default));
+        let progress =
+            |id: &RaftId| (*id, (!self.behind.contains(id)).then(|| LogId::new(LeaderId { term: 0, node_id: 0 }, 0)));
         metrics.replication = Some(self.members.keys().map(progress).collect());
         let live = self.state.nodes.keys().filter(|id| !self.down.contains(&id.0)).map(|id| (*id, 0)).collect();
         plan(&self.state, &metrics, &Leases { live, full: self.full.clone() }, |_| self.has_waited)

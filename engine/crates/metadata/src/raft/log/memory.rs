@@ -4,14 +4,13 @@ use std::collections::VecDeque;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 
-use openraft::{LogId, Vote};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::file::{Kind, Operations, operation_bytes};
 use super::writer::Waiter;
 use crate::raft::compression::{pack, unpack, unpacked_bytes};
-use crate::raft::types::{Entry, EntryPayload, RaftId};
+use crate::raft::types::{Entry, EntryPayload, LogId, Vote};
 
 /// A message to a follower accepts no further entries once it has reached this size.
 const MESSAGE_BYTES: usize = 256 << 10;
@@ -25,9 +24,9 @@ struct Stored {
 /// The state behind the lock of [`crate::raft::log::RaftLog`].
 #[derive(Default)]
 pub(super) struct Log {
-    pub(super) vote: Option<Vote<RaftId>>,
-    pub(super) committed: Option<LogId<RaftId>>,
-    pub(super) purged: Option<LogId<RaftId>>,
+    pub(super) vote: Option<Vote>,
+    pub(super) committed: Option<LogId>,
+    pub(super) purged: Option<LogId>,
     /// Consecutive entries, oldest first.
     entries: VecDeque<Stored>,
     /// Size of `entries` in a checkpoint.
@@ -54,7 +53,7 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
 }
 
 impl Log {
-    pub(super) fn last_id(&self) -> Option<LogId<RaftId>> {
+    pub(super) fn last_id(&self) -> Option<LogId> {
         self.entries.back().map(|stored| stored.entry.log_id).or(self.purged)
     }
 
@@ -118,7 +117,7 @@ impl Log {
         }
     }
 
-    pub(super) fn purge(&mut self, upto: LogId<RaftId>) {
+    pub(super) fn purge(&mut self, upto: LogId) {
         while self.first_index().is_some_and(|first| first <= upto.index) {
             self.forget(VecDeque::pop_front);
         }

@@ -15,12 +15,11 @@ pub(crate) mod stored;
 mod writer;
 
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 use walrus_common::platform::clock::Instant;
 use walrus_store::StallDetector;
 
@@ -43,26 +42,16 @@ struct Shared {
     queued: Condvar,
     #[cfg(feature = "sim")]
     queued_in_sim: Notify,
-    /// Highest [`crate::raft::types::Batch::number`] that was appended here.
-    appended_batch: AtomicU64,
     /// Wakes the snapshot task.
     grown: Notify,
-    /// Last index covered by a durable snapshot.
-    snapshots: OnceLock<watch::Receiver<u64>>,
     /// Times each vote write.
-    election_timer: Arc<ElectionTimer>,
+    election_timer: ElectionTimer,
     /// Detects stalled writes to the file.
     writes: Arc<StallDetector>,
     writer: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Shared {
-    /// Returns true if a durable snapshot covers all purged entries.
-    fn is_covered(&self, log: &Log) -> bool {
-        let held = self.snapshots.get().map_or(u64::MAX, |snapshots| *snapshots.borrow());
-        log.purged.is_none_or(|purged| purged.index <= held)
-    }
-
     fn wake_writer(&self) {
         self.queued.notify_all();
         #[cfg(feature = "sim")]
@@ -87,10 +76,8 @@ impl RaftLog {
             queued: Condvar::new(),
             #[cfg(feature = "sim")]
             queued_in_sim: Notify::new(),
-            appended_batch: AtomicU64::new(0),
             grown: Notify::new(),
-            snapshots: OnceLock::new(),
-            election_timer: Arc::default(),
+            election_timer: ElectionTimer::default(),
             writes: Arc::default(),
             writer: Mutex::new(None),
         });
@@ -100,42 +87,20 @@ impl RaftLog {
         Ok(RaftLog { shared })
     }
 
-    /// Makes a node that was the leader win an election before it leads again. Call it before Raft starts.
-    ///
-    /// openraft would resume the old term. If the file has lost its end, the node would then write new entries under the
-    /// ids of the lost ones, and the followers would take them for those that they have.
-    pub(crate) fn step_down(&self, own_id: super::types::RaftId) {
-        if let Some(vote) = self.log().vote.as_mut().filter(|vote| vote.leader_id.node_id == own_id) {
-            vote.committed = false;
-        }
-    }
-
     /// Returns true if no vote and no entry was ever written.
     pub(crate) fn is_pristine(&self) -> bool {
         let log = self.log();
         log.vote.is_none() && log.last_id().is_none()
     }
 
-    /// Registers the index of the durable snapshot. Nothing may be written after a purge until a durable snapshot
-    /// covers it.
-    pub(crate) fn track_snapshots(&self, snapshots: watch::Receiver<u64>) {
-        // Only the first call takes effect; a node has one state machine.
-        let _ = self.shared.snapshots.set(snapshots);
-    }
-
     /// Returns the controller of this node's election timer.
-    pub(crate) fn election_timer(&self) -> &Arc<ElectionTimer> {
+    pub(crate) fn election_timer(&self) -> &ElectionTimer {
         &self.shared.election_timer
     }
 
     /// Returns the index of the last purged entry, or 0.
     pub(crate) fn purged_index(&self) -> u64 {
         self.log().purged.map_or(0, |id| id.index)
-    }
-
-    /// Returns true if the batch with this number has been appended since the process started.
-    pub(crate) fn has_appended(&self, batch: u64) -> bool {
-        self.shared.appended_batch.load(Ordering::Acquire) >= batch
     }
 
     /// Returns true if a write is in progress and none completes. See [`StallDetector::is_stalled`].

@@ -3,36 +3,32 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::RangeBounds;
-use std::sync::atomic::Ordering;
 
-use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
-use openraft::{AnyError, LogId, OptionalSend, RaftLogReader, StorageError, StorageIOError, Vote};
+use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
+use openraft::{LogIdOptionExt, OptionalSend, RaftLogReader};
 use tokio::sync::oneshot;
 
 use super::RaftLog;
 use super::file::Kind;
 use super::memory::{encode, encode_entry};
 use super::writer::Waiter;
-use crate::raft::types::{Entry, EntryPayload, RaftId, TypeConfig};
-
-type StorageResult<T> = Result<T, StorageError<RaftId>>;
+use crate::raft::types::{Entry, LogId, TypeConfig, Vote};
 
 impl RaftLogReader<TypeConfig> for RaftLog {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> StorageResult<Vec<Entry>> {
+    ) -> io::Result<Vec<Entry>> {
         Ok(self.log().read(&range))
     }
 
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.log().vote)
+    }
+
     /// Returns at most the entries that fit in one message.
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> StorageResult<Vec<Entry>> {
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let log = self.log();
-        // openraft may request purged entries for a follower that was unreachable. Returning later entries would leave
-        // a gap in that follower's log. An empty result makes openraft send the snapshot.
-        if log.purged.is_some_and(|purged| start <= purged.index) {
-            return Ok(Vec::new());
-        }
         let end = log.end_of_message(start).min(end);
         Ok(log.read(&(start..end)))
     }
@@ -41,7 +37,7 @@ impl RaftLogReader<TypeConfig> for RaftLog {
 impl RaftLogStorage<TypeConfig> for RaftLog {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> StorageResult<LogState<TypeConfig>> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         let log = self.log();
         Ok(LogState { last_purged_log_id: log.purged, last_log_id: log.last_id() })
     }
@@ -50,62 +46,51 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote<RaftId>) -> StorageResult<()> {
-        let body = encode(vote).map_err(|error| StorageIOError::write_vote(&error))?;
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        let body = encode(vote)?;
         let (sender, durable) = oneshot::channel();
         {
             let mut log = self.log();
-            debug_assert!(self.shared.is_covered(&log), "vote written after a purge whose snapshot is not durable");
             log.vote = Some(*vote);
             log.queue.push(Kind::Vote, &body);
             log.waiting.push(Waiter::Vote(sender));
         }
         self.shared.wake_writer();
         let result = self.shared.election_timer.vote(vote.committed, durable).await;
-        let result = result.unwrap_or_else(|_| Err(io::Error::other("the metadata log was closed")));
-        Ok(result.map_err(|error| StorageIOError::write_vote(&error))?)
-    }
-
-    async fn read_vote(&mut self) -> StorageResult<Option<Vote<RaftId>>> {
-        Ok(self.log().vote)
+        result.unwrap_or_else(|_| Err(io::Error::other("the metadata log was closed")))
     }
 
     /// Queues the commit index for the next write. Losing it only makes the state after a restart temporarily older.
-    async fn save_committed(&mut self, committed: Option<LogId<RaftId>>) -> StorageResult<()> {
-        let body = encode(&committed).map_err(|error| StorageIOError::write(&error))?;
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
+        let body = encode(&committed)?;
         let mut log = self.log();
         log.committed = committed;
         log.queue.push(Kind::Committed, &body);
         Ok(())
     }
 
-    async fn read_committed(&mut self) -> StorageResult<Option<LogId<RaftId>>> {
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         Ok(self.log().committed)
     }
 
-    async fn append<I>(&mut self, entries: I, callback: LogFlushed<TypeConfig>) -> StorageResult<()>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let mut encoded = Vec::new();
         for entry in entries {
-            let body = encode_entry(&entry).map_err(|error| StorageIOError::write_log_entry(entry.log_id, &error))?;
+            let body = encode_entry(&entry)?;
             encoded.push((entry, body));
         }
         {
             let mut log = self.log();
-            debug_assert!(self.shared.is_covered(&log), "append after a purge whose snapshot is not durable");
             if let (Some(last), Some((first, _))) = (log.last_id(), encoded.first())
                 && first.log_id.index > last.index + 1
             {
-                let gap = AnyError::error("the preceding entries are missing");
-                return Err(StorageIOError::write_log_entry(first.log_id, gap).into());
+                return Err(io::Error::other(format!("the entries before {} are missing", first.log_id)));
             }
             for (entry, body) in encoded {
-                if let EntryPayload::Normal(batch) = &entry.payload {
-                    self.shared.appended_batch.fetch_max(batch.number, Ordering::AcqRel);
-                }
                 log.queue.push(Kind::Entry, &body);
                 log.push(entry, body);
             }
@@ -118,28 +103,19 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         Ok(())
     }
 
-    async fn truncate(&mut self, log_id: LogId<RaftId>) -> StorageResult<()> {
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         let mut log = self.log();
-        log.truncate(log_id.index);
-        log.queue.push(Kind::Truncate, &log_id.index.to_le_bytes());
+        log.truncate(last.next_index());
+        log.queue.push(Kind::Truncate, &last.next_index().to_le_bytes());
         Ok(())
     }
 
-    async fn purge(&mut self, log_id: LogId<RaftId>) -> StorageResult<()> {
-        let body = encode(&log_id).map_err(|error| StorageIOError::write_logs(&error))?;
-        // openraft purges while a snapshot from the leader is still being written, which can take hours on a full disk.
-        // This is safe: the purge reaches the file only with the next append or vote, and openraft issues those only
-        // after the snapshot is durable.
-        let is_covered = {
-            let mut log = self.log();
-            log.purge(log_id);
-            log.queue.push(Kind::Purge, &body);
-            self.shared.is_covered(&log)
-        };
-        if let Some(mut snapshots) = self.shared.snapshots.get().filter(|_| !is_covered).cloned() {
-            let durable = async move { snapshots.wait_for(|held| *held >= log_id.index).await.is_ok() };
-            self.shared.election_timer.await_snapshot(durable);
-        }
+    /// The purge reaches the file with the next append or vote.
+    async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
+        let body = encode(&log_id)?;
+        let mut log = self.log();
+        log.purge(log_id);
+        log.queue.push(Kind::Purge, &body);
         Ok(())
     }
 }

@@ -2,12 +2,10 @@
 
 use std::path::Path;
 
-use openraft::{LogId, Vote};
-
 use super::file::LogFile;
 use super::memory::Log;
 use crate::MetadataError;
-use crate::raft::types::{Entry, RaftId};
+use crate::raft::types::{Entry, LogId, Vote};
 
 /// The contents of a log file.
 pub(crate) struct StoredLog {
@@ -28,7 +26,7 @@ impl StoredLog {
 }
 
 /// Durably creates a log whose entries up to `last` are committed and purged.
-pub(crate) fn write_purged(path: &Path, last: LogId<RaftId>) -> Result<(), MetadataError> {
+pub(crate) fn write_purged(path: &Path, last: LogId) -> Result<(), MetadataError> {
     let mut log = Log::default();
     log.vote = Some(Vote::new(last.leader_id.term, last.leader_id.node_id));
     log.committed = Some(last);

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use openraft::storage::LogFlushed;
+use openraft::storage::IOFlushed;
 use tokio::sync::oneshot;
 
 use super::Shared;
@@ -13,14 +13,14 @@ use crate::raft::types::TypeConfig;
 
 /// A waiter to notify when a write is durable.
 pub(super) enum Waiter {
-    Append(LogFlushed<TypeConfig>),
+    Append(IOFlushed<TypeConfig>),
     Vote(oneshot::Sender<io::Result<()>>),
 }
 
 impl Waiter {
     fn notify(self, result: io::Result<()>) {
         match self {
-            Waiter::Append(callback) => callback.log_io_completed(result),
+            Waiter::Append(callback) => callback.io_completed(result),
             // The receiver is gone only if the process is stopping.
             Waiter::Vote(sender) => drop(sender.send(result)),
         }
@@ -80,8 +80,7 @@ impl Writer {
     /// Blocks until there is a waiter, then takes all queued operations. Returns `None` on shutdown.
     fn next_group(&self) -> Option<(Operations, Vec<Waiter>)> {
         let mut log = self.shared.log.lock();
-        // Operations without a waiter go out with the next write. They are not written at shutdown: persisting a purge
-        // whose snapshot is not durable would prevent the node from starting again.
+        // Operations without a waiter go out with the next write. A restart does not need them.
         while log.waiting.is_empty() {
             if log.stopping {
                 return None;

@@ -7,24 +7,26 @@ mod snapshot_file;
 pub(crate) mod stored;
 mod view;
 
-use std::io::{self, Cursor};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use openraft::storage::RaftStateMachine;
-use openraft::{LogId, OptionalSend, RaftSnapshotBuilder, Snapshot, StorageError, StorageIOError, StoredMembership};
+use futures_util::{Stream, TryStreamExt};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{OptionalSend, RaftSnapshotBuilder};
 use parking_lot::Mutex;
 use walrus_common::level::{LevelTracker, Levels, UnsupportedLevel};
 use walrus_common::platform::exec;
 
 use self::snapshot_file::{
-    Content, Meta, OnlyMeta, StoredSnapshot, decode, decode_content, read_snapshot, reserve_space, write_snapshot,
+    Content, OnlyMeta, StoredSnapshot, decode, decode_content, read_snapshot, reserve_space, write_snapshot,
 };
 use self::view::Applied;
 pub(crate) use self::view::View;
 use super::compression::pack_large;
-use super::types::{Batch, Entry, EntryPayload, RaftId, TypeConfig, node_of};
+use super::messages::SnapshotHeader;
+use super::types::{Batch, Entry, EntryPayload, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, node_of};
 use crate::MetadataError;
 use crate::events::{Change, Events};
 use crate::state::{Outcome, State};
@@ -71,8 +73,15 @@ impl StateMachine {
         Arc::clone(&self.view)
     }
 
+    /// Applies the entries under one lock, and returns the outcomes of each.
+    fn apply_all(&self, entries: impl IntoIterator<Item = Entry>) -> Result<Vec<Vec<Outcome>>, UnsupportedLevel> {
+        self.view.change(|applied| {
+            entries.into_iter().map(|entry| apply_entry(applied, entry, &self.view.level, &self.view.events)).collect()
+        })
+    }
+
     /// Makes a snapshot current and writes it to disk, unless a newer one exists.
-    fn persist(&self, meta: &Meta, body: &[u8]) -> io::Result<()> {
+    fn persist(&self, meta: &SnapshotMeta, body: &[u8]) -> io::Result<()> {
         let _guard = self.write_lock.lock();
         {
             let mut current = self.current.lock();
@@ -88,7 +97,7 @@ impl StateMachine {
 
     /// Like [`StateMachine::persist`], but retries while the disk is full, because any error would stop Raft on this node.
     /// The node's lease expires meanwhile.
-    async fn persist_with_retry(&self, meta: &Meta, body: Vec<u8>) -> io::Result<()> {
+    async fn persist_with_retry(&self, meta: &SnapshotMeta, body: Vec<u8>) -> io::Result<()> {
         let kept = Arc::new((meta.clone(), body));
         loop {
             let (this, kept) = (self.clone(), Arc::clone(&kept));
@@ -104,85 +113,70 @@ impl StateMachine {
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError<RaftId>> {
+    type SnapshotData = Vec<u8>;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let (meta, state) = {
             let applied = self.view.applied();
             // The state then includes only part of an entry. See `apply_batch`.
-            let checked = self.view.level.check_reached(applied.state.level);
-            checked.map_err(|error| StorageIOError::write_snapshot(None, &error))?;
-            let meta = Meta {
-                last_log_id: applied.last,
-                last_membership: applied.membership.clone(),
-                snapshot_id: format!("{}-{}", applied.index(), applied.state.commands),
-            };
+            self.view.level.check_reached(applied.state.level).map_err(io::Error::other)?;
+            let meta = SnapshotMeta { last_log_id: applied.last, last_membership: applied.membership.clone() };
             (meta, applied.state.clone())
         };
-        let (this, signature) = (self.clone(), meta.signature());
+        let this = self.clone();
         let built = blocking(move || {
-            let content = Content { meta: meta.clone(), cluster_id: this.cluster_id.get().cloned(), state };
-            let body = pack_large(&content)?;
+            let header = SnapshotHeader::new(meta.clone(), state.commands);
+            let body = pack_large(&Content { meta: header, cluster_id: this.cluster_id.get().cloned(), state })?;
             if let Err(error) = this.persist(&meta, &body) {
                 // Not fatal: the log is purged only up to the last durable snapshot.
                 tracing::warn!(%error, "failed to write a metadata snapshot");
             }
-            Ok(Snapshot { meta, snapshot: Box::new(Cursor::new(body)) })
+            Ok(Snapshot { meta, snapshot: body })
         });
-        Ok(built.await.map_err(|error| StorageIOError::write_snapshot(Some(signature), &error))?)
+        built.await
     }
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotData = Vec<u8>;
     type SnapshotBuilder = Self;
 
-    async fn applied_state(
-        &mut self,
-    ) -> Result<(Option<LogId<RaftId>>, StoredMembership<RaftId, openraft::BasicNode>), StorageError<RaftId>> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         let applied = self.view.applied();
         Ok((applied.last, applied.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Vec<Outcome>>, StorageError<RaftId>>
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
-        let outcomes: Result<_, UnsupportedLevel> = self.view.change(|applied| {
-            entries.into_iter().map(|entry| apply_entry(applied, entry, &self.view.level, &self.view.events)).collect()
-        });
-        Ok(outcomes.map_err(|error| StorageIOError::write_state_machine(&error))?)
+        let (entries, responders): (Vec<_>, Vec<_>) = entries.try_collect().await?;
+        for (responder, outcomes) in responders.into_iter().zip(self.apply_all(entries).map_err(io::Error::other)?) {
+            if let Some(responder) = responder {
+                responder.send(outcomes);
+            }
+        }
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Self {
         self.clone()
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>, StorageError<RaftId>> {
-        Ok(Box::default())
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &Meta,
-        snapshot: Box<Cursor<Vec<u8>>>,
-    ) -> Result<(), StorageError<RaftId>> {
-        let body = snapshot.into_inner();
-        let failed = |error| StorageIOError::write_snapshot(Some(meta.signature()), &error);
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, body: Vec<u8>) -> io::Result<()> {
         let level = Arc::clone(&self.view.level);
         let read = blocking(move || {
             level.check_reached(decode::<OnlyMeta>(&body)?.state.level).map_err(io::Error::other)?;
             Ok((decode_content(&body)?, body))
         });
-        let (content, body) = read.await.map_err(failed)?;
-        self.persist_with_retry(meta, body).await.map_err(failed)?;
+        let (content, body) = read.await?;
+        self.persist_with_retry(meta, body).await?;
         self.view.change(|applied| *applied = Applied::at(meta, content.state));
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, StorageError<RaftId>> {
-        let current = self.current.lock();
-        Ok(current
-            .as_ref()
-            .map(|(meta, body)| Snapshot { meta: meta.clone(), snapshot: Box::new(Cursor::new(body.clone())) }))
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
+        Ok(self.current.lock().clone().map(|(meta, snapshot)| Snapshot { meta, snapshot }))
     }
 }
 

@@ -13,7 +13,6 @@
 use std::path::Path;
 use std::{fs, io};
 
-use openraft::SnapshotMeta;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use walrus_common::level::{Level, LevelTracker};
@@ -23,7 +22,8 @@ use super::legacy;
 use crate::MetadataError;
 use crate::raft::compression::unpack;
 use crate::raft::log::file::{VERSION, check_version, crc, u32_at, u64_at};
-use crate::raft::types::RaftId;
+use crate::raft::messages::SnapshotHeader;
+use crate::raft::types::SnapshotMeta;
 use crate::state::State;
 
 const MAGIC: &[u8; 8] = b"WALRSNAP";
@@ -34,16 +34,14 @@ const RESERVED_BYTES_MIN: u64 = if cfg!(feature = "sim") { 16 << 10 } else { 1 <
 /// The body of a placeholder file that only reserves space.
 const PLACEHOLDER: &[u8] = b"";
 
-pub(super) type Meta = SnapshotMeta<RaftId, openraft::BasicNode>;
-
 /// A snapshot's metadata and encoded body.
-pub(super) type StoredSnapshot = (Meta, Vec<u8>);
+pub(super) type StoredSnapshot = (SnapshotMeta, Vec<u8>);
 
 /// The body of a snapshot, as stored and sent.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Content {
-    pub(super) meta: Meta,
+    pub(super) meta: SnapshotHeader,
     /// 32 hex digits.
     #[serde(default)]
     pub(super) cluster_id: Option<String>,
@@ -53,7 +51,7 @@ pub(super) struct Content {
 /// The fields of [`Content`] that are needed before the state is decoded.
 #[derive(Deserialize)]
 pub(super) struct OnlyMeta {
-    pub(super) meta: Meta,
+    pub(super) meta: SnapshotHeader,
     #[serde(default)]
     pub(super) cluster_id: Option<String>,
     pub(super) state: OnlyLevel,
@@ -129,5 +127,5 @@ pub(super) fn read_snapshot(
     }
     let content: OnlyMeta = decode(&body).map_err(|error| MetadataError::corrupt(path, &error.to_string()))?;
     level.check_reached(content.state.level)?;
-    Ok((Some((content.meta, body)), content.cluster_id))
+    Ok((Some((content.meta.into(), body)), content.cluster_id))
 }

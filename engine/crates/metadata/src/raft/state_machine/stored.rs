@@ -3,15 +3,15 @@
 use std::io;
 use std::path::Path;
 
-use openraft::{LogId, StoredMembership};
 use walrus_common::level::{LevelTracker, Levels, UnsupportedLevel};
 
-use super::{Applied, Content, Meta, apply_entry, read_snapshot, write_snapshot};
+use super::{Applied, Content, apply_entry, read_snapshot, write_snapshot};
 use crate::MetadataError;
 use crate::controller::voters;
 use crate::events::Events;
 use crate::raft::compression::pack;
-use crate::raft::types::{Entry, RaftId};
+use crate::raft::messages::SnapshotHeader;
+use crate::raft::types::{Entry, LogId, SnapshotMeta, StoredMembership};
 use crate::state::State;
 
 /// The state in a snapshot file, and in the entries that were applied to it since it was read.
@@ -45,7 +45,7 @@ impl StoredState {
     }
 
     /// Returns the id of the last applied entry.
-    pub(crate) fn last(&self) -> Option<LogId<RaftId>> {
+    pub(crate) fn last(&self) -> Option<LogId> {
         self.applied.last
     }
 
@@ -55,17 +55,12 @@ impl StoredState {
 }
 
 /// Durably writes the snapshot with which a cluster starts at entry `first`.
-pub(crate) fn write_first_snapshot(
-    path: &Path,
-    first: LogId<RaftId>,
-    cluster_id: &str,
-    state: State,
-) -> io::Result<()> {
-    let meta = Meta {
+pub(crate) fn write_first_snapshot(path: &Path, first: LogId, cluster_id: &str, state: State) -> io::Result<()> {
+    let meta = SnapshotMeta {
         last_log_id: Some(first),
         last_membership: StoredMembership::new(Some(first), voters::first_membership(&state)),
-        snapshot_id: format!("{}-{}", first.index, state.commands),
     };
-    let content = Content { meta, cluster_id: Some(cluster_id.to_owned()), state };
+    let content =
+        Content { meta: SnapshotHeader::new(meta, state.commands), cluster_id: Some(cluster_id.to_owned()), state };
     write_snapshot(path, &pack(serde_json::to_vec(&content)?))
 }

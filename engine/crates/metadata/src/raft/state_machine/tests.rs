@@ -1,19 +1,18 @@
 //! Runs openraft's storage test suite, and tests what it does not cover, such as restarts.
 
 use std::fs;
-use std::task::{Context, Poll, Waker};
 
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
-use openraft::testing::{StoreBuilder, Suite};
-use openraft::{CommittedLeaderId, RaftLogReader, Vote};
+use openraft::testing::log::{StoreBuilder, Suite};
+use openraft::{RaftLogReader, StorageError};
 use tempfile::TempDir;
-use tokio::sync::watch;
 use walrus_common::level::Level;
 use walrus_common::types::PartitionId;
 
 use super::snapshot_file::HEADER_BYTES;
 use super::*;
 use crate::raft::log::RaftLog;
+use crate::raft::types::{LeaderId, Vote};
 use crate::state::Command;
 use crate::state::fixtures::create_topic;
 use crate::state::level::tests::{release, set};
@@ -21,7 +20,7 @@ use crate::state::level::tests::{release, set};
 struct Builder;
 
 impl StoreBuilder<TypeConfig, RaftLog, StateMachine, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, RaftLog, StateMachine), StorageError<RaftId>> {
+    async fn build(&self) -> Result<(TempDir, RaftLog, StateMachine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().expect("temp dir");
         let log = RaftLog::open(&dir.path().join("log")).expect("creates");
         let machine = StateMachine::open(&dir.path().join("snapshot"), Levels::SUPPORTED).expect("creates");
@@ -29,16 +28,16 @@ impl StoreBuilder<TypeConfig, RaftLog, StateMachine, TempDir> for Builder {
     }
 }
 
-#[test]
+#[tokio::test]
 #[ignore = "slow"]
-fn the_openraft_storage_suite_passes() {
-    Suite::test_all(Builder).expect("every check passes");
+async fn the_openraft_storage_suite_passes() {
+    Suite::test_all(Builder).await.expect("every check passes");
 }
 
 fn entry(term: u64, index: u64, text: &str) -> Entry {
     let command = Command::DeleteTopic { name: text.into(), id: PartitionId(1) };
     let batch = Batch { commands: vec![command], ..Batch::default() };
-    Entry { log_id: LogId::new(CommittedLeaderId::new(term, 1), index), payload: EntryPayload::Normal(batch) }
+    Entry { log_id: LogId::new(LeaderId { term, node_id: 1 }, index), payload: EntryPayload::Normal(batch) }
 }
 
 async fn ids(log: &mut RaftLog) -> Vec<(u64, u64)> {
@@ -53,7 +52,7 @@ async fn vote_entries_truncation_and_purge_survive_a_restart() {
     let mut log = RaftLog::open(&path).expect("creates");
     assert!(log.is_pristine());
     log.blocking_append((0..10).map(|index| entry(1, index, "old"))).await.expect("appends");
-    log.truncate(entry(1, 6, "").log_id).await.expect("truncates");
+    log.truncate_after(Some(entry(1, 5, "").log_id)).await.expect("truncates");
     log.blocking_append([entry(2, 6, "new")]).await.expect("appends");
     log.purge(entry(1, 2, "").log_id).await.expect("purges");
     log.save_committed(Some(entry(1, 5, "").log_id)).await.expect("saves");
@@ -66,19 +65,6 @@ async fn vote_entries_truncation_and_purge_survive_a_restart() {
     assert_eq!(log.read_committed().await.expect("reads"), Some(entry(1, 5, "").log_id));
     assert_eq!(log.get_log_state().await.expect("reads").last_purged_log_id, Some(entry(1, 2, "").log_id));
     assert!(!log.is_pristine());
-    log.shutdown();
-}
-
-/// On a full disk the snapshot may take hours, and an error would stop Raft.
-#[tokio::test]
-async fn a_purge_does_not_wait_for_its_snapshot() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let mut log = RaftLog::open(&dir.path().join("log")).expect("creates");
-    let (_none, snapshots) = watch::channel(0);
-    log.track_snapshots(snapshots);
-    log.blocking_append((0..10).map(|index| entry(1, index, ""))).await.expect("appends");
-    let purged = std::pin::pin!(log.purge(entry(1, 5, "").log_id)).poll(&mut Context::from_waker(Waker::noop()));
-    assert!(matches!(purged, Poll::Ready(Ok(()))));
     log.shutdown();
 }
 
@@ -105,21 +91,6 @@ async fn a_log_that_is_purged_as_it_grows_stays_in_its_file() {
     log.shutdown();
 }
 
-/// The snapshot that covers the purge may be missing, because a failed snapshot write stops Raft.
-#[tokio::test]
-async fn a_trailing_purge_is_not_persisted_at_shutdown() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let path = dir.path().join("log");
-    let mut log = RaftLog::open(&path).expect("creates");
-    log.blocking_append((0..10).map(|index| entry(1, index, "x"))).await.expect("appends");
-    log.purge(entry(1, 5, "").log_id).await.expect("purges");
-    log.shutdown();
-    drop(log);
-    let mut log = RaftLog::open(&path).expect("opens");
-    assert_eq!(ids(&mut log).await.first(), Some(&(1, 0)));
-    log.shutdown();
-}
-
 /// Returns text that LZ4 cannot compress.
 fn incompressible(bytes: u64) -> String {
     (1..=bytes / 16).map(|n| format!("{:016x}", n.wrapping_mul(0x9e37_79b9_7f4a_7c15))).collect()
@@ -143,7 +114,7 @@ async fn a_follower_accepts_only_entries_that_fit_in_its_file() {
     // Entries already in the log are accepted again, because the first response may have been lost.
     assert_eq!(log.count_that_fit(&sent[..=taken]), taken);
     // A new leader's blank entry fits. Without it the stored entries would never commit.
-    let blank = Entry { log_id: LogId::new(CommittedLeaderId::new(2, 1), taken as u64), payload: EntryPayload::Blank };
+    let blank = Entry { payload: EntryPayload::Blank, ..entry(2, taken as u64, "") };
     assert_eq!(log.count_that_fit(&[blank]), 1);
     // A snapshot and a purge free space.
     let upto = log.purge_upto(taken as u64 - 1).expect("there is something to purge");
@@ -180,12 +151,12 @@ async fn a_snapshot_survives_a_restart_and_corruption_is_detected() {
     let dir = tempfile::tempdir().expect("temp dir");
     let path = dir.path().join("snapshot");
     let mut machine = StateMachine::open(&path, Levels::SUPPORTED).expect("creates");
-    machine.apply([entry(1, 1, "a")]).await.expect("applies");
+    machine.apply_all([entry(1, 1, "a")]).expect("applies");
     let older = machine.build_snapshot().await.expect("builds");
-    machine.apply([entry(1, 2, "b")]).await.expect("applies");
+    machine.apply_all([entry(1, 2, "b")]).expect("applies");
     machine.build_snapshot().await.expect("builds");
     // An older snapshot finishes late.
-    machine.persist(&older.meta, older.snapshot.get_ref()).expect("is ignored");
+    machine.persist(&older.meta, &older.snapshot).expect("is ignored");
     let reopened = StateMachine::open(&path, Levels::SUPPORTED).expect("opens");
     assert_eq!(*reopened.view().index().borrow(), 2);
     assert_eq!(reopened.view().read(|state| state.commands), 2);
@@ -199,24 +170,20 @@ async fn a_snapshot_survives_a_restart_and_corruption_is_detected() {
 #[tokio::test]
 async fn a_batch_that_is_bound_to_another_term_changes_nothing() {
     let dir = tempfile::tempdir().expect("temp dir");
-    let mut machine = StateMachine::open(&dir.path().join("snapshot"), Levels::SUPPORTED).expect("creates");
+    let machine = StateMachine::open(&dir.path().join("snapshot"), Levels::SUPPORTED).expect("creates");
     let mut bound = entry(3, 1, "a");
     if let EntryPayload::Normal(batch) = &mut bound.payload {
         batch.term = Some(2);
     }
-    machine.apply([bound]).await.expect("applies");
+    machine.apply_all([bound]).expect("applies");
     assert_eq!(machine.view().read(|state| state.commands), 0);
 }
 
-/// openraft requests purged entries when a follower returns after a long absence.
 #[tokio::test]
-async fn a_message_to_a_follower_never_skips_purged_entries() {
+async fn an_entry_after_a_gap_is_refused() {
     let dir = tempfile::tempdir().expect("temp dir");
     let mut log = RaftLog::open(&dir.path().join("log")).expect("creates");
     log.blocking_append((0..10).map(|index| entry(1, index, "x"))).await.expect("appends");
-    log.purge(entry(1, 4, "").log_id).await.expect("purges");
-    assert!(log.limited_get_log_entries(3, 10).await.expect("reads").is_empty());
-    assert_eq!(log.limited_get_log_entries(5, 10).await.expect("reads").len(), 5);
     assert!(log.blocking_append([entry(1, 11, "x")]).await.is_err(), "10 is missing");
     log.shutdown();
 }
@@ -233,13 +200,13 @@ async fn nothing_is_applied_or_saved_beyond_an_unsupported_level() {
     });
     let entries: Vec<Entry> = entries.collect();
     let mut old = open("1").expect("creates");
-    old.apply(entries.clone()).await.expect_err("stops Raft");
+    old.apply_all(entries.clone()).expect_err("stops Raft");
     assert_eq!(old.view.level.refusal().map(|refusal| refusal.level), Some(Level(2)));
     assert_eq!((*old.view.index().borrow(), old.view.read(|state| state.topics.len())), (1, 0));
     assert!(old.build_snapshot().await.is_err());
 
     let mut new = open("1-2").expect("opens");
-    new.apply(entries).await.expect("applies");
+    new.apply_all(entries).expect("applies");
     assert!(new.view.needs_snapshot());
     let Snapshot { meta, snapshot } = new.build_snapshot().await.expect("builds");
     assert!(!new.view.needs_snapshot());
@@ -256,9 +223,9 @@ async fn access_is_published_after_a_change_a_restart_and_a_snapshot_from_the_le
     let payload = EntryPayload::Normal(Batch { commands, ..Batch::default() });
     let (mut leader, mut follower) = (open("leader"), open("follower"));
     let (mut on_leader, on_follower) = (leader.view.access(), follower.view.access());
-    leader.apply([Entry { payload, ..entry(1, 1, "") }]).await.expect("applies");
+    leader.apply_all([Entry { payload, ..entry(1, 1, "") }]).expect("applies");
     assert_eq!(on_leader.borrow_and_update().acls.len(), 10);
-    leader.apply([entry(1, 2, "t")]).await.expect("applies");
+    leader.apply_all([entry(1, 2, "t")]).expect("applies");
     assert!(!on_leader.has_changed().expect("is open"), "other commands do not disturb the connections");
 
     let Snapshot { meta, snapshot } = leader.build_snapshot().await.expect("builds");

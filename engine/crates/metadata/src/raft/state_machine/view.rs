@@ -5,16 +5,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use openraft::{LogId, StoredMembership};
 use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 use walrus_common::level::LevelTracker;
 use walrus_security::access::AccessSnapshot;
 
-use super::snapshot_file::{Meta, StoredSnapshot, decode_content};
+use super::snapshot_file::{StoredSnapshot, decode_content};
 use crate::MetadataError;
 use crate::events::Events;
-use crate::raft::types::RaftId;
+use crate::raft::types::{LogId, RaftId, SnapshotMeta, StoredMembership};
 use crate::state::State;
 
 thread_local! {
@@ -26,13 +25,13 @@ thread_local! {
 #[derive(Default)]
 pub(super) struct Applied {
     pub(super) state: State,
-    pub(super) last: Option<LogId<RaftId>>,
-    pub(super) membership: StoredMembership<RaftId, openraft::BasicNode>,
+    pub(super) last: Option<LogId>,
+    pub(super) membership: StoredMembership,
 }
 
 impl Applied {
     /// Returns the state that a snapshot with this `meta` holds.
-    pub(super) fn at(meta: &Meta, state: State) -> Self {
+    pub(super) fn at(meta: &SnapshotMeta, state: State) -> Self {
         Applied { state, last: meta.last_log_id, membership: meta.last_membership.clone() }
     }
 
@@ -112,6 +111,11 @@ impl View {
         self.index.subscribe()
     }
 
+    /// Returns true if the applied membership lists `id` without a vote.
+    pub(crate) fn is_learner(&self, id: RaftId) -> bool {
+        self.applied.read().membership.membership().non_write_voter_ids().any(|learner| learner == id)
+    }
+
     /// Subscribes to the users, ACLs and quotas.
     pub(crate) fn access(&self) -> watch::Receiver<Arc<AccessSnapshot>> {
         self.access.subscribe()
@@ -136,11 +140,6 @@ impl View {
         *self.snapshot_index.borrow()
     }
 
-    /// Subscribes to [`View::snapshot_index`].
-    pub(crate) fn snapshots(&self) -> watch::Receiver<u64> {
-        self.snapshot_index.subscribe()
-    }
-
     /// Returns true if the last attempt to write a snapshot failed. The log cannot be purged until one succeeds.
     pub(crate) fn snapshot_failed(&self) -> bool {
         self.snapshot_failed.load(Ordering::Acquire)
@@ -158,11 +157,11 @@ impl View {
     /// Waits until a durable snapshot covers more than `index`.
     pub(crate) async fn wait_snapshot(&self, index: u64) {
         // An error means that the state machine is gone, and the callers with it.
-        let _ = self.snapshots().wait_for(|held| *held > index).await;
+        let _ = self.snapshot_index.subscribe().wait_for(|held| *held > index).await;
     }
 
     /// Records an attempt to write a snapshot.
-    pub(super) fn record_snapshot(&self, meta: &Meta, is_durable: bool) {
+    pub(super) fn record_snapshot(&self, meta: &SnapshotMeta, is_durable: bool) {
         self.snapshot_failed.store(!is_durable, Ordering::Release);
         if is_durable {
             self.snapshot_index.send_replace(meta.last_log_id.map_or(0, |id| id.index));

@@ -43,12 +43,15 @@ fn cluster_json() {
 #[test]
 fn rpc_requests() {
     // Commands and log entries have their own fixtures.
-    golden::check_except::<Request>(include_str!("level1/requests.json"), &["CreateTopic", "Blank"]);
+    golden::check_except::<Request>(
+        concat!(include_str!("level1/requests.json"), include_str!("level4/requests.json")),
+        &["CreateTopic", "Blank"],
+    );
 }
 
 #[test]
 fn rpc_replies() {
-    // Outcomes have their own fixture, and fatal errors belong to openraft.
+    // Outcomes have their own fixture.
     golden::check_except::<Reply>(
         concat!(
             include_str!("level1/replies.json"),
@@ -56,7 +59,7 @@ fn rpc_replies() {
             include_str!("level3/replies.json"),
             include_str!("level3/grant.json")
         ),
-        &["Applied", "Panicked"],
+        &["Applied"],
     );
 }
 

@@ -1,0 +1,154 @@
+//! The Raft messages whose format is part of a [feature level](walrus_common::level), but no longer openraft's own.
+//! They have the JSON of openraft 0.9, which Walrus 0.3.0 sends.
+
+use openraft::raft::{AppendError, AppendResult, VoteRequest};
+use serde::{Deserialize, Serialize};
+
+use super::types::{LogId, SnapshotMeta, StoredMembership, TypeConfig, Vote};
+
+/// Why a node's Raft gave no response.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) enum RaftFailure {
+    Fatal(Fatal),
+    #[serde(rename = "APIError")]
+    Snapshot(SnapshotFailure),
+}
+
+impl RaftFailure {
+    /// Stands for any error of the local Raft, each of which is permanent. The node logs the cause as it exits.
+    pub(super) fn stopped(_: impl std::error::Error) -> Self {
+        RaftFailure::Fatal(Fatal::Stopped)
+    }
+}
+
+/// The other variants of 0.9 do not decode, which has the same effect.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Fatal {
+    Stopped,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) enum SnapshotFailure {
+    /// The chunk does not continue the transfer, which must start again.
+    SnapshotMismatch { expect: ChunkId, got: ChunkId },
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ChunkId {
+    pub(super) id: String,
+    pub(super) offset: u64,
+}
+
+/// A follower's response to entries or a heartbeat.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Appended {
+    Success,
+    /// It has accepted the entries up to this one. See [`super::flow_control`].
+    PartialSuccess(Option<LogId>),
+    Conflict,
+    HigherVote(Vote),
+}
+
+impl Appended {
+    /// Encodes the result of a request that ended at `last`.
+    pub(super) fn new(result: AppendResult<TypeConfig>, last: Option<LogId>) -> Self {
+        match result {
+            Ok(accepted) if accepted == last => Appended::Success,
+            Ok(accepted) => Appended::PartialSuccess(accepted),
+            Err(AppendError::Conflict { .. }) => Appended::Conflict,
+            Err(AppendError::HigherVote(vote)) => Appended::HigherVote(vote),
+        }
+    }
+
+    /// Decodes the response to the entries after `previous`, up to `last`. Returns `None` if it is impossible.
+    pub(super) fn result(self, previous: Option<LogId>, last: Option<LogId>) -> Option<AppendResult<TypeConfig>> {
+        Some(match self {
+            Appended::Success => Ok(last),
+            Appended::PartialSuccess(accepted) => Ok((previous..=last).contains(&accepted).then_some(accepted)?),
+            Appended::Conflict => Err(AppendError::Conflict { log_id: previous?, hint: None }),
+            Appended::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
+        })
+    }
+}
+
+/// A request for a vote or a pre-vote.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Candidacy {
+    vote: Vote,
+    last_log_id: Option<LogId>,
+    /// The leader that has asked for this election. Only a leadership transfer of level 4 sets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    leadership_transfer_from: Option<Vote>,
+}
+
+impl From<VoteRequest<TypeConfig>> for Candidacy {
+    fn from(VoteRequest { vote, last_log_id, leadership_transfer_from }: VoteRequest<TypeConfig>) -> Self {
+        Candidacy { vote, last_log_id, leadership_transfer_from }
+    }
+}
+
+impl From<Candidacy> for VoteRequest<TypeConfig> {
+    fn from(Candidacy { vote, last_log_id, leadership_transfer_from }: Candidacy) -> Self {
+        VoteRequest { vote, last_log_id, leadership_transfer_from }
+    }
+}
+
+/// What a snapshot covers, in its file and in each of its chunks.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SnapshotHeader {
+    last_log_id: Option<LogId>,
+    last_membership: StoredMembership,
+    /// Tells the chunks of different snapshots apart.
+    pub(super) snapshot_id: String,
+}
+
+impl SnapshotHeader {
+    /// Two snapshots that end at the same entry hold the same state, but not always in the same bytes. `nonce` must
+    /// differ if the bytes do.
+    pub(super) fn new(meta: SnapshotMeta, nonce: u64) -> Self {
+        let SnapshotMeta { last_log_id, last_membership } = meta;
+        let snapshot_id = format!("{}-{nonce}", last_log_id.map_or(0, |id| id.index));
+        SnapshotHeader { last_log_id, last_membership, snapshot_id }
+    }
+}
+
+impl From<SnapshotHeader> for SnapshotMeta {
+    fn from(SnapshotHeader { last_log_id, last_membership, .. }: SnapshotHeader) -> Self {
+        SnapshotMeta { last_log_id, last_membership }
+    }
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SnapshotChunk {
+    pub(super) vote: Vote,
+    pub(super) meta: SnapshotHeader,
+    /// The position of `data` in the snapshot, in bytes.
+    pub(super) offset: u64,
+    pub(crate) data: Vec<u8>,
+    pub(super) done: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::types::LeaderId;
+
+    #[test]
+    fn the_result_of_an_append_survives_the_wire_and_an_impossible_one_is_refused() {
+        let id = |index| LogId::new(LeaderId { term: 1, node_id: 1 }, index);
+        let (previous, last) = (Some(id(3)), Some(id(5)));
+        let conflict = AppendError::Conflict { log_id: id(3), hint: None };
+        for result in [Ok(last), Ok(Some(id(4))), Err(conflict), Err(AppendError::HigherVote(Vote::new(2, 2)))] {
+            assert_eq!(Appended::new(result.clone(), last).result(previous, last), Some(result));
+        }
+        assert_eq!(Appended::new(Ok(last), last), Appended::Success);
+        assert_eq!(Appended::PartialSuccess(Some(id(6))).result(previous, last), None);
+        assert_eq!(Appended::Conflict.result(None, last), None);
+    }
+}
