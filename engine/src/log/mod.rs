@@ -54,6 +54,7 @@ use self::partition::producer_budget::{self, ProducerBudget};
 use self::partition::registry::PartitionRegistry;
 use self::partition::{Offsets, Partition, Route};
 use self::read::budget::ReadBudget;
+use self::read::follower_standing::FollowerStanding;
 use self::replication::follower;
 use self::replication::leader::LedSegments;
 use self::replication::liveness::Liveness;
@@ -84,6 +85,7 @@ pub struct Log {
     /// `None` without `--remote-storage`.
     remote_storage: Option<RemoteStorage>,
     fetched_bytes: FetchedBytes,
+    follower_standing: FollowerStanding,
     /// The metadata index up to which the reconciler has updated the partitions.
     applied_here: watch::Sender<u64>,
     /// Set once the startup cleanup has deleted obsolete segment files.
@@ -116,6 +118,7 @@ impl Log {
             reads: ReadBudget::default(),
             remote_storage: bucket.map(|bucket| RemoteStorage::new(bucket.folder(&metadata.member().cluster_id))),
             fetched_bytes: FetchedBytes::default(),
+            follower_standing: FollowerStanding::default(),
             applied_here,
             cleaned: AtomicBool::new(false),
             catching_up: CatchUp::default(),

@@ -13,6 +13,7 @@
 pub(super) mod bucket;
 pub(super) mod budget;
 mod committed;
+pub mod follower_standing;
 pub(super) mod for_peers;
 pub(super) mod last_stable;
 mod local;

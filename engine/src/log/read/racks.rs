@@ -11,7 +11,6 @@ use walrus_metadata::state::{PartitionInfo, Phase, State};
 use crate::log::Log;
 use crate::log::fetched_bytes::{Distance, FetchedBytes};
 use crate::log::partition::{Partition, Route};
-use crate::log::replication::leader::SOON_BYTES;
 
 impl Log {
     pub fn fetched_bytes(&self) -> &FetchedBytes {
@@ -85,13 +84,9 @@ impl Log {
             return false;
         }
         let Some(replica) = self.replicas.get(at.uid) else { return false };
-        let segment = &replica.segment;
-        let stored = segment.local_end();
-        let record_bytes = segment.size_bytes() / stored.max(1);
-        let lag_bytes = segment.committed().saturating_sub(stored).saturating_mul(record_bytes);
-        replica.reports.note_consumer()
-            && lag_bytes <= SOON_BYTES
-            && segment.failure().is_none()
+        replica.reports.note_consumer();
+        self.follower_standing.is_in_sync(partition.id)
+            && replica.segment.failure().is_none()
             && self.store.health().write_error().is_none()
     }
 }

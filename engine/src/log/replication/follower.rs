@@ -114,7 +114,6 @@ pub async fn serve(
                 match stream.read_into(&mut input) {
                     Ok((0, _)) => return Ok(()),
                     Ok((bytes, _)) => {
-                        outbox.note_heard();
                         bytes_since_yield += bytes;
                         let buffered = input.len();
                         incoming.handle_all(&mut input).await?;

@@ -3,6 +3,7 @@
 
 use std::collections::hash_map::Entry as Slot;
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -14,16 +15,11 @@ use walrus_common::types::SegmentUid;
 use walrus_metadata::state::{Replica, SegmentAt};
 use walrus_store::{Batch, Observer, Segment, SegmentSpec, Store, StoreError};
 
-use super::sender::PING_AFTER;
 use crate::log::partition::registry::PartitionRegistry;
 
 /// How long a replica must be unreadable before it counts as lost. This outlasts transient faults such as file
 /// descriptor exhaustion, a device reset or a late mount.
 pub const LOST_AFTER: Duration = Duration::from_secs(30);
-
-/// A follower sends its consumers back to a leader that has been silent for this long.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
-const _: () = assert!(2 * PING_AFTER.as_millis() < SILENCE_MAX.as_millis());
 
 /// The open local replicas, by segment.
 pub struct LocalReplicas {
@@ -247,8 +243,8 @@ impl LocalReplicas {
 #[derive(Debug, Default)]
 pub struct Reports {
     to: Mutex<Option<Reported>>,
-    /// When a consumer first read the replica. Set under the lock of `to`, so that no stream misses it.
-    consumed_since: OnceLock<Instant>,
+    /// True once a consumer has read the replica. Set under the lock of `to`, so that no stream misses it.
+    is_consumed: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -265,23 +261,18 @@ impl Reports {
         let mut to = self.to.lock();
         if to.as_ref().is_none_or(|to| to.at != at || to.stream <= stream) {
             *to = Some(Reported { at, outbox: Arc::clone(outbox), stream });
-            if self.consumed_since.get().is_some() {
+            if self.is_consumed.load(Ordering::Relaxed) {
                 outbox.consumed(at);
             }
         }
     }
 
-    /// Tells the leader, once per stream, that a consumer reads the replica. Returns false if the leader has been
-    /// silent for [`SILENCE_MAX`]. A leader that has not connected yet, as after a rollover, gets that long from the
-    /// first call.
-    pub fn note_consumer(&self) -> bool {
+    /// Tells the leader, once per stream, that a consumer reads the replica.
+    pub fn note_consumer(&self) {
         let to = self.to.lock();
-        let since = self.consumed_since.get_or_init(|| {
+        if !self.is_consumed.swap(true, Ordering::Relaxed) {
             to.iter().for_each(|to| to.outbox.consumed(to.at));
-            Instant::now()
-        });
-        let heard_at = to.as_ref().and_then(|to| *to.outbox.heard_at.lock());
-        heard_at.unwrap_or(*since).elapsed() < SILENCE_MAX
+        }
     }
 
     /// Returns true if the leader of this epoch has connected to the replica.
@@ -311,8 +302,6 @@ pub struct Outbox {
     stored: Mutex<HashMap<SegmentAt, u64>>,
     /// The replicas whose consumers have yet to be reported to the leader.
     consumed: Mutex<Vec<SegmentAt>>,
-    /// When the stream last received anything.
-    heard_at: Mutex<Option<Instant>>,
     /// Notified when the outbox becomes non-empty.
     pub wake: Notify,
 }
@@ -336,10 +325,6 @@ impl Outbox {
 
     pub fn take_consumed(&self) -> Vec<SegmentAt> {
         std::mem::take(&mut *self.consumed.lock())
-    }
-
-    pub fn note_heard(&self) {
-        *self.heard_at.lock() = Some(Instant::now());
     }
 
     /// Takes all pending acknowledgements.

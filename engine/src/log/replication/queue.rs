@@ -53,6 +53,8 @@ pub struct ReplicaQueue {
     disconnected_since: Mutex<Option<Instant>>,
     /// The segments in which the follower may lag. It outlasts the connection.
     pub(super) may_lag: Mutex<BTreeSet<SegmentUid>>,
+    /// The follower has long been behind in one of them.
+    pub(super) is_late: AtomicBool,
     pub(super) wake: Notify,
 }
 
@@ -134,6 +136,7 @@ impl ReplicaQueue {
             is_tls: AtomicBool::new(false),
             disconnected_since: Mutex::new(Some(Instant::now())),
             may_lag: Mutex::default(),
+            is_late: AtomicBool::new(false),
             wake: Notify::new(),
         }
     }

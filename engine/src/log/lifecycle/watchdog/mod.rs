@@ -96,6 +96,7 @@ async fn watch_replica_sets(log: &Arc<Log>) {
             () = tokio::time::sleep(REPLICA_CHECK_INTERVAL) => {}
             () = &mut stopping => return,
         }
+        log.led.find_late_followers(Instant::now());
         monitor.check(log).await;
     }
 }

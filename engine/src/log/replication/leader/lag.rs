@@ -1,20 +1,35 @@
 //! Finds the followers that lag in open segments, without visiting the idle segments.
 //!
 //! **Invariant:** a follower that is unavailable or lacks a submitted record is listed in its queue's `may_lag`. Every
-//! change that can cause this calls [`LedSegment::may_lag`]. Only a report removes a follower that has caught up, so a
-//! busy segment locks the list once per report, not once per batch.
+//! change that can cause this calls [`LedSegment::may_lag`]. Only a report or the periodic check removes a follower that
+//! has caught up, so a busy segment locks the list about once per second, not once per batch.
 //!
 //! Lock order: a segment's progress, then the list.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use walrus_common::types::{NodeId, SegmentUid};
 use walrus_store::Segment;
 
 use super::{FollowerState, LedSegment, LedSegments, ReplicaProgress, SOON_BYTES};
 use crate::log::replication::queue::ReplicaQueue;
+
+/// A follower is late if it has not caught up for this long, like Kafka's `replica.lag.time.max.ms`.
+pub(super) const LATE_AFTER: Duration = Duration::from_secs(30);
+
+/// How long a follower has been behind. As in Kafka, it has caught up with an earlier time once it holds all that the
+/// leader had then. Under constant load, it may never hold everything.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Behind {
+    caught_up_at: Instant,
+    /// The leader's end at a later time, and that time.
+    target: (u64, Instant),
+}
 
 /// Whether a segment is in the list of one follower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,6 +55,21 @@ impl Queues {
 }
 
 impl LedSegments {
+    /// Determines which followers are late. Call it about once per second.
+    ///
+    /// A node that is late in one segment is late in all, because they share its link and its disk. Otherwise every
+    /// rollover would start the time again.
+    pub fn find_late_followers(&self, now: Instant) {
+        let queues = self.queues.0.lock().clone();
+        for (node_id, queue) in queues.into_iter().filter(|(_, queue)| queue.disconnected_for().is_none()) {
+            let listed = queue.may_lag.lock().clone();
+            let segments = listed.into_iter().filter_map(|uid| self.get(uid));
+            let behind = segments.filter(|(_, leading)| !leading.unlist_if_caught_up(node_id));
+            let longest = behind.map(|(_, leading)| leading.time_behind(node_id, now)).max();
+            queue.is_late.store(longest >= Some(LATE_AFTER), Ordering::Relaxed);
+        }
+    }
+
     /// Returns the disconnected followers, which lag in all their segments, and where each of the others lags.
     pub fn lagging(&self) -> (BTreeSet<NodeId>, BTreeSet<(NodeId, SegmentUid)>) {
         let mut disconnected = BTreeSet::new();
@@ -69,15 +99,32 @@ impl LedSegments {
 }
 
 impl LedSegment {
-    /// Returns the followers that are disconnected, lack records from before they last connected, or are far behind.
+    /// Returns the followers that are disconnected, lack records from before they last connected, are far behind, or are
+    /// late and lack any record.
     pub fn lagging(&self, segment: &Segment) -> Vec<NodeId> {
         let record_bytes = (segment.size_bytes() / segment.local_end().max(1)).max(1);
         let progress = self.progress.lock();
-        let required = progress.submitted.saturating_sub(SOON_BYTES / record_bytes);
         let lags = |(follower, queue): &(&ReplicaProgress, &Arc<ReplicaQueue>)| {
-            follower.lacks(required) || queue.disconnected_for().is_some()
+            let tolerated = if queue.is_late.load(Ordering::Relaxed) { 0 } else { SOON_BYTES / record_bytes };
+            follower.lacks(progress.submitted.saturating_sub(tolerated)) || queue.disconnected_for().is_some()
         };
         progress.followers.iter().zip(&self.queues).filter(lags).map(|(_, queue)| queue.node_id()).collect()
+    }
+
+    /// Returns how long a follower that lacks records has not caught up, as far as the calls so far show.
+    fn time_behind(&self, node_id: NodeId, now: Instant) -> Duration {
+        let index = self.index_of(node_id).expect("a segment is listed only in the queues of its followers");
+        let progress = &mut *self.progress.lock();
+        let (follower, target) = (&mut progress.followers[index], (progress.submitted, now));
+        follower.behind = match follower.behind {
+            // A replica that gets no batches lags anyway, and says nothing about the node's other ones.
+            _ if follower.state == FollowerState::Unavailable => None,
+            Some(Behind { target: (end, at), .. }) if follower.stored >= end => {
+                Some(Behind { caught_up_at: at, target })
+            }
+            behind => behind.or(Some(Behind { caught_up_at: now, target })),
+        };
+        follower.behind.map_or(Duration::ZERO, |behind| now - behind.caught_up_at)
     }
 
     /// Makes the next report check the follower at `index`.
@@ -101,7 +148,7 @@ impl LedSegment {
         let progress = &mut *self.progress.lock();
         let follower = &mut progress.followers[index];
         if follower.tracking == Tracking::Listed && !follower.lacks(progress.submitted) {
-            follower.tracking = Tracking::CaughtUp;
+            (follower.tracking, follower.behind) = (Tracking::CaughtUp, None);
             self.queues[index].may_lag.lock().remove(&self.at.uid);
         }
         follower.tracking != Tracking::Listed

@@ -31,7 +31,7 @@ use super::quorum::committed_end;
 use crate::log::partition::activity::{Activity, Watcher};
 
 /// A follower that is at most this many bytes behind is expected to catch up shortly, and is not reported as lagging.
-pub const SOON_BYTES: u64 = 32 << 20;
+const SOON_BYTES: u64 = 32 << 20;
 /// A follower counts as connected for this long after losing its connection, or while the first one is being made.
 const RECONNECT_GRACE: Duration = Duration::from_secs(1);
 
@@ -130,6 +130,7 @@ struct ReplicaProgress {
     /// When the follower reported that its replica has failed.
     failed_since: Option<Instant>,
     tracking: lag::Tracking,
+    behind: Option<lag::Behind>,
 }
 
 /// What to send next to a follower that is catching up.
@@ -168,6 +169,7 @@ impl LedSegment {
             complete_at: 0,
             failed_since: None,
             tracking: lag::Tracking::Off,
+            behind: None,
         };
         let progress = Progress {
             stored_here: 0,

@@ -158,3 +158,37 @@ fn records_behind_a_stalled_write_count_as_waiting() {
     drop(hanging);
     segment.wait_local_end_blocking(15).unwrap();
 }
+
+/// Returns the first second in which a follower that stores `share` of ten records per second lags, if any.
+async fn late_after(share: f64) -> Option<u64> {
+    let Fixture { segment, leading, .. } = &led(Durability::PageCache, 2, 2);
+    let listener = walrus_common::platform::net::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let stream = walrus_common::platform::net::connect(&address, Duration::MAX).await.unwrap();
+    leading.queues[0].connect(&Arc::new(stream.into()));
+    let segments = LedSegments::default();
+    segments.insert(segment, leading);
+    leading.position(NodeId(2), 0, 0);
+    let start = Instant::now();
+    let late = (1..=90).find(|&second| {
+        segment.try_append(&[&b"x"[..]; 10], SplitPolicy::AllOrNone).unwrap();
+        segment.wait_local_end_blocking(10 * second).unwrap();
+        leading.stored(segment, NodeId(2), ((10 * second - 1) as f64 * share) as u64);
+        segments.find_late_followers(start + Duration::from_secs(second));
+        !segments.lagging().1.is_empty()
+    })?;
+    leading.stored(segment, NodeId(2), 10 * late);
+    segments.find_late_followers(start + Duration::from_secs(late + 1));
+    segment.try_append(&[b"x"], SplitPolicy::AllOrNone).unwrap();
+    segment.wait_local_end_blocking(10 * late + 1).unwrap();
+    segments.find_late_followers(start + 10 * lag::LATE_AFTER);
+    assert!(leading.lagging(segment).is_empty(), "it has caught up, and the time starts again");
+    Some(late)
+}
+
+#[tokio::test]
+async fn a_follower_lags_once_it_has_not_caught_up_for_30_seconds() {
+    assert_eq!(late_after(0.0).await, Some(31));
+    assert_eq!(late_after(0.25).await, Some(35), "it is then 26 s behind");
+    assert_eq!(late_after(1.0).await, None, "it always lacks the newest record");
+}

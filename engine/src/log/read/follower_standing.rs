@@ -1,0 +1,106 @@
+//! Lets a follower that has consumers learn from the leader that it is out of sync.
+//!
+//! It cannot tell by itself: the leader's high watermark takes the same slow link as the records, and arrives no sooner.
+//! It therefore asks for the report from which the ISR is derived, on another connection.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use walrus_common::types::{NodeId, PartitionId, SegmentUid};
+
+use crate::log::Log;
+use crate::log::in_sync::lag_report;
+use crate::log::rpc::messages::LagReport;
+
+/// Interval between two requests to a leader.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Number of bad reports in a row after which consumers are sent back. Every rollover and reconnect may cause one.
+const BAD_REPORTS: u32 = 2;
+
+/// For each partition that consumers read here as a follower: the number of bad reports in a row.
+#[derive(Default)]
+pub struct FollowerStanding(Mutex<BTreeMap<PartitionId, u32>>);
+
+impl FollowerStanding {
+    /// Returns false if the leader does not count this node as in sync, or does not answer. Makes the next round ask.
+    pub(super) fn is_in_sync(&self, partition_id: PartitionId) -> bool {
+        *self.0.lock().entry(partition_id).or_default() < BAD_REPORTS
+    }
+
+    fn partitions(&self) -> Vec<PartitionId> {
+        self.0.lock().keys().copied().collect()
+    }
+
+    /// Forgets a partition after a good report. A bad one is asked about again, even if its consumers have left.
+    fn record(&self, partition_id: PartitionId, lags: bool) {
+        let mut counts = self.0.lock();
+        if lags {
+            *counts.entry(partition_id).or_default() += 1;
+        } else {
+            counts.remove(&partition_id);
+        }
+    }
+}
+
+/// Asks the leaders until the broker stops.
+pub async fn run(log: Arc<Log>) {
+    let rounds = async {
+        loop {
+            tokio::time::sleep(INTERVAL).await;
+            ask_leaders(&log).await;
+        }
+    };
+    tokio::select! {
+        () = rounds => {}
+        () = log.context.shutdown.stopping() => {}
+    }
+}
+
+async fn ask_leaders(log: &Arc<Log>) {
+    let mut by_leader: BTreeMap<NodeId, BTreeSet<SegmentUid>> = BTreeMap::new();
+    for partition_id in log.follower_standing.partitions() {
+        let last = log.context.metadata.view(|state| {
+            let last = state.partition_by_id(partition_id)?.last();
+            log.replicas.is_named(&last.replicas).then(|| (last.leader, last.uid(partition_id)))
+        });
+        match last {
+            Some((leader, uid)) => _ = by_leader.entry(leader).or_default().insert(uid),
+            None => log.follower_standing.record(partition_id, false),
+        }
+    }
+    let ask = |(leader, uids): (NodeId, BTreeSet<SegmentUid>)| async move {
+        let report = lag_report(log, leader).await;
+        for uid in uids {
+            log.follower_standing.record(uid.partition_id, lags(report.as_ref(), log.context.config.node_id, uid));
+        }
+    };
+    join_all(by_leader.into_iter().map(ask)).await;
+}
+
+fn lags(report: Option<&LagReport>, node_id: NodeId, uid: SegmentUid) -> bool {
+    report.is_none_or(|report| report.disconnected.contains(&node_id) || report.followers.contains(&(node_id, uid)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_bad_reports_in_a_row_send_the_consumers_back_until_a_good_one() {
+        let (me, uid) = (NodeId(2), SegmentUid { partition_id: PartitionId(7), number: 3 });
+        let good = LagReport { followers: [(NodeId(3), uid)].into(), ..LagReport::default() };
+        let behind = LagReport { followers: [(me, uid)].into(), ..LagReport::default() };
+        let disconnected = LagReport { disconnected: [me].into(), ..LagReport::default() };
+        let standing = FollowerStanding::default();
+        let is_in_sync_after = |report| {
+            standing.record(uid.partition_id, lags(report, me, uid));
+            standing.is_in_sync(uid.partition_id)
+        };
+        let reports = [None, Some(&good), Some(&behind), Some(&disconnected), None, Some(&good)];
+        assert_eq!(reports.map(is_in_sync_after), [true, true, true, false, false, true]);
+        assert_eq!(standing.partitions(), [uid.partition_id]);
+    }
+}
