@@ -85,6 +85,7 @@ impl Status {
     ) -> ClusterReport {
         let context = &self.broker.context;
         let voters = context.metadata.raft_metrics().membership_config.voter_ids().map(node_of).collect();
+        let excluded = context.metadata.excluded_nodes();
         let half_open = context.metadata.is_half_open();
         // Without a lease, no other node was asked.
         let stale = !had_lease || !context.lease.is_valid();
@@ -96,6 +97,7 @@ impl Status {
                     min_level: node.levels.min,
                     max_level: node.levels.max,
                     leaving: state.leaving.contains(&node_id),
+                    excluded: !stale && excluded.contains(&node_id),
                     contact: reports.remove(&node_id).map_or_else(unreported, Contact::Reported),
                     is_cut_off: false,
                 }

@@ -143,6 +143,9 @@ pub fn not_ready(broker: &Broker) -> Option<&'static str> {
     if broker.context.metadata.view(is_non_member) {
         return Some("the node is not a member of the cluster: it has left, or is still joining");
     }
+    if !broker.context.metadata.lease().is_valid() && broker.context.metadata.is_excluded() {
+        return Some("the node is excluded, because its links to other nodes fail");
+    }
     if broker.context.metadata.leader().is_none() {
         return Some("no Raft leader is known");
     }

@@ -5,7 +5,7 @@
 //! Each seed runs in its own process, so that no state leaks between runs.
 //!
 //! ```text
-//! sim                         30 seeds, a determinism check, and three injected bugs that are quick to find
+//! sim                         42 seeds, a determinism check, and three injected bugs that are quick to find
 //! sim --bugs                  check that every injected bug is found
 //! sim --seeds 1000            run 1000 seeds (--first 7 starts at seed 7)
 //! sim --liveness --seeds 36   run the seeds in which a minority stays faulty; they begin at 1000000

@@ -223,6 +223,13 @@ impl Plan {
     /// Returns true if the run has the features that an injected bug needs, and no others, which would only slow the
     /// search down. Also leaves out the runs whose faults or checks are unlikely to reveal the bug.
     pub fn suits(&self, bug: Bug) -> bool {
+        if let Some(liveness) = &self.liveness {
+            let is_half_broken =
+                |kind: &Kind| matches!(kind, Kind::Inbound(_) | Kind::Outbound(_) | Kind::SmallPackets);
+            return liveness.faults.iter().any(|(role, kind)| {
+                is_half_broken(kind) && (*role == Role::RaftLeader) == (bug == Bug::ExcludedLeaderFollowed)
+            });
+        }
         let needed: &[Feature] = match bug {
             Bug::BatchAfterMarker
             | Bug::DelayedEndAccepted

@@ -5,13 +5,15 @@ use std::process::{Command, Output};
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use walrus_common::injected_bugs;
+use walrus_common::injected_bugs::{self, Bug};
 
 use crate::features::Feature;
-use crate::plan::Plan;
+use crate::plan::{FIRST_LIVENESS_SEED, Plan};
 
 /// Number of seeds in a plain `cargo test`.
 const TEST_SEEDS: u64 = 30;
+/// The same for the liveness mode: each kind of fault once, with three nodes.
+const LIVENESS_TEST_SEEDS: u64 = 12;
 /// Every injected bug must be found within this many seeds that suit it. Most are found within the first twenty.
 const BUG_SEEDS: u64 = 1000;
 /// A search for an injected bug reports its progress after this many seeds.
@@ -88,6 +90,8 @@ pub fn run_all(first: u64, count: u64, steps: Option<&Path>) -> bool {
 /// Runs up to `count` of the seeds that suit an injected bug, until one detects it. Returns false if none does.
 pub fn find_bug(bug: &str, first: u64, count: u64) -> bool {
     let (_, injected) = injected_bugs::ALL.iter().find(|(name, _)| *name == bug).expect("the name was checked");
+    let needs_permanent_fault = matches!(injected, Bug::ExcludedLeaderFollowed | Bug::ExcludedNodeLeased);
+    let first = if needs_permanent_fault { first.max(FIRST_LIVENESS_SEED) } else { first };
     let seeds: Vec<u64> =
         (first..=u64::MAX).filter(|seed| Plan::of_seed(*seed).suits(*injected)).take(count as usize).collect();
     let number_of = |seed: u64| seeds.partition_point(|earlier| *earlier <= seed);
@@ -143,7 +147,7 @@ pub fn test() -> bool {
         first_with(&[Feature::Tiering, Feature::Transactions, Feature::ShareGroup]),
     ];
     let deterministic = seeds.into_iter().all(is_deterministic);
-    let succeeded = run_all(0, TEST_SEEDS, None);
+    let succeeded = run_all(0, TEST_SEEDS, None) && run_all(FIRST_LIVENESS_SEED, LIVENESS_TEST_SEEDS, None);
     let found = QUICK_BUGS.iter().all(|name| find_bug(name, 0, BUG_SEEDS));
     deterministic && succeeded && found
 }

@@ -102,12 +102,18 @@ pub enum Bug {
     FailureNotReported,
     /// The problem of a failing request stays after the request works again.
     FailureNeverEnds,
+    /// A half-broken node keeps its lease.
+    ExcludedNodeLeased,
+    /// The voters go on following a half-broken Raft leader.
+    ExcludedLeaderFollowed,
 }
 
 /// All bugs, with their command-line names.
 pub const ALL: &[(&str, Bug)] = &[
     ("acked-by-one", Bug::AckedByOne),
     ("copied-before-all-replied", Bug::CopiedBeforeAllReplied),
+    ("excluded-node-leased", Bug::ExcludedNodeLeased),
+    ("excluded-leader-followed", Bug::ExcludedLeaderFollowed),
     ("crash-forgotten", Bug::CrashForgotten),
     ("delayed-end-accepted", Bug::DelayedEndAccepted),
     ("empty-abort-keeps-epoch", Bug::EmptyAbortKeepsEpoch),

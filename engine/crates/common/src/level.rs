@@ -46,6 +46,8 @@ impl Level {
     pub const REPAIRED_MANIFESTS: Level = Level(4);
     /// A candidate asks for pre-votes first, and a Raft leader announces its successor to the voters.
     pub const PRE_VOTE: Level = Level(4);
+    /// Nodes probe their links and report the failing ones, and a grant lists the excluded nodes.
+    pub const EXCLUSION: Level = Level(4);
 }
 
 impl Default for Level {

@@ -36,6 +36,7 @@ use walrus_store::Health;
 
 use crate::controller::proposals::{self, Proposal, Proposals};
 use crate::controller::{failure_detector, membership, voters};
+use crate::exclusion::{self, Links, probes};
 use crate::identity::{Identity, MISMATCH, Origin};
 use crate::lease::granter::{self, Granter};
 use crate::lease::holder::{self, Holder};
@@ -361,6 +362,7 @@ async fn start_raft(
     }
     files.log.election_timer().pace(raft.clone(), setup.timeouts.election, Arc::clone(peers.backoff()));
     let (proposals, queued) = Proposals::new();
+    let links = Links::new(peers.backoff().for_lease(probes::REPORT_LIFETIME));
     let raft_node = RaftNode {
         node_id: setup.node_id,
         cluster_id: identity.cluster_id(),
@@ -376,6 +378,7 @@ async fn start_raft(
         holder: Holder::new(Arc::clone(&setup.clock), setup.timeouts.lease, Arc::clone(&setup.health)),
         granter: Granter::default(),
         liveness: Liveness::default(),
+        links,
         election,
         incoming_snapshot: IncomingSnapshot::default(),
         read_index: ReadIndex::new(),
@@ -425,6 +428,8 @@ fn spawn_tasks(
     tokio::spawn(membership::register(Arc::clone(raft_node)));
     tokio::spawn(security::report(Arc::clone(raft_node)));
     tokio::spawn(voters::reconcile(Arc::clone(raft_node)));
+    tokio::spawn(probes::run(Arc::clone(raft_node)));
+    tokio::spawn(exclusion::run(Arc::clone(raft_node)));
     tokio::spawn(fast_election::run(Arc::clone(raft_node)));
     tokio::spawn(snapshots::run(Arc::clone(raft_node)));
     tokio::spawn(membership::introduce(Arc::clone(raft_node), join));

@@ -27,6 +27,7 @@ mod bootstrap;
 mod controller;
 mod error;
 pub mod events;
+mod exclusion;
 mod identity;
 pub mod lease;
 mod offline;
@@ -179,6 +180,11 @@ impl Metadata {
     pub fn has_final_role(&self) -> bool {
         let group = Arc::clone(&self.raft_node.raft.metrics().borrow_watched().membership_config);
         self.view(|state| voters::has_final_role(state, group.membership(), self.raft_node.raft_id()))
+    }
+
+    /// Returns true if the voters deny this node a lease, because its links to other nodes fail.
+    pub fn is_excluded(&self) -> bool {
+        self.raft_node.links.is_excluded()
     }
 
     /// Returns a rack whose loss would leave Raft without a majority.

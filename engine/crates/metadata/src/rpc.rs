@@ -47,12 +47,17 @@ pub(crate) enum Request {
     },
     /// Asks a follower to start an election, as part of a leadership transfer at level 3.
     Elect { target: RaftId },
+    /// Tests a link. The recipient echoes the text.
+    Probe(String),
+    /// Tells a voter which nodes the sender cannot use. See [`crate::exclusion`].
+    Links { failing: Vec<Incarnation> },
     /// Asks any member to admit a node with an empty directory. The member assigns the generation.
     Join { node_id: NodeId, info: NodeInfo },
 }
 
 /// The reply to the [`Request`] of the same name.
 #[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) enum Reply {
     Append(Result<Appended, RaftFailure>),
     Vote(Result<VoteResponse<TypeConfig>, RaftFailure>),
@@ -65,6 +70,11 @@ pub(crate) enum Reply {
     /// The reply to a `Join` from a node that does not support the cluster's feature level, which is this one.
     UnsupportedLevel(Level),
     Elect,
+    Probe(String),
+    /// Whether the voter excludes the sender.
+    Links {
+        is_excluded: bool,
+    },
     /// The request was malformed, misaddressed or timed out.
     Bad(String),
 }
@@ -79,6 +89,9 @@ pub(crate) struct Grant {
     /// See [`crate::lease::liveness`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) unreachable: Vec<Incarnation>,
+    /// The running nodes that get no lease; see [`crate::exclusion`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) excluded: Vec<NodeId>,
 }
 
 /// The reply to a successful join.

@@ -69,7 +69,8 @@ impl Backoff {
         self.for_lease(timeout) * self.factor()
     }
 
-    fn for_lease(&self, timeout: Duration) -> Duration {
+    /// Extends a built-in `timeout` by the lease setting alone.
+    pub fn for_lease(&self, timeout: Duration) -> Duration {
         timeout.max(timeout * self.lease.as_millis() as u32 / 1000)
     }
 

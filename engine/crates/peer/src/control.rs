@@ -97,6 +97,7 @@ async fn run(peers: Peers, node_id: NodeId, mut calls: mpsc::UnboundedReceiver<C
                     peers.generation(node_id) <= connected.generation && peers.level().applied() <= connected.level_max
                 };
                 run_connection(connected.stream, call, &mut calls, peers.backoff(), is_current).await;
+                peers.suspect(node_id);
                 ends.send_modify(|ended| *ended += 1);
             }
             Err(error) => {

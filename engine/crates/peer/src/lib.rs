@@ -6,7 +6,7 @@
 //!
 //! In secure mode, mutual TLS precedes the handshake. In open mode nothing proves that the other side is a node.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -149,6 +149,8 @@ pub struct Peers {
     /// The address of a node that has reported this node's cluster as one of its former clusters.
     superseded_by: watch::Sender<Option<String>>,
     problems: Arc<Problems>,
+    /// See [`Peers::suspect`].
+    suspects: Arc<Mutex<BTreeSet<NodeId>>>,
     transport: Arc<Transport>,
 }
 
@@ -162,6 +164,7 @@ impl Peers {
             replaced: Arc::default(),
             backoff: Arc::new(backoff),
             problems: Arc::default(),
+            suspects: Arc::default(),
             superseded_by: watch::Sender::new(None),
         }
     }
@@ -186,6 +189,17 @@ impl Peers {
     /// Returns the factor for every timeout that waits for another node.
     pub fn backoff(&self) -> &Arc<Backoff> {
         &self.backoff
+    }
+
+    /// Records that a connection to a node has failed or is slow. That only causes a probe of the link, so a false alarm
+    /// is cheap.
+    pub fn suspect(&self, node_id: NodeId) {
+        self.suspects.lock().insert(node_id);
+    }
+
+    /// Returns the nodes that have been suspected since the last call.
+    pub fn take_suspects(&self) -> BTreeSet<NodeId> {
+        std::mem::take(&mut *self.suspects.lock())
     }
 
     /// Returns what this node knows about its cluster's feature level.
@@ -223,6 +237,7 @@ impl Peers {
                 Err(error) => last = error,
             }
         }
+        self.suspect(node_id);
         Err(last)
     }
 

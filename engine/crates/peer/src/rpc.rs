@@ -6,6 +6,8 @@
 
 use std::collections::HashMap;
 use std::io;
+use std::pin::pin;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
@@ -14,6 +16,10 @@ use walrus_common::types::NodeId;
 use crate::frame::read_frame;
 use crate::service::Purpose;
 use crate::{DataConnection, Peers};
+
+/// A node is [suspected](Peers::suspect) if a response takes this long. Waiting for the caller's timeout would leave a
+/// broken link unnoticed for many seconds.
+const SUSPECT_AFTER: Duration = Duration::from_millis(500);
 
 /// Why a request has no response.
 #[derive(Debug)]
@@ -29,13 +35,6 @@ impl From<RpcError> for io::Error {
         let (RpcError::NotSent(error) | RpcError::Unknown(error)) = error;
         error
     }
-}
-
-/// Sends `request`, which is one encoded [frame](crate::frame), and returns the kind and body of the response.
-pub async fn exchange(connection: &mut DataConnection, request: &[u8]) -> Result<(u8, Bytes), RpcError> {
-    connection.stream.send(request).await.map_err(RpcError::NotSent)?;
-    let response = read_frame(&mut connection.stream, &mut BytesMut::new()).await.map_err(RpcError::Unknown)?;
-    response.ok_or_else(|| RpcError::Unknown(io::ErrorKind::UnexpectedEof.into()))
 }
 
 /// Opens connections for one purpose, and keeps the idle ones.
@@ -57,6 +56,21 @@ impl RpcPool {
         connection.stream.set_nodelay(true)?;
         connection.stream.send(&[self.purpose as u8]).await?;
         Ok(connection)
+    }
+
+    /// Sends `request`, which is one encoded [frame](crate::frame), and returns the kind and body of the response.
+    pub async fn exchange(&self, connection: &mut DataConnection, request: &[u8]) -> Result<(u8, Bytes), RpcError> {
+        let DataConnection { node_id, stream, .. } = connection;
+        let mut exchanged = pin!(async {
+            stream.send(request).await.map_err(RpcError::NotSent)?;
+            let response = read_frame(stream, &mut BytesMut::new()).await.map_err(RpcError::Unknown)?;
+            response.ok_or_else(|| RpcError::Unknown(io::ErrorKind::UnexpectedEof.into()))
+        });
+        if let Ok(response) = tokio::time::timeout(SUSPECT_AFTER, &mut exchanged).await {
+            return response;
+        }
+        self.peers.suspect(*node_id);
+        exchanged.await
     }
 
     /// Takes an open connection to a node, if there is one. Connections with unsolicited bytes are dropped, because

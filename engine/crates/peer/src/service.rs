@@ -18,7 +18,7 @@ use walrus_common::types::NodeId;
 use walrus_security::Stream;
 
 use crate::frame::{BadMessage, read_frame};
-use crate::rpc::{RpcPool, exchange};
+use crate::rpc::RpcPool;
 use crate::{DataConnection, Peers};
 
 /// The kind of the frames of [`Purpose::Status`].
@@ -136,8 +136,9 @@ impl Services {
         mut connection: DataConnection,
         frame: &[u8],
     ) -> io::Result<(S::Response, Bytes)> {
-        let response = decode(S::PURPOSE, exchange(&mut connection, frame).await?).map_err(io::Error::other)?;
-        self.pool(S::PURPOSE).keep(connection);
+        let pool = self.pool(S::PURPOSE);
+        let response = decode(S::PURPOSE, pool.exchange(&mut connection, frame).await?).map_err(io::Error::other)?;
+        pool.keep(connection);
         Ok(response)
     }
 

@@ -18,7 +18,7 @@ use bytes::{BufMut, Bytes};
 use walrus_common::records::{PREFIX_BYTES, put_prefix};
 use walrus_common::types::NodeId;
 use walrus_metadata::Metadata;
-use walrus_peer::rpc::{self, RpcError, RpcPool};
+use walrus_peer::rpc::{RpcError, RpcPool};
 use walrus_peer::service::Purpose;
 use walrus_peer::{DataConnection, Peers};
 
@@ -127,7 +127,7 @@ impl Forwards {
         timeout: Duration,
     ) -> Result<Bytes, ForwardError> {
         let answered = async {
-            match rpc::exchange(connection, request).await {
+            match self.pool.exchange(connection, request).await {
                 Ok((STOPPING, _)) | Err(RpcError::NotSent(_)) => Err(ForwardError::NotSent),
                 Ok((_, reply)) => Ok(reply),
                 Err(RpcError::Unknown(_)) => Err(ForwardError::Unknown),

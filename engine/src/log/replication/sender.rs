@@ -62,6 +62,7 @@ impl Sender {
                     Ok(connection) => {
                         let error = self.serve(connection).await.err();
                         tracing::debug!(node = %node_id, ?error, "the replication stream ended");
+                        self.peers.suspect(node_id);
                         RECONNECT_MIN
                     }
                     Err(error) => {

@@ -235,6 +235,7 @@ impl RaftNode {
             let mut live = self.granter.available(now, state.nodes.len());
             // Ignore leases of old incarnations: a restarted node registers before it gets a new lease.
             live.retain(|node_id, incarnation_id| state.is_current(*node_id, *incarnation_id));
+            live.retain(|node_id, _| !self.links.excludes(*node_id));
             Leases { live, full: self.granter.full() }
         })
     }
@@ -251,6 +252,9 @@ impl RaftNode {
             return Err(Rejection::NotRegistered);
         }
         self.liveness.record_request(Incarnation { node_id, incarnation_id }, from_ms(length_ms), self.clock.now());
+        if !injected_bugs::is_on(Bug::ExcludedNodeLeased) && self.links.refuses(node_id) {
+            return Err(Rejection::NotLeader);
+        }
         self.granter.pacing.wait(self.view.read(|state| state.nodes.len())).await;
         self.read_index.confirm().await?;
         self.granter.update(node_id, |node| node.is_full = full);
@@ -260,7 +264,7 @@ impl RaftNode {
         let unreachable = self.view.read(|state| self.liveness.list(state, term, self.clock.now()));
         // Read the index after granting. Any earlier `BeginSeal` for this node is in the log by now, or the grant would
         // have been rejected.
-        Ok(Grant { index: self.log.last_index(), length_ms, unreachable })
+        Ok(Grant { index: self.log.last_index(), length_ms, unreachable, excluded: self.links.half_broken() })
     }
 }
 

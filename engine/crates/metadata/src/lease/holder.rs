@@ -270,7 +270,7 @@ impl RaftNode {
                 _ => return Err(Rejection::NotLeader),
             }
         };
-        self.liveness.record_grant(grant.unreachable);
+        self.liveness.record_grant(grant.unreachable, grant.excluded);
         self.catch_up_with_grant(grant.index).await;
         Ok(from_ms(grant.length_ms))
     }

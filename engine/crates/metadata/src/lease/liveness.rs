@@ -21,8 +21,9 @@ pub(crate) struct Liveness(Mutex<Inner>);
 
 #[derive(Default)]
 struct Inner {
-    /// The list in the last grant that this node received.
+    /// The lists in the last grant that this node received.
     unreachable: Vec<Incarnation>,
+    excluded: Vec<NodeId>,
     /// On the Raft leader: when each incarnation becomes unreachable unless it asks again.
     deadlines: BTreeMap<Incarnation, Instant>,
     /// The term and the time of the last list that this node made.
@@ -37,7 +38,7 @@ impl Liveness {
 
     /// Returns the list for a grant of the leader of `term`.
     pub(super) fn list(&self, state: &State, term: u64, now: Instant) -> Vec<Incarnation> {
-        let Inner { unreachable, deadlines, listed } = &mut *self.0.lock();
+        let Inner { unreachable, deadlines, listed, .. } = &mut *self.0.lock();
         let length = state.lease_limit();
         // After an election or a pause, this leader has missed requests. It starts from the last list that it received.
         // Otherwise its first grants would either hide all running nodes from clients, or bring back the dead ones.
@@ -57,12 +58,13 @@ impl Liveness {
         nodes.filter(is_overdue).collect()
     }
 
-    pub(super) fn record_grant(&self, unreachable: Vec<Incarnation>) {
-        self.0.lock().unreachable = unreachable;
+    pub(super) fn record_grant(&self, unreachable: Vec<Incarnation>, excluded: Vec<NodeId>) {
+        let mut inner = self.0.lock();
+        (inner.unreachable, inner.excluded) = (unreachable, excluded);
     }
 
     /// Returns the listed nodes that have not restarted or left since.
-    fn unreachable(&self, state: &State) -> BTreeSet<NodeId> {
+    pub(crate) fn silent(&self, state: &State) -> BTreeSet<NodeId> {
         let inner = self.0.lock();
         let current = inner.unreachable.iter().filter(|node| state.is_current(node.node_id, node.incarnation_id));
         current.map(|node| node.node_id).collect()
@@ -70,15 +72,21 @@ impl Liveness {
 }
 
 impl Metadata {
-    /// Returns the other nodes that have stopped asking for leases. The set is empty without a lease, because this
-    /// node may then be the one that is cut off. Must not be called inside a view.
+    /// Returns the other nodes that have stopped asking for leases, or are excluded. The set is empty without a lease,
+    /// because this node may then be the one that is cut off. Must not be called inside a view.
     pub fn unreachable_nodes(&self) -> BTreeSet<NodeId> {
         if !self.raft_node.holder.lease().is_valid() {
             return BTreeSet::new();
         }
-        let mut nodes = self.view(|state| self.raft_node.liveness.unreachable(state));
+        let mut nodes = self.view(|state| self.raft_node.liveness.silent(state));
+        nodes.extend(self.excluded_nodes());
         nodes.remove(&self.raft_node.node_id);
         nodes
+    }
+
+    /// Returns the nodes that run but get no lease, because their links to other nodes fail.
+    pub fn excluded_nodes(&self) -> Vec<NodeId> {
+        self.raft_node.liveness.0.lock().excluded.clone()
     }
 }
 
@@ -99,10 +107,10 @@ mod tests {
             for node_id in asking.iter().copied().map(NodeId) {
                 let incarnation_id = state.nodes[&node_id].incarnation_id;
                 liveness.record_request(Incarnation { node_id, incarnation_id }, DEFAULT_LENGTH, now);
-                liveness.record_grant(liveness.list(state, term, now));
+                liveness.record_grant(liveness.list(state, term, now), Vec::new());
             }
         }
-        liveness.unreachable(state).iter().map(|node_id| node_id.0).collect()
+        liveness.silent(state).iter().map(|node_id| node_id.0).collect()
     }
 
     #[test]
@@ -113,7 +121,7 @@ mod tests {
         assert_eq!(renew(&liveness, &state, 1, &[1], 1000, 1000), [2, 3]);
         assert_eq!(renew(&liveness, &state, 1, &[2], 1250, 1250), [3]);
         state.nodes.get_mut(&NodeId(3)).expect("exists").incarnation_id += 1;
-        assert!(liveness.unreachable(&state).is_empty());
+        assert!(liveness.silent(&state).is_empty());
         assert!(renew(&liveness, &state, 1, &[1, 2], 1500, 2250).is_empty());
         assert_eq!(renew(&liveness, &state, 1, &[1, 2], 2500, 2500), [3]);
     }
@@ -125,7 +133,7 @@ mod tests {
         assert_eq!(renew(&old, &state, 1, &[1, 2], 0, 1000), [3]);
         assert_eq!(renew(&old, &state, 1, &[1], 9000, 9000), [3]);
         let new = Liveness::default();
-        new.record_grant(old.list(&state, 1, at(9000)));
+        new.record_grant(old.list(&state, 1, at(9000)), Vec::new());
         assert_eq!(renew(&new, &state, 2, &[2], 9500, 10_250), [3]);
         assert_eq!(renew(&new, &state, 2, &[2], 10_500, 10_500), [1, 3]);
     }

@@ -63,7 +63,11 @@ impl SelfCheck {
         self.is_starved.store(is_starved, Ordering::Relaxed);
     }
 
-    pub(super) fn is_stalled(&self) -> bool {
+    pub(crate) fn is_starved(&self) -> bool {
+        self.is_starved.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn is_stalled(&self) -> bool {
         self.is_stalled.load(Ordering::Acquire)
     }
 
@@ -116,7 +120,7 @@ pub(crate) async fn watch_stalls(raft_node: Arc<RaftNode>) {
     let mut threads_were_stuck = false;
     loop {
         sleep(CHECK_INTERVAL).await;
-        let is_starved = self_check.is_starved.load(Ordering::Relaxed);
+        let is_starved = self_check.is_starved();
         now = now.plus(if is_starved { CHECK_INTERVAL / raft_node.peers.backoff().factor() } else { CHECK_INTERVAL });
         // Poll both without short-circuiting, because each measures from its previous poll.
         let store = &self_check.store;

@@ -35,6 +35,7 @@ use self::snapshot_transfer::IncomingSnapshot;
 use self::state_machine::View;
 use self::types::{Raft, RaftId, node_of, raft_id};
 use crate::controller::proposals::Proposals;
+use crate::exclusion::Links;
 use crate::lease::granter::Granter;
 use crate::lease::holder::Holder;
 use crate::lease::liveness::Liveness;
@@ -64,6 +65,7 @@ pub(crate) struct RaftNode {
     pub(crate) holder: Holder,
     pub(crate) granter: Granter,
     pub(crate) liveness: Liveness,
+    pub(crate) links: Links,
     pub(crate) election: Arc<Election>,
     pub(crate) incoming_snapshot: IncomingSnapshot,
     pub(crate) read_index: ReadIndex,

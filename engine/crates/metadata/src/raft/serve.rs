@@ -6,6 +6,7 @@ use std::time::Duration;
 use openraft::raft::{SnapshotResponse, TransferLeaderRequest};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
+use walrus_common::injected_bugs::{self, Bug};
 use walrus_peer::control::Incoming;
 use walrus_peer::handshake::{Hello, Purpose};
 
@@ -13,6 +14,7 @@ use super::messages::{Appended, RaftFailure, SnapshotChunk};
 use super::types::TypeConfig;
 use super::{RaftNode, flow_control};
 use crate::rpc::{Rejection, Reply, Request};
+use crate::state::Incarnation;
 
 /// Timeout for handling a peer's request. The peer has retried by then, and with a full disk Raft may not respond for
 /// hours.
@@ -53,6 +55,12 @@ impl RaftNode {
             {
                 Reply::Bad("the request is for another Raft id".into())
             }
+            // Its heartbeats would keep this node from electing a leader that works, and it must not be elected again.
+            Request::Append { .. } | Request::Vote { .. } | Request::PreVote { .. }
+                if !injected_bugs::is_on(Bug::ExcludedLeaderFollowed) && self.links.refuses(from.from) =>
+            {
+                Reply::Bad("the sender is excluded".into())
+            }
             Request::Append { request, .. } => {
                 self.election.record_term(request.vote.leader_id.term, self.peers.backoff());
                 self.log.election_timer().heard();
@@ -89,6 +97,13 @@ impl RaftNode {
             Request::Elect { .. } => {
                 self.start_election().await;
                 Reply::Elect
+            }
+            // It must not count towards the majority that lets a voter exclude another node.
+            Request::Probe(_) if self.holder.self_check().is_stalled() => Reply::Bad("this node is stalled".into()),
+            Request::Probe(text) => Reply::Probe(text),
+            Request::Links { failing } => {
+                let from = Incarnation { node_id: from.from, incarnation_id: from.incarnation_id };
+                Reply::Links { is_excluded: self.links.record_report(from, failing) }
             }
             Request::Join { node_id, info } => {
                 self.admit_node(node_id, info).await.unwrap_or_else(|rejection| Reply::Join(Err(rejection)))

@@ -146,6 +146,9 @@ fn check_commits(log: &Arc<Log>, watched: &mut BTreeSet<PartitionId>) {
         let Some(waiting) = leading.waiting(&segment) else { continue };
         // The connection that should have started the write may have closed.
         segment.write_pending();
+        if waiting >= STUCK_AFTER / 2 {
+            leading.replicas.iter().for_each(|replica| log.context.peers.suspect(replica.node_id));
+        }
         if waiting >= timeout {
             segment.fail_waiters();
         }

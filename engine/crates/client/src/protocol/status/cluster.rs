@@ -61,6 +61,8 @@ pub struct Member {
     pub max_level: Level,
     /// The node is being decommissioned.
     pub leaving: bool,
+    /// The node runs, but gets no lease because its links to other nodes fail.
+    pub excluded: bool,
     /// What the node has answered.
     pub contact: Contact,
     /// The node does not answer a client, which only that client can know.

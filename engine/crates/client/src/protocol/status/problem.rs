@@ -70,6 +70,8 @@ problem_kinds! {
     CoordinatorDamaged = "coordinator_damaged", Critical, "transactions.md#lost-coordinator-state";
     /// Ends when the node returns, or has been removed.
     NodeDown = "node_down", Warning, "runbooks.md#a-node-is-down";
+    /// Ends when the links of the node work again.
+    NodeExcluded = "node_excluded", Warning, "runbooks.md#a-node-is-excluded";
     /// Ends when the node reports in time.
     NodeSilent = "node_silent", Warning, "runbooks.md#a-node-is-overloaded";
     /// Ends when the node answers the client.

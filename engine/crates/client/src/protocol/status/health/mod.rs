@@ -22,6 +22,10 @@ pub const HALF_OPEN_NOTICE: &str = "is STILL OPEN to anyone who can connect; to 
 /// What is said about a node with a [problem of tiered storage](NodeReport::tiering_problem), after "node N".
 pub const TIERING_NOTICE: &str = "cannot use remote storage";
 
+/// What is said about an [excluded](Member::excluded) node, after "node N".
+const EXCLUSION_NOTICE: &str = "runs, but is excluded because its links to other nodes fail; check the firewall, the \
+                                MTU and the bandwidth between the peer ports";
+
 /// An open transaction is a problem after this long. Kafka would have aborted it after 15 minutes.
 const STALLED_MINUTES: u64 = 20;
 
@@ -94,7 +98,11 @@ fn check_member(member: &Member, all: &mut Vec<Problem>) {
         add(ProblemKind::NodeLeaving, &format!("is being removed; `cluster decommission {id}` shows the progress"));
     }
     match &member.contact {
-        Contact::Down => add(ProblemKind::NodeDown, "is down; start it, or remove it with `cluster decommission`"),
+        _ if member.excluded => add(ProblemKind::NodeExcluded, EXCLUSION_NOTICE),
+        Contact::Down => add(
+            ProblemKind::NodeDown,
+            "is down or cut off; start it, check its network, or remove it with `cluster decommission`",
+        ),
         _ if member.is_cut_off => add(
             ProblemKind::NodeUnreachable,
             "does not respond to this client; check the node, its advertised address and its certificate",

@@ -61,6 +61,7 @@ fn each_kind_has_a_cause_that_gives_no_other_problem() {
         (Kind::WritesFailing, Unavailable, fails(RequestKind::Write)),
         (Kind::CoordinatorDamaged, Unavailable, with_report(|it| it.damaged_coordinators = 1)),
         (Kind::NodeDown, Degraded, cluster(|it| it.nodes[1].contact = Contact::Down)),
+        (Kind::NodeExcluded, Degraded, cluster(|it| it.nodes[1].excluded = true)),
         (Kind::NodeSilent, Degraded, cluster(|it| it.nodes[1].contact = Contact::Silent)),
         (Kind::NodeUnreachable, Degraded, cluster(|it| it.nodes[1].is_cut_off = true)),
         (Kind::NodeNotReady, Degraded, with_report(|it| it.not_ready = Some("it starts".into()))),

@@ -57,7 +57,8 @@ fn rpc_replies() {
             include_str!("level1/replies.json"),
             include_str!("level2/replies.json"),
             include_str!("level3/replies.json"),
-            include_str!("level3/grant.json")
+            include_str!("level3/grant.json"),
+            include_str!("level4/replies.json")
         ),
         &["Applied"],
     );

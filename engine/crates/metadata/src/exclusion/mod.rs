@@ -1,0 +1,134 @@
+//! Excludes the nodes that run, but that the others cannot use (decision 042).
+//!
+//! A lease shows only that a node can send small messages to the Raft leader on a connection that exists. A node behind
+//! a wrong firewall rule, a broken link or a path that drops large packets passes that test, and would keep its
+//! partitions, or the whole cluster, unavailable for as long as the fault lasts.
+//!
+//! ```text
+//!  any node                                               each voter
+//!  a connection fails or is slow,                         chooses the fewest nodes that
+//!  or the lease expires                                   account for all failing links
+//!     └─▶ probes that node and the voters ── report ──▶      ├─▶ ignores their Raft messages
+//!            (`probes.rs`)                                   └─▶ as the leader, grants them no lease
+//! ```
+//! An excluded node is then treated like a dead one, except that it still stores records as a follower. A cluster
+//! without trouble sends nothing. Safety does not depend on any of this, which only drops messages.
+//!
+//! **Invariant:** a voter excludes nodes only if its own last probes have reached a majority of the voters without
+//! them. A fault that affects all links alike therefore excludes nobody.
+
+mod choice;
+pub(crate) mod probes;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+use walrus_common::types::NodeId;
+
+use crate::raft::RaftNode;
+use crate::raft::types::node_of;
+use crate::state::{Incarnation, State};
+
+/// A link is failing after this many failed probes in a row. A pause of either process can fail one.
+const FAILED_PROBES: u32 = 2;
+/// How often a node looks for a reason to probe, and a voter chooses again.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// What this node knows about the links between the nodes. Lock order: the metadata first.
+pub(crate) struct Links {
+    /// How long a report counts.
+    report_lifetime: Duration,
+    inner: Mutex<Inner>,
+}
+
+#[derive(Default)]
+struct Inner {
+    /// For each node in the last round of probes: how many have failed in a row.
+    failures: BTreeMap<Incarnation, u32>,
+    /// The last report of each node: the nodes that it cannot use, and when the report arrived.
+    reports: BTreeMap<Incarnation, (Vec<Incarnation>, Instant)>,
+    /// The nodes that this voter excludes, each with whether it has shown since then that it runs.
+    excluded: BTreeMap<NodeId, bool>,
+    /// When a voter last replied that it excludes this node.
+    told_at: Option<Instant>,
+}
+
+impl Links {
+    pub(crate) fn new(report_lifetime: Duration) -> Self {
+        Links { report_lifetime, inner: Mutex::default() }
+    }
+
+    pub(crate) fn excludes(&self, node_id: NodeId) -> bool {
+        self.inner.lock().excluded.contains_key(&node_id)
+    }
+
+    /// Like [`Links::excludes`], for a node that has just sent a request.
+    pub(crate) fn refuses(&self, node_id: NodeId) -> bool {
+        let mut inner = self.inner.lock();
+        let Some(is_running) = inner.excluded.get_mut(&node_id) else { return false };
+        if !std::mem::replace(is_running, true) {
+            tracing::warn!(node = %node_id, "excluding a node whose links to other nodes fail; check the network");
+        }
+        true
+    }
+
+    /// Returns the excluded nodes that are known to run. The links of a dead one fail too.
+    pub(crate) fn half_broken(&self) -> Vec<NodeId> {
+        self.inner.lock().excluded.iter().filter(|(_, is_running)| **is_running).map(|(node_id, _)| *node_id).collect()
+    }
+
+    /// Returns true if a voter has recently said that it excludes this node.
+    pub(crate) fn is_excluded(&self) -> bool {
+        self.inner.lock().told_at.is_some_and(|at| at.elapsed() < self.report_lifetime)
+    }
+
+    /// Stores the nodes that `from` cannot use, and returns true if `from` is excluded.
+    pub(crate) fn record_report(&self, from: Incarnation, failing: Vec<Incarnation>) -> bool {
+        self.inner.lock().reports.insert(from, (failing, Instant::now()));
+        self.refuses(from.node_id)
+    }
+
+    /// Chooses the nodes to exclude. Only a voter excludes any.
+    fn choose(&self, state: &State, me: NodeId, voters: &BTreeSet<NodeId>, leader: Option<NodeId>) {
+        // A restarted node starts with a clean record.
+        let is_current = |node: &Incarnation| state.is_current(node.node_id, node.incarnation_id);
+        let inner = &mut *self.inner.lock();
+        inner.reports.retain(|from, (_, at)| is_current(from) && at.elapsed() < self.report_lifetime);
+        let own = inner.failing().map(|to| (me, to));
+        let reported =
+            inner.reports.iter().flat_map(|(from, (failing, _))| failing.iter().map(|to| (from.node_id, *to)));
+        let links = own.chain(reported).filter(|(_, to)| is_current(to) && voters.contains(&me));
+        let links = links.map(|(from, to)| (from, to.node_id)).collect();
+
+        let passed = inner.failures.iter().filter(|(_, failures)| **failures == 0).map(|(node, _)| node.node_id);
+        let usable: BTreeSet<NodeId> = passed.chain([me]).filter(|node_id| voters.contains(node_id)).collect();
+        let leaves_majority = |excluded: &BTreeSet<NodeId>| 2 * usable.difference(excluded).count() > voters.len();
+        let chosen = choice::choose(&links, leader, leaves_majority);
+        inner.excluded.retain(|node_id, _| chosen.contains(node_id));
+        for node_id in chosen {
+            inner.excluded.entry(node_id).or_insert(false);
+        }
+    }
+}
+
+impl Inner {
+    /// Returns the nodes that this one cannot use.
+    fn failing(&self) -> impl Iterator<Item = Incarnation> {
+        self.failures.iter().filter(|(_, failures)| **failures >= FAILED_PROBES).map(|(node, _)| *node)
+    }
+}
+
+/// Keeps the excluded nodes up to date with the probes and the reports.
+pub(crate) async fn run(raft_node: Arc<RaftNode>) {
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let (voters, leader) = (raft_node.voters().into_iter().map(node_of).collect(), raft_node.leader());
+        raft_node.view.read(|state| raft_node.links.choose(state, raft_node.node_id, &voters, leader));
+    }
+}
+
+#[cfg(test)]
+mod tests;
