@@ -306,6 +306,9 @@ test-benchmark: setup harness ## Run both of the above with one build
 sim: ## Simulate a three-node cluster: SEEDS=1000, or SEED=42 TRACE=1, or BUG=<name>
 	$(SIM_LONG) -- $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),200) --first $(or $(FIRST),0)) $(if $(BUG),--bug $(BUG)) $(if $(TRACE),--trace)
 
+sim-liveness: ## Simulate three, five and seven nodes of which a minority stays faulty: SEEDS=1000
+	$(SIM_LONG) -- --liveness --seeds $(or $(SEEDS),200) --first $(or $(FIRST),0)
+
 sim-bugs: ## Inject each known bug in turn; the simulation must find it within 1,000 seeds
 	$(SIM_LONG) -- --bugs
 

@@ -19,7 +19,7 @@ const LARGE_NODES: u64 = 7;
 /// One in this many seeds has a large cluster. They are slow.
 const LARGE_EVERY: u64 = 25;
 const TOPICS_MAX: u64 = 3;
-/// The seeds from this one on run the liveness mode.
+/// The million seeds from this one on run the liveness mode.
 pub const FIRST_LIVENESS_SEED: u64 = 1_000_000;
 
 /// The node that gets a permanent fault. Every node coordinates some groups and transactions.
@@ -122,7 +122,7 @@ impl Plan {
 
     pub fn draw(seed: u64, rng: &mut Rng) -> Self {
         let features = Features::draw(seed, rng);
-        match seed.checked_sub(FIRST_LIVENESS_SEED) {
+        match seed.checked_sub(FIRST_LIVENESS_SEED).filter(|number| *number < FIRST_LIVENESS_SEED) {
             Some(number) => Plan::draw_liveness(number, features, rng),
             None => Plan::draw_with(seed, features, rng),
         }

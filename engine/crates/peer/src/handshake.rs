@@ -63,8 +63,8 @@ pub struct Membership {
 pub struct Hello {
     pub purpose: Purpose,
     pub membership: Membership,
-    pub(crate) from: NodeId,
-    pub(crate) incarnation_id: u64,
+    pub from: NodeId,
+    pub incarnation_id: u64,
     pub(crate) to: NodeId,
     pub address: String,
     pub(crate) levels: PeerLevels,

@@ -167,7 +167,7 @@ fn a_follower_that_is_cut_off_from_the_leader_sends_its_idle_consumer_back() {
     let controller = cluster.raft_leader();
     let topic = cluster.register_led_by(&[], |leader| leader != controller);
     let leader = cluster.leader(1, &topic);
-    // Both keep their leases, so only the silence can tell the follower.
+    // Both can still reach the Raft leader.
     let follower = cluster.other_than(&[leader, controller]);
     let mut consumer = Consumer { topic, ..Consumer::new(&cluster, follower, &rack_of(follower)) };
     eventually("the consumer is idle", || consumer.poll(0, 0).is_none().then_some(()));

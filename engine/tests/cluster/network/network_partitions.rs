@@ -2,9 +2,12 @@
 
 use std::time::Duration;
 
+use serde_json::Value;
 use walrus_testkit::cluster::{Cluster, Network};
+use walrus_testkit::eventually;
 
 use crate::support::under_load::UnderLoad;
+use crate::support::verdict::wait_for_verdict;
 
 /// Much longer than a lease plus an election.
 const CUT_FOR: Duration = Duration::from_secs(4);
@@ -19,6 +22,45 @@ fn an_isolated_leader_is_replaced_without_loss() {
     network.heal();
     under_load.wait_for_recovery();
     under_load.verify();
+}
+
+#[test]
+fn a_voter_that_was_cut_off_returns_in_the_term_in_which_it_left() {
+    let Some(network) = Network::build(3) else { return };
+    let cluster = Cluster::start_on(&network, 3, &[]);
+    let voter = cluster.other_than(&[cluster.raft_leader()]);
+    let metrics = || cluster.node(voter).metrics().unwrap_or_default();
+    network.isolate(voter);
+    eventually("it campaigns", || metrics()["state"] == "Candidate");
+    let term = metrics()["current_term"].clone();
+    // That takes three seconds, which is time for many elections.
+    eventually("it rejects clients", || cluster.client(voter).put("t", b"x").is_err());
+    assert_eq!((&metrics()["current_term"], &metrics()["current_leader"]), (&term, &Value::Null));
+    network.heal();
+    cluster.node(voter).wait_ready();
+    eventually("it follows again", || metrics()["state"] == "Follower");
+}
+
+#[test]
+fn one_end_of_a_broken_link_is_excluded_until_the_link_works() {
+    let Some(network) = Network::build(3) else { return };
+    let mut cluster = Cluster::prepare_on(&network, 3, &[]);
+    cluster.set_secure(false);
+    cluster.start_all_fresh();
+    let controller = cluster.raft_leader();
+    let topic = cluster.register_led_by(&[], |leader| leader != controller);
+    let leader = cluster.leader(controller, &topic);
+    let follower = cluster.other_than(&[controller, leader]);
+    network.cut(leader, follower);
+    let problems = wait_for_verdict(cluster.node(controller), 4, &["node_excluded", "partitions_under_replicated"]);
+    let excluded = problems[0]["node_id"].as_u64().expect("a node is named");
+    let readiness = || cluster.node(excluded).admin_get("/readyz").unwrap_or_default();
+    eventually("the node knows why it is not ready", || readiness().1.contains("is excluded"));
+    // The other end may have to forward this.
+    let other = cluster.other_than(&[controller, excluded]);
+    eventually("the record is stored", || cluster.client(other).put(&topic, b"x").is_ok());
+    network.heal();
+    wait_for_verdict(cluster.node(controller), 0, &[]);
 }
 
 #[test]

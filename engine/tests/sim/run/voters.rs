@@ -20,8 +20,7 @@ impl Run {
         leaders.find_map(|probe| probe.invalid_voters()).map_or(Ok(()), |broken| Err(vec![broken]))
     }
 
-    /// Isolates a voter until a learner has taken its seat. It returns unaware of that, with the high term of its many
-    /// failed elections, and so deposes the leader.
+    /// Isolates a voter until a learner has taken its seat. It returns unaware of that, and still campaigns.
     pub(super) fn replace_voter(&mut self) -> Result<(), Vec<String>> {
         self.finish_decommission()?;
         self.run_until(RECOVERY_TIMEOUT, "the nodes are one cluster again", false, Run::are_one_cluster)?;

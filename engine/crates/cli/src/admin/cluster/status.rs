@@ -205,6 +205,7 @@ fn ask_nodes(session: &Session, members: &mut [Member], own: &NodeStatus) -> Res
 pub(super) fn node_state(kind: ProblemKind) -> Option<&'static str> {
     match kind {
         ProblemKind::NodeDown => Some("down"),
+        ProblemKind::NodeExcluded => Some("excluded"),
         ProblemKind::NodeUnreachable => Some("unreachable"),
         ProblemKind::NodeNotReady => Some("not-ready"),
         ProblemKind::DiskFull => Some("disk-full"),
