@@ -355,6 +355,14 @@ power-cuts-control: needs-root ## Show that the power-cut test detects a build t
 test-file-systems: needs-root ## Run the crash tests on ext4, XFS and Btrfs, or ONLY=xfs (needs root, xfsprogs, btrfs-progs)
 	CARGO_TARGET_DIR=$(TARGET) CUTS=$(or $(CUTS),6) SEED=$(SEED) scripts/test-file-systems.sh $(or $(ONLY),ext4 xfs btrfs)
 
+partial-failures: needs-root ## Time the clients while one node is half broken: QUICK=1, ONLY=learner, SYSTEMS=walrus,kafka (needs root, nftables, Python)
+	$(PLAIN) build --bin walrus --bin walrus-cli
+	$(call install_python,scripts/partial_failures)
+	$(if $(findstring kafka,$(SYSTEMS)),scripts/download.sh kafka)
+	$(VENV)/python scripts/partial_failures --walrus $(TARGET)/debug/walrus --work $(WORK) $(if $(SYSTEMS),--systems $(SYSTEMS)) \
+	  $(if $(QUICK),--quick) $(if $(ONLY),--only "$(ONLY)") $(if $(JOBS),--jobs $(JOBS)) $(if $(AGAIN),--again) \
+	  $(if $(UPDATE_DOCS),--page docs/partial-failures.md)
+
 soak: needs-root seaweedfs ## Inject faults into a loaded cluster for MINUTES=20 (SEED=1, DURABILITY=synced; needs root)
 	MINUTES=$(MINUTES) SEED=$(SEED) DURABILITY=$(DURABILITY) $(SCENARIOS) --ignored --exact --nocapture soak::random_faults_violate_no_guarantee
 

@@ -1,0 +1,155 @@
+"""Breaks one node of a cluster permanently, and measures how long the clients pause. Use `make partial-failures`.
+
+docs/partial-failures.md has the method and the table. The exit code is 1 if Walrus breaks a rule in some case, and
+otherwise 2 if one of its cases has no result. Kafka's results do not affect it.
+"""
+
+import argparse
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import results
+import table
+from faults import FAULTS
+from results import Result
+from roles import PARTITION_LEADER, RAFT_LEADER, ROLES
+from sandbox import ISOLATED
+
+HERE = Path(__file__).resolve().parent
+# The roles that matter most come first, in case the run is interrupted.
+CASES = [f"{role}: {fault}" for role in dict.fromkeys([RAFT_LEADER, PARTITION_LEADER, *ROLES]) for fault in FAULTS]
+QUICK = "Raft leader: dropping inbound|another voter: refusing inbound|partition's leader: dead|coordinator: paused"
+TOOLS = ["nft", "ip", "tc", "ss", "nsenter", "unshare", "setpriv", "setsid", "fsfreeze", "mkfs.ext4"]
+# Every wait within a case is shorter than this, so only a worker that hangs is killed.
+CASE_TIMEOUT_S = 600
+
+
+class Worker:
+    """A process that runs cases on one cluster. It must be used and closed by the thread that created it."""
+
+    def __init__(self, options: argparse.Namespace, system: str, first_case: str):
+        self.logs = options.work / "logs" / re.sub(r"\W+", "-", f"{system} {first_case}")
+        shutil.rmtree(self.logs, ignore_errors=True)
+        self.logs.mkdir(parents=True)
+        program = options.walrus if system == "walrus" else options.kafka_jars
+        scratch = tempfile.mkdtemp(prefix="cluster-", dir=options.work)
+        with open(self.logs / "worker.log", "wb") as log:
+            self._process = subprocess.Popen(
+                [*ISOLATED, sys.executable, HERE / "worker.py", system, program.resolve(), scratch, self.logs],
+                stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, bufsize=0)
+
+    def run(self, name: str) -> Result:
+        watchdog = threading.Timer(CASE_TIMEOUT_S, self._process.kill)
+        watchdog.start()
+        try:
+            self._process.stdin.write(f"{name}\n".encode())
+            return Result.parse(json.loads(self._process.stdout.readline()))
+        except (OSError, ValueError):
+            return Result(cannot_tell=f"the worker has crashed or hung; see {self.logs}")
+        finally:
+            watchdog.cancel()
+
+    def close(self) -> None:
+        self._process.stdin.close()
+        self._process.wait()
+
+
+def run_system(options: argparse.Namespace, system: str, names: list[str], jobs: int) -> dict[str, Result]:
+    """Runs the cases, `jobs` at a time. Kafka starts slowly, so its clusters are repaired and used again."""
+    waiting = list(names)
+    done: dict[str, Result] = {}
+    lock = threading.Lock()
+
+    def take() -> str | None:
+        with lock:
+            return waiting.pop(0) if waiting else None
+
+    def run_cases() -> None:
+        worker = None
+        while name := take():
+            started = time.monotonic()
+            worker = worker or Worker(options, system, name)
+            result = worker.run(name)
+            remarks = result.failures() if system == "walrus" else result.violations
+            with lock:
+                done[name] = result
+                results.save(options.work, system, name, result)
+                print(f"[{len(done)}/{len(names)}] {system}: {name}: {table.describe(result)}"
+                      f"{': BREAKS A RULE: ' * bool(remarks)}{'; '.join(remarks)} ({time.monotonic() - started:.0f} s)", flush=True)
+            if system == "walrus" or result.cannot_tell or result.violations:
+                worker.close()
+                worker = None
+        if worker:
+            worker.close()
+
+    with ThreadPoolExecutor(jobs) as pool:
+        for job in [pool.submit(run_cases) for _ in range(jobs)]:
+            job.result()
+    return done
+
+
+def summarize(walrus: dict[str, Result]) -> int:
+    """Prints the cases that have not passed, and returns the exit code."""
+    broken = {name: "; ".join(result.failures()) for name, result in walrus.items() if result.failures()}
+    doubtful = {name: f"cannot tell: {result.doubt()}" for name, result in walrus.items() if result.doubt()}
+    print(f"\n{len(walrus)} cases of Walrus ran, {len(broken)} break a rule, and {len(doubtful)} have no result.")
+    for name, reason in (broken | doubtful).items():
+        print(f"  {name}: {reason}")
+    return 1 if broken else 2 if doubtful else 0
+
+
+def default_jars() -> Path:
+    """Returns the directory into which `download.sh kafka` puts the jars."""
+    pom = (HERE.parents[1] / "drivers/kafka/pom.xml").read_text()
+    version = re.search(r"kafka_2.*\s*<version>(.*)</version>", pom)[1]
+    return Path.home() / ".cache/walrus" / f"kafka-libs-{version}"
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--walrus", type=Path, help="the broker, with walrus-cli beside it")
+    parser.add_argument("--kafka-jars", type=Path, default=default_jars(), help="the directory of Kafka's jars")
+    parser.add_argument("--work", type=Path, required=True, help="where to keep the results, the logs and the disks")
+    parser.add_argument("--systems", default="walrus", help="walrus, kafka, both with a comma, or none to only write --page")
+    parser.add_argument("--only", default="", help="run only the cases whose names match this regular expression")
+    parser.add_argument("--quick", action="store_const", const=QUICK, dest="only", help="run four cases, for CI")
+    parser.add_argument("--jobs", type=int, default=4, help="how many clusters run at once; at most two of Kafka")
+    parser.add_argument("--again", action="store_true", help="also run the cases of Kafka that have a result in --work")
+    parser.add_argument("--page", type=Path, help="the page whose table to update with the results in --work")
+    options = parser.parse_args()
+    systems = set(options.systems.split(",")) - {"none"}
+    names = [name for name in CASES if re.search(options.only, name)]
+    if systems - {"walrus", "kafka"}:
+        parser.error("--systems accepts walrus, kafka and none")
+    if not names:
+        parser.error("--only matches no case; their names are like `Raft leader: dropping inbound`")
+    if "walrus" in systems and not (options.walrus and options.walrus.with_name("walrus-cli").exists()):
+        parser.error("--walrus must name the broker, with walrus-cli beside it")
+    if systems and (os.geteuid() or not all(map(shutil.which, TOOLS))):
+        parser.error(f"this needs root, and {', '.join(TOOLS)}; install nftables, iproute2, util-linux and e2fsprogs")
+    options.work = options.work.resolve()
+    options.work.mkdir(parents=True, exist_ok=True)
+    # Ctrl-C ends this process at once. The workers die with it, and their janitors clean up.
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+
+    walrus = run_system(options, "walrus", names, options.jobs) if "walrus" in systems else {}
+    if "kafka" in systems:
+        known = {name for name, result in results.read(options.work, "kafka").items() if not result.cannot_tell}
+        run_system(options, "kafka", [name for name in names if options.again or name not in known], min(options.jobs, 2))
+    if options.page:
+        table.write(options.page, results.read(options.work, "walrus"), results.read(options.work, "kafka"))
+    return summarize(walrus) if walrus else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

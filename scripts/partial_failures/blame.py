@@ -1,0 +1,53 @@
+"""Checks that `cluster status` and `/readyz` of Walrus blame the faulty node, and no other."""
+
+import re
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+from roles import Plan
+from sandbox import NODES
+from systems import Walrus
+
+# On a busy machine a healthy node's report can be late once. Blame is wrong only if it lasts this long.
+SETTLE_S = 6
+
+
+def wrong_blame(walrus: Walrus, plan: Plan, must_name_faulty: bool) -> list[str]:
+    """Returns what is wrong with the nodes' reports."""
+    deadline = time.monotonic() + SETTLE_S
+    while True:
+        with ThreadPoolExecutor(2 * len(NODES)) as pool:
+            checks = [pool.submit(check_status, walrus, plan, node, must_name_faulty) for node in plan.healthy]
+            checks += [pool.submit(check_readiness, walrus, plan, node) for node in NODES]
+        wrong = list(dict.fromkeys(filter(None, (check.result() for check in checks))))
+        if not wrong or time.monotonic() > deadline:
+            return wrong
+        time.sleep(1)
+
+
+def check_status(walrus: Walrus, plan: Plan, asked: int, must_name_faulty: bool) -> str | None:
+    status = walrus.status(asked)
+    if not status or "details" not in status:
+        return f"`cluster status` fails through healthy node {asked}"
+    problems = [it for it in status["details"] if it["severity"] != "note"]
+    if healthy := [f"{it['node_id']} ({it['kind']})" for it in problems if it["node_id"] in plan.healthy]:
+        return f"`cluster status` blames healthy node {', '.join(healthy)}"
+    if must_name_faulty and not any(it["node_id"] == plan.faulty for it in problems):
+        kinds = ", ".join(it["kind"] for it in problems) or "no problem"
+        return f"`cluster status` does not name faulty node {plan.faulty}, and reports {kinds}"
+    return None
+
+
+def check_readiness(walrus: Walrus, plan: Plan, node: int) -> str | None:
+    def lacks_lease() -> bool:
+        remaining = re.search(r"^walrus_lease_remaining_seconds (\S+)", walrus.get(node, "/metrics")[1], re.MULTILINE)
+        return bool(remaining) and float(remaining[1]) == 0
+
+    # The lease is read before and after, because it may expire or be renewed between two requests.
+    lacked_lease = lacks_lease()
+    code, body = walrus.get(node, "/readyz")
+    if code == 200 and lacked_lease and lacks_lease():
+        return f"node {node} is ready without a lease"
+    if node in plan.healthy and code != 200 and (code is None or re.search(r"\blease\b|Raft leader", body)):
+        return f"`/readyz` of healthy node {node}: {body.strip() or 'no answer'}"
+    return None

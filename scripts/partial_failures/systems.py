@@ -1,0 +1,205 @@
+"""Runs Walrus or Kafka as four nodes in a sandbox: three voters and a learner, each in a rack of its own."""
+
+import json
+import socket
+import struct
+import subprocess
+import urllib.error
+import urllib.request
+from abc import ABC, abstractmethod
+from pathlib import Path
+
+from confluent_kafka import ElectionType, KafkaException
+from confluent_kafka.admin import AdminClient, NewTopic
+from sandbox import (ADMIN_PORT, CLIENT_PORT, NODES, RAFT_PORT, REPLICATION_PORT, Sandbox, host, inside, run, wait_for)
+
+FOUNDERS = NODES[:3]
+# The key types of FindCoordinator.
+GROUP, TRANSACTION = 0, 1
+
+
+def addresses(nodes, port: int = CLIENT_PORT) -> str:
+    return ",".join(f"{host(node)}:{port}" for node in nodes)
+
+
+def rack_of(node: int) -> str:
+    return f"rack{node}"
+
+
+class System(ABC):
+    """A cluster. Its processes end with the sandbox."""
+
+    def __init__(self, program: Path, sandbox: Sandbox, logs: Path):
+        self.program = program
+        self.sandbox = sandbox
+        self.logs = logs
+        self.processes: dict[int, subprocess.Popen] = {}
+
+    @abstractmethod
+    def command(self, node: int) -> list:
+        """Returns the command line of `node`."""
+
+    @abstractmethod
+    def is_ready(self, node: int) -> bool:
+        """Returns true if `node` has started and serves clients."""
+
+    @abstractmethod
+    def quorum(self) -> tuple[int, list[int]] | None:
+        """Returns the Raft leader and the voters, or None while they are not settled."""
+
+    def start(self) -> None:
+        for node in NODES:
+            self.launch(node)
+
+    def launch(self, node: int) -> None:
+        with open(self.logs / f"node{node}.log", "ab") as log:
+            command = [*inside(node), *map(str, self.command(node))]
+            self.processes[node] = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+
+    def kill(self, node: int) -> None:
+        self.processes[node].kill()
+        self.processes[node].wait()
+
+    def exited(self) -> list[int]:
+        return [node for node, process in self.processes.items() if process.poll() is not None]
+
+    def settle(self) -> None:
+        """Waits until the cluster is healthy."""
+        wait_for("all nodes are ready", lambda: all(map(self.is_ready, NODES)), 120)
+
+    def data_dir(self, node: int) -> Path:
+        return self.sandbox.disk(node) / "data"
+
+    def admin(self) -> AdminClient:
+        return AdminClient({"bootstrap.servers": addresses(NODES), "log_level": 0})
+
+    def create(self, topics: list[str]) -> None:
+        """Creates topics in which every node leads one partition and follows two. Walrus does so by itself."""
+        ring = [[NODES[(first + step) % len(NODES)] for step in range(3)] for first in range(len(NODES))]
+        admin = self.admin()
+        for answer in admin.create_topics([NewTopic(name, len(ring), replica_assignment=ring) for name in topics]).values():
+            answer.result(60)
+        wait_for("the replicas are in sync", lambda: self.in_sync().keys() >= set(topics))
+
+    def in_sync(self) -> dict[str, list]:
+        """Returns the partitions of each topic. The result is empty while any replica is out of sync."""
+        try:
+            topics = self.admin().list_topics(timeout=5).topics
+        except KafkaException:
+            return {}
+        found = {name: list(topic.partitions.values()) for name, topic in topics.items() if topic.partitions}
+        partitions = [partition for each in found.values() for partition in each]
+        return found if all(it.leader > 0 and len(it.isrs) == len(it.replicas) for it in partitions) else {}
+
+    def coordinator(self, key_type: int, key: str) -> int | None:
+        """Sends FindCoordinator version 1, because librdkafka does not expose the coordinator of a transactional id."""
+        request = struct.pack(f">hhihh{len(key)}sb", 10, 1, 0, 0, len(key), key.encode(), key_type)
+        with socket.create_connection((host(NODES[0]), CLIENT_PORT), 10) as stream:
+            stream.sendall(struct.pack(">i", len(request)) + request)
+            with stream.makefile("rb") as replies:
+                reply = replies.read(int.from_bytes(replies.read(4), "big"))
+        error, message_bytes = struct.unpack_from(">hh", reply, 8)
+        return None if error else struct.unpack_from(">i", reply, 12 + max(message_bytes, 0))[0]
+
+
+class Walrus(System):
+    """Default settings, except for the addresses and the rack."""
+
+    def command(self, node: int) -> list:
+        return [self.program, "--node-id", node, "--data-dir", self.data_dir(node), "--rack", rack_of(node), "--insecure",
+                "--client-host", host(node), "--client-port", CLIENT_PORT, "--raft-host", host(node),
+                "--raft-port", RAFT_PORT, "--admin-host", host(node), "--admin-port", ADMIN_PORT,
+                "--seeds" if node in FOUNDERS else "--join", addresses(FOUNDERS, RAFT_PORT)]
+
+    def is_ready(self, node: int) -> bool:
+        return self.get(node, "/readyz")[0] == 200
+
+    def quorum(self) -> tuple[int, list[int]] | None:
+        status = self.status(NODES[0]) or {}
+        return (status["raft_leader"], status["voters"]) if status.get("raft_leader") and len(status["voters"]) == 3 else None
+
+    def get(self, node: int, path: str) -> tuple[int | None, str]:
+        """Returns the status code and the body. The code is None if the node does not answer."""
+        without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        try:
+            with without_proxy.open(f"http://{host(node)}:{ADMIN_PORT}{path}", timeout=4) as response:
+                return response.status, response.read().decode()
+        except urllib.error.HTTPError as error:
+            return error.code, error.read().decode()
+        except OSError:
+            return None, ""
+
+    def status(self, node: int) -> dict | None:
+        """Returns `cluster status` as asked through `node`, or None if that fails."""
+        command = [self.program.with_name("walrus-cli"), "--addr", addresses([node]), "--timeout-ms", "5000",
+                   "--json", "cluster", "status"]
+        output = subprocess.run(command, stdin=subprocess.DEVNULL, text=True, capture_output=True).stdout
+        return json.loads(output) if output else None
+
+
+class Kafka(System):
+    """Three brokers that are also controllers, and one that is not. `program` is the directory of the jars."""
+
+    def command(self, node: int) -> list:
+        return [*self._java(), "kafka.Kafka", self._settings(node)]
+
+    def start(self) -> None:
+        for node in NODES:
+            self._write_settings(node)
+            run(*self._java(), "kafka.tools.StorageTool", "format", "--config", self._settings(node),
+                "--cluster-id", "cGFydGlhbC1mYWlsdXJlcw")
+        super().start()
+
+    def is_ready(self, node: int) -> bool:
+        # A broker opens its client port once the controller has unfenced it.
+        with socket.socket() as probe:
+            probe.settimeout(1)
+            return probe.connect_ex((host(node), CLIENT_PORT)) == 0
+
+    def quorum(self) -> tuple[int, list[int]] | None:
+        files = [self.data_dir(node) / "__cluster_metadata-0" / "quorum-state" for node in FOUNDERS]
+        leaders = {json.loads(file.read_text())["leaderId"] for file in files}
+        return (min(leaders), list(FOUNDERS)) if len(leaders) == 1 and min(leaders) > 0 else None
+
+    def settle(self) -> None:
+        """Also undoes the last case: without an election, its faulty node would coordinate nothing for five minutes."""
+        super().settle()
+        admin = self.admin()
+        wait_for("all brokers are registered", lambda: len(admin.list_topics(timeout=30).brokers) == len(NODES))
+        if admin.list_topics(timeout=30).topics:
+            wait_for("the replicas are in sync", self.in_sync, 90)
+            admin.elect_leaders(ElectionType.PREFERRED).result(60)
+            if old := [name for name in self.in_sync() if not name.startswith("__")]:
+                for answer in admin.delete_topics(old).values():
+                    answer.result(60)
+
+    def _java(self) -> list:
+        return ["java", "-Xmx400m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-XX:-UsePerfData",
+                "-Dorg.slf4j.simpleLogger.showDateTime=true", "-Dorg.slf4j.simpleLogger.log.state.change.logger=warn",
+                "-cp", f"{self.program}/*"]
+
+    def _settings(self, node: int) -> Path:
+        return self.sandbox.root / f"node{node}.properties"
+
+    def _write_settings(self, node: int) -> None:
+        is_controller = node in FOUNDERS
+        controller_listener = f",CONTROLLER://{host(node)}:{RAFT_PORT}" if is_controller else ""
+        self._settings(node).write_text(f"""
+            node.id={node}
+            broker.rack={rack_of(node)}
+            process.roles={"broker,controller" if is_controller else "broker"}
+            listeners=CLIENT://{host(node)}:{CLIENT_PORT},PEER://{host(node)}:{REPLICATION_PORT}{controller_listener}
+            listener.security.protocol.map=CLIENT:PLAINTEXT,PEER:PLAINTEXT,CONTROLLER:PLAINTEXT
+            inter.broker.listener.name=PEER
+            controller.listener.names=CONTROLLER
+            controller.quorum.voters={",".join(f"{voter}@{host(voter)}:{RAFT_PORT}" for voter in FOUNDERS)}
+            log.dirs={self.data_dir(node)}
+            min.insync.replicas=2
+            replica.selector.class=org.apache.kafka.common.replica.RackAwareReplicaSelector
+            offsets.topic.num.partitions=16
+            transaction.state.log.num.partitions=16
+            log.cleaner.dedupe.buffer.size=16777216
+        """)
+
+
+SYSTEMS = {"walrus": Walrus, "kafka": Kafka}
