@@ -344,6 +344,7 @@ async fn start_raft(
     let stopped = |error: &dyn std::fmt::Display| MetadataError::Raft(error.to_string().into());
     let network = Network {
         connections: connections.clone(),
+        log: files.log.clone(),
         view: Arc::clone(&view),
         election: Arc::clone(&election),
         timeouts: setup.timeouts,

@@ -4,10 +4,10 @@
 //! follower with a slow disk could outgrow its log file. It therefore accepts only the entries that fit and reports a
 //! partial success, and the leader resumes from there.
 //!
-//! **Invariant:** no follower keeps the leader from purging its log, or one full disk would stop the cluster.
-//! openraft does not purge entries that are in flight to a follower, and keeps them in flight after a partial
-//! success. So the leader treats a response without progress as a failed request ([`crate::raft::network`]). It then
-//! purges, and the follower catches up from a snapshot once it has space.
+//! **Invariant:** no follower keeps the leader from purging its log, or one full disk or slow link would stop the
+//! cluster. openraft purges no entry that it has yet to send on a stream that works, however slowly. So the leader fails
+//! the request ([`crate::raft::network`]) if the response shows no progress, or if its own log is half full with such
+//! entries. It then purges, and the follower catches up from a snapshot.
 
 use openraft::raft::AppendEntriesRequest;
 

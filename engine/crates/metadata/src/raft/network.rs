@@ -19,6 +19,7 @@ use walrus_peer::Peers;
 use walrus_peer::control::{CallError, Control};
 
 use super::election::Election;
+use super::log::RaftLog;
 use super::messages::Appended;
 use super::snapshot_transfer;
 use super::state_machine::View;
@@ -58,6 +59,7 @@ impl RaftConnections {
 #[derive(Clone)]
 pub(crate) struct Network {
     pub(crate) connections: RaftConnections,
+    pub(crate) log: RaftLog,
     pub(crate) view: Arc<View>,
     pub(crate) election: Arc<Election>,
     pub(crate) timeouts: Timeouts,
@@ -126,9 +128,13 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
             sleep_until(*at).await;
             *at = Instant::now() + LEARNER_HEARTBEAT_INTERVAL;
         }
+        // Only an error makes openraft release the entries in flight. See `flow_control`.
+        let Network { log, view, .. } = &self.network;
+        if request.entries.first().is_some_and(|first| log.is_held_back_by(first.log_id.index, view.snapshot_index())) {
+            return Err(Unreachable::from_string("the follower is too slow, and gets a snapshot").into());
+        }
         let (previous, last) = (request.prev_log_id, request.last_log_id());
         let unpack = |reply| match reply {
-            // Only an error makes openraft release the entries in flight. See `flow_control`.
             Reply::Append(Ok(appended)) if appended != Appended::PartialSuccess(previous) => {
                 appended.result(previous, last)
             }

@@ -101,6 +101,11 @@ impl Log {
         upto
     }
 
+    /// Returns true if the log is half full, and a purge waits for the entry at `index` to reach a follower.
+    pub(super) fn is_held_back_by(&self, index: u64, snapshot: u64) -> bool {
+        self.bytes > self.capacity_bytes / 2 && self.purge_upto(snapshot) >= Some(index)
+    }
+
     fn first_index(&self) -> Option<u64> {
         self.entries.front().map(|stored| stored.entry.log_id.index)
     }

@@ -143,6 +143,11 @@ impl RaftLog {
         self.log().purge_upto(snapshot)
     }
 
+    /// See [`Log::is_held_back_by`].
+    pub(crate) fn is_held_back_by(&self, index: u64, snapshot: u64) -> bool {
+        self.log().is_held_back_by(index, snapshot)
+    }
+
     /// Completes the writes that have waiters, then stops the writer.
     #[cfg_attr(feature = "sim", allow(dead_code, reason = "simulated nodes have no Raft thread to stop"))]
     pub(crate) fn shutdown(&self) {

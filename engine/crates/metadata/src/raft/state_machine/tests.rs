@@ -116,11 +116,14 @@ async fn a_follower_accepts_only_entries_that_fit_in_its_file() {
     // A new leader's blank entry fits. Without it the stored entries would never commit.
     let blank = Entry { payload: EntryPayload::Blank, ..entry(2, taken as u64, "") };
     assert_eq!(log.count_that_fit(&[blank]), 1);
+    assert!(log.is_held_back_by(3, 3) && !log.is_held_back_by(4, 3), "as a leader, it would give up a slow follower");
     // A snapshot and a purge free space.
     let upto = log.purge_upto(taken as u64 - 1).expect("there is something to purge");
     log.purge(entry(1, upto, "").log_id).await.expect("purges");
     assert!(log.count_that_fit(&sent[taken..]) >= 15);
-    log.blocking_append(sent[taken..taken + 15].to_vec()).await.expect("appends");
+    log.blocking_append(sent[taken..taken + 5].to_vec()).await.expect("appends");
+    assert!(log.purge_upto(u64::MAX).is_some() && !log.is_held_back_by(0, u64::MAX), "there is space to wait");
+    log.blocking_append(sent[taken + 5..taken + 15].to_vec()).await.expect("appends");
     log.shutdown();
     assert_eq!(fs::metadata(&path).expect("is there").len(), size);
 }
