@@ -174,7 +174,8 @@ fn a_live_node_keeps_its_segments_when_the_raft_leader_changes() {
 /// A higher factor would extend the leases, and so delay every failover for a minute after the quorum has returned.
 #[test]
 fn elections_without_a_quorum_do_not_extend_the_timeouts() {
-    let mut cluster = MetadataCluster::start(5);
+    // With pre-vote, there would be none.
+    let mut cluster = MetadataCluster::start_at_level_3(5);
     let leader = cluster.leader();
     let followers: Vec<NodeId> = cluster.nodes.keys().copied().filter(|node_id| *node_id != leader).collect();
     let term = |node: &Metadata| node.raft_metrics().current_term;
