@@ -144,3 +144,14 @@ impl StoreError {
         StoreError::Io { what: what.into(), error: Arc::new(error) }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_refused_access_is_a_missing_permission() {
+        let is_denied = |code| StoreError::io("open", io::Error::from_raw_os_error(code)).is_permission_denied();
+        assert_eq!([libc::EACCES, libc::EPERM, libc::EIO, libc::ENOSPC].map(is_denied), [true, true, false, false]);
+    }
+}

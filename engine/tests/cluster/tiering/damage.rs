@@ -37,6 +37,10 @@ fn after_eviction(tiered: &Tiered) {
     let manifest = tiered.manifest("after").expect("is intact");
     let keys = [1, 2].map(|position| tiered.segment_key(&manifest, position));
     let offsets = [1, 2, 3].map(|position| manifest.segments[position].base_offset.0);
+    // A pass that was repeated leaves a second copy, which `consume --remote` would read instead.
+    let number = keys[1].rsplit('-').next().expect("a name ends with the segment's number");
+    let all = tiered.store.keys(&tiered.folder_of(&manifest));
+    all.iter().filter(|key| key.ends_with(number) && **key != keys[1]).for_each(|key| _ = tiered.store.delete(key));
     let intact = [tiered.store.corrupt(&keys[0], IN_FIRST_BATCH), tiered.store.delete(&keys[1])];
     assert_stuck(tiered, &written, 1, offsets[0], &keys[0]);
     assert_stuck(tiered, &written, 1, offsets[1], &keys[1]);

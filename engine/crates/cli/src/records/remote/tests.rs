@@ -335,6 +335,32 @@ fn the_files_from_before_a_compaction_are_used_only_with_a_warning_or_on_request
 }
 
 #[test]
+fn an_older_manifest_is_chosen_only_if_it_is_intact_and_has_the_lost_records() {
+    let objects = MemoryObjects::default();
+    let mut uploader = Uploader::new(&objects, 1, 0);
+    let older = uploader.offload(&[Plain, Plain]).1;
+    uploader.lose_until(4);
+    uploader.offload(&[Plain]);
+    let before_loss = ReadOptions { before_loss: true, accepts_loss: false };
+    let records = || read(&open_with(&objects, before_loss).expect("the topic exists"), 0);
+    assert_eq!(records(), (vec![0, 1, 4], None), "it ends where the gap begins");
+    flip(&objects, &older, 30);
+    assert_eq!(records(), (vec![0, 1, 4], None));
+}
+
+#[test]
+fn a_loss_is_listed_once_wherever_the_reads_start() {
+    let objects = MemoryObjects::default();
+    let mut uploader = Uploader::new(&objects, 1, 0);
+    let missing = uploader.offload(&[Plain, Plain, Plain]).0;
+    uploader.offload(&[Plain]);
+    objects.contents().remove(&missing);
+    let topic = open_with(&objects, ACCEPTING).expect("the topic exists");
+    assert_eq!([0, 1].map(|from| read(&topic, from).0), [[3], [3]]);
+    assert_eq!(skipped(&topic), [(0, 3)]);
+}
+
+#[test]
 fn a_partition_without_a_manifest_is_empty_unless_a_corrupt_one_may_be_its_own() {
     let objects = MemoryObjects::default();
     // A deleted topic with the same name, whose objects have not been swept yet.

@@ -269,3 +269,10 @@ fn a_forced_recovery_leaves_the_old_clusters_objects_behind() {
     fixture.state.keep_nodes(&[NodeId(1)].into());
     assert_eq!((fixture.offsets(), fixture.state.owner_tokens), ((20, 20, false), OwnerTokens::default()));
 }
+
+#[test]
+fn an_evicted_batch_keeps_its_offset_and_sequence() {
+    let sequence = ProducerSequence { producer_id: 7, epoch: 1, first: 2, last: 4 };
+    let batch = EvictedBatch::new(Offset(30), sequence);
+    assert_eq!((batch.offset(), batch.sequence()), (Offset(30), sequence));
+}
