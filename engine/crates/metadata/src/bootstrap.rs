@@ -42,6 +42,7 @@ use crate::lease::granter::{self, Granter};
 use crate::lease::holder::{self, Holder};
 use crate::lease::liveness::Liveness;
 use crate::lease::{DEFAULT_LENGTH, self_check};
+use crate::raft::clock::RaftClock;
 use crate::raft::election::Election;
 use crate::raft::log::{RaftLog, file};
 use crate::raft::network::{Network, RaftConnections};
@@ -82,7 +83,7 @@ impl Default for Timeouts {
 
 impl Timeouts {
     /// Returns how long voters reject candidates after hearing from a leader.
-    fn leader_stickiness(self) -> Duration {
+    pub(crate) fn leader_stickiness(self) -> Duration {
         self.election / 2
     }
 
@@ -350,6 +351,7 @@ async fn start_raft(
         timeouts: setup.timeouts,
     };
     let config = raft_config(setup.timeouts).validate().map_err(|error| stopped(&error))?;
+    let raft_clock = RaftClock::install(Arc::clone(peers.backoff()));
     let raft = Raft::new(raft_id, Arc::new(config), network, files.log.clone(), files.machine).await;
     let raft = raft.map_err(|error| stopped(&error))?;
     if identity.origin == Origin::Founding {
@@ -361,7 +363,7 @@ async fn start_raft(
         }
         identity.clone().with_origin(Origin::Founder).write(&files.identity_path)?;
     }
-    files.log.election_timer().pace(raft.clone(), setup.timeouts.election, Arc::clone(peers.backoff()));
+    files.log.election_timer().pace(raft.clone());
     let (proposals, queued) = Proposals::new();
     let links = Links::new(peers.backoff().for_lease(probes::REPORT_LIFETIME));
     let raft_node = RaftNode {
@@ -374,6 +376,7 @@ async fn start_raft(
         peers,
         connections,
         raft,
+        raft_clock,
         log: files.log,
         view,
         holder: Holder::new(Arc::clone(&setup.clock), setup.timeouts.lease, Arc::clone(&setup.health)),

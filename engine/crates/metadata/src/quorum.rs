@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
-use openraft::{Instant, ServerState};
 use serde::{Deserialize, Serialize};
 use walrus_common::types::NodeId;
 
+use crate::raft::RaftNode;
+use crate::raft::clock::RaftClock;
 use crate::raft::types::{LogId, Metrics, RaftId, StoredMembership, Vote};
 use crate::{Metadata, node_of};
 
@@ -28,6 +30,7 @@ pub struct RaftMetrics {
     /// A voter that asks for pre-votes counts as a candidate without a leader.
     pub state: ServerState,
     pub current_leader: Option<RaftId>,
+    /// By the Raft clock, which runs slowly during a backoff.
     pub millis_since_quorum_ack: Option<u64>,
     pub membership_config: Arc<StoredMembership>,
     /// On the leader: the last entry that each member is known to hold.
@@ -37,10 +40,10 @@ pub struct RaftMetrics {
 impl RaftMetrics {
     /// Returns the metrics of a node without a log.
     pub fn new_initial(id: RaftId) -> Self {
-        RaftMetrics::new(&Metrics::new_initial(id), false)
+        RaftMetrics::new(&Metrics::new_initial(id), false, None)
     }
 
-    fn new(metrics: &Metrics, is_campaigning: bool) -> Self {
+    fn new(metrics: &Metrics, is_campaigning: bool, clock: Option<&RaftClock>) -> Self {
         let is_candidate = is_campaigning && metrics.state == ServerState::Follower;
         RaftMetrics {
             running_state: metrics.running_state.as_ref().copied().map_err(ToString::to_string),
@@ -53,7 +56,10 @@ impl RaftMetrics {
             purged: metrics.purged,
             state: if is_candidate { ServerState::Candidate } else { metrics.state },
             current_leader: metrics.current_leader.filter(|_| !is_candidate),
-            millis_since_quorum_ack: metrics.last_quorum_acked.as_ref().map(|at| at.elapsed().as_millis() as u64),
+            millis_since_quorum_ack: metrics
+                .last_quorum_acked
+                .zip(clock)
+                .map(|(at, clock)| clock.since(*at).as_millis() as u64),
             membership_config: Arc::clone(&metrics.membership_config),
             replication: metrics.replication.clone(),
         }
@@ -82,7 +88,8 @@ pub struct QuorumMember {
 
 impl Metadata {
     pub fn raft_metrics(&self) -> RaftMetrics {
-        RaftMetrics::new(&self.raft_node.raft.metrics().borrow_watched(), self.raft_node.election.is_campaigning())
+        let RaftNode { raft, election, raft_clock, .. } = &*self.raft_node;
+        RaftMetrics::new(&raft.metrics().borrow_watched(), election.is_campaigning(), Some(raft_clock))
     }
 
     /// Returns `None` unless this node is the Raft leader, which alone knows how far the others are.

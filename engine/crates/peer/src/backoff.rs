@@ -74,8 +74,8 @@ impl Backoff {
         timeout.max(timeout * self.lease.as_millis() as u32 / 1000)
     }
 
-    /// Records a delay that has just ended. Returns true if it was long: above `tolerated` times the factor.
-    pub fn record_delay(&self, delay: Duration, tolerated: Duration) -> bool {
+    /// Records a delay that has just ended. It is long if it is above `tolerated` times the factor.
+    pub fn record_delay(&self, delay: Duration, tolerated: Duration) {
         let (mut symptoms, tolerated) = (self.symptoms.lock(), tolerated * self.factor());
         if delay > tolerated / 2 {
             symptoms.needed = Some(Instant::now());
@@ -83,7 +83,6 @@ impl Backoff {
         if delay > tolerated {
             self.add(&mut symptoms, delay, DELAY_WEIGHT);
         }
-        delay > tolerated
     }
 
     /// Records that this node has voted for another one, or follows it, in a new Raft term.
@@ -150,7 +149,7 @@ mod tests {
         for _ in 0..10 {
             stall(&backoff, 60_000).await;
             // The requests that were in flight during the stall.
-            (1..5).for_each(|seconds| assert!(backoff.record_delay(Duration::from_secs(seconds), TOLERATED)));
+            (1..5).for_each(|seconds| backoff.record_delay(Duration::from_secs(seconds), TOLERATED));
             advance(2 * SUCCESSION).await;
             // The first election ends in a split vote.
             (0..2).for_each(|_| backoff.record_election());

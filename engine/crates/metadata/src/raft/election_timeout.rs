@@ -1,20 +1,15 @@
-//! Extends the election timeout, which openraft fixes at start-up, by suspending its election timer.
+//! Suspends openraft's election timer while this node must not campaign, and after a vote on a slow disk.
 //!
-//! - **Slow disks.** openraft starts another election 150 to 300 ms after a vote is written. An election takes four
-//!   sequential fsyncs: the candidate's vote, the voter's vote, the leader's committed vote and its first entry. If an
-//!   fsync takes 100 ms, the next candidate always interrupts the election and no leader is ever chosen. The timer is
-//!   therefore suspended after each vote, for a time derived from this node's fsync latency.
-//! - **Overload.** During a [backoff](walrus_peer::backoff), each vote and each message from the leader suspends the
-//!   timer for the scaled election timeout. So does a pause of this process, during which it could hear nothing.
+//! openraft starts another election 150 to 300 ms after a vote is written. An election takes four sequential fsyncs: the
+//! candidate's vote, the voter's vote, the leader's committed vote and its first entry. If an fsync takes 100 ms, the
+//! next candidate always interrupts the election and no leader is ever chosen. The timer is therefore suspended after
+//! each vote, for a time derived from this node's fsync latency.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
-use walrus_common::platform::random::random_u64;
-use walrus_peer::backoff::Backoff;
 
 use super::types::Raft;
 
@@ -27,17 +22,9 @@ const TIME_MAX: Duration = Duration::from_secs(1);
 /// Controls when this node's election timer may fire.
 #[derive(Default)]
 pub(crate) struct ElectionTimer {
-    /// Set once Raft is running.
-    paced: OnceLock<Paced>,
     suspension: watch::Sender<Suspension>,
     /// Duration of the last vote write, in microseconds.
     vote_us: AtomicU64,
-}
-
-struct Paced {
-    /// The configured election timeout.
-    timeout: Duration,
-    backoff: Arc<Backoff>,
 }
 
 #[derive(Default, Clone, Copy, PartialEq, Eq)]
@@ -51,9 +38,7 @@ struct Suspension {
 
 impl ElectionTimer {
     /// Starts controlling the election timer of `raft`.
-    pub(crate) fn pace(&self, raft: Raft, timeout: Duration, backoff: Arc<Backoff>) {
-        let is_first = self.paced.set(Paced { timeout, backoff }).is_ok();
-        assert!(is_first, "a node has one Raft instance");
+    pub(crate) fn pace(&self, raft: Raft) {
         let mut changes = self.suspension.subscribe();
         tokio::spawn(async move {
             loop {
@@ -84,7 +69,7 @@ impl ElectionTimer {
         self.change(|suspension| suspension.is_voting = true);
         let result = written.await;
         self.vote_us.store(began.elapsed().as_micros() as u64, Ordering::Release);
-        self.suspend(self.backed_off() + if is_elected { Duration::ZERO } else { self.time() });
+        self.suspend(if is_elected { Duration::ZERO } else { self.time() });
         self.change(|suspension| suspension.is_voting = false);
         result
     }
@@ -92,29 +77,6 @@ impl ElectionTimer {
     /// Stops the timer, or lets it run again.
     pub(crate) fn set_stopped(&self, is_stopped: bool) {
         self.change(|suspension| suspension.is_stopped = is_stopped);
-    }
-
-    /// Restarts the timeout, because the leader has sent a message. Without a backoff, openraft does that.
-    pub(crate) fn heard(&self) {
-        let wait = self.backed_off();
-        if !wait.is_zero() {
-            self.suspend(wait);
-        }
-    }
-
-    /// Restarts the timeout, because this process was paused.
-    pub(crate) fn paused(&self) {
-        if let Some(paced) = self.paced.get() {
-            self.suspend(paced.timeout * paced.backoff.factor());
-        }
-    }
-
-    /// Returns a random time between three quarters of the scaled timeout and all of it. Without a backoff it returns
-    /// zero, which leaves the timeout to openraft.
-    fn backed_off(&self) -> Duration {
-        let Some(paced) = self.paced.get().filter(|paced| paced.backoff.factor() > 1) else { return Duration::ZERO };
-        let permille = 750 + (random_u64().unwrap_or(0) % 250) as u32;
-        paced.timeout * paced.backoff.factor() * permille / 1000
     }
 
     fn suspend(&self, wait: Duration) {

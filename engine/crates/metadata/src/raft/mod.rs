@@ -1,5 +1,6 @@
 //! The local Raft node. Its tasks run on the Raft thread and share one [`RaftNode`].
 
+pub(crate) mod clock;
 mod compression;
 pub(crate) mod election;
 mod election_timeout;
@@ -27,6 +28,7 @@ use walrus_common::types::NodeId;
 use walrus_peer::Peers;
 use walrus_peer::control::CallError;
 
+use self::clock::RaftClock;
 use self::election::Election;
 use self::log::RaftLog;
 use self::network::RaftConnections;
@@ -60,6 +62,7 @@ pub(crate) struct RaftNode {
     pub(crate) peers: Peers,
     pub(crate) connections: RaftConnections,
     pub(crate) raft: Raft,
+    pub(crate) raft_clock: Arc<RaftClock>,
     pub(crate) log: RaftLog,
     pub(crate) view: Arc<View>,
     pub(crate) holder: Holder,

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::RaftNode;
+use super::{RaftNode, clock};
 
 /// Interval between measurements.
 const INTERVAL: Duration = Duration::from_millis(100);
+const _: () = assert!(INTERVAL.as_millis() < clock::STEP_MAX.as_millis());
 
-/// Measures how late this thread wakes up, and lowers the backoff again once the cluster is calm.
+/// Measures how late this thread wakes up, keeps the Raft clock running, and lowers the backoff again once the cluster is calm.
 pub(crate) async fn watch_pauses(raft_node: Arc<RaftNode>) {
     let backoff = raft_node.peers.backoff();
     let tolerated = raft_node.timeouts.tolerated_pause();
@@ -19,12 +20,16 @@ pub(crate) async fn watch_pauses(raft_node: Arc<RaftNode>) {
         let began = Instant::now();
         sleep(INTERVAL).await;
         let pause = began.elapsed().saturating_sub(INTERVAL);
-        if backoff.record_delay(pause, tolerated) {
-            raft_node.log.election_timer().paused();
-        }
+        raft_node.raft_clock.now();
+        backoff.record_delay(pause, tolerated);
         backoff.relax();
         if pause > tolerated || backoff.factor() == 1 {
             raft_node.holder.self_check().set_starved(pause > tolerated);
+        }
+        // The slow clock delays the heartbeats too, and a follower that is not overloaded would take this node for dead.
+        if backoff.factor() > 1 && raft_node.leads() {
+            // Fails only if Raft has stopped.
+            let _ = raft_node.raft.trigger().heartbeat().await;
         }
     }
 }

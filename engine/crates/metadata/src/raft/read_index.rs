@@ -149,6 +149,8 @@ async fn round(raft_node: Arc<RaftNode>) -> Option<u64> {
     // An acknowledgement of an earlier heartbeat must not count. That would be a lease, with an assumption on clocks.
     let fresh_quorum = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(time);
     let index = timeout(time, raft_node.raft.ensure_linearizable(fresh_quorum)).await.ok()?.ok()?.index();
-    backoff.record_delay(began.elapsed(), raft_node.timeouts.lease / 2);
+    // Beyond the stickiness, openraft refuses proposals.
+    let tolerated = (raft_node.timeouts.lease / 2).min(raft_node.timeouts.leader_stickiness());
+    backoff.record_delay(began.elapsed(), tolerated);
     Some(index)
 }

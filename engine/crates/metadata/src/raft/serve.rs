@@ -63,7 +63,6 @@ impl RaftNode {
             }
             Request::Append { request, .. } => {
                 self.election.record_term(request.vote.leader_id.term, self.peers.backoff());
-                self.log.election_timer().heard();
                 let appended = flow_control::append(&self.raft, &self.log, request).await;
                 if !matches!(appended, Ok(Appended::HigherVote(_))) {
                     self.election.set_campaigning(false);

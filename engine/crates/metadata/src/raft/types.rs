@@ -6,6 +6,7 @@ use openraft::type_config::alias;
 use serde::{Deserialize, Serialize};
 use walrus_common::types::NodeId;
 
+use super::clock::RaftRuntime;
 use super::state_machine::StateMachine;
 use crate::state::{Command, Outcome};
 
@@ -16,6 +17,7 @@ openraft::declare_raft_types!(
         R = Vec<Outcome>,
         NodeId = RaftId,
         Node = openraft::BasicNode,
+        AsyncRuntime = RaftRuntime,
 );
 
 /// A Raft id: `generation * 65536 + node id`. A node that rejoins with an empty directory gets a new one, because it
