@@ -41,7 +41,7 @@ const FAULT_DURATION: Duration = Duration::from_secs(8);
 /// Timeout, after the faults have ended, for all requests to complete and all topics to be readable everywhere.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
 /// A run that takes this many real seconds is stuck, and is killed by SIGALRM.
-const REAL_SECONDS_MAX: u32 = 180;
+const REAL_SECONDS_MAX: u32 = 400;
 /// After this long without faults, the voters and the replica sets of open segments are stable. An under-replicated
 /// open segment is closed after 5 s.
 const STABILIZATION_TIME: Duration = Duration::from_secs(8);

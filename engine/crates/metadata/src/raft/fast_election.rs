@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::RaftNode;
 use super::types::node_of;
@@ -40,13 +40,19 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
             () = lost => {}
         }
         let Some(leader) = leader else { continue };
-        let mut candidates = raft_node.voters().into_iter().filter(|id| *id != leader);
-        let Some(turn) = candidates.position(|id| id == raft_node.raft_id()) else { continue };
+        let candidates: Vec<_> = raft_node.voters().into_iter().filter(|id| *id != leader).collect();
+        let Some(turn) = candidates.iter().position(|id| *id == raft_node.raft_id()) else { continue };
+        let timeout_ends = Instant::now() + raft_node.timeouts.election * raft_node.peers.backoff().factor();
         sleep(raft_node.timeouts.stickiness_wait() + STAGGER * turn as u32).await;
-        let is_still_leader = raft_node.raft.server_metrics().borrow_watched().current_leader == Some(leader);
-        if is_still_leader && raft_node.peers.is_gone(node_of(leader)).await {
-            tracing::info!(leader = %node_of(leader), "the Raft leader's process is gone; starting an election");
+        let is_still_leader = || raft_node.raft.server_metrics().borrow_watched().current_leader == Some(leader);
+        if !is_still_leader() || !raft_node.peers.is_gone(node_of(leader)).await {
+            continue;
+        }
+        tracing::info!(leader = %node_of(leader), "the Raft leader's process is gone; starting an election");
+        // The stickiness lasts longer on a voter whose Raft clock has run slowly. A rejected pre-vote changes nothing.
+        while is_still_leader() && Instant::now() < timeout_ends {
             raft_node.start_election().await;
+            sleep(STAGGER * candidates.len() as u32).await;
         }
     }
 }
