@@ -15,7 +15,7 @@
 //! without trouble sends nothing. Safety does not depend on any of this, which only drops messages.
 //!
 //! **Invariant:** a voter excludes nodes only if its own last probes have reached a majority of the voters without
-//! them. A fault that affects all links alike therefore excludes nobody.
+//! them. A fault that affects all links alike therefore excludes no node.
 
 mod choice;
 pub(crate) mod probes;

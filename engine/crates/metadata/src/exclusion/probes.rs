@@ -1,4 +1,4 @@
-//! Tests this node's links while any of them is in doubt, and reports the failing ones to the voters.
+//! Tests this node's links while any of them is suspect, and reports the failing ones to the voters.
 //!
 //! A probe does what replication and forwarding need: it opens a connection, and sends more than a packet each way. A
 //! report is small and takes the control connection, so it arrives if a lease request would.

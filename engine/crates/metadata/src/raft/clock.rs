@@ -1,4 +1,4 @@
-//! The time that openraft sees. It passes more slowly during a [backoff](walrus_peer::backoff), and stands still while
+//! The time that openraft sees. It passes more slowly during a [backoff](walrus_peer::backoff), and stops while
 //! this process is paused.
 //!
 //! openraft fixes its timeouts at start-up. A leader whose quorum takes longer than the leader stickiness to answer

@@ -200,7 +200,7 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
                 (*request.from_leader(), *request.to_node_id(), request.last_log_id().copied());
             Request::TransferLeadership { target, from, to, last_log_id }
         } else if *request.to_node_id() == target {
-            // The voters cannot be told to accept a candidate, so their leader stickiness must pass first.
+            // No message makes the voters accept a candidate, so their leader stickiness must pass first.
             sleep(self.network.timeouts.stickiness_wait()).await;
             Request::Elect { target }
         } else {
