@@ -55,7 +55,7 @@ use crate::log::lifecycle::claim;
 use crate::log::lifecycle::{
     balancer, disk_full, producer_replay, readiness, reconciler, removal, repair, retention, rollover, watchdog,
 };
-use crate::log::read::follower_standing;
+use crate::log::read::ask_leaders;
 use crate::log::tiering::offload;
 use crate::server::{Listener, LoginThread, peers};
 use crate::status::Status;
@@ -233,7 +233,7 @@ impl Node {
             supervisor.spawn(retention::run(Arc::clone(&broker.log))),
             supervisor.spawn(Arc::clone(&broker.cleaner).run()),
             supervisor.spawn(offload::run(Arc::clone(&broker.log))),
-            supervisor.spawn(follower_standing::run(Arc::clone(&broker.log))),
+            supervisor.spawn(ask_leaders::run(Arc::clone(&broker.log))),
             supervisor.spawn(expiry::run(Arc::clone(&broker.log))),
             supervisor.spawn(Arc::clone(&broker.groups).run()),
             supervisor.spawn(Arc::clone(&broker.transactions).run()),

@@ -10,10 +10,10 @@
 //! A read never waits for new records and never goes to the leader. Its caller does that: see [`wait_readable`],
 //! [`PartitionVersion`] and [`ReadError::NotHere`].
 
+pub mod ask_leaders;
 pub(super) mod bucket;
 pub(super) mod budget;
 mod committed;
-pub mod follower_standing;
 pub(super) mod for_peers;
 pub(super) mod last_stable;
 mod local;

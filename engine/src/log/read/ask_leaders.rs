@@ -8,8 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use parking_lot::Mutex;
-use walrus_common::types::{NodeId, PartitionId, SegmentUid};
+use walrus_common::types::{NodeId, SegmentUid};
 
 use crate::log::Log;
 use crate::log::in_sync::lag_report;
@@ -17,33 +16,6 @@ use crate::log::rpc::messages::LagReport;
 
 /// Interval between two requests to a leader.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Number of bad reports in a row after which consumers are sent back. Every rollover and reconnect may cause one.
-const BAD_REPORTS: u32 = 2;
-
-/// For each partition that consumers read here as a follower: the number of bad reports in a row.
-#[derive(Default)]
-pub struct FollowerStanding(Mutex<BTreeMap<PartitionId, u32>>);
-
-impl FollowerStanding {
-    /// Returns false if the leader does not count this node as in sync, or does not answer. Makes the next round ask.
-    pub(super) fn is_in_sync(&self, partition_id: PartitionId) -> bool {
-        *self.0.lock().entry(partition_id).or_default() < BAD_REPORTS
-    }
-
-    fn partitions(&self) -> Vec<PartitionId> {
-        self.0.lock().keys().copied().collect()
-    }
-
-    /// Forgets a partition after a good report. A bad one is asked about again, even if its consumers have left.
-    fn record(&self, partition_id: PartitionId, lags: bool) {
-        let mut counts = self.0.lock();
-        if lags {
-            *counts.entry(partition_id).or_default() += 1;
-        } else {
-            counts.remove(&partition_id);
-        }
-    }
-}
 
 /// Asks the leaders until the broker stops.
 pub async fn run(log: Arc<Log>) {
@@ -86,7 +58,10 @@ fn lags(report: Option<&LagReport>, node_id: NodeId, uid: SegmentUid) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use walrus_common::types::PartitionId;
+
     use super::*;
+    use crate::log::follower_standing::FollowerStanding;
 
     #[test]
     fn two_bad_reports_in_a_row_send_the_consumers_back_until_a_good_one() {
