@@ -54,8 +54,8 @@ pub(crate) enum Appended {
 
 impl Appended {
     /// Encodes the result of a request that ended at `last`.
-    pub(super) fn new(result: AppendResult<TypeConfig>, last: Option<LogId>) -> Self {
-        match result {
+    pub(super) fn new(result: &AppendResult<TypeConfig>, last: Option<LogId>) -> Self {
+        match *result {
             Ok(accepted) if accepted == last => Appended::Success,
             Ok(accepted) => Appended::PartialSuccess(accepted),
             Err(AppendError::Conflict { .. }) => Appended::Conflict,
@@ -145,9 +145,9 @@ mod tests {
         let (previous, last) = (Some(id(3)), Some(id(5)));
         let conflict = AppendError::Conflict { log_id: id(3), hint: None };
         for result in [Ok(last), Ok(Some(id(4))), Err(conflict), Err(AppendError::HigherVote(Vote::new(2, 2)))] {
-            assert_eq!(Appended::new(result.clone(), last).result(previous, last), Some(result));
+            assert_eq!(Appended::new(&result, last).result(previous, last), Some(result));
         }
-        assert_eq!(Appended::new(Ok(last), last), Appended::Success);
+        assert_eq!(Appended::new(&Ok(last), last), Appended::Success);
         assert_eq!(Appended::PartialSuccess(Some(id(6))).result(previous, last), None);
         assert_eq!(Appended::Conflict.result(None, last), None);
     }
