@@ -12,6 +12,7 @@
 //! The end is decided at most once per epoch. A recoverer that has lost its decision, for example in a restart, needs a
 //! new epoch from `BeginSeal`.
 
+mod sources;
 mod write_back;
 
 use std::collections::HashMap;
@@ -64,6 +65,8 @@ struct State {
     asked: Vec<bool>,
     /// Whether a request has completed, successfully or not, since the responses were last cleared.
     tried: Vec<bool>,
+    /// The replicas from which the last write-back has failed.
+    failed_sources: Vec<NodeId>,
     /// The decided end, and the time since which the segment could be sealed there.
     closable: Option<(End, Instant)>,
     /// Time of the first failed write-back.
@@ -141,10 +144,17 @@ impl State {
         let SegmentSpec { uid, epoch, .. } = recovery.spec;
         let guard = recoveries.begin(SegmentAt { uid, epoch })?;
         let replica_count = recovery.replicas.len();
-        let (answers, asked, tried) =
-            (vec![None; replica_count], vec![false; replica_count], vec![false; replica_count]);
-        let (closable, failing_since, progress) = (None, None, Progress::Fencing);
-        let state = State { _guard: guard, recovery, answers, asked, tried, closable, failing_since, progress };
+        let state = State {
+            _guard: guard,
+            recovery,
+            answers: vec![None; replica_count],
+            asked: vec![false; replica_count],
+            tried: vec![false; replica_count],
+            failed_sources: Vec::new(),
+            closable: None,
+            failing_since: None,
+            progress: Progress::Fencing,
+        };
         Some((uid, state))
     }
 
@@ -311,6 +321,7 @@ fn record_write_back(states: &mut HashMap<SegmentUid, State>, uid: SegmentUid, c
         state.progress = Progress::Decided(closing);
     } else {
         state.failing_since.get_or_insert_with(Instant::now);
+        state.record_failed_sources();
         // A source may have lost records since it responded, so fence all replicas again.
         state.answers.fill(None);
         state.asked.fill(false);
@@ -321,7 +332,11 @@ fn record_write_back(states: &mut HashMap<SegmentUid, State>, uid: SegmentUid, c
 
 /// Advances each segment whose end is known: marks it ready to seal, or starts the write-back.
 fn decide(log: &Arc<Log>, states: &mut HashMap<SegmentUid, State>, tasks: &mut JoinSet<TaskResult>) {
+    let unreachable = log.context.metadata.unreachable_nodes();
     for state in states.values_mut().filter(|state| matches!(state.progress, Progress::Fencing)) {
+        if !state.avoid_bad_sources(&unreachable) {
+            continue;
+        }
         let Some(end) = end_of(log, state) else { continue };
         if let Some(closing) = close_at_once(state, end) {
             if end.count == 0 || !state.waits_for_others(end, tasks) {

@@ -1,5 +1,7 @@
 //! Tests of the decisions that recovery makes from fence responses.
 
+use std::collections::BTreeSet;
+
 use walrus_common::types::{Durability, PartitionId};
 use walrus_store::{Certainty, FencedReplica};
 
@@ -54,6 +56,43 @@ async fn recovery_waits_briefly_for_a_slow_replica() {
     let mut state = one_of_two(5);
     state.tried.fill(true);
     assert!(!state.waits_for_others(end, &mut tasks), "all replicas have been tried");
+}
+
+/// Returns a recovery with the replicas 1 to 3, and the lengths that they have reported.
+fn three(lengths: [Option<u64>; 3], certainty: Certainty) -> State {
+    let mut recovery = one_of_two(0).recovery;
+    recovery.replicas.insert(1, Replica { node_id: NodeId(2), disk_id: "disk 2".to_owned() });
+    let (_, mut state) = State::begin(&Recoveries::default(), recovery).unwrap();
+    let answer = |length| FenceResult::Holds(FencedReplica { length, bytes: 0, certainty, index_limit: None });
+    state.answers = lengths.map(|length| length.map(answer)).into();
+    state.tried = lengths.map(|length| length.is_some()).into();
+    state
+}
+
+#[test]
+fn the_tail_of_an_unreachable_replica_is_dropped_only_if_the_others_prove_the_end() {
+    let decided = |mut state: State| {
+        let may_decide = state.avoid_bad_sources(&BTreeSet::from([NodeId(1)]));
+        may_decide.then(|| end(&state.answers, 2).expect("is known").count)
+    };
+    assert_eq!(decided(three([Some(7), Some(5), Some(4)], Certainty::Exact)), Some(5));
+    assert_eq!(decided(three([Some(7), Some(7), Some(4)], Certainty::Exact)), Some(7));
+    assert_eq!(decided(three([Some(7), Some(5), Some(4)], Certainty::AtLeast)), Some(7), "they may have lost it");
+    let mut waiting = three([Some(7), Some(5), None], Certainty::Exact);
+    assert!(!waiting.avoid_bad_sources(&BTreeSet::from([NodeId(1)])), "the third response may prove it");
+    assert!(waiting.avoid_bad_sources(&BTreeSet::new()));
+    waiting.tried.fill(true);
+    assert_eq!(decided(waiting), Some(7), "the third replica may have acknowledged it");
+}
+
+#[test]
+fn a_replica_from_which_a_write_back_has_failed_is_avoided() {
+    let mut state = three([Some(7), Some(5), Some(4)], Certainty::Exact);
+    assert!(state.avoid_bad_sources(&BTreeSet::new()) && state.answers[0].is_some());
+    state.record_failed_sources();
+    assert!(state.avoid_bad_sources(&BTreeSet::new()));
+    assert_eq!((state.answers[0], state.asked[0]), (None, true));
+    assert_eq!(end(&state.answers, 2).map(|end| end.count), Some(5));
 }
 
 /// All nodes lost power, and one never returns.

@@ -57,10 +57,11 @@ fn targets(log: &Log, recovery: &Recovery, answers: &[Option<FenceResult>], end:
         _ => None,
     });
     let in_set = |node_id: &NodeId| recovery.replicas.iter().any(|replica| replica.node_id == *node_id);
+    let unreachable = log.context.metadata.unreachable_nodes();
     let others = log.context.metadata.view(|state| {
         let mut others: Vec<NodeId> = state.nodes.keys().copied().filter(|node_id| !in_set(node_id)).collect();
-        // Departing nodes come last: an operator may shut one down before the metadata lists its new replica.
-        others.sort_by_key(|node_id| state.leaving.contains(node_id));
+        // Departing nodes come late: an operator may shut one down before the metadata lists its new replica.
+        others.sort_by_key(|node_id| (unreachable.contains(node_id), state.leaving.contains(node_id)));
         others
     });
     of_set.chain(others.into_iter().map(|node_id| (node_id, 0))).collect()
