@@ -204,3 +204,35 @@ fn redrive_sends_each_letter_only_to_its_own_topic_and_keeps_a_position_for_each
     cli.run("group redrive h --from letters");
     assert_eq!([cli.run("consume jobs"), cli.run("consume mail")], ["g-jobs\n", "g-mail\nh-mail\n"]);
 }
+
+#[test]
+fn redrive_does_not_replace_a_newer_value_in_a_compacted_topic() {
+    let (_broker, cli) = queue();
+    cli.run("topic alter jobs -c cleanup.policy=compact");
+    cli.run("topic create letters -c errors.deadletterqueue.group.enable=true");
+    cli.run("group alter g -c errors.deadletterqueue.topic.name=letters");
+    for key in ["changed", "deleted", "kept"] {
+        cli.run(&format!("produce jobs old -p 0 --key {key}"));
+        reject(&cli, "g");
+    }
+    cli.feed("produce jobs -p 0 --input json", r#"{"key":"changed","value":"new"}"#);
+    cli.feed("produce jobs -p 0 --input json", r#"{"key":"deleted","value":null}"#);
+    let result = json(&cli, "group redrive g");
+    assert_eq!([&result["records"], &result["superseded"]], [1, 2]);
+    assert_eq!(json(&cli, "consume jobs -p 0 --offset 5")["key"], "kept");
+
+    let headers = "-H __dlq.errors.group=g -H __dlq.errors.topic=jobs -H __dlq.errors.partition=0";
+    cli.run(&format!("produce letters trimmed --key gone {headers} -H __dlq.errors.offset=0"));
+    cli.run("topic alter jobs -c cleanup.policy=compact,delete");
+    cli.run("topic trim jobs/0 --before 1");
+    cli.fails("group redrive g", "", "may be older than a deletion");
+}
+
+#[test]
+fn a_partition_that_is_added_before_the_first_worker_starts_is_read_in_full() {
+    let (_broker, cli) = queue();
+    cli.run("group alter g -c share.auto.offset.reset=latest");
+    cli.run("topic alter jobs --partitions 3");
+    cli.run("produce jobs early -p 2");
+    assert_eq!(cli.run("consume jobs --share g"), "early\n");
+}

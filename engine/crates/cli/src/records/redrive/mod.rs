@@ -4,14 +4,17 @@
 //! may therefore repeat one chunk of letters, but loses none. The position is the start offset of a share group without
 //! members. A consumer group's offsets would expire, and the next run would then copy all old letters again.
 
-use std::collections::BTreeMap;
+mod newer_values;
+
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
 use serde_json::json;
 use walrus_client::protocol::share_group::ShareGroup;
 use walrus_common::records::kafka::{Headers, RecordView};
 
+use self::newer_values::{NewerValues, Standing};
 use super::produce::{Producer, SizeLimits};
 use super::reader::{Chunk, ChunkDecoder, Event, Reader, all_partitions, stored_ranges};
 use crate::admin::group::share;
@@ -32,7 +35,8 @@ pub(crate) struct RedriveArgs {
     /// The dead-letter topic; defaults to the group's current one
     #[arg(long, value_name = "TOPIC")]
     from: Option<String>,
-    /// Pass over letters that hold no copy of their record, or name a partition that the group does not read
+    /// Pass over letters that hold no copy of their record, name a partition that the group does not read, or may be
+    /// older than a deletion in a compacted topic
     #[arg(long)]
     skip_unusable: bool,
     /// Only count the letters
@@ -66,7 +70,9 @@ impl RedriveArgs {
             from: &from,
             cluster,
             decoder: ChunkDecoder::new(),
+            newer_values: NewerValues::new(session),
             copied: 0,
+            superseded: 0,
             skipped: 0,
         };
         // A user who may not store the position must fail before the first copy, or each attempt would repeat it.
@@ -77,9 +83,13 @@ impl RedriveArgs {
         if run.skipped > 0 {
             message += &format!(", without {}", count(run.skipped, "unusable one"));
         }
+        if run.superseded > 0 {
+            message += &format!("; passed over {} whose key has a newer value", count(run.superseded, "letter"));
+        }
         result.inspect_err(|_| session.output.note(&format!("{message} before the error")))?;
         let fields = json!({
-            "group": name, "from": from, "records": run.copied, "skipped": run.skipped, "dry_run": self.dry_run,
+            "group": name, "from": from, "records": run.copied, "skipped": run.skipped, "superseded": run.superseded,
+            "dry_run": self.dry_run,
         });
         Ok(session.output.done(fields, &message)?)
     }
@@ -105,7 +115,9 @@ struct Run<'a> {
     from: &'a str,
     cluster: Cluster,
     decoder: ChunkDecoder,
+    newer_values: NewerValues<'a>,
     copied: u64,
+    superseded: u64,
     skipped: u64,
 }
 
@@ -135,8 +147,25 @@ impl Run<'_> {
         let mut buffer = Vec::new();
         let mut letters = 0;
         let mut end = chunk.offsets.start;
+        let mut passed_over = BTreeSet::new();
+        self.newer_values.expire();
         let checked = self.decoder.for_each(&chunk, |offset, letter, _| {
-            match source_of(letter, &self.args.group, self.group) {
+            let mut source = source_of(letter, &self.args.group, self.group);
+            if let Ok(Some((topic, partition))) = source {
+                let original = header(letter, "offset").and_then(|text| text.parse().ok());
+                match self.newer_values.standing(&mut self.cluster, topic, partition, letter.key, original)? {
+                    Standing::Current => {}
+                    Standing::Superseded => {
+                        self.superseded += 1;
+                        source = Ok(None);
+                    }
+                    Standing::Unknown => source = Err("may be older than a deletion of its key in a compacted topic"),
+                }
+            }
+            if !matches!(source, Ok(Some(_))) {
+                passed_over.insert(offset);
+            }
+            match source {
                 Ok(None) => {}
                 Ok(Some((topic, _))) => {
                     let limits = match topics.entry(topic) {
@@ -170,7 +199,7 @@ impl Run<'_> {
             chunk.offsets.end = end;
         }
         if !self.args.dry_run {
-            topics.into_keys().try_for_each(|topic| self.produce(&chunk, topic))?;
+            topics.into_keys().try_for_each(|topic| self.produce(&chunk, topic, &passed_over))?;
         }
         self.copied += letters;
         self.store_positions([(chunk.partition, chunk.offsets.end as u64)].into())?;
@@ -178,11 +207,11 @@ impl Run<'_> {
     }
 
     /// Writes those letters of the chunk that came from `topic`, and waits until they are committed.
-    fn produce(&mut self, chunk: &Chunk, topic: &str) -> Result<(), Failure> {
+    fn produce(&mut self, chunk: &Chunk, topic: &str, passed_over: &BTreeSet<i64>) -> Result<(), Failure> {
         let mut producer = Producer::new(&mut self.cluster, topic)?;
         let mut buffer = Vec::new();
-        self.decoder.for_each(chunk, |_, letter, _| match source_of(letter, &self.args.group, self.group) {
-            Ok(Some((source, partition))) if source == topic => {
+        self.decoder.for_each(chunk, |offset, letter, _| match source_of(letter, &self.args.group, self.group) {
+            Ok(Some((source, partition))) if source == topic && !passed_over.contains(&offset) => {
                 producer.push(Some(partition), &copy_of(letter, &mut buffer))
             }
             _ => Ok(()),
