@@ -131,6 +131,7 @@ Event(new) ==
         changed == {o \in Offsets : snapshot \/ new.runs[o] # state.runs[o]}
     IN  [snapshot |-> snapshot, start |-> Start(new), next |-> new.next, runs |-> [o \in changed |-> new.runs[o]]]
 
+\* A state that has missed an event is old but consistent. Only a later patch makes it fall back to the start offset.
 Damaged(start) == [StartingAt(start) EXCEPT !.damaged = TRUE]
 Replay(s, event) ==
     IF s.damaged /\ ~event.snapshot THEN Damaged(event.start)
@@ -148,7 +149,7 @@ Stores(result) ==
 Commits ==
     /\ tail # <<>> /\ tail' = Tail(tail) /\ stored' = Replay(stored, Head(tail))
     /\ \/ salvaged' = Replay(salvaged, Head(tail)) /\ UNCHANGED faults
-       \/ Fault("corruption") /\ salvaged' = Damaged(Start(salvaged))
+       \/ Fault("corruption") /\ salvaged' = [salvaged EXCEPT !.damaged = TRUE]
     /\ sessions' = [m \in Members |->
                        IF sessions[m].reply.after = 0 THEN sessions[m]
                        ELSE [sessions[m] EXCEPT !.reply.after = @ - 1,
@@ -240,6 +241,7 @@ Reconnects(m) ==
 \* Expiry, dead letters and failovers.
 
 \* Expiry is part of a Step, which may do nothing else. It counts as a fault only if the lock is still in use.
+\* ShareLock shows that a lock whose record was not sent expires only if its node crashes or loses the coordinator.
 IsInUse(o, token) ==
     LET session == sessions[token.member]
     IN  \/ <<o, token>> \in held[token.member] \cup session.returns

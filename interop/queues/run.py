@@ -4,11 +4,12 @@
     rotations      the partition's leader changes 12 times
     coordinator    the group's coordinator is killed
     leader         the partition's leader is killed
-    stop           the partition's leader is stopped with SIGTERM
+    stop           the partition's leader is stopped with SIGTERM, and the client acknowledges a second later
+    restarts       the leader is restarted three times, and the client acknowledges only after each restart
 
-A scenario fails if a record is lost, or comes again after a confirmed accept. The first two leave the client's share
-session open, so they also fail on any duplicate or failed acknowledgement. In the others, a client may drop its
-acknowledgements with the connection.
+A scenario fails if a record is lost, or comes again after a confirmed accept. In `leader` and `restarts`, a client may
+drop its acknowledgements with the connection. The others also fail on any duplicate or failed acknowledgement.
+`restarts` fails if a second worker has to wait for the abandoned records for more than 3 s after the signal.
 
 Needs Java, Go and the Python package confluent-kafka. `make test-queues` runs all of them.
 """
@@ -31,8 +32,8 @@ from local_cluster import Cluster, Problem
 from support import (CLIENTS, LOG_LEVEL, command_of, conclude, coordinator_of, create_topic, option_parser, state_of,
                      temporary_cluster)
 
-SCENARIOS = ["rotations", "coordinator", "leader", "stop"]
-ROTATIONS = 12
+SCENARIOS = ["rotations", "coordinator", "leader", "stop", "restarts"]
+ROUNDS = {"rotations": 12, "restarts": 3}
 BATCH_RECORDS = 10
 SEGMENT_RECORDS = 50
 TIMEOUT_S = 120
@@ -40,6 +41,7 @@ TIMEOUT_S = 120
 HOLD_S = 1
 # Longer than a failover.
 LOCK_S = 15
+PAUSE_MAX_S = 3
 
 
 class Queue:
@@ -139,11 +141,51 @@ def disturb(cluster: Cluster, queue: Queue, worker: Worker, scenario: str) -> No
     worker.catch_up(queue)
 
 
+def restart(cluster: Cluster, queue: Queue, holder: Worker, other: Worker) -> float:
+    """Restarts the leader while `holder` has records. Returns how long after the signal `other` has got them."""
+    queue.produce()
+    held = holder.take()
+    while values := other.take(HOLD_S):
+        other.accept(values)
+    node = cluster.node(queue.leader())
+    began = time.monotonic()
+    node.signal(signal.SIGTERM)
+    values = other.take()
+    pause = time.monotonic() - began
+    if not held or not set(values) & set(held):
+        raise Problem(f"the second worker has got {values}, where the first one holds {held}")
+    while values:
+        other.accept(values)
+        values = other.take(HOLD_S)
+    cluster.restart(node)
+    holder.accept(held)
+    return pause
+
+
+def run_restarts(cluster: Cluster, command: list, client: str) -> None:
+    queue = Queue(cluster, f"{client}-restarts")
+    workers = [Worker([*command, cluster.addresses(), queue.topic, queue.group]) for _ in range(2)]
+    try:
+        # The workers change places, so each must go on after it has lost its connection and its records.
+        pauses = [restart(cluster, queue, *workers[::(-1) ** number]) for number in range(ROUNDS["restarts"])]
+    finally:
+        for worker in workers:
+            worker.process.kill()
+            worker.process.wait()
+    print(f"{client}, restarts: the records came again after", ", ".join(f"{it:.1f} s" for it in pauses), flush=True)
+    if set(range(queue.produced)) - workers[0].accepted - workers[1].accepted:
+        raise Problem("a record was lost")
+    if max(pauses) > PAUSE_MAX_S:
+        raise Problem(f"the queue has paused for more than {PAUSE_MAX_S} s")
+
+
 def run(cluster: Cluster, command: list, client: str, scenario: str) -> None:
+    if scenario == "restarts":
+        return run_restarts(cluster, command, client)
     queue = Queue(cluster, f"{client}-{scenario}")
     worker = Worker([*command, cluster.addresses(), queue.topic, queue.group])
     try:
-        for _ in range(ROTATIONS if scenario == "rotations" else 1):
+        for _ in range(ROUNDS.get(scenario, 1)):
             disturb(cluster, queue, worker, scenario)
         # An accept that the broker has missed or forgotten shows only when the lock expires.
         while values := worker.take(LOCK_S + 2):
@@ -159,7 +201,7 @@ def run(cluster: Cluster, command: list, client: str, scenario: str) -> None:
           f"{worker.failed_acks.total()} acknowledgements dropped or rejected", *worker.failed_acks, flush=True)
     if lost or worker.redelivered_after_accept:
         raise Problem("a record or an accept was lost")
-    if scenario in ("rotations", "coordinator") and (duplicates or worker.failed_acks):
+    if scenario != "leader" and (duplicates or worker.failed_acks):
         raise Problem("the client has noticed the change")
 
 

@@ -351,11 +351,17 @@ impl Node {
             // The new Raft leader may have assigned segments to this node before it learned of the shutdown.
             self.leave().await;
         }
+        if has_left {
+            // Kafka's clients drop their acknowledgements with the connection, so their work would be done twice.
+            self.broker.settle_share_sessions().await;
+        }
         self.broker.context.shutdown.stop();
         for task in self.tasks {
             // A panic has already been reported, and the remaining tasks must still be stopped.
             let _ = task.await;
         }
+        // The locks of the closed connections would otherwise stop their queues until they expire.
+        self.broker.settle_share_sessions().await;
         commit_moved(&self.broker.cursors).await;
         self.broker.context.shutdown.stop_all();
         for task in self.internal {

@@ -54,6 +54,8 @@ struct State {
     has_faults: bool,
     outage: Option<Outage>,
     next_outage: Duration,
+    /// Until which time segments are slow, and the delay of their requests.
+    slow: (Duration, Duration),
     late: Vec<(Duration, Effect)>,
     damaged: BTreeSet<String>,
     /// The objects that are missing until the faults end.
@@ -76,6 +78,7 @@ impl SimBucket {
             has_faults: false,
             outage: None,
             next_outage: Duration::ZERO,
+            slow: Default::default(),
             late: Vec::new(),
             damaged: BTreeSet::new(),
             withheld: BTreeMap::new(),
@@ -118,6 +121,16 @@ impl SimBucket {
         } else if state.damaged.insert(key.to_owned()) && draw == 1 {
             self.memory.contents().insert(key.to_owned(), bytes.slice(..bytes.len() / 2));
         }
+    }
+
+    /// Adds a `delay` to the requests for segments during the next `period`.
+    pub fn slow_down(&self, period: Duration, delay: Duration) {
+        self.state.lock().slow = (sim::elapsed() + period, delay);
+    }
+
+    fn extra_delay(&self, key: &str) -> Duration {
+        let (until, delay) = self.state.lock().slow;
+        if sim::elapsed() < until && key.rsplit('.').next() == Some("seg") { delay } else { Duration::ZERO }
     }
 
     pub fn is_withheld(&self, key: &str) -> bool {
@@ -213,9 +226,10 @@ impl Connection {
         let (fate, delay) = self.bucket.draw(self.node);
         trace::event("bucket", &[self.node.0, fate as u64], key.as_bytes());
         let bucket = Arc::clone(&self.bucket);
+        let extra_delay = bucket.extra_delay(key);
         let key = key.to_owned();
         Box::pin(async move {
-            tokio::time::sleep(delay).await;
+            tokio::time::sleep(delay + extra_delay).await;
             match fate {
                 Fate::Served => {
                     let response = serve(&bucket, &key).await;

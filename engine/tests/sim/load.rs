@@ -19,6 +19,7 @@ use crate::configure;
 use crate::consume::{final_state, read_all, read_by_cursor, read_by_offset};
 use crate::features::{Feature, Features};
 use crate::groups::Group;
+use crate::latecomers::Latecomers;
 use crate::mirror::{self, Mirror};
 use crate::plan::Plan;
 use crate::produce::{append, produce_idempotently, put};
@@ -143,7 +144,13 @@ pub async fn pause(from_ms: u64, to_ms: u64) {
 }
 
 /// Creates the topics, runs the clients until they are stopped, and then reads all topics.
-pub async fn run(shared: Rc<Shared>, keyed: Option<Rc<Clients>>, queue: Option<Rc<Queue>>, groups: Vec<Rc<Group>>) {
+pub async fn run(
+    shared: Rc<Shared>,
+    keyed: Option<Rc<Clients>>,
+    queue: Option<Rc<Queue>>,
+    latecomers: Option<Rc<Latecomers>>,
+    groups: Vec<Rc<Group>>,
+) {
     for topic in &shared.topics {
         while !register(shared.any_node(), topic).await.unwrap_or(false) {
             pause(20, 50).await;
@@ -176,6 +183,9 @@ pub async fn run(shared: Rc<Shared>, keyed: Option<Rc<Clients>>, queue: Option<R
     }
     if let Some(queue) = &queue {
         queue.drain().await;
+    }
+    if let Some(latecomers) = &latecomers {
+        latecomers.run().await;
     }
     if let Some(clients) = &keyed {
         let nodes: Vec<u64> = (1..=shared.nodes.get()).collect();

@@ -26,6 +26,7 @@ mod environment;
 mod faults;
 mod features;
 mod groups;
+mod latecomers;
 mod load;
 mod mirror;
 mod plan;

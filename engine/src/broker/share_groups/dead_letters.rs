@@ -23,6 +23,8 @@ use crate::log::failures::Attempt;
 
 /// Pause after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Pause before dead records that lie behind an open transaction are tried again.
+const TRANSACTION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of concurrent copies that a node asks for, which limits their memory.
 pub(super) const COPIES_MAX: usize = 8;
 
@@ -97,6 +99,10 @@ async fn copy_all(
         coordinator.finish_dead(group, id, &finished).await?;
         first_error = first_error.or(error);
         if end <= from {
+            if first_error.is_none() {
+                // The rest waits for a transaction. The next job would otherwise ask again at once.
+                sleep(TRANSACTION_POLL_INTERVAL).await;
+            }
             break;
         }
         from = end;

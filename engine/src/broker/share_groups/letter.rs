@@ -1,4 +1,7 @@
 //! Writes dead letters (KIP-1191). The leader of the records does that, because only it knows which are aborted.
+//!
+//! *Invariant:* only a committed record gets a letter, whatever the group's isolation level. A letter is a plain record,
+//! so the readers of its topic, and after a redrive those of the source, could not tell that it was aborted.
 
 use std::io;
 use std::ops::Range;
@@ -12,6 +15,7 @@ use walrus_common::records::kafka::{
 };
 use walrus_common::types::{Offset, PartitionId, partition_name, split_partition};
 
+use super::bounds;
 use super::peers::{Request, Response, ask_leader};
 use super::read::{decode, read, within};
 use crate::access::{Operation, Resource, Session};
@@ -56,7 +60,11 @@ pub(super) async fn copy(broker: &Broker, dead: &DeadRecords) -> Response {
 async fn copy_from(broker: &Broker, source: &Arc<Partition>, dead: &DeadRecords) -> Result<Copied, BrokerError> {
     let target = find_target(broker, source, dead).await?;
     let runs: Vec<Acquired> = dead.runs.iter().map(|(run, _)| run.clone()).collect();
-    let found = read(broker, source, &runs, RecordFormat::Kafka, dead.reads_committed, COPY_BYTES).await;
+    let bounds = bounds::here(&broker.log, source).await.ok_or_else(BrokerError::no_leader)?;
+    // The records behind an open transaction stay dead until it ends.
+    let end = if bounds.last_stable < bounds.high_watermark { bounds.last_stable } else { Offset(u64::MAX) };
+    let runs: Vec<Acquired> = within(&runs, Offset(0)..end).collect();
+    let found = read(broker, source, &runs, RecordFormat::Kafka, true, COPY_BYTES).await;
     if let Some(error) = found.error.filter(|_| found.bytes == 0 && found.skipped.is_empty()) {
         return Err(error);
     }

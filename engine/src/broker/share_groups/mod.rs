@@ -14,6 +14,7 @@ mod letter;
 pub mod peers;
 mod read;
 mod report;
+mod response;
 mod session;
 #[cfg(all(test, not(feature = "sim")))]
 mod tests;
@@ -24,12 +25,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::watch;
+use tokio::time::timeout;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::types::{Offset, PartitionId};
 
 use self::peers::{Request, Response, Steps};
 pub use self::read::Found;
-pub use self::session::{Exchange, Outcome, ShareSession, Wanted};
+pub use self::response::{Exchange, Outcome};
+pub use self::session::{ShareSession, Wanted};
 pub use self::text_worker::{Taken, TextWorker};
 use self::waiters::Waiters;
 use super::Broker;
@@ -46,21 +50,35 @@ use crate::log::ends::Ends;
 
 /// Maximum heartbeat interval of a member that lacks partitions because their leaders have not answered.
 const UNSTARTED_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a stopping node waits for its share sessions. Their partitions may be at their limit of locks meanwhile.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What the share sessions of a node have in common.
 pub(super) struct ShareGroups {
     steps: Arc<Batcher<Steps>>,
     /// By share partition.
     waiters: WeakTable<Waiters>,
+    /// Has a receiver for each Kafka session that holds records, and for each task that returns or releases some.
+    unsettled: watch::Sender<()>,
 }
 
 impl ShareGroups {
     pub(super) fn new(context: &Arc<Context>) -> Self {
-        ShareGroups { steps: Batcher::new(Steps(Arc::clone(context))), waiters: WeakTable::default() }
+        ShareGroups {
+            steps: Batcher::new(Steps(Arc::clone(context))),
+            waiters: WeakTable::default(),
+            unsettled: watch::Sender::default(),
+        }
     }
 }
 
 impl Broker {
+    /// Waits briefly until the Kafka clients have acknowledged the records that they got from this node, or until the
+    /// sessions that have ended have released theirs.
+    pub async fn settle_share_sessions(&self) {
+        let _ = timeout(SETTLE_TIMEOUT, self.share_groups.unsettled.closed()).await;
+    }
+
     /// Handles a heartbeat for a group that this node coordinates, and starts the partitions that are new to it.
     pub async fn share_heartbeat(&self, request: &ShareHeartbeat) -> Result<HeartbeatReply, GroupError> {
         let coordinator = self.groups.of(&request.group)?;

@@ -1,26 +1,30 @@
 //! A share session: what one connection does for one member, in either protocol.
 //!
 //! *Invariant:* the records of a lock go to the client at most once, and only a lock whose records were never sent is
-//! returned. A delivery count is therefore never too low. It is too high if a response or a return is lost.
+//! returned. A delivery count is therefore never too low. It is too high only if a response is lost, or if the node
+//! dies or loses the coordinator in the moment between a lock and its return.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::ready;
 use std::sync::Arc;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Duration, Instant, sleep, sleep_until};
 use walrus_common::platform::random::random_u64;
 use walrus_common::records::RecordFormat;
-use walrus_common::types::{Offset, PartitionId};
+use walrus_common::types::PartitionId;
 
 use super::bounds;
 use super::peers::{may_retry, retry_deadline, send_step};
-use super::read::{Found, read};
+use super::read::Found;
+use super::response::{Exchange, Response};
 use super::waiters::{Observed, POLL_INTERVAL, Waiters};
-use crate::broker::Broker;
+use crate::broker::{Broker, RETRY_INTERVAL};
 use crate::coordinators::groups::GroupError;
-use crate::coordinators::groups::share::{Ack, AckError, Bounds, PartitionStep, Step, StepReply, Token};
-use crate::error::ErrorKind;
+use crate::coordinators::groups::share::{Ack, Bounds, PartitionStep, Step, StepReply, Token};
+use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::{Partition, Route};
 
 /// A response takes no further batch at this size. Its memory is reserved only after the read.
@@ -29,6 +33,10 @@ const RESPONSE_BYTES_MAX: usize = 1 << 20;
 const SKIP_TIMEOUT: Duration = Duration::from_millis(500);
 /// Pause after a failed read. Each attempt takes two commits, one to lock the records and one to return them.
 const FAILED_READ_DELAY: Duration = Duration::from_millis(250);
+/// How often a member that gets no records because of a last delivery asks again.
+const WITHHELD_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// An exchange that takes longer [is late](Exchange::is_late).
+const LATE_AFTER: Duration = Duration::from_millis(250);
 
 /// What a client wants from one partition.
 pub struct Wanted {
@@ -36,30 +44,6 @@ pub struct Wanted {
     /// Ascending, and without overlaps.
     pub acks: Vec<Ack>,
     pub acquires: bool,
-}
-
-/// What a client gets from one partition.
-pub struct Outcome {
-    pub partition: Arc<Partition>,
-    pub ack_error: Option<AckError>,
-    pub found: Found,
-    /// The session holds a lock in the partition.
-    pub has_locks: bool,
-}
-
-pub struct Exchange {
-    /// Only members acquire records.
-    pub is_member: bool,
-    pub lock_duration: Duration,
-    /// In no particular order.
-    pub outcomes: Vec<Outcome>,
-}
-
-impl Exchange {
-    /// Returns the size of the records.
-    pub fn bytes(&self) -> usize {
-        self.outcomes.iter().map(|outcome| outcome.found.bytes).sum()
-    }
 }
 
 /// Releases its locks when it is dropped.
@@ -70,10 +54,20 @@ pub struct ShareSession {
     format: RecordFormat,
     /// The token of the last step.
     token: Token,
+    /// The last request whose records the caller has received. Those of later ones were never sent.
+    last_completed: u64,
     /// Every partition that the session has used.
     partitions: BTreeMap<PartitionId, Arc<Waiters>>,
     /// The partitions that the last exchange could acquire from, with their routes before it.
     awaited: Vec<(PartitionId, Route)>,
+    /// The time until the next step, if the session waits for no partition.
+    poll_interval: Duration,
+    /// The partitions in which a Kafka session holds records.
+    locked: BTreeSet<PartitionId>,
+    /// Delays the node's stop while `locked` is not empty.
+    unsettled: Option<watch::Receiver<()>>,
+    /// Has a receiver for each task that returns locks.
+    corrections: watch::Sender<()>,
     /// The partition that was first in the last response. The next one starts behind it, so that none starves.
     last_served: PartitionId,
     /// Limits a step to about what fits in a response, so that few locks have to be returned.
@@ -92,8 +86,13 @@ impl ShareSession {
             member: member.to_owned(),
             format,
             token: Token { session: random_u64().unwrap_or_default(), request: 0 },
+            last_completed: 0,
             partitions: BTreeMap::new(),
             awaited: Vec::new(),
+            poll_interval: POLL_INTERVAL,
+            locked: BTreeSet::new(),
+            unsettled: None,
+            corrections: watch::Sender::default(),
             last_served: PartitionId(0),
             records_max: u64::MAX,
         }
@@ -128,21 +127,64 @@ impl ShareSession {
         max_bytes: usize,
     ) -> Result<Exchange, GroupError> {
         wanted.sort_by_key(|it| (it.partition.id <= self.last_served, it.partition.id));
-        let deadline = Instant::now() + SKIP_TIMEOUT;
+        let began = Instant::now();
+        let exchange = self.acquire(&mut wanted, max_records, max_bytes.clamp(1, RESPONSE_BYTES_MAX)).await?;
+        self.last_completed = self.token.request;
+        Ok(Exchange { is_late: began.elapsed() >= LATE_AFTER, ..exchange })
+    }
+
+    /// Sends steps until one has records, or until it is clear that the next one would have none either.
+    async fn acquire(
+        &mut self,
+        wanted: &mut [Wanted],
+        max_records: u64,
+        max_bytes: usize,
+    ) -> Result<Exchange, GroupError> {
+        let began = Instant::now();
+        let mut ahead = None;
         loop {
-            let reply = self.step(&mut wanted, max_records.min(self.records_max)).await?;
-            let (exchange, correction) = self.read_locked(&wanted, reply, max_bytes.clamp(1, RESPONSE_BYTES_MAX)).await;
+            let (reply, is_inconclusive) = self.step(wanted, max_records.min(self.records_max)).await?;
+            if let Some(index) = reply.partitions.iter().position(|reply| !reply.acquired.is_empty()) {
+                self.last_served = wanted[index].partition.id;
+            }
+            let Response { exchange, corrections, slow_read } =
+                Response::read(&self.broker, self.format, wanted, reply, max_bytes, ahead.take()).await;
+            let mut exchange = Exchange { is_inconclusive, ..exchange };
+            let records = exchange.outcomes.iter().map(|outcome| outcome.found.count()).sum();
+            let is_partial = !corrections.is_empty();
+            self.records_max = next_records_max(self.records_max, records, exchange.bytes(), max_bytes, is_partial);
+            let correction = is_partial.then(|| self.correct(self.token.request, corrections, false));
             // The correction takes a commit of its own, which records need not wait for.
             let Some(correction) = correction.filter(|_| exchange.bytes() == 0) else { return Ok(exchange) };
+            let has_ack_error = exchange.outcomes.iter().any(|it| it.ack_error.is_some());
+            if let Some(slow_read) = slow_read.filter(|_| !has_ack_error) {
+                let error = &mut exchange.outcomes[slow_read.index].found.error;
+                // Other sessions may take the records during each read, so the attempts need a limit.
+                let may_continue = began.elapsed() < self.broker.context.config.request_timeout();
+                let read = tokio::select! {
+                    biased;
+                    () = ready(()), if !may_continue => None,
+                    () = self.broker.context.shutdown.stopping() => None,
+                    read = slow_read.finish() => Some(read),
+                };
+                match read {
+                    Some(read) if read.found.bytes > 0 || read.found.error.is_none() => ahead = Some(read),
+                    Some(read) => *error = read.found.error,
+                    None => *error = Some(BrokerError::new(ErrorKind::NotReady, "the records are slow to read; retry")),
+                }
+            }
             let is_corrected = correction.await.unwrap_or(false);
+            if is_corrected && ahead.is_some() {
+                continue;
+            }
             if exchange.outcomes.iter().any(|outcome| outcome.found.error.is_some()) {
                 // The same records are available again, so the caller's next wait would end at once.
                 sleep(FAILED_READ_DELAY).await;
                 return Ok(exchange);
             }
-            if !is_corrected || Instant::now() >= deadline || exchange.outcomes.iter().any(|it| it.ack_error.is_some())
-            {
-                return Ok(exchange);
+            if !is_corrected || began.elapsed() >= SKIP_TIMEOUT || has_ack_error {
+                // There may be records behind the offsets that had none.
+                return Ok(Exchange { is_inconclusive: true, ..exchange });
             }
             // None of the locked offsets had a record, but the next ones may.
         }
@@ -171,7 +213,7 @@ impl ShareSession {
             biased;
             () = self.broker.context.shutdown.stopping() => false,
             () = sleep_until(deadline) => false,
-            () = sleep(POLL_INTERVAL), if self.awaited.is_empty() => true,
+            () = sleep(self.poll_interval), if self.awaited.is_empty() => true,
             Some(()) = waits.next() => true,
         }
     }
@@ -185,13 +227,14 @@ impl ShareSession {
 
     fn release(&mut self) -> Option<JoinHandle<bool>> {
         let partitions: Vec<_> = self.partitions.keys().map(|id| (*id, PartitionStep::default())).collect();
-        let releasing = (!partitions.is_empty()).then(|| self.correct(self.token.request + 1, partitions, true));
+        let releasing = (!partitions.is_empty()).then(|| self.correct(self.last_completed + 1, partitions, true));
         self.partitions.clear();
         releasing
     }
 
-    /// Sends a step until the coordinator answers. It takes the acknowledgements out of `wanted`.
-    async fn step(&mut self, wanted: &mut [Wanted], max_records: u64) -> Result<StepReply, GroupError> {
+    /// Sends a step until the coordinator answers. It takes the acknowledgements out of `wanted`. Also returns whether
+    /// the step lacked the bounds of a partition that it should acquire from.
+    async fn step(&mut self, wanted: &mut [Wanted], max_records: u64) -> Result<(StepReply, bool), GroupError> {
         self.awaited.clear();
         if self.partitions.len() > wanted.len() {
             self.partitions.retain(|_, waiters| waiters.partition.route() != Route::Deleted);
@@ -211,9 +254,12 @@ impl ShareSession {
             step.returned = first..self.token.request;
             if let Some(reply) = send_step(&self.broker, &step, deadline).await {
                 record(&waiters, &observed, &reply);
-                let acquiring = wanted.iter().zip(&observed).filter(|(it, _)| it.acquires && reply.is_member);
-                self.awaited.extend(acquiring.map(|(it, before)| (it.partition.id, before.route)));
-                return Ok(reply);
+                self.record_reply(&step, &observed, &reply);
+                let mut partitions = step.partitions.iter().zip(&observed);
+                let is_inconclusive = partitions.any(|((_, asked), before)| {
+                    asked.acquires && asked.bounds.is_none() && before.route != Route::Deleted
+                });
+                return Ok((reply, is_inconclusive));
             }
             if !may_retry(&self.broker, deadline).await {
                 self.correct(
@@ -226,44 +272,26 @@ impl ShareSession {
         }
     }
 
-    /// Reads what a step has locked. Starts a correction if the client does not get all of it.
-    async fn read_locked(
-        &mut self,
-        wanted: &[Wanted],
-        reply: StepReply,
-        max_bytes: usize,
-    ) -> (Exchange, Option<JoinHandle<bool>>) {
-        let StepReply { is_member, lock_duration, reads_committed, partitions } = reply;
-        let mut outcomes = Vec::with_capacity(wanted.len());
-        let mut corrections = Vec::new();
-        let mut bytes = 0;
-        let mut records = 0;
-        if let Some(index) = partitions.iter().position(|reply| !reply.acquired.is_empty()) {
-            self.last_served = wanted[index].partition.id;
+    /// Notes where the session holds records, and what its next wait is for.
+    fn record_reply(&mut self, step: &Step, observed: &[Observed], reply: &StepReply) {
+        let replies = step.partitions.iter().zip(&reply.partitions);
+        // The records that wake the partitions' waiters are not for a member that has passed them over.
+        let is_withheld = reply.partitions.iter().all(|it| it.acquired.is_empty())
+            && replies.clone().any(|((_, asked), reply)| asked.acquires && reply.available > 0);
+        self.poll_interval = if is_withheld && reply.is_member { WITHHELD_POLL_INTERVAL } else { POLL_INTERVAL };
+        if reply.is_member && !is_withheld {
+            let acquiring = step.partitions.iter().zip(observed).filter(|((_, asked), _)| asked.acquires);
+            self.awaited.extend(acquiring.map(|((id, _), before)| (*id, before.route)));
         }
-        for (Wanted { partition, .. }, reply) in wanted.iter().zip(partitions) {
-            let bytes_left = max_bytes.saturating_sub(bytes);
-            let mut found =
-                read(&self.broker, partition, &reply.acquired, self.format, reads_committed, bytes_left).await;
-            // A client that cannot receive more than it asked for would use up the deliveries of these records.
-            if bytes > 0 && found.bytes > bytes_left {
-                found = Found::default();
+        // A text session acquires from any node's partitions, so a stopping node would wait for it in vain.
+        if self.format == RecordFormat::Kafka {
+            for ((id, _), reply) in replies {
+                let _ = if reply.has_locks { self.locked.insert(*id) } else { self.locked.remove(id) };
             }
-            if let Some(ErrorKind::OffsetOutOfRange { log_start_offset, .. }) = found.error.as_ref().map(|it| it.kind) {
-                found.skipped.push(Offset(0)..log_start_offset);
-            }
-            if found.acquired != reply.acquired {
-                let skipped = std::mem::take(&mut found.skipped);
-                corrections.push((partition.id, PartitionStep { sent_end: found.end, skipped, ..Default::default() }));
-            }
-            bytes += found.bytes;
-            records += found.count();
-            let partition = Arc::clone(partition);
-            outcomes.push(Outcome { partition, ack_error: reply.ack_error, found, has_locks: reply.has_locks });
+            let subscribe = || self.broker.share_groups.unsettled.subscribe();
+            let unsettled = self.unsettled.take();
+            self.unsettled = (!self.locked.is_empty()).then(|| unsettled.unwrap_or_else(subscribe));
         }
-        self.records_max = next_records_max(self.records_max, records, bytes, max_bytes, !corrections.is_empty());
-        let correction = (!corrections.is_empty()).then(|| self.correct(self.token.request, corrections, false));
-        (Exchange { is_member, lock_duration, outcomes }, correction)
     }
 
     /// Starts a task that returns the locks of the requests from `first` on, and reports whether it has succeeded.
@@ -274,7 +302,15 @@ impl ShareSession {
         let mut step = Step { token, returned: first..token.request, closes, partitions, ..self.empty_step() };
         let broker = Arc::clone(&self.broker);
         let format = self.format;
+        let unsettled = broker.share_groups.unsettled.subscribe();
+        let corrections = self.corrections.clone();
+        let correcting = (!closes).then(|| corrections.subscribe());
         tokio::spawn(async move {
+            let _running = (unsettled, correcting);
+            if closes {
+                // A release that overtook the return of unsent records would count them as delivered.
+                corrections.closed().await;
+            }
             let observed = add_bounds(&broker, &mut step, &waiters, format).await;
             let deadline = retry_deadline(&broker);
             loop {
@@ -282,7 +318,9 @@ impl ShareSession {
                     record(&waiters, &observed, &reply);
                     return true;
                 }
-                if !may_retry(&broker, deadline).await {
+                // Unlike a client's request, this goes on while the node stops.
+                sleep(RETRY_INTERVAL).await;
+                if Instant::now() >= deadline || broker.context.lease.is_isolated() {
                     return false;
                 }
             }
@@ -304,10 +342,8 @@ impl ShareSession {
 
 impl Drop for ShareSession {
     fn drop(&mut self) {
-        // If this node has ended the connection, a Kafka client is still working, and may acknowledge on another node.
-        let context = &self.broker.context;
-        let may_continue =
-            self.format == RecordFormat::Kafka && (context.shutdown.is_stopping() || context.lease.is_isolated());
+        // An isolated node has ended the connection itself. A Kafka client may acknowledge on another node.
+        let may_continue = self.format == RecordFormat::Kafka && self.broker.context.lease.is_isolated();
         if !may_continue && tokio::runtime::Handle::try_current().is_ok() {
             self.release();
         }

@@ -97,11 +97,13 @@ fn a_session_is_charged_for_each_partition_until_that_is_deleted() {
 }
 
 #[test]
-fn maintenance_keeps_the_subscription_to_a_deleted_topic() {
+fn a_subscription_outlasts_its_topic_and_its_workers() {
     let (node, _dir) = start();
     configure(&node, "q", Key::START, "latest");
     let mut subscriber = worker(&node);
     assert_eq!(take(&node, &mut subscriber, "t", 1), []);
+    node.runtime.block_on(async { drop(subscriber) });
+    eventually("the worker has left", || describe(&node).is_ok_and(|group| group.members.is_empty()));
     node.runtime.block_on(topics::delete(node.broker(), "t")).expect("is deleted");
     node.runtime.block_on(node.broker().groups.of("q").expect("exists").maintain(0)).expect("succeeds");
     create(&node, "t");

@@ -311,10 +311,8 @@ impl StateMachine for State {
     }
 
     fn skip(&mut self, _: Range<Offset>) {
-        for (name, group) in &mut self.groups {
-            if let Some(share) = &mut group.share {
-                share.rewind(name, &mut self.share_resources);
-            }
+        for share in self.groups.values_mut().filter_map(|group| group.share.as_mut()) {
+            share.miss_event();
         }
     }
 

@@ -133,6 +133,7 @@ impl Connection {
         // A reply of one second's worth keeps the pause short, during which the client's other locks are running.
         let rate = self.channel.meter.rate(QuotaKind::Consume).map_or(u64::MAX, NonZeroU64::get);
         let max_bytes = fetch_bytes(&self.channel.broker, Some(rate.min(DEFAULT_FETCH_BYTES)));
+        let leader_deadline = Instant::now() + self.channel.broker.context.config.request_timeout();
         let mut memory = ReplyMemory::default();
         loop {
             let taking = Box::pin(worker.take(take.topic, take.max_records, max_bytes));
@@ -142,9 +143,20 @@ impl Connection {
             let bytes = exchange.bytes() + count * DELIVERY_OVERHEAD_BYTES;
             if count == 0 {
                 memory = ReplyMemory::default();
-                if take.max_records == 0 || !self.wait_for_records(worker, take).await? {
+                // An empty reply tells a worker that the queue is drained, so it needs the word of every leader.
+                let is_inconclusive = take.max_records > 0 && (exchange.is_inconclusive || !exchange.is_member);
+                let deadline = if is_inconclusive { take.deadline.max(leader_deadline) } else { take.deadline };
+                if take.max_records == 0 || !self.wait_for_records(worker, Take { deadline, ..take }).await? {
+                    if is_inconclusive {
+                        return Err(BrokerError::no_leader().into());
+                    }
                     return Ok(self.send_taken(0, Vec::new(), memory).await?);
                 }
+            } else if exchange.is_late && has_peer_closed(self.channel.stream.socket()) {
+                self.channel.send_while(Box::pin(worker.session().give_back(&mut exchange))).await?;
+                return Err(
+                    BrokerError::new(ErrorKind::NotReady, "the connection was closed during the request").into()
+                );
             } else {
                 // The permission may have been revoked while the step waited for a coordinator.
                 let allowed = self.authorize_now(take.request);

@@ -6,6 +6,7 @@ use walrus_testkit::frames::batch;
 
 use super::{ACCEPT, DEAD_LETTER_TOPIC, REJECT, RELEASE, configure, configure_topic, join, start, start_offset};
 use crate::kafka::client::{Client, records};
+use crate::read_committed::Producer;
 use crate::support::TestBroker;
 
 const ENABLE: &str = "errors.deadletterqueue.group.enable";
@@ -89,4 +90,23 @@ fn an_unusable_topic_is_refused_and_clearing_the_setting_discards_what_waits_for
     assert_eq!((member.ack(1, &[REJECT]), start_offset(&mut client)), (0, Some(1)));
     assert_eq!(configure(&mut client, DEAD_LETTER_TOPIC, ""), 0);
     eventually("the record is discarded", || start_offset(&mut client) == Some(2));
+}
+
+#[test]
+fn a_letter_waits_for_its_transaction_and_an_aborted_record_gets_none() {
+    let (broker, mut client) = start_with_letters(0);
+    let mut member = join(&broker, "a");
+    let mut producer = Producer::new(&broker, "p");
+    for (offset, value) in [(0, "aborted"), (2, "committed")] {
+        producer.send(&[value]);
+        assert_eq!((member.take(1), member.ack(offset, &[REJECT])), (vec![(offset, 1)], 0));
+        assert_eq!(start_offset(&mut client), Some(offset), "the record is dead, but not finished");
+        if offset == 0 {
+            producer.abort()
+        } else {
+            producer.commit()
+        };
+        eventually("the record is finished", || start_offset(&mut client) > Some(offset));
+    }
+    assert_eq!(letters(&mut client, 1)[0].value.as_deref(), Some(&b"committed"[..]));
 }

@@ -54,7 +54,7 @@ fn a_session_checks_its_epochs_and_releases_its_records_when_it_closes() {
 }
 
 #[test]
-fn locks_counts_and_members_survive_checkpoints_and_a_restart() {
+fn counts_and_members_survive_checkpoints_and_a_restart_which_releases_the_locks() {
     let mut broker = TestBroker::start_with(|config| config.segment_entries = 20);
     prepare(&broker, 100);
     let [mut a, mut b] = ["a", "b"].map(|id| join(&broker, id));
@@ -67,8 +67,8 @@ fn locks_counts_and_members_survive_checkpoints_and_a_restart() {
     broker.restart();
     a.reconnect(&broker);
     b.reconnect(&broker);
-    assert_eq!(b.take(2), [(1, 2), (52, 1)]);
-    assert_eq!([b.ack(0, &[ACCEPT]), a.ack(0, &[ACCEPT])], [121, 0]);
+    assert_eq!(acquired(&b.fetch(3, 0)), [(0, 2), (1, 2), (52, 1)]);
+    assert_eq!([a.ack(0, &[ACCEPT]), b.ack(0, &[ACCEPT])], [121, 0]);
 }
 
 #[test]

@@ -1,8 +1,9 @@
-//! Leaders and coordinators are killed while the members of a share group hold records.
+//! Leaders and coordinators are killed or stopped while the members of a share group hold records.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use walrus_client::ErrorCode;
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::frames::idempotent_batch;
 use walrus_testkit::queue::{Action, Actions, Member, Place, Queue};
@@ -74,6 +75,37 @@ fn locks_and_delivery_counts_survive_a_killed_leader() {
 #[test]
 fn locks_and_delivery_counts_survive_a_killed_coordinator() {
     locks_and_counts_survive(|_, coordinator| coordinator);
+}
+
+#[test]
+fn a_leader_that_is_stopped_releases_the_records_of_its_workers() {
+    let mut cluster = Cluster::start(3);
+    cluster.register("jobs", &[]);
+    let mut producer = KafkaClient::new(cluster.addresses(), "jobs");
+    let environment = Blocking::new(cluster.addresses(), WAIT_TIMEOUT, Arc::default());
+    let queue = Queue::new(environment, GROUP, vec!["jobs".to_owned()], Duration::from_hours(1));
+    block_on(queue.set_up());
+    eventually("records are written", || producer.produce(idempotent_batch(&["a", "b"], (1, 0, 0))));
+    let mut holder = Member::new(&queue);
+    assert_eq!(take(&mut holder), [(0, 1), (1, 1)]);
+    let leader = cluster.leader(1, "jobs");
+    cluster.node_mut(leader).stop();
+    assert_eq!(take(&mut Member::new(&queue)), [(0, 2), (1, 2)]);
+}
+
+#[test]
+fn take_fails_instead_of_reporting_an_empty_queue_while_a_partition_has_no_leader() {
+    let mut cluster = Cluster::start_with(3, &["--request-timeout-ms", "3000"]);
+    cluster.register("jobs", &["replicas=1"]);
+    let leader = cluster.leader(1, "jobs");
+    let mut client = cluster.client(cluster.other_than(&[leader]));
+    eventually("the queue is empty", || client.take("jobs", GROUP, 1, Duration::ZERO).is_ok_and(|it| it.is_empty()));
+    client.put("jobs", b"job").expect("is stored");
+    cluster.node_mut(leader).kill();
+    eventually("the group's coordinator answers", || {
+        let error = client.take("jobs", GROUP, 1, Duration::ZERO).expect_err("no node can tell");
+        error.code() == Some(ErrorCode::NotReady)
+    });
 }
 
 #[test]

@@ -1,6 +1,9 @@
 //! While the store is unusable, writes go on, nothing is evicted, and the health checks say why.
 
 use std::net::TcpListener;
+use std::time::Duration;
+
+use walrus_testkit::eventually;
 
 use super::support::{Tiered, URL};
 
@@ -31,6 +34,26 @@ fn a_paused_store_holds_up_only_eviction_and_the_readers_of_evicted_records() {
     tiered.wait_no_problem();
     tiered.wait_evicted("t");
     written.verify(&tiered.cluster);
+}
+
+#[test]
+fn a_paused_store_uses_up_no_delivery_of_a_share_group() {
+    let Some(tiered) = Tiered::start(&[]) else { return };
+    tiered.create("t", &[]).write_segments(1, 100);
+    tiered.evict("t");
+    tiered.cli("group alter g -c share.record.lock.duration.ms=1000").expect(0, "");
+    let take = |id| tiered.cluster.client(id).take("t", "g", 1, Duration::ZERO);
+
+    tiered.store.pause();
+    // Each worker's request would expire the locks of the one before it.
+    std::thread::scope(|scope| {
+        for id in 1..=3 {
+            scope.spawn(move || (0..2).for_each(|_| _ = take(id).expect_err("only the bucket has the record")));
+        }
+    });
+    tiered.store.resume();
+    let first = eventually("a record arrives", || take(1).ok()?.pop());
+    assert_eq!((first.offset, first.delivery_count), (0, 1));
 }
 
 #[test]

@@ -29,6 +29,7 @@ use crate::cluster::{CLIENTS, FOUNDERS, Host, Loss, network};
 use crate::faults::{Faults, Rng};
 use crate::features::Feature;
 use crate::groups::{Group, Protocol};
+use crate::latecomers::Latecomers;
 use crate::load::{self, Shared, Topic};
 use crate::plan::Plan;
 use crate::transactions::{self, Clients, Queue};
@@ -130,6 +131,7 @@ struct Run {
     /// The clients of a run with keyed records.
     keyed: Option<Rc<Clients>>,
     queue: Option<Rc<Queue>>,
+    latecomers: Option<Rc<Latecomers>>,
     groups: Vec<Rc<Group>>,
     faults: Faults,
     tiering: Option<Tiering>,
@@ -155,17 +157,26 @@ impl Run {
         let keyed = plan.features.is_keyed().then(|| Rc::new(transactions::clients(&shared)));
         let producers = keyed.as_ref().filter(|_| plan.features.has(Feature::ShareGroup));
         let queue = producers.map(|clients| Rc::new(Queue::fed_by(clients, "workers")));
+        let has_latecomers = queue.is_some() && plan.liveness.is_none() && plan.clocks_in_bounds;
+        let bucket = tiering.as_ref().filter(|_| has_latecomers).map(Tiering::bucket);
+        let latecomers = bucket.map(|bucket| Rc::new(Latecomers::new(&shared, bucket)));
         let groups = [(Feature::ClassicGroup, Protocol::Classic), (Feature::ConsumerGroup, Protocol::Consumer)];
         let groups = groups.into_iter().filter(|(feature, _)| plan.features.has(*feature));
         let groups = groups.map(|(_, protocol)| Rc::new(Group::new(protocol, &shared))).collect();
         let faults = Faults::new(rng, hosts.clone(), plan.limits, plan.fragile);
         let (seen, stalled_since) = (vec![(false, Vec::new()); hosts.len()], vec![None; hosts.len()]);
-        Run { sim, plan, hosts, shared, keyed, queue, groups, faults, tiering, seen, stalled_since }
+        Run { sim, plan, hosts, shared, keyed, queue, latecomers, groups, faults, tiering, seen, stalled_since }
     }
 
     fn go(mut self, shows_history: bool) -> Result<String, Vec<String>> {
         self.run_until(BOOT_TIMEOUT, "the nodes are one cluster", false, Run::are_one_cluster)?;
-        let load = load::run(Rc::clone(&self.shared), self.keyed.clone(), self.queue.clone(), self.groups.clone());
+        let load = load::run(
+            Rc::clone(&self.shared),
+            self.keyed.clone(),
+            self.queue.clone(),
+            self.latecomers.clone(),
+            self.groups.clone(),
+        );
         self.sim.client(CLIENTS, async move {
             load.await;
             Ok(())

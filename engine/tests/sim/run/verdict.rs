@@ -30,6 +30,9 @@ impl Run {
             if shows_history {
                 history.lines().for_each(|line| println!("{line}"));
             }
+            if let Some(latecomers) = &self.latecomers {
+                broken.extend(latecomers.violations(&history).iter().map(|it| format!("latecomers: {it}")));
+            }
             if let Some(queue) = &self.queue {
                 broken.extend(checker::queue::check(&queue.history(), &history).iter().map(ToString::to_string));
                 if shows_history {

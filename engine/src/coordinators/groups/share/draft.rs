@@ -20,6 +20,8 @@ use super::settings::Settings;
 use super::step::{Ack, AckError, AckType, Acquired, Token};
 
 const ALL_OFFSETS: Range<Offset> = Offset(0)..Offset(u64::MAX);
+/// The latest start of a lock after it was taken. It normally starts earlier, with its commit.
+const START_DELAY_MAX: Duration = Duration::from_mins(1);
 
 /// What is left of a step's limits, across its partitions.
 pub(super) struct Allowance {
@@ -27,7 +29,6 @@ pub(super) struct Allowance {
     pub(super) records: u64,
     /// Further unfinished records that the memory budget allows.
     pub(super) growth: u64,
-    pub(super) is_response_empty: bool,
 }
 
 pub(super) struct Draft<'a> {
@@ -54,11 +55,11 @@ impl<'a> Draft<'a> {
         let returns_all = injected_bugs::is_on(Bug::ReturnIgnoresToken) && !requests.is_empty();
         let is_named = |token: Token| token.session == session && (requests.contains(&token.request) || returns_all);
         let is_returned = |run: &Run| matches!(run.state, RecordState::Locked(_, token) if is_named(token));
-        let settings = self.settings;
+        let Draft { now, settings, .. } = *self;
         self.update(from..ALL_OFFSETS.end, is_returned, |run| {
             let deliveries = run.deliveries - 1;
             // The backoff was over when the lock was taken.
-            let since = run.since.checked_sub(settings.backoff_after(deliveries)).unwrap_or(run.since);
+            let since = now.checked_sub(settings.backoff_after(deliveries)).unwrap_or(now);
             Some(Run { state: RecordState::Available, deliveries, since, ..run })
         });
     }
@@ -134,7 +135,31 @@ impl<'a> Draft<'a> {
         self.update(offsets, |run| matches!(run.state, RecordState::Dead(_)), |_| None);
     }
 
-    /// Locks offsets below `end`: first those that wait for a redelivery, then new ones. Call [`Draft::retire`] first.
+    /// Returns how many runs `member` held before the edits, and how many it holds now. Only runs that have had at
+    /// least this many deliveries count.
+    pub(super) fn held_runs(&self, member: MemberHash, deliveries: u16) -> (usize, usize) {
+        let is_held = |run: &&Run| {
+            run.deliveries >= deliveries && matches!(run.state, RecordState::Locked(holder, _) if holder == member)
+        };
+        (self.base.runs().iter().filter(is_held).count(), self.runs.iter().filter(is_held).count())
+    }
+
+    /// Returns the first offset below `end` that is due for its last delivery. Call [`Draft::retire`] first.
+    pub(super) fn due_last_delivery(&self, end: Offset) -> Option<Offset> {
+        self.due_runs(end).find(|run| self.is_before_last_delivery(run)).map(|run| run.first)
+    }
+
+    /// Locks an offset that [`Draft::due_last_delivery`] has returned.
+    pub(super) fn acquire_last_delivery(&mut self, member: MemberHash, token: Token, offset: Offset) -> Acquired {
+        let state = RecordState::Locked(member, token);
+        let since = self.now + START_DELAY_MAX;
+        let deliveries = self.settings.deliveries_max;
+        self.update(offset..offset + 1, |_| true, |run| Some(Run { deliveries, state, since, ..run }));
+        Acquired { offsets: offset..offset + 1, deliveries }
+    }
+
+    /// Locks offsets below `end`: first those that wait for a redelivery, then new ones. It passes over last deliveries.
+    /// Call [`Draft::retire`] first.
     pub(super) fn acquire(
         &mut self,
         member: MemberHash,
@@ -143,18 +168,14 @@ impl<'a> Draft<'a> {
         allowance: &mut Allowance,
     ) -> Vec<Acquired> {
         let state = RecordState::Locked(member, token);
-        let since = self.now;
+        let since = self.now + START_DELAY_MAX;
         let mut acquired = Vec::new();
-        for run in self.due_runs(end) {
-            // A last delivery is alone in its response. Otherwise a record that crashes its worker would use up the
-            // deliveries of its neighbours too.
-            let is_last = run.deliveries + 1 == self.settings.deliveries_max;
-            let count = if is_last { allowance.is_response_empty.into() } else { run.count() }.min(allowance.records);
+        for run in self.due_runs(end).filter(|run| !self.is_before_last_delivery(run)) {
+            let count = run.count().min(allowance.records);
             if count > 0 {
                 Acquired { offsets: run.first..run.first + count, deliveries: run.deliveries + 1 }
                     .append_to(&mut acquired);
-                allowance.records = if is_last { 0 } else { allowance.records - count };
-                allowance.is_response_empty = false;
+                allowance.records -= count;
             }
         }
         for Acquired { offsets, deliveries } in acquired.iter().cloned() {
@@ -164,7 +185,6 @@ impl<'a> Draft<'a> {
         if count > 0 {
             allowance.growth -= count.saturating_sub(self.already_charged());
             allowance.records -= count;
-            allowance.is_response_empty = false;
             let run = Run { first: self.next, end: self.next + count, deliveries: 1, state, since };
             Acquired { offsets: run.offsets(), deliveries: 1 }.append_to(&mut acquired);
             self.next = run.end;
@@ -182,6 +202,10 @@ impl<'a> Draft<'a> {
     pub(super) fn next_timeout(&self) -> Option<Duration> {
         let next = self.runs.iter().filter_map(|run| self.deadline(run)).filter(|at| *at > self.now).min();
         next.map(|at| at - self.now)
+    }
+
+    fn is_before_last_delivery(&self, run: &Run) -> bool {
+        run.deliveries + 1 == self.settings.deliveries_max
     }
 
     fn deadline(&self, run: &Run) -> Option<Instant> {

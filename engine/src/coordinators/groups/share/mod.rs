@@ -7,14 +7,17 @@
 
 mod description;
 mod draft;
+mod last_delivery;
 mod membership;
 mod partition;
 mod requests;
 mod settings;
 mod step;
+mod stepping;
 #[cfg(test)]
 mod tests;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -24,12 +27,13 @@ use walrus_common::types::{Offset, PartitionId};
 use walrus_metadata::state::State as Metadata;
 
 pub use self::description::{LockDescription, ShareDescription, ShareMemberDescription, SharePartitionDescription};
-use self::draft::{Allowance, Draft};
+use self::draft::Draft;
+use self::last_delivery::{Holdings, Turn};
 use self::membership::Member;
 pub use self::membership::{ShareHeartbeat, ShareMember, Unstarted};
 pub(super) use self::partition::Change;
+use self::partition::SharePartition;
 pub use self::partition::{Cause, Outcomes};
-use self::partition::{MemberHash, RECORD_BYTES, SharePartition};
 pub use self::requests::{Configure, DeadRecords};
 use self::settings::Settings;
 pub use self::settings::{Author, DELAY_MAX, Key, Start, StoredSettings};
@@ -41,6 +45,8 @@ use crate::budget::{Budget, Reservation};
 const GROUP_BYTES: usize = 4096;
 /// Memory charged for each topic that a group has subscribed to, including its name.
 const TOPIC_BYTES: usize = 320;
+/// Maximum number of subscriptions that a group keeps although their topics do not exist and no member has them.
+const IDLE_SUBSCRIPTIONS_MAX: usize = 1000;
 
 /// A durable change to a share group. `None` deletes an entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,6 +94,9 @@ pub(super) struct ShareGroup {
     /// from its beginning; otherwise the records that precede the next heartbeat would be skipped.
     topics: BTreeMap<String, PartitionId>,
     partitions: BTreeMap<PartitionId, SharePartition>,
+    /// Counts the locks in `partitions`.
+    holdings: Holdings,
+    turn: Turn,
     /// The sum of [`SharePartition::bytes`].
     partition_bytes: usize,
     /// Covers [`ShareGroup::bytes`]. `None` until the first event.
@@ -117,8 +126,8 @@ impl ShareGroup {
             ShareEvent::Partition(id, change) => {
                 self.partition_bytes -= self.partitions.get(&id).map_or(0, SharePartition::bytes);
                 match change {
-                    Some(change) => self.partitions.entry(id).or_default().apply(change),
-                    None => drop(self.partitions.remove(&id)),
+                    Some(change) => self.partitions.entry(id).or_default().apply(change, &mut self.holdings),
+                    None => self.partitions.remove(&id).unwrap_or_default().clear(&mut self.holdings),
                 }
                 let partition = self.partitions.get(&id);
                 self.partition_bytes += partition.map_or(0, SharePartition::bytes);
@@ -133,14 +142,11 @@ impl ShareGroup {
         self.memory = Some(resources.budget.share(owner).force_reserve(self.bytes()));
     }
 
-    /// Calls [`SharePartition::rewind`] on all partitions.
-    pub(super) fn rewind(&mut self, name: &str, resources: &mut Resources) {
-        resources.forget_group(name);
+    /// Records that a replay has missed an event, which may have been one of this group.
+    pub(super) fn miss_event(&mut self) {
         // The missed event may have been the only one of a partition, which must not start at `latest` again.
         self.topics.values_mut().for_each(|newest| *newest = PartitionId(0));
-        self.partitions.values_mut().for_each(SharePartition::rewind);
-        self.partition_bytes = self.partitions.values().map(SharePartition::bytes).sum();
-        self.memory = self.memory.as_ref().map(|memory| memory.budget().force_reserve(self.bytes()));
+        self.partitions.values_mut().for_each(SharePartition::miss_change);
     }
 
     fn bytes(&self) -> usize {
@@ -166,52 +172,10 @@ impl ShareGroup {
         if growth <= self.spare_bytes(budget) { Ok(()) } else { Err(GroupError::ShareStateFull) }
     }
 
-    /// Returns the events and the reply of a step.
-    fn step(&self, step: &Step, now: Instant) -> (Vec<ShareEvent>, StepReply) {
-        let Settings { lock_duration, reads_committed, .. } = self.settings;
-        let member = MemberHash::of(&step.member);
-        let is_member = self.members.contains_key(&step.member);
-        let session = step.token.session;
-        let spare_bytes = self.memory.as_ref().map_or(0, |memory| self.spare_bytes(memory.budget()));
-        let growth = (spare_bytes / RECORD_BYTES) as u64;
-        let mut allowance = Allowance { records: step.max_records, growth, is_response_empty: true };
-        let mut events = Vec::new();
-        let replies = step.partitions.iter().map(|(id, asked)| {
-            let Some(partition) = self.partitions.get(id) else {
-                let ack_error = asked.acks.first().map(|ack| AckError::NotHeld(ack.offsets.start));
-                return PartitionReply { ack_error, ..PartitionReply::default() };
-            };
-            let mut draft = Draft::new(partition, &self.settings, now);
-            draft.give_back(session, &step.returned, asked.sent_end);
-            let deleted = asked.bounds.map(|bounds| Offset(0)..bounds.log_start);
-            asked.skipped.iter().cloned().chain(deleted).for_each(|offsets| draft.skip(offsets));
-            draft.expire();
-            let ack_error = draft.acknowledge(member, &asked.acks, !step.returned.is_empty()).err();
-            if step.closes {
-                draft.close(session);
-            }
-            draft.retire();
-            let end = asked.bounds.map_or(Offset(0), |bounds| bounds.end(reads_committed));
-            let acquires = asked.acquires && is_member;
-            let reply = PartitionReply {
-                ack_error,
-                acquired: if acquires { draft.acquire(member, step.token, end, &mut allowance) } else { Vec::new() },
-                has_locks: draft.has_locks_of(session),
-                available: draft.available(end, allowance.growth),
-                next_timeout: draft.next_timeout(),
-            };
-            events.extend(draft.into_change().map(|change| ShareEvent::Partition(*id, Some(change))));
-            reply
-        });
-        let partitions = replies.collect();
-        (events, StepReply { is_member, lock_duration, reads_committed, partitions })
-    }
-
     /// Returns the events that evict members, expire locks and forget what was deleted, even if no client fetches.
     pub(super) fn maintain(&self, metadata: &Metadata, now: Instant) -> Vec<ShareEvent> {
         let mut events = self.evictions(now);
-        let is_obsolete = |topic: &&String| !metadata.topics.contains_key(*topic) && !self.has_subscriber(topic);
-        events.extend(self.topics.keys().filter(is_obsolete).map(|topic| ShareEvent::Topic(topic.clone(), None)));
+        events.extend(self.excess_subscriptions(metadata).map(|topic| ShareEvent::Topic(topic.to_owned(), None)));
         let deleted = self.partitions.keys().filter(|id| metadata.is_deleted(**id));
         events.extend(deleted.map(|id| ShareEvent::Partition(*id, None)));
         let mut events = self.with_next_epoch(events);
@@ -224,6 +188,15 @@ impl ShareGroup {
             events.extend(draft.into_change().map(|change| ShareEvent::Partition(*id, Some(change))));
         }
         events
+    }
+
+    /// Returns the oldest subscriptions beyond [`IDLE_SUBSCRIPTIONS_MAX`]. The others outlast their members, or a topic
+    /// that is created while the workers are down would be read from its end.
+    fn excess_subscriptions(&self, metadata: &Metadata) -> impl Iterator<Item = &str> {
+        let is_idle = |topic: &str| !metadata.topics.contains_key(topic) && !self.has_subscriber(topic);
+        let mut idle: Vec<_> = self.topics.iter().filter(|(topic, _)| is_idle(topic)).collect();
+        idle.sort_by_key(|(_, newest)| Reverse(**newest));
+        idle.into_iter().skip(IDLE_SUBSCRIPTIONS_MAX).map(|(topic, _)| topic.as_str())
     }
 
     /// Adds the event that makes the members' assignments outdated, if there are other events.
@@ -262,6 +235,9 @@ impl ShareGroup {
             partition.check();
             assert_eq!(partition.has_dead_records(), resources.dead.contains(&(name.to_owned(), *id)));
         }
+        let mut holdings = Holdings::default();
+        self.partitions.values().flat_map(SharePartition::runs).for_each(|run| holdings.add(run));
+        assert_eq!(self.holdings, holdings);
         assert_eq!(self.partition_bytes, self.partitions.values().map(SharePartition::bytes).sum::<usize>());
         assert_eq!(self.memory.as_ref().map(Reservation::amount), Some(self.bytes()));
     }

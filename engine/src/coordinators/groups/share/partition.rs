@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::types::Offset;
 
+use super::last_delivery::Holdings;
 use super::step::Token;
 
 /// Memory charged for an unfinished record. Each may become a run of its own, and splitting a run must not fail.
@@ -64,7 +65,8 @@ pub(super) struct Run {
     pub(super) end: Offset,
     pub(super) deliveries: u16,
     pub(super) state: RecordState,
-    /// When the lock or the backoff began. A new coordinator starts both again, because it has another clock.
+    /// When the lock or the backoff began. A new coordinator starts both again, because it has another clock. For a
+    /// lock that is not committed yet, it is in the future; see [`SharePartition::start_locks`].
     #[serde(skip, default = "Instant::now")]
     pub(super) since: Instant,
 }
@@ -151,7 +153,7 @@ pub(super) struct SharePartition {
     runs: Vec<Run>,
     /// Number of offsets in `runs`.
     unfinished: u64,
-    /// The state follows from a snapshot and every patch since. Otherwise there are no runs.
+    /// The state follows from a snapshot and every patch since. Otherwise the log may have a later change.
     is_complete: bool,
     outcomes: Outcomes,
 }
@@ -211,21 +213,26 @@ impl SharePartition {
         Some(Change { start: start_offset(&runs, next), next, removed, added, outcomes })
     }
 
-    pub(super) fn apply(&mut self, change: Change) {
+    /// Applies a change, and keeps the group's `holdings` in step with the runs.
+    pub(super) fn apply(&mut self, change: Change, holdings: &mut Holdings) {
         self.outcomes += change.outcomes;
         match change.removed {
             None => {
-                self.rewind();
+                self.clear(holdings);
                 self.is_complete = true;
             }
             Some(_) if !self.is_complete => {
+                // The missed change may have added a run, whose records this patch would make count as finished.
+                self.clear(holdings);
                 self.next = change.start;
                 return;
             }
             Some(removed) => {
                 for first in removed.into_iter().rev() {
                     if let Ok(index) = self.runs.binary_search_by_key(&first, |run| run.first) {
-                        self.unfinished -= self.runs.remove(index).count();
+                        let run = self.runs.remove(index);
+                        self.unfinished -= run.count();
+                        holdings.remove(&run);
                     }
                 }
             }
@@ -235,15 +242,29 @@ impl SharePartition {
         self.runs.reserve_exact(change.added.len());
         for run in change.added {
             self.unfinished += run.count();
+            holdings.add(&run);
             self.runs.insert(self.runs.partition_point(|it| it.first < run.first), run);
         }
         self.runs.shrink_to(self.unfinished.max(RESERVED_RECORDS) as usize);
     }
 
-    /// Falls back to the start offset, because a replay has missed a change. That change may have added a run, whose
-    /// records would otherwise count as finished.
-    pub(super) fn rewind(&mut self) {
-        *self = SharePartition { next: self.start_offset(), outcomes: self.outcomes, ..SharePartition::default() };
+    /// Removes all runs.
+    pub(super) fn clear(&mut self, holdings: &mut Holdings) {
+        std::mem::take(&mut self.runs).iter().for_each(|run| holdings.remove(run));
+        self.unfinished = 0;
+    }
+
+    /// Records that a replay may have missed a change. The state is old but consistent, so it stays unless a patch
+    /// follows.
+    pub(super) fn miss_change(&mut self) {
+        self.is_complete = false;
+    }
+
+    /// Starts the locks that a step has taken, now that its node learns of them. If they ran during a slow commit, they
+    /// could expire, and count as deliveries, before the node can either send or return their records.
+    pub(super) fn start_locks(&mut self, token: Token, now: Instant) {
+        let is_of_step = |run: &&mut Run| matches!(run.state, RecordState::Locked(_, taken) if taken == token);
+        self.runs.iter_mut().filter(is_of_step).for_each(|run| run.since = now);
     }
 
     /// Panics if the state is inconsistent.
@@ -252,6 +273,5 @@ impl SharePartition {
         assert!(self.runs.is_sorted_by(|one, next| one.end <= next.first), "{self:?}");
         assert!(self.runs.iter().all(|run| run.state == RecordState::Available || run.deliveries > 0), "{self:?}");
         assert_eq!(self.unfinished, self.runs.iter().map(Run::count).sum::<u64>());
-        assert!(self.is_complete || self.runs.is_empty());
     }
 }

@@ -41,9 +41,26 @@ pub struct DeadRecords {
     pub group: String,
     pub partition_id: PartitionId,
     pub settings: StoredSettings,
+    /// Always true, because a letter would turn an aborted record into a committed one. Release 0.3.0 reads it.
     pub reads_committed: bool,
     /// Ascending, and not empty.
     pub runs: Vec<(Acquired, Cause)>,
+}
+
+/// Starts the locks of a step when it is dropped: after the commit, or when the node stops waiting for it.
+struct NewLocks<'a> {
+    coordinator: &'a Coordinator,
+    step: &'a Step,
+}
+
+impl Drop for NewLocks<'_> {
+    fn drop(&mut self) {
+        self.coordinator.state.peek(|state| {
+            if let Some(group) = state.share_mut(&self.step.group) {
+                group.start_locks(self.step, Instant::now());
+            }
+        });
+    }
 }
 
 impl Coordinator {
@@ -83,11 +100,15 @@ impl Coordinator {
 
     /// Applies a step. A group that does not exist counts as one without members or locks.
     pub async fn share_step(&self, step: &Step) -> Result<StepReply, GroupError> {
+        let _locks = (step.max_records > 0).then(|| NewLocks { coordinator: self, step });
         let stepped = self.state.change(|state, now| {
-            if state.share_mut(&step.group).is_some_and(|group| !group.admit_step(step)) {
+            let Some(group) = state.share_mut(&step.group) else {
+                return Ok((Vec::new(), ShareGroup::default().step(step, now).1));
+            };
+            if !group.admit_step(step) {
                 return Err(GroupError::OldConnection);
             }
-            let (events, reply) = state.share(&step.group).unwrap_or(&EMPTY).step(step, now);
+            let (events, reply) = group.step(step, now);
             Ok((Event::of_share_group(&step.group, events), reply))
         });
         stepped.await
@@ -109,7 +130,8 @@ impl Coordinator {
         configured.await
     }
 
-    /// Handles `AlterShareGroupOffsets`: starts these partitions afresh, in a group without members.
+    /// Handles `AlterShareGroupOffsets`: starts these partitions afresh, in a group without members. It subscribes the
+    /// group to their topics, so that a partition that is added before the first worker starts is read in full.
     pub async fn reset_share_offsets(
         &self,
         name: &str,
@@ -117,8 +139,16 @@ impl Coordinator {
         user: Option<&str>,
     ) -> Result<(), GroupError> {
         let reset = self.state.change(|state, _| {
-            state.share_or_empty(name)?.check_empty()?;
-            Ok((self.charge(state, name, user, starts.iter().map(start_event).collect())?, ()))
+            let group = state.share_or_empty(name)?;
+            group.check_empty()?;
+            let mut events: Vec<_> = starts.iter().map(start_event).collect();
+            self.context.metadata.view(|metadata| {
+                let newest = Some(PartitionId(metadata.commands));
+                let topics = starts.keys().filter_map(|id| Some(&metadata.partition_by_id(*id)?.topic));
+                let new: BTreeSet<_> = topics.filter(|topic| !group.topics.contains_key(*topic)).collect();
+                events.extend(new.into_iter().map(|topic| ShareEvent::Topic(topic.clone(), newest)));
+            });
+            Ok((self.charge(state, name, user, events)?, ()))
         });
         reset.await
     }
@@ -172,7 +202,7 @@ impl Coordinator {
                 group: name.to_owned(),
                 partition_id,
                 settings: group.stored_settings.clone(),
-                reads_committed: group.settings.reads_committed,
+                reads_committed: true,
                 runs,
             })
         };

@@ -5,11 +5,12 @@ use proptest::prelude::*;
 
 use super::AckType::{Accept, Reject, Release, Renew};
 use super::membership::deal;
-use super::partition::RecordState;
+use super::partition::{RECORD_BYTES, RecordState};
 use super::*;
 use crate::coordinators::groups::records::Event;
 
 const ID: PartitionId = PartitionId(7);
+const OTHER: PartitionId = PartitionId(8);
 const SECOND: Duration = Duration::from_secs(1);
 
 fn offsets(range: Range<u64>) -> Range<Offset> {
@@ -64,7 +65,7 @@ impl Queue {
         let mut next = Queue::empty(1 << 30);
         for (index, event) in Event::of_share_group("g", self.log.clone()).iter().enumerate() {
             match Event::decode(&event.encode()) {
-                _ if Some(index) == unreadable => next.group.rewind("g", &mut next.resources),
+                _ if Some(index) == unreadable => next.group.miss_event(),
                 Some(Event::Share { event, .. }) => next.apply([event]),
                 other => panic!("{event:?} was decoded as {other:?}"),
             }
@@ -89,12 +90,30 @@ impl Queue {
         edit(&mut step);
         let (events, mut reply) = self.group.step(&step, self.now);
         self.apply(events);
+        self.group.start_locks(&step, self.now);
         reply.partitions.remove(0)
     }
 
     fn take(&mut self, member: u64, max_records: u64) -> Vec<(Range<u64>, u16)> {
         let acquired = self.step(member, max_records, |_| ()).acquired;
         acquired.iter().map(|it| (it.offsets.start.0..it.offsets.end.0, it.deliveries)).collect()
+    }
+
+    /// Adds a partition, as if another node led it.
+    fn with_other_partition(mut self) -> Self {
+        self.apply([ShareEvent::Partition(OTHER, Some(Change::start_at(Offset(0))))]);
+        self
+    }
+
+    /// Sends a step for the other partition, which acknowledges one range. Returns the ranges that it has locked.
+    fn take_other(&mut self, member: u64, ack: Option<(Range<u64>, AckType)>) -> Vec<(Range<u64>, u16)> {
+        let acks = ack.into_iter().map(|(range, kind)| Ack { offsets: offsets(range), kind }).collect();
+        let reply = self.step(member, 2, |step| {
+            step.partitions[0].0 = OTHER;
+            step.partitions[0].1.acks = acks;
+        });
+        assert_eq!(reply.ack_error, None);
+        reply.acquired.iter().map(|it| (it.offsets.start.0..it.offsets.end.0, it.deliveries)).collect()
     }
 
     fn ack(&mut self, member: u64, acks: &[(Range<u64>, AckType)]) -> Option<AckError> {
@@ -181,6 +200,101 @@ fn a_last_delivery_is_alone_and_the_record_is_then_dead_or_discarded() {
             Outcomes { released: 3, rejected: 1, exhausted: 1, ..Outcomes::default() }
         );
     }
+}
+
+#[test]
+fn a_member_that_holds_a_last_delivery_gets_nothing_from_any_partition() {
+    let mut queue = Queue::new(&[(Key::DELIVERIES_MAX, "2")]).with_other_partition();
+    queue.take(0, 1);
+    queue.ack(0, &[(0..1, Release)]);
+    assert_eq!(queue.take(0, 9), [(0..1, 2)]);
+    queue = queue.replayed(None);
+    assert_eq!([queue.take(0, 9), queue.take_other(0, None)], [[], []]);
+    assert_eq!(queue.take_other(1, None), [(0..2, 1)], "other members go on");
+    let accept = Ack { offsets: offsets(0..1), kind: Accept };
+    let reply = queue.step(0, 2, |step| step.partitions[0].1.acks = vec![accept]);
+    assert_eq!(reply.acquired, [Acquired { offsets: offsets(1..3), deliveries: 1 }], "one step ends it and acquires");
+}
+
+#[test]
+fn a_busy_member_runs_out_of_records_to_take_a_last_delivery() {
+    let mut queue = Queue::new(&[(Key::DELIVERIES_MAX, "2")]).with_other_partition();
+    queue.take(0, 1);
+    assert_eq!([0, 1].map(|member| queue.take_other(member, None)), [[(0..2, 1)], [(2..4, 1)]]);
+    queue.ack(0, &[(0..1, Release)]);
+    assert_eq!(queue.take(0, 1), [], "it holds records of the other partition");
+    assert_eq!(queue.take(1, 1), [(1..2, 1)], "only one member has the turn");
+    assert_eq!(queue.take_other(0, Some((0..2, Accept))), []);
+    assert_eq!(queue.take(0, 9), [(0..1, 2)]);
+    queue.ack(0, &[(0..1, Accept)]);
+    assert_eq!(queue.take_other(0, None), [(4..6, 1)], "the turn has ended");
+}
+
+#[test]
+fn a_member_that_keeps_a_record_waits_only_briefly_for_a_last_delivery() {
+    let mut queue = Queue::new(&[(Key::DELIVERIES_MAX, "2")]);
+    queue.take(0, 2);
+    queue.ack(0, &[(1..2, Release)]);
+    let mut counts = Vec::new();
+    for _ in 0..7 {
+        counts.push(queue.take(0, 1).len());
+        queue.now += SECOND;
+    }
+    assert_eq!(counts, [0, 1, 1, 1, 1, 0, 1]);
+    assert_eq!(queue.take(1, 9), [(1..2, 2)]);
+}
+
+#[test]
+fn a_last_delivery_in_a_later_partition_waits_for_the_rotation() {
+    let mut queue = Queue::new(&[(Key::DELIVERIES_MAX, "2")]).with_other_partition();
+    queue.take_other(1, None);
+    queue.step(1, 0, |step| {
+        step.partitions[0].0 = OTHER;
+        step.closes = true;
+    });
+    let reply = queue.step(0, 1, |step| step.partitions.push((OTHER, step.partitions[0].1.clone())));
+    assert_eq!(reply.acquired, [Acquired { offsets: offsets(0..1), deliveries: 1 }]);
+}
+
+#[test]
+fn a_lock_does_not_run_before_it_is_committed() {
+    let mut queue = Queue::new(&[(Key::LOCK_DURATION, "1000")]);
+    let slow = queue.next_step(0, 1);
+    let (events, _) = queue.group.step(&slow, queue.now);
+    queue.apply(events);
+    queue.now += 9 * SECOND;
+    assert_eq!(queue.take(1, 1), [(1..2, 1)]);
+    queue.ack(1, &[(1..2, Accept)]);
+    queue.group.start_locks(&slow, queue.now);
+    assert_eq!(queue.step(1, 0, |_| ()).next_timeout, Some(SECOND));
+    queue.now += SECOND;
+    assert_eq!(queue.take(1, 1), [(0..1, 2)]);
+}
+
+#[test]
+fn a_missed_event_undoes_accepts_only_if_a_patch_follows_it() {
+    let mut queue = Queue::new(&[]);
+    queue.take(0, 9);
+    queue.ack(0, &[(1..9, Accept)]);
+    queue.take(0, 1);
+    let missed = queue.log.len() - 1;
+    let mut survivor = queue.replayed(Some(missed));
+    assert_eq!(survivor.take(1, 1), [(9..10, 1)]);
+    let later = survivor.log.len() - 1;
+    survivor.log.insert(later, queue.log[missed].clone());
+    assert_eq!(survivor.replayed(Some(later)).unfinished(), survivor.unfinished(), "also in the next replay");
+    queue.take(0, 1);
+    assert_eq!(queue.replayed(Some(missed)).take(1, 20), [(0..20, 1)]);
+}
+
+#[test]
+fn only_the_oldest_of_too_many_idle_subscriptions_are_forgotten() {
+    let mut queue = Queue::new(&[]);
+    let topics = (0..=IDLE_SUBSCRIPTIONS_MAX as u64).map(|it| ShareEvent::Topic(it.to_string(), Some(PartitionId(it))));
+    queue.apply(topics);
+    let member = ShareMember { topics: ["0".to_owned()].into(), ..Default::default() };
+    queue.apply([ShareEvent::Member("0".to_owned(), Some(member))]);
+    assert_eq!(queue.group.excess_subscriptions(&Metadata::default()).collect::<Vec<_>>(), ["1"]);
 }
 
 #[test]

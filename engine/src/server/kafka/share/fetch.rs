@@ -207,13 +207,14 @@ async fn acquire(
     while let Some(mut exchange) = channel.send_while(Box::pin(kept.exchange(items, max_records, max_bytes))).await? {
         // A step can take long, and the permission may have been revoked meanwhile. The next request gets that error.
         channel.session.refresh();
-        let is_allowed = kept.is_allowed(&channel.session, &exchange);
+        let has_gone = exchange.is_late && has_peer_closed(channel.stream.socket());
+        let may_send = !has_gone && kept.is_allowed(&channel.session, &exchange);
         channel.longest_lock = channel.longest_lock.max(exchange.lock_duration);
         let bytes = exchange.bytes();
-        if !is_allowed || memory.grow(&channel.memory.replies, bytes).is_err() {
+        if !may_send || memory.grow(&channel.memory.replies, bytes).is_err() {
             channel.send_while(Box::pin(kept.session.give_back(&mut exchange))).await?;
             kept.record(exchange, items);
-            if is_allowed && channel.wait_for_memory(&mut memory, bytes).await?.is_ok() {
+            if may_send && channel.wait_for_memory(&mut memory, bytes).await?.is_ok() {
                 continue;
             }
             break;

@@ -297,7 +297,7 @@ mod tests {
         let node = crate::node::test_nodes::Running::start(1, dir.path(), &[]);
         let session = ShareSession::new(node.broker(), "q", "a", RecordFormat::Kafka);
         let kept = KeptSession { session, next_epoch: 1, fetched: BTreeMap::new(), lock_ms: 0, memory: None };
-        let exchange = Exchange { is_member: true, lock_duration: Duration::ZERO, outcomes: Vec::new() };
+        let exchange = Exchange::default();
         let sessions = [Session::open(), Session::without_permissions()];
         assert_eq!(sessions.map(|session| kept.is_allowed(&session, &exchange)), [true, false]);
     }

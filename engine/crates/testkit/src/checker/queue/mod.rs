@@ -9,6 +9,7 @@
 //! | A record's delivery counts rise, and stay within the limit | Q4 |
 //! | Every acquired offset has a committed record, which is the one that consumers see there | T2, C3 |
 //! | The start offsets reach the ends of the partitions | Q6 |
+//! | Without lost responses, a member has received each delivery that was counted; see [`check_counts`] | Q7 |
 //! | A member gets only the errors that faults explain | protocol |
 //!
 //! Q1 relies on the reads of ordinary consumers, whose own checker requires every acknowledged record in them. It
@@ -37,6 +38,7 @@ pub enum Violation {
     AcquiredAfterAccept(Place),
     CountRepeated { place: Place, counts: [i16; 2] },
     CountOutOfRange { place: Place, count: i16 },
+    NeverReceived { place: Place, count: i16 },
     WrongRecord(super::transactions::Violation),
     Stuck(Place),
     Error { api: &'static str, code: i16 },
@@ -54,6 +56,9 @@ impl fmt::Display for Violation {
             Violation::AcquiredAfterAccept(place) => write!(f, "Q3: {place:?} was acquired after its accept"),
             Violation::CountRepeated { place, counts } => write!(f, "Q4: {place:?} had the delivery counts {counts:?}"),
             Violation::CountOutOfRange { place, count } => write!(f, "Q4: {place:?} had the delivery count {count}"),
+            Violation::NeverReceived { place, count } => {
+                write!(f, "Q7: delivery {count} of {place:?} was counted, but no member received it")
+            }
             Violation::WrongRecord(violation) => write!(f, "a delivery or a dead letter violates {violation}"),
             Violation::Stuck(place) => write!(f, "Q6: the share group is stuck at {place:?}"),
             Violation::Error { api, code } => write!(f, "a share group's member got the error {code} for {api}"),
@@ -96,6 +101,16 @@ pub fn check(history: &History, log: &transactions::History) -> Vec<Violation> {
     violations.extend(history.errors.iter().map(|&(api, code)| Violation::Error { api, code }));
     violations.dedup();
     violations
+}
+
+/// Returns the deliveries that were counted but not received. Only a history without faults of nodes and connections
+/// must have none, because a lost response counts too.
+pub fn check_counts(history: &History) -> Vec<Violation> {
+    let received: BTreeSet<_> = history.deliveries.iter().map(|it| (it.place, it.count)).collect();
+    let dead = history.dead_letters.iter().flatten().map(|it| (it.place, it.count));
+    let counted: BTreeSet<_> = received.iter().map(|&(place, count)| (place, count - 1)).chain(dead).collect();
+    let missing = counted.difference(&received).filter(|(_, count)| *count > 0);
+    missing.map(|&(place, count)| Violation::NeverReceived { place, count }).collect()
 }
 
 /// Returns the records that were still readable after the start offset had passed them. Only the leader's reads count,

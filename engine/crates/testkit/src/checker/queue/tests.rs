@@ -179,3 +179,13 @@ fn an_unexplained_error_is_a_violation() {
     case.queue.errors.push(("ShareFetch", 123));
     assert_eq!(case.check(), [Violation::Error { api: "ShareFetch", code: 123 }]);
 }
+
+#[test]
+fn a_count_that_no_member_has_received_is_reported() {
+    assert_eq!(check_counts(&Case::accepted(&[(0, 1), (200, 2)]).queue), []);
+    let missing = |count| [Violation::NeverReceived { place: PLACE, count }];
+    assert_eq!(check_counts(&Case::accepted(&[(0, 1), (200, 3)]).queue), missing(2));
+    let mut unseen = Case::new();
+    unseen.queue.dead_letters.push(Some(DeadLetter { place: PLACE, write: Some(0), count: DELIVERY_LIMIT }));
+    assert_eq!(check_counts(&unseen.queue), missing(DELIVERY_LIMIT));
+}

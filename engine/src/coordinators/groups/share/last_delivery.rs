@@ -1,0 +1,68 @@
+//! Keeps a record's last delivery apart from all other records of its member.
+//!
+//! A record that crashes its worker fails everything that the worker holds, from any partition and any node. If one of
+//! those were on its last delivery too, a healthy record would be given up.
+//!
+//! *Invariant:* a member acquires a last delivery only if it holds nothing, and acquires nothing while it holds one.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::partition::{MemberHash, RecordState, Run};
+
+/// How long a member gets no other records, so that it can take a last delivery.
+const TURN_DURATION: Duration = Duration::from_secs(1);
+/// Time between two turns of a member that has not used the first. It may need new records to finish those it holds.
+const TURN_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The numbers of locked runs in all partitions of a group, by member and delivery count.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Holdings(BTreeMap<(MemberHash, u16), usize>);
+
+impl Holdings {
+    pub(super) fn add(&mut self, run: &Run) {
+        if let RecordState::Locked(member, _) = run.state {
+            *self.0.entry((member, run.deliveries)).or_default() += 1;
+        }
+    }
+
+    pub(super) fn remove(&mut self, run: &Run) {
+        let RecordState::Locked(member, _) = run.state else { return };
+        let key = (member, run.deliveries);
+        let count = self.0.get_mut(&key).expect("the run was added");
+        *count -= 1;
+        if *count == 0 {
+            self.0.remove(&key);
+        }
+    }
+
+    /// Returns the number of runs that `member` holds and that have had at least this many deliveries.
+    pub(super) fn count(&self, member: MemberHash, deliveries: u16) -> usize {
+        self.0.range((member, deliveries)..=(member, u16::MAX)).map(|(_, count)| count).sum()
+    }
+}
+
+/// Lets one member at a time run out of records. A client that fetches from several nodes always holds some while there
+/// is a backlog, so the last deliveries would otherwise wait until the backlog ends, and fill their partition's limit.
+#[derive(Debug, Default)]
+pub(super) struct Turn(Option<(MemberHash, Instant)>);
+
+impl Turn {
+    pub(super) fn is_of(&self, member: MemberHash, now: Instant) -> bool {
+        self.0.is_some_and(|(owner, since)| owner == member && now < since + TURN_DURATION)
+    }
+
+    /// Gives the turn to `member`, unless it is taken or the member's last one was too recent.
+    pub(super) fn offer(&mut self, member: MemberHash, now: Instant) {
+        let pause = |owner| if owner == member { TURN_INTERVAL } else { TURN_DURATION };
+        if self.0.is_none_or(|(owner, since)| now >= since + pause(owner)) {
+            self.0 = Some((member, now));
+        }
+    }
+
+    pub(super) fn end(&mut self) {
+        self.0 = None;
+    }
+}
