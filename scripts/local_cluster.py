@@ -79,8 +79,11 @@ class Node:
         if pid is None:
             raise Problem(f"node {self.number} is not running; `make cluster-status` shows which are")
         os.kill(pid, number)
+        self.wait_for_exit()
+
+    def wait_for_exit(self) -> None:
         deadline = time.monotonic() + STOP_TIMEOUT_S
-        while self.pid() is not None:
+        while (pid := self.pid()) is not None:
             if time.monotonic() > deadline:
                 raise Problem(f"node {self.number} (process {pid}) did not exit within {STOP_TIMEOUT_S} s; "
                               f"its log: {self.log}")

@@ -28,7 +28,7 @@ sys.path += [str(HERE.parent), str(HERE.parents[1] / "scripts")]
 
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
-from local_cluster import Cluster, Problem
+from local_cluster import Cluster, Problem, wait_healthy
 from support import (CLIENTS, LOG_LEVEL, command_of, conclude, coordinator_of, create_topic, option_parser, state_of,
                      temporary_cluster)
 
@@ -149,7 +149,7 @@ def restart(cluster: Cluster, queue: Queue, holder: Worker, other: Worker) -> fl
         other.accept(values)
     node = cluster.node(queue.leader())
     began = time.monotonic()
-    node.signal(signal.SIGTERM)
+    os.kill(node.pid(), signal.SIGTERM)
     values = other.take()
     pause = time.monotonic() - began
     if not held or not set(values) & set(held):
@@ -157,7 +157,8 @@ def restart(cluster: Cluster, queue: Queue, holder: Worker, other: Worker) -> fl
     while values:
         other.accept(values)
         values = other.take(HOLD_S)
-    cluster.restart(node)
+    node.wait_for_exit()
+    wait_healthy(cluster, {node: cluster.start(node)})
     holder.accept(held)
     return pause
 
