@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::sync::Arc;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::rsa::KeySize;
@@ -25,12 +25,13 @@ pub fn claims(issuer: &str, subject: &str, seconds: f64) -> Value {
     json!({"iss": issuer, "sub": subject, "aud": AUDIENCE, "exp": now - CLOCK_SKEW.as_secs_f64() + seconds})
 }
 
-/// Returns an issuer that has these keys, and never gets others.
+/// Returns an issuer that has these keys. They count as just fetched, so no login waits for others.
 pub fn issuer(name: &str, prefix: &str, keys: &[Value]) -> Issuer {
     let rules =
         TokenRules { issuer: name.into(), audience: AUDIENCE.into(), claim: "sub".into(), prefix: prefix.into() };
     let issuer = Issuer::new(rules);
-    issuer.install(KeySet::parse(&json!({"keys": keys})).expect("a key set"), 0, None);
+    let after_any_login = Instant::now() + Duration::from_hours(365 * 24);
+    issuer.install(KeySet::parse(&json!({"keys": keys})).expect("a key set"), 0, Some(after_any_login.into()));
     issuer
 }
 

@@ -21,8 +21,8 @@ use crate::config::{KeySource, OauthIssuer};
 
 /// How long a key that the provider has withdrawn may still be accepted.
 const REFRESH_INTERVAL: Duration = Duration::from_mins(5);
-/// Minimum time between two fetches. It is shorter than a login's wait for an unknown key, so that forged tokens
-/// cannot use up the fetch that a rotated key needs.
+/// Minimum time between two fetches. It is shorter than a login's wait for a new key, so that forged tokens cannot
+/// use up the fetch that a rotated key needs.
 const FETCH_PAUSE: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 

@@ -34,7 +34,7 @@ impl Defect {
             Defect::UnknownKey => "the issuer publishes no supported signing key with the token's kid; get a new token",
             Defect::WrongSignature => "the token's signature or algorithm does not match its key; get a new token",
             Defect::KeysUnavailable => {
-                "this node does not know the token's key, and has failed to fetch the issuer's keys; retry"
+                "no key that this node knows has signed the token, and it has failed to fetch the issuer's keys; retry"
             }
             Defect::Expired => "the token has expired; get a new one, or check the clocks",
             Defect::NotValidYet => "the token is not valid yet; check the clocks",

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tokio::sync::{Notify, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::Defect;
 use crate::SecurityError;
 use crate::crypto::PublicKey;
 
-/// How long a login with an unknown key waits for the node to fetch the keys again.
+/// How long a login that no known key has signed waits for the node to fetch the keys again.
 const KEY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Which tokens of an issuer are accepted, and whom they name.
@@ -30,21 +30,29 @@ pub struct TokenRules {
 
 /// The usable keys of a JSON Web Key Set, with their ids. `Debug` prints the ids.
 #[derive(Default)]
-pub struct KeySet(Vec<(Option<String>, Arc<PublicKey>)>);
+pub struct KeySet(Vec<(Option<String>, PublicKey)>);
 
 impl KeySet {
     /// Skips the keys that cannot verify a signature. Fails if the document has no list of keys.
     pub fn parse(document: &Value) -> Result<Self, SecurityError> {
         let problem = "the document is not a JSON Web Key Set; check jwks= of --oauth-issuer";
         let listed = document["keys"].as_array().ok_or_else(|| SecurityError::new(problem))?;
-        let parse = |jwk: &Value| PublicKey::parse(jwk).map(Arc::new).map(|key| (id_of(jwk), key));
+        let parse = |jwk: &Value| PublicKey::parse(jwk).map(|key| (id_of(jwk), key));
         Ok(KeySet(listed.iter().filter_map(parse).collect()))
     }
 
-    fn find(&self, wanted: Option<&str>) -> Option<Arc<PublicKey>> {
+    /// Returns the claims of a token that names the key `wanted`. Several keys may have that id during a rotation.
+    fn verify(&self, wanted: Option<&str>, token: &[u8], rules: &TokenRules) -> Result<Value, Defect> {
         // An issuer with a single key need not name it in its tokens.
         let is_implied = wanted.is_none() && self.0.len() == 1;
-        self.0.iter().find(|(id, _)| is_implied || id.as_deref() == wanted).map(|(_, key)| Arc::clone(key))
+        let mut verdict = Err(Defect::UnknownKey);
+        for (_, key) in self.0.iter().filter(|(id, _)| is_implied || id.as_deref() == wanted) {
+            verdict = key.verify(token, rules);
+            if verdict != Err(Defect::WrongSignature) {
+                break;
+            }
+        }
+        verdict
     }
 }
 
@@ -66,9 +74,9 @@ pub struct Issuer {
     missed: Notify,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 struct Keys {
-    set: KeySet,
+    set: Arc<KeySet>,
     fetched_at_ms: Option<u64>,
     requested_at: Option<Instant>,
 }
@@ -85,7 +93,7 @@ impl Issuer {
     /// Replaces the keys. `fetched_at_ms` is in milliseconds since the Unix epoch. `requested_at` is when the fetch
     /// began, or `None` if the keys were saved before a restart.
     pub fn install(&self, set: KeySet, fetched_at_ms: u64, requested_at: Option<Instant>) {
-        self.keys.send_replace(Keys { set, fetched_at_ms: Some(fetched_at_ms), requested_at });
+        self.keys.send_replace(Keys { set: Arc::new(set), fetched_at_ms: Some(fetched_at_ms), requested_at });
     }
 
     /// Returns when the keys were fetched, in milliseconds since the Unix epoch.
@@ -93,26 +101,33 @@ impl Issuer {
         self.keys.borrow().fetched_at_ms
     }
 
-    /// Completes when a login has named an unknown key since the last call. Anyone can cause that, so the caller must
-    /// limit its fetches.
+    /// Completes when a token has arrived since the last call that no known key has signed. Anyone can cause that, so
+    /// the caller must limit its fetches.
     pub async fn key_missed(&self) {
         self.missed.notified().await;
     }
 
-    pub(super) async fn key(&self, id: Option<&str>) -> Result<Arc<PublicKey>, Defect> {
-        let known = self.keys.borrow().set.find(id);
-        if let Some(key) = known {
-            return Ok(key);
-        }
-        // Only a fetch that began after the token arrived shows that the key does not exist. An earlier one may have
-        // just missed a rotation, and many clients take a rejected token for a fatal error.
+    /// Returns the claims of a token that names the key `key_id`. If no known key has signed it, waits for a fetch:
+    /// the provider may have added that key, or replaced it and kept its id.
+    ///
+    /// Fails with [`Defect::KeysUnavailable`] if no fetch has decided within [`KEY_TIMEOUT`].
+    pub(super) async fn verify(&self, key_id: Option<&str>, token: &[u8]) -> Result<Value, Defect> {
         let arrived_at = Instant::now();
         let mut keys = self.keys.subscribe();
-        self.missed.notify_one();
-        let decided = keys.wait_for(|keys| keys.set.find(id).is_some() || keys.requested_at >= Some(arrived_at));
-        match tokio::time::timeout(KEY_TIMEOUT, decided).await {
-            Ok(Ok(keys)) => keys.set.find(id).ok_or(Defect::UnknownKey),
-            _ => Err(Defect::KeysUnavailable),
+        loop {
+            // Checking a signature takes too long to hold the lock.
+            let Keys { set, requested_at, .. } = keys.borrow_and_update().clone();
+            let verdict = set.verify(key_id, token, &self.rules);
+            let lacks_key = matches!(verdict, Err(Defect::UnknownKey | Defect::WrongSignature));
+            // Only a fetch that began after the token arrived shows that the key does not exist. An earlier one may
+            // have just missed a rotation, and many clients take a rejected token for a fatal error.
+            if !lacks_key || requested_at >= Some(arrived_at) {
+                return verdict;
+            }
+            self.missed.notify_one();
+            if !matches!(timeout_at(arrived_at + KEY_TIMEOUT, keys.changed()).await, Ok(Ok(()))) {
+                return Err(Defect::KeysUnavailable);
+            }
         }
     }
 }

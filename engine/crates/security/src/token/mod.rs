@@ -25,7 +25,7 @@ pub(crate) async fn verify(issuers: &[Issuer], token: &[u8], access: &Access) ->
     let (claimed, key_id) = crypto::claimed_signer(token).ok_or(Defect::Malformed)?;
     let issuer = issuers.iter().find(|issuer| issuer.rules().issuer == claimed).ok_or(Defect::UnknownIssuer)?;
     let rules = issuer.rules();
-    let claims = issuer.key(key_id.as_deref()).await?.verify(token, rules)?;
+    let claims = issuer.verify(key_id.as_deref(), token).await?;
 
     let expiry = claims["exp"].as_f64().ok_or(Defect::Incomplete)?;
     let expires_at_ms = ((expiry + CLOCK_SKEW.as_secs_f64()) * 1000.0) as u64;

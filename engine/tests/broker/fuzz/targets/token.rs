@@ -18,8 +18,7 @@ pub fn start() -> Target {
     let logins = logins.with_issuers([issuer("provider", "", &[key.jwk()])]);
     let access = Access::default();
     Box::new(move |input| {
-        // The paused clock skips the wait for an unknown key.
-        let runtime = Builder::new_current_thread().enable_time().start_paused(true).build().expect("a runtime");
+        let runtime = Builder::new_current_thread().build().expect("a runtime");
         let log_in = |message: &[u8]| {
             let mut server = logins.start(Mechanism::OauthBearer);
             let step = within((64 << 10) + 256 * message.len(), || runtime.block_on(server.step(message, &access)));

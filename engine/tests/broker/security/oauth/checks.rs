@@ -1,10 +1,13 @@
 //! Which tokens are valid, and whom they name.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
+use tokio::time::{Instant, timeout};
 use walrus_security::Password;
 use walrus_security::access::Access;
 use walrus_security::sasl::{Disclosure, Logins, Mechanism};
-use walrus_security::token::UNTRUSTED_TEXT;
+use walrus_security::token::{KeySet, UNTRUSTED_TEXT};
 use walrus_testkit::oauth::{SigningKey, claims, issuer};
 
 use super::HOUR;
@@ -46,20 +49,54 @@ async fn every_type_of_key_accepts_only_its_own_signatures() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn a_key_is_used_only_for_its_purpose_and_algorithm() {
     let key = SigningKey::rsa("k");
     let token = key.token(&claims("a", "alice", HOUR));
-    // A skipped key is unknown, and nothing fetches the keys here.
-    for (name, value, expected) in [
-        ("alg", Value::Null, "User:a:alice"),
-        ("alg", json!("PS256"), UNTRUSTED_TEXT),
-        ("alg", json!("HS256"), "Undecided"),
-        ("kty", json!("oct"), "Undecided"),
-        ("use", json!("enc"), "Undecided"),
-        ("key_ops", json!(["encrypt"]), "Undecided"),
+    let verdict_with = async |name, value| verdict(&logins(&[with(key.jwk(), name, value)], &[]), &token).await;
+    assert_eq!(verdict_with("alg", Value::Null).await, "User:a:alice");
+    for (name, value) in [
+        ("alg", json!("PS256")),
+        ("alg", json!("HS256")),
+        ("kty", json!("oct")),
+        ("use", json!("enc")),
+        ("key_ops", json!(["encrypt"])),
     ] {
-        assert_eq!(verdict(&logins(&[with(key.jwk(), name, value)], &[]), &token).await, expected, "{name}");
+        assert_eq!(verdict_with(name, value).await, UNTRUSTED_TEXT, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn every_key_with_the_same_id_is_tried() {
+    let keys = [SigningKey::ed25519, SigningKey::p256, SigningKey::ed25519].map(|generate| generate("k"));
+    let logins = logins(&keys.each_ref().map(SigningKey::jwk), &[]);
+    for key in keys {
+        assert_eq!(verdict(&logins, &key.token(&claims("a", "alice", HOUR))).await, "User:a:alice");
+    }
+    assert_eq!(verdict(&logins, &SigningKey::ed25519("k").token(&claims("a", "alice", HOUR))).await, UNTRUSTED_TEXT);
+}
+
+/// The provider may have rotated its key just after the last fetch began.
+#[tokio::test(start_paused = true)]
+async fn only_a_fetch_that_began_after_a_token_arrived_rejects_it() {
+    let known = SigningKey::ed25519("k");
+    for id in ["k", "other"] {
+        let logins = logins(&[], &[]);
+        let issuer = &logins.issuers()[0];
+        let install = |began| issuer.install(KeySet::parse(&json!({"keys": [known.jwk()]})).expect("keys"), 0, began);
+        let token = SigningKey::ed25519(id).token(&claims("a", "alice", HOUR));
+        let earlier = Instant::now();
+        tokio::time::advance(Duration::from_millis(1)).await;
+        for (began, expected) in [(Some(earlier), "Undecided"), (None, UNTRUSTED_TEXT)] {
+            install(None);
+            let fetch = async {
+                issuer.key_missed().await;
+                install(began.or(Some(Instant::now())));
+            };
+            let both = async { tokio::join!(biased; verdict(&logins, &token), fetch) };
+            let (verdict, ()) = timeout(Duration::from_mins(1), both).await.expect("the login asks for a fetch");
+            assert_eq!(verdict, expected, "{id}");
+        }
     }
 }
 

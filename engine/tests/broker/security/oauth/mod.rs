@@ -101,11 +101,14 @@ fn tokens_do_not_travel_in_plaintext_beyond_loopback() {
 #[test]
 fn a_rotated_key_is_never_rejected_and_replaces_the_old_one() {
     let (mut provider, node) = start(&[]);
-    let old = provider.token("alice", HOUR);
-    provider.rotate("second");
-    provider.publish();
-    assert!(verdict(|| connect(&node), &provider.token("alice", HOUR)).starts_with("OK "));
-    assert!(verdict(|| connect(&node), &old).ends_with(UNTRUSTED_TEXT));
+    // The second rotation keeps the key's id.
+    for _ in 0..2 {
+        let old = provider.token("alice", HOUR);
+        provider.rotate("second");
+        provider.publish();
+        assert!(verdict(|| connect(&node), &provider.token("alice", HOUR)).starts_with("OK "));
+        assert!(verdict(|| connect(&node), &old).ends_with(UNTRUSTED_TEXT));
+    }
 }
 
 #[test]
