@@ -49,7 +49,7 @@ pub fn keyed_batch(
 }
 
 /// Reads a partition from `offset` to its high watermark as a Kafka consumer does. Panics if the consumer would be
-/// stuck, or gets an empty batch together with another one.
+/// stuck, gets an empty batch, or finds neither a record nor a marker at the last offset.
 pub fn read_rows(mut offset: i64, mut fetch: impl FnMut(i64) -> PartitionData) -> Vec<Row> {
     let text = |bytes: Bytes| String::from_utf8(bytes.into()).expect("text");
     let mut rows = Vec::new();
@@ -61,12 +61,14 @@ pub fn read_rows(mut offset: i64, mut fetch: impl FnMut(i64) -> PartitionData) -
         }
         let mut bytes = fetched.records.unwrap_or_default();
         let headers: Vec<_> = batches(&bytes).map(|(header, _)| header).collect();
-        assert!(headers.len() == 1 || headers.iter().all(|header| header.visible_count() > 0), "{headers:?}");
+        assert!(headers.iter().all(|header| !header.is_empty()), "{headers:?}");
         let sets = RecordBatchDecoder::decode_all(&mut bytes).expect("whole batches with good checksums");
-        let records = sets.into_iter().flat_map(|set| set.records).filter(|record| record.offset >= offset);
+        let position = sets.last().and_then(|set| set.records.last()).map(|record| record.offset + 1);
+        let records = sets.into_iter().flat_map(|set| set.records).filter(|it| it.offset >= offset && !it.control);
         rows.extend(records.map(|it| (it.offset, it.key.map(text).unwrap_or_default(), it.value.map(text))));
         let next = headers.last().map_or(offset, |last| last.base_offset + last.span() as i64);
         assert!(next > offset, "the consumer is stuck at offset {offset} of {}", fetched.high_watermark);
+        assert!(next < fetched.high_watermark || position == Some(next), "the partition ends with a hole");
         offset = next;
     }
 }

@@ -11,6 +11,7 @@ mod fetch;
 pub mod fetch_sessions;
 mod fuzz;
 mod groups;
+pub mod holes;
 pub mod leaders;
 mod limits;
 mod listeners;

@@ -10,7 +10,10 @@ use walrus_testkit::process::{Broker, segment_files};
 use walrus_testkit::text::{RawClient, append_body, parse_fetched};
 
 use crate::kafka::client::Client;
+use crate::kafka::holes::{READ_COMMITTED, Seen, read_to_end};
 use crate::kafka::leaders::end_of_epoch;
+use crate::read_committed::Producer;
+use crate::support::TestBroker;
 
 /// Disables the periodic fsync, so that only a rollover fsyncs a segment.
 const NO_PERIODIC_FSYNC: [&str; 2] = ["--flush-interval-ms", "3600000"];
@@ -145,6 +148,22 @@ fn a_lost_sealed_segment_is_skipped_and_reported_with_exact_offsets() {
     let lost = client.json("STATE t")["possible_loss"].clone();
     assert_eq!(lost[0], json!({ "from": 50, "next": 100, "exact": true }));
     assert_eq!((&lost[1]["from"], &lost[1]["exact"], &lost[2]), (&json!(100), &json!(false), &Value::Null));
+}
+
+#[test]
+fn a_consumer_reaches_the_end_before_a_gap_and_an_open_transaction_behind_it() {
+    let mut broker = TestBroker::start();
+    assert_eq!(broker.client().call("REGISTER t segment_entries=2"), "OK");
+    put_all(&mut broker.client(), "t", 0..4);
+    eventually("both segments are sealed", || broker.client().json("STATE t")["current_segment"] == 3);
+    broker.stop();
+    std::fs::remove_file(&segment_files(broker.dir.path())[1]).expect("removable");
+    broker.restart();
+    let mut client = Client::connect(&broker);
+    eventually("the gap is recorded", || client.fetch("t", 2, 0).error_code == 0);
+    assert_eq!(read_to_end(&mut client, 0, READ_COMMITTED, 1), [Seen::Record(0), Seen::Record(1)]);
+    Producer::new(&broker, "p").send(&["open"]);
+    assert_eq!(read_to_end(&mut client, 1, READ_COMMITTED, 1), [Seen::Record(1), Seen::Marker(3)]);
 }
 
 /// Returns true if the last segment of every topic has a clean marker.

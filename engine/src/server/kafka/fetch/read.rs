@@ -8,6 +8,7 @@ use walrus_common::records::RecordFormat;
 use walrus_common::types::{NodeId, Offset};
 use walrus_store::RecordBytes;
 
+use super::holes::read_past_holes;
 use crate::broker::Broker;
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::{Partition, Route};
@@ -17,8 +18,6 @@ use crate::server::kafka::leader_wait::LeaderWait;
 use crate::server::kafka::messages::records::{AbortedTransaction, FetchPartition, LeaderIdAndEpoch};
 use crate::server::stored_reply::Source;
 
-/// Maximum number of further reads that look for a record behind empty batches. The consumer continues after them.
-const SKIPS_MAX: usize = 16;
 /// How much longer than for a rollover a follower waits to catch up with a consumer. Sending the consumer back to the
 /// leader is no faster: librdkafka pauses the partition for half a second on each way.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(800);
@@ -47,6 +46,13 @@ pub(super) struct PartitionOffsets {
     pub(super) log_start_offset: i64,
 }
 
+impl PartitionOffsets {
+    /// Returns the offset up to which a consumer may read.
+    pub(super) fn end(self, isolation: Isolation) -> i64 {
+        if isolation == Isolation::ReadCommitted { self.last_stable_offset } else { self.high_watermark }
+    }
+}
+
 /// One partition of the response.
 pub(super) struct PartitionData {
     pub(super) code: Code,
@@ -58,7 +64,9 @@ pub(super) struct PartitionData {
     pub(super) records: Vec<RecordBytes>,
     /// Number of offsets that were read and have no record.
     pub(super) holes: u64,
-    /// How to read `records` again. `None` if they are just one empty batch.
+    /// The last of `records` is a marker that stands for a hole, and is not in the log.
+    pub(super) has_added_marker: bool,
+    /// How to read the other `records` again.
     pub(super) source: Option<Source>,
     /// The partition and the offset behind `records`. `None` unless a read has succeeded.
     pub(super) next: Option<(Arc<Partition>, Offset)>,
@@ -75,6 +83,7 @@ impl PartitionData {
             aborted: Vec::new(),
             records: Vec::new(),
             holes: 0,
+            has_added_marker: false,
             source: None,
             next: None,
             preferred_follower: None,
@@ -117,6 +126,7 @@ impl PartitionData {
             aborted: aborted.collect(),
             records: read.chunks,
             holes: 0,
+            has_added_marker: false,
             source,
             next,
             preferred_follower: None,
@@ -140,9 +150,7 @@ impl PartitionData {
 
     /// Returns true if the consumer could have read further, so that waiting would not enlarge the response.
     pub(super) fn is_truncated(&self, isolation: Isolation) -> bool {
-        let PartitionOffsets { high_watermark, last_stable_offset, .. } = self.offsets;
-        let end = if isolation == Isolation::ReadCommitted { last_stable_offset } else { high_watermark };
-        self.next.as_ref().is_some_and(|(_, next)| (next.0 as i64) < end)
+        self.next.as_ref().is_some_and(|(_, next)| (next.0 as i64) < self.offsets.end(isolation))
     }
 }
 
@@ -162,26 +170,13 @@ pub(super) async fn read(
     let max_records = if capacity.is_some() { u64::MAX } else { 0 };
     let batches = ReadRequest::batches(offset, max_records, wanted.max_bytes.min(capacity.unwrap_or(0)));
     let request = ReadRequest { isolation: wanted.isolation, reader, zero_copy, ..batches };
-    let mut found = read_here(broker, partition, request, leader_wait).await;
-    // Read on behind a lone empty batch. The last one stays if no record follows.
-    let mut skips = 0;
-    while found.omit_empty_batches() && found.is_truncated(request.isolation) && skips < SKIPS_MAX {
-        let Some((_, offset)) = found.next else { break };
-        let later = Box::pin(read_here(broker, partition, ReadRequest { offset, ..request }, leader_wait)).await;
-        if later.records.is_empty() {
-            // After an error, the consumer's next fetch starts at this offset and gets it.
-            break;
-        }
-        found = later;
-        skips += 1;
-    }
-    found
+    read_past_holes(broker, partition, request, leader_wait).await
 }
 
 /// Reads on this node, and waits briefly if it is about to lead the partition, or to catch up as a follower in the
 /// client's rack. The fetch is not forwarded to another leader, because the client would then learn neither the new
 /// leader nor its own lag.
-async fn read_here(
+pub(super) async fn read_here(
     broker: &Broker,
     partition: &Arc<Partition>,
     request: ReadRequest,

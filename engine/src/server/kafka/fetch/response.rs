@@ -98,12 +98,12 @@ pub(super) fn encode(counters: &Counters, header: Header, response: &FetchRespon
     let mut parts = Vec::with_capacity(2 * gaps.len() + 1);
     let mut start = 0;
     let with_records = found.into_iter().map(|(_, found)| found).filter(|found| found.bytes() > 0);
-    for ((position, _), found) in gaps.into_iter().zip(with_records) {
+    for ((position, _), mut found) in gaps.into_iter().zip(with_records) {
         parts.push(Part::literal(fields.slice(start..position)));
-        match found.source {
-            Some(source) => parts.push(Part::records(found.records, 0, source)),
-            None => parts.extend(found.records.iter().filter_map(RecordBytes::in_memory).cloned().map(Part::literal)),
-        }
+        let marker = found.records.pop_if(|_| found.has_added_marker);
+        let source = found.source.filter(|_| !found.records.is_empty());
+        parts.extend(source.map(|source| Part::records(found.records, 0, source)));
+        parts.extend(marker.as_ref().and_then(RecordBytes::in_memory).cloned().map(Part::literal));
         start = position;
     }
     parts.push(Part::literal(fields.slice(start..)));
