@@ -100,14 +100,14 @@ Begins(end) ==
     /\ cleaned' = CleanedAtStart(end)
     /\ UNCHANGED <<log, history, committed, synced, reading, losses, failovers>>
 
-\* A pass keeps a tombstone or a marker at its last offset.
+\* A pass keeps a tombstone at its last offset.
 IsLast(o) == o = pass.end
 \* A batch keeps its producer id, and its header if it is removed, only if the producer state lists it.
 Survives(o) ==
     o \in Visible(log) /\ pass.map[log[o].key] <= o /\ (log[o].kind = "tombstone" => o > cleaned \/ IsLast(o))
 Output(o) ==
     LET writer == IF o = pass.listed THEN "idempotent" ELSE "plain"
-    IN  IF log[o].kind = "lost" \/ (IsLast(o) /\ log[o].kind \in {"commit", "abort"}) THEN log[o]
+    IN  IF log[o].kind = "lost" THEN log[o]
         ELSE IF Survives(o) THEN [log[o] EXCEPT !.writer = writer] ELSE Keyless("empty", writer)
 
 SyncsOutput ==
@@ -163,8 +163,8 @@ Continues ==
 \* Every output in the chain has W fsynced replicas.
 OutputsSynced == \A o \in 1..Len(log) : log[o] # history[o] => o \in synced
 
-\* A consumer whose position moves only over records and markers reaches the end of the log.
-EndReadable == Len(log) > 0 => log[Len(log)].kind # "empty"
+\* A record at the end of the log stays, so a fetch ends with a marker only if the log did.
+KeepsLastRecord == Len(log) > 0 /\ IsRecord(history[Len(log)]) => log[Len(log)].kind # "empty"
 
 \* Deliberately false: a tombstone and the value that it deleted are both gone.
 ReachTombstoneRemoved ==

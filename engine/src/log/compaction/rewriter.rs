@@ -1,10 +1,6 @@
 //! The second phase of a pass: decides which records remain, and encodes the batches of the outputs.
 //!
-//! *Invariant:* the batches of an output span every offset of its inputs, in order. None is transactional, except
-//! for a marker at the last offset of the pass.
-//!
-//! That offset may be the partition's last, and librdkafka's position moves only over records and markers. A pass
-//! therefore keeps what is there, even an expired tombstone. The next pass that reaches further removes it.
+//! *Invariant:* the batches of an output span every offset of its inputs, in order. None is transactional.
 
 use std::io;
 use std::ops::Range;
@@ -26,8 +22,6 @@ pub(super) struct Rewriter {
     mapped: Mapped,
     /// The tombstones below this offset have expired.
     expired_end: Offset,
-    /// The last offset of the last input.
-    last: Offset,
     /// The offset of the first batch that could not be decoded. A client may still read it, so the tombstones after it
     /// do not expire: they may delete its keys.
     pub(super) first_undecodable: Option<Offset>,
@@ -46,10 +40,11 @@ impl Rewriter {
     /// Creates a rewriter for the inputs up to `end`.
     pub(super) fn new(mapped: Mapped, expired_end: Offset, listed: Vec<Offset>, end: Offset) -> Self {
         assert!(expired_end <= mapped.range.start, "only a tombstone that an earlier pass has mapped can expire");
-        let last = Offset(end.0.saturating_sub(1));
-        let expired_end = expired_end.min(last);
+        // A tombstone at the last offset stays until a pass reaches further. `Fetch` would put a marker in its place,
+        // which kafka-go takes for a record, in a topic that may never have had a transaction.
+        let expired_end = expired_end.min(Offset(end.0.saturating_sub(1)));
         let (first_undecodable, next, out, kept, thinner) = Default::default();
-        Rewriter { mapped, expired_end, last, first_undecodable, listed, next, out, kept, thinner }
+        Rewriter { mapped, expired_end, first_undecodable, listed, next, out, kept, thinner }
     }
 
     /// Starts an output at `base_offset`.
@@ -62,16 +57,14 @@ impl Rewriter {
     /// batches before that one.
     pub(super) fn first_needed(&self, offset: Offset) -> Offset {
         let Mapped { range, newest, irregular, .. } = &self.mapped;
-        // The range ends after the last input if the key map had no room for the first record after a gap.
-        let skippable = range.start..range.end.min(self.last);
-        if !skippable.contains(&offset) {
+        if !range.contains(&offset) {
             return offset;
         }
         let listed = self.listed.get(self.listed.partition_point(|listed| *listed < offset)).copied();
         let irregular = irregular.as_ref().filter(|irregular| offset < irregular.end);
         let needed =
             [newest.starting_at(offset).next(), listed, irregular.map(|irregular| irregular.start.max(offset))];
-        needed.into_iter().flatten().fold(skippable.end, Offset::min)
+        needed.into_iter().flatten().fold(range.end, Offset::min)
     }
 
     /// Encodes what remains of the next batch. Returns false if it has split the batch and encoded only one part; the
@@ -83,12 +76,6 @@ impl Rewriter {
         permit: &mut DecoderPermit,
     ) -> io::Result<bool> {
         let offsets = offsets_of(header);
-        if header.is_control() && offsets.contains(&self.last) {
-            self.fill_to(offsets.start);
-            self.out.extend_from_slice(batch);
-            self.next = offsets.end;
-            return Ok(true);
-        }
         let is_listed = header.sequence.is_some() && self.listed.binary_search(&offsets.start).is_ok();
         let producer = if is_listed { ProducerFields::Keep } else { ProducerFields::Clear };
         let kept = if aborted.has_committed_records(header) { self.select(header, batch, permit)? } else { 0 };

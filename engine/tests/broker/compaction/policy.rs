@@ -71,7 +71,7 @@ fn a_tombstone_stays_for_its_retention_and_then_leaves_an_idle_partition() {
     wait_for_offsets(&mut client, &[1, 4]);
 }
 
-/// librdkafka's position moves only over records, so it would otherwise never reach the end offset.
+/// Otherwise a fetch would end with a marker, which kafka-go takes for a record.
 #[test]
 fn an_expired_tombstone_stays_while_it_holds_the_last_offset() {
     let (_broker, mut client) = start(1000);

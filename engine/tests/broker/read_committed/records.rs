@@ -154,9 +154,8 @@ fn a_long_aborted_transaction_of_large_batches_is_skipped() {
     assert_eq!(client.call("GET t"), "EMPTY");
 }
 
-/// librdkafka's position moves over a marker, but not over the empty batch that compaction would leave in its place.
 #[test]
-fn compaction_keeps_a_marker_while_it_holds_the_last_offset() {
+fn a_fetch_still_ends_with_a_marker_after_compaction_has_removed_it() {
     let broker = start(1000);
     let (mut client, mut text) = (Client::connect(&broker), broker.client());
     let mut producer = Producer::new(&broker, "a");

@@ -63,7 +63,7 @@ pub(super) async fn compact(log: &[u8], rules: Rules) -> (Vec<u8>, Offset) {
 }
 
 pub(super) fn records_of(log: &[u8]) -> Vec<Record> {
-    kafka::batches(log).filter(|(header, _)| !header.is_control()).flat_map(|(_, batch)| decode(batch)).collect()
+    kafka::batches(log).flat_map(|(_, batch)| decode(batch)).collect()
 }
 
 /// Removes what a consumer does not see.
@@ -116,11 +116,7 @@ fn check_batches(before: &[u8], after: &[u8], rules: &Rules) {
     for (header, batch) in kafka::batches(after) {
         assert_eq!(offsets_of(&header).start, std::mem::replace(&mut next, offsets_of(&header).end));
         let (old_header, old_batch) = before[&header.base_offset];
-        if header.is_control() {
-            assert!(next == rules.dirty.end && batch == old_batch, "only the last marker remains");
-            continue;
-        }
-        assert!(!header.is_transactional());
+        assert!(!header.is_transactional() && !header.is_control());
         if header.producer().id >= 0 {
             assert_eq!(header.sequence, old_header.sequence);
             listed.push(offsets_of(&header).start);
@@ -131,8 +127,6 @@ fn check_batches(before: &[u8], after: &[u8], rules: &Rules) {
             assert!(!is_whole || batch[HEADER_BYTES..] == old_batch[HEADER_BYTES..], "it is not recompressed");
         }
     }
-    let ends_with_marker = |log| kafka::batches(log).last().is_some_and(|(header, _)| header.is_control());
-    assert_eq!(ends_with_marker(after), before.values().last().is_some_and(|(header, _)| header.is_control()));
     assert_eq!((next, &listed), (rules.dirty.end, &rules.listed));
 }
 
