@@ -235,6 +235,12 @@ test-queues: ## Run three share consumers through handovers and failovers (needs
 	$(call install_jars,interop/pom.xml,jars)
 	$(VENV)/python interop/queues/run.py --walrus $(TARGET)/debug/walrus --jars $(WORK)/jars
 
+test-ends: ## Run seven Kafka clients to the end of mirrored, restored and compacted topics (needs Python, Java, Maven, Go)
+	$(PLAIN) build --bin walrus --bin walrus-cli
+	$(call install_python,interop/secure_clients)
+	$(call install_jars,interop/pom.xml,jars)
+	$(VENV)/python interop/ends/run.py --walrus $(TARGET)/debug/walrus --jars $(WORK)/jars
+
 test-racks: build ## Measure Java and librdkafka consumers that fetch from followers (needs Python, Java, Maven)
 	$(call install_python,interop)
 	$(call install_jars,interop/pom.xml,jars)
