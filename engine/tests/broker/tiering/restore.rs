@@ -1,9 +1,15 @@
 //! `walrus-cli` reads and restores a topic from the bucket of a cluster that has stopped.
 
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
 use serde_json::{Value, json};
 use walrus_testkit::eventually;
 
 use super::Tiered;
+use crate::kafka::client::Client;
+use crate::kafka::holes::{READ_COMMITTED, Seen, read_to_end};
 use crate::read_committed::cli::{command, json, run};
 use crate::support::TestBroker;
 
@@ -32,6 +38,57 @@ fn a_broker_without_a_bucket_gets_the_offloaded_records_once() {
     let state = target.client().json("STATE t");
     assert_eq!(state["next_offset"], 130);
     assert_eq!(state["settings"]["retention_ms"], 9_000_000_000_000_u64);
+    assert_eq!(
+        read_to_end(&mut Client::connect(&target), 29, READ_COMMITTED, 1),
+        [Seen::Record(29), Seen::Marker(129)]
+    );
+}
+
+/// Returns when each file and folder below `root` was last modified. That of a folder also reveals a temporary file.
+fn modification_times(root: &Path) -> BTreeMap<PathBuf, SystemTime> {
+    let mut times = BTreeMap::new();
+    let mut paths = vec![root.to_owned()];
+    while let Some(path) = paths.pop() {
+        paths.extend(path.read_dir().into_iter().flatten().map(|entry| entry.expect("an entry").path()));
+        let modified = path.metadata().and_then(|metadata| metadata.modified()).expect("it exists");
+        times.insert(path, modified);
+    }
+    times
+}
+
+#[test]
+fn the_cli_never_writes_to_the_bucket_even_if_it_finds_damage() {
+    let mut tiered = Tiered::evicted();
+    let remote = stop(&mut tiered);
+    let target = TestBroker::start();
+    for (lost, code) in [("nothing", 0), (".manifest", 6), ("2.seg", 6)] {
+        let paths = modification_times(tiered.bucket.path()).into_keys();
+        for path in paths.filter(|path| path.to_string_lossy().ends_with(lost)) {
+            std::fs::remove_file(path).expect("exists");
+        }
+        let before = modification_times(tiered.bucket.path());
+        for line in ["consume t".to_owned(), format!("topic restore t --as without-{lost}")] {
+            assert_eq!(attempt(&target, &format!("{line} {remote} --accept-loss")).0, Some(code), "{line}");
+        }
+        attempt(&target, &format!("topic restore --check {remote}"));
+        assert_eq!(modification_times(tiered.bucket.path()), before, "{lost}");
+    }
+}
+
+#[test]
+fn a_restore_lacks_what_was_never_offloaded_and_names_such_a_partition() {
+    let mut tiered = Tiered::evicted();
+    run(&tiered.broker, "topic create unsealed --config remote.storage.enable=true");
+    run(&tiered.broker, "produce unsealed x");
+    run(&tiered.broker, "topic create pair --partitions 2 -c remote.storage.enable=true -c local.retention.ms=100");
+    run(&tiered.broker, "produce pair --partition 1 x");
+    eventually("the record is evicted", || json(&tiered.broker, "state pair/1")["remote"]["first_local_offset"] == 1);
+    let remote = stop(&mut tiered);
+    let target = TestBroker::start();
+    let (_, messages) = run(&target, &format!("topic restore {remote}"));
+    assert!(messages.contains("no records of these partitions of `pair`: 0\n"), "{messages}");
+    assert_eq!(["0", "1"].map(|index| run(&target, &format!("consume pair --partition {index}")).0), ["", "x\n"]);
+    assert!(target.client().call("STATE unsealed").starts_with("ERR "));
 }
 
 #[test]

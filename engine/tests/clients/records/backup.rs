@@ -4,6 +4,9 @@ use std::fs;
 use std::net::TcpStream;
 use std::os::unix::process::CommandExt;
 
+use kafka_protocol::messages::JoinGroupRequest;
+use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
+use kafka_protocol::protocol::StrBytes;
 use serde_json::{Value, json};
 use walrus_cli::mirror_messages::{AppendToMirrorRequest, CreateMirrorRequest, PartitionCopies};
 use walrus_common::records::kafka::copy::Copier;
@@ -191,6 +194,55 @@ fn a_corrupt_backup_is_rejected_before_anything_is_created() {
     fs::write(&manifest, text.replace("replicas=3", "replicas=1")).unwrap();
     cli.fails(&format!("{restore} --as b"), "", "corrupt");
     cli.fails("consume b", "", "does not exist");
+}
+
+/// Adds a member to a classic group. It stays for as long as its session lasts.
+fn join(broker: &Broker, group: &'static str) {
+    let text = StrBytes::from_static_str;
+    let request = JoinGroupRequest::default()
+        .with_group_id(text(group).into())
+        .with_session_timeout_ms(300_000)
+        .with_protocol_type(text("consumer"))
+        .with_protocols(vec![JoinGroupRequestProtocol::default().with_name(text("range"))]);
+    let mut stream = TcpStream::connect(broker.address).unwrap();
+    eventually("the member joins", || call(&mut stream, &request, 0).unwrap().error_code == 0);
+}
+
+#[test]
+fn a_problem_with_the_last_topic_stops_a_restore_before_it_creates_the_first() {
+    let brokers = [Broker::start(), Broker::start()];
+    let [old, new] = brokers.each_ref().map(Cli::of);
+    let dir = tempfile::tempdir().unwrap();
+    old.run("register first");
+    old.run("register last retention_ms=86400000");
+    old.feed("produce last --input json", r#"{"timestamp":1000,"value":"old"}"#);
+    old.run("consume last --group g");
+    old.run(&format!("topic backup --to {}", dir.path().display()));
+    let restore = format!("topic restore --from {}", dir.path().display());
+    let assert_refused = |flags: &str, reason: &str| {
+        new.fails(&format!("{restore}{flags}"), "", reason);
+        new.fails("consume first", "", "does not exist");
+    };
+    let unlimited = " --retention unlimited";
+
+    assert_refused("", "would delete restored records");
+    for (file, moved, reason) in
+        [("manifest.json", "incomplete.json", "is incomplete"), ("topics/last/0.records", "elsewhere", "is missing")]
+    {
+        fs::rename(dir.path().join(file), dir.path().join(moved)).unwrap();
+        assert_refused(unlimited, reason);
+        fs::rename(dir.path().join(moved), dir.path().join(file)).unwrap();
+    }
+    new.run("register last");
+    assert_refused(unlimited, "does not come from this backup");
+    new.run("topic delete last");
+    // This creates the groups' internal topic.
+    new.run("register other");
+    new.run("group seek idle --create -t other --to first");
+    join(&brokers[1], "g");
+    assert_refused(unlimited, "has active members");
+    new.run(&format!("{restore}{unlimited} --no-groups"));
+    assert_eq!(new.records("last"), old.records("last"));
 }
 
 #[test]

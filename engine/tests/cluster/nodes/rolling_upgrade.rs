@@ -10,7 +10,7 @@ use walrus_common::level::{Level, Levels};
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
 use walrus_testkit::history::History;
-use walrus_testkit::process::binary;
+use walrus_testkit::process::{binary, segment_files};
 
 use crate::support::kafka_client::KafkaClient;
 use crate::support::load::Load;
@@ -118,9 +118,14 @@ fn a_rolling_upgrade_and_downgrade_lose_nothing() {
         cluster.client(1).cluster_upgrade(None).expect("all nodes are new");
         eventually("all nodes are at the new level", || (1..=3).all(|id| level(cluster, id) == levels.max));
         cluster.node_mut(3).stop();
+        // Reading the topic would not show a loss on one node.
+        let files = segment_files(&cluster.node(3).data_dir());
+        let contents = || files.iter().map(|path| std::fs::read(path).ok()).collect::<Vec<_>>();
+        let before = contents();
         previous.install(cluster, 3);
         cluster.start_node(3);
         assert!(!cluster.node_mut(3).wait_for_exit().success());
+        assert!(!files.is_empty() && contents() == before, "the old release has changed a segment");
         let log = cluster.node(3).log();
         let last_line = log.lines().last().expect("it says why");
         // A release that has added a file format may be stopped by the directory's version first.

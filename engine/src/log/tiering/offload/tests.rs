@@ -14,6 +14,7 @@ use walrus_testkit::frames;
 
 use super::cluster_token::{Verdict, judge};
 use super::*;
+use crate::broker::settings::Change;
 use crate::broker::topics;
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::append::{BatchOptions, Payload};
@@ -602,17 +603,24 @@ fn a_store_that_returns_no_ranges_is_refused() {
     let store = WatchedObjects { objects: fixture.objects.clone(), ignores_ranges: true, ..WatchedObjects::default() };
     let fixture = fixture.restart_on(Arc::new(store), |_| {});
     eventually("the probe fails", || fixture.problem().is_some_and(|it| it.contains("nothing could be restored")));
-    let tiered = fixture.partition().config();
-    let check = |old| {
-        fixture
-            .node
-            .runtime
-            .block_on(crate::broker::settings::tiering::check_store(fixture.node.broker(), old, &tiered))
-            .is_ok()
-    };
-    assert_eq!(
-        [None, Some(&*tiered)].map(check),
-        [false, true],
-        "other settings of a tiered topic can still be changed"
-    );
+    let broker = fixture.node.broker();
+    let set = |name, value| [Change::set(name, Some(value))];
+    let enable = set("remote.storage.enable", "true");
+    fixture.node.client().register("plain", TopicSettings::default()).expect("is registered");
+    fixture.node.runtime.block_on(async {
+        let created = topics::create(broker, None, "new", TopicSettings::default(), &enable, false).await;
+        let altered = topics::configure(broker, "plain", &enable, false).await;
+        let kinds = [created.err(), altered.err()].map(|error| error.map(|error| error.kind));
+        assert_eq!(kinds, [Some(ErrorKind::InvalidConfig); 2]);
+        topics::configure(broker, "t", &set("retention.ms", "-1"), false).await.expect("it was tiered before");
+    });
+
+    // Three tasks probe the store once per round, so this leaves time for several rounds of offloading.
+    fixture.fill(1);
+    eventually("the segment is sealed", || fixture.info().segments.len() == 2);
+    for _ in 0..12 {
+        fixture.remove("/probe");
+        eventually("the node probes again", || fixture.keys("/probe").len() == 1);
+    }
+    assert_eq!(fixture.keys(".seg"), [""; 0]);
 }
