@@ -15,6 +15,7 @@ Needs Java, Go and the Python package confluent-kafka. `make test-queues` runs a
 """
 
 import itertools
+import os
 import select
 import signal
 import subprocess
@@ -132,9 +133,11 @@ def disturb(cluster: Cluster, queue: Queue, worker: Worker, scenario: str) -> No
         # drop its acknowledgements, which no broker can prevent.
         time.sleep(HOLD_S)
         queue.rotate()
+    elif scenario == "stop":
+        os.kill(cluster.node(queue.leader()).pid(), signal.SIGTERM)
     else:
         number = coordinator_of(queue.nodes, queue.group) if scenario == "coordinator" else queue.leader()
-        cluster.node(number).signal(signal.SIGTERM if scenario == "stop" else signal.SIGKILL)
+        cluster.node(number).signal(signal.SIGKILL)
     time.sleep(HOLD_S)
     worker.accept(held)
     queue.produce()
