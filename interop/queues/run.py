@@ -46,13 +46,13 @@ PAUSE_MAX_S = 3
 
 
 class Queue:
-    """A topic whose leader changes with each segment, and a share group that starts out on another node."""
+    """A topic, and a share group that starts out on another node. By default, each segment gets another leader."""
 
-    def __init__(self, cluster: Cluster, topic: str):
+    def __init__(self, cluster: Cluster, topic: str, rotate: str = "always"):
         self.nodes = cluster.nodes()
         self.topic = topic
         self.produced = 0
-        create_topic(cluster, topic, f"rotate=always segment_entries={SEGMENT_RECORDS}")
+        create_topic(cluster, topic, f"rotate={rotate} segment_entries={SEGMENT_RECORDS}")
         names = (f"{topic}-{number}" for number in itertools.count())
         self.group = next(name for name in names if coordinator_of(self.nodes, name) != self.leader())
         connection = {"bootstrap.servers": cluster.addresses(), "log_level": LOG_LEVEL}
@@ -167,7 +167,8 @@ def restart(cluster: Cluster, queue: Queue, holder: Worker, other: Worker) -> fl
 
 
 def run_restarts(cluster: Cluster, command: list, client: str) -> None:
-    queue = Queue(cluster, f"{client}-restarts")
+    # After a rotation, the records would be held through another node than the one that is restarted.
+    queue = Queue(cluster, f"{client}-restarts", rotate="balance")
     workers = [Worker([*command, cluster.addresses(), queue.topic, queue.group]) for _ in range(2)]
     try:
         # The workers change places, so each must go on after it has lost its connection and its records.
