@@ -50,10 +50,17 @@ struct Inner {
     failures: BTreeMap<Incarnation, u32>,
     /// The last report of each node: the nodes that it cannot use, and when the report arrived.
     reports: BTreeMap<Incarnation, (Vec<Incarnation>, Instant)>,
-    /// The nodes that this voter excludes, each with whether it has shown since then that it runs.
-    excluded: BTreeMap<NodeId, bool>,
+    /// The nodes that this voter excludes.
+    excluded: BTreeMap<NodeId, Excluded>,
     /// When a voter last replied that it excludes this node.
     told_at: Option<Instant>,
+}
+
+struct Excluded {
+    /// The process whose links have failed.
+    incarnation_id: u64,
+    /// That process has sent a request since it was excluded.
+    is_running: bool,
 }
 
 impl Links {
@@ -66,18 +73,19 @@ impl Links {
     }
 
     /// Like [`Links::excludes`], for a node that has just sent a request.
-    pub(crate) fn refuses(&self, node_id: NodeId) -> bool {
+    pub(crate) fn refuses(&self, from: Incarnation) -> bool {
         let mut inner = self.inner.lock();
-        let Some(is_running) = inner.excluded.get_mut(&node_id) else { return false };
-        if !std::mem::replace(is_running, true) {
-            tracing::warn!(node = %node_id, "excluding a node whose links to other nodes fail; check the network");
+        let Some(excluded) = inner.excluded.get_mut(&from.node_id) else { return false };
+        // A node that was stopped is excluded until it has registered again, but its network is not to blame.
+        if excluded.incarnation_id == from.incarnation_id && !std::mem::replace(&mut excluded.is_running, true) {
+            tracing::warn!(node = %from.node_id, "excluding a node whose links to other nodes fail; check the network");
         }
         true
     }
 
     /// Returns the excluded nodes that are known to run. The links of a dead one fail too.
     pub(crate) fn half_broken(&self) -> Vec<NodeId> {
-        self.inner.lock().excluded.iter().filter(|(_, is_running)| **is_running).map(|(node_id, _)| *node_id).collect()
+        self.inner.lock().excluded.iter().filter(|(_, it)| it.is_running).map(|(node_id, _)| *node_id).collect()
     }
 
     /// Returns true if a voter has recently said that it excludes this node.
@@ -88,7 +96,7 @@ impl Links {
     /// Stores the nodes that `from` cannot use, and returns true if `from` is excluded.
     pub(crate) fn record_report(&self, from: Incarnation, failing: Vec<Incarnation>) -> bool {
         self.inner.lock().reports.insert(from, (failing, Instant::now()));
-        self.refuses(from.node_id)
+        self.refuses(from)
     }
 
     /// Chooses the nodes to exclude. Only a voter excludes any.
@@ -107,9 +115,12 @@ impl Links {
         let usable: BTreeSet<NodeId> = passed.chain([me]).filter(|node_id| voters.contains(node_id)).collect();
         let leaves_majority = |excluded: &BTreeSet<NodeId>| 2 * usable.difference(excluded).count() > voters.len();
         let chosen = choice::choose(&links, leader, leaves_majority);
-        inner.excluded.retain(|node_id, _| chosen.contains(node_id));
-        for node_id in chosen {
-            inner.excluded.entry(node_id).or_insert(false);
+        inner.excluded.retain(|node_id, it| chosen.contains(node_id) && state.is_current(*node_id, it.incarnation_id));
+        for (node_id, node) in chosen.iter().filter_map(|node_id| state.nodes.get_key_value(node_id)) {
+            inner
+                .excluded
+                .entry(*node_id)
+                .or_insert(Excluded { incarnation_id: node.incarnation_id, is_running: false });
         }
     }
 }

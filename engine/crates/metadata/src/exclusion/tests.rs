@@ -109,8 +109,10 @@ async fn a_node_is_half_broken_only_if_it_runs_and_a_report_expires() {
     assert_eq!(scene.links.in_doubt(ids(&[])), ids(&[2, 4]));
     assert_eq!(scene.links.without_reporters(ids(&[2, 4])), ids(&[4]));
     assert!(scene.links.half_broken().is_empty(), "it may be dead");
+    let restarted = Incarnation { incarnation_id: scene.node(4).incarnation_id + 1, ..scene.node(4) };
+    assert!(scene.links.refuses(restarted) && scene.links.half_broken().is_empty(), "it was dead");
     assert!(scene.report(4, &[]) && scene.excluded() == [4]);
     assert_eq!(scene.links.half_broken(), [NodeId(4)]);
     tokio::time::advance(REPORT_LIFETIME).await;
-    assert!(scene.excluded().is_empty() && !scene.links.refuses(NodeId(4)));
+    assert!(scene.excluded().is_empty() && !scene.links.refuses(scene.node(4)));
 }

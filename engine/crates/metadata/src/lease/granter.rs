@@ -252,7 +252,8 @@ impl RaftNode {
             return Err(Rejection::NotRegistered);
         }
         self.liveness.record_request(Incarnation { node_id, incarnation_id }, from_ms(length_ms), self.clock.now());
-        if !injected_bugs::is_on(Bug::ExcludedNodeLeased) && self.links.refuses(node_id) {
+        if !injected_bugs::is_on(Bug::ExcludedNodeLeased) && self.links.refuses(Incarnation { node_id, incarnation_id })
+        {
             return Err(Rejection::NotLeader);
         }
         self.granter.pacing.wait(self.view.read(|state| state.nodes.len())).await;

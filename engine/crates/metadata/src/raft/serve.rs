@@ -41,6 +41,7 @@ impl RaftNode {
     }
 
     async fn handle_request(&self, from: &Hello, request: Request) -> Reply {
+        let sender = Incarnation { node_id: from.from, incarnation_id: from.incarnation_id };
         if from.purpose == Purpose::Join && !matches!(request, Request::Join { .. }) {
             return Reply::Bad("this connection accepts only join requests".into());
         }
@@ -57,7 +58,7 @@ impl RaftNode {
             }
             // Its heartbeats would keep this node from electing a leader that works, and it must not be elected again.
             Request::Append { .. } | Request::Vote { .. } | Request::PreVote { .. }
-                if !injected_bugs::is_on(Bug::ExcludedLeaderFollowed) && self.links.refuses(from.from) =>
+                if !injected_bugs::is_on(Bug::ExcludedLeaderFollowed) && self.links.refuses(sender) =>
             {
                 Reply::Bad("the sender is excluded".into())
             }
@@ -100,10 +101,7 @@ impl RaftNode {
             // It must not count towards the majority that lets a voter exclude another node.
             Request::Probe(_) if self.holder.self_check().is_stalled() => Reply::Bad("this node is stalled".into()),
             Request::Probe(text) => Reply::Probe(text),
-            Request::Links { failing } => {
-                let from = Incarnation { node_id: from.from, incarnation_id: from.incarnation_id };
-                Reply::Links { is_excluded: self.links.record_report(from, failing) }
-            }
+            Request::Links { failing } => Reply::Links { is_excluded: self.links.record_report(sender, failing) },
             Request::Join { node_id, info } => {
                 self.admit_node(node_id, info).await.unwrap_or_else(|rejection| Reply::Join(Err(rejection)))
             }
