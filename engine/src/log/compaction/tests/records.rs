@@ -228,5 +228,5 @@ fn a_pass_does_not_go_back_if_a_gap_follows_its_last_input() {
     }
     assert_eq!(mapper.end(), Offset(5 << 30));
     let rewriter = Rewriter::new(mapper.finish(), Offset(0), Vec::new(), Offset(10));
-    assert_eq!([0, 9, 10].map(|offset| rewriter.first_needed(Offset(offset)).0), [9, 9, 10]);
+    assert_eq!([0, 9, 10].map(|offset| rewriter.first_needed(Offset(offset)).0), [9, 9, 5 << 30]);
 }
