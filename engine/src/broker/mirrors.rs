@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use walrus_common::types::{PARTITIONS_MAX, TopicSettings};
+use walrus_common::level::Level;
+use walrus_common::types::{Offset, PARTITIONS_MAX, TopicSettings};
+use walrus_metadata::MetadataError;
 use walrus_metadata::state::{Command, ConfigChange, Mirror, State, TopicConfig, TopicInfo};
 
 use super::settings::{self, Change};
@@ -50,21 +52,39 @@ pub async fn create(
 
 /// Makes a mirror of `source` an ordinary topic, unless it is one already. Once this returns `Ok`, no node accepts a
 /// copy. The acknowledged ones are already fsynced, and the leaders seal their segments before the next write.
-pub async fn promote(broker: &Arc<Broker>, name: &str, source: &str) -> Result<(), BrokerError> {
+///
+/// `ends` is empty, or has the offset up to which the client has copied each partition. The first promotion stores it.
+pub async fn promote(broker: &Arc<Broker>, name: &str, source: &str, ends: Vec<Offset>) -> Result<(), BrokerError> {
     let TopicInfo { id, mut config, configured, .. } = find(broker, name).await?;
     check_source(&config, name, source)?;
     if let Some(mirror) = config.mirror.as_mut().filter(|mirror| !mirror.promoted) {
+        check_ends(broker, name, config.partitions, &ends)?;
         let with_gap = |state: &State| Some(state.partitions_of(name).find(|info| info.losses > 0)?.name());
         if let Some(partition) = broker.context.metadata.view(with_gap) {
             return Err(lost_records(&partition));
         }
         mirror.promoted = true;
         tracing::info!(topic = name, "promoting a mirror at a client's request");
-        let changes = vec![ConfigChange::Replace(Box::new(config))];
+        let mut changes = vec![ConfigChange::Replace(Box::new(config))];
+        changes.extend((!ends.is_empty()).then_some(ConfigChange::PromotedEnds(ends)));
         let command = Command::ConfigureTopic { name: name.to_owned(), id, configured: Some(configured), changes };
         topics::propose_and_apply(broker, command).await?;
     }
     topics::wait_until_in_effect(broker, Some(name)).await
+}
+
+fn check_ends(broker: &Broker, name: &str, partitions: u32, ends: &[Offset]) -> Result<(), BrokerError> {
+    if ends.is_empty() {
+        return Ok(());
+    }
+    if broker.context.metadata.level() < Level::PROMOTED_ENDS {
+        return Err(MetadataError::LevelTooLow { feature: "the ends of a mirror", needed: Level::PROMOTED_ENDS }.into());
+    }
+    if ends.len() != partitions as usize {
+        let text = format!("{name} has {partitions} partitions, but the request has {} ends; try again", ends.len());
+        return Err(BrokerError::new(ErrorKind::BadRequest, text));
+    }
+    Ok(())
 }
 
 /// Returns a topic as the current metadata has it.

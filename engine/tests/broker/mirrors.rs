@@ -1,22 +1,27 @@
 //! Topics that hold the records of another log at their original offsets.
 
+use std::net::TcpStream;
 use std::ops::Range;
+use std::process::Command;
 
 use kafka_protocol::messages::delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic};
 use kafka_protocol::messages::{ApiVersionsRequest, DeleteRecordsRequest};
 use kafka_protocol::records::Compression;
 use walrus_cli::mirror_messages::{
-    AppendToMirrorRequest, CreateMirrorRequest, MirrorSetting, PartitionCopies, PromoteMirrorRequest,
+    AppendToMirrorRequest, CreateMirrorRequest, DescribeMirrorRequest, MirrorSetting, PartitionCopies,
+    PromoteMirrorRequest,
 };
 use walrus_common::records::kafka::batches;
 use walrus_common::records::kafka::copy::Copier;
 use walrus_testkit::eventually;
-use walrus_testkit::frames::{at_offset, batch, idempotent_batch, name};
+use walrus_testkit::frames::{alter_request, at_offset, batch, call, idempotent_batch, name};
+use walrus_testkit::process::Broker;
 
 use crate::kafka::client::Client;
 use crate::read_committed::{Producer, retry};
 use crate::support::TestBroker;
 
+const INVALID_REQUEST: i16 = 42;
 const POLICY_VIOLATION: i16 = 44;
 const INVALID_RECORD: i16 = 87;
 /// An offset that neither 32 bits nor one segment can hold.
@@ -64,7 +69,7 @@ pub fn append(client: &mut Client, range: Range<i64>, offsets: &[i64]) -> Result
 }
 
 fn promote(client: &mut Client, source: &str) -> i16 {
-    client.call(&PromoteMirrorRequest { topic: "t".into(), source: source.into() }, 0).error_code
+    client.call(&PromoteMirrorRequest { topic: "t".into(), source: source.into(), ends: Vec::new() }, 0).error_code
 }
 
 fn offsets(client: &mut Client, from: i64) -> Vec<i64> {
@@ -98,6 +103,29 @@ fn records_keep_their_offsets_through_a_restart_and_the_promotion() {
         assert_eq!(broker.client().call("SEEK t g 200"), "OK");
         assert!(broker.client().call("GET t g").ends_with("xxx") && broker.client().call("GET t g").ends_with("new"));
     }
+}
+
+#[test]
+fn the_first_promotion_stores_its_ends_for_good() {
+    let (mut broker, mut client) = start("partitions=2", &[]);
+    let mut promote = |ends: &[i64]| {
+        client.call(&PromoteMirrorRequest { topic: "t".into(), source: "s".into(), ends: ends.into() }, 1).error_code
+    };
+    assert_eq!([promote(&[5]), promote(&[5, -1])], [INVALID_REQUEST; 2]);
+    assert_eq!([promote(&[5, 0]), promote(&[6, 7])], [0; 2]);
+    assert_eq!(client.call(&alter_request("t", "retention.ms", Some("60000")), 0).responses[0].error_code, 0);
+    broker.restart();
+    assert_eq!(Client::connect(&broker).call(&DescribeMirrorRequest { topic: "t".into() }, 1).ends, [5, 0]);
+}
+
+#[test]
+fn no_ends_are_stored_below_level_4() {
+    let broker = Broker::start_with(&["--test-levels", "3"]);
+    let mut stream = TcpStream::connect(broker.address).expect("connects");
+    assert_eq!(call(&mut stream, &creation("", &[]), 0).expect("a response").error_code, 0);
+    let request = PromoteMirrorRequest { topic: "t".into(), source: "s".into(), ends: vec![0] };
+    let refused = call(&mut stream, &request, 1).expect("a response");
+    assert!(refused.error_message.contains("cluster upgrade"), "{refused:?}");
 }
 
 #[test]
@@ -140,6 +168,32 @@ fn a_transaction_ends_without_taking_an_offset() {
     assert_eq!(promote(&mut client, "s"), 0);
     producer.send(&["in time"]).commit();
     assert_eq!((offsets(&mut client, 0), client.fetch("t", 0, 0).last_stable_offset), (vec![1, 2, 4, 5], 6));
+}
+
+/// The source has transactions here, which the tests of the CLI cannot write.
+#[test]
+fn the_cli_compares_only_committed_records_and_waits_for_open_transactions() {
+    for flags in [&[][..], &["--test-levels", "3"]] {
+        let source = TestBroker::start();
+        let copy = Broker::start_with(flags);
+        let mirror = |arguments: &str| {
+            let mut command = Command::new(env!("CARGO_BIN_EXE_walrus-cli"));
+            command.args(["--yes", "--addr", &copy.address.to_string(), "mirror"]).args(arguments.split(' '));
+            command.args(["t", "--from", &source.address().to_string()]).output().expect("it runs").status.code()
+        };
+        assert_eq!(source.client().call("REGISTER t"), "OK");
+        let mut producer = Producer::new(&source, "p");
+        producer.send(&["a", "b"]).commit();
+        producer.send(&["aborted"; 100]).abort();
+        producer.send(&["open"]);
+        let commands = ["run --once", "verify --wait 0s", "status", "promote --idle-for 0s"];
+        assert_eq!(commands.map(mirror), [0, 8, 0, 1].map(Some));
+        producer.commit();
+        let commands = ["verify --wait 0s", "promote --idle-for 0s", "verify", "status"];
+        assert_eq!(commands.map(mirror), [7, 0, 0, 0].map(Some));
+        producer.send(&["late"]).commit();
+        assert_eq!(["verify", "status"].map(mirror), [7, 1].map(Some));
+    }
 }
 
 #[test]

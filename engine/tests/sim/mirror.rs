@@ -119,7 +119,7 @@ impl Mirror {
             pause(50, 100).await;
         }
         self.may_be_promoted.set(true);
-        let request = PromoteMirrorRequest { topic: TOPIC.into(), source: SOURCE.into() };
+        let request = PromoteMirrorRequest { topic: TOPIC.into(), source: SOURCE.into(), ends: Vec::new() };
         loop {
             match self.route(Target::AnyNode).send(&request, 0).await {
                 Some(answer) if answer.error_code == 0 => return,

@@ -35,7 +35,8 @@ Examples:
   walrus-cli cluster status
 
 Exit codes: 0 success, 1 failure, 2 usage error, 3 `get` or a search found no record,
-4 the cluster is degraded, 5 it is unavailable, 6 a backup or a read from a bucket omits records.";
+4 the cluster is degraded, 5 it is unavailable, 6 a backup or a read from a bucket omits records,
+7 `mirror verify` found a difference, 8 it cannot tell.";
 
 /// Command-line client for Walrus. Without a command, it opens an interactive shell.
 #[derive(Debug, Parser)]

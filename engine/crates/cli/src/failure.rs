@@ -54,6 +54,12 @@ pub(crate) enum Failure {
     /// A command has finished, and has printed what the bucket lacks or cannot tell.
     #[error("finished, but records are or may be missing; the warnings above say which")]
     Incomplete,
+    /// `mirror verify` has found a difference, and has printed it.
+    #[error("the clusters differ")]
+    Different,
+    /// `mirror verify` has found no difference, but has not compared everything. It has printed why.
+    #[error("cannot tell whether the clusters are equal")]
+    Inconclusive,
     /// The user did not confirm a destructive command.
     #[error("cancelled; nothing was changed")]
     Cancelled,
@@ -112,6 +118,8 @@ impl Failure {
             Failure::Unhealthy(Health::Degraded) => ExitCode::from(4),
             Failure::Unhealthy(Health::Unavailable) => ExitCode::from(5),
             Failure::BackupOvertaken | Failure::Incomplete => ExitCode::from(6),
+            Failure::Different => ExitCode::from(7),
+            Failure::Inconclusive => ExitCode::from(8),
             _ => ExitCode::FAILURE,
         }
     }

@@ -8,7 +8,7 @@
 //! | Level | Release | Adds |
 //! |---|---|---|
 //! | 3 | 0.3.0 | Everything that has no constant here. It is the lowest level at which this release runs |
-//! | 4 | Next | Reports of failing requests; accepted losses; holes in the metadata; lag as a time |
+//! | 4 | Next | Reports of failing requests; accepted losses; holes in the metadata; lag as a time; promoted ends |
 //!
 //! Levels 1 and 2 remain only in stored data: a Raft log may begin at one of them, and is replayed as it was written.
 //!
@@ -48,6 +48,8 @@ impl Level {
     pub const PRE_VOTE: Level = Level(4);
     /// Nodes probe their links and report the failing ones, and a grant lists the excluded nodes.
     pub const EXCLUSION: Level = Level(4);
+    /// The metadata records where each partition of a mirror ended at its promotion.
+    pub const PROMOTED_ENDS: Level = Level(4);
 }
 
 impl Default for Level {

@@ -168,9 +168,9 @@ apis! {
     DeleteShareGroupOffsets = 92, versions 0..=0, flexible from 0, needs PerResource => share::offsets::delete;
     /// The first of Walrus's own APIs. Keys must be below 256, because protocol detection relies on that.
     CreateMirror = 250, versions 0..=0, flexible from i16::MAX, needs PerResource => mirrors::create;
-    DescribeMirror = 251, versions 0..=0, flexible from i16::MAX, needs PerResource => mirrors::describe;
+    DescribeMirror = 251, versions 0..=1, flexible from i16::MAX, needs PerResource => mirrors::describe;
     AppendToMirror = 252, versions 0..=0, flexible from i16::MAX, needs PerResource => mirrors::append;
-    PromoteMirror = 253, versions 0..=0, flexible from i16::MAX, needs PerResource => mirrors::promote;
+    PromoteMirror = 253, versions 0..=1, flexible from i16::MAX, needs PerResource => mirrors::promote;
 }
 
 impl Api {

@@ -58,7 +58,9 @@ pub async fn promote(context: &RequestContext<'_>, request: PromoteMirrorRequest
     let RequestContext { broker, session, .. } = context;
     let promoted = async {
         let name = request.topic.topic(session, Operation::Alter)?;
-        let promoted = mirrors::promote(broker, name, request.source).await;
+        let ends = request.ends.iter().map(|&end| u64::try_from(end).map(Offset)).collect::<Result<_, _>>();
+        let ends = ends.map_err(|_| (Code::InvalidRequest, "an end must not be negative".to_owned()))?;
+        let promoted = mirrors::promote(broker, name, request.source, ends).await;
         audit::outcome(session, "promoted a mirror", name, &promoted);
         promoted.map(|()| name).map_err(|rejection| api_error(&rejection))
     };
@@ -73,6 +75,7 @@ async fn respond(broker: &Broker, name: Result<&str, ApiError>) -> MirrorRespons
             source: topic.config.mirror.map(|mirror| mirror.source).unwrap_or_default(),
             partitions: topic.config.partitions as i32,
             batch_bytes_max: broker.context.config.batch_bytes_max() as i32,
+            ends: topic.promoted_ends.iter().map(|end| end.0 as i64).collect(),
             ..Default::default()
         },
         Err((error_code, error_message)) => MirrorResponse { error_code, error_message, ..Default::default() },

@@ -167,25 +167,18 @@ fn a_letter_that_is_too_large_does_not_repeat_the_copies_before_it() {
 }
 
 #[test]
-fn backups_and_mirrors_copy_a_queue_and_name_the_share_groups_that_they_omit() {
+fn a_backup_copies_a_queue_and_names_the_share_groups_that_it_omits() {
     let (_old, old) = queue();
     old.run("produce jobs a");
     old.run("topic create dlq.jobs -c errors.deadletterqueue.group.enable=true");
     let broker = Broker::start();
     let new = Cli::of(&broker);
-    let warns = |cli: &Cli, arguments: String| {
-        let output = output_of(&mut cli.command(&arguments), b"");
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success() && stderr.contains("share group `g`"), "{stderr}");
-    };
     let dir = tempfile::tempdir().expect("temp dir");
-    warns(&old, format!("topic backup jobs dlq.jobs --to {}", dir.path().display()));
-    new.run(&format!("topic restore dlq.jobs --as restored --from {}", dir.path().display()));
-    new.run(&format!("mirror run jobs dlq.jobs --once --from {}", old.0));
-    warns(&new, format!("mirror promote jobs dlq.jobs --idle-for 0s --from {}", old.0));
-    for topic in ["restored", "dlq.jobs"] {
-        new.run(&format!("group alter g -c errors.deadletterqueue.topic.name={topic}"));
-    }
+    let output = output_of(&mut old.command(&format!("topic backup jobs dlq.jobs --to {}", dir.path().display())), b"");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && stderr.contains("share group `g`"), "{stderr}");
+    new.run(&format!("topic restore jobs dlq.jobs --from {}", dir.path().display()));
+    new.run("group alter g -c errors.deadletterqueue.topic.name=dlq.jobs");
     new.run("group seek g --create --share --topic jobs --to first");
     assert_eq!(new.run("consume jobs --share g"), "a\n");
 }

@@ -88,6 +88,28 @@ fn certificates_are_private_and_are_replaced_only_on_request() {
 }
 
 #[test]
+fn a_mirror_verifies_the_name_of_its_source_and_keeps_its_password_from_walrus() {
+    let cli = Cli::new().start(&[]);
+    cli.admin("topic create t");
+    let password = std::fs::read_to_string(cli.path("walrus-certs/admin.password")).expect("the file exists");
+    let properties = format!(
+        "security.protocol=SASL_SSL\nsasl.mechanism=PLAIN\nsasl.username=admin\nsasl.password={}\n\
+         ssl.ca.location=walrus-certs/ca.pem\nssl.endpoint.identification.algorithm=none\n",
+        password.trim()
+    );
+    std::fs::write(cli.path("client.properties"), properties).expect("is written");
+    // In open mode, it fails any attempt to log in.
+    let copy = Broker::start();
+    let port = cli.broker.as_ref().expect("it runs").address.port();
+    let from = |host| {
+        format!("--addr {} mirror run t --once --from-config client.properties --from {host}:{port}", copy.address)
+    };
+    cli.run(&from("127.0.0.1"));
+    // This address reaches the same node, but its certificate does not have it.
+    cli.fails(&from("0.0.0.0"), "does not include the name");
+}
+
+#[test]
 fn each_mistake_names_its_remedy_in_both_protocols() {
     let (cli, open) = (Cli::new().start(&[]), Broker::start());
     cli.run("cert ca --dir other");

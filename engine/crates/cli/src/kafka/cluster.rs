@@ -18,7 +18,7 @@ use walrus_common::address::host_port;
 use walrus_security::Scram;
 
 use super::connection::{Connection, Mechanism};
-use super::{Backoff, KafkaError, LATEST, READ_COMMITTED, check, name_of, text, topic_name};
+use super::{Backoff, KafkaError, LATEST, READ_COMMITTED, READ_UNCOMMITTED, check, name_of, text, topic_name};
 
 /// The `FindCoordinator` key types.
 const GROUP_KEY: i8 = 0;
@@ -141,47 +141,68 @@ impl Cluster {
     ///
     /// Waits up to the request timeout for partitions that have no leader.
     pub(crate) fn offsets(&mut self, topic: &str, partitions: &[i32], timestamp: i64) -> Result<Vec<i64>, KafkaError> {
-        self.list_offsets(topic, partitions, timestamp, 0)
+        // The end is read first, so that a record that arrives between the two requests is not skipped.
+        let ends = if timestamp >= 0 { self.offsets(topic, partitions, LATEST)? } else { Vec::new() };
+        let found = self.list_offsets(&BTreeMap::from([(topic, partitions.to_vec())]), timestamp, READ_UNCOMMITTED)?;
+        let or_end = |(index, &offset): (usize, &i64)| if offset < 0 { ends[index] } else { offset };
+        Ok(found[topic].iter().enumerate().map(or_end).collect())
     }
 
     /// Returns the last stable offset of each of `partitions`, like [`Cluster::offsets`].
     pub(crate) fn stable_offsets(&mut self, topic: &str, partitions: &[i32]) -> Result<Vec<i64>, KafkaError> {
-        self.list_offsets(topic, partitions, LATEST, READ_COMMITTED)
+        let mut found = self.list_offsets(&BTreeMap::from([(topic, partitions.to_vec())]), LATEST, READ_COMMITTED)?;
+        Ok(found.remove(topic).unwrap_or_default())
     }
 
-    fn list_offsets(
+    /// Returns the offsets of the wanted partitions of each topic, in their order, with one request to each leader. An
+    /// offset is negative only if no record is as new as `timestamp`.
+    pub(crate) fn list_offsets<'a>(
         &mut self,
-        topic: &str,
-        partitions: &[i32],
+        wanted: &BTreeMap<&'a str, Vec<i32>>,
         timestamp: i64,
         isolation: i8,
-    ) -> Result<Vec<i64>, KafkaError> {
-        // The end is read first, so that a record that arrives between the two requests is not skipped.
-        let ends = if timestamp >= 0 { self.offsets(topic, partitions, LATEST)? } else { Vec::new() };
+    ) -> Result<BTreeMap<&'a str, Vec<i64>>, KafkaError> {
+        let names: Vec<&str> = wanted.keys().copied().collect();
+        let ask = |index| ListOffsetsPartition::default().with_partition_index(index).with_timestamp(timestamp);
         let mut found = BTreeMap::new();
         self.retry(|cluster| {
-            let missing = partitions.iter().copied().filter(|partition| !found.contains_key(partition));
-            for (leader, led) in by_leader(&cluster.try_topic(topic)?, missing)? {
-                let ask = |index| ListOffsetsPartition::default().with_partition_index(index).with_timestamp(timestamp);
-                let asked = ListOffsetsTopic::default()
-                    .with_name(topic_name(topic))
-                    .with_partitions(led.into_iter().map(ask).collect());
+            let mut requests = BTreeMap::<i32, Vec<ListOffsetsTopic>>::new();
+            for (name, topic) in cluster.try_topics(&names)? {
+                let missing = wanted[name].iter().copied().filter(|index| !found.contains_key(&(name, *index)));
+                for (leader, led) in by_leader(&topic, missing)? {
+                    let asked = ListOffsetsTopic::default().with_name(topic_name(name));
+                    requests.entry(leader).or_default().push(asked.with_partitions(led.into_iter().map(ask).collect()));
+                }
+            }
+            for (leader, topics) in requests {
                 let request = ListOffsetsRequest::default()
                     .with_replica_id((-1).into())
                     .with_isolation_level(isolation)
-                    .with_topics(vec![asked]);
-                for partition in cluster.call_node(leader, &request)?.topics.iter().flat_map(|it| &it.partitions) {
-                    check(partition.error_code, Some(&format!("failed to read the offsets of `{topic}`")))?;
-                    found.insert(partition.partition_index, partition.offset);
+                    .with_topics(topics);
+                for topic in cluster.call_node(leader, &request)?.topics {
+                    let Some((&name, _)) = wanted.get_key_value(topic.name.as_str()) else { continue };
+                    let message = format!("failed to read the offsets of `{name}`");
+                    for partition in topic.partitions {
+                        check(partition.error_code, Some(&message))?;
+                        found.insert((name, partition.partition_index), partition.offset);
+                    }
                 }
             }
             Ok(())
         })?;
-        let offset = |(index, partition)| {
-            let offset = found.get(partition).filter(|&&offset| offset >= 0).or(ends.get(index));
-            offset.copied().ok_or_else(|| KafkaError::NoLeader { topic: topic.into(), partition: *partition })
+        let offset = |topic: &'a str, partition: i32| {
+            let offset = found.get(&(topic, partition)).filter(|&&offset| offset >= 0 || timestamp >= 0);
+            offset.copied().ok_or_else(|| KafkaError::NoLeader { topic: topic.into(), partition })
         };
-        partitions.iter().enumerate().map(offset).collect()
+        let offsets = |(&topic, partitions): (&&'a str, &Vec<i32>)| {
+            Ok((topic, partitions.iter().map(|&partition| offset(topic, partition)).collect::<Result<_, _>>()?))
+        };
+        wanted.iter().map(offsets).collect()
+    }
+
+    /// Returns the address that a node advertised in the latest metadata.
+    pub(crate) fn address_of(&self, node: i32) -> Option<&str> {
+        self.nodes.get(&node).map(String::as_str)
     }
 
     fn try_metadata(&mut self, topics: Option<&[&str]>) -> Result<MetadataResponse, KafkaError> {
@@ -200,13 +221,26 @@ impl Cluster {
 
     /// Makes one attempt at [`Cluster::topic`], for use inside [`Cluster::retry`].
     pub(crate) fn try_topic(&mut self, topic: &str) -> Result<MetadataResponseTopic, KafkaError> {
-        let found = self.try_metadata(Some(&[topic]))?.topics.pop();
-        let found = found.filter(|found| found.error_code != ResponseError::UnknownTopicOrPartition.code());
-        let found = found.ok_or_else(|| KafkaError::NoTopic(topic.into()))?;
-        let is_invalid = found.error_code == ResponseError::InvalidTopicException.code();
-        let hint = if is_invalid { "; a name has only the characters A-Z a-z 0-9 . _ -" } else { "" };
-        check(found.error_code, Some(&format!("failed to look up topic `{topic}`{hint}")))?;
-        Ok(found)
+        Ok(self.try_topics(&[topic])?.remove(topic).expect("no topic is left out"))
+    }
+
+    /// Like [`Cluster::try_topic`] for several topics, with one request.
+    pub(crate) fn try_topics<'a>(
+        &mut self,
+        topics: &[&'a str],
+    ) -> Result<BTreeMap<&'a str, MetadataResponseTopic>, KafkaError> {
+        let described = self.try_metadata(Some(topics))?.topics.into_iter();
+        let mut described: BTreeMap<_, _> = described.map(|found| (name_of(&found).to_owned(), found)).collect();
+        let take = |&topic: &&'a str| {
+            let found = described.remove(topic);
+            let found = found.filter(|found| found.error_code != ResponseError::UnknownTopicOrPartition.code());
+            let found = found.ok_or_else(|| KafkaError::NoTopic(topic.into()))?;
+            let is_invalid = found.error_code == ResponseError::InvalidTopicException.code();
+            let hint = if is_invalid { "; a name has only the characters A-Z a-z 0-9 . _ -" } else { "" };
+            check(found.error_code, Some(&format!("failed to look up topic `{topic}`{hint}")))?;
+            Ok((topic, found))
+        };
+        topics.iter().map(take).collect()
     }
 
     /// Tries each known address once, the configured ones first.

@@ -7,19 +7,19 @@ use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Message, Req
 
 /// A value in Kafka's encoding without tagged fields. `kafka_protocol` does not export its own encoders.
 trait Field: Sized {
-    fn write(&self, out: &mut impl BufMut) -> Result<()>;
-    fn read(input: &mut impl Buf) -> Result<Self>;
+    fn write(&self, out: &mut impl BufMut, version: i16) -> Result<()>;
+    fn read(input: &mut impl Buf, version: i16) -> Result<Self>;
 }
 
 macro_rules! numbers {
     ($($type:ty),*) => {$(
         impl Field for $type {
-            fn write(&self, out: &mut impl BufMut) -> Result<()> {
+            fn write(&self, out: &mut impl BufMut, _: i16) -> Result<()> {
                 out.put_slice(&self.to_be_bytes());
                 Ok(())
             }
 
-            fn read(input: &mut impl Buf) -> Result<Self> {
+            fn read(input: &mut impl Buf, _: i16) -> Result<Self> {
                 let mut bytes = [0; size_of::<Self>()];
                 input.try_copy_to_slice(&mut bytes)?;
                 Ok(Self::from_be_bytes(bytes))
@@ -31,47 +31,47 @@ macro_rules! numbers {
 numbers!(i8, i16, i32, i64);
 
 impl Field for bool {
-    fn write(&self, out: &mut impl BufMut) -> Result<()> {
-        i8::from(*self).write(out)
+    fn write(&self, out: &mut impl BufMut, version: i16) -> Result<()> {
+        i8::from(*self).write(out, version)
     }
 
-    fn read(input: &mut impl Buf) -> Result<Self> {
-        Ok(i8::read(input)? != 0)
+    fn read(input: &mut impl Buf, version: i16) -> Result<Self> {
+        Ok(i8::read(input, version)? != 0)
     }
 }
 
 impl Field for String {
-    fn write(&self, out: &mut impl BufMut) -> Result<()> {
+    fn write(&self, out: &mut impl BufMut, _: i16) -> Result<()> {
         out.put_i16(self.len().try_into()?);
         out.put_slice(self.as_bytes());
         Ok(())
     }
 
-    fn read(input: &mut impl Buf) -> Result<Self> {
-        Ok(String::from_utf8(take(i16::read(input)?.try_into()?, input)?.into())?)
+    fn read(input: &mut impl Buf, version: i16) -> Result<Self> {
+        Ok(String::from_utf8(take(i16::read(input, version)?.try_into()?, input)?.into())?)
     }
 }
 
 impl Field for Bytes {
-    fn write(&self, out: &mut impl BufMut) -> Result<()> {
+    fn write(&self, out: &mut impl BufMut, _: i16) -> Result<()> {
         out.put_i32(self.len().try_into()?);
         out.put_slice(self);
         Ok(())
     }
 
-    fn read(input: &mut impl Buf) -> Result<Self> {
-        take(i32::read(input)?.try_into()?, input)
+    fn read(input: &mut impl Buf, version: i16) -> Result<Self> {
+        take(i32::read(input, version)?.try_into()?, input)
     }
 }
 
 impl<T: Field> Field for Vec<T> {
-    fn write(&self, out: &mut impl BufMut) -> Result<()> {
+    fn write(&self, out: &mut impl BufMut, version: i16) -> Result<()> {
         out.put_i32(self.len().try_into()?);
-        self.iter().try_for_each(|element| element.write(out))
+        self.iter().try_for_each(|element| element.write(out, version))
     }
 
-    fn read(input: &mut impl Buf) -> Result<Self> {
-        (0..i32::read(input)?).map(|_| T::read(input)).collect()
+    fn read(input: &mut impl Buf, version: i16) -> Result<Self> {
+        (0..i32::read(input, version)?).map(|_| T::read(input, version)).collect()
     }
 }
 
@@ -80,13 +80,16 @@ fn take(length: usize, input: &mut impl Buf) -> Result<Bytes> {
     Ok(input.copy_to_bytes(length))
 }
 
-/// Declares structures. A request also names its API key and its response.
+/// Declares structures. A request also names its API key and its response. `[N..]` marks a field that version N
+/// has added.
 macro_rules! messages {
+    (@has $version:ident) => { true };
+    (@has $version:ident $versions:expr) => { ($versions).contains(&$version) };
     (@header) => { 0 };
     (@header $key:literal) => { 1 };
     ($(
         $(#[$doc:meta])* $name:ident $(= $key:literal -> $response:ident)? {
-            $($(#[$field_doc:meta])* $field:ident: $type:ty,)*
+            $($(#[$field_doc:meta])* $field:ident: $type:ty $([$versions:expr])?,)*
         }
     )*) => {$(
         $(#[$doc])*
@@ -96,35 +99,41 @@ macro_rules! messages {
         }
 
         impl Field for $name {
-            fn write(&self, out: &mut impl BufMut) -> Result<()> {
-                $(self.$field.write(out)?;)*
+            fn write(&self, out: &mut impl BufMut, version: i16) -> Result<()> {
+                $(if messages!(@has version $($versions)?) {
+                    self.$field.write(out, version)?;
+                })*
                 Ok(())
             }
 
-            fn read(input: &mut impl Buf) -> Result<Self> {
-                Ok($name { $($field: Field::read(input)?,)* })
+            fn read(input: &mut impl Buf, version: i16) -> Result<Self> {
+                let mut message = $name::default();
+                $(if messages!(@has version $($versions)?) {
+                    message.$field = Field::read(input, version)?;
+                })*
+                Ok(message)
             }
         }
 
         impl Encodable for $name {
-            fn encode<B: ByteBufMut>(&self, out: &mut B, _: i16) -> Result<()> {
-                self.write(out)
+            fn encode<B: ByteBufMut>(&self, out: &mut B, version: i16) -> Result<()> {
+                self.write(out, version)
             }
 
-            fn compute_size(&self, _: i16) -> Result<usize> {
+            fn compute_size(&self, version: i16) -> Result<usize> {
                 let mut out = Vec::new();
-                self.write(&mut out).map(|()| out.len())
+                self.write(&mut out, version).map(|()| out.len())
             }
         }
 
         impl Decodable for $name {
-            fn decode<B: ByteBuf>(input: &mut B, _: i16) -> Result<Self> {
-                Self::read(input)
+            fn decode<B: ByteBuf>(input: &mut B, version: i16) -> Result<Self> {
+                Self::read(input, version)
             }
         }
 
         impl Message for $name {
-            const VERSIONS: VersionRange = VersionRange { min: 0, max: 0 };
+            const VERSIONS: VersionRange = VersionRange { min: 0, max: 1 };
             const DEPRECATED_VERSIONS: Option<VersionRange> = None;
         }
 
@@ -162,6 +171,8 @@ messages! {
     PromoteMirrorRequest = 253 -> MirrorResponse {
         topic: String,
         source: String,
+        /// Empty, or the offset up to which each partition has been copied.
+        ends: Vec<i64> [1..],
     }
     MirrorResponse {
         error_code: i16,
@@ -171,6 +182,8 @@ messages! {
         promoted: bool,
         partitions: i32,
         batch_bytes_max: i32,
+        /// The ends that the promotion has stored, if any.
+        ends: Vec<i64> [1..],
     }
     /// Appends the batches that begin at the end of their partition, and ignores the others.
     AppendToMirrorRequest = 252 -> AppendToMirrorResponse {

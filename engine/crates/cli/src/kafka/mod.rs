@@ -22,6 +22,8 @@ pub(crate) const EARLIEST: i64 = -2;
 /// The timestamp that makes [`Cluster::offsets`] return the high watermark.
 pub(crate) const LATEST: i64 = -1;
 
+/// The isolation level that shows the records of open and aborted transactions.
+pub(crate) const READ_UNCOMMITTED: i8 = 0;
 /// The isolation level that hides open and aborted transactions.
 pub(crate) const READ_COMMITTED: i8 = 1;
 

@@ -14,6 +14,8 @@ const TOPIC_RESOURCE: i8 = 2;
 const GROUP_RESOURCE: i8 = 32;
 /// The source of a value that is set on the topic.
 pub(crate) const SOURCE_TOPIC: i8 = 1;
+/// The source of a value that is set on the group.
+pub(crate) const SOURCE_GROUP: i8 = 8;
 const SET: i8 = 0;
 const DELETE: i8 = 1;
 
@@ -88,6 +90,15 @@ pub(crate) fn alter(
 
 /// Returns the value of each setting of a group, which need not exist.
 pub(crate) fn describe_group(cluster: &mut Cluster, group: &str) -> Result<BTreeMap<String, String>, KafkaError> {
+    let all = describe_group_with_sources(cluster, group)?.into_iter();
+    Ok(all.map(|setting| (setting.name.to_string(), setting.value.unwrap_or_default().to_string())).collect())
+}
+
+/// Like [`describe_group`], but also tells where each value comes from.
+pub(crate) fn describe_group_with_sources(
+    cluster: &mut Cluster,
+    group: &str,
+) -> Result<Vec<DescribeConfigsResourceResult>, KafkaError> {
     let resource = DescribeConfigsResource::default()
         .with_resource_type(GROUP_RESOURCE)
         .with_resource_name(text(group))
@@ -96,8 +107,7 @@ pub(crate) fn describe_group(cluster: &mut Cluster, group: &str) -> Result<BTree
     cluster.retry(|cluster| {
         let results = cluster.call(To::Any, &request)?.results;
         results.iter().try_for_each(|result| check(result.error_code, result.error_message.as_deref()))?;
-        let all = results.into_iter().flat_map(|result| result.configs);
-        Ok(all.map(|setting| (setting.name.to_string(), setting.value.unwrap_or_default().to_string())).collect())
+        Ok(results.into_iter().flat_map(|result| result.configs).collect())
     })
 }
 
@@ -106,8 +116,9 @@ pub(crate) fn alter_group(
     cluster: &mut Cluster,
     group: &str,
     changes: &BTreeMap<&str, Option<&str>>,
+    validate_only: bool,
 ) -> Result<(), KafkaError> {
-    alter_resource(cluster, GROUP_RESOURCE, group, changes, false)
+    alter_resource(cluster, GROUP_RESOURCE, group, changes, validate_only)
 }
 
 fn alter_resource(

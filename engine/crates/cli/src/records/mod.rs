@@ -12,6 +12,7 @@ mod offsets;
 mod origin;
 mod printer;
 mod produce;
+mod progress;
 mod reader;
 mod redrive;
 mod remote;

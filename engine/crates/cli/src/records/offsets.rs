@@ -81,17 +81,30 @@ fn fetch_with(
 
 /// Commits offsets. Fails if the group has members.
 pub(super) fn commit(cluster: &mut Cluster, group: &str, topic: &str, offsets: &Offsets) -> Result<(), Failure> {
-    if offsets.is_empty() {
-        return Ok(());
-    }
-    let partitions = offsets.iter().map(|(&partition, committed)| {
+    commit_topics(cluster, group, [(topic, offsets)])
+}
+
+/// Like [`commit`] for several topics, with one request.
+pub(super) fn commit_topics<'a>(
+    cluster: &mut Cluster,
+    group: &str,
+    topics: impl IntoIterator<Item = (&'a str, &'a Offsets)>,
+) -> Result<(), Failure> {
+    let partition = |(&partition, committed): (&i32, &Committed)| {
         OffsetCommitRequestPartition::default()
             .with_partition_index(partition)
             .with_committed_offset(committed.offset)
             .with_committed_metadata(Some(text(&committed.metadata)))
-    });
-    let topic = OffsetCommitRequestTopic::default().with_name(topic_name(topic)).with_partitions(partitions.collect());
-    let request = OffsetCommitRequest::default().with_group_id(text(group).into()).with_topics(vec![topic]);
+    };
+    let topic = |(topic, offsets): (&str, &Offsets)| {
+        let partitions = offsets.iter().map(partition).collect();
+        OffsetCommitRequestTopic::default().with_name(topic_name(topic)).with_partitions(partitions)
+    };
+    let topics: Vec<_> = topics.into_iter().filter(|(_, offsets)| !offsets.is_empty()).map(topic).collect();
+    if topics.is_empty() {
+        return Ok(());
+    }
+    let request = OffsetCommitRequest::default().with_group_id(text(group).into()).with_topics(topics);
     let message = format!("failed to commit the offsets of group `{group}`");
     let result = cluster.retry(|cluster| {
         let response = cluster.call(To::Coordinator(group), &request)?;

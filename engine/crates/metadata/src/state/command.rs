@@ -136,6 +136,8 @@ pub enum ConfigChange {
     SegmentBytes(u64),
     /// See [`TopicConfig::ignores_retention`].
     Compact(bool),
+    /// See [`TopicInfo::promoted_ends`](crate::state::TopicInfo::promoted_ends). Needs [`Level::PROMOTED_ENDS`].
+    PromotedEnds(Vec<Offset>),
 }
 
 /// A change to the metadata. Lists are applied item by item: a stale item is skipped and does not affect the others.

@@ -5,6 +5,7 @@ use std::iter;
 
 use serde::{Deserialize, Serialize};
 use walrus_common::counts::Holes;
+use walrus_common::level::is_default;
 use walrus_common::types::{Offset, PartitionId};
 
 use super::{ConfigChange, Outcome, PartitionInfo, Placement, State, TopicConfig, open_segment};
@@ -20,6 +21,10 @@ pub struct TopicInfo {
     pub configured: u64,
     /// The ids of its partitions, by index. There are `config.partitions` of them.
     pub partitions: Vec<PartitionId>,
+    /// The end of each partition of a mirror at its promotion, or nothing if that was not recorded. The records from
+    /// there on are not copies. This is not part of `config`, of which each partition keeps a clone.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub promoted_ends: Vec<Offset>,
 }
 
 impl TopicConfig {
@@ -33,6 +38,7 @@ impl TopicConfig {
             ConfigChange::RetentionBytes(limit) => self.retention_bytes = limit,
             ConfigChange::SegmentBytes(bytes) => self.segment_bytes = bytes,
             ConfigChange::Compact(compact) => self.ignores_retention = compact,
+            ConfigChange::PromotedEnds(_) => {}
         }
     }
 }
@@ -85,7 +91,8 @@ impl State {
         let id = PartitionId(self.commands);
         let mut config = TopicConfig { partitions: config.partitions.max(1), ..config.clone() };
         config.inherit(&self.topic_defaults.for_topic(name));
-        self.topics.insert(name.to_owned(), TopicInfo { id, config, configured: 0, partitions: Vec::new() });
+        let topic = TopicInfo { id, config, configured: 0, partitions: Vec::new(), promoted_ends: Vec::new() };
+        self.topics.insert(name.to_owned(), topic);
         self.create_partitions(name, iter::once(first).chain(others).cycle(), at_ms);
         Outcome::Created(id)
     }
@@ -166,8 +173,11 @@ impl State {
         changes: &[ConfigChange],
     ) -> Outcome {
         let is_meant = |topic: &TopicInfo| topic.id == id && configured.is_none_or(|known| known == topic.configured);
-        if !self.topics.get(name).is_some_and(is_meant) {
-            return Outcome::Stale;
+        let Some(topic) = self.topics.get_mut(name).filter(|topic| is_meant(topic)) else { return Outcome::Stale };
+        for change in changes {
+            if let ConfigChange::PromotedEnds(ends) = change {
+                topic.promoted_ends = ends.clone();
+            }
         }
         self.configure(name, |config| changes.iter().for_each(|change| config.change(change)));
         Outcome::Applied(vec![true])

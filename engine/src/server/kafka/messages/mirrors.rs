@@ -22,6 +22,8 @@ message! {
     request PromoteMirrorRequest<'a> {
         topic: Guarded<'a>,
         source: &'a str,
+        /// Empty, or the offset up to which each partition has been copied.
+        ends: Vec<i64> [1..],
     }
     /// The topic after one of the requests above.
     response MirrorResponse {
@@ -32,6 +34,8 @@ message! {
         promoted: bool,
         partitions: i32,
         batch_bytes_max: i32,
+        /// The ends that the promotion has stored, if any.
+        ends: Vec<i64> [1..],
     }
 }
 

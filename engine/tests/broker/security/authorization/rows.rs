@@ -92,11 +92,12 @@ fn mirrors() -> Vec<Row> {
     let create = CreateMirrorRequest { topic: "new".into(), source: "s".into(), ..Default::default() };
     let append =
         AppendToMirrorRequest { topic: "t".into(), source: "s".into(), partitions: vec![PartitionCopies::default()] };
+    let promote = PromoteMirrorRequest { topic: "t".into(), source: "s".into(), ends: Vec::new() };
     vec![
         Row::kafka(&[(Alter, NEW), (Create, NEW)], move |_| create.clone()).or((Create, Cluster)),
         Row::kafka(&[(Describe, T)], |_| DescribeMirrorRequest { topic: "t".into() }),
         Row::kafka(&[(Write, T), (Alter, T)], move |_| append.clone()).fails_with("44"),
-        Row::kafka(&[(Alter, T)], |_| PromoteMirrorRequest { topic: "t".into(), source: "s".into() }).fails_with("44"),
+        Row::kafka(&[(Alter, T)], move |_| promote.clone()).fails_with("44"),
     ]
 }
 

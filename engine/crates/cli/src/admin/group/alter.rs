@@ -45,7 +45,7 @@ pub(super) fn alter(session: &Session, args: &AlterArgs) -> Result<(), Failure> 
             return Err(Failure::Usage(format!("two flags change {name}; remove one of them")));
         }
     }
-    settings::alter_group(&mut cluster, &args.group, &changes)?;
+    settings::alter_group(&mut cluster, &args.group, &changes, false)?;
     let shown = changes.iter().map(|(name, value)| format!("{name}={}", value.unwrap_or("(default)")));
     let message = format!("`{}` has {}", args.group, shown.collect::<Vec<_>>().join(", "));
     Ok(session.output.done(json!({ "group": args.group, "settings": changes }), &message)?)

@@ -21,7 +21,7 @@ use crate::output::{Output, thousands};
 use crate::session::Session;
 use crate::units::{show_age, show_duration};
 
-/// The remedy for a share group that a backup or a mirror leaves out. A new group would skip the waiting records.
+/// The remedy for a share group that a backup leaves out. A new group would skip the waiting records.
 pub(crate) const RECREATE: &str = "before its workers start, run `group alter` and `group seek --create --share`";
 
 pub(crate) fn is_share_group(group: &ListedGroup) -> bool {

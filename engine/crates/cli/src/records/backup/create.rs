@@ -275,7 +275,7 @@ fn extend(cluster: &mut Cluster, topic: &mut Topic, progress: &Progress<'_>) -> 
     if !policy.iter().chain(topic.settings.get("cleanup.policy")).any(|policy| policy.contains("compact")) {
         return Ok(None);
     }
-    let mut client = Client::with_config(progress.session.config.clone())?;
+    let mut client = Client::with_config(progress.config().clone())?;
     let mut behind = Vec::new();
     for (index, partition) in (0..).zip(&topic.partitions) {
         let state = client.state(&format!("{}/{index}", topic.name)).ok();
@@ -292,7 +292,7 @@ fn extend(cluster: &mut Cluster, topic: &mut Topic, progress: &Progress<'_>) -> 
     for (&index, end) in behind.iter().zip(cluster.stable_offsets(&topic.name, &behind)?) {
         let offsets = &mut topic.partitions[index as usize].offsets;
         if end > offsets.end {
-            progress.bar.inc_length(end.abs_diff(offsets.end));
+            progress.extend(end.abs_diff(offsets.end));
             ranges.insert(index, std::mem::replace(&mut offsets.end, end)..end);
         }
     }
@@ -311,7 +311,7 @@ fn copy(
     fs::create_dir_all(&topic_dir).map_err(at(&topic_dir))?;
     let mut decoder = ChunkDecoder::new();
     if !ranges.is_empty() {
-        let reader = Reader::start(&progress.session.config, &cluster.topic(&topic.name)?, ranges, false);
+        let reader = Reader::start(progress.config(), &cluster.topic(&topic.name)?, ranges, false);
         while let Some(event) = reader.next_event()? {
             progress.advance(0)?;
             match event {

@@ -57,7 +57,7 @@ impl<'a> Pace<'a> {
             if quiet_since.take_if(|since| since.elapsed() > QUIET_WAIT).is_some() {
                 let note =
                     format!("waiting for the cluster to offload `{}`; `cluster status` shows problems", self.topic);
-                progress.bar.suspend(|| progress.session.output.note(&note));
+                progress.note(&note);
             }
             std::thread::sleep(POLL_INTERVAL);
             progress.advance(0)?;
@@ -75,7 +75,7 @@ impl<'a> Pace<'a> {
 
     /// Returns `None` if the request fails. The next append reports an outage that lasts.
     fn state(&self, partition: i32, progress: &Progress<'_>) -> Option<State> {
-        let mut client = Client::with_config(progress.session.config.clone()).ok()?;
+        let mut client = Client::with_config(progress.config().clone()).ok()?;
         serde_json::from_str(client.state(&partition_name(self.topic, partition as u32)).ok()?).ok()
     }
 }

@@ -31,7 +31,7 @@ pub(super) fn wait(
     retain_unstable(cluster, topic, &mut unstable)?;
     if !unstable.is_empty() {
         let note = format!("waiting for the open transactions in `{topic}` to end");
-        progress.bar.suspend(|| progress.session.output.note(&note));
+        progress.note(&note);
     }
     while !unstable.is_empty() {
         if started.elapsed() >= max_wait {

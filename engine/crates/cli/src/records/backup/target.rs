@@ -173,7 +173,7 @@ pub(super) fn own_state(
     let is_foreign = match &state {
         TopicState::Missing => false,
         TopicState::Ordinary => true,
-        TopicState::Mirror { source: found } | TopicState::Promoted { source: found } => found != source,
+        TopicState::Mirror { source: found } | TopicState::Promoted { source: found, .. } => found != source,
     };
     if is_foreign {
         return Err(Failure::Refused(format!(

@@ -43,8 +43,14 @@ pub(super) struct MirrorSpec<'a> {
 pub(super) enum TopicState {
     Missing,
     Ordinary,
-    Mirror { source: String },
-    Promoted { source: String },
+    Mirror {
+        source: String,
+    },
+    /// `ends` has the end of each partition at the promotion, or nothing if that was not stored.
+    Promoted {
+        source: String,
+        ends: Vec<i64>,
+    },
 }
 
 /// An open mirror. Its lists have one element per partition.
@@ -61,10 +67,9 @@ pub(super) struct MirrorTopic {
 }
 
 impl MirrorTopic {
-    /// Returns true if the mirror had `offset` when it was opened, but would lose it to retention once promoted.
-    pub(super) fn would_expire(&self, partition: i32, offset: i64) -> bool {
-        let index = partition as usize;
-        self.starts.get(index).is_some_and(|&start| (start..self.expired_ends[index]).contains(&offset))
+    /// Returns the log start offset of each partition.
+    pub(super) fn starts(&self) -> &[i64] {
+        &self.starts
     }
 
     /// Returns the offset up to which each partition has been copied.
@@ -103,16 +108,16 @@ impl Destination {
     pub(super) fn state(&mut self, topic: &str) -> Result<TopicState, Failure> {
         Ok(match self.call(topic, &DescribeMirrorRequest { topic: topic.into() }) {
             Ok(found) if found.source.is_empty() => TopicState::Ordinary,
-            Ok(MirrorResponse { source, promoted: true, .. }) => TopicState::Promoted { source },
+            Ok(MirrorResponse { source, promoted: true, ends, .. }) => TopicState::Promoted { source, ends },
             Ok(MirrorResponse { source, .. }) => TopicState::Mirror { source },
             Err(KafkaError::NoTopic(_)) => TopicState::Missing,
             Err(error) => return Err(error.into()),
         })
     }
 
-    /// Creates or resumes a mirror, and adds the partitions that it lacks. Fails if the topic is not a mirror of this
-    /// source, has been promoted, has more partitions, or may have lost records.
-    pub(super) fn open(&mut self, spec: &MirrorSpec<'_>) -> Result<MirrorTopic, Failure> {
+    /// Creates a mirror unless it exists, and adds the partitions that it lacks. Returns the maximum size of a batch in
+    /// bytes. Fails if the topic is not a mirror of this source, has been promoted, or has more partitions.
+    pub(super) fn create(&mut self, spec: &MirrorSpec<'_>) -> Result<usize, Failure> {
         let MirrorSpec { name, source, partitions, register, settings } = *spec;
         let settings = settings.clone().into_iter().map(|(name, value)| MirrorSetting { name, value }).collect();
         let register = format!("partitions={partitions} {register}");
@@ -128,17 +133,35 @@ impl Destination {
         if found.partitions < count {
             self.add_partitions(name, count)?;
         }
+        Ok(found.batch_bytes_max as usize)
+    }
+
+    /// Like [`Destination::create`], and reads where to continue. Also fails if the mirror may have lost records.
+    pub(super) fn open(&mut self, spec: &MirrorSpec<'_>) -> Result<MirrorTopic, Failure> {
+        let batch_bytes_max = self.create(spec)?;
+        let mut topic = self.read_ends(spec.name, spec.source, spec.partitions as usize)?;
+        topic.batch_bytes_max = batch_bytes_max;
+        topic.starts = self.cluster.offsets(spec.name, &(0..spec.partitions as i32).collect::<Vec<_>>(), EARLIEST)?;
+        Ok(topic)
+    }
+
+    /// Returns the offset before which retention would delete the records of each partition after a promotion. Changes
+    /// nothing, but fails like [`Destination::promote`] if the user lacks a permission or records may have been lost.
+    pub(super) fn expired_ends(&mut self, name: &str, source: &str, partitions: usize) -> Result<Vec<i64>, Failure> {
+        Ok(self.read_ends(name, source, partitions)?.expired_ends)
+    }
+
+    fn read_ends(&mut self, name: &str, source: &str, partitions: usize) -> Result<MirrorTopic, Failure> {
         let mut topic = MirrorTopic {
             name: name.into(),
             source: source.into(),
-            batch_bytes_max: found.batch_bytes_max as usize,
+            batch_bytes_max: 0,
             starts: Vec::new(),
-            ends: vec![0; partitions as usize],
-            expired_ends: vec![0; partitions as usize],
+            ends: vec![0; partitions],
+            expired_ends: vec![0; partitions],
             leaders: Vec::new(),
         };
-        self.send(&mut topic, (0..count).map(|partition| (partition, Pending::default())).collect())?;
-        topic.starts = self.cluster.offsets(name, &(0..count).collect::<Vec<_>>(), EARLIEST)?;
+        self.send(&mut topic, (0..partitions as i32).map(|partition| (partition, Pending::default())).collect())?;
         Ok(topic)
     }
 
@@ -181,8 +204,18 @@ impl Destination {
 
     /// Makes a mirror of `source` an ordinary topic, unless it is one already. Fails if it may have lost records.
     pub(super) fn promote(&mut self, topic: &str, source: &str) -> Result<(), Failure> {
-        self.call(topic, &PromoteMirrorRequest { topic: topic.into(), source: source.into() })?;
+        self.promote_at(topic, source, Vec::new())
+    }
+
+    /// Like [`Destination::promote`], and stores the end of each partition if [`Destination::stores_ends`].
+    pub(super) fn promote_at(&mut self, topic: &str, source: &str, ends: Vec<i64>) -> Result<(), Failure> {
+        self.call(topic, &PromoteMirrorRequest { topic: topic.into(), source: source.into(), ends })?;
         Ok(())
+    }
+
+    /// Returns false below feature level 4.
+    pub(super) fn stores_ends(&self) -> bool {
+        self.cluster.supports::<PromoteMirrorRequest>(1)
     }
 
     fn copy(

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use bytes::{Buf, Bytes};
 use walrus_client::ClientConfig;
-use walrus_common::address::host_port;
 use walrus_common::records::kafka::{Header, batches};
 
 use super::{Destination, MirrorTopic};
@@ -68,10 +67,9 @@ impl Destination {
 
     fn find_leaders(&mut self, topic: &str) -> Result<Vec<Option<Leader>>, KafkaError> {
         let partitions = self.cluster.topic(topic)?.partitions;
-        let nodes = self.cluster.metadata(Some(&[]))?.brokers;
         let leaders = partitions.iter().map(|partition| {
-            let node = nodes.iter().find(|node| node.node_id == partition.leader_id)?;
-            Some(Leader { id: node.node_id.0, addr: host_port(&node.host, node.port as u16) })
+            let id = partition.leader_id.0;
+            Some(Leader { id, addr: self.cluster.address_of(id)?.to_owned() })
         });
         Ok(leaders.collect())
     }

@@ -1,19 +1,27 @@
-//! `mirror run`, `status` and `promote`: copy topics from a Kafka cluster with their offsets. See `docs/migration.md`.
+//! `mirror run`, `status`, `verify` and `promote`: copy topics from a Kafka cluster with their offsets. See
+//! `docs/migration.md`.
 //!
 //! The commands keep no state of their own. The end of each copied partition says where to continue, and the broker
 //! appends only at that end, so a command can be killed at any point, or run twice at once.
 
+mod compare;
 mod copier;
+mod finding;
 mod groups;
+mod layout;
+mod notices;
+mod pool;
 mod promote;
 mod properties;
+mod replicas;
 mod run;
 mod settings;
 mod source;
-mod spot_check;
 mod status;
+mod survey;
 mod tombstones;
 mod topics;
+mod verify;
 
 pub(crate) use source::explain as explain_source_error;
 
@@ -26,6 +34,8 @@ pub(crate) enum MirrorCommand {
     Run(run::RunArgs),
     /// Show how far each copy is behind its source
     Status(status::StatusArgs),
+    /// Compare every record, the settings and the groups of both clusters
+    Verify(verify::VerifyArgs),
     /// Copy the last records and the groups' offsets, and make the copies writable
     Promote(promote::PromoteArgs),
 }
@@ -35,6 +45,7 @@ impl MirrorCommand {
         match self {
             MirrorCommand::Run(args) => args.run(session),
             MirrorCommand::Status(args) => args.run(session),
+            MirrorCommand::Verify(args) => args.run(session),
             MirrorCommand::Promote(args) => args.run(session),
         }
     }

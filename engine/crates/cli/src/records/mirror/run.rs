@@ -14,11 +14,11 @@ use super::copier::Copier;
 use super::settings::Settings;
 use super::source::{Source, SourceArgs};
 use super::topics::{Selection, Stage, Topic, Topics};
-use super::{is_temporary, tombstones};
+use super::{is_temporary, replicas, tombstones};
 use crate::failure::Failure;
 use crate::kafka::settings::{describe, describe_one};
 use crate::output::{Output, count, per_second, thousands};
-use crate::records::destination::{Destination, MirrorTopic};
+use crate::records::destination::{Destination, MirrorSpec, MirrorTopic};
 use crate::records::reader::Chunk;
 use crate::session::Session;
 use crate::units::{self, show_size};
@@ -42,7 +42,8 @@ struct Options {
     /// Copy what the source holds now, then exit
     #[arg(long)]
     once: bool,
-    /// Replication factor of the topics that this run creates, instead of the cluster's default
+    /// Replication factor of the topics that this run creates, instead of the cluster's default, or of the source's
+    /// factor if that is above 3
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     replicas: Option<u16>,
     /// Number of threads that copy, each with its own partitions and connections
@@ -54,12 +55,16 @@ struct Options {
     /// Continue a compacted topic even if the source may have removed tombstones that were not copied
     #[arg(long)]
     allow_missed_deletes: bool,
+    /// The promotion reports the settings that are not copied itself.
+    #[arg(skip)]
+    is_for_promotion: bool,
 }
 
 impl RunArgs {
     pub(super) fn run(&self, session: &Session) -> Result<(), Failure> {
         let mut source = self.source.connect(session)?;
-        let topics = self.selection.require_in_source(&mut source)?;
+        let topics = self.selection.in_source(&mut source)?;
+        self.selection.require_matches(&topics)?;
         let Totals { records, bytes } = copy(session, &mut source, &self.selection, &topics, &self.options)?;
         let message = format!("copied {} ({})", count(records, "record"), show_size(bytes));
         Ok(session.output.done(json!({ "records": records, "bytes": bytes }), &message)?)
@@ -79,6 +84,7 @@ pub(super) fn catch_up(
         threads: THREADS,
         interval: Duration::from_secs(5),
         allow_missed_deletes: false,
+        is_for_promotion: true,
     };
     copy(session, source, selection, topics, &options).map(drop)
 }
@@ -114,6 +120,8 @@ pub(super) struct Shared {
     pub(super) threads: usize,
     pub(super) is_single_pass: bool,
     pub(super) allows_missed_deletes: bool,
+    /// How long a request may fail before the failure is reported.
+    pub(super) timeout: Duration,
     pub(super) plan: Mutex<Arc<Plan>>,
     pub(super) is_stopped: AtomicBool,
     /// Whether the latest round of each thread failed, so that the lags of its partitions are out of date.
@@ -158,6 +166,7 @@ fn copy(
         threads: options.threads.into(),
         is_single_pass: options.once,
         allows_missed_deletes: options.allow_missed_deletes,
+        timeout: session.config.request_timeout,
         plan: Mutex::default(),
         is_stopped: AtomicBool::new(false),
         is_failing: (0..options.threads).map(|_| AtomicBool::new(false)).collect(),
@@ -169,14 +178,13 @@ fn copy(
     let destination = Destination::connect(&session.config)?;
     let mut planner = Planner { shared: &shared, options, source, destination, promoted: BTreeSet::new(), slots: 0 };
     planner.plan(topics)?;
-    let timeout = session.config.request_timeout;
     std::thread::scope(|scope| {
         let (sender, results) = channel();
         for copier in copiers {
             let sender = sender.clone();
             scope.spawn(move || {
                 // Without a result, the other threads would carry on and hide that some partitions are not copied.
-                let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| copier.run(timeout)));
+                let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| copier.run()));
                 let _ = sender.send(
                     result.unwrap_or_else(|_| Err(Failure::Refused("a thread panicked; report this bug".into()))),
                 );
@@ -294,12 +302,27 @@ impl Planner<'_> {
         settings: Settings,
         first_slot: Option<usize>,
     ) -> Result<Arc<Planned>, Failure> {
-        topic.open(&mut self.destination, self.options.replicas)?;
-        for warning in settings.apply(self.destination.cluster(), &topic.name)? {
-            self.shared.output.note(&warning);
+        let factor = self.options.replicas.or(replicas::factor_for_copy(topic.replicas));
+        let spec = MirrorSpec {
+            name: &topic.name,
+            source: &topic.identity,
+            partitions: topic.leaders.len() as u32,
+            register: &factor.map(|factor| format!("replicas={factor}")).unwrap_or_default(),
+            settings: &BTreeMap::new(),
+        };
+        self.destination.create(&spec)?;
+        let copy_replicas = replicas::factor_of(&self.destination.cluster().topic(&topic.name)?);
+        let replication = settings.replication(topic.replicas, copy_replicas);
+        let rejections = settings.for_copy(replication).apply(self.destination.cluster(), &topic.name, false)?;
+        if !self.options.is_for_promotion {
+            let obstacles = rejections.into_iter().chain(settings.unknown()).map(|rejection| rejection.to_string());
+            let obstacles = obstacles.map(|text| format!("{text}; `mirror promote` refuses without --ignore-setting"));
+            for warning in obstacles.chain(settings.omission()).chain(replication.warning()) {
+                self.shared.output.note(&format!("`{}`: {warning}", topic.name));
+            }
         }
-        // The new settings may allow larger batches.
-        let mirror = topic.open(&mut self.destination, self.options.replicas)?;
+        // The settings go first. With its earlier `min.insync.replicas`, the copy may not even report its ends.
+        let mirror = self.destination.open(&spec)?;
         let partitions = topic.leaders.len();
         if !self.options.once {
             self.shared.output.note(&format!(

@@ -67,6 +67,11 @@ impl Source {
         Self::connect(self.config.clone(), self.mechanism)
     }
 
+    /// Returns the client, for a caller that says itself which cluster its errors are about.
+    pub(super) fn cluster(&mut self) -> &mut Cluster {
+        &mut self.cluster
+    }
+
     pub(super) fn query<T>(&mut self, query: impl FnOnce(&mut Cluster) -> Result<T, KafkaError>) -> Result<T, Failure> {
         query(&mut self.cluster).map_err(Failure::Source)
     }
@@ -83,7 +88,8 @@ pub(crate) fn explain(error: &KafkaError) -> String {
             "check the TLS and SASL settings in --from-config"
         }
         (_, Some(Code::TopicAuthorizationFailed | Code::GroupAuthorizationFailed)) => {
-            "its user needs Read and DescribeConfigs on the topics, and Describe on the groups"
+            "its user needs Read and DescribeConfigs on the topics, Describe on the groups, and DescribeConfigs on the \
+             share groups"
         }
         (_, Some(Code::UnstableOffsetCommit)) => "wait until the group's open transaction has ended",
         (KafkaError::Protocol(_), _) => "it must be compatible with Kafka 2.8 or later",

@@ -6,14 +6,14 @@ use kafka_protocol::ResponseError;
 use kafka_protocol::messages::MetadataResponse;
 use regex_lite::Regex;
 
+use super::replicas;
 use super::source::Source;
 use crate::failure::Failure;
 use crate::kafka::{check, name_of};
-use crate::records::destination::{Destination, MirrorSpec, MirrorTopic, TopicState};
+use crate::records::destination::{Destination, TopicState};
 
 /// The remedy when a copy cannot follow its source any longer.
-const START_OVER: &str = "delete the copy with `topic delete` and mirror it again, or keep it as it is with \
-                          `mirror promote --without-source`";
+pub(super) const START_OVER: &str = "delete the copy with `topic delete` and mirror it again, or keep it as it is with `mirror promote --without-source`";
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Selection {
@@ -42,16 +42,15 @@ impl Selection {
         from_metadata(&metadata)
     }
 
-    /// Like [`Selection::in_source`], but fails if a pattern matches nothing, which is probably a typo.
-    pub(super) fn require_in_source(&self, source: &mut Source) -> Result<Topics, Failure> {
-        let topics = self.in_source(source)?;
+    /// Fails if a pattern matches none of the source's `topics`, which is probably a typo.
+    pub(super) fn require_matches(&self, topics: &Topics) -> Result<(), Failure> {
         match self
             .topics
             .iter()
             .map(|it| (it, it.as_str()))
             .find(|(it, _)| !topics.keys().any(|name| it.is_match(name)))
         {
-            None => Ok(topics),
+            None => Ok(()),
             Some((_, anchored)) => Err(Failure::Refused(format!(
                 "no topic of the source matches `{}`; check the pattern, and that the source's user may read the topics",
                 &anchored["^(?:".len()..anchored.len() - ")$".len()]
@@ -59,20 +58,20 @@ impl Selection {
         }
     }
 
-    /// Returns the selected topics of Walrus that are unpromoted copies, each with the identity of its source.
-    pub(super) fn copies(&self, destination: &mut Destination) -> Result<BTreeMap<String, String>, Failure> {
-        let mut copies = BTreeMap::new();
-        for topic in destination.cluster().metadata(None)?.topics.iter().filter(|topic| !topic.is_internal) {
-            let name = name_of(topic);
-            if self.contains(name)
-                && let TopicState::Mirror { source } = destination.state(name)?
-                // An unfinished restore is a mirror too. Once promoted, it would pass for a finished one.
-                && source.starts_with("topic ")
-            {
-                copies.insert(name.to_owned(), source);
-            }
-        }
-        Ok(copies)
+    /// Returns the names of the selected topics of Walrus.
+    pub(super) fn in_walrus(&self, destination: &mut Destination) -> Result<Vec<String>, Failure> {
+        let topics = destination.cluster().metadata(None)?.topics;
+        let names = topics.iter().filter(|topic| !topic.is_internal).map(name_of);
+        Ok(names.filter(|name| self.contains(name)).map(str::to_owned).collect())
+    }
+}
+
+/// Returns the identity of the source if `state` is that of an unpromoted copy of a topic.
+pub(super) fn mirrored_source(state: &TopicState) -> Option<&str> {
+    match state {
+        // An unfinished restore is a mirror too. Once promoted, it would pass for a finished one.
+        TopicState::Mirror { source } if source.starts_with("topic ") => Some(source),
+        _ => None,
     }
 }
 
@@ -84,6 +83,7 @@ pub(super) struct Topic {
     pub(super) identity: String,
     /// The leader of each partition, or -1.
     pub(super) leaders: Vec<i32>,
+    pub(super) replicas: usize,
 }
 
 pub(super) type Topics = BTreeMap<String, Topic>;
@@ -97,7 +97,7 @@ pub(super) fn from_metadata(metadata: &MetadataResponse) -> Result<Topics, Failu
         check(topic.error_code, Some(&format!("failed to look up `{name}`"))).map_err(Failure::Source)?;
         let identity = format!("topic {} of cluster {cluster}", topic.topic_id);
         let leaders = topic.partitions.iter().map(|partition| partition.leader_id.0).collect();
-        topics.insert(name.clone(), Topic { name, identity, leaders });
+        topics.insert(name.clone(), Topic { name, identity, leaders, replicas: replicas::factor_of(topic) });
     }
     Ok(topics)
 }
@@ -110,17 +110,28 @@ pub(super) enum Stage {
     Promoted,
 }
 
-impl Topic {
-    pub(super) fn partitions(&self) -> Vec<i32> {
-        (0..self.leaders.len() as i32).collect()
+impl Stage {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Stage::Missing => "missing",
+            Stage::Mirror => "mirror",
+            Stage::Promoted => "promoted",
+        }
     }
+}
 
+impl Topic {
     /// Returns the stage of the copy. Fails with [`Failure::Refused`] if Walrus has another topic with this name.
     pub(super) fn stage(&self, destination: &mut Destination) -> Result<Stage, Failure> {
-        match destination.state(&self.name)? {
+        self.stage_of(&destination.state(&self.name)?)
+    }
+
+    /// Like [`Topic::stage`], given what the name stands for in Walrus.
+    pub(super) fn stage_of(&self, state: &TopicState) -> Result<Stage, Failure> {
+        match state {
             TopicState::Missing => Ok(Stage::Missing),
-            TopicState::Mirror { source } => self.require_identity(&source).map(|()| Stage::Mirror),
-            TopicState::Promoted { source } if source == self.identity => Ok(Stage::Promoted),
+            TopicState::Mirror { source } => self.require_identity(source).map(|()| Stage::Mirror),
+            TopicState::Promoted { source, .. } if *source == self.identity => Ok(Stage::Promoted),
             TopicState::Promoted { .. } | TopicState::Ordinary => Err(Failure::Refused(format!(
                 "`{}` already exists in Walrus, and is not a mirror; leave it out with --exclude, or delete it",
                 self.name
@@ -153,23 +164,12 @@ impl Topic {
         ))
     }
 
-    /// Returns the error for a copy whose last record is not the one that the source has at that offset.
-    pub(super) fn diverged(&self, partition: i32) -> Failure {
+    /// Returns the error for a copy whose last records are not those that the source has at their offsets.
+    pub(super) fn diverged(&self, partition: i32, how: &str) -> Failure {
         Failure::Refused(format!(
             "the source has lost records of {}/{partition} that were already copied, and has given their offsets to \
-             others; {START_OVER}",
+             others: {how}; {START_OVER}",
             self.name
         ))
-    }
-
-    /// Creates the copy or its missing partitions, and reads its ends.
-    pub(super) fn open(&self, destination: &mut Destination, replicas: Option<u16>) -> Result<MirrorTopic, Failure> {
-        destination.open(&MirrorSpec {
-            name: &self.name,
-            source: &self.identity,
-            partitions: self.leaders.len() as u32,
-            register: &replicas.map(|replicas| format!("replicas={replicas}")).unwrap_or_default(),
-            settings: &BTreeMap::new(),
-        })
     }
 }

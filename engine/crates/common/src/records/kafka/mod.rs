@@ -28,7 +28,7 @@ pub use self::read::{
     RecordReader, Scanner, payloads,
 };
 pub use self::transactions::{Decision, MARKER_RECORD_BYTES, Producer};
-pub use self::view::{BatchBuilder, Headers, RecordView, views};
+pub use self::view::{BatchBuilder, Headers, RecordView, are_identical, views};
 pub use self::write::{empty_batch, from_payloads};
 use crate::types::Offset;
 
@@ -164,6 +164,11 @@ impl Header {
     /// Returns true if the batch's records are compressed.
     pub fn is_compressed(&self) -> bool {
         self.attributes & CODEC_MASK != 0
+    }
+
+    /// Returns true if the batch's timestamps are of the type `LogAppendTime`.
+    pub fn has_append_time(&self) -> bool {
+        self.attributes & APPEND_TIME != 0
     }
 
     /// Returns the number of records that a consumer sees. A control batch has none.

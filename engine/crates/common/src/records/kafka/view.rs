@@ -72,6 +72,16 @@ pub fn views<'a>(
     Ok((0..header.visible_count()).map(move |_| read_view(&header, &mut rest)))
 }
 
+/// Returns true if two complete batches encode the same records at the same offsets in the same way, whatever their
+/// producers and leader epochs. Nothing is decompressed, so batches for which this is false can have equal records too.
+pub fn are_identical((one, one_batch): (&Header, &[u8]), (other, other_batch): (&Header, &[u8])) -> bool {
+    let layout = |header: &Header| {
+        let codec = header.attributes & CODEC_MASK;
+        (header.base_offset, header.span(), header.visible_count(), codec, header.has_append_time(), header.time_ms(0))
+    };
+    layout(one) == layout(other) && one_batch[HEADER_BYTES..] == other_batch[HEADER_BYTES..]
+}
+
 #[inline]
 fn read_view<'a>(header: &Header, records: &mut &'a [u8]) -> io::Result<(i64, RecordView<'a>)> {
     // Skip the attributes.

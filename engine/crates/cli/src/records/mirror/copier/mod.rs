@@ -60,8 +60,9 @@ impl<'a> Copier<'a> {
         }
     }
 
-    /// Copies until the run stops. A single pass ends when it has caught up, and fails after `timeout` without progress.
-    pub(super) fn run(mut self, timeout: Duration) -> Result<(), Failure> {
+    /// Copies until the run stops. A single pass ends when it has caught up, and fails if it stops making progress.
+    pub(super) fn run(mut self) -> Result<(), Failure> {
+        let timeout = self.shared.timeout;
         let mut advanced = Instant::now();
         let mut healthy = Some(Instant::now());
         while !self.shared.is_stopped.load(Ordering::Relaxed) {

@@ -4,6 +4,7 @@
 //! proves nothing: a broker also sends one when the response is full, or while it reads from tiered storage.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use kafka_protocol::ResponseError;
@@ -15,9 +16,9 @@ use super::FETCH_BYTES;
 use crate::failure::Failure;
 use crate::kafka::{EARLIEST, LATEST, check};
 use crate::records::destination::{Destination, MirrorTopic};
+use crate::records::mirror::compare::{Depth, Span, Verdict, compare};
 use crate::records::mirror::run::{Planned, Shared};
 use crate::records::mirror::source::Source;
-use crate::records::mirror::spot_check::find_difference;
 use crate::records::mirror::tombstones::{self, TimeLag};
 use crate::records::mirror::topics::{self, Topic};
 use crate::records::offsets::{self, Offsets};
@@ -139,20 +140,15 @@ impl TopicCopy {
             } else if data.error_code != 0 || data.high_watermark < end {
                 out_of_range.push(index);
             } else {
-                if self.needs_spot_check(&data) {
-                    unconfirmed.insert(index, end);
+                if self.needs_comparison(&data) {
+                    unconfirmed.insert(index, data.log_start_offset.max(0)..end);
                 }
                 starts.insert(index, data.log_start_offset.max(0));
                 last_stable.push((index, data.last_stable_offset));
                 chunks.extend(self.chunk(data, sent_ms, shared)?);
             }
         }
-        let topic = &self.planned.topic;
-        let is_compacted = self.planned.settings.is_compacted();
-        if let Some(index) = find_difference(source, destination.cluster(), &topic.name, &unconfirmed, is_compacted)? {
-            self.confirm_identity(source)?;
-            return Err(topic.diverged(index));
-        }
+        self.compare_tails(&unconfirmed, source, destination, shared)?;
         // The times go first. Otherwise a kill could leave a new copy with records, but of an unknown age.
         self.save_times(destination)?;
         destination.append(&mut self.mirror, &chunks)?;
@@ -170,10 +166,46 @@ impl TopicCopy {
 
     /// Returns true if a response is the first one or has records, and its request had no leader epoch by which the
     /// source could tell whether it still has the copy's last batch.
-    fn needs_spot_check(&self, data: &PartitionData) -> bool {
+    fn needs_comparison(&self, data: &PartitionData) -> bool {
         let partition = &self.partitions[&data.partition_index];
         let has_epoch = partition.last_batch.is_some_and(|(end, _)| end == self.end(data.partition_index));
         !has_epoch && (partition.goal.is_none() || data.records.as_ref().is_some_and(|records| !records.is_empty()))
+    }
+
+    /// Fails if the last records that were copied of these partitions are no longer the source's. Each partition comes
+    /// with the offsets from the source's log start to the end of the copy.
+    fn compare_tails(
+        &self,
+        partitions: &BTreeMap<i32, Range<i64>>,
+        source: &mut Source,
+        destination: &mut Destination,
+        shared: &Shared,
+    ) -> Result<(), Failure> {
+        let topic = &self.planned.topic;
+        let span = |(&index, offsets): (&i32, &Range<i64>)| {
+            let copied = self.mirror.starts()[index as usize]..offsets.end;
+            let span = Span::new(&topic.name, index, offsets.clone(), copied, Depth::Tail);
+            span.with_compaction(self.planned.settings.is_compacted())
+        };
+        let spans: Vec<Span> = partitions.iter().map(span).collect();
+        for (&index, compared) in
+            partitions.keys().zip(compare(source, destination.cluster(), &spans, shared.timeout, None)?)
+        {
+            match compared.into_verdict() {
+                Verdict::Equal => {}
+                Verdict::CannotTell(doubt) if doubt.is_temporary() => return Err(Failure::Kafka(doubt.into())),
+                // Stopping would not make it clearer, and the promotion compares the last records again.
+                Verdict::CannotTell(doubt) => shared.output.note(&format!(
+                    "cannot tell whether the copy of {}/{index} is still equal: {doubt}; check it with `mirror verify`",
+                    topic.name
+                )),
+                Verdict::Different { how, .. } => {
+                    self.confirm_identity(source)?;
+                    return Err(topic.diverged(index, &how));
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Returns the committed batches of a response, still compressed, and the offsets that it accounts for.

@@ -5,7 +5,7 @@ use crate::identity::Identity;
 use crate::raft::compression::pack;
 use crate::raft::types::Entry;
 use crate::rpc::{Reply, Request};
-use crate::state::{Command, Outcome, PartitionInfo, SegmentInfo, State, TopicConfig};
+use crate::state::{Command, Outcome, PartitionInfo, SegmentInfo, State, TopicConfig, TopicInfo};
 use walrus_common::golden;
 use walrus_common::types::PartitionId;
 
@@ -111,6 +111,7 @@ fn transactional_and_compacted_partition() {
 fn mirror() {
     golden::check_except::<TopicConfig>(include_str!("level3/mirror_config.json"), &["balance", "synced", "all"]);
     golden::check_except::<SegmentInfo>(include_str!("level3/mirrored_segment.json"), &["Sealed"]);
+    golden::check_except::<TopicInfo>(include_str!("level4/promoted_topic.json"), &["balance", "synced", "all"]);
 }
 
 #[test]

@@ -1,10 +1,13 @@
 //! `mirror`, with another Walrus as the source. `make test-migration` uses a real Kafka.
 
+mod promotion;
+mod verify;
+
 use serde_json::{Value, json};
 use walrus_testkit::eventually;
 use walrus_testkit::process::{Broker, Process};
 
-use super::{Cli, keyed_lines};
+use super::{Cli, keyed_lines, output_of};
 
 struct Pair {
     old: Cli,
@@ -15,7 +18,12 @@ struct Pair {
 impl Pair {
     /// Starts two brokers. The old one has 100 records in `orders`.
     fn start() -> Self {
-        let brokers = [Broker::start_with(&["--topic-default", "retention.ms=7d"]), Broker::start()];
+        Self::start_with(&[])
+    }
+
+    /// Like [`Pair::start`], with flags for the new broker.
+    fn start_with(flags: &[&str]) -> Self {
+        let brokers = [Broker::start_with(&["--topic-default", "retention.ms=7d"]), Broker::start_with(flags)];
         let old = Cli::of(&brokers[0]);
         old.run("topic create orders --partitions 2");
         old.feed("produce orders -K : -H a=b", keyed_lines(100, 10));
@@ -32,6 +40,14 @@ impl Pair {
         serde_json::from_str(self.new.run(&self.arguments(command)).lines().last().expect("a line")).expect("JSON")
     }
 
+    /// Returns the exit code and the output of a command that prints its result even if it fails.
+    #[track_caller]
+    fn attempt(&self, command: &str) -> (i32, Value) {
+        let output = output_of(&mut self.new.command(&self.arguments(command)), b"");
+        let result = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+        (output.status.code().expect("it has exited"), result)
+    }
+
     #[track_caller]
     fn refuses(&self, command: &str, text: &str) {
         self.new.fails(&self.arguments(command), "", text);
@@ -44,7 +60,7 @@ fn records_settings_and_groups_move_with_their_offsets() {
     let Pair { old, new, .. } = &pair;
     old.run("topic trim orders/0 --before 7");
     old.run("consume orders --group g --count 40");
-    pair.refuses("promote orders", "has not been mirrored");
+    pair.refuses("promote orders", "have not been mirrored: orders;");
     pair.mirror("run orders --once");
     new.fails("produce orders", "early\n", "INVALID_RECORD");
     old.feed("produce orders -K :", keyed_lines(5, 10));
@@ -135,6 +151,22 @@ fn the_status_shows_a_write_to_the_source_after_the_promotion() {
     // Now the ends no longer show it.
     new.feed("produce orders --partition 0", "one\ntwo\n");
     pair.refuses("status orders", "last records of orders/0");
+}
+
+#[test]
+fn the_status_shows_a_late_write_that_the_source_has_deleted() {
+    for (flags, state) in [(&[][..], "failed"), (&["--test-levels", "3"], "unknown")] {
+        let pair = Pair::start_with(flags);
+        pair.mirror("run orders --once");
+        let warnings = pair.mirror("promote orders --idle-for 0s")["warnings"].to_string();
+        assert_eq!(warnings.contains("cluster upgrade"), !flags.is_empty(), "{warnings}");
+        assert_eq!(pair.mirror("status orders")[0]["state"], "promoted");
+        pair.old.run("produce orders --partition 0 forgotten");
+        pair.old.run("topic trim orders/0 --before last");
+        pair.new.feed("produce orders --partition 0", "one\ntwo\n");
+        let (code, topics) = pair.attempt("status orders");
+        assert_eq!((code, &topics[0]["state"]), (1, &json!(state)), "{topics}");
+    }
 }
 
 #[test]
