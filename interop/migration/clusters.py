@@ -19,7 +19,7 @@ JAVA = ["java", "-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
 MODULES = "org.apache.kafka.common.security"
 # Exactly the permissions that the guide lists.
 ACLS = [("topic", "*", "read"), ("topic", "*", "describe_configs"), ("group", "*", "describe"),
-        ("broker", "kafka-cluster", "describe")]
+        ("group", "workers", "describe_configs"), ("broker", "kafka-cluster", "describe")]
 
 
 class Clusters:
@@ -82,6 +82,9 @@ class Clusters:
             transaction.state.log.replication.factor=2
             transaction.state.log.min.isr=1
             transaction.state.log.num.partitions=1
+            share.coordinator.state.topic.replication.factor=2
+            share.coordinator.state.topic.min.isr=1
+            share.coordinator.state.topic.num.partitions=1
             authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer
             super.users=User:ANONYMOUS
             sasl.enabled.mechanisms=PLAIN,SCRAM-SHA-512
@@ -127,6 +130,13 @@ class Clusters:
         output, errors = process.communicate(timeout=TIMEOUT_S)
         require(process.returncode == 0, f"mirror {arguments}: {errors}")
         return json.loads(output.splitlines()[-1])
+
+    def verifies(self, arguments: str, code: int, text: str = "") -> None:
+        """Runs `mirror verify`, which must exit with `code` and print `text`."""
+        process = self.start_mirror(f"verify {arguments}", stdout=subprocess.PIPE)
+        output = process.communicate(timeout=TIMEOUT_S)[0]
+        require(process.returncode == code and text in output,
+                f"expected exit code {code} and `{text}`, got {process.returncode}: {output}")
 
     def refuses(self, arguments: str, text: str, properties: Path | None = None) -> None:
         require_failure(self.start_mirror(arguments, properties, stderr=subprocess.PIPE), text)

@@ -14,12 +14,13 @@ from pathlib import Path
 from subprocess import PIPE
 
 from clients import TIMEOUT_S, Client, log, require, results, wait
-from clusters import JAVA, ROOT, Clusters, require_failure
-from confluent_kafka import Producer, TopicPartition
-from confluent_kafka.admin import NewPartitions
+from clusters import ACLS, JAVA, ROOT, Clusters, require_failure
+from confluent_kafka import Producer, ShareConsumer, TopicPartition
+from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, NewPartitions, ResourceType
 from local_cluster import wait_ready
 
 SPREAD = [[1, 2], [2, 1]]  # The replicas of two partitions, with different leaders.
+EQUAL, DIFFERENT, CANNOT_TELL = 0, 7, 8  # The exit codes of `mirror verify`.
 GROUPS = ["java-classic", "java-consumer", "librdkafka-classic", "librdkafka-consumer"]
 
 
@@ -123,6 +124,7 @@ def faults(clusters: Clusters) -> None:
             wait_for_progress()
             run.kill()
             run = clusters.start_mirror("run orders.* --interval 1s")
+        clusters.verifies("orders --wait 60s", EQUAL)
         wait_for_progress()
         wait("the copy has a leader", lambda: walrus.partitions("orders")[0].leader > 0)
         leader = clusters.nodes.node(walrus.partitions("orders")[0].leader)
@@ -143,6 +145,7 @@ def faults(clusters: Clusters) -> None:
     require(walrus.setting("orders", "retention.ms") == "360000000", "log.retention.hours was not copied")
     clusters.mirror("promote orders.* --idle-for 0s")
     require(run.wait(TIMEOUT_S) == 0, "the mirror failed after the promotion")
+    clusters.verifies("orders.*", EQUAL)
     log(f"{len(walrus.records('orders'))} records are equal")
 
 
@@ -174,7 +177,7 @@ def groups(clusters: Clusters) -> None:
 
     promoted = clusters.mirror("promote payments --idle-for 0s")
     not_copied = promoted["not_copied"]
-    require(not_copied["users"] == ["mirror"] and len(not_copied["acls"]) == 4,
+    require(not_copied["users"] == ["mirror"] and len(not_copied["acls"]) == len(ACLS),
             f"users or ACLs are missing: {promoted}")
     require(walrus.records("payments") == kafka.records("payments"), "the promoted topic differs")
     transact(walrus.transactional("payments"), "payments", 100)
@@ -184,6 +187,73 @@ def groups(clusters: Clusters) -> None:
         with member(clusters, walrus, "payments", group, len(expected) - len(before)) as after:
             require(sorted(before + after) == expected, f"{group} read {before}, then {after}")
             log(f"{group} read {len(before)} records from Kafka, and the other {len(after)} from Walrus")
+
+
+def share_groups(clusters: Clusters) -> None:
+    """Promotion waits for a share group's workers, which then get exactly the waiting jobs from Walrus."""
+    def work(worker: ShareConsumer, count: int) -> list[bytes]:
+        jobs = []
+        wait(f"a worker has {count} jobs", lambda: jobs.extend(it.value() for it in worker.poll(1)) or len(jobs) >= count)
+        worker.commit_sync()
+        return jobs
+
+    kafka, walrus = clusters.kafka, clusters.walrus
+    kafka.create("jobs", [[1, 2]])
+    kafka.create("dlq.jobs", [[1, 2]], {"errors.deadletterqueue.group.enable": "true"})
+    settings = {"share.auto.offset.reset": "earliest", "share.delivery.count.limit": "3",
+                "errors.deadletterqueue.topic.name": "dlq.jobs"}
+    changes = [ConfigEntry(*it, incremental_operation=AlterConfigOpType.SET) for it in settings.items()]
+    results(kafka.admin.incremental_alter_configs(
+        [ConfigResource(ResourceType.GROUP, "workers", incremental_configs=changes)]))
+    kafka.write("jobs", numbered(10))
+    clusters.mirror("run .*jobs --once")
+    with ShareConsumer(kafka.config | {"group.id": "workers"}) as worker:
+        worker.subscribe(["jobs"])
+        work(worker, 10)
+        clusters.refuses("promote .*jobs", "active: workers;")
+    waiting = [(None, f"waiting-{number}") for number in range(20)]
+    kafka.write("jobs", waiting)
+    wait("the worker has left", lambda: clusters.start_mirror("promote .*jobs --idle-for 0s --dry-run").wait() == 0)
+    require(clusters.mirror("promote .*jobs --idle-for 0s")["groups"] == ["workers"], "the group was not copied")
+    copied = results(walrus.admin.describe_configs([ConfigResource(ResourceType.GROUP, "workers")]))[0]
+    require({name: copied[name].value for name in settings} == settings, f"the group's settings differ: {copied}")
+    with ShareConsumer(walrus.config | {"group.id": "workers"}) as worker:
+        worker.subscribe(["jobs"])
+        require(work(worker, 20) == [value.encode() for _, value in waiting], "the worker got other jobs")
+    clusters.verifies(".*jobs", EQUAL)
+
+
+def verify(clusters: Clusters) -> None:
+    """Compaction and aborted transactions are no difference. An open one is undecided, and a late one is found."""
+    kafka, walrus = clusters.kafka, clusters.walrus
+    kafka.create("table", SPREAD, {"cleanup.policy": "compact", "min.compaction.lag.ms": "3600000",
+                                   "message.timestamp.type": "LogAppendTime", "min.cleanable.dirty.ratio": "0"})
+    kafka.write("table", [*numbered(10), ("key-5", None)])
+    producer = kafka.transactional("table")
+    for number in range(6):
+        transact(producer, "table", number)
+    producer.begin_transaction()
+    producer.produce("table", "open", "key-0", 0)
+    producer.flush(TIMEOUT_S)
+    clusters.mirror("run table --once")
+    clusters.verifies("table", CANNOT_TELL, "open transaction")
+    producer.commit_transaction(TIMEOUT_S)
+    wait("the transaction is visible", lambda: b"open" in [record[3] for record in kafka.records("table")])
+    clusters.verifies("table", DIFFERENT, "table/0 is behind")
+    clusters.mirror("promote table --idle-for 0s")
+
+    # From here on, only Kafka compacts.
+    changes = [ConfigEntry(*it, incremental_operation=AlterConfigOpType.SET)
+               for it in {"min.compaction.lag.ms": "0", "max.compaction.lag.ms": "100"}.items()]
+    results(kafka.admin.incremental_alter_configs([ConfigResource("topic", "table", incremental_configs=changes)]))
+    wait("Kafka has compacted the topic", lambda: len(kafka.records("table")) == 11)
+    transact(walrus.transactional("table"), "table", 100)
+    clusters.verifies("table --records-only", EQUAL)
+    clusters.verifies("table", DIFFERENT, "min.compaction.lag.ms")
+    clusters.mirror("status table")
+    transact(producer, "table", 1)
+    clusters.verifies("table --records-only", DIFFERENT, "after the promotion")
+    clusters.refuses("status table", "after the promotion")
 
 
 @contextmanager
@@ -229,6 +299,7 @@ def truncated(clusters: Clusters) -> None:
         kafka.write("truncated", numbered(20))
     for command in ("run", "status", "promote --idle-for 0s"):
         clusters.refuses(f"{command} truncated", "has given their offsets to others")
+    clusters.verifies("truncated", DIFFERENT, "different records at offset 10")
 
 
 def tombstones(clusters: Clusters) -> None:
@@ -247,6 +318,8 @@ def tombstones(clusters: Clusters) -> None:
     for command in ("run", "promote --idle-for 0s"):
         clusters.refuses(f"{command} tombstones-gone", "delete.retention.ms")
     clusters.mirror("run tombstones-gone --once --allow-missed-deletes")
+    clusters.verifies("tombstones-kept", EQUAL)
+    clusters.verifies("tombstones-gone", DIFFERENT, "only Walrus has the record at offset 0")
     clusters.mirror("promote tombstones-.* --idle-for 0s")
     left = [group.group_id for group in clusters.walrus.admin.list_consumer_groups().result().valid]
     require(not any(name.startswith("walrus-mirror.") for name in left), f"the mirror's groups remain: {left}")
@@ -275,7 +348,8 @@ def mirror_maker(clusters: Clusters) -> None:
             "the lagging group skips records")
 
 
-SCENARIOS = {it.__name__: it for it in (logins, faults, groups, recreated, truncated, tombstones, mirror_maker)}
+SCENARIOS = {it.__name__: it
+             for it in (logins, faults, groups, share_groups, verify, recreated, truncated, tombstones, mirror_maker)}
 
 
 def main() -> None:
