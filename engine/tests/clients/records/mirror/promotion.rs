@@ -1,9 +1,12 @@
 //! After `mirror promote`, the applications work as before, or nothing has changed.
 
+use std::net::TcpStream;
 use std::process::Stdio;
 
+use kafka_protocol::records::Compression;
 use serde_json::{Value, json};
 use walrus_testkit::eventually;
+use walrus_testkit::frames::{batch, call, produce_request};
 use walrus_testkit::process::Process;
 
 use super::{Cli, Pair};
@@ -95,7 +98,9 @@ fn the_defaults_of_walrus_do_not_reject_what_the_source_accepts() {
     ]);
     pair.mirror("run orders --once");
     pair.mirror("promote orders --idle-for 0s");
-    pair.new.feed("produce orders --compression gzip", "x".repeat(1000));
+    let request = produce_request("orders", batch(&["x".repeat(1000)], Compression::Gzip), -1);
+    let response = call(&mut TcpStream::connect(&pair.new.0).expect("connects"), &request, 7).expect("a response");
+    assert_eq!(response.responses[0].partition_responses[0].error_code, 0);
 }
 
 #[cfg(target_os = "linux")]
