@@ -190,12 +190,12 @@ def groups(clusters: Clusters) -> None:
 
 
 def share_groups(clusters: Clusters) -> None:
-    """Promotion waits for a share group's workers, which then get exactly the waiting jobs from Walrus."""
-    def work(worker: ShareConsumer, count: int) -> list[bytes]:
-        jobs = []
-        wait(f"a worker has {count} jobs", lambda: jobs.extend(it.value() for it in worker.poll(1)) or len(jobs) >= count)
+    """Promotion waits for a share group's workers, which then get the waiting jobs from Walrus."""
+    def work(worker: ShareConsumer, last: int) -> list[int]:
+        offsets = []
+        wait(f"a worker has job {last}", lambda: offsets.extend(it.offset() for it in worker.poll(1)) or last in offsets)
         worker.commit_sync()
-        return jobs
+        return offsets
 
     kafka, walrus = clusters.kafka, clusters.walrus
     kafka.create("jobs", [[1, 2]])
@@ -209,17 +209,20 @@ def share_groups(clusters: Clusters) -> None:
     clusters.mirror("run .*jobs --once")
     with ShareConsumer(kafka.config | {"group.id": "workers"}) as worker:
         worker.subscribe(["jobs"])
+        work(worker, 9)
+        kafka.write("jobs", numbered(1))
         work(worker, 10)
         clusters.refuses("promote .*jobs", "active: workers;")
-    waiting = [(None, f"waiting-{number}") for number in range(20)]
-    kafka.write("jobs", waiting)
+    kafka.write("jobs", numbered(20))
     wait("the worker has left", lambda: clusters.start_mirror("promote .*jobs --idle-for 0s --dry-run").wait() == 0)
     require(clusters.mirror("promote .*jobs --idle-for 0s")["groups"] == ["workers"], "the group was not copied")
     copied = results(walrus.admin.describe_configs([ConfigResource(ResourceType.GROUP, "workers")]))[0]
     require({name: copied[name].value for name in settings} == settings, f"the group's settings differ: {copied}")
     with ShareConsumer(walrus.config | {"group.id": "workers"}) as worker:
         worker.subscribe(["jobs"])
-        require(work(worker, 20) == [value.encode() for _, value in waiting], "the worker got other jobs")
+        jobs = work(worker, 30)
+    # The start offset that Kafka reports does not yet reflect the last acknowledgement.
+    require(jobs in (list(range(10, 31)), list(range(11, 31))), f"the worker got the jobs {jobs}")
     clusters.verifies(".*jobs", EQUAL)
 
 
