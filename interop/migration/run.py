@@ -193,7 +193,8 @@ def share_groups(clusters: Clusters) -> None:
     """Promotion waits for a share group's workers, which then get the waiting jobs from Walrus."""
     def work(worker: ShareConsumer, last: int) -> list[int]:
         offsets = []
-        wait(f"a worker has job {last}", lambda: offsets.extend(it.offset() for it in worker.poll(1)) or last in offsets)
+        wait(f"a worker has job {last}",
+             lambda: offsets.extend(it.offset() for it in worker.poll(1)) or last in offsets)
         worker.commit_sync()
         return offsets
 

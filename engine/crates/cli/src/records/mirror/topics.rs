@@ -13,7 +13,8 @@ use crate::kafka::{check, name_of};
 use crate::records::destination::{Destination, TopicState};
 
 /// The remedy when a copy cannot follow its source any longer.
-pub(super) const START_OVER: &str = "delete the copy with `topic delete` and mirror it again, or keep it as it is with `mirror promote --without-source`";
+pub(super) const START_OVER: &str = "delete the copy with `topic delete` and mirror it again, or keep it as it is \
+                                     with `mirror promote --without-source`";
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Selection {

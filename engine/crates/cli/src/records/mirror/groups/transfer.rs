@@ -173,10 +173,13 @@ fn missing_offsets(
         match present.map(|present| present.offset).filter(|offset| *offset > wanted.offset.max(log.log_start)) {
             // A share group starts at the end, so a trial run alone would make it skip all waiting records.
             Some(ahead) if group.kind == Kind::Share => review.obstacles().add(format!(
-                "{} in the source, but at {ahead} in Walrus, so it would skip records; delete it in one of the clusters",
+                "{} in the source, but at {ahead} in Walrus, so it would skip records; delete it in one of the \
+                 clusters",
                 place()
             )),
-            Some(ahead) => review.warnings().add(format!("{} in the source, but keeps its offset {ahead} in Walrus", place())),
+            Some(ahead) => {
+                review.warnings().add(format!("{} in the source, but keeps its offset {ahead} in Walrus", place()))
+            }
             None if present.is_some_and(|present| present == wanted || present.offset > wanted.offset) => {}
             None => drop(missing.entry(topic.to_owned()).or_default().insert(partition, wanted.clone())),
         }

@@ -59,7 +59,9 @@ pub(crate) struct PromoteArgs {
     /// Promote the copies as they are, without the remaining records and the groups, for when the source is lost
     #[arg(
         long,
-        conflicts_with_all = ["from", "from_config", "dry_run", "idle_for", "compare_all", "ignore_setting", "allow_expiry"]
+        conflicts_with_all = [
+            "from", "from_config", "dry_run", "idle_for", "compare_all", "ignore_setting", "allow_expiry"
+        ]
     )]
     without_source: bool,
 }
