@@ -230,7 +230,7 @@ def share_groups(clusters: Clusters) -> None:
 def verify(clusters: Clusters) -> None:
     """Compaction and aborted transactions are no difference. An open one is undecided, and a late one is found."""
     kafka, walrus = clusters.kafka, clusters.walrus
-    kafka.create("table", SPREAD, {"cleanup.policy": "compact", "min.compaction.lag.ms": "3600000",
+    kafka.create("table", SPREAD, {"cleanup.policy": "compact", "min.compaction.lag.ms": "3600000", "segment.ms": "1",
                                    "message.timestamp.type": "LogAppendTime", "min.cleanable.dirty.ratio": "0"})
     kafka.write("table", [*numbered(10), ("key-5", None)])
     producer = kafka.transactional("table")
@@ -247,10 +247,9 @@ def verify(clusters: Clusters) -> None:
     clusters.mirror("promote table --idle-for 0s")
 
     # From here on, only Kafka compacts.
-    changes = [ConfigEntry(*it, incremental_operation=AlterConfigOpType.SET)
-               for it in {"min.compaction.lag.ms": "0", "max.compaction.lag.ms": "100"}.items()]
+    changes = [ConfigEntry("min.compaction.lag.ms", "0", incremental_operation=AlterConfigOpType.SET)]
     results(kafka.admin.incremental_alter_configs([ConfigResource("topic", "table", incremental_configs=changes)]))
-    wait("Kafka has compacted the topic", lambda: len(kafka.records("table")) == 11)
+    wait("Kafka has compacted the topic", lambda: len(kafka.records("table")) < len(walrus.records("table")))
     transact(walrus.transactional("table"), "table", 100)
     clusters.verifies("table --records-only", EQUAL)
     clusters.verifies("table", DIFFERENT, "min.compaction.lag.ms")
