@@ -1,7 +1,7 @@
 //! Chooses the nodes to exclude, as a pure function of the failing links.
 //!
 //! Every failing link must lose one of its ends, so this is a minimum vertex cover. The greedy algorithm is tried from
-//! every starting point, which finds the best cover if it has at most two nodes.
+//! every starting point, which finds the best cover if it has at most two nodes besides the dead ones.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,10 +13,13 @@ pub(super) type Link = (NodeId, NodeId);
 
 /// Returns the fewest nodes without which no link fails, or none if no such set `is_allowed`.
 ///
+/// The `dead` nodes cost nothing. Otherwise the two nodes that report a dead rack of three would be the cheaper choice.
+///
 /// Nothing tells which end of a single failing link is broken. The Raft `leader` then stays, which spares an election.
 /// Otherwise the node that could not be reached goes.
 pub(super) fn choose(
     links: &BTreeSet<Link>,
+    dead: &BTreeSet<NodeId>,
     leader: Option<NodeId>,
     is_allowed: impl Fn(&BTreeSet<NodeId>) -> bool,
 ) -> BTreeSet<NodeId> {
@@ -25,12 +28,12 @@ pub(super) fn choose(
         let unreached = links.iter().filter(|(_, to)| cover.contains(to)).count();
         (cover.len(), leader.is_some_and(|leader| cover.contains(&leader)), Reverse(unreached))
     };
-    ends.into_iter().map(|first| cover(links, first, leader)).filter(is_allowed).min_by_key(cost).unwrap_or_default()
+    let starts = ends.into_iter().map(|first| dead.iter().copied().chain([first]).collect());
+    starts.map(|start| cover(links, start, leader)).filter(is_allowed).min_by_key(cost).unwrap_or_default()
 }
 
-/// Takes `first`, and then always the node with the most links that still fail.
-fn cover(links: &BTreeSet<Link>, first: NodeId, leader: Option<NodeId>) -> BTreeSet<NodeId> {
-    let mut cover = BTreeSet::from([first]);
+/// Keeps adding to `cover` the node with the most links that still fail.
+fn cover(links: &BTreeSet<Link>, mut cover: BTreeSet<NodeId>, leader: Option<NodeId>) -> BTreeSet<NodeId> {
     loop {
         let mut peers: BTreeMap<NodeId, BTreeSet<NodeId>> = BTreeMap::new();
         for (from, to) in links.iter().filter(|(from, to)| !cover.contains(from) && !cover.contains(to)) {

@@ -108,13 +108,19 @@ impl Links {
         let own = inner.failing().map(|to| (me, to));
         let reported =
             inner.reports.iter().flat_map(|(from, (failing, _))| failing.iter().map(|to| (from.node_id, *to)));
-        let links = own.chain(reported).filter(|(_, to)| is_current(to) && voters.contains(&me));
-        let links = links.map(|(from, to)| (from, to.node_id)).collect();
+        // Until this voter has probed a node, it cannot tell whether that node is dead or its reporter is broken.
+        let is_known = |to: &Incarnation| is_current(to) && (to.node_id == me || inner.failures.contains_key(to));
+        let links: Vec<_> = own.chain(reported).filter(|(_, to)| is_known(to) && voters.contains(&me)).collect();
+        let is_dead = |node: &Incarnation| {
+            inner.failures.get(node).is_some_and(|failures| *failures > 0) && !inner.reports.contains_key(node)
+        };
+        let dead = links.iter().filter(|(_, to)| is_dead(to)).map(|(_, to)| to.node_id).collect();
+        let links = links.into_iter().map(|(from, to)| (from, to.node_id)).collect();
 
         let passed = inner.failures.iter().filter(|(_, failures)| **failures == 0).map(|(node, _)| node.node_id);
         let usable: BTreeSet<NodeId> = passed.chain([me]).filter(|node_id| voters.contains(node_id)).collect();
         let leaves_majority = |excluded: &BTreeSet<NodeId>| 2 * usable.difference(excluded).count() > voters.len();
-        let chosen = choice::choose(&links, leader, leaves_majority);
+        let chosen = choice::choose(&links, &dead, leader, leaves_majority);
         inner.excluded.retain(|node_id, it| chosen.contains(node_id) && state.is_current(*node_id, it.incarnation_id));
         for (node_id, node) in chosen.iter().filter_map(|node_id| state.nodes.get_key_value(node_id)) {
             inner

@@ -91,7 +91,8 @@ async fn probe(raft_node: &RaftNode, node_id: NodeId, address: &str) -> bool {
 
 async fn report(raft_node: Arc<RaftNode>, voter: NodeId, failing: Vec<Incarnation>) {
     let reply = timeout(raft_node.peers.backoff().scale(TIMEOUT), raft_node.call(voter, Request::Links { failing }));
-    if let Ok(Ok(Reply::Links { is_excluded: true })) = reply.await {
+    // One voter's opinion does not exclude a node, and that voter may be the broken one.
+    if matches!(reply.await, Ok(Ok(Reply::Links { is_excluded: true }))) && !raft_node.holder.lease().is_valid() {
         if !raft_node.links.is_excluded() {
             tracing::error!(%voter, "this node is excluded, because its links to other nodes fail; check the network");
         }

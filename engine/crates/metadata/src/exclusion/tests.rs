@@ -10,7 +10,7 @@ fn ids(ids: &[u64]) -> BTreeSet<NodeId> {
 
 fn choose(links: &[(u64, u64)], leader: u64) -> BTreeSet<NodeId> {
     let links = links.iter().map(|(from, to)| (NodeId(*from), NodeId(*to))).collect();
-    choice::choose(&links, Some(NodeId(leader)), |_| true)
+    choice::choose(&links, &BTreeSet::new(), Some(NodeId(leader)), |_| true)
 }
 
 #[test]
@@ -91,6 +91,23 @@ fn nobody_is_excluded_unless_a_majority_of_the_voters_is_known_to_work() {
     assert_eq!(scene.excluded(), [3]);
     (0..FAILED_PROBES).for_each(|_| _ = scene.probe(&[2]));
     assert!(scene.excluded().is_empty(), "node 2 is needed, and so is node 3");
+}
+
+#[test]
+fn dead_nodes_are_excluded_even_if_fewer_nodes_report_them() {
+    let scene = Scene { state: cluster_in_racks(&[""; 9]), ..Scene::new() };
+    let probe = |ids: &[u64]| scene.links.record_round(ids.iter().map(|id| (scene.node(*id), id % 3 != 0)));
+    let excluded = || {
+        scene.links.choose(&scene.state, NodeId(1), &ids(&[1, 2, 3, 4, 5]), Some(NodeId(2)));
+        (1..=9).filter(|id| scene.links.excludes(NodeId(*id))).collect::<Vec<_>>()
+    };
+    probe(&[2, 3, 4, 5]);
+    scene.report(7, &[3, 6, 9]);
+    assert_eq!(excluded(), [3], "nodes 6 and 9 have not been probed");
+    for _ in 0..FAILED_PROBES {
+        probe(&[2, 3, 4, 5, 6, 7, 9]);
+        assert_eq!(excluded(), [3, 6, 9]);
+    }
 }
 
 #[test]
