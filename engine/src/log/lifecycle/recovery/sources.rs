@@ -28,13 +28,24 @@ impl State {
         if self.closable.is_some() || self.has_failed_for_long() || close_at_once(self, longest).is_some() {
             return true;
         }
-        let is_bad = |node_id| unreachable.contains(node_id) || self.failed_sources.contains(node_id);
-        let pairs = self.recovery.replicas.iter().zip(&self.answers);
-        let others: Vec<_> = pairs.map(|(replica, answer)| answer.filter(|_| !is_bad(&replica.node_id))).collect();
+        let without = |failed: &[NodeId]| -> Vec<_> {
+            let is_bad = |node_id| unreachable.contains(node_id) || failed.contains(node_id);
+            let pairs = self.recovery.replicas.iter().zip(&self.answers);
+            pairs.map(|(replica, answer)| answer.filter(|_| !is_bad(&replica.node_id))).collect()
+        };
+        let has_tried_all = self.tried.iter().all(|tried| *tried);
+        let has_quorum = |answers: &[Option<_>]| answers.iter().flatten().count() >= write_quorum;
+        let mut others = without(&self.failed_sources);
+        // A dropped replica is no target either. If the write quorum needs it, the write-back would fail again, and two
+        // healthy replicas would take turns as the failed source.
+        if has_tried_all && !has_quorum(&others) {
+            others = without(&[]);
+        }
         if others == self.answers {
             return true;
         }
-        if end(&others, write_quorum).is_some_and(|end| !end.possible_loss) {
+        let has_targets = has_tried_all || has_quorum(&others);
+        if has_targets && end(&others, write_quorum).is_some_and(|end| !end.possible_loss) {
             // `asked` is cleared by a response. Without this, the dropped ones would be requested again at once.
             for (asked, answer) in self.asked.iter_mut().zip(&self.answers) {
                 *asked |= answer.is_some();
@@ -42,6 +53,6 @@ impl State {
             self.answers = others;
             return true;
         }
-        self.tried.iter().all(|tried| *tried)
+        has_tried_all
     }
 }

@@ -95,6 +95,15 @@ fn a_replica_from_which_a_write_back_has_failed_is_avoided() {
     assert_eq!(end(&state.answers, 2).map(|end| end.count), Some(5));
 }
 
+#[test]
+fn a_failed_source_stays_if_the_write_quorum_needs_it() {
+    let mut state = one_of_two(5);
+    state.answers[1] = one_of_two(3).answers[0];
+    state.tried.fill(true);
+    state.record_failed_sources();
+    assert!(state.avoid_bad_sources(&BTreeSet::new()) && state.answers[0].is_some());
+}
+
 /// All nodes lost power, and one never returns.
 #[test]
 fn recovery_does_not_wait_for_a_node_declared_dead() {
