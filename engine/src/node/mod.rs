@@ -351,10 +351,8 @@ impl Node {
             // The new Raft leader may have assigned segments to this node before it learned of the shutdown.
             self.leave().await;
         }
-        if has_left {
-            // Kafka's clients drop their acknowledgements with the connection, so their work would be done twice.
-            self.broker.settle_share_sessions().await;
-        }
+        // Kafka's clients drop their acknowledgements with the connection, so their work would be done twice.
+        self.broker.settle_share_sessions().await;
         self.broker.context.shutdown.stop();
         for task in self.tasks {
             // A panic has already been reported, and the remaining tasks must still be stopped.

@@ -23,6 +23,7 @@ mod waiters;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -60,6 +61,8 @@ pub(super) struct ShareGroups {
     waiters: WeakTable<Waiters>,
     /// Has a receiver for each Kafka session that holds records, and for each task that returns or releases some.
     unsettled: watch::Sender<()>,
+    /// The node is about to stop, so its Kafka sessions acquire no further records.
+    is_settling: AtomicBool,
 }
 
 impl ShareGroups {
@@ -68,6 +71,7 @@ impl ShareGroups {
             steps: Batcher::new(Steps(Arc::clone(context))),
             waiters: WeakTable::default(),
             unsettled: watch::Sender::default(),
+            is_settling: AtomicBool::default(),
         }
     }
 }
@@ -76,6 +80,7 @@ impl Broker {
     /// Waits briefly until the Kafka clients have acknowledged the records that they got from this node, or until the
     /// sessions that have ended have released theirs.
     pub async fn settle_share_sessions(&self) {
+        self.share_groups.is_settling.store(true, Ordering::Relaxed);
         let _ = timeout(SETTLE_TIMEOUT, self.share_groups.unsettled.closed()).await;
     }
 

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::watch;
@@ -127,6 +128,8 @@ impl ShareSession {
         max_bytes: usize,
     ) -> Result<Exchange, GroupError> {
         wanted.sort_by_key(|it| (it.partition.id <= self.last_served, it.partition.id));
+        let is_settling = self.broker.share_groups.is_settling.load(Ordering::Relaxed);
+        let max_records = if is_settling && self.format == RecordFormat::Kafka { 0 } else { max_records };
         let began = Instant::now();
         let exchange = self.acquire(&mut wanted, max_records, max_bytes.clamp(1, RESPONSE_BYTES_MAX)).await?;
         self.last_completed = self.token.request;

@@ -72,6 +72,22 @@ fn counts_and_members_survive_checkpoints_and_a_restart_which_releases_the_locks
 }
 
 #[test]
+fn a_node_that_stops_hands_out_no_more_records_but_takes_acknowledgements() {
+    let (mut broker, _) = start(1000);
+    let mut member = join(&broker, "a");
+    member.take(1);
+    std::thread::scope(|scope| {
+        scope.spawn(|| broker.restart());
+        let mut held = 1;
+        while !acquired(&member.fetch(1, 0)).is_empty() {
+            held += 1;
+        }
+        assert_eq!(member.ack(0, &vec![ACCEPT; held]), 0);
+    });
+    assert_eq!(join(&broker, "b").take(1)[0].1, 1);
+}
+
+#[test]
 fn a_group_that_starts_at_the_end_skips_nothing_after_a_restart_or_in_a_recreated_topic() {
     let (mut broker, mut client) = start(5);
     configure(&mut client, START, "latest");

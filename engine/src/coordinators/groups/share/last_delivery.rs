@@ -14,7 +14,7 @@ use super::partition::{MemberHash, RecordState, Run};
 
 /// How long a member gets no other records, so that it can take a last delivery.
 const TURN_DURATION: Duration = Duration::from_secs(1);
-/// Time between two turns of a member that has not used the first. It may need new records to finish those it holds.
+/// Time from a turn that was not used to the next. The members may need new records to finish those that they hold.
 const TURN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The numbers of locked runs in all partitions of a group, by member and delivery count.
@@ -54,10 +54,9 @@ impl Turn {
         self.0.is_some_and(|(owner, since)| owner == member && now < since + TURN_DURATION)
     }
 
-    /// Gives the turn to `member`, unless it is taken or the member's last one was too recent.
+    /// Gives the turn to `member`, unless the last one is too recent and has not been used.
     pub(super) fn offer(&mut self, member: MemberHash, now: Instant) {
-        let pause = |owner| if owner == member { TURN_INTERVAL } else { TURN_DURATION };
-        if self.0.is_none_or(|(owner, since)| now >= since + pause(owner)) {
+        if self.0.is_none_or(|(_, since)| now >= since + TURN_INTERVAL) {
             self.0 = Some((member, now));
         }
     }
