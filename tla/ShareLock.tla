@@ -34,9 +34,9 @@ VARIABLES
 
 vars == <<record, phase, waited, read, sent, crashes, closes>>
 
-Nobody == "nobody"
+NoHolder == "none"
 NotStarted == -1
-Available(deliveries) == [holder |-> Nobody, deliveries |-> deliveries, age |-> NotStarted]
+Available(deliveries) == [holder |-> NoHolder, deliveries |-> deliveries, age |-> NotStarted]
 Started(s) == IF record.holder = s /\ record.age = NotStarted THEN [record EXCEPT !.age = 0] ELSE record
 Enters(s, next) == phase' = [phase EXCEPT ![s] = next] /\ waited' = [waited EXCEPT ![s] = 0]
 
@@ -46,7 +46,7 @@ Init ==
 
 AgeOfNewLock == NotStarted
 Locks(s) ==
-    /\ phase[s] = "idle" /\ read[s] # "running" /\ record.holder = Nobody /\ record.deliveries < DeliveryLimit
+    /\ phase[s] = "idle" /\ read[s] # "running" /\ record.holder = NoHolder /\ record.deliveries < DeliveryLimit
     /\ record' = [holder |-> s, deliveries |-> record.deliveries + 1, age |-> AgeOfNewLock]
     /\ Enters(s, "committing") /\ UNCHANGED <<read, sent, crashes, closes>>
 
@@ -105,7 +105,7 @@ FairSpec == Spec /\ WF_vars(Ticks \/ Expires) /\ \A s \in Sessions : WF_vars(Wor
 
 ----------------------------------------------------------------------------
 \* Q7. The lock that a node is still working on may yet be returned.
-IsUnsent == record.holder # Nobody /\ phase[record.holder] # "idle"
+IsUnsent == record.holder # NoHolder /\ phase[record.holder] # "idle"
 CountedOnlyIfSent == record.deliveries <= sent + crashes + (IF IsUnsent THEN 1 ELSE 0)
 
 \* Q6, even if every read misses its deadline.

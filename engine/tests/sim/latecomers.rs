@@ -1,6 +1,6 @@
 //! A share group that starts after the faults, and reads all topics while the bucket is slower than its locks.
 //!
-//! No response is lost any more, so every delivery that the coordinator counts must reach a worker (Q7).
+//! Responses are no longer lost, so every delivery that the coordinator counts must reach a worker (Q7).
 
 use std::rc::Rc;
 use std::sync::Arc;

@@ -286,7 +286,7 @@ impl ShareSession {
             let acquiring = step.partitions.iter().zip(observed).filter(|((_, asked), _)| asked.acquires);
             self.awaited.extend(acquiring.map(|((id, _), before)| (*id, before.route)));
         }
-        // A text session acquires from any node's partitions, so a stopping node would wait for it in vain.
+        // A text session acquires from any node's partitions, so waiting for it would only delay a stop.
         if self.format == RecordFormat::Kafka {
             for ((id, _), reply) in replies {
                 let _ = if reply.has_locks { self.locked.insert(*id) } else { self.locked.remove(id) };

@@ -213,7 +213,7 @@ impl SharePartition {
         Some(Change { start: start_offset(&runs, next), next, removed, added, outcomes })
     }
 
-    /// Applies a change, and keeps the group's `holdings` in step with the runs.
+    /// Applies a change, and updates the group's `holdings`.
     pub(super) fn apply(&mut self, change: Change, holdings: &mut Holdings) {
         self.outcomes += change.outcomes;
         match change.removed {

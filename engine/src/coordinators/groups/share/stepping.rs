@@ -93,7 +93,8 @@ impl ShareGroup {
 
     /// Starts the locks that a step has taken.
     pub(super) fn start_locks(&mut self, step: &Step, now: Instant) {
-        for (id, _) in step.partitions.iter().filter(|(_, asked)| asked.acquires) {
+        let acquiring = step.partitions.iter().filter(|(_, asked)| asked.acquires);
+        for (id, _) in acquiring {
             if let Some(partition) = self.partitions.get_mut(id) {
                 partition.start_locks(step.token, now);
             }
