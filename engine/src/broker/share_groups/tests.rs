@@ -97,7 +97,7 @@ fn a_session_is_charged_for_each_partition_until_that_is_deleted() {
 }
 
 #[test]
-fn a_subscription_outlasts_its_topic_and_its_workers() {
+fn a_group_and_its_subscription_outlast_the_topic_the_workers_and_the_retention_of_offsets() {
     let (node, _dir) = start();
     configure(&node, "q", Key::START, "latest");
     let mut subscriber = worker(&node);
@@ -105,7 +105,7 @@ fn a_subscription_outlasts_its_topic_and_its_workers() {
     node.runtime.block_on(async { drop(subscriber) });
     eventually("the worker has left", || describe(&node).is_ok_and(|group| group.members.is_empty()));
     node.runtime.block_on(topics::delete(node.broker(), "t")).expect("is deleted");
-    node.runtime.block_on(node.broker().groups.of("q").expect("exists").maintain(0)).expect("succeeds");
+    node.runtime.block_on(node.broker().groups.of("q").expect("exists").maintain(u64::MAX)).expect("succeeds");
     create(&node, "t");
     assert_eq!(take(&node, &mut worker(&node), "t", 1), [(0, 1)]);
 }

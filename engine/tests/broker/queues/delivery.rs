@@ -1,5 +1,7 @@
 //! Which records a member gets, and for how long it holds them.
 
+use std::time::Duration;
+
 use kafka_protocol::records::Compression;
 use walrus_testkit::eventually;
 use walrus_testkit::frames::batch;
@@ -126,6 +128,18 @@ fn markers_and_aborted_records_are_finished_without_a_delivery() {
     producer.commit();
     assert_eq!(member.drain(1, 9), [7]);
     eventually("the last marker is finished", || start_offset(&mut client) == Some(9));
+}
+
+#[test]
+fn take_skips_aborted_records_even_in_a_group_that_reads_uncommitted_ones() {
+    let (broker, _) = start(0);
+    let mut producer = Producer::new(&broker, "p");
+    producer.send(&["aborted"]).abort();
+    producer.send(&["committed"]).commit();
+    producer.send(&["open"]);
+    let mut client = walrus_client::Client::connect(&broker.address().to_string()).expect("the broker listens");
+    let taken = client.take("t", "q", 9, Duration::from_secs(20)).expect("TAKE succeeds");
+    assert_eq!(taken.iter().map(|record| record.offset).collect::<Vec<_>>(), [2]);
 }
 
 #[test]
