@@ -102,10 +102,10 @@ fn a_letter_waits_for_its_transaction_and_an_aborted_record_gets_none() {
         assert_eq!((member.take(1), member.ack(offset, &[REJECT])), (vec![(offset, 1)], 0));
         assert_eq!(start_offset(&mut client), Some(offset), "the record is dead, but not finished");
         if offset == 0 {
-            producer.abort()
+            producer.abort();
         } else {
-            producer.commit()
-        };
+            producer.commit();
+        }
         eventually("the record is finished", || start_offset(&mut client) > Some(offset));
     }
     assert_eq!(letters(&mut client, 1)[0].value.as_deref(), Some(&b"committed"[..]));

@@ -204,8 +204,8 @@ fn join(broker: &Broker, group: &'static str) {
         .with_session_timeout_ms(300_000)
         .with_protocol_type(text("consumer"))
         .with_protocols(vec![JoinGroupRequestProtocol::default().with_name(text("range"))]);
-    let mut stream = TcpStream::connect(broker.address).unwrap();
-    eventually("the member joins", || call(&mut stream, &request, 0).unwrap().error_code == 0);
+    let mut stream = TcpStream::connect(broker.address).expect("succeeds");
+    eventually("the member joins", || call(&mut stream, &request, 0).expect("succeeds").error_code == 0);
 }
 
 #[test]

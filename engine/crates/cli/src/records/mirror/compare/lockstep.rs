@@ -156,7 +156,7 @@ impl<'a> Comparison<'a> {
                     match others.pop_front_if(|other| other.offset == offset) {
                         Some(other) if other.content == record.content => self.count_match(1, record.key),
                         Some(_) => {
-                            self.differ(offset, format!("the clusters have different records at offset {offset}"))
+                            self.differ(offset, format!("the clusters have different records at offset {offset}"));
                         }
                         None => self.count_lone(side, &record),
                     }

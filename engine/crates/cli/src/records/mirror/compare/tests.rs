@@ -44,7 +44,7 @@ impl Memory {
     }
 
     fn push_hole(&mut self, offsets: u64) {
-        self.batches.push(empty_batch(Offset(self.end() as u64), offsets).to_vec());
+        self.batches.push(empty_batch(Offset(self.end() as u64), offsets));
     }
 
     fn end(&self) -> i64 {

@@ -105,7 +105,7 @@ impl Transfer {
                     review.reject(rejection, &subject);
                 }),
                 Err(error) => {
-                    review.obstacles().add(format!("the settings of {} cannot be set: {error}", cell(&subject)))
+                    review.obstacles().add(format!("the settings of {} cannot be set: {error}", cell(&subject)));
                 }
             }
         }
@@ -178,7 +178,7 @@ fn missing_offsets(
                 place()
             )),
             Some(ahead) => {
-                review.warnings().add(format!("{} in the source, but keeps its offset {ahead} in Walrus", place()))
+                review.warnings().add(format!("{} in the source, but keeps its offset {ahead} in Walrus", place()));
             }
             None if present.is_some_and(|present| present == wanted || present.offset > wanted.offset) => {}
             None => drop(missing.entry(topic.to_owned()).or_default().insert(partition, wanted.clone())),
