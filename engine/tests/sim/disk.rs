@@ -311,6 +311,13 @@ impl Disk for SimDisk {
         is_cached.then(|| self.read_new(file, position, length).ok())?
     }
 
+    /// A few ranges count as evicted, so that the loans of a leader's batches lapse.
+    fn is_cached(&self, _file: &File, _position: u64, _length: usize) -> bool {
+        let is_cached = !random::next().is_multiple_of(16);
+        trace::event("cached", &[self.node, u64::from(is_cached)], &[]);
+        is_cached
+    }
+
     fn prepare_overwrite(&self, file: &File) -> bool {
         self.flush(file).is_ok()
     }

@@ -24,6 +24,7 @@
 //! 9. A page-cache replica never stores a record at or past the index limit in its durable fence entry.
 //! 10. The old bytes of a reused file never become records, after any crash. See `write::reuse`.
 //! 11. A batch that writeback has copied instead of fsyncing it stays in the writeback journal until it is fsynced.
+//! 12. A follower stores a batch that was sent from the leader's file only as it was appended. See `disk::lent_batches`.
 #![cfg_attr(feature = "sim", allow(dead_code, reason = "the simulation has no I/O threads to stop"))]
 
 mod backend;
@@ -56,6 +57,7 @@ use self::backend::threads::Threads;
 pub use self::buffer::batch::Batch;
 use self::buffer::pool::Pool;
 pub use self::disk::health::Health;
+pub use self::disk::lent_batches::LentBatch;
 use self::disk::segment_files::Files;
 pub use self::disk::stall_detector::StallDetector;
 pub use self::error::StoreError;
@@ -161,10 +163,54 @@ pub struct Appended {
 /// Receives the events of a replicated segment. The methods run on the writing thread, without the segment's lock, and
 /// must not block.
 pub trait Observer: Send + Sync + std::fmt::Debug {
-    /// Called when a batch is about to be written. Calls for one segment are sequential and in batch order.
-    fn submitted(&self, segment: &Segment, batch: &Arc<Batch>);
+    /// Returns the form in which the observer needs the next batch. Unlike the other methods, it runs under the
+    /// segment's lock.
+    fn demand(&self) -> Demand {
+        Demand::Buffered
+    }
+    /// Called before the local end passes a batch, unless the demand was [`Demand::Nothing`]. Calls for one segment are
+    /// sequential and in batch order.
+    fn submitted(&self, segment: &Segment, batch: &Submitted);
     /// Called when the local end advances or the segment fails.
     fn progressed(&self, segment: &Segment);
+}
+
+/// What an [`Observer`] needs of a batch. The less it needs, the fewer large batches are copied.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Demand {
+    /// It ignores batches.
+    Nothing,
+    /// It accepts both kinds of [`Submitted`].
+    BufferedOrLent,
+    /// It accepts only [`Submitted::Buffered`].
+    Buffered,
+}
+
+/// A batch for the followers. Cheap to clone.
+#[derive(Debug, Clone)]
+pub enum Submitted {
+    /// It is in the write buffers and about to be written, which may still fail.
+    Buffered(Arc<Batch>),
+    /// It has been written, and is only in the segment's file.
+    Lent(Arc<LentBatch>),
+}
+
+impl Submitted {
+    /// Returns the indices of the records within the segment.
+    pub fn indices(&self) -> std::ops::Range<u64> {
+        match self {
+            Submitted::Buffered(batch) => batch.base_index..batch.end_index(),
+            Submitted::Lent(batch) => batch.indices(),
+        }
+    }
+
+    /// Returns the size of the encoded batch, in bytes.
+    pub fn total_bytes(&self) -> usize {
+        match self {
+            Submitted::Buffered(batch) => batch.total_bytes(),
+            Submitted::Lent(batch) => batch.total_bytes(),
+        }
+    }
 }
 
 /// Consecutive records in their on-disk encoding, with the checksum verified.

@@ -15,9 +15,10 @@ const CATCH_UP_BYTES: usize = 512 << 10;
 impl Sender {
     /// Runs one catch-up step for each lagging segment, until the queue is full.
     pub(super) async fn catch_up_lagging(&self) {
+        self.queue.rewind_lapsed(&self.led);
         let turns = self.queue.waiting.lock().lagging.len();
         for _ in 0..turns {
-            if self.queue.waiting_bytes() >= ROUND_BYTES {
+            if self.queue.buffered_bytes() >= ROUND_BYTES {
                 // The sender calls this again after it has sent the queued batches.
                 return;
             }

@@ -22,10 +22,8 @@ use walrus_store::{BatchError, Role, Segment, SegmentSpec, StoreError};
 
 use super::local_replicas::{LocalReplica, LocalReplicas, Outbox};
 use super::messages::{Message, Open, next_message};
+use super::receive_buffer::{READ_BYTES, ReceiveBuffer};
 use super::sender::PING_AFTER;
-
-/// Number of bytes per socket read.
-const READ_BYTES: usize = 512 << 10;
 
 /// Idle timeout of a stream. A live leader sends pings while it has no batches.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -96,7 +94,7 @@ pub async fn serve(
         forget_at: FORGET_AT_MIN,
     };
     let outbox = Arc::clone(&incoming.outbox);
-    let mut input = BytesMut::with_capacity(READ_BYTES);
+    let mut input = ReceiveBuffer::new();
     let mut bytes_since_yield = 0;
     // Set while reads complete no frame.
     let mut unfinished_since = None;
@@ -110,14 +108,13 @@ pub async fn serve(
         tokio::select! {
             ready = stream.readable(), if incoming.throttled.is_none() => {
                 ready?;
-                input.reserve(READ_BYTES);
-                match stream.read_into(&mut input) {
-                    Ok((0, _)) => return Ok(()),
-                    Ok((bytes, _)) => {
+                match input.read(&stream) {
+                    Ok(0) => return Ok(()),
+                    Ok(bytes) => {
                         bytes_since_yield += bytes;
-                        let buffered = input.len();
-                        incoming.handle_all(&mut input).await?;
-                        if input.len() < buffered {
+                        let buffered = input.bytes().len();
+                        incoming.handle_all(input.bytes()).await?;
+                        if input.bytes().len() < buffered {
                             unfinished_since = None;
                         } else if unfinished_since.get_or_insert_with(Instant::now).elapsed() > FRAME_TIMEOUT {
                             return Err(io::ErrorKind::TimedOut.into());

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use walrus_common::platform::exec;
 use walrus_common::types::SegmentUid;
 use walrus_metadata::state::{Replica, SegmentAt};
-use walrus_store::{Batch, Observer, Segment, SegmentSpec, Store, StoreError};
+use walrus_store::{Demand, Observer, Segment, SegmentSpec, Store, StoreError, Submitted};
 
 use crate::log::partition::registry::PartitionRegistry;
 
@@ -282,7 +282,11 @@ impl Reports {
 }
 
 impl Observer for Reports {
-    fn submitted(&self, _segment: &Segment, _batch: &Arc<Batch>) {}
+    fn demand(&self) -> Demand {
+        Demand::Nothing
+    }
+
+    fn submitted(&self, _segment: &Segment, _batch: &Submitted) {}
 
     fn progressed(&self, segment: &Segment) {
         // Read the local end before the fence epoch. Records stored before the fence are included in the fence

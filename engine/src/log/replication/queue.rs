@@ -9,6 +9,9 @@
 //! The delay saves messages. Each one wakes the follower, which at moderate load costs more than storing the record.
 //!
 //! With TLS the appending thread only wakes the sender task, so that it does not encrypt once per follower.
+//!
+//! A large batch is queued as a [loan](walrus_store::LentBatch) of its file range, and needs no memory. If the loan
+//! lapses, the follower catches up from that batch on. TLS cannot send from a file, so it gets buffered batches only.
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::io;
@@ -20,19 +23,26 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use walrus_common::platform::net::CAN_SEND_FILES;
 use walrus_common::types::{NodeId, SegmentUid};
 use walrus_metadata::state::SegmentAt;
 use walrus_security::Stream;
-use walrus_store::{Batch, Segment};
+use walrus_store::{Segment, Submitted};
 
+use super::leader::LedSegments;
 use super::messages::Message;
 use super::send_buffer::Outgoing;
 
-/// Maximum size of the queued batches. They pin write buffers, and all queues together must leave enough for local
-/// writes.
+/// Maximum size of the queued batches that are in memory. They pin write buffers, and all queues together must leave
+/// enough for local writes.
 const WAITING_BYTES_MAX: usize = 4 << 20;
 /// A queue may pin at most the write buffer memory divided by this number.
 const WAITING_SHARE: usize = 16;
+/// Bounds of the size of the queued lent batches. In between, the limit is what the connection has taken within
+/// [`RATE_WINDOW`], because on a slow link a long queue would delay the small batches and messages of all partitions.
+const LENT_BYTES_MIN: usize = 4 << 20;
+const LENT_BYTES_MAX: usize = 32 << 20;
+const RATE_WINDOW: Duration = Duration::from_millis(500);
 
 /// Maximum delay of a batch that is not needed for the quorum.
 const GATHER_TIME: Duration = Duration::from_millis(2);
@@ -62,8 +72,13 @@ pub struct ReplicaQueue {
 pub(super) struct Waiting {
     connected: bool,
     items: VecDeque<Item>,
-    /// Bytes of the batches in `items`.
-    bytes: usize,
+    /// Bytes of the batches in `items` that are in memory, and of those that are lent.
+    buffered_bytes: usize,
+    lent_bytes: usize,
+    /// The lent bytes that have recently left `items`.
+    taken: Taken,
+    /// The lent batches that were not sent, each with the index of its first record.
+    pub(super) lapsed: Vec<(SegmentAt, u64)>,
     /// The deadline for sending `items`.
     due: Option<Instant>,
     pub(super) lagging: VecDeque<SegmentUid>,
@@ -78,7 +93,7 @@ pub(super) enum Item {
     Batch {
         segment: Segment,
         at: SegmentAt,
-        batch: Arc<Batch>,
+        batch: Submitted,
     },
     /// Batches read from the segment file for a lagging follower.
     Stored {
@@ -89,11 +104,45 @@ pub(super) enum Item {
 }
 
 impl Item {
-    fn bytes(&self) -> usize {
+    fn buffered_bytes(&self) -> usize {
         match self {
-            Item::Message(_) => 0,
+            Item::Message(_) | Item::Batch { batch: Submitted::Lent(_), .. } => 0,
             Item::Batch { batch, .. } => batch.total_bytes(),
             Item::Stored { batches, .. } => batches.len(),
+        }
+    }
+
+    fn lent_bytes(&self) -> usize {
+        if let Item::Batch { batch: Submitted::Lent(batch), .. } = self { batch.total_bytes() } else { 0 }
+    }
+}
+
+/// Counts bytes in consecutive windows of [`RATE_WINDOW`].
+#[derive(Debug, Default)]
+struct Taken {
+    /// When the current window began.
+    since: Option<Instant>,
+    current: usize,
+    previous: usize,
+}
+
+impl Taken {
+    fn add(&mut self, bytes: usize, now: Instant) {
+        self.advance(now);
+        self.current += bytes;
+    }
+
+    /// Returns the bytes of the current or the previous window, whichever has more.
+    fn recently(&mut self, now: Instant) -> usize {
+        self.advance(now);
+        self.current.max(self.previous)
+    }
+
+    fn advance(&mut self, now: Instant) {
+        let age = now - *self.since.get_or_insert(now);
+        if age >= RATE_WINDOW {
+            let previous = if age < 2 * RATE_WINDOW { self.current } else { 0 };
+            *self = Taken { since: Some(now), current: 0, previous };
         }
     }
 }
@@ -102,9 +151,13 @@ impl Waiting {
     /// Takes the first item.
     pub(super) fn pop(&mut self) -> Option<Item> {
         let item = self.items.pop_front()?;
-        self.bytes -= item.bytes();
+        self.buffered_bytes -= item.buffered_bytes();
+        if item.lent_bytes() > 0 {
+            self.lent_bytes -= item.lent_bytes();
+            self.taken.add(item.lent_bytes(), Instant::now());
+        }
         if self.items.is_empty() {
-            assert_eq!(self.bytes, 0, "invariant 4: an empty queue holds no bytes");
+            assert_eq!(self.buffered_bytes + self.lent_bytes, 0, "invariant 4: an empty queue holds no bytes");
             self.due = None;
         }
         Some(item)
@@ -112,9 +165,10 @@ impl Waiting {
 
     /// Adds an item that must be sent `within` this time. Returns true if that moved the deadline forward.
     fn push(&mut self, item: Item, within: Duration) -> bool {
-        self.bytes += item.bytes();
+        self.buffered_bytes += item.buffered_bytes();
+        self.lent_bytes += item.lent_bytes();
         self.items.push_back(item);
-        let within = if self.bytes >= GATHER_BYTES { Duration::ZERO } else { within };
+        let within = if self.buffered_bytes + self.lent_bytes >= GATHER_BYTES { Duration::ZERO } else { within };
         let due = Instant::now() + within;
         let is_sooner = self.due.is_none_or(|known| due < known);
         if is_sooner {
@@ -151,6 +205,11 @@ impl ReplicaQueue {
         self.disconnected_since.lock().map(|since| since.elapsed())
     }
 
+    /// Returns true if the last connection, or a first one without TLS, can send lent batches.
+    pub fn can_send_files(&self) -> bool {
+        (CAN_SEND_FILES || cfg!(feature = "sim")) && !self.is_tls.load(Ordering::Relaxed)
+    }
+
     /// Queues a message for immediate sending. Returns false, and drops the message, if there is no connection.
     pub fn push_message(&self, message: &Message) -> bool {
         let mut bytes = Vec::new();
@@ -171,14 +230,22 @@ impl ReplicaQueue {
     }
 
     /// Queues a batch. If `is_awaited`, the next [`ReplicaQueue::send_due`] sends it; otherwise it may be delayed.
-    /// Returns false, without queuing it, if the queue is disconnected or full.
-    pub fn push_batch(&self, segment: &Segment, at: SegmentAt, batch: &Arc<Batch>, is_awaited: bool) -> bool {
+    /// Returns false, without queuing it, if the queue is disconnected or full, or cannot send it.
+    pub fn push_batch(&self, segment: &Segment, at: SegmentAt, batch: &Submitted, is_awaited: bool) -> bool {
         let mut queue = self.waiting.lock();
-        let full = queue.bytes > 0 && queue.bytes + batch.total_bytes() > self.waiting_bytes_max;
+        let (bytes, bytes_max) = match batch {
+            Submitted::Buffered(_) => (queue.buffered_bytes, self.waiting_bytes_max),
+            // A connection with TLS may have begun during the write. The file's bytes would bypass its encryption.
+            Submitted::Lent(_) if !self.can_send_files() => return false,
+            Submitted::Lent(_) => {
+                (queue.lent_bytes, queue.taken.recently(Instant::now()).clamp(LENT_BYTES_MIN, LENT_BYTES_MAX))
+            }
+        };
+        let full = bytes > 0 && bytes + batch.total_bytes() > bytes_max;
         if !queue.connected || full {
             return false;
         }
-        let item = Item::Batch { segment: segment.clone(), at, batch: Arc::clone(batch) };
+        let item = Item::Batch { segment: segment.clone(), at, batch: batch.clone() };
         let is_sooner = queue.push(item, if is_awaited { Duration::ZERO } else { GATHER_TIME });
         drop(queue);
         if is_sooner && !is_awaited {
@@ -203,9 +270,19 @@ impl ReplicaQueue {
         self.waiting.lock().due
     }
 
-    /// Returns the size of the queued batches.
-    pub(super) fn waiting_bytes(&self) -> usize {
-        self.waiting.lock().bytes
+    /// Returns the size of the queued batches that are in memory.
+    pub(super) fn buffered_bytes(&self) -> usize {
+        self.waiting.lock().buffered_bytes
+    }
+
+    /// Makes the follower catch up in the segments whose lent batches were not sent.
+    pub(super) fn rewind_lapsed(&self, led: &LedSegments) {
+        let lapsed = std::mem::take(&mut self.waiting.lock().lapsed);
+        for (at, from) in lapsed {
+            if let Some((_, leading)) = led.get(at.uid).filter(|(_, leading)| leading.at == at) {
+                leading.rewind(self.node_id, from);
+            }
+        }
     }
 
     fn is_due(&self) -> bool {
@@ -241,7 +318,10 @@ impl ReplicaQueue {
     fn send_through(&self, outgoing: &mut Option<Outgoing>) -> io::Result<bool> {
         let Some(outgoing) = outgoing else { return Err(io::ErrorKind::NotConnected.into()) };
         outgoing.collect(&mut self.waiting.lock());
-        outgoing.send()
+        outgoing.send(|at, from| {
+            self.waiting.lock().lapsed.push((at, from));
+            self.wake();
+        })
     }
 
     /// Starts sending on a new connection.
@@ -297,17 +377,17 @@ mod tests {
 
     /// Keeps the last batch that was submitted.
     #[derive(Debug, Default)]
-    struct Keep(Mutex<Option<Arc<Batch>>>);
+    struct Keep(Mutex<Option<Submitted>>);
 
     impl Observer for Keep {
-        fn submitted(&self, _: &Segment, batch: &Arc<Batch>) {
-            *self.0.lock() = Some(Arc::clone(batch));
+        fn submitted(&self, _: &Segment, batch: &Submitted) {
+            *self.0.lock() = Some(batch.clone());
         }
         fn progressed(&self, _: &Segment) {}
     }
 
     /// Returns a segment and one of its batches.
-    fn batch() -> (tempfile::TempDir, Store, Segment, Arc<Batch>) {
+    fn batch() -> (tempfile::TempDir, Store, Segment, Submitted) {
         let dir = tempfile::tempdir().expect("a directory");
         let store = Store::open(StoreConfig::new(dir.path())).expect("a store");
         let uid = SegmentUid { partition_id: PartitionId(1), number: 1 };
@@ -324,6 +404,19 @@ mod tests {
         segment.wait_local_end_blocking(1).expect("written");
         let batch = keep.0.lock().take().expect("submitted");
         (dir, store, segment, batch)
+    }
+
+    #[test]
+    fn only_recently_taken_bytes_count() {
+        let start = Instant::now();
+        let mut taken = Taken::default();
+        taken.add(5, start);
+        taken.add(2, start + RATE_WINDOW / 2);
+        taken.add(3, start + RATE_WINDOW);
+        assert_eq!(taken.recently(start + RATE_WINDOW), 7);
+        assert_eq!(taken.recently(start + 2 * RATE_WINDOW), 3);
+        taken.add(9, start + 2 * RATE_WINDOW);
+        assert_eq!(taken.recently(start + 4 * RATE_WINDOW), 0);
     }
 
     #[tokio::test]

@@ -1,12 +1,16 @@
-//! Writes queued replication messages to a socket with vectored I/O, and tracks partial writes.
+//! Writes queued replication messages to a socket with vectored I/O and `sendfile`, and tracks partial writes.
 
 use std::collections::VecDeque;
+use std::fs::File;
 use std::io::{self, IoSlice};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use walrus_common::platform::net::{try_send_file, try_write_prefix};
+use walrus_metadata::state::SegmentAt;
 use walrus_security::Stream;
-use walrus_store::Batch;
+use walrus_store::format::BATCH_HEADER_BYTES;
+use walrus_store::{Batch, LentBatch, Submitted};
 
 use super::messages::{APPEND_HEAD_BYTES, append_head};
 use super::queue::{Item, Waiting};
@@ -15,6 +19,8 @@ use super::queue::{Item, Waiting};
 pub(super) const ROUND_BYTES: usize = 1 << 20;
 /// Target number of slices per system call.
 const SLICES_MAX: usize = 64;
+/// Size of the part of a lent batch's frame that is sent from memory.
+const LENT_HEAD_BYTES: usize = APPEND_HEAD_BYTES + BATCH_HEADER_BYTES;
 
 /// A connection and the data that has left the queue but is not sent yet.
 #[derive(Debug)]
@@ -25,6 +31,8 @@ pub(super) struct Outgoing {
     sent: usize,
     /// Total number of unsent bytes.
     bytes: usize,
+    /// The file of a lent batch that is partly sent. If the store closed it meanwhile, the frame could not be finished.
+    file: Option<Arc<File>>,
 }
 
 #[derive(Debug)]
@@ -32,6 +40,33 @@ enum Piece {
     Head([u8; APPEND_HEAD_BYTES]),
     Bytes(Bytes),
     Batch(Arc<Batch>),
+    /// A whole frame, so that it can be left out.
+    Lent(Arc<LentFrame>),
+}
+
+#[derive(Debug)]
+struct LentFrame {
+    at: SegmentAt,
+    head: [u8; LENT_HEAD_BYTES],
+    batch: Arc<LentBatch>,
+}
+
+impl LentFrame {
+    fn new(at: SegmentAt, committed: u64, batch: Arc<LentBatch>) -> Self {
+        let mut head = [0; LENT_HEAD_BYTES];
+        head[..APPEND_HEAD_BYTES].copy_from_slice(&append_head(at, committed, batch.total_bytes()));
+        head[APPEND_HEAD_BYTES..].copy_from_slice(batch.header());
+        LentFrame { at, head, batch }
+    }
+
+    fn len(&self) -> usize {
+        APPEND_HEAD_BYTES + self.batch.total_bytes()
+    }
+
+    /// Returns the file position at which to continue after `sent` bytes of the frame.
+    fn position(&self, sent: usize) -> u64 {
+        self.batch.records().start + sent.saturating_sub(LENT_HEAD_BYTES) as u64
+    }
 }
 
 impl Piece {
@@ -40,13 +75,14 @@ impl Piece {
             Piece::Head(head) => head.len(),
             Piece::Bytes(bytes) => bytes.len(),
             Piece::Batch(batch) => batch.total_bytes(),
+            Piece::Lent(frame) => frame.len(),
         }
     }
 }
 
 impl Outgoing {
     pub(super) fn new(stream: Arc<Stream>) -> Self {
-        Outgoing { stream, pieces: VecDeque::new(), sent: 0, bytes: 0 }
+        Outgoing { stream, pieces: VecDeque::new(), sent: 0, bytes: 0, file: None }
     }
 
     /// Returns true if no data is left to send, here or in the TLS session.
@@ -59,7 +95,11 @@ impl Outgoing {
         while self.bytes < ROUND_BYTES {
             match waiting.pop() {
                 Some(Item::Message(bytes)) => self.push(Piece::Bytes(bytes.into())),
-                Some(Item::Batch { segment, at, batch }) => {
+                Some(Item::Batch { segment, at, batch: Submitted::Lent(batch) }) => {
+                    assert!(!self.stream.is_tls(), "a lent batch would bypass the encryption");
+                    self.push(Piece::Lent(Arc::new(LentFrame::new(at, segment.committed(), batch))));
+                }
+                Some(Item::Batch { segment, at, batch: Submitted::Buffered(batch) }) => {
                     self.push(Piece::Head(append_head(at, segment.committed(), batch.total_bytes())));
                     self.push(Piece::Batch(batch));
                 }
@@ -79,23 +119,57 @@ impl Outgoing {
         }
     }
 
-    /// Sends as much as the socket accepts. Returns true if nothing is left.
-    pub(super) fn send(&mut self) -> io::Result<bool> {
-        while !self.pieces.is_empty() {
-            let written = match self.stream.try_write_vectored(&self.slices()) {
-                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(written) => written,
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(false),
-                Err(error) => return Err(error),
-            };
-            self.advance(written);
-        }
-        match self.stream.try_flush() {
+    /// Sends as much as the socket accepts. Returns true if nothing is left. After an error the connection must be
+    /// closed.
+    ///
+    /// A lent batch whose loan has lapsed is left out, and `on_lapse` gets its segment and its first index.
+    pub(super) fn send(&mut self, on_lapse: impl Fn(SegmentAt, u64)) -> io::Result<bool> {
+        match self.send_all(on_lapse) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(false),
-            flushed => flushed.map(|()| true),
+            sent => sent.map(|()| true),
         }
     }
 
+    fn send_all(&mut self, on_lapse: impl Fn(SegmentAt, u64)) -> io::Result<()> {
+        while let Some(first) = self.pieces.front() {
+            let Piece::Lent(frame) = first else {
+                let written = some_bytes(self.stream.try_write_vectored(&self.slices())?)?;
+                self.advance(written);
+                continue;
+            };
+            let frame = Arc::clone(frame);
+            match frame.batch.file(frame.position(self.sent)) {
+                Some(file) => self.send_lent(&frame, &file)?,
+                None if self.sent == 0 => {
+                    self.advance(frame.len());
+                    on_lapse(frame.at, frame.batch.indices().start);
+                }
+                // Invariant 5: the follower would take the following frames for the rest of this one.
+                None => return Err(io::Error::other("a batch was truncated or evicted while it was being sent")),
+            }
+        }
+        self.stream.try_flush()
+    }
+
+    /// Sends the rest of `frame`, which is the first piece.
+    fn send_lent(&mut self, frame: &LentFrame, file: &Arc<File>) -> io::Result<()> {
+        loop {
+            let rest = frame.len() - self.sent;
+            let socket = self.stream.socket();
+            let written = some_bytes(if self.sent < LENT_HEAD_BYTES {
+                try_write_prefix(socket, &frame.head[self.sent..])?
+            } else {
+                try_send_file(socket, || Some(&**file), frame.position(self.sent), rest)?
+            })?;
+            self.advance(written);
+            self.file = (written < rest).then(|| Arc::clone(file));
+            if self.file.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Returns the unsent bytes before the first lent batch, or some of them.
     fn slices(&self) -> Vec<IoSlice<'_>> {
         let mut slices = Vec::with_capacity(SLICES_MAX);
         let mut skip = self.sent;
@@ -114,6 +188,7 @@ impl Outgoing {
                     let skipped = add(bytes);
                     slices.push(IoSlice::new(&bytes[skipped..]));
                 }
+                Piece::Lent(_) => break,
                 Piece::Batch(batch) => {
                     for bytes in batch.pieces() {
                         let skipped = add(bytes);
@@ -145,4 +220,8 @@ impl Outgoing {
             self.pieces.pop_front();
         }
     }
+}
+
+fn some_bytes(written: usize) -> io::Result<usize> {
+    if written == 0 { Err(io::ErrorKind::WriteZero.into()) } else { Ok(written) }
 }

@@ -10,6 +10,8 @@ mod failover;
 mod followers;
 mod forwarded;
 mod handover;
+#[cfg(target_os = "linux")]
+mod large_batches;
 mod no_quorum;
 mod paused_node;
 mod peer;

@@ -51,7 +51,7 @@ pub(crate) fn connect_timed_out() -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, "connection timed out")
 }
 
-/// True if [`try_send_file`] is implemented.
+/// True if [`try_send_file`] saves a copy. It also works in the simulation, which copies the range, and nowhere else.
 pub const CAN_SEND_FILES: bool = cfg!(all(target_os = "linux", not(feature = "sim")));
 
 /// Sends up to `length` bytes from `position` of a file without copying them, or fails with `WouldBlock`. `file` is
@@ -74,11 +74,28 @@ pub fn try_send_file<'a>(
             sent => Ok(sent.unwrap_or(0)),
         }
     });
-    #[cfg(not(all(target_os = "linux", not(feature = "sim"))))]
+    #[cfg(feature = "sim")]
+    {
+        let mut bytes = vec![0; length];
+        let read = file().and_then(|file| std::os::unix::fs::FileExt::read_at(file, &mut bytes, position).ok());
+        read.filter(|read| *read > 0).map_or(Ok(0), |read| stream.try_write(&bytes[..read]))
+    }
+    #[cfg(not(any(target_os = "linux", feature = "sim")))]
     {
         let _ = (stream, file, position, length);
         Err(io::ErrorKind::Unsupported.into())
     }
+}
+
+/// Sends some of `bytes`, or fails with `WouldBlock`. The kernel holds them back until the next send, so that they
+/// share its packet and do not wake the receiver on their own (`MSG_MORE`).
+pub fn try_write_prefix(stream: &TcpStream, bytes: &[u8]) -> io::Result<usize> {
+    #[cfg(all(target_os = "linux", not(feature = "sim")))]
+    return stream.try_io(tokio::io::Interest::WRITABLE, || {
+        socket2::SockRef::from(stream).send_with_flags(bytes, libc::MSG_MORE | libc::MSG_NOSIGNAL)
+    });
+    #[cfg(not(all(target_os = "linux", not(feature = "sim"))))]
+    stream.try_write(bytes)
 }
 
 /// Sets `TCP_CORK`, which makes consecutive sends share packets. Clearing it sends the last partial packet.

@@ -2,6 +2,7 @@
 
 pub mod faulty;
 pub(crate) mod health;
+pub(crate) mod lent_batches;
 pub(crate) mod loans;
 pub(crate) mod segment_files;
 pub(crate) mod stall_detector;

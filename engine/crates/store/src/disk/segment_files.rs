@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use walrus_common::platform::atomic_file::sync_dir;
 use walrus_common::types::{PartitionId, SegmentUid};
 
+use super::lent_batches::LentBatches;
 use super::loans::Loans;
 
 /// Segment files by uid.
@@ -26,6 +27,7 @@ pub struct Files {
     syncing: Mutex<()>,
     remover: Remover,
     pub(crate) loans: Loans,
+    pub(crate) lent_batches: LentBatches,
 }
 
 #[derive(Debug)]
@@ -147,6 +149,7 @@ impl Files {
             syncing: Mutex::default(),
             remover,
             loans: Loans::default(),
+            lent_batches: LentBatches::default(),
         })
     }
 
@@ -233,6 +236,7 @@ impl Files {
 
     /// Creates an empty file for a segment, truncating any existing one.
     pub fn create(&self, uid: SegmentUid) -> io::Result<Arc<File>> {
+        self.lent_batches.recall(uid, 0);
         let suspended = self.loans.suspend(uid);
         if suspended.lent_end > 0 {
             self.remove(uid)?;
@@ -247,9 +251,11 @@ impl Files {
     /// Sets the length of a segment's file, and returns the file to use from now on. No write may be in flight.
     ///
     /// Truncation zeroes the rest of the last page in place, even if a socket still refers to it. A file that would
-    /// lose lent bytes is therefore replaced by a shorter copy. Only committed records are lent, so this happens only
-    /// after corruption or data loss.
+    /// lose bytes that were lent to a client is therefore replaced by a shorter copy. Clients get only committed
+    /// records, so this happens only after corruption or data loss. Followers verify what they receive, so
+    /// [their loans](super::lent_batches) are only recalled.
     pub fn truncate(&self, uid: SegmentUid, length: u64) -> io::Result<Arc<File>> {
+        self.lent_batches.recall(uid, length);
         let suspended = self.loans.suspend(uid);
         if suspended.lent_end <= length {
             let file = self.get(uid)?;

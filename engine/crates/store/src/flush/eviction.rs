@@ -39,13 +39,14 @@ impl RecentReads {
 }
 
 /// Evicts the batches below position `end`, which were just fsynced while the device is saturated, unless a consumer is
-/// likely to want them.
+/// likely to want them. Batches that wait in a follower's queue are left to a later call.
 pub(crate) fn evict_if_unread(segment: &Inner, file: &File, end: u64) {
     let shared = &segment.shared;
     let read_ms = shared.recent_reads.slot(segment.spec.uid).load(Ordering::Relaxed);
     // A reused file means that the load has lasted long enough for retention to begin. The consumers of a mere burst
     // may not have started yet.
     if segment.state().is_reused() && now_ms().abs_diff(read_ms) > READ_WITHIN_MS {
+        let end = shared.files.lent_batches.first_position(segment.spec.uid).map_or(end, |lent| lent.min(end));
         // Every write changes the header page, so it must stay.
         shared.disk.evict(file, DATA_START, end - DATA_START);
     }

@@ -16,7 +16,7 @@ use crate::format::{BATCH_HEADER_BYTES, BatchHeader, DATA_START};
 use crate::segment::Inner;
 use crate::segment::read::{failed, read_range};
 use crate::segment::state::FooterState;
-use crate::write::group_commit;
+use crate::write::{group_commit, unbuffered};
 use crate::{Segment, StoreError, recovery};
 
 /// The reason that batches from another replica were rejected.
@@ -63,8 +63,9 @@ impl Segment {
     /// Appends batches from another replica verbatim. Batches that are already here are skipped, and the rest must
     /// start at the next index. The sender's `epoch` must be at least the fence epoch.
     ///
-    /// Call [`Segment::start_writing`] afterwards. On [`StoreError::PoolEmpty`] nothing was appended, and the caller
-    /// should wait and retry.
+    /// With page-cache durability, large batches may be written at once, without being copied. Call
+    /// [`Segment::start_writing`] afterwards in any case. On [`StoreError::PoolEmpty`] nothing was appended, and the
+    /// caller should wait and retry.
     pub fn append_batches(&self, epoch: Epoch, bytes: &[u8]) -> Result<(), BatchError> {
         let inner = self.inner();
         let batches = check(inner, epoch, bytes)?;
@@ -81,15 +82,15 @@ impl Segment {
         if let Some(count) = state.sealed_count().filter(|count| end_index > *count) {
             return Err(BatchError::Sealed { count });
         }
-        let taken = state.copy_in_raw(
-            &bytes[range.start..last_range.end],
-            end_index,
-            inner.spec.durability,
-            &inner.shared.pool,
-        );
-        drop(state);
         #[cfg(feature = "sim")]
         fence_check::accepted(disk::address(&inner.shared.disk), inner.spec.uid, epoch);
+        let bytes = &bytes[range.start..last_range.end];
+        if let Some(file) = unbuffered::file_for_raw(inner, &mut state, bytes.len(), end_index) {
+            unbuffered::append_raw(inner, state, &file, bytes, end_index);
+            return Ok(());
+        }
+        let taken = state.copy_in_raw(bytes, end_index, inner.spec.durability, &inner.shared.pool);
+        drop(state);
         if taken.is_err() {
             // The pool may be full of batches that no caller waits for.
             inner.shared.queue.write_pending();

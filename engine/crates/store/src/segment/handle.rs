@@ -94,9 +94,9 @@ impl Segment {
         let inner = &self.inner;
         let mut state = inner.state();
         state.admit_local(&inner.spec, incoming.count())?;
-        if let Some(file) = inner.file_for_unbuffered_write(&mut state, incoming) {
+        if let Some(file) = unbuffered::file_for_append(inner, &mut state, incoming) {
             inner.shared.pool.check_size(incoming.bytes())?;
-            return Ok(unbuffered::write(inner, state, &file, incoming));
+            return Ok(unbuffered::append(inner, state, &file, incoming));
         }
         inner.copy_in(state, incoming)
     }

@@ -1,6 +1,5 @@
 //! The data that all handles of a segment share, and its transitions on append, write completion and failure.
 
-use std::fs::File;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -18,13 +17,12 @@ use super::Segment;
 use crate::buffer::batch::{Batch, Incoming};
 use crate::disk::stall_detector::IoGuard;
 use crate::flush::background::Task;
-use crate::format::BATCH_HEADER_BYTES;
 use crate::segment::state::{State, StateGuard};
 use crate::segment::summary::Summarizer;
 use crate::waiters::Waiters;
 use crate::write::group_commit::Caller;
-use crate::write::{group_commit, preallocate, spare, unbuffered};
-use crate::{Appended, Observer, SegmentSpec, Shared, StoreError};
+use crate::write::{group_commit, spare};
+use crate::{Appended, Observer, SegmentSpec, Shared, StoreError, Submitted};
 
 /// The stage at which an I/O operation failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -109,22 +107,6 @@ impl Inner {
         Ok(appended)
     }
 
-    /// Returns the file if `incoming` may use an unbuffered write. The append must be large, the segment must be
-    /// unreplicated, and neither this batch nor an earlier one may have to wait.
-    pub(super) fn file_for_unbuffered_write(&self, state: &mut State, incoming: Incoming<'_>) -> Option<Arc<File>> {
-        let bytes = incoming.bytes();
-        let records = state.next_index()..state.next_index() + incoming.count();
-        let is_allowed = unbuffered::is_large_enough(bytes, &self.shared.pool)
-            && self.spec.durability == Durability::PageCache
-            && self.observer.is_none()
-            && !state.is_clean()
-            && state.is_drained()
-            && !self.shared.slow_writes.now()
-            && self.admits(state, records);
-        let end = state.file_end() + (BATCH_HEADER_BYTES + bytes) as u64;
-        is_allowed.then(|| preallocate::ready_file(self, state, end)).flatten()
-    }
-
     /// Enqueues a segment for which [`State::mark_queued`] has returned true.
     ///
     /// A page-cache batch is normally left to the thread that waits for it, which saves a context switch. A writer
@@ -183,7 +165,7 @@ impl Inner {
     /// Notifies the observer that a batch is about to be written.
     pub(crate) fn submitted(self: &Arc<Self>, batch: &Arc<Batch>) {
         if let Some(observer) = &self.observer {
-            observer.submitted(&Segment::of(self), batch);
+            observer.submitted(&Segment::of(self), &Submitted::Buffered(Arc::clone(batch)));
         }
     }
 

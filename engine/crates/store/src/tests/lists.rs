@@ -103,8 +103,8 @@ pub fn lists_of_many_writers_are_dense_and_in_their_order(config: StoreConfig) {
 struct RecordCounter(std::sync::atomic::AtomicU64);
 
 impl Observer for RecordCounter {
-    fn submitted(&self, _segment: &Segment, batch: &Arc<Batch>) {
-        self.0.fetch_add(batch.count, std::sync::atomic::Ordering::SeqCst);
+    fn submitted(&self, _segment: &Segment, batch: &Submitted) {
+        self.0.fetch_add(batch.indices().count() as u64, std::sync::atomic::Ordering::SeqCst);
     }
     fn progressed(&self, _segment: &Segment) {}
 }

@@ -144,6 +144,8 @@ mod damage;
 mod faults;
 mod files;
 mod inspection;
+#[cfg(target_os = "linux")]
+mod lent_batches;
 mod lists;
 #[cfg(target_os = "linux")]
 mod loans;

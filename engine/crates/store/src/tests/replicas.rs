@@ -8,7 +8,10 @@ use crate::{BatchError, Certainty, FencedReplica};
 pub(super) struct NoopObserver;
 
 impl Observer for NoopObserver {
-    fn submitted(&self, _segment: &Segment, _batch: &Arc<Batch>) {}
+    fn demand(&self) -> Demand {
+        Demand::Nothing
+    }
+    fn submitted(&self, _segment: &Segment, _batch: &Submitted) {}
     fn progressed(&self, _segment: &Segment) {}
 }
 
@@ -16,7 +19,7 @@ fn replica_config(config: &StoreConfig) -> StoreConfig {
     StoreConfig { data_dir: config.data_dir.with_file_name("replica"), ..config.clone() }
 }
 
-fn open_replica(store: &Store, spec: SegmentSpec) -> Segment {
+pub(super) fn open_replica(store: &Store, spec: SegmentSpec) -> Segment {
     let segment = store.open_replica(spec, Arc::new(NoopObserver)).unwrap().0;
     store.record_replicas(&[(segment.clone(), false)], Some(spec.uid)).unwrap();
     segment

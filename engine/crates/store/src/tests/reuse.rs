@@ -329,6 +329,61 @@ fn only_the_unread_pages_of_a_reused_file_on_a_saturated_device_are_evicted() {
     }
 }
 
+#[cfg(target_os = "linux")]
+#[test]
+fn the_pages_that_a_follower_waits_for_are_evicted_later() {
+    use super::lent_batches::{append_large, lead};
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Arc::new(FaultDisk::default());
+    let config =
+        StoreConfig { backlog_bytes: Some(BATCH_BYTES), flush_interval_ms: 5_000, ..StoreConfig::new(dir.path()) };
+    let store = Store::open_on(config, Arc::<FaultDisk>::clone(&disk)).unwrap();
+    let shared = without_threads(&store);
+    expire_and_ask(&store);
+    let (segment, queued) = lead(&store, reusing(), Demand::BufferedOrLent);
+    let append_and_fsync = |seconds| {
+        append_large(&segment);
+        let lent = queued.take();
+        shared.background.schedule.lock().run(shared, Instant::now() + Duration::from_secs(seconds));
+        lent
+    };
+    let first_position = segment.size_bytes();
+    let waiting = append_and_fsync(1);
+    append_and_fsync(2);
+    assert_eq!(disk.evicted_end(), first_position);
+    drop(waiting);
+    let last_position = segment.size_bytes();
+    append_and_fsync(3);
+    assert_eq!(disk.evicted_end(), last_position);
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_loan_to_a_follower_never_sees_the_next_segment_in_its_file() {
+    use super::lent_batches::{append_large, lead};
+    for is_being_sent in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let Some(store) = real_store(StoreConfig::new(dir.path())) else { return };
+        make_busy(&store);
+        let (expiring, queued) = lead(&store, spec(9, Durability::PageCache), Demand::BufferedOrLent);
+        append_large(&expiring);
+        let lent = queued.take().remove(0);
+        write(&expiring, b'o', OLD_RECORDS);
+        expiring.end_at(expiring.local_end());
+        assert!(is_finished(&expiring));
+        let records = lent.records();
+        let sending = is_being_sent.then(|| lent.file(records.start).unwrap());
+        store.remove(expiring.spec().uid).unwrap();
+        ask_for_spare(&store);
+        write(&store.create(reusing()), b'n', 8);
+        if let Some(file) = lent.file(records.start) {
+            let bytes = RealDisk.read_new(&file, records.start, (records.end - records.start) as usize).unwrap();
+            assert!(store.reused_files() == 0 && !bytes.contains(&b'n'));
+        }
+        assert!(sending.is_none() || store.reused_files() == 0);
+    }
+}
+
 /// Returns a store on the real disk, unless its file system does not reuse files.
 fn real_store(config: StoreConfig) -> Option<Store> {
     let store = Store::open(config.clone()).unwrap();

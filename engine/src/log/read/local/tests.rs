@@ -2,7 +2,7 @@
 
 use walrus_common::records::RecordFormat;
 use walrus_common::types::{Durability, Epoch, PartitionId, SegmentUid};
-use walrus_store::{Batch, Observer, SegmentSpec, SplitPolicy, Store, StoreConfig};
+use walrus_store::{Observer, SegmentSpec, SplitPolicy, Store, StoreConfig, Submitted};
 
 use super::*;
 use crate::log::partition::AppendState;
@@ -15,7 +15,7 @@ use crate::log::read::wait::wait_past;
 struct Others;
 
 impl Observer for Others {
-    fn submitted(&self, _segment: &Segment, _batch: &Arc<Batch>) {}
+    fn submitted(&self, _segment: &Segment, _batch: &Submitted) {}
     fn progressed(&self, _segment: &Segment) {}
 }
 

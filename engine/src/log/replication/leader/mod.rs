@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!              submitted                         progressed / stored
-//! store ──(a batch, before its write)──▶ LedSegment ◀──(follower acknowledgements)── senders
+//! store ──(a batch, not yet stored)────▶ LedSegment ◀──(follower acknowledgements)── senders
 //!                                          │ committed_end(needed), while the lease is valid
 //!                                          ▼
 //!                                   Segment::commit ──▶ producer acknowledgements, consumers
@@ -23,7 +23,7 @@ use walrus_common::sim::steps::Step;
 use walrus_common::types::{NodeId, PartitionId, SegmentUid};
 use walrus_metadata::lease::Lease;
 use walrus_metadata::state::{Replica, SegmentAt};
-use walrus_store::{Batch, Observer, Segment};
+use walrus_store::{Demand, Observer, Segment, Submitted};
 
 use super::messages::{Message, Open};
 use super::queue::ReplicaQueue;
@@ -269,6 +269,17 @@ impl LedSegment {
         Next::From(follower.next)
     }
 
+    /// Makes a follower catch up from record `from` on, because the queued batch that starts there was not sent.
+    pub fn rewind(&self, node_id: NodeId, from: u64) {
+        let Some(index) = self.index_of(node_id) else { return };
+        let follower = &mut self.progress.lock().followers[index];
+        follower.next = follower.next.min(from);
+        if follower.state == FollowerState::Live {
+            follower.state = FollowerState::CatchingUp;
+            self.queues[index].push_lagging(self.at.uid);
+        }
+    }
+
     /// Records that the records `from..to` were sent from the file. Returns true if the follower is still behind.
     pub fn record_catch_up(&self, node_id: NodeId, from: u64, to: u64) -> bool {
         let Some(index) = self.index_of(node_id) else { return false };
@@ -432,22 +443,26 @@ impl LedSegment {
 }
 
 impl Observer for LedSegment {
-    fn submitted(&self, segment: &Segment, batch: &Arc<Batch>) {
+    fn demand(&self) -> Demand {
+        if self.queues.iter().all(|queue| queue.can_send_files()) { Demand::BufferedOrLent } else { Demand::Buffered }
+    }
+
+    fn submitted(&self, segment: &Segment, batch: &Submitted) {
+        let records = batch.indices();
         let mut progress = self.progress.lock();
         // The batch starts earlier if it comes from another replica and replaces a failed write.
-        assert!(batch.base_index <= progress.submitted, "invariant 1: gap in the batches of segment {}", self.at.uid);
-        progress.submitted = batch.end_index();
+        assert!(records.start <= progress.submitted, "invariant 1: gap in the batches of segment {}", self.at.uid);
+        progress.submitted = records.end;
         #[cfg(feature = "sim")]
-        segment.trace_step(Step::Send { from: batch.base_index, to: batch.end_index() });
+        segment.trace_step(Step::Send { from: records.start, to: records.end });
         let awaited = self.awaited(&progress);
         for (index, (follower, queue)) in progress.followers.iter_mut().zip(&self.queues).enumerate() {
             self.may_lag(index, follower);
             if follower.state != FollowerState::Live {
                 continue;
             }
-            if follower.next == batch.base_index && queue.push_batch(segment, self.at, batch, awaited & 1 << index != 0)
-            {
-                follower.next = batch.end_index();
+            if follower.next == records.start && queue.push_batch(segment, self.at, batch, awaited & 1 << index != 0) {
+                follower.next = records.end;
                 follower.commit_due = false;
             } else {
                 follower.state = FollowerState::CatchingUp;
