@@ -28,6 +28,8 @@ struct Producer {
     number: u64,
     /// The numbers of the acknowledged records, by offset.
     acked: BTreeMap<u64, u64>,
+    /// A node that would not answer. If it becomes the leader, the producer waits for the failover.
+    paused: Option<u64>,
 }
 
 impl Producer {
@@ -36,8 +38,9 @@ impl Producer {
     fn append(&mut self, cluster: &Cluster, asked: u64, count: usize) {
         for _ in 0..count {
             let appended = eventually("a record is acknowledged", || {
+                let leader = Some(cluster.leader(asked, "t")).filter(|leader| self.paused != Some(*leader))?;
                 self.number += 1;
-                cluster.client(cluster.leader(asked, "t")).append("t", [&record(self.number)[..]]).ok()
+                cluster.client(leader).append("t", [&record(self.number)[..]]).ok()
             });
             self.acked.insert(appended.first_offset, self.number);
         }
@@ -180,9 +183,11 @@ fn a_follower_that_pauses_while_files_are_reused_gets_no_foreign_bytes() {
         let paused = cluster.other_than(&[leader, cluster.raft_leader()]);
         // The batches in its queue and its socket outlive their segment.
         cluster.node(paused).pause();
+        producer.paused = Some(paused);
         let before: u64 = reused(leader);
         producer.append(&cluster, leader, 3 * SEGMENT_RECORDS);
         cluster.node(paused).resume();
+        producer.paused = None;
         producer.append(&cluster, leader, 4);
         producer.check(&cluster, producer.acked.keys().next_back().unwrap() - 20);
         if round > 0 && reused(leader) > before {
