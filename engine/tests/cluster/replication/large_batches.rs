@@ -132,7 +132,7 @@ fn a_follower_rejects_batches_that_are_zeroed_on_their_way_and_gets_them_again()
 }
 
 #[test]
-fn the_batches_that_a_deposed_leader_truncates_reach_no_follower() {
+fn the_batches_that_a_deposed_leader_discards_reach_no_follower() {
     let Some(network) = Network::build(3) else { return };
     let cluster = Cluster::start_on(&network, 3, &[]);
     cluster.register("t", &[]);
@@ -141,7 +141,8 @@ fn the_batches_that_a_deposed_leader_truncates_reach_no_follower() {
     let mut producer = Producer::default();
     producer.append(&cluster, leader, 16);
     let path = last_segment(&cluster, leader);
-    let length = || fs::metadata(&path).unwrap().len();
+    // The node truncates its file at the seal, or deletes it if the sealed segment has no replica there.
+    let length = || fs::metadata(&path).map_or(0, |file| file.len());
     let committed_length = length();
     let mut client = cluster.client(leader);
     producer.number += 1;
@@ -155,7 +156,7 @@ fn the_batches_that_a_deposed_leader_truncates_reach_no_follower() {
         producer.append(&cluster, follower, 4);
         network.heal();
     });
-    eventually("the batch is truncated", || length() < committed_length + RECORD_BYTES as u64);
+    eventually("the batch is discarded", || length() < committed_length + RECORD_BYTES as u64);
     producer.append(&cluster, follower, 4);
     assert_eq!(producer.acked.range(..20).count(), 20, "the batch has taken an offset");
     producer.check(&cluster, 0);
