@@ -22,7 +22,7 @@ pub struct Balance {
 pub struct Progress {
     /// Number of open segments that this node has rolled over on request.
     pub handovers: u64,
-    /// Number of plans that had nothing to do. `walrus-cli cluster rebalance` waits for the next one.
+    /// Number of plans for all nodes that had nothing to do. `walrus-cli cluster rebalance` waits for the next one.
     pub balanced_checks: u64,
     /// Size of the sealed segments that have moved to this node.
     pub moved_bytes: u64,

@@ -33,6 +33,11 @@ impl Leases {
         usable.retain(|node_id, _| !self.full.contains(node_id) && !state.leaving.contains(node_id));
         usable
     }
+
+    /// Returns true if every node that is not leaving holds a lease.
+    pub fn covers_all_nodes(&self, state: &State) -> bool {
+        state.nodes.keys().all(|node_id| self.live.contains_key(node_id) || state.leaving.contains(node_id))
+    }
 }
 
 /// Returns the replicas that a new segment with this leader would get if all nodes but `down` held a lease and had disk

@@ -112,8 +112,12 @@ impl Balancer {
             return;
         }
         let basis = log.context.metadata.view(|state| Basis::new(state, nodes, self.loads.busy()));
+        // A plan without a node must not count. `cluster rebalance` may already see that node, and would report success
+        // although it leads nothing.
+        let checks = u64::from(log.context.metadata.view(|state| leases.covers_all_nodes(state)));
+        let count_check = || log.balance.update(|progress| progress.balanced_checks += checks);
         match &self.balanced {
-            Some((known, _)) if *known == basis => return log.balance.update(|progress| progress.balanced_checks += 1),
+            Some((known, _)) if *known == basis => return count_check(),
             Some((_, at)) if now - *at < basis.pause(interval) => return,
             _ => {}
         }
@@ -126,7 +130,7 @@ impl Balancer {
         if partitions > 0 {
             tracing::info!(partitions, "rolling over segments to balance the cluster");
         } else {
-            log.balance.update(|progress| progress.balanced_checks += 1);
+            count_check();
         }
         if request(log, plan.handovers).await && !plan.is_partial {
             self.has_caught_up = true;
