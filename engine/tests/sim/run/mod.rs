@@ -56,9 +56,6 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(45);
 const PROGRESS_CHECK_TICKS: u32 = 10;
 /// How long a node with a stalled disk may stay leader, on top of its lease. Detecting the stall takes up to 1.2 s.
 const STALL_MAX: Duration = Duration::from_secs(2);
-/// How long an idle node may go without a write, which is the only way for it to notice a stall. The only partition in
-/// use may be between two segments.
-const IDLE_MAX: Duration = Duration::from_secs(3);
 /// Minimum number of replicas that hold an acknowledged record.
 const WRITE_QUORUM: usize = 2;
 /// Number of trace lines that are printed after a violation.
@@ -422,16 +419,18 @@ impl Run {
     /// Checks that a node with a stalled disk steps down as leader.
     fn check_stalled_nodes_step_down(&mut self) -> Result<(), Vec<String>> {
         let now = self.sim.elapsed();
-        // Only the check of the status stalls every disk, after the clients have finished.
+        // Only the check of the status stalls every disk, after the clients have finished. If its one partition is
+        // between two segments then, a node may never write again, which is its only way to notice a stall.
         let is_idle = self.hosts.iter().all(|host| !host.has_started() || host.disk().time.get() == Pace::Hanging);
-        let allowed = if is_idle { STALL_MAX + IDLE_MAX } else { STALL_MAX };
         for ((host, (_, open)), since) in self.hosts.iter().zip(&self.seen).zip(&mut self.stalled_since) {
-            let is_stalled = host.disk().time.get() == Pace::Hanging && host.probe().is_some();
+            let time = &host.disk().time;
+            let is_stalled =
+                time.get() == Pace::Hanging && host.probe().is_some() && (!is_idle || time.has_hanging_write());
             *since = is_stalled.then(|| since.unwrap_or(now));
             let lease = host.probe().map_or(Duration::ZERO, |probe| probe.lease_limit());
             if self.plan.clocks_in_bounds
                 && !open.is_empty()
-                && since.is_some_and(|since| now.saturating_sub(since) > allowed + lease)
+                && since.is_some_and(|since| now.saturating_sub(since) > STALL_MAX + lease)
             {
                 return Err(vec![format!("L: node {} has a stalled disk but still leads {open:?}", host.id)]);
             }

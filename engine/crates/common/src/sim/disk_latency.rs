@@ -6,6 +6,7 @@
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -40,7 +41,14 @@ pub enum Pace {
 
 /// The pace of one disk, shared by all clones.
 #[derive(Debug, Clone, Default)]
-pub struct DiskTime(Arc<(Mutex<Pace>, Notify)>);
+pub struct DiskTime(Arc<Timing>);
+
+#[derive(Debug, Default)]
+struct Timing {
+    pace: Mutex<Pace>,
+    changed: Notify,
+    has_hanging_write: AtomicBool,
+}
 
 thread_local! {
     /// Disks by runtime. Each simulated machine has its own runtime.
@@ -50,13 +58,19 @@ thread_local! {
 impl DiskTime {
     /// Changes the pace.
     pub fn set(&self, pace: Pace) {
-        *self.0.0.lock() = pace;
-        self.0.1.notify_waiters();
+        *self.0.pace.lock() = pace;
+        self.0.has_hanging_write.fetch_and(pace == Pace::Hanging, Ordering::Relaxed);
+        self.0.changed.notify_waiters();
     }
 
     /// Returns the current pace.
     pub fn get(&self) -> Pace {
-        *self.0.0.lock()
+        *self.0.pace.lock()
+    }
+
+    /// Returns true if a write has run into the current stall.
+    pub fn has_hanging_write(&self) -> bool {
+        self.0.has_hanging_write.load(Ordering::Relaxed)
     }
 
     /// Attaches this disk to the simulated machine that runs the calling task.
@@ -66,7 +80,7 @@ impl DiskTime {
 
     async fn answers(&self) {
         loop {
-            let changed = self.0.1.notified();
+            let changed = self.0.changed.notified();
             if self.get() != Pace::Hanging {
                 return;
             }
@@ -92,6 +106,7 @@ pub async fn write(usual_us: u64) {
         Pace::Usual | Pace::Hanging | Pace::Lazy => Duration::from_micros(random::next() % usual_us),
     })
     .await;
+    disk.0.has_hanging_write.fetch_or(disk.get() == Pace::Hanging, Ordering::Relaxed);
     disk.answers().await;
 }
 
