@@ -257,7 +257,7 @@ impl Plan {
             // With retention, three idempotent producers write and repeat their requests.
             Bug::ReplaySkipsEvicted => &[Feature::Retention, Feature::Settings, Feature::Tiering],
             Bug::AbortedRecordAcquired => &[Feature::Transactions, Feature::ShareGroup],
-            Bug::ReadOutlastsLock => &[Feature::Retention, Feature::Tiering, Feature::ShareGroup],
+            Bug::UnsentRecordsStayLocked => &[Feature::Retention, Feature::Tiering, Feature::ShareGroup],
             // A share group needs keyed records. Retention brings them without another coordinator.
             Bug::CheckpointOmitsUnfinished
             | Bug::CloseIgnoresToken
@@ -270,9 +270,10 @@ impl Plan {
         let can_show = match bug {
             Bug::CompactsUnsynced | Bug::LookupCrossesGap => self.limits.blackouts,
             Bug::CrashForgotten => self.topics.iter().any(|(durability, _)| *durability == Durability::PageCache),
-            Bug::HighWatermarkByLeaseOnly | Bug::LeaseFromReply | Bug::LeasesForgotten | Bug::ReadOutlastsLock => {
-                self.clocks_in_bounds
-            }
+            Bug::HighWatermarkByLeaseOnly
+            | Bug::LeaseFromReply
+            | Bug::LeasesForgotten
+            | Bug::UnsentRecordsStayLocked => self.clocks_in_bounds,
             Bug::DecommissionUnchecked | Bug::UnfetchedReplicaListed => !self.limits.power,
             Bug::FailureNeverEnds | Bug::FailureNotReported => self.lasting_fault.is_some(),
             _ => true,

@@ -98,8 +98,8 @@ pub enum Bug {
     ReturnIgnoresToken,
     /// The checkpoint of a share partition omits its unfinished records.
     CheckpointOmitsUnfinished,
-    /// A share session keeps its locks for as long as the read of their records takes.
-    ReadOutlastsLock,
+    /// A share session keeps the locks of the records that it has failed to read.
+    UnsentRecordsStayLocked,
     /// A node's report omits the requests that keep failing.
     FailureNotReported,
     /// The problem of a failing request stays after the request works again.
@@ -158,7 +158,7 @@ pub const ALL: &[(&str, Bug)] = &[
     ("aborted-record-acquired", Bug::AbortedRecordAcquired),
     ("close-ignores-token", Bug::CloseIgnoresToken),
     ("return-ignores-token", Bug::ReturnIgnoresToken),
-    ("read-outlasts-lock", Bug::ReadOutlastsLock),
+    ("unsent-records-stay-locked", Bug::UnsentRecordsStayLocked),
     ("checkpoint-omits-unfinished", Bug::CheckpointOmitsUnfinished),
     ("failure-not-reported", Bug::FailureNotReported),
     ("failure-never-ends", Bug::FailureNeverEnds),

@@ -106,10 +106,7 @@ impl Response {
         mut ahead: Option<ReadAhead>,
     ) -> Self {
         let StepReply { is_member, lock_duration, reads_committed, partitions } = reply;
-        let mut deadline = Instant::now() + (lock_duration / READ_SHARE_OF_LOCK).min(READ_TIME_MAX);
-        if injected_bugs::is_on(Bug::ReadOutlastsLock) {
-            deadline += Duration::from_hours(1);
-        }
+        let deadline = Instant::now() + (lock_duration / READ_SHARE_OF_LOCK).min(READ_TIME_MAX);
         let mut outcomes = Vec::with_capacity(wanted.len());
         let mut corrections = Vec::new();
         let mut slow_read = None;
@@ -135,7 +132,8 @@ impl Response {
             if let Some(ErrorKind::OffsetOutOfRange { log_start_offset, .. }) = found.error.as_ref().map(|it| it.kind) {
                 found.skipped.push(Offset(0)..log_start_offset);
             }
-            if found.acquired != reply.acquired {
+            let keeps_locks = found.error.is_some() && injected_bugs::is_on(Bug::UnsentRecordsStayLocked);
+            if found.acquired != reply.acquired && !keeps_locks {
                 let skipped = std::mem::take(&mut found.skipped);
                 corrections.push((partition.id, PartitionStep { sent_end: found.end, skipped, ..Default::default() }));
             }
