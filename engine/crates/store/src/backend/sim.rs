@@ -17,7 +17,7 @@ use crate::flush::background;
 use crate::flush::background::Task;
 use crate::segment::Inner;
 use crate::write::group_commit::{Queue, Write, complete, prepare};
-use crate::write::journal;
+use crate::write::rounds::{self, Descriptor};
 use crate::{Shared, StoreConfig};
 
 /// Maximum latency of a normal write, in microseconds.
@@ -104,19 +104,25 @@ impl Threads {
 }
 
 async fn write(shared: Arc<Shared>, event_fd: EventFd) {
-    let mut journal = journal::Writer::new(Arc::clone(&shared));
+    let (journal, mut descriptor) = (rounds::Writer::new(Arc::clone(&shared)), Descriptor::default());
     loop {
         begin_all(&shared);
         disk_latency::write(DISK_US_MAX).await;
+        let mut in_flight = Vec::new();
         for write in shared.in_flight_writes.take() {
             if write.wants_journal() {
                 shared.journal.submit(write);
+                in_flight.extend(journal.try_begin());
             } else {
                 end(write);
             }
         }
+        // The device may complete the rounds in any order.
+        for round in in_flight.into_iter().rev() {
+            journal.write(round, &mut descriptor);
+        }
         while !shared.journal.is_idle() {
-            journal.write_next();
+            journal.write_next(&mut descriptor);
         }
         event_fd.0.notified().await;
     }

@@ -16,7 +16,7 @@ use super::uring;
 use crate::flush::background::Task;
 use crate::flush::{background, clean_marker};
 use crate::write::group_commit::{Queue, write_here};
-use crate::write::journal;
+use crate::write::rounds;
 use crate::{Shared, StoreConfig};
 
 /// The handles of the store's threads.
@@ -24,7 +24,7 @@ use crate::{Shared, StoreConfig};
 pub(crate) struct Threads {
     backend: &'static str,
     writers: Vec<JoinHandle<()>>,
-    journal: JoinHandle<()>,
+    journal: Vec<JoinHandle<()>>,
     clean_markers: JoinHandle<()>,
     background: JoinHandle<()>,
 }
@@ -37,7 +37,7 @@ impl Threads {
     pub(crate) fn start(shared: &Arc<Shared>, waking: Waking, tasks: Receiver<Task>) -> io::Result<Self> {
         let backend = if waking.is_some() { "io_uring" } else { "blocking" };
         let writers = start_writers(shared, waking)?;
-        let journal = journal::start(shared)?;
+        let journal = rounds::start(shared)?;
         let clean_markers = clean_marker::start(shared)?;
         let background = background::start(shared, tasks)?;
         Ok(Threads { backend, writers, journal, clean_markers, background })
@@ -54,7 +54,7 @@ impl Threads {
         shared.queue.stop();
         let writers_ended = self.writers.into_iter().all(|thread| thread.join().is_ok());
         shared.journal.stop();
-        let journal_ended = self.journal.join().is_ok();
+        let journal_ended = self.journal.into_iter().all(|thread| thread.join().is_ok());
         shared.clean_markers.stop();
         let clean_markers_ended = self.clean_markers.join().is_ok();
         // The journal and marker threads may have queued segments after the writers exited.

@@ -11,7 +11,7 @@ const ROUND_MAGIC: u32 = u32::from_le_bytes(*b"WJRN");
 pub struct RoundHeader {
     /// CRC32C over the rest of the header and all parts.
     pub crc: u32,
-    /// Increases by one with each round of a journal.
+    /// Increases with each round of a journal. See `write::rounds` for the steps.
     pub sequence: u64,
     /// Total size of the parts, in bytes.
     pub length: u32,

@@ -22,7 +22,7 @@ use crate::format::{FenceEntry, RoundHeader};
 use crate::recovery::data_dir::{Identity, lock_unchanged};
 use crate::recovery::{consistency, salvage};
 use crate::replica::fences;
-use crate::write::journal;
+use crate::write::{journal, rounds};
 
 /// The journaled batches of one segment, by their position in its file. Position 0 is the file header.
 type Journaled = BTreeMap<u64, Vec<u8>>;
@@ -196,13 +196,17 @@ fn read_journal(path: &Path, identity: &Identity) -> (BTreeMap<SegmentUid, Journ
     };
     let rounds = (0..bytes.len()).step_by(journal::PAGE as usize).filter_map(|at| {
         let header = RoundHeader::decode(&bytes[at..]).ok().filter(|header| header.journal_id == id)?;
-        Some((at as u64, header.sequence, header.verify(&bytes[at..]).is_ok()))
+        Some((at as u64, header, header.verify(&bytes[at..]).is_ok()))
     });
     let (valid, invalid): (Vec<_>, Vec<_>) = rounds.partition(|(_, _, is_valid)| *is_valid);
-    let newest = valid.iter().map(|(_, sequence, _)| *sequence).max();
-    let findings = invalid.into_iter().map(|(position, sequence, _)| {
-        // Only the last round can be torn, and it was never acknowledged.
-        let is_damage = is_needed && Some(sequence) < newest;
+    let newest = valid.iter().map(|(_, header, _)| header.sequence).max().unwrap_or(0);
+    let was_in_flight = |header: &RoundHeader| rounds::may_overlap(header.sequence, newest);
+    let findings = invalid.into_iter().map(|(position, header, _)| {
+        // A crash tears only the rounds in flight, which were never acknowledged, and the old rounds that those overwrite.
+        let end = position + (RoundHeader::BYTES + header.length as usize) as u64;
+        let next = valid.iter().find(|(at, _, _)| *at > position);
+        let is_overwritten = next.is_some_and(|(at, next, _)| *at < end && was_in_flight(next));
+        let is_damage = is_needed && !was_in_flight(&header) && !is_overwritten;
         let problem = if is_damage { "a round is corrupt" } else { "a round is invalid, but not needed" };
         Finding { is_damage, ..Finding::damage(path, problem).at(position) }
     });

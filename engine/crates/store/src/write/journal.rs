@@ -8,7 +8,7 @@
 //! then may it be overwritten. After a crash, [`replay`] writes the journaled batches to their segments again. Replay
 //! is idempotent because it writes the same bytes to the same positions.
 //!
-//! Large batches bypass the journal and are fsynced on their own.
+//! Large batches bypass the journal and are fsynced on their own. See [`super::rounds`] for how rounds are written.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs::{File, OpenOptions};
@@ -16,33 +16,28 @@ use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-#[cfg(not(feature = "sim"))]
-use std::thread::{self, JoinHandle};
 
 use parking_lot::{Condvar, Mutex};
 use walrus_common::platform::disk::Disk;
 use walrus_common::types::SegmentUid;
 
-use super::group_commit::{Write, complete};
-use super::journal_file::{self, JournalFile};
-use crate::disk::segment_files::{self, Files};
-use crate::flush::background::{self, Task};
+use super::group_commit::Write;
+use crate::disk::segment_files::Files;
+use crate::flush::background;
 use crate::format::{PartHeader, RoundHeader};
 use crate::recovery::salvage;
 use crate::segment::Inner;
-use crate::{Shared, StoreError, recovery};
+use crate::{StoreError, recovery};
 
 pub(crate) const PAGE: u64 = 4096;
-/// Whether a round is fsynced before it is acknowledged. False only in the build that the power-cut tests must detect.
-const FLUSHED: bool = !cfg!(feature = "lying-flush");
 /// Maximum size of a round.
 pub(super) const ROUND_BYTES_MAX: usize = if cfg!(feature = "sim") { 128 << 10 } else { 1 << 20 };
 
-/// The journal's queue and the state that its writer shares with other threads.
+/// The journal's queue and the state that its writers share with other threads.
 #[derive(Debug)]
 pub(crate) struct Journal {
-    path: PathBuf,
-    id: u64,
+    pub(super) path: PathBuf,
+    pub(super) id: u64,
     queue: Mutex<Pending>,
     arrived: Condvar,
     /// Whether each half may be overwritten.
@@ -75,17 +70,22 @@ impl Journal {
 
     /// Queues a write. The result is delivered to its segment through [`complete`].
     pub(crate) fn submit(&self, write: Write) {
-        self.queue.lock().writes.push(write);
-        self.arrived.notify_one();
+        let mut queue = self.queue.lock();
+        queue.writes.push(write);
+        // One thread takes all writes that arrive until it runs, and goes on until the queue is empty.
+        let is_first = queue.writes.len() == 1;
+        drop(queue);
+        if is_first {
+            self.arrived.notify_one();
+        }
     }
 
     /// Returns true if no write is queued.
-    #[cfg(feature = "sim")]
     pub(crate) fn is_idle(&self) -> bool {
         self.queue.lock().writes.is_empty()
     }
 
-    /// Makes the thread exit once all queued writes are done.
+    /// Makes the threads exit once all queued writes are done.
     pub(crate) fn stop(&self) {
         self.queue.lock().stopping = true;
         self.arrived.notify_all();
@@ -124,12 +124,16 @@ impl Journal {
         self.arrived.notify_all();
     }
 
-    /// Waits for a write, then returns as many queued writes as fit in a round. Returns none once stopped.
-    fn next_round(&self) -> Vec<Write> {
+    /// Waits until a write is queued. Returns false if none is, and the journal has stopped.
+    pub(super) fn wait_for_write(&self) -> bool {
         let mut queue = self.queue.lock();
-        while queue.writes.is_empty() && !queue.stopping {
-            self.arrived.wait(&mut queue);
-        }
+        self.arrived.wait_while(&mut queue, |queue| queue.writes.is_empty() && !queue.stopping);
+        !queue.writes.is_empty()
+    }
+
+    /// Returns as many queued writes as fit in a round.
+    pub(super) fn next_round(&self) -> Vec<Write> {
+        let mut queue = self.queue.lock();
         let mut bytes = 0;
         let fitting = queue.writes.iter().take_while(|write| {
             bytes += write.batch.total_bytes();
@@ -140,7 +144,7 @@ impl Journal {
     }
 
     /// Waits until a half may be overwritten. Fails if the journal is held.
-    fn wait_for_half(&self, half: usize) -> io::Result<()> {
+    pub(super) fn wait_for_half(&self, half: usize) -> io::Result<()> {
         let mut queue = self.queue.lock();
         while !self.half_free[half].load(Ordering::Acquire) {
             if self.is_held() {
@@ -150,140 +154,6 @@ impl Journal {
         }
         Ok(())
     }
-}
-
-/// Starts the journal's thread.
-#[cfg(not(feature = "sim"))]
-pub(crate) fn start(shared: &Arc<Shared>) -> io::Result<JoinHandle<()>> {
-    let shared = Arc::clone(shared);
-    thread::Builder::new().name("walrus-journal".into()).spawn(move || {
-        let mut writer = Writer::new(shared);
-        while writer.write_next() {}
-    })
-}
-
-/// Writes rounds to the journal file.
-pub(crate) struct Writer {
-    shared: Arc<Shared>,
-    file: Option<JournalFile>,
-    half_bytes: u64,
-    /// The half being filled. It cannot be derived from `position`, because the end of the first half is also the start
-    /// of the second.
-    half: usize,
-    position: u64,
-    sequence: u64,
-    /// Segments with batches in the current half.
-    touched: Vec<Arc<Inner>>,
-    /// Avoids logging the same failure for every round.
-    last_round_failed: bool,
-}
-
-impl Writer {
-    pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        let total_bytes = segment_files::volume(shared.files.dir()).map_or(u64::MAX, |volume| volume.total_bytes);
-        let half_bytes = journal_file::half_bytes(total_bytes);
-        Writer {
-            shared,
-            file: None,
-            half_bytes,
-            half: 0,
-            position: 0,
-            sequence: 0,
-            touched: Vec::new(),
-            last_round_failed: false,
-        }
-    }
-
-    /// Waits for the next round and writes it. Returns false once the journal has stopped.
-    pub(crate) fn write_next(&mut self) -> bool {
-        let writes = self.shared.journal.next_round();
-        if writes.is_empty() {
-            return false;
-        }
-        let journaled =
-            if self.shared.journal.is_held() { Err(io::ErrorKind::Other.into()) } else { self.write_round(&writes) };
-        let had_failed = std::mem::replace(&mut self.last_round_failed, journaled.is_err());
-        if let Err(error) = &journaled
-            && !had_failed
-            && !self.shared.journal.is_held()
-        {
-            tracing::warn!(%error, "failed to write the journal; fsyncing each batch separately");
-        }
-        for write in writes {
-            // A journaled batch is already durable, so its segment file is fsynced later. If the journal write failed,
-            // for example on a full disk or a bad sector, a synced write to the segment file may still succeed.
-            let result = if journaled.is_ok() { write.run_unsynced() } else { write.run() };
-            self.touch(&write.segment);
-            complete(write, result);
-        }
-        true
-    }
-
-    fn write_round(&mut self, writes: &[Write]) -> io::Result<()> {
-        let parts: Vec<[u8; PartHeader::BYTES]> = writes.iter().map(|write| part_header(write).encode()).collect();
-        let body = || {
-            parts.iter().zip(writes).flat_map(|(part, write)| std::iter::once(&part[..]).chain(write.batch.pieces()))
-        };
-        let length: usize = body().map(<[u8]>::len).sum();
-        let header = RoundHeader {
-            crc: 0,
-            sequence: self.sequence,
-            length: length as u32,
-            parts: parts.len() as u32,
-            journal_id: self.shared.journal.id,
-        }
-        .seal(body());
-        let unpadded = (RoundHeader::BYTES + length) as u64;
-        let padding = [0; PAGE as usize];
-        let padding = &padding[..(unpadded.next_multiple_of(PAGE) - unpadded) as usize];
-        let mut pieces: Vec<IoSlice<'_>> = Vec::with_capacity(writes.len() * 4);
-        pieces.push(IoSlice::new(&header));
-        pieces.extend(body().map(IoSlice::new));
-        pieces.push(IoSlice::new(padding));
-        let position = self.next_position(unpadded.next_multiple_of(PAGE))?;
-        let end = position + unpadded.next_multiple_of(PAGE);
-        let file = match &mut self.file {
-            Some(file) => file,
-            unopened => unopened.insert(JournalFile::open(&self.shared.journal.path)?),
-        };
-        let file = file.filled_to(&self.shared, end)?;
-        self.shared.health.synced_writes.time(|| self.shared.disk.write(file, position, &mut pieces, FLUSHED))?;
-        self.position = end;
-        self.sequence += 1;
-        Ok(())
-    }
-
-    /// Returns the position for a round of `bytes`: after the previous round, or at the start of the other half.
-    fn next_position(&mut self, bytes: u64) -> io::Result<u64> {
-        let half = self.half;
-        let half_end = (half as u64 + 1) * self.half_bytes;
-        if self.position + bytes <= half_end {
-            return Ok(self.position);
-        }
-        let journal = &self.shared.journal;
-        for segment in &self.touched {
-            segment.state().set_journaled(false);
-        }
-        journal.fill(half, std::mem::take(&mut self.touched));
-        self.shared.background.send(Task::ReleaseJournal { half });
-        let other = 1 - half;
-        // The background thread may be blocked on a write that is queued here, so relying on it could deadlock.
-        journal.release(other);
-        journal.wait_for_half(other)?;
-        self.half = other;
-        self.position = other as u64 * self.half_bytes;
-        Ok(self.position)
-    }
-
-    fn touch(&mut self, segment: &Arc<Inner>) {
-        if segment.state().set_journaled(true) {
-            self.touched.push(Arc::clone(segment));
-        }
-    }
-}
-
-fn part_header(write: &Write) -> PartHeader {
-    PartHeader { uid: write.segment.spec.uid, position: write.position, length: write.batch.total_bytes() as u32 }
 }
 
 /// Writes an empty round with `id` to the start of the file, so that the next startup can tell it from a stale file.
@@ -418,70 +288,4 @@ fn complete_rounds(bytes: &[u8], id: u64) -> Vec<(RoundHeader, &[u8])> {
         }
     }
     rounds
-}
-
-#[cfg(all(test, not(feature = "sim")))]
-#[allow(clippy::unwrap_used)]
-mod tests {
-    use walrus_common::types::{Durability, Epoch, PartitionId};
-
-    use super::*;
-    use crate::{SegmentSpec, Store, StoreConfig};
-
-    #[test]
-    fn the_writer_switches_halves_when_one_is_exactly_full() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(StoreConfig::new(dir.path().join("data"))).unwrap();
-        let segment = store.create(spec(1));
-        let mut writer = Writer::new(Arc::clone(&store.running.shared));
-        let half_bytes = writer.half_bytes;
-        for start in [half_bytes, 0, half_bytes] {
-            writer.touch(segment.inner());
-            let first = writer.next_position(PAGE).unwrap();
-            for page in 0..half_bytes / PAGE {
-                assert_eq!(writer.next_position(PAGE).unwrap(), first + page * PAGE);
-                writer.position += PAGE;
-            }
-            assert_eq!(writer.touched.len(), 1);
-            assert_eq!(writer.next_position(PAGE).unwrap(), start);
-            assert!(writer.touched.is_empty(), "the segments of the full half were handed over for fsync");
-        }
-    }
-
-    /// The background thread waits for a segment's last write before it writes the footer. That write may be queued in
-    /// the journal, so the journal must not wait for the background thread.
-    #[test]
-    fn switching_halves_does_not_wait_for_a_pending_footer() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(StoreConfig::new(dir.path().join("data"))).unwrap();
-        let (segment, sealed) = (store.create(spec(1)), store.create(spec(2)));
-        let inner = Arc::clone(sealed.inner());
-        inner.state().seal(1);
-        inner.state().take_write_slot();
-        let shared = Arc::clone(&store.running.shared);
-        shared.background.send(Task::Seal(Arc::clone(&inner)));
-        let (done, filled) = std::sync::mpsc::channel();
-        thread::spawn(move || {
-            let mut writer = Writer::new(shared);
-            for _ in 0..4 {
-                writer.touch(segment.inner());
-                writer.next_position(writer.half_bytes).unwrap();
-                writer.position += writer.half_bytes;
-            }
-            done.send(()).unwrap();
-        });
-        let waited = filled.recv_timeout(std::time::Duration::from_mins(1));
-        inner.release_write_slot();
-        waited.expect("the halves are fsynced and reused");
-    }
-
-    fn spec(number: u64) -> SegmentSpec {
-        SegmentSpec {
-            uid: SegmentUid { partition_id: PartitionId(1), number },
-            epoch: Epoch(1),
-            durability: Durability::Synced,
-            segment_entries: 10,
-            segment_bytes: 1 << 20,
-        }
-    }
 }

@@ -3,12 +3,16 @@
 //! Overwriting allocated blocks changes no file system metadata, so each round costs one write and one device cache
 //! flush. The zeros are written in steps. All at once, they would hold up the first round for so long that a slow disk
 //! would count as stalled, and on all replicas together.
+//!
+//! The zeros are evicted from the page cache, which would hold them in large folios. The kernel writes a folio only once
+//! at a time, so rounds that shared one would wait for each other.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, IoSlice};
 use std::path::Path;
 
 use walrus_common::platform::atomic_file::sync_parent;
+use walrus_common::platform::disk::Disk;
 
 use super::journal::{PAGE, ROUND_BYTES_MAX};
 use crate::Shared;
@@ -35,16 +39,17 @@ pub(super) struct JournalFile {
 
 impl JournalFile {
     /// Opens or creates the file.
-    pub(super) fn open(path: &Path) -> io::Result<Self> {
+    pub(super) fn open(path: &Path, disk: &dyn Disk) -> io::Result<Self> {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
         sync_parent(path)?;
         // Keep the first page: if a crash left the file empty, `mark` has since written the journal id there.
         let filled_end = file.metadata()?.len().next_multiple_of(PAGE);
+        disk.evict(&file, 0, filled_end);
         Ok(JournalFile { file, filled_end })
     }
 
-    /// Returns the file once it is filled up to `end`.
-    pub(super) fn filled_to(&mut self, shared: &Shared, end: u64) -> io::Result<&File> {
+    /// Fills the file up to `end`.
+    pub(super) fn fill_to(&mut self, shared: &Shared, end: u64) -> io::Result<()> {
         if end > self.filled_end {
             let length = end.next_multiple_of(STEP_BYTES) - self.filled_end;
             // The last free space of a disk is better spent on records.
@@ -53,9 +58,10 @@ impl JournalFile {
             }
             shared.disk.reserve(&self.file, self.filled_end, length)?;
             shared.disk.write(&self.file, self.filled_end, &mut [IoSlice::new(&vec![0; length as usize])], true)?;
+            shared.disk.evict(&self.file, self.filled_end, length);
             self.filled_end += length;
         }
-        Ok(&self.file)
+        Ok(())
     }
 }
 
@@ -80,9 +86,9 @@ mod tests {
         let path = dir.path().join("journal");
         File::create(&path).unwrap();
         assert!(mark(&path, 7, &RealDisk).unwrap());
-        let mut file = JournalFile::open(&path).unwrap();
+        let mut file = JournalFile::open(&path, &RealDisk).unwrap();
         let lengths = [2 * PAGE, STEP_BYTES, STEP_BYTES + PAGE, PAGE]
-            .map(|end| file.filled_to(&store.running.shared, end).unwrap().metadata().unwrap().len());
+            .map(|end| file.fill_to(&store.running.shared, end).and_then(|()| path.metadata()).unwrap().len());
         assert_eq!(lengths, [STEP_BYTES, STEP_BYTES, 2 * STEP_BYTES, 2 * STEP_BYTES]);
         assert!(is_marked(&path, 7, &RealDisk));
     }

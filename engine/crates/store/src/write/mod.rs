@@ -5,6 +5,7 @@ pub(crate) mod journal;
 mod journal_file;
 pub(crate) mod preallocate;
 pub(crate) mod reuse;
+pub(crate) mod rounds;
 pub(crate) mod space;
 pub(crate) mod spare;
 pub(crate) mod unbuffered;
