@@ -9,6 +9,8 @@ use std::path::Path;
 
 /// Maximum number of slices in one vectored write (`UIO_MAXIOV`).
 pub const PIECES_MAX: usize = 1024;
+/// Size of the page cache's largest folios on x86-64, and on arm64 with pages of 4 KiB.
+pub const CHUNK_BYTES: u64 = 2 << 20;
 
 /// Blocking file I/O. Positions and lengths are in bytes.
 pub trait Disk: Send + Sync + std::fmt::Debug {
@@ -29,8 +31,14 @@ pub trait Disk: Send + Sync + std::fmt::Debug {
     fn wait_for_writeback(&self, file: &File, position: u64, length: u64) -> io::Result<()>;
     /// Fills `buffer` from `position`; fails with `UnexpectedEof` at the file's end.
     fn read(&self, file: &File, position: u64, buffer: &mut [u8]) -> io::Result<()>;
-    /// Hints that a range will be read soon. Does not wait.
+    /// Hints that a range will be read soon. Does not wait. The range is loaded in single pages.
     fn read_ahead(&self, _file: &File, _position: u64, _length: u64) {}
+    /// Loads the [`CHUNK_BYTES`] at `position`, which is a multiple of that, and makes the kernel read ahead from there
+    /// in folios as large as the file system supports. Waits for the device. Returns false if the system cannot do this,
+    /// or if the read fails.
+    fn load_chunk(&self, _file: &File, _position: u64) -> bool {
+        false
+    }
     /// Reads `length` bytes from `position`; fails with `UnexpectedEof` at the file's end.
     fn read_new(&self, file: &File, position: u64, length: usize) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; length];
@@ -120,6 +128,11 @@ impl Disk for RealDisk {
 
     fn read_ahead(&self, file: &File, position: u64, length: u64) {
         sys::read_ahead(file, position, length);
+    }
+
+    #[cfg(target_os = "linux")]
+    fn load_chunk(&self, file: &File, position: u64) -> bool {
+        sys::load_chunk(file, position)
     }
 
     fn read_new(&self, file: &File, position: u64, length: usize) -> io::Result<Vec<u8>> {
@@ -309,8 +322,33 @@ mod sys {
     #[cfg(target_os = "linux")]
     pub(super) fn read_ahead(file: &File, position: u64, length: u64) {
         use rustix::fs::{Advice, fadvise};
-        // It is only a hint, so errors are ignored.
-        let _ = fadvise(file, position, std::num::NonZeroU64::new(length), Advice::WillNeed);
+        // No length would mean the rest of the file. It is only a hint, so errors are ignored.
+        if let Some(length) = std::num::NonZeroU64::new(length) {
+            let _ = fadvise(file, position, Some(length), Advice::WillNeed);
+        }
+    }
+
+    /// Causes a page fault in a temporary mapping that asks for huge pages. Needs Linux 5.14 with transparent huge
+    /// pages. Only the first page is mapped, because the fault loads the whole chunk.
+    #[cfg(target_os = "linux")]
+    pub(super) fn load_chunk(file: &File, position: u64) -> bool {
+        use std::os::fd::AsRawFd;
+        const MADV_POPULATE_READ: libc::c_int = 22;
+        let (start, length) = (position as libc::off_t, page_bytes());
+        // SAFETY: the mapping is new, is never accessed, and is removed before the block ends. A read error fails the
+        // call instead of raising `SIGBUS`.
+        unsafe {
+            let map =
+                libc::mmap(std::ptr::null_mut(), length, libc::PROT_READ, libc::MAP_SHARED, file.as_raw_fd(), start);
+            if map == libc::MAP_FAILED {
+                return false;
+            }
+            let is_loaded = [libc::MADV_HUGEPAGE, MADV_POPULATE_READ]
+                .into_iter()
+                .all(|advice| libc::madvise(map, length, advice) == 0);
+            libc::munmap(map, length);
+            is_loaded
+        }
     }
 
     #[cfg(not(target_os = "linux"))]

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, IoSlice};
 use std::time::{Duration, Instant};
 
-use walrus_common::platform::disk::Disk;
+use walrus_common::platform::disk::{CHUNK_BYTES, Disk};
 use walrus_common::types::SegmentUid;
 
 use crate::format::DATA_START;
@@ -126,11 +126,14 @@ fn read_pieces(
                 "failed to read part of a file; scanning it page by page, which may be slow"
             );
         }
+        // A bad sector makes its whole folio unreadable. Without small folios, intact records around it would be lost.
+        disk.evict(file, start / CHUNK_BYTES * CHUNK_BYTES, CHUNK_BYTES);
         for page in (start..end).step_by(PAGE_BYTES as usize) {
             if began.elapsed() > time_max {
                 return Err(io::Error::other("timed out while scanning for unreadable pages"));
             }
             let piece = &mut buffer[..PAGE_BYTES.min(end - page) as usize];
+            disk.read_ahead(file, page, PAGE_BYTES);
             let is_intact = is_readable(file, disk, page, piece)?;
             take(page, is_intact.then_some(piece));
         }

@@ -98,6 +98,11 @@ impl Bookmarks {
         }
     }
 
+    /// Returns true if there is a bookmark at `position`.
+    pub fn contains(&self, position: u64) -> bool {
+        self.0.iter().any(|(_, at)| *at == position)
+    }
+
     /// Returns the position of the closest bookmark at or before record `index`.
     pub fn position_before(&self, index: u64) -> Option<u64> {
         self.0.iter().filter(|(first, _)| *first <= index).map(|(_, position)| *position).max()

@@ -19,12 +19,16 @@ use walrus_common::platform::disk::{Disk, RealDisk};
 use walrus_common::records::RecordFormat;
 
 use super::Inner;
-use super::read::{Cut, failed, length_of, prefetch};
+use super::backlog::prefetch;
+use super::read::{Cut, failed, length_of};
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader, Crc};
 use crate::{ReadBatch, StoreError, recovery};
 
 /// Smaller batches are copied, because each lent batch costs system calls of its own.
 const BATCH_BYTES_MIN: usize = 12 << 10;
+/// With this many batches between two entries of the index, the next ones are unlikely to be large enough to lend. The
+/// rest of the read is then copied with one system call.
+const SMALL_BATCHES_MIN: usize = 8;
 /// Size of the buffer through which batches are verified. It stays in the CPU cache.
 const SCRATCH_BYTES: usize = 128 << 10;
 /// How long after a read its ranges may be sent.
@@ -164,6 +168,7 @@ pub(crate) fn read(
     let Some(ticket) = shared.files.loans.begin(uid, &metadata, &range) else { return Ok(None) };
 
     let (mut found, mut position, mut outcome) = (Vec::new(), range.start, Ok(true));
+    let mut are_batches_small = false;
     while matches!(outcome, Ok(true)) && position < range.end && cut.wants_more() {
         let lent = read_header(segment, &file, position).filter(|header| {
             let end = position + header.total_bytes();
@@ -180,10 +185,12 @@ pub(crate) fn read(
             position += header.total_bytes();
         } else {
             // Copy up to the next known batch boundary. This also diagnoses a batch that failed its verification.
-            let end = segment.state().index().next_position(position).map_or(range.end, |end| end.min(range.end));
+            let boundary = segment.state().index().next_position(position).filter(|_| !are_batches_small);
+            let end = boundary.map_or(range.end, |end| end.min(range.end));
             let bytes = shared.disk.read_new(&file, position, length_of(&(position..end)));
             let bytes = bytes.map_err(|error| failed(segment, error));
             outcome = bytes.and_then(|bytes| cut.add_buffer(segment, position, bytes.into()));
+            are_batches_small = cut.out.len() >= SMALL_BATCHES_MIN;
             found.extend(cut.out.drain(..).map(Found::Copied));
             position = end;
         }

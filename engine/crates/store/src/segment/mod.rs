@@ -10,6 +10,7 @@
 //! every batch and calls [`Segment::commit`] once enough replicas have stored it. Without an observer, the high
 //! watermark equals the local end.
 
+pub(crate) mod backlog;
 mod handle;
 pub(crate) mod index;
 mod inner;

@@ -9,6 +9,7 @@ use parking_lot::{Condvar, Mutex};
 use walrus_common::records::{RecordFormat, kafka};
 
 use super::Inner;
+use super::backlog::prefetch;
 use crate::format::{BatchHeader, RECORD_PREFIX_BYTES};
 use crate::{ReadBatch, StoreError, recovery};
 
@@ -97,17 +98,6 @@ pub(crate) fn try_read(segment: &Inner, from: u64, max_records: u64, max_bytes: 
     };
     let outcome = cut.add_buffer(segment, range.start, bytes.into());
     cut.finish(segment, outcome).ok()
-}
-
-/// Starts to load the range after `range` while that one is verified and sent, because consumers read sequentially.
-pub(super) fn prefetch(segment: &Inner, file: &File, range: &Range<u64>) {
-    let (shared, length) = (&segment.shared, length_of(range) as u64);
-    let both = range.start..segment.state().data_end().min(range.end + length);
-    if !shared.disk.is_cached(file, both.start, length_of(&both)) {
-        // The device may return other bytes than those that were verified before they were evicted.
-        shared.files.loans.distrust(segment.spec.uid);
-        shared.disk.read_ahead(file, range.end, length);
-    }
 }
 
 pub(crate) fn failed(segment: &Inner, error: io::Error) -> StoreError {

@@ -138,6 +138,7 @@ macro_rules! on_every_backend {
 }
 
 mod appends;
+mod backlog;
 mod blocking;
 mod clean_restarts;
 mod damage;

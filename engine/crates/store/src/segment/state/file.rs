@@ -7,6 +7,7 @@ use walrus_common::types::SegmentUid;
 
 use super::{FooterState, State};
 use crate::format::DATA_START;
+use crate::segment::backlog::Scan;
 use crate::segment::index::{Bookmarks, SparseIndex};
 
 /// The batches of a file, as its footer or a scan describes them.
@@ -25,6 +26,7 @@ pub(super) struct FileState {
     /// `contents` is not filled in yet. A handle from `Store::sealed` loads it on its first read.
     is_unloaded: bool,
     bookmarks: Bookmarks,
+    scan: Scan,
     /// End of the space reserved in the file, or 0 if the file does not exist yet.
     reserved_end: u64,
     /// The file has a reuse mark, and old bytes after its batches. See [`crate::write::reuse`].
@@ -106,6 +108,15 @@ impl State {
     /// Remembers that a read has ended at the batch that starts with record `index`.
     pub(crate) fn bookmark(&mut self, index: u64, position: u64) {
         self.file.bookmarks.record(index, position);
+    }
+
+    /// Returns true if a recent read has ended at `position`.
+    pub(crate) fn is_bookmarked(&self, position: u64) -> bool {
+        self.file.bookmarks.contains(position)
+    }
+
+    pub(crate) fn scan(&mut self) -> &mut Scan {
+        &mut self.file.scan
     }
 
     /// Returns true if one of the first `count` records is corrupt. The footer truncates those past the sealed count.
