@@ -13,6 +13,7 @@ mod damage;
 mod keys;
 mod manifest;
 pub mod memory;
+pub mod pool;
 #[cfg(feature = "object-store")]
 mod real;
 

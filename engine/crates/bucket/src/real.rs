@@ -3,19 +3,25 @@
 //! The requests run on a thread of their own, so that signing, TLS and copying never delay a client's request.
 
 use std::error::Error;
+use std::io::{self, Write};
 use std::ops::Range;
+use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::TryStreamExt;
 use object_store::aws::AmazonS3Builder;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{GetOptions, GetRange, MultipartUpload, ObjectStore, ObjectStoreExt, PutPayload, RetryConfig};
+use object_store::{
+    GetOptions, GetRange, GetResult, GetResultPayload, MultipartUpload, ObjectStore, ObjectStoreExt, PutPayload,
+    RetryConfig,
+};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinSet;
 
-use crate::{BucketError, Objects, Response, Upload};
+use crate::{BucketError, Objects, Response, Upload, pool};
 
 /// Timeout for a request with all its retries. `object_store` limits each try to 30 s, but not the time of a directory.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
@@ -95,7 +101,7 @@ impl Objects for RealObjects {
         self.request(key, async |store, path| {
             let start = options.range.as_ref().and_then(|range| range.as_range(u64::MAX).ok()).map(|range| range.start);
             match store.get_opts(&path, options).await {
-                Ok(found) => found.bytes().await,
+                Ok(found) => receive(found).await,
                 Err(error @ object_store::Error::NotFound { .. }) => Err(error),
                 // Each store has its own error for a range that starts past the end of a truncated object.
                 Err(error) => match (start, store.head(&path).await) {
@@ -126,6 +132,29 @@ impl Objects for RealObjects {
             Err(object_store::Error::NotFound { .. }) => Ok(()),
             result => result,
         })
+    }
+}
+
+/// Reads the body of a response into a buffer of the [`pool`].
+async fn receive(found: GetResult) -> object_store::Result<Bytes> {
+    let failed = |error: io::Error| object_store::Error::Generic { store: "bucket", source: error.into() };
+    let mut buffer = pool::take((found.range.end - found.range.start) as usize);
+    match found.payload {
+        GetResultPayload::File(file, _) => {
+            let read = move || file.read_exact_at(buffer.as_mut(), found.range.start).map(|()| buffer.freeze());
+            tokio::task::spawn_blocking(read).await?.map_err(failed)
+        }
+        GetResultPayload::Stream(mut pieces) => {
+            let mut rest = buffer.as_mut();
+            while let Some(piece) = pieces.try_next().await? {
+                rest.write_all(&piece)
+                    .map_err(|_| failed(io::Error::other("the response is longer than announced")))?;
+            }
+            if !rest.is_empty() {
+                return Err(failed(io::Error::other("the response is shorter than announced")));
+            }
+            Ok(buffer.freeze())
+        }
     }
 }
 
@@ -187,4 +216,24 @@ fn describe(error: &dyn Error) -> String {
         }
     }
     text.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::{StreamExt, stream};
+    use object_store::memory::InMemory;
+
+    use super::*;
+
+    // The rest of the buffer would hold the records of another topic.
+    #[tokio::test]
+    async fn a_response_must_have_the_announced_length() {
+        let (store, path) = (InMemory::new(), Path::from("key"));
+        store.put(&path, "abcd".into()).await.expect("stores");
+        for (pieces, expected) in [(["ab", "cd"], Some("abcd")), (["ab", "c"], None), (["ab", "cde"], None)] {
+            let mut found = store.get(&path).await.expect("exists");
+            found.payload = GetResultPayload::Stream(stream::iter(pieces.map(|piece| Ok(piece.into()))).boxed());
+            assert_eq!(receive(found).await.ok(), expected.map(Bytes::from));
+        }
+    }
 }

@@ -6,9 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BytesMut;
 use tokio::time::{Instant, timeout, timeout_at};
-use walrus_bucket::{BucketError, SegmentObject};
+use walrus_bucket::{BucketError, SegmentObject, pool};
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::records::kafka::Decoder;
 use walrus_common::types::{Offset, SegmentUid};
@@ -109,11 +108,14 @@ fn copy_records(
 ) -> Result<Records, SourceError> {
     let from = offset - chunk.base_offset;
     let batches = chunk.extent.read(&chunk.bytes, from, request.max_records, request.max_bytes).unwrap_or_default();
-    let mut copy = BytesMut::with_capacity(batches.iter().map(|batch| batch.records.len()).sum());
-    let mut read = Records::none(offset);
+    let mut copy = pool::take(batches.iter().map(|batch| batch.records.len()).sum());
+    let mut rest = copy.as_mut();
+    for batch in &batches {
+        rest.split_off_mut(..batch.records.len()).expect("has room for all").copy_from_slice(&batch.records);
+    }
+    let (mut copy, mut read) = (copy.freeze(), Records::none(offset));
     for batch in batches {
-        copy.extend_from_slice(&batch.records);
-        let batch = ReadBatch { records: copy.split().freeze(), ..batch };
+        let batch = ReadBatch { records: copy.split_to(batch.records.len()), ..batch };
         match read.add(batch.into(), chunk.base_offset, request, decoder) {
             Ok(true) => {}
             Err(error) if read.count == 0 => return Err(error),

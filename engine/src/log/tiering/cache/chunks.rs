@@ -230,6 +230,7 @@ impl Chunks {
         let mut contents = self.contents.lock();
         contents.ready.retain(|_, cached| cached.unread_bytes > 0 || cached.used.elapsed() < IDLE_MAX);
         contents.loads.retain(|_, failure| failure.as_ref().is_none_or(|(_, at)| at.elapsed() < IDLE_MAX));
+        walrus_bucket::pool::release_idle();
     }
 
     /// Returns the memory for a chunk that a reader needs now, or `None` if there is none within [`MEMORY_TIMEOUT`].
