@@ -239,6 +239,9 @@ fn a_problem_with_the_last_topic_stops_a_restore_before_it_creates_the_first() {
     // This creates the groups' internal topic.
     new.run("register other");
     new.run("group seek idle --create -t other --to first");
+    new.run("group seek g --create --share -t other --to first");
+    assert_refused(unlimited, "is a share group");
+    new.run("group delete g");
     join(&brokers[1], "g");
     assert_refused(unlimited, "has active members");
     new.run(&format!("{restore}{unlimited} --no-groups"));

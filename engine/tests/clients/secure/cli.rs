@@ -88,6 +88,31 @@ fn certificates_are_private_and_are_replaced_only_on_request() {
 }
 
 #[test]
+fn a_group_without_an_acl_stops_a_promotion_or_a_restore_before_it_changes_anything() {
+    let cli = Cli::new().start(&[]);
+    cli.admin("user create alice --new-password-file one");
+    cli.admin("acl add --user alice --operation all --topic * --group allowed");
+    let source = Broker::start();
+    for command in ["topic create t", "put t x", "consume t --group allowed", "consume t --group denied"] {
+        cli.run(&format!("--addr {} {command}", source.address));
+    }
+    cli.run(&format!("--addr {} topic backup t --to backup", source.address));
+    let mirror = |command: &str| format!("{ALICE} mirror {command} t --from {}", source.address);
+    cli.run(&mirror("run --once"));
+    assert_eq!(cli.output(&mirror("verify"), "").status.code(), Some(8), "Walrus hides the group");
+    for (acl, text) in [("delete --group other", "group `denied`"), ("describe --group denied", "groups: denied;")] {
+        cli.admin(&format!("acl add --user alice --operation {acl}"));
+        cli.fails(&mirror("promote --idle-for 0s --dry-run"), "would be refused");
+        cli.fails(&mirror("promote --idle-for 0s"), text);
+        cli.fails(&format!("{ALICE} topic restore --from backup --as restored"), "offsets of group `denied`");
+        assert!(!cli.run(&format!("{ADMIN} group list")).contains("allowed"));
+        assert!(!cli.run(&format!("{ADMIN} topic list")).contains("restored"));
+    }
+    cli.admin("acl add --user alice --operation read --group denied");
+    cli.run(&mirror("promote --idle-for 0s"));
+}
+
+#[test]
 fn a_mirror_verifies_the_name_of_its_source_and_keeps_its_password_from_walrus() {
     let cli = Cli::new().start(&[]);
     cli.admin("topic create t");

@@ -12,6 +12,9 @@ use super::reader::all_partitions;
 use crate::failure::Failure;
 use crate::kafka::{Cluster, KafkaError, To, by_leader, check, text, topic_name};
 
+/// Read in a bit set of authorized operations (KIP-430).
+const READ_BIT: i32 = 1 << 3;
+
 /// A committed offset.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Committed {
@@ -125,6 +128,19 @@ pub(super) fn require_idle(cluster: &mut Cluster, group: &str) -> Result<(), Fai
     let request = DescribeGroupsRequest::default().with_groups(vec![text(group).into()]);
     let response = cluster.call(To::Coordinator(group), &request)?;
     if response.groups.iter().all(|group| group.members.is_empty()) { Ok(()) } else { Err(has_members(group)) }
+}
+
+/// Returns false if the user lacks Read on the group, which setting its offsets needs. The group need not exist.
+pub(super) fn may_commit(cluster: &mut Cluster, group: &str) -> Result<bool, KafkaError> {
+    let request =
+        DescribeGroupsRequest::default().with_groups(vec![text(group).into()]).with_include_authorized_operations(true);
+    let response = match cluster.call(To::Coordinator(group), &request) {
+        Err(error) if error.code() == Some(ResponseError::GroupAuthorizationFailed) => return Ok(false),
+        result => result?,
+    };
+    // A node of 0.3.0 does not report the operations on a missing group. The commit itself then decides.
+    let allows_read = |operations: i32| operations == i32::MIN || operations & READ_BIT != 0;
+    Ok(response.groups.iter().all(|group| allows_read(group.authorized_operations)))
 }
 
 fn has_members(group: &str) -> Failure {

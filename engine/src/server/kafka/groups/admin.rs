@@ -61,7 +61,8 @@ pub async fn describe_groups<'a>(
             Err(error) => Err(error),
         };
         let mut group = describe(name.echo(), found, context.version);
-        if include_authorized_operations && group.error_code == Code::None {
+        // As before version 6, this includes a missing group. `walrus-cli` asks before it creates one.
+        if include_authorized_operations && matches!(group.error_code, Code::None | Code::GroupIdNotFound) {
             group.authorized_operations = context.session.authorized_operations(Resource::Group(group.group_id));
         }
         groups.push(group);

@@ -154,6 +154,29 @@ fn the_status_shows_a_write_to_the_source_after_the_promotion() {
 }
 
 #[test]
+fn a_closed_pipe_does_not_make_a_failed_status_succeed() {
+    let pair = Pair::start();
+    pair.mirror("run orders --once");
+    pair.mirror("promote orders --idle-for 0s");
+    pair.old.run("produce orders forgotten");
+    for format in ["", " --json"] {
+        let (_, writer) = std::io::pipe().expect("a pipe");
+        let mut command = pair.new.command(&format!("mirror status orders --from {}{format}", pair.old.0));
+        assert_eq!(command.stdout(writer).output().expect("it runs").status.code(), Some(1));
+    }
+}
+
+#[test]
+fn the_status_does_not_tell_anyone_to_delete_a_promoted_topic() {
+    let pair = Pair::start();
+    pair.mirror("run orders --once");
+    pair.mirror("promote orders --idle-for 0s");
+    pair.old.run("topic delete orders");
+    pair.old.run("topic create orders");
+    pair.refuses("status orders", "created again, perhaps by a forgotten client");
+}
+
+#[test]
 fn the_status_shows_a_late_write_that_the_source_has_deleted() {
     for (flags, state) in [(&[][..], "failed"), (&["--test-levels", "3"], "unknown")] {
         let pair = Pair::start_with(flags);

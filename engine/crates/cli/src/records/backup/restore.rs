@@ -3,6 +3,7 @@
 //! A restore creates each topic as a mirror of its backup, and promotes it at the end. It therefore keeps the offsets,
 //! and needs no state of its own to resume. Nothing is written until all topics have passed their checks.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
@@ -11,9 +12,13 @@ use walrus_common::records::kafka::batches;
 use super::manifest::{COMPLETE, INCOMPLETE, Manifest, Topic};
 use super::target::Target;
 use super::{Progress, corrupt, files, from_bucket};
+use crate::admin::group::share::is_share_group;
 use crate::failure::Failure;
+use crate::kafka::Cluster;
 use crate::output;
+use crate::output::table::cell;
 use crate::records::destination::Destination;
+use crate::records::offsets;
 use crate::records::reader::Chunk;
 use crate::session::Session;
 use crate::units::{now_ms, show_time};
@@ -100,6 +105,9 @@ impl RestoreArgs {
         }
 
         let mut destination = Destination::connect(&session.config)?;
+        if !self.no_groups {
+            check_groups(destination.cluster(), &topics)?;
+        }
         let progress = Progress::new(session, "Checking", records);
         let targets = topics.iter().map(|topic| self.prepare(&mut destination, dir, &manifest, topic, &progress));
         let targets = targets.collect::<Result<Vec<_>, _>>()?;
@@ -172,6 +180,26 @@ impl RestoreArgs {
         }
         Ok(target)
     }
+}
+
+/// Fails if a group of `topics` cannot take its offsets, which are committed only after the records have been written.
+fn check_groups(cluster: &mut Cluster, topics: &[&Topic]) -> Result<(), Failure> {
+    let groups: BTreeSet<&str> = topics.iter().flat_map(|topic| topic.groups.keys()).map(String::as_str).collect();
+    if groups.is_empty() {
+        return Ok(());
+    }
+    let refusal = |text: String| Failure::Refused(format!("{text}, or add --no-groups"));
+    let listed = offsets::list_groups(cluster)?;
+    if let Some(taken) = listed.iter().find(|it| is_share_group(it) && groups.contains(it.group_id.as_str())) {
+        let group = cell(&taken.group_id);
+        return Err(refusal(format!("the backup's consumer group `{group}` is a share group here; delete it")));
+    }
+    for group in groups {
+        if !offsets::may_commit(cluster, group)? {
+            return Err(refusal(format!("you may not set the offsets of group `{}`; get Read on it", cell(group))));
+        }
+    }
+    Ok(())
 }
 
 fn load(dir: &Path) -> Result<Manifest, Failure> {

@@ -63,18 +63,19 @@ impl StatusArgs {
             ..TopicStatus::default()
         }));
         rows.sort_by(|one, other| one.topic.cmp(&other.topic));
-        if session.output.is_json() {
-            session.output.json(&rows)?;
+        // A closed pipe counts as success elsewhere. Here it must not replace the result.
+        let printed = if session.output.is_json() {
+            session.output.json(&rows)
         } else {
             let mut table = Table::new(&["TOPIC", "STATE", ">PARTITIONS", ">LAG"]);
             for row in &rows {
                 let partitions = row.lag.map(|_| row.partitions.len());
                 table.row(&[row.topic.clone(), row.state.into(), or_dash(partitions), or_dash(row.lag.map(thousands))]);
             }
-            table.print(&session.output)?;
-        }
+            table.print(&session.output)
+        };
         let problems: Vec<String> = rows.into_iter().filter_map(|row| row.problem).collect();
-        if problems.is_empty() { Ok(()) } else { Err(Failure::Refused(problems.join("\n"))) }
+        if problems.is_empty() { Ok(printed?) } else { Err(Failure::Refused(problems.join("\n"))) }
     }
 }
 

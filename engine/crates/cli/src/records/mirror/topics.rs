@@ -133,6 +133,13 @@ impl Topic {
             TopicState::Missing => Ok(Stage::Missing),
             TopicState::Mirror { source } => self.require_identity(source).map(|()| Stage::Mirror),
             TopicState::Promoted { source, .. } if *source == self.identity => Ok(Stage::Promoted),
+            // The applications have moved to this topic, so the remedy must not be to delete it.
+            TopicState::Promoted { source, .. } if source.starts_with("topic ") => Err(Failure::Refused(format!(
+                "`{}` was promoted as a copy of {source}, but the source has {}. Either --from is wrong, or the topic \
+                 was deleted and created again, perhaps by a forgotten client; check its records in the source, then \
+                 leave it out with --exclude",
+                self.name, self.identity
+            ))),
             TopicState::Promoted { .. } | TopicState::Ordinary => Err(Failure::Refused(format!(
                 "`{}` already exists in Walrus, and is not a mirror; leave it out with --exclude, or delete it",
                 self.name

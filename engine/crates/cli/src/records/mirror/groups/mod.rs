@@ -166,6 +166,10 @@ impl Groups {
             if let Some(listed) = listed.get(name) {
                 group.kind = Kind::of(listed);
                 group.has_members = members::has_members(listed);
+            }
+            // The list also lacks the groups that the user may not describe. Asking for one fails, as it must: it would
+            // otherwise pass for empty. A share group's settings do the same below.
+            if listed.contains_key(name) || group.kind == Kind::Consumer {
                 group.read_offsets(cluster, name, &original.offsets.keys().map(String::as_str).collect())?;
             }
             if group.kind == Kind::Share {

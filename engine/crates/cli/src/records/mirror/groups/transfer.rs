@@ -85,8 +85,20 @@ impl Transfer {
             });
         }
         let mut transfer = Transfer { changes };
+        transfer.check_permissions(pool, review)?;
         transfer.validate_settings(pool, review)?;
         Ok(transfer)
+    }
+
+    fn check_permissions(&self, pool: &mut Pool<'_>, review: &mut Review<'_>) -> Result<(), Failure> {
+        let moved: Vec<&str> = self.changes.iter().filter(|it| !it.offsets.is_empty()).map(|it| &*it.group).collect();
+        let allowed =
+            pool.map(&moved, |_, destination, group| Ok(offsets::may_commit(destination.cluster(), group)?))?;
+        for (group, _) in moved.into_iter().zip(allowed).filter(|(_, is_allowed)| !is_allowed) {
+            let cause = "in Walrus, the user may not set the offsets of these groups";
+            review.obstacles().add_name(cause, group, "allow Read on them with `acl add`");
+        }
+        Ok(())
     }
 
     /// Reports and leaves out the settings that Walrus rejects.
