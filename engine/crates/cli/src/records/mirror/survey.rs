@@ -80,7 +80,10 @@ impl Pair {
             verdict = verdict.and(Verdict::CannotTell(Doubt::lasting(reason)));
         }
         let offsets = source.log_start..end.min(source.last_stable);
-        let span = Span::new(self.name(), partition, offsets, copy.log_start..copy.last_stable, depth);
+        // A mirror has no transactions, but its last stable offset is read before its end. The records that were copied
+        // in between would otherwise seem to be missing.
+        let readable_end = if self.stage == Stage::Mirror { copy.end } else { copy.last_stable };
+        let span = Span::new(self.name(), partition, offsets, copy.log_start..readable_end, depth);
         (span.with_late_writes(self.stage == Stage::Promoted && promoted_end.is_none()), verdict)
     }
 
@@ -203,4 +206,20 @@ pub(super) fn compare_records(
         report.findings.extend(pair.finding(partition, copy, &of_bounds, compared.into_verdict()));
     }
     Ok(reports)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn records_that_are_copied_while_the_offsets_are_read_count_as_copied() {
+        let topic = Topic { name: "t".into(), identity: String::new(), leaders: vec![1], replicas: 1 };
+        let pair = Pair { topic, stage: Stage::Mirror, promoted_ends: Vec::new() };
+        let settled = Bounds { log_start: 0, last_stable: 5, end: 5 };
+        let growing = Bounds { last_stable: 0, ..settled };
+        for depth in [Depth::Tail, Depth::All] {
+            assert_eq!(pair.plan(0, settled, growing, depth), pair.plan(0, settled, settled, depth));
+        }
+    }
 }

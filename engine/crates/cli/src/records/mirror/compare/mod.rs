@@ -44,7 +44,7 @@ pub(super) enum Depth {
 }
 
 /// The offsets of one partition to compare.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Span {
     topic: String,
     partition: i32,
