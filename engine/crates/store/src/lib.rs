@@ -24,7 +24,7 @@
 //! 9. A page-cache replica never stores a record at or past the index limit in its durable fence entry.
 //! 10. The old bytes of a reused file never become records, after any crash. See `write::reuse`.
 //! 11. A batch that writeback has copied instead of fsyncing it stays in the writeback journal until it is fsynced.
-//! 12. A follower stores a batch that was sent from the leader's file only as it was appended. See `disk::lent_batches`.
+//! 12. A follower stores a batch from the leader's file only as it was appended. See `disk::lent_batches`.
 #![cfg_attr(feature = "sim", allow(dead_code, reason = "the simulation has no I/O threads to stop"))]
 
 mod backend;
@@ -262,6 +262,7 @@ pub(crate) struct Shared {
     journal: write::journal::Journal,
     writeback_journal: WritebackJournal,
     readers: segment::read::Readers,
+    backlogs: segment::backlog::Backlogs,
     summary_budget: segment::summary::Budget,
     background: Background,
     throttle: Arc<WritebackThrottle>,
@@ -342,6 +343,7 @@ impl Store {
             journal: write::journal::Journal::new(config.data_dir.join("journal"), identity.journal_id()),
             writeback_journal: WritebackJournal::new(&config.data_dir, identity.journal_id()),
             readers: segment::read::Readers::default(),
+            backlogs: segment::backlog::Backlogs::default(),
             summary_budget: segment::summary::Budget::new(config.summary_bytes),
             background,
             throttle,

@@ -1,6 +1,6 @@
 //! Lends a leader's large batches to its followers' queues, which send them from the page cache with `sendfile`.
 //!
-//! *Invariant:* a follower stores a lent batch only as its producer's append wrote it. See `docs/decisions/044`.
+//! *Invariant:* a follower stores a lent batch only as its producer's append wrote it. See `docs/decisions/045`.
 //! 1. **A batch is lent only after its write has succeeded.**
 //! 2. **A truncation recalls the batches that it cuts,** so that no more of their bytes are sent.
 //! 3. **A loan refers to one descriptor, and does not keep it open.** A file is reused only once no descriptor and no
