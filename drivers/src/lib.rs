@@ -27,6 +27,8 @@ pub mod remote;
 pub mod rocksdb;
 mod server_process;
 mod settings;
+#[cfg(target_os = "linux")]
+pub mod slow_fsync;
 mod topic_batch;
 pub mod upstream;
 pub mod walrus;
@@ -106,6 +108,9 @@ pub struct Setup {
     /// support this.
     #[serde(default)]
     pub has_bucket: bool,
+    /// Whether every fsync of the broker is delayed. Only the brokers of Walrus and Kafka support this.
+    #[serde(default)]
+    pub has_slow_fsync: bool,
     #[serde(default)]
     pub usage: Usage,
 }

@@ -9,6 +9,8 @@ use std::sync::{OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
 use crate::DriverError;
+#[cfg(target_os = "linux")]
+use crate::slow_fsync::apply_to_this_thread as apply_slow_fsync;
 
 /// How to start a program; kept so that the same process can be started again.
 #[derive(Debug, Clone)]
@@ -21,12 +23,13 @@ pub struct Launch {
     pub envs: Vec<(OsString, OsString)>,
     /// File that receives stdout and stderr. Opened for appending, so that a restart keeps the earlier output.
     pub log: PathBuf,
+    has_slow_fsync: bool,
 }
 
 impl Launch {
     /// Creates a command without arguments.
     pub fn new(program: impl Into<PathBuf>, log: impl Into<PathBuf>) -> Launch {
-        Launch { program: program.into(), args: Vec::new(), envs: Vec::new(), log: log.into() }
+        Launch { program: program.into(), args: Vec::new(), envs: Vec::new(), log: log.into(), has_slow_fsync: false }
     }
 
     /// Adds one argument.
@@ -43,6 +46,13 @@ impl Launch {
         self
     }
 
+    /// Chooses whether the program's fsyncs are delayed. If that is impossible here, [`Launch::spawn`] fails.
+    #[must_use]
+    pub fn slow_fsync(mut self, is_slow: bool) -> Launch {
+        self.has_slow_fsync = is_slow;
+        self
+    }
+
     /// Starts the program. It is killed when this process ends, however that happens.
     pub fn spawn(&self) -> Result<ChildProcess, DriverError> {
         let log = open_log(&self.log)?;
@@ -55,7 +65,7 @@ impl Launch {
             .stdout(log)
             .stderr(err_log);
         die_with_parent(&mut command);
-        let child = spawn_from_lasting_thread(command)
+        let child = spawn_from_lasting_thread(command, self.has_slow_fsync)
             .map_err(|source| io_error(&format!("starting {}", self.program.display()), source))?;
         Ok(ChildProcess { child, log: self.log.clone() })
     }
@@ -219,14 +229,20 @@ pub fn set_affinity(tid: u32, cpus: &[usize]) -> std::io::Result<()> {
 }
 
 /// `PR_SET_PDEATHSIG` fires when the *thread* that forked ends, not the process. So one thread,
-/// which lives as long as the process, forks all children.
-fn spawn_from_lasting_thread(command: Command) -> std::io::Result<Child> {
+/// which lives as long as the process, forks all children. Those with a slow fsync have a second
+/// one, because they inherit its filter.
+fn spawn_from_lasting_thread(command: Command, has_slow_fsync: bool) -> std::io::Result<Child> {
     type Job = (Command, mpsc::SyncSender<std::io::Result<Child>>);
-    static SPAWNER: OnceLock<mpsc::Sender<Job>> = OnceLock::new();
-    let spawner = SPAWNER.get_or_init(|| {
+    static SPAWNERS: [OnceLock<mpsc::Sender<Job>>; 2] = [const { OnceLock::new() }; 2];
+    let spawner = SPAWNERS[usize::from(has_slow_fsync)].get_or_init(|| {
         let (sender, jobs) = mpsc::channel::<Job>();
         std::thread::spawn(move || {
+            let filtered = if has_slow_fsync { apply_slow_fsync() } else { Ok(()) };
             for (mut command, reply) in jobs {
+                if let Err(error) = &filtered {
+                    let _ = reply.send(Err(std::io::Error::other(format!("failed to delay its fsyncs: {error}"))));
+                    continue;
+                }
                 // A child inherits the affinity of the thread that forks it.
                 let pinned = CHILD_CPUS.get().map_or(Ok(()), |cpus| set_affinity(0, cpus));
                 let _ = reply.send(pinned.and_then(|()| command.spawn()));
@@ -238,6 +254,11 @@ fn spawn_from_lasting_thread(command: Command) -> std::io::Result<Child> {
     let gone = || std::io::Error::other("the thread that starts children is gone");
     spawner.send((command, reply)).map_err(|_| gone())?;
     answer.recv().map_err(|_| gone())?
+}
+
+#[cfg(not(target_os = "linux"))]
+fn apply_slow_fsync() -> std::io::Result<()> {
+    Err(std::io::ErrorKind::Unsupported.into())
 }
 
 #[cfg(test)]

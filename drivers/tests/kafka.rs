@@ -30,6 +30,7 @@ fn setup(data_dir: &Path) -> Setup {
         segment_bytes: None,
         security_dir: None,
         has_bucket: false,
+        has_slow_fsync: false,
         usage: Usage::Plain,
     }
 }

@@ -1,6 +1,7 @@
 //! End-to-end tests of the harness binary: its CSV files, reports, signals and exit codes.
 #![allow(clippy::unwrap_used)]
 
+use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -191,6 +192,24 @@ fn compaction_is_measured_and_verified_with_and_without_zstd() {
 #[test]
 fn every_queue_is_measured_and_verified() {
     assert!(flag_values(&verified_rows("queue", 4), "records_per_cpu_s").iter().all(|per_s| *per_s > 0.0));
+}
+
+#[test]
+fn a_slow_fsync_delays_every_poll_of_a_queue() {
+    let dir = scratch();
+    if let Err(error) = walrus_drivers::slow_fsync::check(dir.path()) {
+        // The test framework captures `println!`, and CI has to see this line.
+        return writeln!(std::io::stderr(), "SKIPPED: failed to delay fsyncs: {error}").unwrap();
+    }
+    let summary = verified_rows("queue-slow-fsync", 4);
+    assert!(flag_values(&summary, "fsync_delay_ms").iter().all(|ms| *ms >= 4.0), "{summary}");
+    let single = column(&summary, "run_id").iter().position(|id| id.contains("w1-poll1.")).unwrap();
+    assert!(column(&summary, "records_per_s")[single].parse::<f64>().unwrap() < 250.0, "{summary}");
+}
+
+#[test]
+fn a_backlog_of_small_batches_is_read_from_the_disk() {
+    assert_eq!(flag_values(&verified_rows("read-backlog", 2), "batch_bytes"), [16384.0, 4096.0]);
 }
 
 #[test]

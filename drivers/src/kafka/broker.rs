@@ -155,7 +155,7 @@ fn prepare(setup: &Setup, settings: &Settings, ports: &[Ports], node_id: usize) 
         .arg("-cp")
         .arg(class_path(&setup.tools)?);
     format_storage(&launch, &properties, settings.tls.as_ref())?;
-    Ok(launch.arg("kafka.Kafka").arg(&properties))
+    Ok(launch.arg("kafka.Kafka").arg(&properties).slow_fsync(setup.has_slow_fsync))
 }
 
 impl Server for Broker {

@@ -96,7 +96,8 @@ fn start_broker(setup: &Setup) -> Result<Option<Box<dyn Server>>, DriverError> {
 fn server_key(setup: &Setup) -> String {
     let described = settings::Settings::new(setup).and_then(|settings| {
         let (jvm, properties) = (settings.jvm_flags()?.join(" "), settings.server_properties(&[]));
-        Ok(format!("kafka {} {:?} {} {jvm} {properties}", setup.nodes, setup.security_dir, setup.has_bucket))
+        let Setup { nodes, security_dir, has_bucket, has_slow_fsync, .. } = setup;
+        Ok(format!("kafka {nodes} {security_dir:?} {has_bucket} {has_slow_fsync} {jvm} {properties}"))
     });
     // Invalid settings are reported when the broker starts.
     described.unwrap_or_else(|_| format!("{:?} {}", setup.durability, setup.settings))

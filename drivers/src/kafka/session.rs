@@ -451,6 +451,7 @@ pub(super) mod tests {
             segment_bytes: None,
             security_dir: None,
             has_bucket: false,
+            has_slow_fsync: false,
             usage: Usage::Plain,
         }
     }

@@ -47,7 +47,8 @@ pub(crate) fn launch(setup: &Setup, node_id: u32) -> Result<Launch, DriverError>
         .arg(node_id.to_string())
         .arg("--data-dir")
         .arg(dir.join("data"))
-        .env("RUST_LOG", "warn");
+        .env("RUST_LOG", "warn")
+        .slow_fsync(setup.has_slow_fsync);
     if let Some(bucket) = setup.bucket_dir() {
         let failed = |source| io_error(&format!("creating {}", bucket.display()), source);
         std::fs::create_dir_all(&bucket).map_err(failed)?;

@@ -42,6 +42,7 @@ pub fn setup(data_dir: &Path, variant: &[&str]) -> Setup {
         segment_bytes: None,
         security_dir: None,
         has_bucket: false,
+        has_slow_fsync: false,
         usage: Usage::Plain,
     }
 }

@@ -21,6 +21,7 @@ use self::exit::{EXIT_INCOMPLETE, EXIT_INTERRUPTED, conclude};
 use crate::error::{RunError, STOP};
 use crate::host::Throttle;
 use crate::host::bench_dir::BenchDir;
+use crate::host::memory::FreedMemory;
 use crate::host::proc::Device;
 use crate::plan::{Plan, RunOptions, profile, resume};
 use crate::run::preflight::Finding;
@@ -223,12 +224,19 @@ fn run(args: &RunArgs, only_plan: bool) -> Result<i32, String> {
     std::fs::create_dir_all(&out).map_err(|e| format!("{}: {e}", out.display()))?;
     let env = Env { raw_settings: before.raw_settings, ..environment(tools, &bench.0) };
     let found = preflight::check(&plan, &bench.0, &env.tools);
-    let warnings = report_findings(missing.into_values().chain(found).collect())?;
-    let mut described = provenance::describe(&env, &plan, profile::short_name(&args.profile), throttle, &warnings);
+    let mut warnings = report_findings(missing.into_values().chain(found).collect())?;
+    let mut described = provenance::describe(&env, &plan, profile::short_name(&args.profile), throttle);
     described["skipped"] = serde_json::json!(skipped);
     resume::check(&out, &described["fingerprint"])?;
-    let prepared = host::warm_memory(&env.bench_dir, plan.profile.warm_memory_bytes, plan.burst_bytes);
-    let result = prepared.map_err(SessionError::from).and_then(|()| {
+    let warmed = host::memory::warm_and_measure(&env.bench_dir, plan.profile.warm_memory_bytes);
+    let result = warmed.map_err(SessionError::from).and_then(|freed_memory| {
+        if let Some(warning) = freed_memory.and_then(FreedMemory::warning) {
+            eprintln!("warning: {warning}");
+            warnings.push(warning);
+        }
+        described["warnings"] = serde_json::json!(warnings);
+        described["machine"]["freed_memory"] = serde_json::json!(freed_memory);
+        host::quiesce()?;
         provenance::save(&out, &described).map_err(RunError::from)?;
         Session::open(env, &plan, &out)?.run()
     });

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 use walrus_drivers::remote::RemoteCluster;
-use walrus_drivers::{Durability, Tools, registry};
+use walrus_drivers::{Durability, Tools, registry, slow_fsync};
 use walrus_faults::{DiskSize, Machine};
 
 use crate::plan::profile::{RowName, natural_deployment};
@@ -34,8 +34,8 @@ impl std::fmt::Display for Skipped {
     }
 }
 
-/// Removes the `missing` systems, the rows whose durability a system lacks, and TLS and power cuts if they are
-/// impossible.
+/// Removes the `missing` systems, the rows whose durability a system lacks, and TLS, a slow fsync and power cuts if
+/// they are impossible.
 pub(super) fn local(plan: &mut Plan, tools: &Tools, missing: &BTreeMap<String, Finding>) -> BTreeSet<Skipped> {
     let can_run = |name: &str, deployment, durability| {
         !missing.contains_key(name)
@@ -46,6 +46,13 @@ pub(super) fn local(plan: &mut Plan, tools: &Tools, missing: &BTreeMap<String, F
         let reason = "this build has no TLS; build with --features tls, or run: make bench-all WORKLOAD=typical-tls";
         let over_tls = plan.blocks.extract_if(.., |block| block.case.has_tls);
         skipped.extend(over_tls.map(|block| Skipped::new(&block.workload, "", reason)));
+    }
+    if plan.blocks.iter().any(|block| block.case.has_slow_fsync)
+        && let Err(error) = tempfile::tempdir().and_then(|dir| slow_fsync::check(dir.path()))
+    {
+        let reason = format!("failed to delay fsyncs ({error}); that needs Linux 5.9 and permission to use seccomp");
+        let slow = plan.blocks.extract_if(.., |block| block.case.has_slow_fsync);
+        skipped.extend(slow.map(|block| Skipped::new(&block.workload, "", &reason)));
     }
     for block in &plan.blocks {
         let present = block.rows.iter().filter(|row| !missing.contains_key(&row.system));
@@ -109,6 +116,7 @@ fn obstacle(case: &Case) -> Option<&'static str> {
         _ if case.durability == Durability::Synced => Some("a Kafka client can neither request nor observe an fsync"),
         _ if case.has_tls => Some("the harness has no certificate or login for a remote broker"),
         _ if case.has_bucket => Some("the harness cannot give a remote broker a bucket"),
+        _ if case.has_slow_fsync => Some("the harness cannot delay the fsyncs of a remote broker"),
         _ if case.nodes > 1 => Some("its three-node cases would repeat other rows, which all use REPLICAS"),
         _ => None,
     }

@@ -3,6 +3,8 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use walrus_drivers::slow_fsync::Delayed;
+
 use crate::host::jit::{self, Jit};
 use crate::host::proc::{Device, DeviceUse, MachineCpu, ProcessUse};
 use crate::host::{cores, proc};
@@ -10,6 +12,10 @@ use crate::results::csv::SummaryRow;
 
 /// A client thread that uses more than this fraction of a core may be the bottleneck.
 const THREAD_BUSY: f64 = 0.9;
+/// The most device flushes that one fsync causes: for its data, and before and after the file system's commit record.
+const FLUSHES_PER_FSYNC_MAX: f64 = 3.0;
+/// Flushes per second that may come from elsewhere. A broker that syncs for its requests causes hundreds.
+const OTHER_FLUSHES_PER_S_MAX: f64 = 50.0;
 
 /// A snapshot of the counters at the start of the load.
 #[derive(Debug)]
@@ -21,6 +27,7 @@ pub struct Meter {
     worker: ProcessUse,
     server: ProcessUse,
     device_before: DeviceUse,
+    delayed: Delayed,
     machine: MachineCpu,
     jit: Jit,
     threads_before: HashMap<u32, Duration>,
@@ -43,6 +50,7 @@ impl Meter {
             server_pids,
             device_before: device.as_ref().map(Device::read).unwrap_or_default(),
             device,
+            delayed: Delayed::read(),
             machine: MachineCpu::read(),
             threads: threads_before.clone(),
             threads_before,
@@ -84,6 +92,7 @@ impl Meter {
             rss_peak_bytes: holder.rss_peak_bytes,
             rss_added_bytes: holder.rss_peak_bytes.saturating_sub(holder_before.rss_peak_bytes),
             device_flushes: flushes,
+            delayed: self.delayed.elapsed(),
             jit_pct: self.jit.busiest_pct(),
             steal_pct: MachineCpu::read().steal_pct_since(self.machine),
             busiest_thread: (self.sampled > Duration::from_millis(900)).then(|| busiest / self.sampled.as_secs_f64()),
@@ -102,6 +111,7 @@ pub struct Reading {
     /// The peak, less the resident memory at the start.
     rss_added_bytes: u64,
     device_flushes: Option<u64>,
+    delayed: Delayed,
     steal_pct: f64,
     /// The JIT compiler's percentage of a JVM server's CPU time.
     pub jit_pct: Option<f64>,
@@ -144,6 +154,23 @@ impl Reading {
         row.add_flag(&format!("added_rss_mb={:.1}", self.rss_added_bytes as f64 / 1e6));
     }
 
+    /// Adds the flags of a row with a slow fsync. Fails the row if the delayed calls cannot explain the device's flushes.
+    pub fn fill_slow_fsync(&self, row: &mut SummaryRow) {
+        let Delayed { calls, waited } = self.delayed;
+        row.add_flag(&format!("delayed_fsyncs={calls}"));
+        if calls > 0 {
+            row.add_flag(&format!("fsync_delay_ms={:.2}", waited.as_secs_f64() * 1e3 / calls as f64));
+        }
+        let explained = FLUSHES_PER_FSYNC_MAX * calls as f64 + OTHER_FLUSHES_PER_S_MAX * self.elapsed.as_secs_f64();
+        if let Some(flushes) = self.device_flushes.filter(|flushes| *flushes as f64 > explained && row.error.is_empty())
+        {
+            row.error = format!(
+                "the device saw {flushes} flushes, but only {calls} fsyncs were delayed; either the broker syncs in a \
+                 way that the harness cannot delay, or another program is using the disk"
+            );
+        }
+    }
+
     /// Returns true if the client used half of the machine, filled its own cores or saturated a thread. Never true for
     /// an embedded system, which is part of its client.
     fn is_client_bound(&self, cores: u32, is_remote: bool) -> bool {
@@ -151,5 +178,29 @@ impl Reading {
         let share_max = cores::split().map_or(f64::from(cores) / 2.0, |split| THREAD_BUSY * split.clients.len() as f64);
         let thread_full = self.busiest_thread.is_some_and(|share| share > THREAD_BUSY);
         self.server_cpu.is_some() && share > share_max || (self.server_cpu.is_some() || is_remote) && thread_full
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::results::fixture::plain_row;
+
+    #[test]
+    fn flushes_that_escaped_the_delay_fail_the_row() {
+        let row = |calls: u32, flushes| {
+            let reading = Reading {
+                elapsed: Duration::from_secs(5),
+                device_flushes: Some(flushes),
+                delayed: Delayed { calls: calls.into(), waited: calls * Duration::from_micros(4100) },
+                ..Meter::start(std::process::id(), None, None).read()
+            };
+            let mut row = plain_row("queue-slow-fsync", "kafka", "tuned", 1.0);
+            reading.fill_slow_fsync(&mut row);
+            row
+        };
+        assert_eq!(row(1000, 2000).flags, "delayed_fsyncs=1000 fsync_delay_ms=4.10");
+        assert!(row(1000, 2000).is_valid() && row(0, 10).is_valid());
+        assert!(!row(0, 1000).is_valid() && !row(100, 10_000).is_valid());
     }
 }

@@ -3,12 +3,12 @@
 pub mod bench_dir;
 pub mod cores;
 pub mod jit;
+pub mod memory;
 pub mod meter;
 pub mod mount;
 pub mod proc;
 
 use std::fs::{self, File};
-use std::io::Read;
 use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -57,37 +57,6 @@ impl Throttle {
         let safe = self.point_bytes / 100 * BURST_SHARE_PCT;
         (safe.min(max) >> 24 << 24).max(16 << 20)
     }
-}
-
-/// Touches `bytes` of memory, then enough page cache for `file_bytes` of files. On a virtual machine the first use of a
-/// page costs a fault in the host, which would penalize the system that runs first.
-pub fn warm_memory(dir: &Path, bytes: u64, file_bytes: u64) -> Result<(), RunError> {
-    const STEP: usize = 64 << 20;
-    let available = proc::meminfo_bytes("MemAvailable") * 7 / 10;
-    let mut blocks: Vec<Vec<u8>> = Vec::new();
-    for _ in 0..bytes.min(available) / STEP as u64 {
-        check_stop()?;
-        blocks.push(vec![1; STEP]);
-    }
-    drop(blocks);
-    warm_page_cache(dir, file_bytes)?;
-    quiesce()
-}
-
-/// Pre-faults page-cache memory for `bytes` of files by reading a sparse file. This dirties no pages and causes no
-/// device I/O. Touching anonymous memory would not work, because the page cache allocates different pages.
-///
-/// Call this right before a run. A guest with `page_reporting` returns freed pages to its host within seconds, and each
-/// of them then faults again. It reports a sixteenth of the free pages every two seconds.
-pub fn warm_page_cache(dir: &Path, bytes: u64) -> Result<(), RunError> {
-    let bytes = bytes + bytes.min(proc::meminfo_bytes("MemFree") / 16);
-    let mut file = tempfile::tempfile_in(dir)?;
-    file.set_len(bytes.min(proc::meminfo_bytes("MemAvailable") / 100 * 90))?;
-    let mut chunk = vec![0; 1 << 20];
-    while file.read(&mut chunk)? > 0 {
-        check_stop()?;
-    }
-    Ok(())
 }
 
 /// Syncs all file systems and waits until the device is idle.

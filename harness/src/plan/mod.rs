@@ -76,7 +76,7 @@ pub struct Block {
 
 impl Block {
     /// Returns a key that is equal for the runs that can share a warm broker.
-    pub fn broker<'a>(&self, row: &'a RowName) -> (&'a str, Durability, u32, [bool; 6]) {
+    pub fn broker<'a>(&self, row: &'a RowName) -> (&'a str, Durability, u32, [bool; 7]) {
         let case = &self.case;
         let system = row.system.trim_end_matches("-java");
         (
@@ -90,6 +90,7 @@ impl Block {
                 case.kind == Kind::Queue,
                 case.has_tls,
                 case.has_bucket,
+                case.has_slow_fsync,
             ],
         )
     }
@@ -111,6 +112,8 @@ pub struct Plan {
 
 /// Time limit in seconds for writing the records that a case reads or compacts.
 const FIXTURE_S_MAX: f64 = 120.0;
+/// The most batches that a read case writes, so that every system writes small ones within that time.
+const FIXTURE_BATCHES_MAX: u64 = 200_000;
 
 impl Plan {
     /// Selects the blocks and rows for the given options.
@@ -173,7 +176,10 @@ impl Plan {
             Kind::Burst => (profile.closed_s_max, Some(self.burst_bytes / u64::from(case.nodes.min(REPLICAS_MAX)))),
             // Every system must read the same volume, however long it takes to write. A cold read needs more than a
             // burst to last a second, whereas a warm read makes several passes.
-            Kind::ReadCold => (FIXTURE_S_MAX, Some(2 * self.burst_bytes)),
+            Kind::ReadCold => {
+                let bytes_max = case.batch_bytes.map_or(u64::MAX, |bytes| u64::from(bytes) * FIXTURE_BATCHES_MAX);
+                (FIXTURE_S_MAX, Some(bytes_max.min(2 * self.burst_bytes)))
+            }
             Kind::ReadWarm => (FIXTURE_S_MAX, Some(self.burst_bytes)),
             Kind::Sustained if row.system != "raw" => (profile.sustained_s, None),
             Kind::Sustained | Kind::Saturation => (profile.sustained_s / 3.0, None),

@@ -160,6 +160,9 @@ fn the_optional_workloads_are_in_the_reference_run_but_not_in_the_default_one() 
         ("codecs", 4),
         ("typical-tiered", 1),
         ("queue", 4),
+        ("read-backlog", 2),
+        ("transactions-slow-fsync", 2),
+        ("queue-slow-fsync", 4),
     ];
     for (name, cases) in all {
         let count = |profile| plan(profile, &[], &[]).blocks.iter().filter(|block| block.workload == name).count();
@@ -175,6 +178,20 @@ fn the_tiered_workload_differs_from_the_local_backlog_only_in_its_bucket() {
     let systems: Vec<&str> = tiered.rows.iter().map(|row| row.system.as_str()).collect();
     assert_eq!(systems, ["walrus-kafka", "kafka"], "other systems cannot be given a bucket");
     assert_ne!(local.broker(&tiered.rows[1]), tiered.broker(&tiered.rows[1]));
+}
+
+#[test]
+fn a_workload_with_a_slow_fsync_differs_in_nothing_else_and_has_a_broker_of_its_own() {
+    for name in ["transactions", "queue"] {
+        let usual = plan("reference", &[name], &[]).blocks;
+        let slow = plan("reference", &[&format!("{name}-slow-fsync")], &[]).blocks;
+        assert_eq!(usual.len(), slow.len());
+        for (usual, slow) in usual.iter().zip(&slow) {
+            assert_eq!(Case { has_slow_fsync: true, ..usual.case.clone() }, slow.case);
+            assert_eq!(usual.rows, slow.rows);
+            assert_ne!(usual.broker(&usual.rows[1]), slow.broker(&slow.rows[1]));
+        }
+    }
 }
 
 #[test]

@@ -16,6 +16,8 @@
 //! groups = 1                # consumer groups that follow the writes (default: none)
 //! tls = true                # with TLS and a login (default: false)
 //! tiered = true             # the backlog is in a bucket; backlog only (default: false)
+//! slow_fsync = true         # every fsync of the broker takes 4 ms longer (default: false)
+//! batch_bytes = 4096        # the producers' largest batch; read-cold only (default: that of the system's settings)
 //! transactional_ids = 2     # that each producer uses in turn; transactions only (default: 1)
 //! zstd = true               # compressed values that resemble JSON; compaction only (default: false)
 //! codecs = ["gzip"]         # compressed batches of values that resemble JSON (default: none)
@@ -32,7 +34,7 @@ use crate::worker::load::OPEN_LOOP_BYTES_MAX;
 use crate::worker::record::{COMPRESSION_RATIO, JSON_COMPRESSION_RATIO_MAX, RecordBytes};
 
 /// The built-in workloads.
-const TEXTS: [(&str, &str); 19] = [
+const TEXTS: [(&str, &str); 22] = [
     ("writes-burst", include_str!("../../workloads/writes-burst.toml")),
     ("sustained", include_str!("../../workloads/sustained.toml")),
     ("writes-synced", include_str!("../../workloads/writes-synced.toml")),
@@ -44,14 +46,17 @@ const TEXTS: [(&str, &str); 19] = [
     ("typical-tiered", include_str!("../../workloads/typical-tiered.toml")),
     ("latency", include_str!("../../workloads/latency.toml")),
     ("read", include_str!("../../workloads/read.toml")),
+    ("read-backlog", include_str!("../../workloads/read-backlog.toml")),
     ("scaling", include_str!("../../workloads/scaling.toml")),
     ("cluster", include_str!("../../workloads/cluster.toml")),
     ("failover", include_str!("../../workloads/failover.toml")),
     ("transactions", include_str!("../../workloads/transactions.toml")),
+    ("transactions-slow-fsync", include_str!("../../workloads/transactions-slow-fsync.toml")),
     ("compaction", include_str!("../../workloads/compaction.toml")),
     ("quiet-partitions", include_str!("../../workloads/quiet-partitions.toml")),
     ("codecs", include_str!("../../workloads/codecs.toml")),
     ("queue", include_str!("../../workloads/queue.toml")),
+    ("queue-slow-fsync", include_str!("../../workloads/queue-slow-fsync.toml")),
 ];
 
 /// Disk space for segments that are due for deletion. Kafka takes two seconds to delete one, or longer under load.
@@ -138,6 +143,10 @@ pub struct Case {
     pub has_tls: bool,
     /// Whether the broker has tiered storage, and the backlog is read from its bucket.
     pub has_bucket: bool,
+    /// Whether every fsync of the broker is delayed.
+    pub has_slow_fsync: bool,
+    /// Overrides the size limit of the producers' batches.
+    pub batch_bytes: Option<u32>,
     /// Bytes to keep per partition. Set by the plan, because it depends on the machine.
     pub retention_bytes: Option<u64>,
     /// Volume of the backlog, if there is one. Set by the plan.
@@ -327,6 +336,9 @@ struct Cases {
     tls: bool,
     #[serde(default)]
     tiered: bool,
+    #[serde(default)]
+    slow_fsync: bool,
+    batch_bytes: Option<u32>,
     #[serde(default = "one")]
     transactional_ids: u32,
     #[serde(default)]
@@ -397,6 +409,8 @@ impl Cases {
                                 groups: self.groups,
                                 has_tls: self.tls,
                                 has_bucket: self.tiered,
+                                has_slow_fsync: self.slow_fsync,
+                                batch_bytes: self.batch_bytes,
                                 retention_bytes: None,
                                 backlog_bytes: 0,
                                 usage,

@@ -27,29 +27,23 @@ impl Figures {
         let order = ["sustained", "typical", "latency", "read", "writes-burst"];
         cases.sort_by_key(|case| order.iter().take_while(|name| !case.workload.starts_with(**name)).count());
         for case in cases {
-            let chart = |measure| figure(view, case, &view.systems(case), measure);
-            match Measure::of_case(case) {
-                Measure::GapMs => all.failures.extend(chart(Measure::GapMs).map(|it| with_timeline(it, view, case))),
-                Measure::P99Us => all.latency.extend(chart(Measure::P99Us).map(|it| with_percentiles(it, view, case))),
-                measure => {
-                    let groups = [view.systems(case), ceilings(view, case)].concat();
-                    all.throughput.extend(figure(view, case, &groups, measure).map(|it| with_timeline(it, view, case)));
+            for measure in Measure::all_of_case(case) {
+                let is_first = measure == Measure::of_case(case);
+                let tab = match measure {
+                    Measure::GapMs if is_first => &mut all.failures,
+                    Measure::GapMs | Measure::P99Us | Measure::QuietP99Us => &mut all.latency,
+                    _ if measure.is_cpu() || measure.is_size() => &mut all.cost,
+                    _ => &mut all.throughput,
+                };
+                let mut groups = view.systems(case);
+                if is_first && measure.better() == Better::Higher {
+                    groups.extend(ceilings(view, case));
                 }
-            }
-            match case.workload.as_str() {
-                "sustained" => all.latency.extend([Measure::GapMs, Measure::QuietP99Us].into_iter().filter_map(chart)),
-                "typical-backlog" | "typical-tiered" => all.throughput.extend(chart(Measure::DrainPerS)),
-                "transactions" => all.latency.extend(chart(Measure::P99Us).map(|it| with_percentiles(it, view, case))),
-                "compaction" => {
-                    let measures = [Measure::CompactedMbPerCpuS, Measure::AddedMemoryMb, Measure::SizeAfterMb];
-                    all.cost.extend(measures.into_iter().filter_map(chart));
-                }
-                "quiet-partitions" | "codecs" => all.cost.extend(chart(Measure::CpuPerMillion)),
-                "queue" => all.cost.extend(chart(Measure::RecordsPerCpuS)),
-                "writes-burst" => {
-                    all.cost.extend([Measure::CpuPerMillion, Measure::MemoryMb].into_iter().filter_map(chart));
-                }
-                _ => {}
+                tab.extend(figure(view, case, &groups, measure).map(|figure| match measure {
+                    Measure::P99Us => with_percentiles(figure, view, case),
+                    _ if is_first => with_timeline(figure, view, case),
+                    _ => figure,
+                }));
             }
         }
         all.failures.extend(super::survival::figure(view));
@@ -94,15 +88,9 @@ fn ceilings<'v>(view: &'v View<'_>, case: &RowKey) -> Vec<&'v RowGroup<'v>> {
     let all = view.all(case);
     let of = |deployment| {
         let raw = all.iter().copied().filter(|group| group.key.system == "raw" && group.key.deployment == deployment);
-        best(raw, Measure::RecordsPerS)
+        view::representative(raw.filter(|group| group.rows[0].is_valid()), Measure::RecordsPerS)
     };
     [Deployment::Networked, Deployment::Embedded].into_iter().filter_map(of).collect()
-}
-
-fn best<'v>(groups: impl Iterator<Item = &'v RowGroup<'v>>, measure: Measure) -> Option<&'v RowGroup<'v>> {
-    let sign = if measure.better() == Better::Higher { 1.0 } else { -1.0 };
-    let scored = groups.filter_map(|g| Some((g, g.spread(|row| measure.of(row).filter(|_| row.is_valid()))?.median)));
-    scored.max_by(|a, b| (sign * a.1).total_cmp(&(sign * b.1))).map(|(group, _)| group)
 }
 
 fn figure(view: &View<'_>, case: &RowKey, groups: &[&RowGroup<'_>], measure: Measure) -> Option<Figure> {
@@ -112,23 +100,6 @@ fn figure(view: &View<'_>, case: &RowKey, groups: &[&RowGroup<'_>], measure: Mea
     groups.sort_by_key(|group| (client(group).is_none(), client(group)));
     let sections = groups.chunk_by(|a, b| client(a) == client(b));
     let sections: Vec<Section> = sections.filter_map(|part| section(view, part, client(part[0]), measure)).collect();
-    let is_failover = case.workload.starts_with("failover");
-    let what = match measure {
-        Measure::RecordsPerS | Measure::UncompressedMbPerS | Measure::CommitsPerS | Measure::CompactedMbPerS => {
-            String::new()
-        }
-        Measure::CompactedMbPerCpuS => " per CPU second of the broker".to_owned(),
-        Measure::RecordsPerCpuS => ": records per CPU second of the broker".to_owned(),
-        Measure::AddedMemoryMb => ": added memory".to_owned(),
-        Measure::SizeAfterMb => ": size afterwards".to_owned(),
-        Measure::DrainPerS => ": drain rate".to_owned(),
-        Measure::P99Us => format!(": p99 {}", view::latency_name(case)),
-        Measure::QuietP99Us => ": p99 of a quiet topic beside them".to_owned(),
-        Measure::GapMs if is_failover => ": time without writes".to_owned(),
-        Measure::GapMs => ": longest gap between acknowledgements".to_owned(),
-        Measure::ServerCores | Measure::CpuPerMillion => ": CPU time".to_owned(),
-        Measure::MemoryMb => ": peak memory".to_owned(),
-    };
     groups.retain(|group| client(group).is_some());
     let length = groups.iter().map(|group| group.rows[0].duration_s.round()).fold(0.0, f64::max);
     let length = if case.offered_per_s > 0 { format!(", for {}", seconds(length)) } else { String::new() };
@@ -136,7 +107,7 @@ fn figure(view: &View<'_>, case: &RowKey, groups: &[&RowGroup<'_>], measure: Mea
     let (about, load, repeats) =
         (labels::workload(&case.workload).1, labels::load(groups.first()?.rows[0]), marks(&groups));
     (!sections.is_empty()).then(|| Figure {
-        title: labels::case_name(case) + &what,
+        title: view::title(case, measure),
         subtitle: format!("{about}\n{load}{length}. {repeats} {better} is better.").trim().to_owned(),
         sections,
         tick: measure.tick(),
@@ -156,17 +127,16 @@ fn section(view: &View<'_>, groups: &[&RowGroup<'_>], client: Option<Client>, me
         })
     };
     let bars: Vec<Bar> = groups.iter().filter_map(bar).collect();
-    // The first row is compared with the best row of another system that had the same client and settings.
-    let ours = groups[0];
-    let others =
-        groups.iter().copied().filter(|other| name(other) != name(ours) && view.is_like(&ours.key, &other.key));
-    let others: Vec<&RowGroup<'_>> = others.collect();
-    let next = others.iter().copied().filter(|other| name(other) == name(others[0]));
-    let ratio = best(next, measure).and_then(|theirs| {
-        let ratio = Ratio::of(&view.read(ours, measure)?, &view.read(theirs, measure)?, measure.better())?;
-        Some((format!("{} ÷ {}", name(ours), name(theirs)), ratio))
+    // The first system is compared with the next one that had the same client and settings as its first row.
+    let first = name(groups[0]);
+    let like = || groups.iter().copied().filter(|other| view.is_like(&groups[0].key, &other.key));
+    let ratio = like().map(name).find(|other| *other != first).and_then(|second| {
+        let read = |system: &str| {
+            view.read(view::representative(like().filter(|group| name(group) == system), measure)?, measure)
+        };
+        Some((format!("{first} ÷ {second}"), Ratio::of(&read(&first)?, &read(&second)?, measure.better())?))
     });
-    let is_shared = groups.iter().any(|group| name(group) != name(ours));
+    let is_shared = groups.iter().any(|group| name(group) != first);
     let title = match client {
         None => "Limit of the machine: a program that only writes the bytes".to_owned(),
         Some(Client::Own) => "Own protocol and client".to_owned(),
@@ -196,7 +166,7 @@ fn with_timeline(mut figure: Figure, view: &View<'_>, case: &RowKey) -> Figure {
         Some(Strip { series: series(view, &group.key, points), rate: row.records_per_s, ramp_s, gap })
     };
     let strips: Vec<Strip> = view.systems(case).into_iter().filter_map(strip).collect();
-    let raw = best(ceilings(view, case).into_iter(), Measure::RecordsPerS);
+    let raw = view::representative(ceilings(view, case).into_iter(), Measure::RecordsPerS);
     let disk = raw.and_then(|raw| raw.spread(|row| Some(row.records_per_s))).map(|rate| ("disk limit", rate.median));
     let limit = disk.or((case.offered_per_s > 0).then_some(("offered", case.offered_per_s as f64)));
     if !strips.is_empty() {

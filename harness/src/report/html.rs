@@ -8,6 +8,7 @@ use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use super::scorecard::{Line, Scorecard};
 use crate::chart::{self, Bar, Figure, Tone};
+use crate::results::labels::count;
 use crate::results::measure::{Footnotes, Ratio, Reading};
 use crate::results::stats::Better;
 
@@ -43,6 +44,22 @@ pub fn table(label: &str, heads: &[&str], rows: &[Vec<String>]) -> Markup {
             } }
         } }
     }
+}
+
+/// Renders scorecard lines that the reader can expand. The number of their losses is always visible. `id` must be
+/// unique within the page.
+pub fn folded(id: &str, others: &Scorecard, embedded: &Scorecard) -> Markup {
+    let mut sheet = Sheet::new(id);
+    let lines: Vec<&Line> = others.lines.iter().chain(&embedded.lines).collect();
+    let losses = lines.iter().filter(|line| line.is_loss()).count();
+    html! { @if !lines.is_empty() {
+        details {
+            summary { (count(lines.len(), "more row")) @if losses > 0 { ", " (losses) " of them worse" } }
+            (sheet.scorecard("More comparisons", others))
+            (sheet.scorecard("Embedded", embedded))
+            (sheet.footnotes())
+        }
+    } }
 }
 
 /// Renders scorecards and charts that share a list of footnotes.

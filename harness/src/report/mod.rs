@@ -75,7 +75,8 @@ pub fn terminal(dir: &Path) -> Result<String, ReportError> {
     let skipped: String = provenance::skipped(&results.env).iter().map(|words| format!("skipped {words}\n")).collect();
     let verdicts = card.tally().into_iter().chain(baseline::sentence(&baseline::pairs(&results.groups())));
     let verdicts: String = verdicts.map(|sentence| format!("\n{sentence}\n")).collect();
-    Ok(format!("{skipped}\n{}\n{}\n\n{}{verdicts}", card.title(), machine_line(&view), text::terminal(&card)))
+    let tables = [text::terminal(&card), text::terminal(&Scorecard::of_embedded(&view))].join("\n");
+    Ok(format!("{skipped}\n{}\n{}\n\n{}\n{verdicts}", card.title(), machine_line(&view), tables.trim_end()))
 }
 
 /// Returns the run's comparisons with the baseline build.
@@ -107,6 +108,7 @@ fn summary(view: &View<'_>) -> String {
             .map(|found| format!("{found}\n\n{}", text::markdown_table(&difference::table(&pairs)))),
         card.tally(),
         Some(text::markdown(&card)),
+        Some(text::markdown(&Scorecard::of_embedded(view))),
         figures::first(view).map(|first| format!("![{}]({}/{}.svg)", first.title, chart::CHART_DIR, chart::FIRST)),
         card.not_measured(),
         Some(problems.map(|problem| format!("- {problem}\n")).collect()),
@@ -129,11 +131,13 @@ fn notices(results: &Results) -> Vec<(&'static str, String)> {
     let (failed, skipped) = (results.failed().count(), provenance::skipped(&results.env).len());
     let warnings = provenance::warnings(&results.env).len();
     let crashes = results.survival.iter().filter(|row| !row.error.is_empty()).count();
+    let has_slow_memory = results.env["machine"]["freed_memory"]["is_slow"] == true;
     let all = [
         (failed, "failed", format!("{} failed", count(failed, "run"))),
         (crashes, "failures", format!("{} without a result", count(crashes, "crash test"))),
         (skipped, "skipped", format!("{skipped} skipped")),
         (warnings, "warnings", count(warnings, "warning")),
+        (usize::from(has_slow_memory), "warnings", "freed memory is slow".to_owned()),
         (usize::from(results.env["profile"] == "smoke"), "rows", "smoke test, too short to measure".to_owned()),
         (noisy, "rows", format!("noisy machine in {noisy} of {} runs", results.rows.len())),
     ];

@@ -6,7 +6,7 @@
 use maud::{Markup, html};
 
 use super::figures::Figures;
-use super::html::{Sheet, document, table};
+use super::html::{Sheet, document, folded, table};
 use super::scorecard::Scorecard;
 use super::view::{Client, View};
 use super::{baseline, difference, provenance, survival};
@@ -49,7 +49,7 @@ pub fn page(view: &View<'_>, figures: &Figures) -> String {
 
 fn overview(view: &View<'_>, card: &Scorecard, first: Option<&Figure>) -> Markup {
     let (mut sheet, pairs) = (Sheet::new("overview"), baseline::pairs(&view.results.groups()));
-    let (main, optional) = card.split();
+    let (main, others) = card.split();
     html! {
         div.lead {
             @if let Some(tally) = card.tally() { p { b { (tally) } } }
@@ -61,9 +61,9 @@ fn overview(view: &View<'_>, card: &Scorecard, first: Option<&Figure>) -> Markup
             (table("Baseline", &heads, &difference::table(&pairs)[1..]))
         }
         (sheet.scorecard("Scorecard", &main))
-        (folded(&optional))
+        (folded("folded", &others, &Scorecard::of_embedded(view)))
         p.muted {
-            @if card.tally().is_some() { "Similar: within 10%, or the ranges of the runs overlap. " }
+            @if card.tally().is_some() { "Similar: within 10%, or the ranges of the runs overlap. A single run within 25% has no verdict. " }
             @if card.lines.iter().any(|line| line.about.contains(Client::Light.name())) {
                 "Light client: the benchmark's own Kafka client, which needs less CPU than librdkafka. "
             }
@@ -72,18 +72,6 @@ fn overview(view: &View<'_>, card: &Scorecard, first: Option<&Figure>) -> Markup
         @if let Some(first) = first { (sheet.figure(first)) }
         (sheet.footnotes())
     }
-}
-
-/// Renders scorecard lines that the reader can expand. Their tally is always visible.
-fn folded(card: &Scorecard) -> Markup {
-    let mut sheet = Sheet::new("folded");
-    html! { @if !card.lines.is_empty() {
-        details {
-            summary { (labels::count(card.lines.len(), "more row")) ". " (card.tally().unwrap_or_default()) }
-            (sheet.scorecard("More workloads", card))
-            (sheet.footnotes())
-        }
-    } }
 }
 
 fn cost(view: &View<'_>, figures: &[Figure]) -> Markup {

@@ -9,7 +9,7 @@ use super::view::View;
 use crate::chart::{Bar, Figure, Section};
 use crate::results::labels::{self, count};
 use crate::results::measure::{Caveat, Reading};
-use crate::results::stats::{Better, Spread};
+use crate::results::stats::Spread;
 use crate::results::survival::{Event, Outcome, Setting, SurvivalRow, outcomes};
 use crate::results::units::{seconds, thousands};
 
@@ -23,7 +23,7 @@ pub fn lines(rows: &[SurvivalRow], columns: &[Column]) -> [(&'static str, Line);
             )
         };
         let cells = columns.iter().map(cell).collect();
-        (label, Line { label: label.to_owned(), about: about.to_owned(), better: Better::Lower, cells })
+        (label, Line::of_crashes(label, about, cells))
     };
     [
         line("Restart after a crash", "one node, default settings", restart),

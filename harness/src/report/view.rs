@@ -5,6 +5,7 @@ use walrus_drivers::Deployment;
 use crate::chart::Tone;
 use crate::results::csv::{LoadMode, SummaryRow};
 use crate::results::measure::{Caveat, Measure, Reading};
+use crate::results::stats::Better;
 use crate::results::units::{human_us, thousands};
 use crate::results::{Results, RowGroup, RowKey, labels};
 
@@ -12,6 +13,8 @@ use crate::results::{Results, RowGroup, RowKey, labels};
 const CORES_SHARE_MAX: f64 = 0.95;
 /// It is also saturated if it achieves less than this share of its rate.
 const RATE_SHARE_MIN: f64 = 0.9;
+/// Percentage points by which the stolen CPU time of compared rows may differ.
+const STEAL_DIFFERENCE_PCT_MAX: f64 = 5.0;
 
 /// The client that drove a row, in display order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -171,7 +174,7 @@ impl<'a> View<'a> {
                 | Measure::P99Us
                 | Measure::CommitsPerS
         );
-        let (is_transactional, name) = (key.workload == "transactions", labels::system_name(&key.system));
+        let (is_transactional, name) = (key.is_transactional(), labels::system_name(&key.system));
         let all = [
             // A backlog is drained at full speed, so it is meant to saturate the machine.
             (self.is_saturated(group) && measure != Measure::DrainPerS, Caveat::SATURATED),
@@ -179,6 +182,7 @@ impl<'a> View<'a> {
             (has("fits-in-cache") || has("time-limit") && has("ramp_s"), Caveat::NOT_STEADY),
             (self.results.failed().any(|row| RowKey::of(row) == *key), Caveat::SOME_FAILED),
             (has("client-bound") && is_speed && labels::is_system(&key.system), Caveat::CLIENT_BOUND),
+            (!measure.is_size() && self.has_more_steal(group), Caveat::STOLEN),
             (has("refused"), Caveat::REFUSED),
             (measure == Measure::MemoryMb && name == "Kafka", Caveat::HEAP),
             (measure == Measure::AddedMemoryMb && name == "Kafka", Caveat::CLEANER_HEAP),
@@ -189,6 +193,18 @@ impl<'a> View<'a> {
             (key.system == "rocksdb", Caveat::INDEX),
         ];
         all.into_iter().filter_map(|(applies, caveat)| applies.then_some(caveat)).collect()
+    }
+
+    /// Returns true if the hypervisor took much more CPU time from this row than from one that it is compared with.
+    fn has_more_steal(&self, group: &RowGroup<'_>) -> bool {
+        let key = &group.key;
+        let steal_pct = |group: &RowGroup<'_>| group.spread(|row| row.steal_pct).map(|spread| spread.median);
+        let Some(own_pct) = steal_pct(group) else { return false };
+        let is_compared = |other: &&RowGroup<'_>| {
+            labels::system_name(&other.key.system) != labels::system_name(&key.system) && self.is_like(key, &other.key)
+        };
+        let others = self.systems(&key.case()).into_iter().filter(is_compared);
+        others.filter_map(steal_pct).any(|pct| own_pct - pct > STEAL_DIFFERENCE_PCT_MAX)
     }
 
     /// Returns true if a fixed rate was too much for the machine or the system. Older runs lack the flag, so the row's
@@ -206,13 +222,40 @@ impl<'a> View<'a> {
     }
 }
 
-/// Says how a case's latency was measured.
-pub fn latency_name(case: &RowKey) -> &'static str {
-    match case.load_mode {
-        LoadMode::Tail => "end to end",
-        _ if case.workload == "transactions" => "of a commit",
-        _ => "to the acknowledgement",
-    }
+/// Returns the row that stands for a system in a comparison: its best, except that Walrus shows its slowest failover.
+pub fn representative<'g, 'a>(
+    groups: impl Iterator<Item = &'g RowGroup<'a>>,
+    measure: Measure,
+) -> Option<&'g RowGroup<'a>> {
+    let score = |group: &RowGroup<'_>| {
+        let key = &group.key;
+        let shows_worst = key.workload.starts_with("failover") && labels::system_name(&key.system) == "Walrus";
+        let sign = if (measure.better() == Better::Higher) == shows_worst { -1.0 } else { 1.0 };
+        let spread = group.spread(|row| measure.of(row).filter(|_| row.is_valid()));
+        spread.map_or(f64::MIN, |spread| sign * spread.median)
+    };
+    groups.max_by(|a, b| score(a).total_cmp(&score(b)))
+}
+
+/// Names a measure of a case, for its chart and its scorecard line: `Sustained writes: CPU time`.
+pub fn title(case: &RowKey, measure: Measure) -> String {
+    let what = match measure {
+        Measure::RecordsPerS | Measure::UncompressedMbPerS | Measure::CommitsPerS | Measure::CompactedMbPerS => "",
+        Measure::CompactedMbPerCpuS => " per CPU second of the broker",
+        Measure::RecordsPerCpuS => ": records per CPU second of the broker",
+        Measure::AddedMemoryMb => ": added memory",
+        Measure::SizeAfterMb => ": size afterwards",
+        Measure::DrainPerS => ": drain rate",
+        Measure::P99Us if case.load_mode == LoadMode::Tail => ": p99 end to end",
+        Measure::P99Us if case.is_transactional() => ": p99 of a commit",
+        Measure::P99Us => ": p99 to the acknowledgement",
+        Measure::QuietP99Us => ": p99 of a quiet topic beside them",
+        Measure::GapMs if case.workload.starts_with("failover") => ": time without writes",
+        Measure::GapMs => ": longest gap between acknowledgements",
+        Measure::ServerCores | Measure::CpuPerMillion => ": CPU time",
+        Measure::MemoryMb => ": peak memory",
+    };
+    labels::case_name(case) + what
 }
 
 /// Describes the number of repeats: `1 run`, `2 to 3 runs`.

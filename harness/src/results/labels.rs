@@ -7,6 +7,8 @@ use crate::results::csv::SummaryRow;
 use crate::results::units::thousands;
 use crate::results::{ALTERNATING, RowKey, ZSTD};
 
+const SLOW_FSYNC: &str = "Every fsync of either broker takes 4 ms longer, as on a network disk.";
+
 /// Returns the display name of a system.
 pub(crate) fn system_name(system: &str) -> &str {
     match system {
@@ -51,12 +53,15 @@ pub(crate) fn workload(workload: &str) -> (&str, &'static str) {
         "latency" => ("Fixed rate", "Records are sent on a fixed schedule."),
         "everyday" => ("Everyday load", "Records are sent on a fixed schedule."),
         "read" => ("Reads", "Consumers read records that were written before."),
+        "read-backlog" => ("Backlog from the disk", "Each consumer reads one topic that is not in the page cache."),
         "scaling" => ("Burst writes", "The same records, spread over a different number of topics or producers."),
         "cluster" => ("Burst writes", "Every replica stores every record, which shows the cost of replication."),
         "failover" => ("Failover", "The leader of a topic is killed while records arrive at a fixed rate."),
         "transactions" => {
             ("Transactions", "A transaction writes a record to each of 4 partitions. Every tenth aborts.")
         }
+        "transactions-slow-fsync" => ("Transactions with a slow fsync", SLOW_FSYNC),
+        "queue-slow-fsync" => ("Queue with a slow fsync", SLOW_FSYNC),
         "compaction" => ("Compaction", "One partition, in which each key of 16 bytes was written about ten times."),
         "quiet-partitions" => ("Quiet partitions", "Two consumers follow 1,000 partitions that rarely get a record."),
         "codecs" => ("Compressed writes", "JSON events in batches of 64 KiB. MB are counted before compression."),
@@ -84,7 +89,6 @@ pub(crate) fn case_title(key: &RowKey) -> String {
         ("read", "warm") => "Reads from the page cache",
         ("read", "cold") => "Reads from the disk",
         ("read", "tail") => "Reads at the end of the log",
-        ("transactions", ALTERNATING) => "Transactions, two ids each",
         ("compaction", ZSTD) => "Compaction with zstd",
         ("cluster", _) if key.offered_per_s > 0 => "Fixed rate",
         (name, _) => workload(name).0,
@@ -92,6 +96,8 @@ pub(crate) fn case_title(key: &RowKey) -> String {
     let extras = [
         (key.workload == "scaling").then(|| format!("{} topics", thousands(key.topics.into()))),
         (key.workload == "codecs").then(|| key.phase.to_owned()),
+        (key.phase == ALTERNATING).then(|| "two ids each".to_owned()),
+        key.batch_bytes.map(|bytes| format!("{}, batches of {} KiB", count(key.topics, "consumer"), bytes >> 10)),
         key.queue.map(|(workers, records)| format!("{}, polls of {records}", count(workers, "worker"))),
         key.is_one_in_flight().then(|| "one record in flight".to_owned()),
     ];

@@ -7,8 +7,10 @@ use crate::results::csv::SummaryRow;
 use crate::results::stats::{Better, Spread};
 use crate::results::units::{human, human_us, rounded, thousands, three_digits};
 
-/// Values that differ by less than this factor count as similar, because a single run cannot resolve less.
+/// Values that differ by less than this factor count as similar.
 const SIMILAR: f64 = 1.1;
+/// Single runs of identical code differ by up to this factor, so a smaller difference needs repeats.
+const SINGLE_RUN_NOISE: f64 = 1.25;
 
 /// A quantity that rows are compared by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -51,12 +53,37 @@ impl Measure {
     pub fn of_case(key: &RowKey) -> Self {
         match key.offered_per_s {
             _ if key.workload.starts_with("failover") => Self::GapMs,
-            _ if key.workload == "transactions" => Self::CommitsPerS,
+            _ if key.is_transactional() => Self::CommitsPerS,
             _ if key.workload == "compaction" => Self::CompactedMbPerS,
             _ if key.workload == "codecs" => Self::UncompressedMbPerS,
             0 => Self::RecordsPerS,
             _ => Self::P99Us,
         }
+    }
+
+    /// Returns all measures of a case, starting with [`Measure::of_case`]. Each gets a chart and a scorecard line.
+    pub fn all_of_case(key: &RowKey) -> impl Iterator<Item = Self> + use<> {
+        let others: &[Self] = match key.workload.as_str() {
+            "sustained" => &[Self::GapMs, Self::QuietP99Us],
+            "typical-backlog" | "typical-tiered" => &[Self::DrainPerS],
+            "compaction" => &[Self::CompactedMbPerCpuS, Self::AddedMemoryMb, Self::SizeAfterMb],
+            "quiet-partitions" | "codecs" | "typical-tls" => &[Self::CpuPerMillion],
+            "writes-burst" => &[Self::CpuPerMillion, Self::MemoryMb],
+            _ if key.is_transactional() => &[Self::P99Us],
+            _ if key.queue.is_some() => &[Self::RecordsPerCpuS],
+            _ => &[],
+        };
+        std::iter::once(Self::of_case(key)).chain(others.iter().copied())
+    }
+
+    /// Returns true for a measure of space, which does not depend on how fast the machine or the code runs.
+    pub fn is_size(self) -> bool {
+        matches!(self, Self::MemoryMb | Self::AddedMemoryMb | Self::SizeAfterMb)
+    }
+
+    /// Returns true for a measure of CPU time.
+    pub fn is_cpu(self) -> bool {
+        matches!(self, Self::RecordsPerCpuS | Self::ServerCores | Self::CpuPerMillion | Self::CompactedMbPerCpuS)
     }
 
     /// Returns the measure of CPU use for a case. At full speed, cores would reward the slower system.
@@ -160,6 +187,10 @@ impl Caveat {
         "The client was the bottleneck in at least one run, so the broker may be faster. If that holds for both, there \
          is no verdict.",
     );
+    pub const STOLEN: Self = Self::plain(
+        "stolen CPU",
+        "The hypervisor took much more CPU time from this system, so there is no verdict unless it is ahead.",
+    );
     pub const REFUSED: Self = Self::plain("errors", "Some writes were answered with an error instead of being stored.");
     pub const HEAP: Self = Self::plain("Java heap", "Most of this is the Java heap, whose size is a setting.");
     pub const SESSION: Self =
@@ -170,7 +201,7 @@ impl Caveat {
     );
     pub const COORDINATOR_FSYNC: Self = Self::plain(
         "fsync",
-        "Each transaction waits for two fsyncs of Walrus's coordinator. Kafka's coordinator does not fsync. Both \
+        "Each transaction waits for Walrus's coordinator to fsync. Kafka's coordinator does not fsync. Both \
          acknowledge the records from the page cache.",
     );
     pub const POLL_FSYNC: Self = Self::plain(
@@ -243,9 +274,15 @@ impl Ratio {
         }
         let measures_the_client = [first, second].iter().all(|one| one.caveats.contains(&Caveat::CLIENT_BOUND));
         let repeats_overlap = a.min <= b.max && b.min <= a.max;
-        let standing = if measures_the_client {
+        let is_within = |factor: f64| (1.0 / factor..=factor).contains(&value);
+        let is_similar = repeats_overlap || is_within(SIMILAR);
+        let is_close_single_run = a.count.min(b.count) == 1 && is_within(SINGLE_RUN_NOISE);
+        let was_slowed = |reading: &Reading| reading.caveats.contains(&Caveat::STOLEN);
+        // Stolen time may explain a deficit or a tie, but not a lead.
+        let is_distorted = was_slowed(behind) || is_similar && (was_slowed(first) || was_slowed(second));
+        let standing = if measures_the_client || is_close_single_run || is_distorted {
             "no verdict"
-        } else if repeats_overlap || (1.0 / SIMILAR..=SIMILAR).contains(&value) {
+        } else if is_similar {
             "similar"
         } else if is_first_ahead {
             "better"

@@ -180,6 +180,8 @@ pub struct RowKey {
     pub phase: &'static str,
     /// The workers of a share group, and the records in each of their polls.
     pub queue: Option<(u64, u64)>,
+    /// The size limit of a batch, if the case sets one.
+    pub batch_bytes: Option<u64>,
     pub deployment: Deployment,
     pub durability: Durability,
     pub producers: u32,
@@ -203,6 +205,7 @@ impl RowKey {
             variant: row.variant.clone(),
             phase: phase(row),
             queue: row.flag_value("workers").map(whole).zip(row.flag_value("poll_records").map(whole)),
+            batch_bytes: row.flag_value("batch_bytes").map(whole),
             deployment: row.deployment,
             durability: row.durability,
             producers: row.producers,
@@ -233,6 +236,11 @@ impl RowKey {
     /// Returns true if the variant contains this keyword.
     pub fn has(&self, word: &str) -> bool {
         self.variant.split('-').any(|w| w == word)
+    }
+
+    /// Returns true if the producers write in transactions.
+    pub fn is_transactional(&self) -> bool {
+        self.workload.starts_with("transactions")
     }
 
     /// Returns true if each producer has only one record in flight.

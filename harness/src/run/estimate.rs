@@ -26,6 +26,8 @@ const JVM_START_S: f64 = 15.0;
 const KEYED_BYTES_PER_S: f64 = 200e6;
 /// Seconds to create a partition, to connect to it for verification, and to delete it.
 const PARTITION_S: f64 = 0.02;
+/// Rate of small batches.
+const BATCHES_PER_S: f64 = 15e3;
 /// Payload rate of small transactions.
 const TRANSACTIONS_BYTES_PER_S: f64 = 3e6;
 
@@ -113,7 +115,7 @@ pub fn of_row(plan: &Plan, block: &Block, row: &RowName) -> Estimate {
         Kind::Transactions => TRANSACTIONS_BYTES_PER_S,
         _ if matches!(case.usage, Usage::Compressed(_)) => KEYED_BYTES_PER_S,
         _ if case.groups > 0 => KEYED_BYTES_PER_S / replicas / f64::from(case.groups).sqrt(),
-        _ => model.bytes_per_s,
+        _ => case.batch_bytes.map_or(model.bytes_per_s, |bytes| f64::from(bytes) * BATCHES_PER_S),
     };
     let bytes_per_s = load.rate_per_s.map_or(full_speed, |rate| rate * case.record_bytes.mean());
     // The payload that retention keeps, which a ramp has to write first.
@@ -135,7 +137,8 @@ pub fn of_row(plan: &Plan, block: &Block, row: &RowName) -> Estimate {
     let written_bytes = (bytes + backlog + offloaded) * compressed * model.amplification;
     let writeback_s = written_bytes.min(CACHE_BYTES) / DEVICE_BYTES_PER_S / 2.0;
     let load_warm_up_s = if is_jvm(row) { warm_up.likely_s() / f64::from(block.repeats) } else { 0.0 };
-    let warming_s = page_cache_bytes(case, &load) as f64 / WARMED_BYTES_PER_S + load_warm_up_s;
+    let read_into_cache = if case.kind == Kind::ReadCold { bytes } else { 0.0 };
+    let warming_s = (page_cache_bytes(case, &load) as f64 + read_into_cache) / WARMED_BYTES_PER_S + load_warm_up_s;
     let held_bytes = case.disk_bytes_max().map_or(payload_max(&load) * model.amplification, |bytes| bytes as f64);
     Estimate {
         seconds: model.start_s + f64::from(case.partitions) * PARTITION_S + warming_s + load_s + read_s + writeback_s,
@@ -226,7 +229,7 @@ mod tests {
         assert!(quick.seconds < 900.0, "{} s", quick.seconds);
         assert!(quick.written_bytes > 1e9);
         assert!(estimate("smoke").seconds < 600.0, "{} s", estimate("smoke").seconds);
-        assert!(estimate("reference").seconds < 6900.0, "{} s", estimate("reference").seconds);
+        assert!(estimate("reference").seconds < 8400.0, "{} s", estimate("reference").seconds);
     }
 
     #[test]

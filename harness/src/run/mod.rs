@@ -28,7 +28,7 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use walrus_drivers::{Durability, Server, Setup, System, Tools, Usage, registry};
+use walrus_drivers::{Durability, Server, Setup, System, Tools, Usage, registry, slow_fsync};
 
 use self::backlog::Backlog;
 use self::warm_servers::WarmServers;
@@ -221,7 +221,7 @@ impl Run<'_> {
         // Write back the warm-up's data now, so that its I/O does not fall into the measurement.
         host::quiesce()?;
         // Warm the page cache last, because the host soon reclaims free pages.
-        host::warm_page_cache(&self.env.bench_dir, plan::page_cache_bytes(case, load))?;
+        host::memory::warm_page_cache(&self.env.bench_dir, plan::page_cache_bytes(case, load))?;
         let mut meter = self.go(&mut worker, server.as_deref())?;
         let mut scrap = Outcome { summary: outcome.summary.clone(), throughput: Vec::new(), latencies: Vec::new() };
         let (mut kill_at_s, mut held_bytes) = (load.kill_at_s, 0);
@@ -278,6 +278,10 @@ impl Run<'_> {
     /// Snapshots the counters and starts a worker that is ready.
     fn go(&self, worker: &mut Worker, server: Option<&dyn Server>) -> Result<Meter, RunError> {
         let server_pids = server.map(Server::pids);
+        let is_slowed = |pids: &Vec<u32>| pids.iter().all(|pid| slow_fsync::applies_to(*pid));
+        if self.task.case.has_slow_fsync && !server_pids.as_ref().is_some_and(is_slowed) {
+            return Err(RunError::System("failed to confirm that the system's fsyncs are delayed".into()));
+        }
         if server.is_some() {
             host::cores::pin_client(worker.pid())?;
         }
@@ -308,6 +312,9 @@ impl Run<'_> {
         // Evict only now, because opening an embedded store may read its files.
         if self.task.case.kind == Kind::ReadCold {
             self.evict(&mut outcome.summary)?;
+            // Eviction frees only what a system had kept in the cache. One that kept less would otherwise read into
+            // memory that has been free for longer, which a hypervisor makes slower.
+            host::memory::warm_page_cache(&self.env.bench_dir, self.task.load.payload_bytes.unwrap_or(0))?;
         }
         let mut meter = self.go(&mut worker, server.as_deref())?;
         let drained = watch::watch(&worker, &mut meter, &mut outcome.throughput, &self.task.run_id, &mut |_| Ok(()))?;

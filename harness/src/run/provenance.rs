@@ -20,7 +20,7 @@ use crate::results::{ENV_FILE, ReportError, csv};
 use crate::run::Env;
 
 /// Collects everything needed to judge or reproduce the run.
-pub fn describe(env: &Env, plan: &Plan, profile: &str, throttle: Throttle, warnings: &[String]) -> Value {
+pub fn describe(env: &Env, plan: &Plan, profile: &str, throttle: Throttle) -> Value {
     let settings = system_settings(env);
     json!({
         "started_utc": utc_now(),
@@ -28,7 +28,6 @@ pub fn describe(env: &Env, plan: &Plan, profile: &str, throttle: Throttle, warni
         "profile": profile,
         "git_revision": output("git", &["describe", "--always", "--dirty", "--abbrev=12"]),
         "harness_version": env!("CARGO_PKG_VERSION"),
-        "warnings": warnings,
         "machine": machine(env.cores),
         "filesystem": filesystem(env),
         "page_cache": {

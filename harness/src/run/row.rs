@@ -44,6 +44,9 @@ impl Run<'_> {
         if task.case.kind == Kind::Compaction {
             reading.fill_compaction(row);
         }
+        if task.case.has_slow_fsync {
+            reading.fill_slow_fsync(row);
+        }
         if let (Kind::Queue, Some(cpu_s)) = (task.case.kind, row.cpu_s_per_million_server) {
             row.add_flag(&format!("records_per_cpu_s={:.0}", 1e6 / cpu_s));
         }
@@ -181,12 +184,14 @@ pub(super) fn record_verification(row: &mut SummaryRow, verification: &Verificat
     if followed.duplicates > 0 {
         row.add_flag(&format!("redelivered={}", followed.duplicates));
     }
+    let is_transactional = row.workload.starts_with("transactions");
     let is_idempotent = row.workload.starts_with("typical")
-        || matches!(row.workload.as_str(), "transactions" | "compaction" | "quiet-partitions")
+        || is_transactional
+        || matches!(row.workload.as_str(), "compaction" | "quiet-partitions")
         || row.variant.split('-').any(|word| matches!(word, "light" | "idempotent"));
     let verdict = match (verification.duplicates, verification.unacked_stored) {
         (count @ 1.., _) if is_idempotent => Err(format!("{count} records of idempotent producers were stored twice")),
-        (_, count @ 1..) if row.workload == "transactions" => Err(format!("{count} aborted records were read")),
+        (_, count @ 1..) if is_transactional => Err(format!("{count} aborted records were read")),
         // Keeping a record violates no guarantee, but the measured time does not cover the whole work.
         (_, count @ 1..) if row.workload == "compaction" && verification.verdict().is_ok() => {
             row.error = format!("compaction left {count} overwritten records");
@@ -212,6 +217,7 @@ pub(super) fn blank_row(task: &Task) -> SummaryRow {
     let case = &task.case;
     let mut flags = task.flags.clone();
     flags.extend(case.queue().map(|queue| format!("workers={} poll_records={}", queue.workers, queue.poll_records)));
+    flags.extend(case.batch_bytes.map(|bytes| format!("batch_bytes={bytes}")));
     SummaryRow {
         run_id: task.run_id.clone(),
         workload: task.workload.clone(),
@@ -303,8 +309,8 @@ mod tests {
             (row.is_valid(), row.is_disproved())
         };
         assert_eq!(
-            ["typical", "transactions", "compaction"].map(outcome),
-            [(true, false), (false, true), (false, false)]
+            ["typical", "transactions", "transactions-slow-fsync", "compaction"].map(outcome),
+            [(true, false), (false, true), (false, true), (false, false)]
         );
     }
 

@@ -35,6 +35,7 @@ pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {
     if is_networked_raw {
         settings.remove("server");
     }
+    settings.extend(task.case.batch_bytes.map(|bytes| ("producer.batch.size".to_owned(), bytes.into())));
     // The quiet topic is the last one, and has a producer of its own.
     let quiet = u32::from(task.load.quiet_per_s.is_some());
     Ok(Setup {
@@ -54,6 +55,7 @@ pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {
         segment_bytes: task.case.segment_bytes(),
         security_dir: task.case.has_tls.then(|| env.bench_dir.join("security")),
         has_bucket: task.case.has_bucket,
+        has_slow_fsync: task.case.has_slow_fsync,
         usage: task.case.usage,
     })
 }

@@ -101,6 +101,7 @@ fn setup(env: &Env, system: &str, trial: Trial, dir: &Path) -> Result<Setup, Run
         segment_bytes: None,
         security_dir: None,
         has_bucket: false,
+        has_slow_fsync: false,
         usage: Usage::Plain,
     })
 }

@@ -12,7 +12,7 @@ use super::*;
 use crate::chart::Plot;
 use crate::results::csv::SummaryRow;
 use crate::results::fixture::{self, Fixture, plain_row, power_cut, tail_row};
-use crate::results::measure::{Caveat, Reading};
+use crate::results::measure::{Caveat, Measure, Reading};
 use crate::results::stats::Verdict;
 use crate::results::survival::Setting;
 
@@ -59,8 +59,70 @@ fn the_scorecard_shows_losses_as_plainly_as_wins() {
     assert_eq!(ratio(&line(&f, "Reads")).as_deref(), Some("0.49 worse"));
     assert_eq!(ratio(&line(&f, "Longest gap")).as_deref(), Some("5.85 worse"));
     assert_eq!(ratio(&line(&f, "Peak memory")).as_deref(), Some("0.010 better"));
-    let tally = "Walrus is better in 7 rows, similar in 1 and worse in 3, with no verdict in 1.";
+    let tally = "TALLY";
     assert_eq!(card(&f).tally().as_deref(), Some(tally));
+}
+
+#[test]
+fn every_comparison_in_a_chart_and_every_loss_in_a_table_has_a_line() {
+    let reference = Results::load(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../results/reference"));
+    let mut unknown = fixture::full();
+    for (system, per_s) in [("walrus-kafka", 1e3), ("kafka", 7e3)] {
+        unknown.add(&plain_row("invented-later", system, "tuned", per_s), |_| {});
+    }
+    for results in [reference.expect("results"), load(&unknown), load(&fixture::external(&["a", "b"]))] {
+        let view = View::of(&results);
+        let cards = [Scorecard::of(&view), Scorecard::of_embedded(&view)];
+        let mut compared = 0;
+        for figure in Figures::of(&view).iter() {
+            for section in &figure.sections {
+                let Some((name, ratio)) = &section.ratio else { continue };
+                let is_drawn = |cell: &Reading| section.bars.iter().any(|bar| bar.reading.spread == cell.spread);
+                let shows =
+                    |line: &Line| line.ratio().as_ref() == Some(ratio) && line.cells.iter().flatten().all(is_drawn);
+                let mut same_columns = cards.iter().filter(|card| card.ratio_name().as_ref() == Some(name));
+                assert!(same_columns.any(|card| card.lines.iter().any(shows)), "{}: {}", figure.title, section.title);
+                compared += 1;
+            }
+        }
+        assert!(compared >= 3);
+        let tables =
+            [Scorecard::of_all_cases(&view, Measure::cpu), Scorecard::of_all_cases(&view, |_| Measure::MemoryMb)];
+        for loss in tables.iter().flat_map(|table| &table.lines).filter(|line| line.is_loss()) {
+            assert!(cards[0].lines.iter().any(|line| cell(line, 0).spread == cell(loss, 0).spread), "{loss:?}");
+        }
+    }
+}
+
+#[test]
+fn a_close_single_run_has_no_verdict() {
+    for (kafka_per_s, expected) in [(750e3, "1.00 no verdict"), (625e3, "1.20 no verdict"), (500e3, "1.50 better")] {
+        let mut f = duel(|row| row.records_per_s *= kafka_per_s / 500e3);
+        f.summary.retain(|row| row.repeat == 2);
+        assert_eq!(ratio(&line(&f, "Burst")).as_deref(), Some(expected));
+    }
+}
+
+#[test]
+fn stolen_time_leaves_a_verdict_only_if_its_victim_is_ahead() {
+    for (steal_pct, factor, expected) in [
+        (4.0, 1.0, "1.50 better"),
+        (19.0, 1.0, "1.50 no verdict"),
+        (19.0, 1.5, "1.00 no verdict"),
+        (19.0, 2.0, "0.75 worse"),
+    ] {
+        let f = duel(|row| (row.steal_pct, row.records_per_s) = (Some(steal_pct), row.records_per_s * factor));
+        assert_eq!(ratio(&line(&f, "Burst")).as_deref(), Some(expected));
+    }
+}
+
+#[test]
+fn the_overview_says_if_freed_memory_is_slow() {
+    let mut results = load(&duel(|_| {}));
+    for is_slow in [false, true] {
+        results.env["machine"]["freed_memory"] = json!({ "is_slow": is_slow });
+        assert_eq!(page_of(&results).contains("freed memory is slow"), is_slow);
+    }
 }
 
 #[test]
@@ -239,7 +301,10 @@ fn a_chart_of_zeros_can_be_drawn_and_names_are_escaped() {
 fn external_clusters_are_the_columns() {
     let two = card(&fixture::external(&["cluster-a", "cluster-b"]));
     assert_eq!(two.title(), "cluster-a vs cluster-b");
-    assert_eq!(two.tally().as_deref(), Some("cluster-a is better in 1 row and worse in 2."));
+    assert_eq!(
+        two.tally().as_deref(),
+        Some("Of 2 workloads, cluster-a is better in 0 and at least partly worse in 2 (typical, writes-burst).")
+    );
     assert!(two.missing.contains(&"Broker CPU") && two.columns[0].tone != two.columns[1].tone);
     let one = card(&fixture::external(&["staging"]));
     assert_eq!((one.title().as_str(), one.lines.len(), one.ratio_name()), ("staging benchmark", 3, None));
@@ -327,8 +392,7 @@ fn the_readme_and_the_committed_pages_match_their_results() {
     let (view, readme) = (View::of(&results), read("README.md"));
     let full = Scorecard::of(&view);
     let headlines = full.clone().headlines();
-    let shows_a_loss =
-        |card: &Scorecard| card.lines.iter().any(|line| line.ratio().is_some_and(|ratio| ratio.standing == "worse"));
+    let shows_a_loss = |card: &Scorecard| card.lines.iter().any(Line::is_loss);
     assert_eq!(headlines.lines.len(), 6);
     assert_eq!(shows_a_loss(&headlines), shows_a_loss(&full), "`HEADLINES` needs a line that Walrus loses");
     let is_current = readme.contains(&[MARKERS[0], &text::markdown(&headlines), MARKERS[1]].concat())

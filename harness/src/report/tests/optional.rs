@@ -3,28 +3,26 @@
 use super::*;
 
 #[test]
-fn tls_follows_plaintext_and_is_never_listed_as_missing() {
+fn tls_has_its_lines_and_is_never_listed_as_missing() {
     let mut f = fixture::full();
     assert!(!card(&f).missing.iter().any(|label| label.contains("TLS")));
     for (system, per_s, cpu_s) in [("walrus-kafka", 180e3, 2.0), ("kafka", 120e3, 8.0)] {
         f.add(&plain_row("typical-tls", system, "tuned", per_s), |row| row.cpu_s_per_million_server = Some(cpu_s));
     }
-    let labels: Vec<String> = card(&f).lines.into_iter().map(|line| line.label).collect();
-    assert!(labels.windows(2).any(|pair| pair == ["Typical workload", "Typical workload over TLS"]), "{labels:?}");
     assert_eq!(ratio(&line(&f, "Typical workload over TLS")).as_deref(), Some("1.50 better"));
-    assert_eq!(ratio(&line(&f, "Broker CPU over TLS")).as_deref(), Some("0.25 better"));
+    assert_eq!(ratio(&line(&f, "Typical workload over TLS: CPU")).as_deref(), Some("0.25 better"));
 }
 
 #[test]
 fn catching_up_from_the_bucket_is_shown_with_the_latency_beside_it() {
     let mut f = fixture::full();
-    assert!(!card(&f).missing.iter().any(|label| label.contains("atching up")));
+    assert!(!card(&f).missing.iter().any(|label| label.contains("bucket")));
     for (system, drained_per_s, p99_us) in [("walrus-kafka", 600e3, 30e3), ("kafka", 300e3, 20e3)] {
         let row = tail_row("typical-tiered", system, "tuned", 20e3, p99_us);
         f.add(&row, |row| row.add_flag(&format!("drain_per_s={drained_per_s}")));
     }
-    assert_eq!(ratio(&line(&f, "Catching up from the bucket")).as_deref(), Some("2.00 better"));
-    assert_eq!(ratio(&line(&f, "p99 latency beside catching up")).as_deref(), Some("1.50 worse"));
+    assert_eq!(ratio(&line(&f, "Typical with a bucket, 20,000 records/s: drain")).as_deref(), Some("2.00 better"));
+    assert_eq!(ratio(&line(&f, "Typical with a bucket, 20,000 records/s: p99")).as_deref(), Some("1.50 worse"));
 }
 
 #[test]
@@ -36,7 +34,8 @@ fn the_overview_folds_optional_workloads_unless_the_run_has_no_others() {
         let page = page_of(&load(&f));
         let (above, _) = page.split_once("Typical workload over TLS").expect("the line");
         assert_eq!(above.contains("<details>"), is_folded);
-        assert_eq!(above.contains("worse in 2.</summary>"), is_folded, "the fold must not hide a loss");
+        assert_eq!(above.contains("of them worse</summary>"), is_folded, "the fold must not hide a loss");
+        assert!(above.contains("typical-tls"), "the tally names the workload");
     }
 }
 
@@ -54,10 +53,11 @@ fn both_cases_of_transactions_are_shown_and_say_that_only_walrus_fsyncs() {
             row.flags = format!("commits_per_s={per_s}");
         });
     }
-    let (one, two) = (line(&f, "Transactions"), line(&f, "Transactions, two"));
+    let exactly = |label: &str| card(&f).lines.into_iter().find(|line| line.label == label).expect("the line");
+    let [one, two] = ["Transactions", "Transactions, two ids each"].map(exactly);
     assert_eq!([ratio(&one), ratio(&two)].map(Option::unwrap_or_default), ["4.00 better", "0.80 worse"]);
     assert!(cell(&one, 1).caveats == [Caveat::BACKOFF] && cell(&two, 1).caveats.is_empty());
-    for line in [one, two, line(&f, "Commit p99")] {
+    for line in [one, two, line(&f, "Transactions: p99")] {
         assert_eq!(cell(&line, 0).caveats, [Caveat::COORDINATOR_FSYNC]);
     }
     let results = load(&f);
@@ -89,8 +89,8 @@ fn compaction_with_zstd_has_lines_of_its_own_with_the_size_afterwards() {
         });
     }
     let labels: Vec<String> = card(&f).lines.into_iter().map(|line| line.label).collect();
-    assert!(labels.len() == 3 && labels.iter().all(|label| label.ends_with(", zstd")), "{labels:?}");
-    let size = line(&f, "Size after");
+    assert!(labels.len() == 3 && labels.iter().all(|label| label.starts_with("Compaction with zstd")), "{labels:?}");
+    let size = line(&f, "Compaction with zstd: size");
     assert_eq!((ratio(&size).as_deref(), &*cell(&size, 0).detail), (Some("1.50 worse"), "400 MB before"));
     assert!(page_of(&load(&f)).contains("Compaction with zstd: size afterwards"));
 }
@@ -122,15 +122,15 @@ fn each_codec_has_its_own_lines_and_charts_for_throughput_and_cpu() {
     }
     let page = page_of(&load(&f));
     for (codec, speed, cpu) in [("gzip", 2, 50), ("snappy", 3, 33), ("lz4", 4, 25), ("zstd", 5, 20)] {
-        assert_eq!(cell(&line(&f, &format!("Writes with {codec}")), 0).text, format!("{speed}00 MB/s"));
-        assert_eq!(ratio(&line(&f, &format!("Broker CPU with {codec}"))), Some(format!("0.{cpu} better")));
+        assert_eq!(cell(&line(&f, &format!("Compressed writes, {codec}")), 0).text, format!("{speed}00 MB/s"));
+        assert_eq!(ratio(&line(&f, &format!("Compressed writes, {codec}: CPU"))), Some(format!("0.{cpu} better")));
         assert!(page.contains(&format!("Compressed writes, {codec}: CPU time")), "{codec}");
     }
     assert_eq!(card(&f).lines.len(), 8);
 }
 
 #[test]
-fn quiet_partitions_are_compared_at_the_highest_rate_that_saturates_neither_broker() {
+fn quiet_partitions_have_a_ratio_only_at_a_rate_that_saturates_neither_broker() {
     let mut f = Fixture::default();
     for per_s in [500.0, 2000.0] {
         for (system, cpu_s) in [("walrus-kafka", 150.0), ("kafka", 750.0)] {
@@ -141,6 +141,7 @@ fn quiet_partitions_are_compared_at_the_highest_rate_that_saturates_neither_brok
         }
     }
     let lines = card(&f).lines;
-    assert!(lines.len() == 2 && lines.iter().all(|line| line.about.contains(" 500 records/s")), "{lines:?}");
-    assert_eq!(ratio(&line(&f, "Quiet partitions, CPU")).as_deref(), Some("0.20 better"));
+    assert_eq!(lines.len(), 4);
+    assert!(lines.iter().all(|line| line.ratio().is_some() == line.label.contains(" 500 records/s")), "{lines:?}");
+    assert_eq!(ratio(&line(&f, "Quiet partitions, 500 records/s: CPU")).as_deref(), Some("0.20 better"));
 }
