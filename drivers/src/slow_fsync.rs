@@ -64,12 +64,13 @@ pub fn applies_to(pid: u32) -> bool {
 ///
 /// Fails if the kernel or a container forbids the filter, if a call is not delayed, or if io_uring remains available.
 pub fn check(dir: &Path) -> io::Result<()> {
+    type Call<'a> = &'a dyn Fn() -> io::Result<()>;
     let probe = || {
         apply_to_this_thread()?;
         let path = dir.join("probe");
         let file = File::create(&path)?;
         let synced = File::options().write(true).custom_flags(libc::O_DSYNC).open(&path)?;
-        let ways: [(&str, &dyn Fn() -> io::Result<()>); 4] = [
+        let ways: [(&str, Call<'_>); 4] = [
             ("fsync", &|| file.sync_all()),
             ("fdatasync", &|| file.sync_data()),
             ("O_DSYNC", &|| synced.write_all_at(b"x", 0)),

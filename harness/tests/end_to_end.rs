@@ -209,7 +209,9 @@ fn a_slow_fsync_delays_every_poll_of_a_queue() {
 
 #[test]
 fn a_backlog_of_small_batches_is_read_from_the_disk() {
-    assert_eq!(flag_values(&verified_rows("read-backlog", 2), "batch_bytes"), [16384.0, 4096.0]);
+    let summary = verified_rows("read-backlog", 2);
+    assert!(["batch_bytes=16384", "batch_bytes=4096"].iter().all(|flag| summary.contains(flag)), "{summary}");
+    assert!(flag_values(&summary, "cached_pct").iter().all(|pct| *pct < 5.0), "{summary}");
 }
 
 #[test]

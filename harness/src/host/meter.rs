@@ -154,7 +154,7 @@ impl Reading {
         row.add_flag(&format!("added_rss_mb={:.1}", self.rss_added_bytes as f64 / 1e6));
     }
 
-    /// Adds the flags of a row with a slow fsync. Fails the row if the delayed calls cannot explain the device's flushes.
+    /// Adds the flags of a row with a slow fsync. Fails it if the delayed calls cannot explain the device's flushes.
     pub fn fill_slow_fsync(&self, row: &mut SummaryRow) {
         let Delayed { calls, waited } = self.delayed;
         row.add_flag(&format!("delayed_fsyncs={calls}"));

@@ -63,7 +63,9 @@ fn overview(view: &View<'_>, card: &Scorecard, first: Option<&Figure>) -> Markup
         (sheet.scorecard("Scorecard", &main))
         (folded("folded", &others, &Scorecard::of_embedded(view)))
         p.muted {
-            @if card.tally().is_some() { "Similar: within 10%, or the ranges of the runs overlap. A single run within 25% has no verdict. " }
+            @if card.tally().is_some() {
+                "Similar: within 10%, or the ranges of the runs overlap. A single run within 25% has no verdict. "
+            }
             @if card.lines.iter().any(|line| line.about.contains(Client::Light.name())) {
                 "Light client: the benchmark's own Kafka client, which needs less CPU than librdkafka. "
             }

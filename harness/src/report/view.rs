@@ -195,16 +195,17 @@ impl<'a> View<'a> {
         all.into_iter().filter_map(|(applies, caveat)| applies.then_some(caveat)).collect()
     }
 
-    /// Returns true if the hypervisor took much more CPU time from this row than from one that it is compared with.
+    /// Returns true if the hypervisor took much more CPU time from every repeat of this row than from any repeat of a
+    /// row that it is compared with. If the repeats were hit alike, their ranges already show the effect.
     fn has_more_steal(&self, group: &RowGroup<'_>) -> bool {
         let key = &group.key;
-        let steal_pct = |group: &RowGroup<'_>| group.spread(|row| row.steal_pct).map(|spread| spread.median);
-        let Some(own_pct) = steal_pct(group) else { return false };
+        let steal_pct = |group: &RowGroup<'_>| group.spread(|row| row.steal_pct);
+        let Some(own) = steal_pct(group) else { return false };
         let is_compared = |other: &&RowGroup<'_>| {
             labels::system_name(&other.key.system) != labels::system_name(&key.system) && self.is_like(key, &other.key)
         };
         let others = self.systems(&key.case()).into_iter().filter(is_compared);
-        others.filter_map(steal_pct).any(|pct| own_pct - pct > STEAL_DIFFERENCE_PCT_MAX)
+        others.filter_map(steal_pct).any(|theirs| own.min - theirs.max > STEAL_DIFFERENCE_PCT_MAX)
     }
 
     /// Returns true if a fixed rate was too much for the machine or the system. Older runs lack the flag, so the row's

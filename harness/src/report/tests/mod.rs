@@ -59,7 +59,8 @@ fn the_scorecard_shows_losses_as_plainly_as_wins() {
     assert_eq!(ratio(&line(&f, "Reads")).as_deref(), Some("0.49 worse"));
     assert_eq!(ratio(&line(&f, "Longest gap")).as_deref(), Some("5.85 worse"));
     assert_eq!(ratio(&line(&f, "Peak memory")).as_deref(), Some("0.010 better"));
-    let tally = "TALLY";
+    let tally = "Of 12 workloads, Walrus is better in 5 and at least partly worse in 5 (read, sustained, typical, \
+                 typical-backlog, typical-fanout), with no verdict in 2.";
     assert_eq!(card(&f).tally().as_deref(), Some(tally));
 }
 
@@ -114,6 +115,8 @@ fn stolen_time_leaves_a_verdict_only_if_its_victim_is_ahead() {
         let f = duel(|row| (row.steal_pct, row.records_per_s) = (Some(steal_pct), row.records_per_s * factor));
         assert_eq!(ratio(&line(&f, "Burst")).as_deref(), Some(expected));
     }
+    let f = duel(|row| row.steal_pct = Some(if row.repeat == 3 { 0.1 } else { 19.0 }));
+    assert_eq!(ratio(&line(&f, "Burst")).as_deref(), Some("1.50 better"), "it also lost its undisturbed repeat");
 }
 
 #[test]
@@ -173,7 +176,9 @@ fn there_is_no_verdict_if_the_client_limited_both_systems() {
     let mut f = duel(|_| {});
     f.summary.iter_mut().for_each(|row| row.flags = "client-bound".into());
     assert_eq!(ratio(&line(&f, "Burst")).as_deref(), Some("1.50 no verdict"));
-    assert_eq!(card(&f).tally(), None);
+    let card = card(&f);
+    assert_eq!(card.split().0.tally(), None);
+    assert!(card.tally().is_some(), "the brokers' CPU time still has a verdict");
 }
 
 #[test]
