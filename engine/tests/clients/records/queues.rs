@@ -210,6 +210,9 @@ fn redrive_does_not_replace_a_newer_value_in_a_compacted_topic() {
     }
     cli.feed("produce jobs -p 0 --input json", r#"{"key":"changed","value":"new"}"#);
     cli.feed("produce jobs -p 0 --input json", r#"{"key":"deleted","value":null}"#);
+    let output = cli.command("group redrive g --dry-run").output().expect("it runs");
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).expect("UTF-8");
+    assert!(text.contains("jobs/0 is compacted") && text.contains("passed over 2 letters"), "{text}");
     let result = json(&cli, "group redrive g");
     assert_eq!([&result["records"], &result["superseded"]], [1, 2]);
     assert_eq!(json(&cli, "consume jobs -p 0 --offset 5")["key"], "kept");

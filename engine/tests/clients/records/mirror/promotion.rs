@@ -3,6 +3,10 @@
 use std::net::TcpStream;
 use std::process::Stdio;
 
+use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
+use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
+use kafka_protocol::messages::{JoinGroupRequest, JoinGroupResponse, SyncGroupRequest};
+use kafka_protocol::protocol::StrBytes;
 use kafka_protocol::records::Compression;
 use serde_json::{Value, json};
 use walrus_testkit::eventually;
@@ -47,6 +51,34 @@ fn a_share_group_goes_on_with_its_waiting_jobs_its_settings_and_its_dead_letter_
 }
 
 #[test]
+fn a_classic_group_is_active_in_the_topics_of_its_members_even_without_offsets() {
+    let pair = Pair::start();
+    pair.mirror("run orders --once");
+    let text = StrBytes::from_static_str;
+    let mut stream = TcpStream::connect(&pair.old.0).expect("connects");
+    let join = JoinGroupRequest::default()
+        .with_group_id(text("fresh").into())
+        .with_session_timeout_ms(300_000)
+        .with_protocol_type(text("consumer"))
+        .with_protocols(vec![JoinGroupRequestProtocol::default().with_name(text("range"))]);
+    let mut joined = JoinGroupResponse::default();
+    eventually("the member joins", || {
+        joined = call(&mut stream, &join, 0).expect("a response");
+        joined.error_code == 0
+    });
+    // Version 0 of an assignment: one topic with partition 0, and no user data.
+    let assignment = b"\0\0\0\0\0\x01\0\x06orders\0\0\0\x01\0\0\0\0\xff\xff\xff\xff";
+    let own = SyncGroupRequestAssignment::default().with_member_id(joined.member_id.clone());
+    let sync = SyncGroupRequest::default()
+        .with_group_id(text("fresh").into())
+        .with_generation_id(joined.generation_id)
+        .with_member_id(joined.member_id)
+        .with_assignments(vec![own.with_assignment(assignment.as_slice().into())]);
+    assert_eq!(call(&mut stream, &sync, 0).expect("a response").error_code, 0);
+    pair.refuses("promote orders --idle-for 0s", "active: fresh;");
+}
+
+#[test]
 fn a_dry_run_lists_every_obstacle_and_neither_it_nor_a_refusal_changes_anything() {
     let pair = Pair::start_with(&["--write-buffer-bytes", "33554432"]);
     let Pair { old, new, .. } = &pair;
@@ -67,6 +99,7 @@ fn a_dry_run_lists_every_obstacle_and_neither_it_nor_a_refusal_changes_anything(
 
     let (code, result) = pair.attempt("promote .* --idle-for 0s --dry-run");
     assert_eq!((code, &result["ok"]), (1, &json!(false)));
+    assert_eq!(result["not_copied"]["users"], json!([]), "the source has none, which is not the same as unknown");
     for text in [
         "have not been mirrored: forgotten;",
         "Walrus rejects max.message.bytes=52428800",

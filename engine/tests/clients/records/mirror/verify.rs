@@ -128,3 +128,16 @@ fn without_the_source_verify_cannot_tell() {
     assert_eq!(output.status.code(), Some(CANNOT_TELL));
     assert!(String::from_utf8_lossy(&output.stdout).contains("source cluster"), "{output:?}");
 }
+
+#[test]
+fn before_the_promotion_a_group_differs_only_if_it_is_further_in_walrus() {
+    let pair = Pair::with_empty_copy();
+    let Pair { old, new, .. } = &pair;
+    old.feed("produce t", "a\nb\nc\n");
+    pair.mirror("run t --once");
+    old.run("consume t --group g --count 2");
+    for expected in [(EQUAL, json!([])), (EQUAL, json!([])), (DIFFERENT, json!(["g"]))] {
+        new.run("consume t --group g --count 1");
+        assert_eq!(pair.verify("t", "group"), expected);
+    }
+}

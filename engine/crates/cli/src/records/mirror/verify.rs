@@ -196,3 +196,21 @@ impl Report {
         output.done(serde_json::Value::Null, &format!("equal: compared {records} in {topics}, and {groups}"))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_doubt_without_a_topic_concerns_all_topics_and_such_a_difference_concerns_none() {
+        for (finding, expected) in [
+            (Finding::cannot_tell(String::new()), Outcome::CannotTell),
+            (Finding::different(String::new()), Outcome::Equal),
+        ] {
+            let mut report = Report::default();
+            report.add_topic("t", "mirror", 0, vec![finding]);
+            report.conclude();
+            assert_eq!(report.topics[0].result, expected);
+        }
+    }
+}
