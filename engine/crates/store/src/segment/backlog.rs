@@ -105,7 +105,8 @@ pub(super) fn prefetch(segment: &Inner, file: &File, range: &Range<u64>) {
         }
     }
     let is_admitted = is_backlog && shared.backlogs.admit(uid.partition_id, Instant::now());
-    if !is_cached && !(is_admitted && load_next_chunk(disk, file, &both, data_end)) {
+    let is_prepared = is_cached || is_admitted && load_next_chunk(disk, file, &both, data_end);
+    if !is_prepared {
         disk.read_ahead(file, range.end, length);
     }
 }
