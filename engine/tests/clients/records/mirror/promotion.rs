@@ -54,6 +54,8 @@ fn a_share_group_goes_on_with_its_waiting_jobs_its_settings_and_its_dead_letter_
 fn a_classic_group_is_active_in_the_topics_of_its_members_even_without_offsets() {
     let pair = Pair::start();
     pair.mirror("run orders --once");
+    // Only a search for a coordinator creates the topic of the groups.
+    pair.old.run("consume orders --group other --count 1");
     let text = StrBytes::from_static_str;
     let mut stream = TcpStream::connect(&pair.old.0).expect("connects");
     let join = JoinGroupRequest::default()
