@@ -183,8 +183,8 @@ fn a_sealed_segment_that_is_read_from_another_rack_counts_as_crossing() {
     cluster.register("t", &["replicas=1"]);
     let first = cluster.leader(1, "t");
     (0..6).for_each(|_| put(&cluster, 1));
-    let leader = cluster.leader(first, "t");
-    assert_ne!(leader, first, "the leader rotates");
+    // The full segment can take the last record while its rollover is still being prepared.
+    let leader = eventually("the leader rotates", || Some(cluster.leader(first, "t")).filter(|next| *next != first));
     let mut consumer = Consumer::new(&cluster, leader, &rack_of(leader));
     eventually("the old records are read", || consumer.fetch(0, 0).2.contains(&0).then_some(()));
     assert!(fetched_bytes(&cluster, leader, "replica", "other") > 0);
