@@ -72,7 +72,7 @@ impl Journal {
     pub(crate) fn submit(&self, write: Write) {
         let mut queue = self.queue.lock();
         queue.writes.push(write);
-        // One thread takes all writes that arrive until it runs, and goes on until the queue is empty.
+        // The thread that is woken takes all writes that arrive until it runs.
         let is_first = queue.writes.len() == 1;
         drop(queue);
         if is_first {
@@ -140,6 +140,10 @@ impl Journal {
             bytes <= ROUND_BYTES_MAX
         });
         let count = fitting.count().max(1).min(queue.writes.len());
+        if count < queue.writes.len() {
+            // The caller may not come back for the rest, and no later write would wake another thread.
+            self.arrived.notify_one();
+        }
         queue.writes.drain(..count).collect()
     }
 

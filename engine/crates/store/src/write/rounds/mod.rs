@@ -36,9 +36,9 @@ use crate::segment::Inner;
 
 /// Maximum number of rounds in flight.
 const ROUNDS_MAX: usize = 4;
-/// Minimum time between the starts of two rounds that overlap. If an fsync takes less, smaller rounds cost more CPU time
-/// than they save waiting.
-const STAGGER_MIN: Duration = Duration::from_micros(500);
+/// Rounds overlap only while a write takes this long. On a faster disk, passing the work from thread to thread costs
+/// more than the overlap saves.
+const SLOW_WRITE: Duration = Duration::from_millis(2);
 /// Whether a round is fsynced before it is acknowledged. False only in the build that the power-cut tests must detect.
 const FLUSHED: bool = !cfg!(feature = "lying-flush");
 
@@ -51,11 +51,13 @@ pub(crate) fn may_overlap(sequence: u64, newest: u64) -> bool {
 #[cfg(not(feature = "sim"))]
 pub(crate) fn start(shared: &Arc<Shared>) -> io::Result<Vec<JoinHandle<()>>> {
     let writer = Arc::new(Writer::new(Arc::clone(shared)));
-    let spawn = |_| {
+    let spawn = |number| {
         let writer = Arc::clone(&writer);
         thread::Builder::new().name("walrus-journal".into()).spawn(move || {
             let mut descriptor = Descriptor::default();
-            while writer.write_next(&mut descriptor) {}
+            while (number == 0 || writer.wait_for_slow_disk()) && writer.write_next(&mut descriptor) {}
+            writer.window.lock().has_stopped = true;
+            writer.disk_slowed.notify_all();
         })
     };
     (0..ROUNDS_MAX).map(spawn).collect()
@@ -81,6 +83,8 @@ pub(crate) struct Writer {
     tail: Mutex<Tail>,
     window: Mutex<Window>,
     round_ended: Condvar,
+    /// Wakes the threads beyond the first, which a fast disk does not need.
+    disk_slowed: Condvar,
 }
 
 /// Where and when the next round goes.
@@ -111,6 +115,7 @@ struct Window {
     last_round_failed: bool,
     /// How long the last write took.
     write_time: Duration,
+    has_stopped: bool,
 }
 
 struct Slot {
@@ -131,7 +136,20 @@ impl Writer {
             began: Instant::now(),
             touched: Vec::new(),
         };
-        Writer { shared, tail: Mutex::new(tail), window: Mutex::default(), round_ended: Condvar::new() }
+        Writer {
+            shared,
+            tail: Mutex::new(tail),
+            window: Mutex::default(),
+            round_ended: Condvar::new(),
+            disk_slowed: Condvar::new(),
+        }
+    }
+
+    /// Waits until the last write was slow. Returns false once the journal has stopped.
+    fn wait_for_slow_disk(&self) -> bool {
+        let mut window = self.window.lock();
+        self.disk_slowed.wait_while(&mut window, |window| window.write_time < SLOW_WRITE && !window.has_stopped);
+        !window.has_stopped
     }
 
     /// Waits for the next round and writes it. Returns false once the journal has stopped.
@@ -165,7 +183,7 @@ impl Writer {
     fn wait_for_turn(&self, last_began: Instant) {
         let mut window = self.window.lock();
         self.round_ended.wait_while(&mut window, |window| window.slots.len() == ROUNDS_MAX);
-        let due = last_began + (window.write_time / ROUNDS_MAX as u32).max(STAGGER_MIN);
+        let due = last_began + window.write_time / ROUNDS_MAX as u32;
         self.round_ended.wait_while_until(&mut window, |window| !window.slots.is_empty(), due);
     }
 
@@ -202,6 +220,9 @@ impl Writer {
         let result = position.and_then(|position| write_round(&self.shared, descriptor, sequence, position, &writes));
         let mut window = self.window.lock();
         window.write_time = began.elapsed();
+        if window.write_time >= SLOW_WRITE {
+            self.disk_slowed.notify_all();
+        }
         let slot = window.slots.iter_mut().find(|slot| slot.sequence == sequence).expect("the round has begun");
         slot.written = Some((result, writes));
         while let Some((journaled, writes)) = window.pop_written(&self.shared) {
