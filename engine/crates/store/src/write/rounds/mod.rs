@@ -1,5 +1,5 @@
-//! Writes the rounds of the [journal](super::journal). Several are in flight, so that a batch does not wait for the
-//! running fsync before its own begins.
+//! Writes the rounds of the [journal](super::journal). On a slow disk several are in flight, so that a batch does not
+//! wait for the running fsync before its own begins.
 //!
 //! ```text
 //! begin: takes the queued batches and a place in the file     one round at a time
