@@ -77,6 +77,22 @@ fn the_state_survives_a_full_restart_with_new_addresses() {
     });
 }
 
+/// Neither the leader nor the last node knows the other's address, and a pre-vote cannot depose the leader.
+#[test]
+fn after_a_full_restart_with_new_addresses_a_node_finds_the_leader_through_a_follower() {
+    let mut cluster = MetadataCluster::start(3);
+    cluster.state();
+    for node_id in (1..=3).map(NodeId) {
+        cluster.stop_node(node_id);
+    }
+    cluster.start_node(NodeId(1), &[]);
+    cluster.start_node(NodeId(2), &[NodeId(1)]);
+    propose(&cluster.nodes[&NodeId(1)], &create("t"));
+    let follower = if cluster.leader() == NodeId(1) { NodeId(2) } else { NodeId(1) };
+    cluster.start_node(NodeId(3), &[follower]);
+    eventually("the last node has a lease", || cluster.nodes[&NodeId(3)].lease().is_valid());
+}
+
 /// Otherwise it would be assigned partitions that no other node can reach.
 #[test]
 fn a_node_that_restarts_with_an_unreachable_address_gets_no_lease() {

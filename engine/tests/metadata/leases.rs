@@ -190,3 +190,14 @@ fn elections_without_a_quorum_do_not_extend_the_timeouts() {
         assert!(factor <= 4, "the factor is {factor}");
     }
 }
+
+/// Each request makes the leader send heartbeats. If a heartbeat caused a request, an idle cluster would never rest.
+#[test]
+fn a_heartbeat_does_not_make_a_follower_renew_its_lease() {
+    let timeouts = Timeouts { lease: Duration::from_secs(8), ..Timeouts::default() };
+    let cluster = MetadataCluster::start_with_timeouts(3, timeouts);
+    let follower = if cluster.leader() == NodeId(3) { NodeId(2) } else { NodeId(3) };
+    let lease = cluster.nodes[&follower].lease();
+    eventually("the follower has a new lease", || lease.remaining_ms() > 7_500);
+    eventually("the lease ages until its renewal is due", || lease.remaining_ms() < 6_500);
+}

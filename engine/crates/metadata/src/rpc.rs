@@ -51,6 +51,8 @@ pub(crate) enum Request {
     Probe(String),
     /// Tells a voter which nodes the sender cannot use. See [`crate::exclusion`].
     Links { failing: Vec<Incarnation> },
+    /// Asks any member for the registered peer addresses of the other nodes.
+    Addresses,
     /// Asks any member to admit a node with an empty directory. The member assigns the generation.
     Join { node_id: NodeId, info: NodeInfo },
 }
@@ -75,6 +77,7 @@ pub(crate) enum Reply {
     Links {
         is_excluded: bool,
     },
+    Addresses(Vec<String>),
     /// The request was malformed, misaddressed or timed out.
     Bad(String),
 }

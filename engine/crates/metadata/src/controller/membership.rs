@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 use walrus_common::injected_bugs::{self, Bug};
+use walrus_common::level::Level;
 use walrus_common::types::{Member, NodeId};
 use walrus_peer::handshake::{Purpose, fingerprint};
 use walrus_peer::{Peers, REPLACED, control};
+use walrus_security::Stream;
 
 use crate::MetadataError;
 use crate::raft::RaftNode;
@@ -20,6 +22,8 @@ const RETRY: Duration = Duration::from_millis(100);
 const REJECTED_RETRY: Duration = Duration::from_secs(1);
 /// Timeout for a join request.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for a member to list the addresses that it knows.
+const ADDRESSES_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Asks the nodes at `addresses` in turn to admit this node, until one does. If the store holds records, `last` names
 /// their cluster, and only that cluster is joined.
@@ -76,25 +80,25 @@ pub(crate) async fn ask_to_join(
 /// Exchanges addresses with the nodes at `addresses` until this node has a lease. Every address in the metadata may
 /// have changed since the last start.
 ///
-/// If that takes long, it also contacts the other members, one per round. A learner starts no election, so a leader that
-/// was elected in its absence would otherwise never learn its new address.
+/// If that takes long, it also contacts the other members, one per round, and those that they know. This node cannot
+/// depose a leader that was elected in its absence, so that leader would otherwise never learn its new address.
 pub(crate) async fn introduce(raft_node: Arc<RaftNode>, addresses: Vec<String>) {
     let began = Instant::now();
-    let mut members: Vec<String> = Vec::new();
+    // The addresses of the current pass, of which the first `contacted` are done.
+    let (mut members, mut contacted) = (Vec::new(), 0);
     while !raft_node.holder.lease().is_valid() {
-        if members.is_empty() && began.elapsed() > raft_node.timeouts.election {
-            members = raft_node.view.read(|state| {
-                let others = state.nodes.iter().filter(|(node_id, _)| **node_id != raft_node.node_id);
-                others.map(|(_, node)| node.peer_address.clone()).filter(|it| !addresses.contains(it)).collect()
-            });
+        for address in &addresses {
+            raft_node.introduce_to(address).await;
         }
-        let member = members.pop();
-        for address in addresses.iter().chain(&member) {
-            if let Ok((_, answer)) = raft_node.peers.connect_to(address, NodeId::NONE, Purpose::Control).await
-                && answer.node_id != raft_node.node_id
-            {
-                raft_node.peers.learn(answer.node_id, address);
-            }
+        if contacted == members.len() && began.elapsed() > raft_node.timeouts.election {
+            (members, contacted) = ([addresses.clone(), raft_node.addresses_of_others()].concat(), 0);
+        }
+        if let Some(member) = members.get(contacted) {
+            contacted += 1;
+            let mut found = raft_node.ask_for_addresses(member).await.unwrap_or_default();
+            found.retain(|address| !members.contains(address));
+            // They are more recent than the rest, so they come next.
+            members.splice(contacted..contacted, found);
         }
         sleep(RETRY).await;
     }
@@ -148,6 +152,35 @@ pub(crate) async fn register(raft_node: Arc<RaftNode>) {
 }
 
 impl RaftNode {
+    /// Returns the peer addresses that the other nodes have registered.
+    pub(crate) fn addresses_of_others(&self) -> Vec<String> {
+        self.view.read(|state| {
+            let others = state.nodes.iter().filter(|(node_id, _)| **node_id != self.node_id);
+            others.map(|(_, node)| node.peer_address.clone()).collect()
+        })
+    }
+
+    /// Exchanges addresses with the node at `address`. Returns the connection if that is another member.
+    async fn introduce_to(&self, address: &str) -> Option<Stream> {
+        let (stream, answer) = self.peers.connect_to(address, NodeId::NONE, Purpose::Control).await.ok()?;
+        (answer.node_id != self.node_id).then(|| {
+            self.peers.learn(answer.node_id, address);
+            stream
+        })
+    }
+
+    /// Like [`RaftNode::introduce_to`], but returns the addresses in that member's metadata.
+    async fn ask_for_addresses(&self, address: &str) -> Option<Vec<String>> {
+        let stream = self.introduce_to(address).await?;
+        // Without pre-votes, this node's elections continue until a node that knows its address leads.
+        if self.view.level.applied() < Level::PRE_VOTE {
+            return None;
+        }
+        let request = Request::Addresses.encode();
+        let body = timeout(ADDRESSES_TIMEOUT, control::call_once(stream, &request)).await.ok()?.ok()?;
+        if let Ok(Reply::Addresses(addresses)) = Reply::decode(&body) { Some(addresses) } else { None }
+    }
+
     /// Registers a node with an empty directory under its next generation.
     pub(crate) async fn admit_node(&self, node_id: NodeId, info: NodeInfo) -> Result<Reply, Rejection> {
         // Choose the generation before verifying that this incarnation is still waiting to join. A delayed request,

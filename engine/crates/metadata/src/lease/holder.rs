@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
+use openraft::metrics::RaftServerMetrics;
 use tokio::sync::{Notify, watch};
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::platform::clock::{Clock, Instant};
@@ -14,6 +15,7 @@ use super::renewal::{Event, Renewal};
 use super::self_check::SelfCheck;
 use super::{DEFAULT_LENGTH, from_ms, to_ms, valid_until};
 use crate::raft::RaftNode;
+use crate::raft::types::TypeConfig;
 use crate::rpc::{Rejection, Reply, Request};
 
 /// A node that has had no lease for three lease lengths, and at least for this long, is *isolated*. It rejects its
@@ -202,6 +204,9 @@ impl Holder {
 pub(crate) async fn run(raft_node: Arc<RaftNode>) {
     let holder = &raft_node.holder;
     let mut metrics = raft_node.raft.server_metrics();
+    // The metrics also change with every heartbeat.
+    let leadership_in = |metrics: &RaftServerMetrics<TypeConfig>| (metrics.vote, metrics.current_leader);
+    let mut leadership = leadership_in(&metrics.borrow_watched());
     let mut applied = raft_node.view.index();
     let backoff = Arc::clone(raft_node.peers.backoff());
     let mut renewal =
@@ -232,7 +237,8 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
                 Event::Rejected => rejected = true,
             },
             // A new leader does not know about this lease, so renew immediately.
-            Ok(()) = metrics.changed() => {
+            Ok(changed) = metrics.wait_until(|metrics| leadership_in(metrics) != leadership) => {
+                leadership = leadership_in(&changed);
                 holder.self_check.clear_pending();
                 tokio::time::sleep(Duration::from_millis(1)).await;
                 renewal.hurry();

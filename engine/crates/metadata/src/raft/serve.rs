@@ -102,6 +102,7 @@ impl RaftNode {
             Request::Probe(_) if self.holder.self_check().is_stalled() => Reply::Bad("this node is stalled".into()),
             Request::Probe(text) => Reply::Probe(text),
             Request::Links { failing } => Reply::Links { is_excluded: self.links.record_report(sender, failing) },
+            Request::Addresses => Reply::Addresses(self.addresses_of_others()),
             Request::Join { node_id, info } => {
                 self.admit_node(node_id, info).await.unwrap_or_else(|rejection| Reply::Join(Err(rejection)))
             }
