@@ -185,6 +185,7 @@ test-tla:
 lint: $(ROCKSDB_LIB) ## Check formatting, vocabulary, licences and clippy (needs cargo-deny)
 	cargo fmt --all --check
 	python3 scripts/check_words.py
+	python3 interop/conformance/page.py --check
 	@command -v cargo-deny > /dev/null || { echo "make lint needs cargo-deny. Run: cargo install --locked cargo-deny"; exit 1; }
 	cargo deny check licenses bans sources
 	$(PLAIN) clippy --profile measure --workspace --all-targets -- -D warnings
@@ -205,12 +206,15 @@ test-upgrade: ## Upgrade a loaded cluster from the previous release, downgrade i
 	cd $(PREVIOUS) && CARGO_TARGET_DIR=$(PREVIOUS)/target cargo build --locked -p walrus-engine --no-default-features --bin walrus
 	WALRUS_PREVIOUS_RELEASE=$(PREVIOUS)/target/debug/walrus $(ENGINE_TESTS) --test cluster -- --nocapture rolling_upgrade
 
-test-kafka-clients: WORK = $(TARGET)/kafka-suites
-test-kafka-clients: build ## Run librdkafka during failovers, and the test suites of two clients (needs Go, Python, C++, OpenSSL, RapidJSON)
+test-kafka-clients: build ## Run librdkafka during failovers (needs Python)
 	$(call install_python,interop)
 	for scenario in producer plain-producer group; do \
 	  $(VENV)/python interop/kafka_failover.py $$scenario --walrus $(TARGET)/release/walrus || exit 1; done
-	python3 interop/kafka_suites.py --walrus $(TARGET)/release/walrus --work $(WORK)
+
+test-conformance: ## Run the tests of Kafka and of four clients: QUICK=1, SUITE=kafka, ONLY=Fetch, CONTROL=1 (needs Python, Java, Maven, Go, C++)
+	$(if $(CONTROL),,$(PLAIN) build --bin walrus --bin walrus-cli)
+	python3 interop/conformance/run.py --walrus $(TARGET)/debug/walrus --work $(WORK) $(if $(SUITE),--suite $(SUITE)) \
+	  $(if $(QUICK),--quick) $(if $(ONLY),--only '$(value ONLY)') $(if $(AGAIN),--again) $(if $(CONTROL),--control) $(if $(UPDATE),--update)
 
 damage: ## Damage every kind of file and object in every way and check the outcome, or QUICK=1, or ONLY=manifest (needs Linux, Python)
 	$(PLAIN) build --bin walrus --bin walrus-cli

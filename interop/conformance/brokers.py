@@ -1,0 +1,127 @@
+"""Starts Walrus or Kafka for a suite that connects to running brokers."""
+
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from local_cluster import HOST, POLL_S, START_TIMEOUT_S, Cluster, Node, Problem, check_ports, start_all, wait_healthy
+from support import JAVA
+
+# Added to a node's client port for its second listener, which only the other brokers use.
+INTERNAL = 100
+
+
+@dataclass(frozen=True)
+class Brokers:
+    """What a suite needs. `flags` are for Walrus, and `settings` say the same to Kafka.
+
+    With `proxy_port`, node n advertises that port plus n, and is in rack n.
+    """
+
+    flags: list[str]
+    settings: dict[str, object] = field(default_factory=dict)
+    count: int = 1
+    port_offset: int = 10_300
+    proxy_port: int | None = None
+
+    def port(self, number: int) -> int:
+        return Node(number, Path(), self.port_offset).client_port
+
+    def advertised(self, number: int) -> str:
+        return f"{HOST}:{self.proxy_port + number if self.proxy_port else self.port(number)}"
+
+
+class SuiteCluster(Cluster):
+    def __init__(self, directory: Path, walrus: Path, brokers: Brokers):
+        super().__init__(directory, brokers.port_offset, walrus)
+        self.brokers = brokers
+
+    def flags(self, node: Node) -> list[str]:
+        listeners = ["--client-port", str(node.client_port)]
+        if self.brokers.proxy_port:
+            advertised = self.brokers.advertised(node.number)
+            listeners = ["--listener", f"nodes={HOST}:{node.client_port + INTERNAL}", "--rack", str(node.number),
+                         "--listener", f"clients={HOST}:{node.client_port},advertise={advertised}"]
+        # With --dev, a node chooses its data directory itself.
+        data = [] if "--dev" in self.brokers.flags else ["--data-dir", str(node.dir / "data")]
+        return [*data, *listeners, "--log", "warn", *self.brokers.flags]
+
+
+def stop(process: subprocess.Popen) -> None:
+    process.kill()
+    process.wait()
+
+
+@contextmanager
+def walrus_nodes(brokers: Brokers, walrus: Path) -> Iterator[list[subprocess.Popen]]:
+    """Yields the processes of a new, healthy cluster. Afterwards stops them and deletes their data."""
+    with tempfile.TemporaryDirectory() as directory, ExitStack() as cleanup:
+        cluster = SuiteCluster(Path(directory), walrus, brokers)
+        started = start_all(cluster, brokers.count)
+        for process in started.values():
+            cleanup.callback(process.wait)
+            # With --dev, a node deletes its data when it is terminated.
+            cleanup.callback(process.terminate if brokers.count == 1 else process.kill)
+        wait_healthy(cluster, started)
+        yield list(started.values())
+
+
+@contextmanager
+def kafka_brokers(brokers: Brokers, jars: Path) -> Iterator[list[subprocess.Popen]]:
+    """The same for Kafka. Broker 1 is also the controller."""
+    java = [*JAVA, "-Xmx512m", "-cp", f"{jars}/*"]
+    with tempfile.TemporaryDirectory() as directory, ExitStack() as cleanup:
+        nodes = [Node(number, Path(directory, str(number)), brokers.port_offset)
+                 for number in range(1, brokers.count + 1)]
+        processes = []
+        for node in nodes:
+            check_ports(node)
+            node.dir.mkdir()
+            settings = node.dir / "server.properties"
+            lines = (f"{name}={value}\n" for name, value in kafka_settings(brokers, node, nodes[0]).items())
+            settings.write_text("".join(lines))
+            subprocess.run([*java, "kafka.tools.StorageTool", "format", "--config", settings, "--cluster-id",
+                            "Y29uZm9ybWFuY2UtdGVzdA"], check=True, capture_output=True)
+            with open(node.log, "w") as log:
+                processes.append(subprocess.Popen([*java, "kafka.Kafka", settings], stdout=log, stderr=log))
+            cleanup.callback(stop, processes[-1])
+        for node in nodes:
+            wait_until(lambda: "Kafka Server started" in node.log.read_text(),
+                       lambda: f"Kafka did not start. The end of its log:\n{node.log_tail()}")
+        yield processes
+
+
+def kafka_settings(brokers: Brokers, node: Node, controller: Node) -> dict[str, object]:
+    internal = f"INTERNAL://{HOST}:{node.client_port + INTERNAL}"
+    quorum = f"{HOST}:{controller.peer_port}"
+    replicas = min(3, brokers.count)
+    return {
+        "node.id": node.number,
+        "process.roles": "broker,controller" if node == controller else "broker",
+        "listeners": f"CLIENT://{HOST}:{node.client_port},{internal}" + f",CONTROLLER://{quorum}" * (node == controller),
+        "advertised.listeners": f"CLIENT://{brokers.advertised(node.number)},{internal}",
+        "listener.security.protocol.map": "CLIENT:PLAINTEXT,INTERNAL:PLAINTEXT,CONTROLLER:PLAINTEXT",
+        "inter.broker.listener.name": "INTERNAL",
+        "controller.listener.names": "CONTROLLER",
+        "controller.quorum.voters": f"1@{quorum}",
+        "log.dirs": node.dir / "data",
+        "offsets.topic.replication.factor": replicas,
+        "transaction.state.log.replication.factor": replicas,
+        "transaction.state.log.min.isr": 1,
+        "share.coordinator.state.topic.replication.factor": replicas,
+        "share.coordinator.state.topic.min.isr": 1,
+        **({"broker.rack": node.number} if brokers.proxy_port else {}),
+        **brokers.settings,
+    }
+
+
+def wait_until(condition: Callable[[], bool], problem: Callable[[], str]) -> None:
+    deadline = time.monotonic() + START_TIMEOUT_S
+    while not condition():
+        if time.monotonic() > deadline:
+            raise Problem(problem())
+        time.sleep(POLL_S)

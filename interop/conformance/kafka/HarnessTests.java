@@ -1,0 +1,113 @@
+import java.util.ArrayList;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.regex.Pattern;
+import javax.security.auth.login.Configuration;
+import kafka.integration.KafkaServerTestHarness;
+import kafka.server.KRaftQuorumImplementation;
+import kafka.server.KafkaConfig;
+import org.apache.kafka.common.TopicPartition;
+import org.apache.kafka.metadata.storage.Formatter;
+import org.opentest4j.TestAbortedException;
+import scala.jdk.javaapi.CollectionConverters;
+
+/** Gives a Walrus cluster to Kafka's older tests, which inherit their brokers from `KafkaServerTestHarness`. */
+public class HarnessTests {
+    private static final Pattern SCRAM_USER = Pattern.compile("name=(.*),password=(.*)]");
+
+    /** Replaces the start of the controller. It starts all nodes, because one alone could not become ready. */
+    public static KRaftQuorumImplementation quorum(Object test) throws Exception {
+        if (!(test instanceof KafkaServerTestHarness harness)) throw new TestAbortedException("builds its own brokers");
+        List<Map<String, String>> brokers = new ArrayList<>();
+        for (KafkaConfig config : CollectionConverters.asJava(harness.configs())) {
+            if (config.brokerId() != brokers.size()) throw new TestAbortedException("chooses the ids of its brokers");
+            brokers.add(settings(config));
+        }
+        var cluster = new WalrusCluster(brokers, users(harness, brokers.get(0)));
+        try {
+            cluster.start();
+        } catch (Exception | AssertionError error) {
+            cluster.close();
+            throw error;
+        }
+        var controller = StandIns.controller(cluster);
+        return StandIns.standIn(KRaftQuorumImplementation.class, Map.of(
+            "controllerServer", none -> controller,
+            "createBroker", args -> {
+                var config = (KafkaConfig) args[0];
+                if (config.brokerId() >= brokers.size()) throw new TestAbortedException("adds a broker");
+                Node node = cluster.nodes.get(config.brokerId());
+                node.settings = new Settings(settings(config));
+                if ((Boolean) args[2]) cluster.start(node);
+                return StandIns.broker(cluster, node);
+            },
+            "shutdown", none -> {
+                cluster.close();
+                return null;
+            }));
+    }
+
+    private static Map<String, String> settings(KafkaConfig config) {
+        Map<String, String> settings = new HashMap<>();
+        config.originals().forEach((name, value) ->
+            settings.put(name, value instanceof Class<?> type ? type.getName() : String.valueOf(value)));
+        return settings;
+    }
+
+    /** Returns the passwords that Kafka would find in its JAAS file for PLAIN, and in its metadata for SCRAM. */
+    private static Map<String, String> users(KafkaServerTestHarness harness, Map<String, String> settings) {
+        Map<String, String> users = new HashMap<>();
+        if (!settings.containsKey("sasl.enabled.mechanisms")) return users;
+        for (String section : List.of("KafkaServer", harness.listenerName().value().toLowerCase() + ".KafkaServer")) {
+            var modules = Configuration.getConfiguration().getAppConfigurationEntry(section);
+            if (modules == null) continue;
+            for (var module : modules) {
+                module.getOptions().forEach((name, password) -> {
+                    if (name.startsWith("user_")) users.put(name.substring("user_".length()), (String) password);
+                });
+            }
+        }
+        harness.addFormatterSettings(new Formatter() {
+            @Override
+            public Formatter setScramArguments(List<String> arguments) {
+                arguments.stream().flatMap(argument -> SCRAM_USER.matcher(argument).results())
+                    .forEach(user -> users.put(user.group(1), user.group(2)));
+                return this;
+            }
+        });
+        return users;
+    }
+
+    /** The callers ignore the leaders that Kafka's method returns. */
+    public static scala.collection.immutable.Map<Object, Object> createInternalTopics() throws Exception {
+        WalrusCluster.current().createInternalTopics();
+        return null;
+    }
+
+    public static void awaitDeletion(String topic) throws InterruptedException {
+        WalrusCluster.current().awaitPartitions(topic, 0);
+    }
+
+    public static void awaitMetadata() throws Exception {
+        WalrusCluster.current().awaitMetadata();
+    }
+
+    /** Returns the id of the broker that leads a partition, once a running one does. */
+    public static int awaitLeader(TopicPartition wanted) throws InterruptedException {
+        var cluster = WalrusCluster.current();
+        int[] leader = {-1};
+        WalrusCluster.await(wanted + " has a leader", () -> {
+            leader[0] = cluster.any().topic(wanted.topic()).partitions().stream()
+                .filter(partition -> partition.partitionIndex() == wanted.partition())
+                .mapToInt(partition -> partition.leaderId()).findAny().orElse(-1);
+            return leader[0] >= 0 && cluster.nodes.get(leader[0]).runs();
+        });
+        return leader[0];
+    }
+
+    public static void killAll() throws InterruptedException {
+        Thread.interrupted();
+        WalrusCluster.current().killAll();
+    }
+}
