@@ -26,6 +26,9 @@ from support import JAVA
 
 HERE = Path(__file__).resolve().parent
 KAFKA = "4.4.0"
+# Verifying Kafka's classes would take longer than many of its tests.
+TEST_JAVA = [*JAVA, "-Xmx2g", "-XX:+UnlockDiagnosticVMOptions", "-XX:-BytecodeVerificationRemote",
+             "-Dorg.slf4j.simpleLogger.defaultLogLevel=off"]
 # A unit is killed if it runs for longer than this.
 UNIT_TIMEOUT_S = 3600
 
@@ -175,8 +178,8 @@ class Kafka(Suite):
             tests = [test for test in expected.load(self.name) if self.unit_of(test) == unit] or None
         wanted = "|".join(map(re.escape, tests)) if tests else ".*"
         with tempfile.TemporaryDirectory() as directory:
-            command = [*JAVA, "-Xmx2g", "-Dorg.slf4j.simpleLogger.defaultLogLevel=off", f"-Djava.io.tmpdir={directory}",
-                       *binaries, "-cp", self.class_path(version), "Launcher", name, wanted]
+            command = [*TEST_JAVA, f"-Djava.io.tmpdir={directory}", *binaries, "-cp", self.class_path(version),
+                       "Launcher", name, wanted]
             with output_of(command, log, cwd=directory) as lines:
                 for line in lines:
                     if line.startswith("VERDICT\t"):

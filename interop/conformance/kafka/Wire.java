@@ -10,6 +10,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.regex.Pattern;
 import org.apache.kafka.common.config.ConfigResource;
 import org.apache.kafka.common.message.RequestHeaderData;
 import org.apache.kafka.common.message.ShareFetchRequestData;
@@ -30,6 +31,8 @@ public class Wire {
     private static final int MAX_LOGGED_CHARS = 3000;
     private static final Set<String> BROKER_IDS = Set.of("brokerId", "brokerIds", "controllerId", "isrNodes",
         "leaderId", "nodeId", "offlineReplicas", "preferredReadReplica", "replicaNodes", "replicas");
+    private static final Pattern NAMES_BROKERS =
+        Pattern.compile("(ApiVersions|CreateTopics|CreatePartitions|.*Configs|.*Reassignments)RequestData");
     private static final Map<Short, Short> HIGHEST_VERSIONS = new ConcurrentHashMap<>();
     private static final ThreadLocal<Boolean> LOGS_RESPONSE = ThreadLocal.withInitial(() -> false);
 
@@ -59,10 +62,8 @@ public class Wire {
         if (request instanceof ShareGroupHeartbeatRequestData data) WalrusCluster.current().useShareGroup(data.groupId());
         if (request instanceof ShareFetchRequestData data) WalrusCluster.current().useShareGroup(data.groupId());
         LOGS_RESPONSE.set(logsResponse);
-        // Only these name brokers. A client sends the same object again when it retries, so change a copy.
-        if (!request.getClass().getSimpleName().matches("(Create(Topics|Partitions)|.*(Configs|Reassignments))RequestData")) {
-            return request;
-        }
+        if (!NAMES_BROKERS.matcher(request.getClass().getSimpleName()).matches()) return request;
+        // A client sends the same object again when it retries, so change a copy.
         Message copy = request.duplicate();
         renumber(copy, 1);
         return copy;
