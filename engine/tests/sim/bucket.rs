@@ -182,8 +182,8 @@ impl SimBucket {
     }
 
     /// Stores an object, and sometimes damages it. That precedes any read-back, so the node must notice it in time.
-    fn store(&self, key: &str, pieces: &[Bytes]) -> Response<()> {
-        let mut bytes = pieces.concat();
+    fn store(&self, key: &str, bytes: &[u8]) -> Response<()> {
+        let mut bytes = bytes.to_vec();
         let mut state = self.state.lock();
         let intact_start = match key.rsplit('.').next() {
             // No reader uses the header of a segment's file.
@@ -201,7 +201,7 @@ impl SimBucket {
                 _ => return Box::pin(std::future::ready(Ok(()))),
             }
         }
-        self.memory.put(key, vec![bytes.into()])
+        self.memory.put(key, bytes.into())
     }
 }
 
@@ -251,13 +251,13 @@ impl Connection {
 }
 
 impl Objects for Connection {
-    fn put(&self, key: &str, pieces: Vec<Bytes>) -> Response<()> {
-        self.request(key, unavailable(), move |bucket, key| bucket.store(key, &pieces))
+    fn put(&self, key: &str, bytes: Bytes) -> Response<()> {
+        self.request(key, unavailable(), move |bucket, key| bucket.store(key, &bytes))
     }
 
     fn begin_upload(&self, key: &str) -> Response<Box<dyn Upload>> {
         let upload: Box<dyn Upload> =
-            Box::new(SimUpload { connection: self.clone(), key: key.to_owned(), pieces: Vec::new() });
+            Box::new(SimUpload { connection: self.clone(), key: key.to_owned(), parts: Vec::new() });
         self.request(key, unavailable(), move |_, _| Box::pin(std::future::ready(Ok(upload))))
     }
 
@@ -277,16 +277,16 @@ impl Objects for Connection {
 struct SimUpload {
     connection: Connection,
     key: String,
-    pieces: Vec<Bytes>,
+    parts: Vec<Bytes>,
 }
 
 impl Upload for SimUpload {
-    fn put_part(&mut self, pieces: Vec<Bytes>) -> Response<()> {
-        self.pieces.extend(pieces);
+    fn put_part(&mut self, bytes: Bytes) -> Response<()> {
+        self.parts.push(bytes);
         self.connection.request(&self.key, unavailable(), |_, _| Box::pin(std::future::ready(Ok(()))))
     }
 
     fn complete(self: Box<Self>) -> Response<()> {
-        self.connection.put(&self.key, self.pieces)
+        self.connection.put(&self.key, self.parts.concat().into())
     }
 }

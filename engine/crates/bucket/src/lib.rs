@@ -62,8 +62,8 @@ pub type Response<T> = Pin<Box<dyn Future<Output = Result<T, BucketError>> + Sen
 
 /// The requests that Walrus makes of an object store. Each one completes or fails within a bounded time.
 pub trait Objects: Send + Sync {
-    /// Stores an object that consists of `pieces`.
-    fn put(&self, key: &str, pieces: Vec<Bytes>) -> Response<()>;
+    /// Stores an object.
+    fn put(&self, key: &str, bytes: Bytes) -> Response<()>;
     /// Starts an object that is uploaded in parts.
     fn begin_upload(&self, key: &str) -> Response<Box<dyn Upload>>;
     /// Returns an object, or a range of its bytes. The result is shorter if the object ends within the range.
@@ -77,7 +77,7 @@ pub trait Objects: Send + Sync {
 /// An object that becomes visible once it is complete. Dropping it abandons the upload.
 pub trait Upload: Send {
     /// Uploads the next part. Several may be in flight. All but the last must have the same size, of at least 5 MiB.
-    fn put_part(&mut self, pieces: Vec<Bytes>) -> Response<()>;
+    fn put_part(&mut self, bytes: Bytes) -> Response<()>;
     /// Completes the object, after all its parts have succeeded.
     fn complete(self: Box<Self>) -> Response<()>;
 }
@@ -173,7 +173,7 @@ impl Folder {
         if has_range().await == Ok::<_, BucketError>(true) {
             return Ok(());
         }
-        self.objects().put(&key, vec![Bytes::from_static(CONTENTS)]).await?;
+        self.objects().put(&key, Bytes::from_static(CONTENTS)).await?;
         let whole = self.objects().get(&key, None).await?;
         let reason = match has_range().await {
             Ok(true) => return Ok(()),

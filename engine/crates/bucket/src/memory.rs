@@ -22,13 +22,13 @@ impl MemoryObjects {
 }
 
 impl Objects for MemoryObjects {
-    fn put(&self, key: &str, pieces: Vec<Bytes>) -> Response<()> {
-        self.contents().insert(key.to_owned(), pieces.concat().into());
+    fn put(&self, key: &str, bytes: Bytes) -> Response<()> {
+        self.contents().insert(key.to_owned(), Bytes::copy_from_slice(&bytes));
         Box::pin(ready(Ok(())))
     }
 
     fn begin_upload(&self, key: &str) -> Response<Box<dyn Upload>> {
-        let upload = MemoryUpload { objects: self.clone(), key: key.to_owned(), pieces: Vec::new() };
+        let upload = MemoryUpload { objects: self.clone(), key: key.to_owned(), parts: Vec::new() };
         Box::pin(ready(Ok(Box::new(upload) as Box<dyn Upload>)))
     }
 
@@ -56,16 +56,16 @@ impl Objects for MemoryObjects {
 struct MemoryUpload {
     objects: MemoryObjects,
     key: String,
-    pieces: Vec<Bytes>,
+    parts: Vec<Bytes>,
 }
 
 impl Upload for MemoryUpload {
-    fn put_part(&mut self, pieces: Vec<Bytes>) -> Response<()> {
-        self.pieces.extend(pieces);
+    fn put_part(&mut self, bytes: Bytes) -> Response<()> {
+        self.parts.push(bytes);
         Box::pin(ready(Ok(())))
     }
 
     fn complete(self: Box<Self>) -> Response<()> {
-        self.objects.put(&self.key, self.pieces)
+        self.objects.put(&self.key, self.parts.concat().into())
     }
 }

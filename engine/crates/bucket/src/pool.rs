@@ -1,4 +1,4 @@
-//! The process's pool of large buffers, for what is read from the bucket and for the replies that are copied out of it.
+//! The process's pool of large buffers, for uploads, for what is read from the bucket, and for the replies copied out of that.
 //!
 //! These buffers are filled on many threads. `malloc` keeps freed memory for each thread separately, which doubled the
 //! memory of a node that served evicted records. Returning each buffer to the kernel instead doubled its CPU time.

@@ -83,8 +83,8 @@ impl Drop for RealObjects {
 }
 
 impl Objects for RealObjects {
-    fn put(&self, key: &str, pieces: Vec<Bytes>) -> Response<()> {
-        self.request(key, async |store, path| store.put(&path, PutPayload::from_iter(pieces)).await.map(drop))
+    fn put(&self, key: &str, bytes: Bytes) -> Response<()> {
+        self.request(key, async |store, path| store.put(&path, PutPayload::from(bytes)).await.map(drop))
     }
 
     fn begin_upload(&self, key: &str) -> Response<Box<dyn Upload>> {
@@ -166,11 +166,11 @@ struct RealUpload {
 }
 
 impl Upload for RealUpload {
-    fn put_part(&mut self, pieces: Vec<Bytes>) -> Response<()> {
+    fn put_part(&mut self, bytes: Bytes) -> Response<()> {
         // A directory starts to write at once, on the threads of the current runtime.
         let _entered = self.handle.enter();
         let upload = self.upload.as_mut().expect("completing consumes the upload");
-        run(&self.handle, &self.key, upload.put_part(PutPayload::from_iter(pieces)))
+        run(&self.handle, &self.key, upload.put_part(PutPayload::from(bytes)))
     }
 
     fn complete(mut self: Box<Self>) -> Response<()> {

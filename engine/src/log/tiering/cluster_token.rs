@@ -9,6 +9,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use walrus_bucket::{BucketError, CONFLICT};
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::platform::random;
@@ -129,7 +130,7 @@ async fn inspect(log: &Log, storage: &RemoteStorage) -> Option<Found> {
         Verdict::Foreign | Verdict::Conflict => {
             if verdict == Verdict::Foreign {
                 // The next check tries again.
-                let _ = folder.objects().put(&format!("{}/{CONFLICT}", folder.owner_folder()), Vec::new()).await;
+                let _ = folder.objects().put(&format!("{}/{CONFLICT}", folder.owner_folder()), Bytes::new()).await;
             }
             let problem = format!(
                 "a copy of this cluster uses {url} too; stop one of the two for good, then delete the objects in \
@@ -193,7 +194,7 @@ pub(super) async fn renew(log: &Log, storage: &RemoteStorage) -> Result<bool, Br
     let folder = storage.folder();
     let key_of = |token| format!("{}/{}", folder.owner_folder(), name_of(token));
     let write = async |token| {
-        let written = folder.objects().put(&key_of(token), Vec::new()).await;
+        let written = folder.objects().put(&key_of(token), Bytes::new()).await;
         written.inspect_err(|error| _ = report(storage, unusable(storage, error), false))
     };
     // A token must be in the bucket before the next one is committed, or the nodes could find neither of their two.

@@ -169,15 +169,18 @@ pub(crate) fn read(
 
     let (mut found, mut position, mut outcome) = (Vec::new(), range.start, Ok(true));
     let mut are_batches_small = false;
+    // Verifying a batch also reads the next header, which saves one of the two reads for each batch.
+    let mut next_header = None;
     while matches!(outcome, Ok(true)) && position < range.end && cut.wants_more() {
-        let lent = read_header(segment, &file, position).filter(|header| {
+        let header = next_header.take().or_else(|| read_header(segment, &file, position));
+        let lent = header.and_then(|bytes| decode_header(segment, &bytes)).filter(|header| {
             let end = position + header.total_bytes();
             let is_verified = || ticket.verified.start <= position && end <= ticket.verified.end;
             header.form == form
                 && header.records().len() >= BATCH_BYTES_MIN
                 && end <= range.end
                 && cut.wants_all(header)
-                && (is_verified() || verify(segment, &file, header, position))
+                && (is_verified() || verify(segment, &file, header, position..range.end, &mut next_header))
         });
         if let Some(header) = lent {
             cut.count_all(&header, position);
@@ -223,27 +226,47 @@ impl Found {
     }
 }
 
-/// Returns the unverified header at `position`, if it can be read and belongs to the segment.
-fn read_header(segment: &Inner, file: &File, position: u64) -> Option<BatchHeader> {
+type HeaderBytes = [u8; BATCH_HEADER_BYTES];
+
+fn read_header(segment: &Inner, file: &File, position: u64) -> Option<HeaderBytes> {
     let mut bytes = [0; BATCH_HEADER_BYTES];
-    segment.shared.disk.read(file, position, &mut bytes).ok()?;
-    BatchHeader::decode(&bytes).ok().filter(|header| header.uid == segment.spec.uid)
+    segment.shared.disk.read(file, position, &mut bytes).ok().map(|()| bytes)
 }
 
-/// Returns true if the batch at `position` is readable and has the checksum in `header`. Leaves it in the page cache.
-fn verify(segment: &Inner, file: &File, header: &BatchHeader, position: u64) -> bool {
+/// Returns the unverified header, if it is well-formed and belongs to the segment.
+fn decode_header(segment: &Inner, bytes: &HeaderBytes) -> Option<BatchHeader> {
+    BatchHeader::decode(bytes).ok().filter(|header| header.uid == segment.spec.uid)
+}
+
+/// Returns true if the batch at the start of `rest` is readable and has the checksum in `header`. Leaves it in the page
+/// cache. If `rest` goes on after an intact batch, sets `next_header` to the bytes that follow it.
+fn verify(
+    segment: &Inner,
+    file: &File,
+    header: &BatchHeader,
+    rest: Range<u64>,
+    next_header: &mut Option<HeaderBytes>,
+) -> bool {
     thread_local! {
-        static SCRATCH: RefCell<Vec<u8>> = RefCell::new(vec![0; SCRATCH_BYTES]);
+        static SCRATCH: RefCell<Vec<u8>> = RefCell::new(vec![0; SCRATCH_BYTES + BATCH_HEADER_BYTES]);
     }
-    let (mut crc, end) = (Crc::new(), position + header.total_bytes());
+    let (mut crc, end) = (Crc::new(), rest.start + header.total_bytes());
+    let has_next = end + BATCH_HEADER_BYTES as u64 <= rest.end;
     SCRATCH.with_borrow_mut(|scratch| {
-        for start in (position + BATCH_HEADER_BYTES as u64..end).step_by(SCRATCH_BYTES) {
-            let piece = &mut scratch[..length_of(&(start..end)).min(SCRATCH_BYTES)];
-            if segment.shared.disk.read(file, start, piece).is_err() {
+        let mut following = None;
+        for start in (rest.start + BATCH_HEADER_BYTES as u64..end).step_by(SCRATCH_BYTES) {
+            let left = length_of(&(start..end));
+            let extra = if has_next && left <= SCRATCH_BYTES { BATCH_HEADER_BYTES } else { 0 };
+            let read = &mut scratch[..left.min(SCRATCH_BYTES) + extra];
+            if segment.shared.disk.read(file, start, read).is_err() {
                 return false;
             }
+            let (piece, after) = read.split_at(left.min(SCRATCH_BYTES));
             crc.update(piece);
+            following = after.try_into().ok();
         }
-        header.has_checksum(crc)
+        let is_intact = header.has_checksum(crc);
+        *next_header = following.filter(|_| is_intact);
+        is_intact
     })
 }

@@ -358,7 +358,7 @@ impl<'a> Pass<'a> {
         let (bytes, checksum) = exec::block_in_place(|| manifest.encode());
         let offloaded = manifest.describe(checksum);
         let key = storage.folder().key(info.id, ObjectName::Manifest(self.attempt));
-        storage.folder().objects().put(&key, vec![bytes.into()]).await?;
+        storage.folder().objects().put(&key, bytes.into()).await?;
         storage.read_manifest(info.id, &offloaded).await?;
         let name = info.name();
         let evict_before = evict_before.min(listed_end);

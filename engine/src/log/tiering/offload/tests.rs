@@ -530,8 +530,8 @@ impl WatchedObjects {
 }
 
 impl Objects for WatchedObjects {
-    fn put(&self, key: &str, pieces: Vec<Bytes>) -> Response<()> {
-        self.objects.put(key, pieces)
+    fn put(&self, key: &str, bytes: Bytes) -> Response<()> {
+        self.objects.put(key, bytes)
     }
 
     fn begin_upload(&self, key: &str) -> Response<Box<dyn Upload>> {
@@ -562,9 +562,9 @@ struct WatchedUpload {
 }
 
 impl Upload for WatchedUpload {
-    fn put_part(&mut self, pieces: Vec<Bytes>) -> Response<()> {
-        self.part_sizes.lock().push(pieces.iter().map(Bytes::len).sum());
-        self.upload.put_part(pieces)
+    fn put_part(&mut self, bytes: Bytes) -> Response<()> {
+        self.part_sizes.lock().push(bytes.len());
+        self.upload.put_part(bytes)
     }
 
     fn complete(self: Box<Self>) -> Response<()> {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
-use walrus_bucket::{BucketError, SegmentObject, Upload};
+use walrus_bucket::{BucketError, SegmentObject, Upload, pool};
 use walrus_common::platform::exec;
 use walrus_common::token_bucket::TokenBucket;
 use walrus_common::types::PartitionId;
@@ -136,9 +136,16 @@ struct Parts<'a> {
 }
 
 struct Part {
-    pieces: Vec<Bytes>,
+    /// A copy of what was read. Holding the reads themselves would leave a part's worth of memory with each thread.
+    buffer: pool::Buffer,
     bytes: usize,
     memory: OwnedSemaphorePermit,
+}
+
+impl Part {
+    fn finish(self) -> (Bytes, OwnedSemaphorePermit) {
+        (self.buffer.freeze().slice(..self.bytes), self.memory)
+    }
 }
 
 impl Parts<'_> {
@@ -151,16 +158,17 @@ impl Parts<'_> {
                 part
             } else {
                 let memory = Arc::clone(&self.transfers.parts).acquire_owned().await.expect("is never closed");
-                self.next.insert(Part { pieces: Vec::new(), bytes: 0, memory })
+                self.next.insert(Part { buffer: pool::take(self.part_bytes), bytes: 0, memory })
             };
             let piece = bytes.split_to(bytes.len().min(self.part_bytes - part.bytes));
+            part.buffer.as_mut()[part.bytes..][..piece.len()].copy_from_slice(&piece);
             part.bytes += piece.len();
-            part.pieces.push(piece);
         }
         Ok(())
     }
 
-    async fn send(&mut self, Part { pieces, memory, .. }: Part) -> Result<(), BucketError> {
+    async fn send(&mut self, part: Part) -> Result<(), BucketError> {
+        let (bytes, memory) = part.finish();
         while let Some(sent) = self.in_flight.try_join_next() {
             sent.unwrap_or_else(|_| Err(cancelled()))?;
         }
@@ -168,7 +176,7 @@ impl Parts<'_> {
             Some(upload) => upload,
             None => self.upload.insert(self.transfers.storage.folder().objects().begin_upload(self.key).await?),
         };
-        let response = upload.put_part(pieces);
+        let response = upload.put_part(bytes);
         // A task of its own frees the memory even while this one waits for memory.
         self.in_flight.spawn(async move {
             let _memory = memory;
@@ -180,7 +188,8 @@ impl Parts<'_> {
     async fn finish(mut self) -> Result<(), BucketError> {
         let last = self.next.take().expect("an object has a header");
         if self.upload.is_none() {
-            return self.transfers.storage.folder().objects().put(self.key, last.pieces).await;
+            let (bytes, _memory) = last.finish();
+            return self.transfers.storage.folder().objects().put(self.key, bytes).await;
         }
         self.send(last).await?;
         while let Some(sent) = self.in_flight.join_next().await {
