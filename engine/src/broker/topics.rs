@@ -130,11 +130,8 @@ pub async fn create(
             broker.partition_limit.check(&broker.log, config.owner.as_deref(), config.partitions).await?;
         }
     } else if !propose_creation(broker, name, config.clone()).await? {
-        // A proposal can arrive twice, so a topic with these very settings may be this request's own.
-        let is_same = |state: &State| state.topics.get(name).is_some_and(|topic| topic.config == config);
-        if !broker.context.metadata.view(is_same) {
-            return Err(exists());
-        }
+        // Rarely this request's own proposal has arrived twice. Like a retry in Kafka, it then finds that the topic exists.
+        return Err(exists());
     }
     Ok(config)
 }

@@ -138,9 +138,12 @@ impl Coordinator {
         Ok(self.state.still_leads()?)
     }
 
-    /// Handles `LeaveGroup` for members identified by member id or instance id. Returns, for each, whether it was a
-    /// member.
-    pub async fn leave(&self, name: &str, members: &[(&str, Option<&str>)]) -> Result<Vec<bool>, GroupError> {
+    /// Handles `LeaveGroup` for members identified by member id or instance id. Returns the outcome for each.
+    pub async fn leave(
+        &self,
+        name: &str,
+        members: &[(&str, Option<&str>)],
+    ) -> Result<Vec<Result<(), GroupError>>, GroupError> {
         if self.state.with(|state, _| Ok(state.consumer(name).is_some())).await? {
             let remove = |state: &mut State, _| {
                 state.consumer(name).map(|group| group.leave(name, members)).ok_or(GroupError::UnknownMember)
@@ -148,11 +151,14 @@ impl Coordinator {
             return self.state.change(remove).await;
         }
         let left = self.state.with(|state, now| {
-            let group = &mut state.group(name, now)?.classic;
-            Ok(members.iter().map(|(id, instance_id)| group.leave(id, *instance_id, now)).collect())
+            let mut group = state.group(name, now);
+            let leave = |member: &(&str, Option<&str>)| {
+                group.as_mut().map_err(|error| error.clone())?.classic.leave(*member, now)
+            };
+            Ok(members.iter().map(leave).collect::<Vec<_>>())
         });
-        let left: Vec<bool> = left.await?;
-        if left.contains(&true) {
+        let left = left.await?;
+        if left.contains(&Ok(())) {
             // Persist the change, so that the next coordinator does not wait for these members.
             self.write_assignment(name).await?;
         }

@@ -64,6 +64,19 @@ pub fn new_member_id(client_id: &str) -> String {
     format!("{client_id:.64}-{:016x}", random_u64().unwrap_or_default())
 }
 
+/// Returns the id of the member that an entry of `LeaveGroup` names. `holder` is the member that has `instance_id`.
+fn leaving_member<'a>(
+    (member_id, instance_id): (&'a str, Option<&str>),
+    holder: Option<&'a str>,
+) -> Result<&'a str, GroupError> {
+    match (instance_id, holder) {
+        (None, _) => Ok(member_id),
+        (Some(_), None) => Err(GroupError::UnknownMember),
+        (Some(_), Some(holder)) if member_id.is_empty() || member_id == holder => Ok(holder),
+        (Some(_), Some(_)) => Err(GroupError::Fenced),
+    }
+}
+
 /// Checks that a group whose members hold `held` bytes of the budget may take `growth` more. It must leave at least as
 /// much free as it then holds. Otherwise one runaway application would keep the consumers of all others from joining.
 /// The same applies to the user whose share `budget` is.
@@ -81,6 +94,8 @@ pub enum GroupError {
     NotCoordinator,
     /// The internal topic does not exist yet.
     NoCoordinator,
+    /// The group id is empty, which only the requests for committed offsets accept.
+    EmptyName,
     /// The member id is unknown. The client must rejoin as a new member.
     UnknownMember,
     /// The request names a generation other than the current one.
@@ -97,6 +112,8 @@ pub enum GroupError {
     NotEmpty,
     /// There is no such group.
     UnknownGroup,
+    /// A member commits offsets to a group that does not exist.
+    UnknownGroupOfMember,
     /// There is no memory for another member, assignment or group.
     TooManyMembers,
     /// There is no memory for another committed offset.

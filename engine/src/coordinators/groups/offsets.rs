@@ -62,7 +62,7 @@ impl Coordinator {
         if generation < 0 && group.as_ref().is_none_or(|group| group.has_no_members()) {
             return Ok(());
         }
-        let group = group.ok_or(GroupError::UnknownMember)?;
+        let group = group.ok_or(GroupError::UnknownGroupOfMember)?;
         let Some(consumer) = &group.consumer else {
             return group.classic.renew_session(member_id, instance_id, generation, now);
         };
@@ -88,7 +88,7 @@ impl Coordinator {
     }
 
     /// Handles `OffsetDelete`. Keeps the offsets of the topics that a member subscribes to, and returns those topics.
-    /// Fails with [`GroupError::NotEmpty`] if the subscriptions are unknown.
+    /// Fails with [`GroupError::NotEmpty`] if the members are not consumers.
     pub async fn delete_offsets(
         &self,
         name: &str,
@@ -98,7 +98,14 @@ impl Coordinator {
         self.state
             .change(|state, now| {
                 let group = state.group(name, now).map_err(|_| GroupError::UnknownGroup)?;
-                let subscribed = group.subscribed_topics().ok_or(GroupError::NotEmpty)?;
+                let subscribed = match group.subscribed_topics() {
+                    Some(subscribed) => subscribed,
+                    // A consumer whose subscription cannot be decoded may read any topic.
+                    None if group.classic.has_consumers() => {
+                        partitions.iter().map(|(at, ())| at.topic.clone()).collect()
+                    }
+                    None => return Err(GroupError::NotEmpty),
+                };
                 tracing::info!(group = ?name, "deleting committed offsets at a client's request");
                 let unread = partitions.iter().map(|(at, ())| at).filter(|at| !subscribed.contains(&at.topic));
                 let (offsets, pending) = (&state.groups[name].offsets, &state.pending);

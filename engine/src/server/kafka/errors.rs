@@ -32,6 +32,7 @@ pub(super) enum Code {
     InvalidRequiredAcks = 21,
     IllegalGeneration = 22,
     InconsistentGroupProtocol = 23,
+    InvalidGroupId = 24,
     UnknownMemberId = 25,
     InvalidSessionTimeout = 26,
     RebalanceInProgress = 27,
@@ -193,7 +194,9 @@ impl From<&GroupError> for Code {
             GroupError::NoCoordinator | GroupError::Transaction(VerifyError::Unavailable) => {
                 Code::CoordinatorNotAvailable
             }
-            GroupError::UnknownMember => Code::UnknownMemberId,
+            GroupError::EmptyName => Code::InvalidGroupId,
+            // Kafka's `GROUP_ID_NOT_FOUND` is fatal to a consumer. Here, a group without offsets goes with its last member.
+            GroupError::UnknownMember | GroupError::UnknownGroupOfMember => Code::UnknownMemberId,
             GroupError::IllegalGeneration => Code::IllegalGeneration,
             GroupError::Rebalancing => Code::RebalanceInProgress,
             GroupError::MemberIdRequired(_) => Code::MemberIdRequired,

@@ -13,8 +13,9 @@ use super::messages::records::{
     ListOffsetsPartition, ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
     ListOffsetsTopicResponse,
 };
+use super::repeated::Repeated;
 use super::{Isolation, internal_name};
-use crate::access::{Operation, Session};
+use crate::access::Operation;
 use crate::broker::{Broker, RETRY_INTERVAL};
 use crate::log::partition::{Partition, Route};
 use crate::log::read::time_search::{first_since, max_timestamp};
@@ -40,28 +41,32 @@ pub async fn list_offsets<'a>(
     request: ListOffsetsRequest<'a>,
 ) -> ListOffsetsResponse<'a> {
     let ListOffsetsRequest { topics, isolation_level, .. } = request;
-    let RequestContext { broker, session, .. } = context;
-    let topics = find_all(broker, session, &topics, isolation_level.into()).await;
+    let topics = find_all(context, &topics, isolation_level.into()).await;
     ListOffsetsResponse { topics, ..Default::default() }
 }
 
 type OffsetLookup = Result<(i64, i64), Code>;
 
 async fn find_all<'a>(
-    broker: &Arc<Broker>,
-    session: &Session,
+    context: &RequestContext<'_>,
     requested: &[ListOffsetsTopic<'a>],
     isolation: Isolation,
 ) -> Vec<ListOffsetsTopicResponse<'a>> {
+    let RequestContext { broker, session, version, .. } = context;
     // All partitions share one deadline, because the client has a timeout for the whole request.
     let timeout = broker.context.config.request_timeout();
     let deadline = LeaderWait::new(timeout, requested.iter().map(|topic| topic.partitions.len()).sum());
     let mut lookup = Lookup::default();
     let mut wanted = Vec::new();
+    let repeated = Repeated::among(
+        requested.iter().flat_map(|topic| topic.partitions.iter().map(|asked| (topic.name, asked.partition_index))),
+    );
     for topic in requested {
         let name = topic.name.topic(session, Operation::Describe).map_err(|(code, _)| code);
         for asked in &topic.partitions {
             let partition = match name.map(|name| internal_name(name, asked.partition_index)) {
+                Ok(_) if let Err((code, _)) = repeated.check(&(topic.name, asked.partition_index)) => Err(code),
+                Ok(_) if !is_supported(asked.timestamp, *version) => Err(Code::UnsupportedVersion),
                 Ok(Some(name)) => lookup.partition(&broker.log, &name).await.map_err(|error| Code::from(error.kind)),
                 Ok(None) => Err(Code::UnknownTopicOrPartition),
                 Err(code) => Err(code),
@@ -86,6 +91,18 @@ async fn find_all<'a>(
     topics.collect()
 }
 
+/// Returns true if a request of this version may ask for `time_ms`.
+fn is_supported(time_ms: i64, version: i16) -> bool {
+    match time_ms {
+        0.. | LATEST | EARLIEST => true,
+        MAX_TIMESTAMP => version >= 7,
+        EARLIEST_LOCAL => version >= 8,
+        LATEST_TIERED => version >= 9,
+        EARLIEST_PENDING_UPLOAD => version >= 11,
+        _ => false,
+    }
+}
+
 /// Returns the timestamp and offset of the first record at or after `time_ms`. Both are −1 if there is none.
 async fn find(
     broker: &Arc<Broker>,
@@ -101,8 +118,7 @@ async fn find(
             let found = find_tiered(broker, partition, time_ms, deadline).await?;
             return Ok((-1, found.map_or(-1, |offset| offset.0 as i64)));
         }
-        MAX_TIMESTAMP | 0.. => {}
-        _ => return Err(Code::InvalidRequest),
+        _ => {}
     }
     // The search ends at the high watermark, which only the leader knows.
     end(broker, partition, Isolation::ReadUncommitted, deadline).await?;

@@ -30,6 +30,7 @@ mod mirrors;
 mod offset_for_leader_epoch;
 mod produce;
 mod reauthentication;
+mod repeated;
 mod request;
 mod request_size;
 mod sasl;

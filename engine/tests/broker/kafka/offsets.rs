@@ -46,3 +46,20 @@ fn timestamp_lookup_handles_batches_without_a_max_timestamp() {
     let stored = client.fetch("t", 0, 0).records.expect("records");
     assert_eq!(stored[35..43], 1002_i64.to_be_bytes(), "the leader has filled in the maximum for the index");
 }
+
+#[test]
+fn a_repeated_partition_and_a_timestamp_of_a_later_version_are_rejected() {
+    let broker = TestBroker::start();
+    broker.client().call("REGISTER t");
+    let mut client = Client::connect(&broker);
+    let mut code = |times: &[i64], version| {
+        let partitions = times.iter().map(|time| ListOffsetsPartition::default().with_timestamp(*time));
+        let topic = ListOffsetsTopic::default().with_name(name("t")).with_partitions(partitions.collect());
+        client.call(&ListOffsetsRequest::default().with_topics(vec![topic]), version).topics[0].partitions[0].error_code
+    };
+    assert_eq!(code(&[-1, -2], 7), 42, "INVALID_REQUEST");
+    for (time, since) in [(-3, 7), (-4, 8), (-5, 9)] {
+        assert_eq!([code(&[time], since - 1), code(&[time], since)], [35, 0], "UNSUPPORTED_VERSION");
+    }
+    assert_eq!([code(&[-6], 9), code(&[-7], 9)], [35, 35]);
+}

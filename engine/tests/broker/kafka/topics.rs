@@ -179,9 +179,10 @@ fn a_replication_factor_above_the_number_of_nodes_is_rejected() {
 #[test]
 fn the_length_of_replica_lists_is_the_replication_factor() {
     let broker = Broker::start();
-    for (factor, lists) in [(-1, &[2, 2][..]), (-1, &[1, 2]), (-1, &[0]), (2, &[1])] {
+    for (factor, lists) in [(-1, &[2, 2][..]), (-1, &[1, 2]), (-1, &[0])] {
         assert_eq!(create_replicated(&broker, factor, lists), 39, "INVALID_REPLICA_ASSIGNMENT: {lists:?}");
     }
+    assert_eq!(create_replicated(&broker, 1, &[1]), 42, "INVALID_REQUEST");
     assert_eq!(create_replicated(&broker, -1, &[1, 1]), 0);
     assert_eq!(RawClient::connect(broker.address).json("STATE t/1")["settings"]["replicas"], 1);
     let grow = |lists: &[i32]| {
@@ -194,4 +195,61 @@ fn the_length_of_replica_lists_is_the_replication_factor() {
         Client::over(RawClient::connect(broker.address)).call(&request, 1).results[0].error_code
     };
     assert_eq!([grow(&[2]), grow(&[1, 1]), grow(&[1])], [39, 39, 0]);
+}
+
+#[test]
+fn replica_lists_are_numbered_from_0_and_name_no_node_twice() {
+    let broker = TestBroker::start_with(|config| config.dev = true);
+    let create = |lists: &[(i32, [i32; 2])]| {
+        let list = |(index, nodes): &(i32, [i32; 2])| {
+            CreatableReplicaAssignment::default()
+                .with_partition_index(*index)
+                .with_broker_ids(nodes.map(Into::into).into())
+        };
+        let mut request = creation("t", -1);
+        request.topics[0].assignments = lists.iter().map(list).collect();
+        Client::connect(&broker).call(&request, 4).topics[0].error_code
+    };
+    assert_eq!([create(&[(1, [1, 2])]), create(&[(0, [1, 2]), (0, [1, 2])]), create(&[(0, [1, 1])])], [39; 3]);
+    assert_eq!(create(&[(1, [1, 2]), (0, [2, 1])]), 0);
+}
+
+#[test]
+fn only_one_of_several_concurrent_creators_succeeds() {
+    let broker = TestBroker::start();
+    for round in 0..20 {
+        let start = std::sync::Barrier::new(4);
+        let mut codes = std::thread::scope(|scope| {
+            let creator = |mut client| {
+                start.wait();
+                create(&mut client, &format!("t{round}"), 1)
+            };
+            let threads = [(); 4].map(|()| Client::connect(&broker)).map(|client| scope.spawn(move || creator(client)));
+            threads.map(|thread| thread.join().unwrap())
+        });
+        codes.sort_unstable();
+        assert_eq!(codes, [0, 36, 36, 36], "TOPIC_ALREADY_EXISTS");
+    }
+}
+
+#[test]
+fn an_entry_that_a_request_repeats_is_not_carried_out() {
+    use kafka_protocol::messages::alter_configs_request::{AlterConfigsRequest, AlterConfigsResource};
+
+    let broker = TestBroker::start();
+    let mut client = Client::connect(&broker);
+    let topics = ["t", "u", "u"].into_iter().flat_map(|topic| creation(topic, 1).topics).collect();
+    let created = client.call(&CreateTopicsRequest::default().with_topics(topics), 4).topics;
+    assert_eq!(created.iter().map(|topic| topic.error_code).collect::<Vec<_>>(), [0, 42, 42], "INVALID_REQUEST");
+    assert_eq!(create(&mut client, "u", 1), 0);
+
+    let grown = CreatePartitionsTopic::default().with_name(name("t")).with_count(2).with_assignments(None);
+    let altered = AlterConfigsResource::default().with_resource_type(2).with_resource_name("t".into());
+    let codes = [
+        client.call(&CreatePartitionsRequest::default().with_topics(vec![grown; 2]), 1).results[0].error_code,
+        client.call(&AlterConfigsRequest::default().with_resources(vec![altered; 2]), 1).responses[0].error_code,
+        client.call(&DeleteTopicsRequest::default().with_topic_names(vec![name("t"); 2]), 3).responses[0].error_code,
+    ];
+    assert_eq!(codes, [42; 3]);
+    assert_eq!(create(&mut client, "t", 1), 36, "the topic still exists");
 }

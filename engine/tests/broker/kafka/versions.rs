@@ -89,7 +89,7 @@ fn list_offsets_finds_the_largest_timestamp_and_no_tiered_records() {
     let find = |client: &mut Client, timestamp| {
         let partition = ListOffsetsPartition::default().with_timestamp(timestamp);
         let topic = ListOffsetsTopic::default().with_name(name("t")).with_partitions(vec![partition]);
-        let found = client.call(&ListOffsetsRequest::default().with_topics(vec![topic]), 10);
+        let found = client.call_newer(&ListOffsetsRequest::default().with_topics(vec![topic]), 10, 11);
         let found = &found.topics[0].partitions[0];
         (found.error_code, found.timestamp, found.offset)
     };
@@ -98,7 +98,7 @@ fn list_offsets_finds_the_largest_timestamp_and_no_tiered_records() {
     client.produce("t", batch(&["a", "b", "c"], Compression::None));
     client.produce("t", batch(&["d"], Compression::None));
     let found = [-3, -4, -5, -6, -7].map(|timestamp| find(&mut client, timestamp));
-    assert_eq!(found, [(0, 1002, 2), (0, -1, 0), (0, -1, -1), (0, -1, -1), (42, -1, -1)]);
+    assert_eq!(found, [(0, 1002, 2), (0, -1, 0), (0, -1, -1), (0, -1, -1), (35, -1, -1)]);
 }
 
 #[test]

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use super::member::Member;
 use super::{ClassicGroup, Phase};
 use crate::budget::Reservation;
+use crate::coordinators::groups::{GroupError, leaving_member};
 
 impl ClassicGroup {
     /// Evicts expired members, and ends the join phase if it is due.
@@ -104,15 +105,20 @@ impl ClassicGroup {
         let theirs = self.members.iter().filter(|(_, member)| member.has_joined_here && is_theirs(&member.memory));
         let ids: Vec<String> = theirs.map(|(id, _)| id.clone()).collect();
         for id in ids {
-            self.leave(&id, None, now);
+            self.remove(&id, now);
         }
     }
 
+    /// Handles an entry of `LeaveGroup`, which has a member id, an instance id, or both.
+    pub(crate) fn leave(&mut self, member: (&str, Option<&str>), now: Instant) -> Result<(), GroupError> {
+        let id = leaving_member(member, self.members.id_of(member.1))?.to_owned();
+        self.remove(&id, now).then_some(()).ok_or(GroupError::UnknownMember)
+    }
+
     /// Removes a member. Returns false if it does not exist.
-    pub(crate) fn leave(&mut self, member_id: &str, instance_id: Option<&str>, now: Instant) -> bool {
-        let id = if member_id.is_empty() { self.members.id_of(instance_id) } else { Some(member_id) };
-        let (id, deadline) = (id.map(str::to_owned), self.next_deadline());
-        let left = id.is_some_and(|id| self.members.remove(&id).is_some());
+    pub(super) fn remove(&mut self, id: &str, now: Instant) -> bool {
+        let deadline = self.next_deadline();
+        let left = self.members.remove(id).is_some();
         if left && !self.is_joining() {
             self.begin_rebalance(now, Duration::ZERO);
         } else if self.next_deadline() < deadline

@@ -232,7 +232,7 @@ fn a_follower_is_evicted_only_if_it_never_syncs() {
 fn a_rebalance_ends_even_if_no_member_rejoins() {
     let mut fixture = joined_pair();
     fixture.sync();
-    fixture.group.leave("a", None, fixture.now);
+    fixture.group.remove("a", fixture.now);
     heartbeat_through_rebalance_timeout(&mut fixture, &["b"]);
     assert_eq!(fixture.group.phase, Phase::Empty);
 }
@@ -259,8 +259,8 @@ fn a_group_knows_how_much_of_the_budget_it_holds() {
     fixture.join_with_metadata("a", None, "more topics");
     let (held, used) = held_and_used(&fixture);
     assert_eq!(held, used);
-    fixture.group.leave("a", None, fixture.now);
-    fixture.group.leave("b", None, fixture.now);
+    fixture.group.remove("a", fixture.now);
+    fixture.group.remove("b", fixture.now);
     assert_eq!(held_and_used(&fixture), (0, 0));
 }
 
@@ -292,7 +292,7 @@ fn a_pending_join_is_woken_only_when_the_join_phase_ends() {
     fixture.join("d");
     fixture.join("a");
     fixture.heartbeat("b");
-    fixture.group.leave("d", None, fixture.now);
+    fixture.group.remove("d", fixture.now);
     assert!(!is_woken(&pending));
     fixture.join("b");
     fixture.after(Duration::ZERO);
@@ -309,7 +309,7 @@ fn a_pending_join_learns_that_a_departure_ends_the_join_phase_earlier() {
     fixture.join("c");
     let pending = fixture.group.subscribe("c").expect("it waits");
     assert_eq!(fixture.group.next_deadline(), Some(fixture.now + SESSION));
-    fixture.group.leave("b", None, fixture.now);
+    fixture.group.remove("b", fixture.now);
     assert!(is_woken(&pending));
     assert_eq!(fixture.group.next_deadline(), Some(began + SESSION), "the session of `a` ends");
 }
@@ -354,7 +354,7 @@ fn offsets_expire_only_when_no_member_can_need_them() {
     fixture.after(INITIAL_REBALANCE_DELAY);
     fixture.sync();
     assert_eq!(expired(&mut fixture, 101), "u");
-    fixture.group.leave("a", None, fixture.now);
+    fixture.group.remove("a", fixture.now);
     assert_eq!(expired(&mut fixture, u64::MAX).len(), 0, "the time of the departure is not stored yet");
     let emptied = Assignment { time_ms: 500, ..fixture.group.assignment(None) };
     fixture.group.assign(emptied, &fixture.budget, fixture.now);

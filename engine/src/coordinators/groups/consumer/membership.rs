@@ -10,8 +10,8 @@ use super::pattern::Matches;
 use super::{
     AWAY_EPOCH, Change, ConsumerGroup, Heartbeat, JOIN_EPOCH, LEAVE_EPOCH, Member, Shared, Topics, held, member_event,
 };
-use crate::coordinators::groups::GroupError;
 use crate::coordinators::groups::records::{Event, GroupEpochs, StoredMember};
+use crate::coordinators::groups::{GroupError, leaving_member};
 
 impl ConsumerGroup {
     /// Returns the events that record what a heartbeat says about its member, and renews the member's session.
@@ -135,15 +135,20 @@ impl ConsumerGroup {
     }
 
     /// Handles `LeaveGroup`, with which an operator removes members by member id or instance id. Returns the events
-    /// and, for each, whether it was a member.
-    pub(crate) fn leave(&self, name: &str, members: &[(&str, Option<&str>)]) -> (Vec<Event>, Vec<bool>) {
-        let find = |(id, instance_id): &(&str, Option<&str>)| match *id {
-            "" => self.by_instance.get((*instance_id)?),
-            id => self.members.get_key_value(id).map(|(id, _)| id),
+    /// and the outcome for each.
+    pub(crate) fn leave(
+        &self,
+        name: &str,
+        members: &[(&str, Option<&str>)],
+    ) -> (Vec<Event>, Vec<Result<(), GroupError>>) {
+        let find = |member: &(&str, Option<&str>)| {
+            let holder = member.1.and_then(|instance_id| self.by_instance.get(instance_id));
+            let id = leaving_member(*member, holder.map(String::as_str))?;
+            self.members.get_key_value(id).map(|(id, _)| id).ok_or(GroupError::UnknownMember)
         };
-        let found: Vec<Option<&String>> = members.iter().map(find).collect();
+        let found: Vec<Result<&String, GroupError>> = members.iter().map(find).collect();
         let distinct: BTreeSet<&String> = found.iter().flatten().copied().collect();
-        (self.remove(name, distinct), found.iter().map(Option::is_some).collect())
+        (self.remove(name, distinct), found.into_iter().map(|found| found.map(drop)).collect())
     }
 
     fn remove<'a>(&self, name: &str, ids: impl IntoIterator<Item = &'a String>) -> Vec<Event> {

@@ -21,6 +21,7 @@ use crate::server::kafka::messages::configs::{
     DescribeConfigsSynonym, IncrementalAlterConfigsRequest,
 };
 use crate::server::kafka::messages::topics::CreatableTopicConfigs;
+use crate::server::kafka::repeated::Repeated;
 use crate::server::kafka::share;
 use crate::server::kafka::wire::{Lazy, Malformed};
 
@@ -125,10 +126,14 @@ async fn alter<'a>(
 ) -> AlterConfigsResponse<'a> {
     let RequestContext { broker, session, .. } = context;
     let mut responses = Vec::with_capacity(all.len());
+    let repeated = Repeated::among(all.iter().map(|altered| (altered.resource_type, altered.resource_name)));
     for altered in all {
         let (resource_type, resource_name) = (altered.resource_type, altered.resource_name.echo());
-        let done = alter_one(broker, session, altered, validate_only).await;
-        let (error_code, error_message) = code_and_message(done);
+        let done = async {
+            repeated.check(&(resource_type, altered.resource_name))?;
+            alter_one(broker, session, altered, validate_only).await
+        };
+        let (error_code, error_message) = code_and_message(done.await);
         responses.push(AlterConfigsResourceResponse { error_code, error_message, resource_type, resource_name });
     }
     AlterConfigsResponse { responses, ..Default::default() }

@@ -6,6 +6,7 @@ use walrus_common::types::{Offset, split_partition};
 use walrus_store::Segment;
 
 use super::mutation_quota::{CREATE_PARTITIONS_VERSION, MutationQuota};
+use super::topics::check_distinct;
 use crate::access::{Operation, Session, audit};
 use crate::broker::{Broker, topics};
 use crate::server::kafka::authorize::Reject;
@@ -19,6 +20,7 @@ use crate::server::kafka::messages::partitions::{
     DeleteRecordsTopicResult, DescribeLogDirsPartition, DescribeLogDirsRequest, DescribeLogDirsResponse,
     DescribeLogDirsResult, DescribeLogDirsTopic,
 };
+use crate::server::kafka::repeated::Repeated;
 
 /// The offset that requests the deletion of all records.
 const ALL: i64 = -1;
@@ -58,9 +60,13 @@ pub async fn create_partitions<'a>(
     let RequestContext { broker, session, .. } = context;
     let mut results = Vec::with_capacity(topics.len());
     let mut quota = MutationQuota::new(context, CREATE_PARTITIONS_VERSION, validate_only);
+    let repeated = Repeated::among(topics.iter().map(|topic| topic.name));
     for topic in topics {
-        let (error_code, error_message) =
-            code_and_message(quota.run(add_partitions(broker, session, &topic, validate_only)).await);
+        let added = async {
+            repeated.check(&topic.name)?;
+            quota.run(add_partitions(broker, session, &topic, validate_only)).await
+        };
+        let (error_code, error_message) = code_and_message(added.await);
         results.push(CreatePartitionsTopicResult { name: topic.name.echo(), error_code, error_message });
     }
     CreatePartitionsResponse { throttle_time_ms: quota.throttle_time_ms(), results }
@@ -175,6 +181,7 @@ async fn add_partitions(
             let text = format!("the lists do not fit {topic}; give {added} with {replicas} replicas each, or none");
             return Err((Code::InvalidReplicaAssignment, text));
         }
+        lists.iter().try_for_each(|list| check_distinct(&list.broker_ids))?;
     }
     let added = if validate_only {
         topics::check_partition_limit(broker, topic, count - has).await

@@ -1,6 +1,7 @@
 //! `CreateTopics` and `DeleteTopics`.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use walrus_client::protocol::valid_name;
@@ -21,6 +22,7 @@ use crate::server::kafka::messages::topics::{
     CreatableTopic, CreatableTopicResult, CreateTopicsRequest, CreateTopicsResponse, DeletableTopicResult,
     DeleteTopicState, DeleteTopicsRequest, DeleteTopicsResponse,
 };
+use crate::server::kafka::repeated::Repeated;
 use crate::server::kafka::topic_ids::{find_topic, topic_id};
 use crate::server::kafka::wire::Uuid;
 
@@ -53,8 +55,17 @@ impl CreatableTopic<'_> {
                 _ => Err((Code::InvalidReplicationFactor, "the replication factor must be at least 1".into())),
             };
         };
-        let is_contradicted = self.replication_factor > 0 && self.replication_factor as usize != count;
-        if count == 0 || is_contradicted || self.assignments.iter().any(|other| other.broker_ids.len() != count) {
+        if (self.num_partitions, self.replication_factor) != (-1, -1) {
+            let text = "with replica lists, the number of partitions and the replication factor must be -1";
+            return Err((Code::InvalidRequest, text.into()));
+        }
+        let indexes: BTreeSet<i32> = self.assignments.iter().map(|list| list.partition_index).collect();
+        if !indexes.into_iter().eq(0..self.assignments.len() as i32) {
+            let text = "the replica lists must be numbered from 0, without a gap or a repetition";
+            return Err((Code::InvalidReplicaAssignment, text.into()));
+        }
+        self.assignments.iter().try_for_each(|list| check_distinct(&list.broker_ids))?;
+        if count == 0 || self.assignments.iter().any(|other| other.broker_ids.len() != count) {
             let text = "all partitions of a topic need the same number of replicas, and at least one";
             return Err((Code::InvalidReplicaAssignment, text.into()));
         }
@@ -92,10 +103,13 @@ pub async fn create_topics<'a>(
     let RequestContext { broker, session, .. } = context;
     let mut topics = Vec::with_capacity(all.len());
     let mut quota = MutationQuota::new(context, CREATE_TOPICS_VERSION, validate_only);
+    let repeated = Repeated::among(all.iter().map(|wanted| wanted.name));
     for wanted in &all {
         let name = wanted.name.echo();
         let created = if validate_only && all.len() > VALIDATED_MAX {
             Err((Code::PolicyViolation, format!("validate at most {VALIDATED_MAX} topics per request")))
+        } else if let Err(error) = repeated.check(&wanted.name) {
+            Err(error)
         } else {
             quota.run(create(broker, session, wanted, validate_only)).await
         };
@@ -130,8 +144,10 @@ pub async fn delete_topics<'a>(
     let RequestContext { broker, session, .. } = context;
     let mut responses = Vec::with_capacity(topics.len());
     let mut quota = MutationQuota::new(context, DELETE_TOPICS_VERSION, false);
+    let repeated = Repeated::among(topics.iter().map(|topic| (topic.name, topic.topic_id)));
     for DeleteTopicState { name, topic_id } in topics {
         let deleted = match (name, topic_id) {
+            key if let Err(error) = repeated.check(&key) => Err(error),
             (Some(name), 0) => quota.run(delete(broker, session, name)).await.map(|()| name.echo().into()),
             (None, 1..) => quota.run(delete_by_id(broker, session, topic_id)).await.map(Cow::Owned),
             _ => Err((Code::InvalidRequest, "give either the name or the id of a topic".into())),
@@ -165,6 +181,14 @@ async fn create(
     let config = created.map_err(|rejection| api_error(&rejection))?;
     let first = broker.log.partitions().get(name).filter(|_| !validate_only);
     Ok((first.map_or(0, |first| topic_id(broker, first.id)), config))
+}
+
+/// Rejects a replica list that names a node twice.
+pub(super) fn check_distinct(broker_ids: &[i32]) -> Result<(), ApiError> {
+    if broker_ids.iter().collect::<BTreeSet<_>>().len() == broker_ids.len() {
+        return Ok(());
+    }
+    Err((Code::InvalidReplicaAssignment, "a replica list must not name a node twice".into()))
 }
 
 /// Rejects invalid topic names.

@@ -103,13 +103,15 @@ fn describe(group_id: &str, found: Result<Description, GroupError>, version: i16
         }
         Err(error) => return DescribedGroup { error_code: Code::from(&error), ..dead },
     };
+    // The protocol, the subscriptions and the assignments of a rebalancing classic group may not belong together.
+    let is_shown = group.group_type != GroupType::Classic || group.state == "Stable";
     let members = group.members.into_iter().map(|member| DescribedGroupMember {
         member_id: member.id,
         group_instance_id: member.instance_id,
         client_id: member.client_id,
         client_host: client_host(member.address),
-        member_metadata: member.metadata,
-        member_assignment: member.partitions,
+        member_metadata: if is_shown { member.metadata } else { Vec::new() },
+        member_assignment: if is_shown { member.partitions } else { Vec::new() },
     });
     DescribedGroup {
         // The response has no other field for this. Clients ignore a message that comes without an error code.
@@ -119,7 +121,7 @@ fn describe(group_id: &str, found: Result<Description, GroupError>, version: i16
         }),
         group_state: group.state,
         protocol_type: group.protocol_type,
-        protocol_data: group.protocol,
+        protocol_data: if is_shown { group.protocol } else { String::new() },
         members: members.collect(),
         ..dead
     }

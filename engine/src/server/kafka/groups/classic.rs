@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use super::{code, coordinator};
+use super::{code, named_coordinator};
 use crate::access::Operation;
 use crate::coordinators::groups::{GroupError, JoinRequest};
 use crate::server::kafka::authorize::Guarded;
@@ -13,9 +13,6 @@ use crate::server::kafka::messages::groups::{
     HeartbeatRequest, HeartbeatResponse, JoinGroupRequest, JoinGroupResponse, JoinGroupResponseMember,
     LeaveGroupRequest, LeaveGroupResponse, MemberResponse, SyncGroupRequest, SyncGroupResponse,
 };
-
-/// An empty assignment in the consumer protocol. Some clients cannot parse a zero-length one.
-const NO_PARTITIONS: &[u8] = b"\0\0\0\0\0\0\xff\xff\xff\xff";
 
 pub async fn join_group<'a>(context: &RequestContext<'_>, request: JoinGroupRequest<'a>) -> JoinGroupResponse<'a> {
     let session_ms = request.session_timeout_ms.max(0);
@@ -31,7 +28,7 @@ pub async fn join_group<'a>(context: &RequestContext<'_>, request: JoinGroupRequ
         protocols: request.protocols.iter().map(|it| (it.name.to_owned(), it.metadata.to_vec())).collect(),
         needs_id: context.version >= 4,
     };
-    let joined = match coordinator(context, request.group_id, Operation::Read) {
+    let joined = match named_coordinator(context, request.group_id, Operation::Read) {
         Ok((coordinator, group)) => {
             tracing::debug!(?group, member = ?request.member_id, reason = ?request.reason, "a member is joining");
             let joined = coordinator.join(group, &joining, context.session.owner()).await;
@@ -67,7 +64,7 @@ pub async fn sync_group<'a>(context: &RequestContext<'_>, request: SyncGroupRequ
     let protocol = (request.protocol_type, request.protocol_name);
     let assignments: HashMap<String, Vec<u8>> =
         request.assignments.iter().map(|it| (it.member_id.to_owned(), it.assignment.to_vec())).collect();
-    let synced = match coordinator(context, request.group_id, Operation::Read) {
+    let synced = match named_coordinator(context, request.group_id, Operation::Read) {
         Ok((coordinator, group)) => {
             let synced = coordinator.sync_group(group, member, protocol, &assignments).await;
             check_member_again(context, request.group_id).and(synced)
@@ -80,7 +77,7 @@ pub async fn sync_group<'a>(context: &RequestContext<'_>, request: SyncGroupRequ
         error_code: code(&synced),
         protocol_type,
         protocol_name,
-        assignment: synced.ok().filter(|partitions| !partitions.is_empty()).unwrap_or_else(|| NO_PARTITIONS.to_vec()),
+        assignment: synced.unwrap_or_default(),
         ..Default::default()
     }
 }
@@ -88,7 +85,7 @@ pub async fn sync_group<'a>(context: &RequestContext<'_>, request: SyncGroupRequ
 pub async fn heartbeat(context: &RequestContext<'_>, request: HeartbeatRequest<'_>) -> HeartbeatResponse {
     let HeartbeatRequest { group_id, generation_id, member_id, group_instance_id } = request;
     let member = (member_id, group_instance_id, generation_id);
-    let alive = match coordinator(context, group_id, Operation::Read) {
+    let alive = match named_coordinator(context, group_id, Operation::Read) {
         Ok((coordinator, group)) => coordinator.heartbeat(group, member).await,
         Err(error) => Err(error),
     };
@@ -108,18 +105,18 @@ pub async fn leave_group<'a>(context: &RequestContext<'_>, request: LeaveGroupRe
     } else {
         vec![(member_id, None)]
     };
-    let left = match coordinator(context, group_id, Operation::Read) {
+    let left = match named_coordinator(context, group_id, Operation::Read) {
         Ok((coordinator, group)) => coordinator.leave(group, &members).await,
         Err(error) => Err(error),
     };
-    let left = left.and_then(|left| if is_batched || left[0] { Ok(left) } else { Err(GroupError::UnknownMember) });
+    let left = left.and_then(|left| if is_batched { Ok(left) } else { left[0].clone().map(|()| left) });
     let error_code = code(&left);
     // As in Kafka, an error of the whole request comes without members.
     let left = left.unwrap_or_default();
     let members = members.into_iter().zip(left).map(|((member_id, group_instance_id), left)| MemberResponse {
         member_id,
         group_instance_id,
-        error_code: if left { Code::None } else { Code::UnknownMemberId },
+        error_code: code(&left),
     });
     LeaveGroupResponse { error_code, members: members.collect(), ..Default::default() }
 }

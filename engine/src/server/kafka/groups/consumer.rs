@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashSet};
 
 use walrus_common::types::PartitionId;
 
-use super::{client_host, coordinator};
+use super::{client_host, named_coordinator};
 use crate::access::{Operation, Resource, Session};
 use crate::broker::Broker;
 use crate::coordinators::groups::{
@@ -125,7 +125,7 @@ pub async fn consumer_group_describe<'a>(
     group_ids.retain(|name| seen.insert(*name));
     let mut groups = Vec::with_capacity(group_ids.len());
     for name in group_ids {
-        let found = match coordinator(context, name, Operation::Describe) {
+        let found = match named_coordinator(context, name, Operation::Describe) {
             Ok((coordinator, group)) => coordinator.describe_consumer(group).await,
             Err(error) => Err(error),
         };
@@ -158,7 +158,7 @@ fn describe_consumers(context: &RequestContext<'_>, group: ConsumerDescription) 
         client_id: member.client_id,
         client_host: client_host(member.address),
         subscribed_topic_names: member.subscription.names.iter().filter(|it| is_shown(it)).cloned().collect(),
-        subscribed_topic_regex: Some(member.subscription.pattern.clone()).filter(|pattern| !pattern.is_empty()),
+        subscribed_topic_regex: Some(member.subscription.pattern.clone()),
         assignment: describe_assignment(context, member.assigned.keys()),
         target_assignment: describe_assignment(context, &member.target),
         member_type: CONSUMER_MEMBER,

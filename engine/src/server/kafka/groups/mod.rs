@@ -29,6 +29,18 @@ fn coordinator<'a>(
     Ok((context.broker.groups.of(group)?, group))
 }
 
+/// Like [`coordinator`], but rejects the empty name. Applications that have no group id would otherwise share a group.
+fn named_coordinator<'a>(
+    context: &RequestContext<'_>,
+    group: Guarded<'a>,
+    operation: Operation,
+) -> Result<(Arc<groups::Coordinator>, &'a str), GroupError> {
+    if group.group(&context.session, operation)?.is_empty() {
+        return Err(GroupError::EmptyName);
+    }
+    coordinator(context, group, operation)
+}
+
 /// Formats an address like a Java `InetAddress` without a host name.
 pub(super) fn client_host(address: Option<IpAddr>) -> String {
     address.map(|address| format!("/{address}")).unwrap_or_default()

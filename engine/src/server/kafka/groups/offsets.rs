@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use walrus_common::types::{PartitionId, split_partition};
 
-use super::{code, coordinator};
+use super::{code, coordinator, named_coordinator};
 use crate::access::{Operation, Resource, audit};
 use crate::coordinators::groups::{Committed, GroupError};
 use crate::log::transactions::{Producer, Writer};
@@ -197,6 +197,8 @@ async fn offsets_of<'a>(
         (topic.name.echo().into(), topic.partition_indexes, allowed)
     };
     let requested: Vec<(Cow<'a, str>, Vec<i32>, _)> = match requested {
+        // Only version 1 has no field for the error of a whole group.
+        _ if error_code != Code::None && context.version > 1 => Vec::new(),
         Some(topics) => topics.into_iter().map(check).collect(),
         None => partitions_in(context, found.keys().chain(&unstable))
             .into_iter()
@@ -229,37 +231,36 @@ pub async fn offset_delete<'a>(
     context: &RequestContext<'_>,
     request: OffsetDeleteRequest<'a>,
 ) -> OffsetDeleteResponse<'a> {
-    let OffsetDeleteRequest { group_id, topics: requested } = request;
-    let (coordinator, group) = match coordinator(context, group_id, Operation::Delete) {
-        Ok(found) => found,
-        Err(error) => return OffsetDeleteResponse { error_code: (&error).into(), ..Default::default() },
-    };
-    let checked: Vec<_> = requested.iter().map(|topic| check_topic(context, topic.name, Operation::Read)).collect();
-    let mut ids = Vec::new();
-    for (topic, name) in requested.iter().zip(&checked) {
-        if let Ok(name) = name {
-            ids.extend(topic.partitions.iter().filter_map(|it| partition_id(context, name, it.partition_index)));
-        }
+    match delete_offsets(context, request).await {
+        Ok(topics) => OffsetDeleteResponse { topics, ..Default::default() },
+        Err(error) => OffsetDeleteResponse { error_code: (&error).into(), ..Default::default() },
     }
-    let deleted = coordinator.delete_offsets(group, &ids).await;
-    let (mut topics, mut is_changed) = (Vec::new(), false);
-    for (topic, name) in requested.iter().zip(checked) {
-        let error_code = match (name, &deleted) {
-            (Ok(name), Ok(subscribed)) if subscribed.contains(name) => Code::GroupSubscribedToTopic,
-            (Ok(_), _) => Code::None,
-            (Err(code), _) => code,
-        };
-        is_changed |= error_code == Code::None;
-        let partitions = topic
-            .partitions
-            .iter()
-            .map(|it| OffsetDeleteResponsePartition { partition_index: it.partition_index, error_code });
+}
+
+async fn delete_offsets<'a>(
+    context: &RequestContext<'_>,
+    request: OffsetDeleteRequest<'a>,
+) -> Result<Vec<OffsetDeleteResponseTopic<'a>>, GroupError> {
+    let (coordinator, group) = named_coordinator(context, request.group_id, Operation::Delete)?;
+    let (mut ids, mut topics) = (Vec::new(), Vec::new());
+    for topic in &request.topics {
+        let name = check_topic(context, topic.name, Operation::Read);
+        let partitions = topic.partitions.iter().map(|it| {
+            let id = name
+                .and_then(|name| partition_id(context, name, it.partition_index).ok_or(Code::UnknownTopicOrPartition));
+            let error_code = id.map(|id| ids.push(id)).err().unwrap_or_default();
+            OffsetDeleteResponsePartition { partition_index: it.partition_index, error_code }
+        });
         topics.push(OffsetDeleteResponseTopic { name: topic.name.echo(), partitions: partitions.collect() });
     }
-    if deleted.is_ok() && is_changed && !ids.is_empty() {
+    let subscribed = coordinator.delete_offsets(group, &ids).await?;
+    let kept = topics.iter_mut().filter(|topic| subscribed.contains(topic.name)).flat_map(|it| &mut it.partitions);
+    kept.filter(|valid| valid.error_code == Code::None)
+        .for_each(|valid| valid.error_code = Code::GroupSubscribedToTopic);
+    if topics.iter().flat_map(|topic| &topic.partitions).any(|it| it.error_code == Code::None) {
         audit::changed(&context.session, "deleted a group's offsets", group);
     }
-    OffsetDeleteResponse { error_code: code(&deleted), topics, ..Default::default() }
+    Ok(topics)
 }
 
 fn check_topic<'a>(context: &RequestContext<'_>, topic: Guarded<'a>, operation: Operation) -> Result<&'a str, Code> {
@@ -287,7 +288,10 @@ fn partitions_in<'a>(
     by_topic.into_iter().collect()
 }
 
-/// Converts an error for a request whose version does not know `STALE_MEMBER_EPOCH`.
+/// Converts an error for a request whose version is older than member epochs.
 fn without_member_epochs(error: GroupError) -> GroupError {
-    if error == GroupError::StaleMemberEpoch { GroupError::IllegalGeneration } else { error }
+    match error {
+        GroupError::StaleMemberEpoch | GroupError::UnknownGroupOfMember => GroupError::IllegalGeneration,
+        error => error,
+    }
 }

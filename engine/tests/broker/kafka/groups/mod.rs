@@ -1,6 +1,7 @@
 //! Consumer groups: rebalancing, static membership and committed offsets.
 
 mod consumer;
+mod rejected;
 
 use std::thread;
 
@@ -141,7 +142,7 @@ fn committed_offset(broker: &TestBroker) -> i64 {
     let mut offset = -1;
     eventually("the coordinator answers", || {
         let found = client.call(&request, 5);
-        offset = found.topics[0].partitions[0].committed_offset;
+        offset = found.topics.first().map_or(-1, |topic| topic.partitions[0].committed_offset);
         found.error_code == 0
     });
     offset
@@ -275,9 +276,9 @@ fn groups_are_listed_described_and_deleted() {
     let topic = OffsetDeleteRequestTopic::default().with_name(name("t")).with_partitions(vec![partition]);
     let delete_offsets = OffsetDeleteRequest::default().with_group_id(group()).with_topics(vec![topic]);
     assert_eq!(
-        (client.call(&delete_offsets, 0).error_code, committed_offset(&broker)),
-        (68, 3),
-        "the group still has a member"
+        (client.call(&delete_offsets, 0).topics[0].partitions[0].error_code, committed_offset(&broker)),
+        (86, 3),
+        "a member whose subscription cannot be decoded may read the topic"
     );
     member.leave();
     assert_eq!((client.call(&delete_offsets, 0).error_code, committed_offset(&broker)), (0, -1));
@@ -306,13 +307,13 @@ fn only_offsets_of_unsubscribed_topics_can_be_deleted() {
     let partition = || vec![OffsetDeleteRequestPartition::default()];
     let topic = |topic| OffsetDeleteRequestTopic::default().with_name(name(topic)).with_partitions(partition());
     let delete_offsets =
-        OffsetDeleteRequest::default().with_group_id(group()).with_topics(vec![topic("t"), topic("u")]);
+        OffsetDeleteRequest::default().with_group_id(group()).with_topics(vec![topic("t"), topic("u"), topic("typo")]);
     let deleted = Client::connect(&broker).call(&delete_offsets, 0);
     let codes: Vec<i16> = deleted.topics.iter().map(|topic| topic.partitions[0].error_code).collect();
     assert_eq!(
         (deleted.error_code, codes, committed_offset(&broker)),
-        (0, vec![0, 86], -1),
-        "GROUP_SUBSCRIBED_TO_TOPIC"
+        (0, vec![0, 86, 3], -1),
+        "GROUP_SUBSCRIBED_TO_TOPIC and UNKNOWN_TOPIC_OR_PARTITION"
     );
 }
 
