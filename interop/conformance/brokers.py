@@ -26,13 +26,14 @@ class Brokers:
     settings: dict[str, object] = field(default_factory=dict)
     count: int = 1
     port_offset: int = 10_300
+    advertised_host: str = HOST
     proxy_port: int | None = None
 
     def port(self, number: int) -> int:
         return Node(number, Path(), self.port_offset).client_port
 
     def advertised(self, number: int) -> str:
-        return f"{HOST}:{self.proxy_port + number if self.proxy_port else self.port(number)}"
+        return f"{self.advertised_host}:{self.proxy_port + number if self.proxy_port else self.port(number)}"
 
 
 class SuiteCluster(Cluster):
@@ -41,7 +42,7 @@ class SuiteCluster(Cluster):
         self.brokers = brokers
 
     def flags(self, node: Node) -> list[str]:
-        listeners = ["--client-port", str(node.client_port)]
+        listeners = ["--client-port", str(node.client_port), "--client-advertise-host", self.brokers.advertised_host]
         if self.brokers.proxy_port:
             advertised = self.brokers.advertised(node.number)
             listeners = ["--listener", f"nodes={HOST}:{node.client_port + INTERNAL}", "--rack", str(node.number),
@@ -97,12 +98,13 @@ def kafka_brokers(brokers: Brokers, jars: Path) -> Iterator[list[subprocess.Pope
 
 def kafka_settings(brokers: Brokers, node: Node, controller: Node) -> dict[str, object]:
     internal = f"INTERNAL://{HOST}:{node.client_port + INTERNAL}"
+    listeners = f"CLIENT://{HOST}:{node.client_port},{internal}"
     quorum = f"{HOST}:{controller.peer_port}"
     replicas = min(3, brokers.count)
     return {
         "node.id": node.number,
         "process.roles": "broker,controller" if node == controller else "broker",
-        "listeners": f"CLIENT://{HOST}:{node.client_port},{internal}" + f",CONTROLLER://{quorum}" * (node == controller),
+        "listeners": f"{listeners},CONTROLLER://{quorum}" if node == controller else listeners,
         "advertised.listeners": f"CLIENT://{brokers.advertised(node.number)},{internal}",
         "listener.security.protocol.map": "CLIENT:PLAINTEXT,INTERNAL:PLAINTEXT,CONTROLLER:PLAINTEXT",
         "inter.broker.listener.name": "INTERNAL",

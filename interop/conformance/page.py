@@ -3,6 +3,7 @@
 
 import re
 import sys
+import textwrap
 from collections import Counter
 from pathlib import Path
 
@@ -10,11 +11,12 @@ HERE = Path(__file__).resolve().parent
 sys.path += [str(HERE.parent), str(HERE.parents[1] / "scripts")]
 
 import expected
-from suites import SUITES
+from suites import SUITES, Kafka
 
 DOCS = HERE.parents[1] / "docs"
 PAGE = DOCS / "conformance.md"
-GENERATED = re.compile(r"(<!-- interop/conformance/page.py writes the (\w+)\. -->\n).*?(<!-- End of the \2\. -->)", re.DOTALL)
+GENERATED = re.compile(r"(<!-- interop/conformance/page.py writes the (\w+)\. -->\n).*?(<!-- End of the \2\. -->)",
+                       re.DOTALL)
 COLUMNS = {"passed": "Passed", "design": "Different by design", "internals": "Dependent on Kafka's internals",
            "not-run": "Not run", "fault": "Open faults"}
 
@@ -30,6 +32,11 @@ def counts() -> list[str]:
     for name, suite in SUITES.items():
         cells = " | ".join(f"{totals[name][key]:,}" for key in shown)
         lines.append(f"| [{suite.title}](../interop/conformance/expected/{name}.toml) | {suite.version} | {cells} |")
+    kafka = Kafka(Path(), None)
+    listed = {kafka.unit_of(test) for test in expected.load(kafka.name)}
+    if missing := [f"`{unit}`" for unit in kafka.units() if unit not in listed]:
+        lines += ["", textwrap.fill("**These classes of Kafka's have not run yet, and are in no column:** "
+                                    f"{', '.join(missing)}.", 120)]
     return lines
 
 

@@ -105,7 +105,9 @@ class Run:
     def update(self) -> None:
         """Changes the expectations that the results contradict. A test without a verdict keeps its own."""
         for result in self.results.values():
-            if not self.is_expected(result):
+            # Some tests look into the broker only to explain their failure, and are then reported as skipped.
+            has_regressed = result.verdict == "skip" and self.expectations.get(result.test) == Expectation("passed")
+            if not self.is_expected(result) and not has_regressed:
                 self.expectations[result.test] = expected.expectation_of(result)
                 print(f"{result.test} is now listed as {self.expectations[result.test].outcome}")
         expected.save(self.suite.name, self.expectations)

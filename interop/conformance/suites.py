@@ -133,7 +133,8 @@ class Kafka(Suite):
     """Kafka's tests start their own brokers. The Java classes in kafka/ make them start Walrus instead."""
 
     name, title, version = "kafka", "Apache Kafka", f"{KAFKA} and 4.0.2"
-    quick = r"^(Heartbeat|OffsetFetch|OffsetDelete|TxnOffsetCommit|DeleteRecords)RequestTest\."
+    quick = (r"^((Join|Sync|Leave)Group|Heartbeat|(Describe|Delete)Groups|(Txn)?OffsetCommit|Offset(Fetch|Delete))"
+             r"RequestTest\.")
 
     def __init__(self, work: Path, walrus: Path | None):
         super().__init__(work, walrus)
@@ -237,10 +238,11 @@ class GoSuite(Suite):
             output = "\n".join(lines)
         self.check_brokers()
         verdicts = {test: verdict.lower() for verdict, test in re.findall(r"--- (PASS|FAIL|SKIP): (\S+)", output)}
-        if unit not in verdicts:
-            if "\npanic: " not in output:
-                raise NoVerdict
+        # A timeout is a panic too.
+        if re.search(r"^panic: ", output, re.MULTILINE):
             verdicts[unit] = "fail"
+        if unit not in verdicts:
+            raise NoVerdict
         if not self.counts_subtests:
             verdicts = {unit: verdicts[unit]}
         for test, verdict in verdicts.items():
@@ -276,7 +278,7 @@ class Sarama(GoSuite):
             build("go", "install", self.TOXIPROXY, where=self.work, env=os.environ | {"GOBIN": str(self.source)})
         routes = [{"name": f"kafka{number}", "listen": self.brokers.advertised(number), "enabled": True,
                    "upstream": f"{HOST}:{self.brokers.port(number)}"} for number in range(1, self.brokers.count + 1)]
-        request = urllib.request.Request(f"{self.environment()['TOXIPROXY_ADDR']}/populate", json.dumps(routes).encode())
+        request = urllib.request.Request(f"http://{HOST}:{self.brokers.port(0)}/populate", json.dumps(routes).encode())
 
         def populate() -> bool:
             with suppress(OSError), urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request):
@@ -298,7 +300,7 @@ class KafkaGo(GoSuite):
     module = "github.com/segmentio/kafka-go"
     # The suite names localhost:9092 everywhere.
     brokers = Brokers(["--kafka-partitions=2"], {"num.partitions": 2, "group.initial.rebalance.delay.ms": 300},
-                      port_offset=1)
+                      port_offset=1, advertised_host="localhost")
 
     def environment(self) -> dict[str, str]:
         return {"KAFKA_VERSION": KAFKA, "KAFKA_SKIP_NETTEST": "1"}
@@ -377,7 +379,8 @@ class Librdkafka(Suite):
         command = ["./test-runner", "-L", "-p6", "-Q", "-E"]
         has_summary = False
         with super().running(), output_of(command, log, cwd=directory, env=environment) as lines:
-            for line in lines:
+            for coloured in lines:
+                line = re.sub(r"\x1b\[[\d;]*m", "", coloured)
                 has_summary |= "| <MAIN>" in line
                 # A test that fails ends its thread, so only the summary has its verdict.
                 if match := re.search(r"= Test (\d{4}_\w+) PASSED =", line):

@@ -33,10 +33,6 @@ import org.opentest4j.TestAbortedException;
 
 /** Gives a Walrus cluster to Kafka's newer tests, which receive a `ClusterInstance`. */
 public class ClusterTests implements InvocationHandler {
-    /** The users of Kafka's own fixture, when a test asks for SASL. */
-    private static final Map<String, String> SASL_USERS =
-        Map.of("plain-admin", "plain-admin-secret", "plain-user1", "plain-user1-secret");
-
     private final ClusterConfig config;
     private final boolean combined;
     private final Map<Integer, KafkaBroker> brokers = new TreeMap<>();
@@ -83,13 +79,12 @@ public class ClusterTests implements InvocationHandler {
             Findings.current().ignoreSetting(feature.featureName() + "=" + level);
         });
         String listener = config.brokerListenerName().value();
+        SecurityProtocol protocol = config.brokerSecurityProtocol();
         Map<String, String> common = new HashMap<>(Map.of("listeners", listener + "://localhost:0",
             "inter.broker.listener.name", listener,
-            "listener.security.protocol.map", "CONTROLLER:PLAINTEXT," + listener + ":" + config.brokerSecurityProtocol()));
-        boolean sasl = config.brokerSecurityProtocol() == SecurityProtocol.SASL_PLAINTEXT;
-        if (sasl) {
-            common.putAll(Map.of("authorizer.class.name", Security.STANDARD_AUTHORIZER, "super.users", "User:plain-admin",
-                "sasl.enabled.mechanisms", "PLAIN", "sasl.mechanism.inter.broker.protocol", "PLAIN"));
+            "listener.security.protocol.map", "CONTROLLER:PLAINTEXT," + listener + ":" + protocol));
+        if (protocol == SecurityProtocol.SASL_PLAINTEXT) {
+            common.putAll(Map.of("sasl.enabled.mechanisms", "PLAIN", "sasl.mechanism.inter.broker.protocol", "PLAIN"));
         }
         common.putAll(config.serverProperties());
         List<Map<String, String>> settings = new ArrayList<>();
@@ -98,7 +93,7 @@ public class ClusterTests implements InvocationHandler {
             settings.get(id).putAll(config.perServerOverrideProperties().getOrDefault(id, Map.of()));
         }
         if (config.numDisksPerBroker() > 1) Findings.current().ignoreSetting("log.dirs");
-        cluster = new WalrusCluster(settings, sasl ? SASL_USERS : Map.of());
+        cluster = new WalrusCluster(settings, Map.of());
         for (Node node : cluster.nodes) brokers.put(node.brokerId, StandIns.broker(cluster, node));
     }
 
@@ -132,8 +127,8 @@ public class ClusterTests implements InvocationHandler {
                 if (cluster != null && !stopped) cluster.close();
                 stopped = true;
             }
-            case "shutdownBroker" -> cluster.stop(cluster.nodes.get((Integer) args[0]));
-            case "startBroker" -> cluster.start(cluster.nodes.get((Integer) args[0]));
+            case "shutdownBroker" -> cluster.stop(cluster.node((Integer) args[0]));
+            case "startBroker" -> cluster.start(cluster.node((Integer) args[0]));
             case "waitForReadyBrokers" -> cluster.awaitReady();
             case "ensureConsistentMetadata" -> cluster.awaitMetadata();
             case "waitForTopic" -> cluster.awaitPartitions((String) args[0], (Integer) args[1]);

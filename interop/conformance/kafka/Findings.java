@@ -6,7 +6,7 @@ import java.util.Set;
 import java.util.TreeSet;
 import java.util.regex.Pattern;
 
-/** What the fixture has observed during the current test. It decides the verdict together with the test's own result. */
+/** What the fixture has observed during the current test. It can overrule the test's own result. */
 public class Findings {
     private static final int MAX_DIFFERENCES = 500;
     /** These methods catch a failed assertion, or expect one, so it has to be thrown. */

@@ -1,4 +1,3 @@
-import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
@@ -6,46 +5,54 @@ import java.util.regex.Pattern;
 import javax.security.auth.login.Configuration;
 import kafka.integration.KafkaServerTestHarness;
 import kafka.server.KRaftQuorumImplementation;
+import kafka.server.KafkaBroker;
 import kafka.server.KafkaConfig;
 import org.apache.kafka.common.TopicPartition;
 import org.apache.kafka.metadata.storage.Formatter;
-import org.opentest4j.TestAbortedException;
 import scala.jdk.javaapi.CollectionConverters;
 
 /** Gives a Walrus cluster to Kafka's older tests, which inherit their brokers from `KafkaServerTestHarness`. */
 public class HarnessTests {
     private static final Pattern SCRAM_USER = Pattern.compile("name=(.*),password=(.*)]");
 
-    /** Replaces the start of the controller. It starts all nodes, because one alone could not become ready. */
+    private WalrusCluster cluster;
+
+    /**
+     * Replaces the start of the controller. It starts all nodes, because one alone could not become ready. A test
+     * that does not name its brokers in advance can create a single one.
+     */
     public static KRaftQuorumImplementation quorum(Object test) throws Exception {
-        if (!(test instanceof KafkaServerTestHarness harness)) throw new TestAbortedException("builds its own brokers");
-        List<Map<String, String>> brokers = new ArrayList<>();
-        for (KafkaConfig config : CollectionConverters.asJava(harness.configs())) {
-            if (config.brokerId() != brokers.size()) throw new TestAbortedException("chooses the ids of its brokers");
-            brokers.add(settings(config));
+        var fixture = new HarnessTests();
+        if (test instanceof KafkaServerTestHarness harness) {
+            var brokers = CollectionConverters.asJava(harness.configs()).stream().map(HarnessTests::settings).toList();
+            fixture.start(brokers, users(harness, brokers.get(0)));
         }
-        var cluster = new WalrusCluster(brokers, users(harness, brokers.get(0)));
-        try {
-            cluster.start();
-        } catch (Exception | AssertionError error) {
-            cluster.close();
-            throw error;
-        }
-        var controller = StandIns.controller(cluster);
         return StandIns.standIn(KRaftQuorumImplementation.class, Map.of(
-            "controllerServer", none -> controller,
-            "createBroker", args -> {
-                var config = (KafkaConfig) args[0];
-                if (config.brokerId() >= brokers.size()) throw new TestAbortedException("adds a broker");
-                Node node = cluster.nodes.get(config.brokerId());
-                node.settings = new Settings(settings(config));
-                if ((Boolean) args[2]) cluster.start(node);
-                return StandIns.broker(cluster, node);
-            },
+            "controllerServer", none -> StandIns.controller(fixture.cluster),
+            "createBroker", args -> fixture.createBroker((KafkaConfig) args[0], (Boolean) args[2]),
             "shutdown", none -> {
-                cluster.close();
+                if (fixture.cluster != null) fixture.cluster.close();
                 return null;
             }));
+    }
+
+    private void start(List<Map<String, String>> brokers, Map<String, String> users) throws Exception {
+        var created = new WalrusCluster(brokers, users);
+        try {
+            created.start();
+        } catch (Exception | AssertionError error) {
+            created.close();
+            throw error;
+        }
+        cluster = created;
+    }
+
+    private KafkaBroker createBroker(KafkaConfig config, boolean starts) throws Exception {
+        if (cluster == null) start(List.of(settings(config)), Map.of());
+        Node node = cluster.node(config.brokerId());
+        node.settings = new Settings(settings(config));
+        if (starts) cluster.start(node);
+        return StandIns.broker(cluster, node);
     }
 
     private static Map<String, String> settings(KafkaConfig config) {
@@ -101,7 +108,7 @@ public class HarnessTests {
             leader[0] = cluster.any().topic(wanted.topic()).partitions().stream()
                 .filter(partition -> partition.partitionIndex() == wanted.partition())
                 .mapToInt(partition -> partition.leaderId()).findAny().orElse(-1);
-            return leader[0] >= 0 && cluster.nodes.get(leader[0]).runs();
+            return leader[0] >= 0 && cluster.node(leader[0]).runs();
         });
         return leader[0];
     }

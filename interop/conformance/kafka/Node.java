@@ -86,7 +86,8 @@ class Node {
     void printLog() throws IOException {
         Path log = directory.resolve("log");
         if (!Files.exists(log)) return;
-        Files.readAllLines(log).stream().limit(50).forEach(line -> Launcher.OUT.println("node " + (brokerId + 1) + ": " + line));
+        Files.readAllLines(log).stream().limit(50)
+            .forEach(line -> Launcher.OUT.println("node " + (brokerId + 1) + ": " + line));
     }
 
     boolean isReady() {
@@ -96,7 +97,8 @@ class Node {
     /** Returns the index of the last Raft entry that this node has applied, or -1 if it does not answer. */
     long appliedIndex() throws IOException {
         byte[] status = get("/status.json");
-        return status == null ? -1 : new ObjectMapper().readTree(status).required("raft").required("last_applied").asLong();
+        if (status == null) return -1;
+        return new ObjectMapper().readTree(status).required("raft").required("last_applied").asLong();
     }
 
     /** Returns the body of an admin page, or null on any failure. */

@@ -73,7 +73,8 @@ public class Patches {
 
     static class HandwrittenRequest {
         @Advice.OnMethodEnter
-        static void enter(@Advice.Argument(0) Message header, @Advice.Argument(value = 2, readOnly = false) Message body) {
+        static void enter(@Advice.Argument(0) Message header,
+            @Advice.Argument(value = 2, readOnly = false) Message body) {
             Wire.logRequest(header, body);
             body = Wire.toWalrus(body);
         }

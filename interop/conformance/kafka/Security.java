@@ -49,7 +49,7 @@ import org.opentest4j.TestAbortedException;
  */
 class Security implements AutoCloseable {
     static final String ADMIN = "admin";
-    static final String STANDARD_AUTHORIZER = "org.apache.kafka.metadata.authorizer.StandardAuthorizer";
+    private static final String STANDARD_AUTHORIZER = "org.apache.kafka.metadata.authorizer.StandardAuthorizer";
 
     private final Settings settings;
     private final Path directory;
@@ -120,11 +120,8 @@ class Security implements AutoCloseable {
         KafkaPrincipal principal = builder.isEmpty() ? KafkaPrincipal.ANONYMOUS
             : Utils.newInstance(builder, KafkaPrincipalBuilder.class)
                 .build(new PlaintextAuthenticationContext(InetAddress.getLoopbackAddress(), listener));
-        return superusers().contains(principal.toString()) ? ADMIN : principal.getName();
-    }
-
-    private List<String> superusers() {
-        return List.of(settings.get("super.users").split(";"));
+        List<String> superusers = List.of(settings.get("super.users").split(";"));
+        return superusers.contains(principal.toString()) ? ADMIN : principal.getName();
     }
 
     private static boolean isAnonymous(String user) {
@@ -155,19 +152,19 @@ class Security implements AutoCloseable {
                 if (user.getKey().equals(ADMIN)) continue;
                 for (var mechanism : List.of(ScramMechanism.SCRAM_SHA_256, ScramMechanism.SCRAM_SHA_512)) {
                     var credential = new ScramCredentialInfo(mechanism, 4096);
-                    admin.alterUserScramCredentials(
-                        List.of(new UserScramCredentialUpsertion(user.getKey(), credential, user.getValue()))).all().get();
+                    var change = new UserScramCredentialUpsertion(user.getKey(), credential, user.getValue());
+                    admin.alterUserScramCredentials(List.of(change)).all().get();
                 }
-                if (superusers().contains("User:" + user.getKey())) allowAll(admin, user.getKey());
             }
-            if (settings.get("authorizer.class.name").isEmpty()) allowAll(admin, "*");
+            if (settings.get("authorizer.class.name").isEmpty()) allowAll(admin);
         }
         cluster.awaitMetadata();
     }
 
-    private static void allowAll(Admin admin, String user) throws Exception {
-        var entry = new AccessControlEntry("User:" + user, "*", AclOperation.ALL, AclPermissionType.ALLOW);
-        var types = List.of(ResourceType.CLUSTER, ResourceType.TOPIC, ResourceType.GROUP, ResourceType.TRANSACTIONAL_ID);
+    private static void allowAll(Admin admin) throws Exception {
+        var entry = new AccessControlEntry("User:*", "*", AclOperation.ALL, AclPermissionType.ALLOW);
+        var types =
+            List.of(ResourceType.CLUSTER, ResourceType.TOPIC, ResourceType.GROUP, ResourceType.TRANSACTIONAL_ID);
         admin.createAcls(types.stream().map(type -> new AclBinding(
             new ResourcePattern(type, type == ResourceType.CLUSTER ? Resource.CLUSTER_NAME : "*", PatternType.LITERAL),
             entry)).toList()).all().get();
@@ -175,8 +172,9 @@ class Security implements AutoCloseable {
 
     private Admin admin(Node node) {
         var properties = new Properties();
-        properties.putAll(Map.of("bootstrap.servers", Node.HOST + ":" + node.port, "security.protocol", "SASL_PLAINTEXT",
-            "sasl.mechanism", "PLAIN", "sasl.jaas.config", "org.apache.kafka.common.security.plain.PlainLoginModule "
+        properties.putAll(Map.of("bootstrap.servers", Node.HOST + ":" + node.port,
+            "security.protocol", "SASL_PLAINTEXT", "sasl.mechanism", "PLAIN",
+            "sasl.jaas.config", "org.apache.kafka.common.security.plain.PlainLoginModule "
                 + "required username=\"admin\" password=\"" + passwords.get(ADMIN) + "\";"));
         return Admin.create(properties);
     }
@@ -188,7 +186,8 @@ class Security implements AutoCloseable {
     }
 
     void logIn(Socket socket, String user) throws IOException {
-        Wire.exchange(socket, new SaslHandshakeRequest(new SaslHandshakeRequestData().setMechanism("PLAIN"), (short) 1));
+        var handshake = new SaslHandshakeRequestData().setMechanism("PLAIN");
+        Wire.exchange(socket, new SaslHandshakeRequest(handshake, (short) 1));
         byte[] token = ("\0" + user + "\0" + passwords.get(user)).getBytes(StandardCharsets.UTF_8);
         SaslAuthenticateResponse response = Wire.exchange(socket,
             new SaslAuthenticateRequest(new SaslAuthenticateRequestData().setAuthBytes(token), (short) 1));

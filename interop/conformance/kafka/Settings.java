@@ -29,7 +29,8 @@ class Settings {
         + "|authorizer.class.name|principal.builder.class|super.users");
     /** Kafka's defaults, where those of Walrus differ. */
     private static final Map<String, String> DEFAULTS = Map.of("default.replication.factor", "1",
-        "group.initial.rebalance.delay.ms", "0", "message.max.bytes", "1048588", "transaction.max.timeout.ms", "900000");
+        "group.initial.rebalance.delay.ms", "0", "message.max.bytes", "1048588",
+        "transaction.max.timeout.ms", "900000");
 
     private final Map<String, String> values = new TreeMap<>(DEFAULTS);
 

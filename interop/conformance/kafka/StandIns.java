@@ -1,4 +1,3 @@
-import java.util.ArrayList;
 import java.util.Collection;
 import java.util.HashMap;
 import java.util.List;
@@ -9,11 +8,15 @@ import java.util.concurrent.CompletableFuture;
 import kafka.server.BrokerServer;
 import kafka.server.ControllerServer;
 import kafka.server.KafkaConfig;
+import org.apache.kafka.common.IsolationLevel;
+import org.apache.kafka.common.TopicPartition;
 import org.apache.kafka.common.Uuid;
 import org.apache.kafka.common.acl.AclBinding;
 import org.apache.kafka.common.acl.AclBindingFilter;
 import org.apache.kafka.common.message.CreateAclsRequestData;
 import org.apache.kafka.common.message.DeleteAclsRequestData;
+import org.apache.kafka.common.message.ListOffsetsRequestData.ListOffsetsPartition;
+import org.apache.kafka.common.message.ListOffsetsRequestData.ListOffsetsTopic;
 import org.apache.kafka.common.network.ListenerName;
 import org.apache.kafka.common.protocol.Errors;
 import org.apache.kafka.common.requests.AbstractRequest;
@@ -21,6 +24,8 @@ import org.apache.kafka.common.requests.CreateAclsRequest;
 import org.apache.kafka.common.requests.DeleteAclsRequest;
 import org.apache.kafka.common.requests.DescribeAclsRequest;
 import org.apache.kafka.common.requests.DescribeAclsResponse;
+import org.apache.kafka.common.requests.ListOffsetsRequest;
+import org.apache.kafka.common.requests.ListOffsetsResponse;
 import org.apache.kafka.controller.ResultOrError;
 import org.apache.kafka.metadata.BrokerState;
 import org.apache.kafka.metadata.LeaderAndIsr;
@@ -84,6 +89,9 @@ class StandIns {
             return null;
         });
         answers.put("awaitShutdown", none -> null);
+        // Only the tests of 4.0 ask for this.
+        answers.put("replicaManager.localLog", args -> Optional.of(standIn(Class.forName("kafka.log.UnifiedLog"),
+            Map.of("logStartOffset", none -> logStartOffset(cluster, (TopicPartition) args[0])))));
         for (String cache : List.of("metadataCache.", "dataPlaneRequestProcessor.metadataCache.")) {
             answers.put(cache + "getAliveBrokerNodes", none -> List.copyOf(node.metadata(List.of()).brokers()));
             answers.put(cache + "hasAliveBroker", args -> node.metadata(List.of()).brokersById().containsKey(args[0]));
@@ -99,11 +107,22 @@ class StandIns {
         return standIn(BrokerServer.class, answers);
     }
 
+    private static long logStartOffset(WalrusCluster cluster, TopicPartition partition) throws InterruptedException {
+        var earliest = new ListOffsetsPartition().setPartitionIndex(partition.partition())
+            .setTimestamp(ListOffsetsRequest.EARLIEST_TIMESTAMP);
+        var topic = new ListOffsetsTopic().setName(partition.topic()).setPartitions(List.of(earliest));
+        var request = ListOffsetsRequest.Builder.forConsumer(false, IsolationLevel.READ_UNCOMMITTED);
+        ListOffsetsResponse response = cluster.node(HarnessTests.awaitLeader(partition))
+            .ask(request.setTargetTimes(List.of(topic)).build());
+        return response.topics().get(0).partitions().get(0).offset();
+    }
+
     private static KafkaConfig config(Node node) {
+        String id = String.valueOf(node.brokerId);
         var properties = new Properties();
         properties.putAll(node.settings.all());
         // Tests read the sizes of the internal topics from here, so these are the real ones.
-        properties.putAll(Map.of("process.roles", "broker", "node.id", "" + node.brokerId, "broker.id", "" + node.brokerId,
+        properties.putAll(Map.of("process.roles", "broker", "node.id", id, "broker.id", id,
             "controller.listener.names", "CONTROLLER", "controller.quorum.voters", CONTROLLER_ID + "@localhost:1",
             "offsets.topic.num.partitions", "16", "transaction.state.log.num.partitions", "16"));
         return KafkaConfig.fromProps(properties, false);
@@ -132,14 +151,16 @@ class StandIns {
     private static Map<String, Answer> authorizer(WalrusCluster cluster, Node node) {
         Answer authorizer = none -> standIn(Authorizer.class, Map.of(
             "acls", args -> {
-                DescribeAclsResponse response = node.ask(new DescribeAclsRequest.Builder((AclBindingFilter) args[0]).build());
+                var request = new DescribeAclsRequest.Builder((AclBindingFilter) args[0]);
+                DescribeAclsResponse response = node.ask(request.build());
                 response.error().error().maybeThrow();
                 return DescribeAclsResponse.aclBindings(response.acls());
             },
-            "createAcls", args -> change(cluster, new CreateAclsRequest.Builder(new CreateAclsRequestData().setCreations(
-                ((List<AclBinding>) args[1]).stream().map(CreateAclsRequest::aclCreation).toList()))),
-            "deleteAcls", args -> change(cluster, new DeleteAclsRequest.Builder(new DeleteAclsRequestData().setFilters(
-                ((List<AclBindingFilter>) args[1]).stream().map(DeleteAclsRequest::deleteAclsFilter).toList())))));
+            "createAcls", args -> change(cluster, new CreateAclsRequest.Builder(new CreateAclsRequestData()
+                .setCreations(((List<AclBinding>) args[1]).stream().map(CreateAclsRequest::aclCreation).toList()))),
+            "deleteAcls", args -> change(cluster, new DeleteAclsRequest.Builder(new DeleteAclsRequestData()
+                .setFilters(((List<AclBindingFilter>) args[1]).stream()
+                    .map(DeleteAclsRequest::deleteAclsFilter).toList())))));
         Map<String, Answer> answers = new HashMap<>();
         answers.put("authorizer", none -> Optional.of(authorizer.to(none)));
         answers.put("authorizerPlugin", none -> Optional.of(
@@ -151,6 +172,6 @@ class StandIns {
     private static List<Object> change(WalrusCluster cluster, AbstractRequest.Builder<?> request) throws Exception {
         cluster.any().ask(request.build()).errorCounts().keySet().forEach(Errors::maybeThrow);
         cluster.awaitMetadata();
-        return new ArrayList<>();
+        return List.of();
     }
 }

@@ -15,6 +15,7 @@ import org.apache.kafka.clients.admin.ConfigEntry;
 import org.apache.kafka.common.config.ConfigResource;
 import org.apache.kafka.common.message.FindCoordinatorRequestData;
 import org.apache.kafka.common.requests.FindCoordinatorRequest;
+import org.apache.kafka.common.requests.FindCoordinatorRequest.CoordinatorType;
 import org.apache.kafka.common.requests.IncrementalAlterConfigsRequest;
 import org.apache.kafka.common.requests.IncrementalAlterConfigsResponse;
 import org.apache.kafka.common.utils.Utils;
@@ -53,14 +54,20 @@ class WalrusCluster implements AutoCloseable {
         boolean secure = Security.isNeeded(first);
         directory = Files.createTempDirectory("walrus-conformance-");
         security = secure ? new Security(first, users, directory.resolve("security")) : null;
-        for (int id = 0; id < brokers.size(); id++) {
-            nodes.add(new Node(id, new Settings(brokers.get(id)), directory.resolve("broker" + id), security));
+        for (var broker : brokers) {
+            int id = broker.containsKey("node.id") ? Integer.parseInt(broker.get("node.id")) : nodes.size();
+            nodes.add(new Node(id, new Settings(broker), directory.resolve("broker" + id), security));
         }
         current = this;
     }
 
     static WalrusCluster current() {
         return current;
+    }
+
+    Node node(int brokerId) {
+        return nodes.stream().filter(node -> node.brokerId == brokerId).findAny()
+            .orElseThrow(() -> new TestAbortedException("adds a broker"));
     }
 
     List<Node> running() {
@@ -140,6 +147,7 @@ class WalrusCluster implements AutoCloseable {
 
     /** Waits until every running node has applied the metadata that any has applied now. */
     void awaitMetadata() throws Exception {
+        if (nodes.size() == 1) return;
         long highest = -1;
         for (Node node : running()) highest = Math.max(highest, node.appliedIndex());
         long wanted = highest;
@@ -157,7 +165,7 @@ class WalrusCluster implements AutoCloseable {
 
     /** Tests create Kafka's internal topics by hand. Walrus creates its own when a coordinator is first looked up. */
     void createInternalTopics() throws Exception {
-        for (var type : List.of(FindCoordinatorRequest.CoordinatorType.GROUP, FindCoordinatorRequest.CoordinatorType.TRANSACTION)) {
+        for (var type : List.of(CoordinatorType.GROUP, CoordinatorType.TRANSACTION)) {
             var key = new FindCoordinatorRequestData().setKeyType(type.id()).setKey("any");
             any().ask(new FindCoordinatorRequest.Builder(key).build((short) 3));
         }
@@ -171,7 +179,8 @@ class WalrusCluster implements AutoCloseable {
         var resource = new ConfigResource(ConfigResource.Type.GROUP, group);
         settings.forEach((name, value) -> {
             var change = new AlterConfigOp(new ConfigEntry(name, value), AlterConfigOp.OpType.SET);
-            var request = new IncrementalAlterConfigsRequest.Builder(List.of(resource), Map.of(resource, List.of(change)), false);
+            var request =
+                new IncrementalAlterConfigsRequest.Builder(List.of(resource), Map.of(resource, List.of(change)), false);
             IncrementalAlterConfigsResponse response = any().ask(request.build());
             if (response.data().responses().get(0).errorCode() != 0) {
                 Findings.current().ignoreSetting("group." + name + "=" + value);

@@ -45,7 +45,7 @@ public class Wire {
         }
     }
 
-    /** Tests that write requests by hand use all versions. Like a client, they now stop at the highest that is served. */
+    /** Tests with handwritten requests try all versions. Like a client, they stop at the highest that is served. */
     public static short limitVersion(short api, short version) {
         return (short) Math.min(version, HIGHEST_VERSIONS.getOrDefault(api, version));
     }
@@ -59,8 +59,10 @@ public class Wire {
     /** Returns the request to send in place of this one. */
     public static Message toWalrus(Message request) {
         boolean logsResponse = LOGS_RESPONSE.get();
-        if (request instanceof ShareGroupHeartbeatRequestData data) WalrusCluster.current().useShareGroup(data.groupId());
-        if (request instanceof ShareFetchRequestData data) WalrusCluster.current().useShareGroup(data.groupId());
+        WalrusCluster cluster = WalrusCluster.current();
+        if (request instanceof ShareGroupHeartbeatRequestData data) cluster.useShareGroup(data.groupId());
+        if (request instanceof ShareFetchRequestData data) cluster.useShareGroup(data.groupId());
+        // The fixture's own requests in between have cleared it.
         LOGS_RESPONSE.set(logsResponse);
         if (!NAMES_BROKERS.matcher(request.getClass().getSimpleName()).matches()) return request;
         // A client sends the same object again when it retries, so change a copy.
@@ -80,7 +82,8 @@ public class Wire {
     static <T extends AbstractResponse> T exchange(Socket socket, AbstractRequest request) throws IOException {
         var header = new RequestHeader(request.apiKey(), request.version(), FIXTURE, 1);
         ByteBuffer body = request.serializeWithHeader(header);
-        socket.getOutputStream().write(ByteBuffer.allocate(4 + body.remaining()).putInt(body.remaining()).put(body).array());
+        ByteBuffer frame = ByteBuffer.allocate(4 + body.remaining()).putInt(body.remaining()).put(body);
+        socket.getOutputStream().write(frame.array());
         var in = new DataInputStream(socket.getInputStream());
         return (T) AbstractResponse.parseResponse(ByteBuffer.wrap(in.readNBytes(in.readInt())), header);
     }
