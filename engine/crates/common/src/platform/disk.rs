@@ -9,6 +9,8 @@ use std::path::Path;
 
 /// Maximum number of slices in one vectored write (`UIO_MAXIOV`).
 pub const PIECES_MAX: usize = 1024;
+/// The smallest size of a page, and the largest of a sector.
+pub const PAGE_BYTES: u64 = 4096;
 /// Size of the page cache's largest folios on x86-64, and on arm64 with pages of 4 KiB.
 pub const CHUNK_BYTES: u64 = 2 << 20;
 
@@ -31,6 +33,11 @@ pub trait Disk: Send + Sync + std::fmt::Debug {
     fn wait_for_writeback(&self, file: &File, position: u64, length: u64) -> io::Result<()>;
     /// Fills `buffer` from `position`; fails with `UnexpectedEof` at the file's end.
     fn read(&self, file: &File, position: u64, buffer: &mut [u8]) -> io::Result<()>;
+    /// Fills `buffer` from the device, past the page cache, where a bad sector fails its whole folio. `position` is a
+    /// multiple of [`PAGE_BYTES`], and `buffer` is at most that long. Returns false if that fails or is not supported.
+    fn read_from_device(&self, _file: &File, _position: u64, _buffer: &mut [u8]) -> bool {
+        false
+    }
     /// Hints that a range will be read soon. Does not wait. The range is loaded in single pages.
     fn read_ahead(&self, _file: &File, _position: u64, _length: u64) {}
     /// Loads the [`CHUNK_BYTES`] at `position`, which is a multiple of that, and makes the kernel read ahead from there
@@ -124,6 +131,21 @@ impl Disk for RealDisk {
 
     fn read(&self, file: &File, position: u64, buffer: &mut [u8]) -> io::Result<()> {
         std::os::unix::fs::FileExt::read_exact_at(file, buffer, position)
+    }
+
+    #[cfg(target_os = "linux")]
+    fn read_from_device(&self, file: &File, position: u64, buffer: &mut [u8]) -> bool {
+        use std::os::fd::AsRawFd;
+        use std::os::unix::fs::{FileExt, OpenOptionsExt};
+        #[repr(align(4096))]
+        struct Page([u8; PAGE_BYTES as usize]);
+        let mut page = Page([0; _]);
+        // Setting the flag on `file` would change it for all of its readers.
+        let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+        let direct = File::options().read(true).custom_flags(libc::O_DIRECT).open(path);
+        let read = direct.and_then(|direct| direct.read_at(&mut page.0, position));
+        buffer.copy_from_slice(&page.0[..buffer.len()]);
+        read.is_ok_and(|bytes| bytes >= buffer.len())
     }
 
     fn read_ahead(&self, file: &File, position: u64, length: u64) {
@@ -467,6 +489,22 @@ mod tests {
         RealDisk.write(&file, 0, &mut [IoSlice::new(&vec![7; 100_000])], false).expect("writes");
         assert!(RealDisk.is_cached(&file, 5000, 95_000) && sys::is_cached_by_mincore(&file, 5000, 95_000));
         assert!(!RealDisk.is_cached(&file, 5000, 8 << 20));
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn a_read_from_the_device_returns_what_was_written_up_to_the_end_of_the_file() {
+        let file = tempfile::tempfile().expect("a file");
+        let written: Vec<u8> = (0..5000_u32).map(|at| (at % 251) as u8).collect();
+        RealDisk.write(&file, 0, &mut [IoSlice::new(&written)], false).expect("writes");
+        let mut read = vec![0; written.len()];
+        let (first, last) = read.split_at_mut(PAGE_BYTES as usize);
+        if !RealDisk.read_from_device(&file, 0, first) {
+            return println!("SKIPPED: the temporary directory does not support O_DIRECT");
+        }
+        assert!(RealDisk.read_from_device(&file, PAGE_BYTES, last));
+        assert_eq!(read, written);
+        assert!(!RealDisk.read_from_device(&file, PAGE_BYTES, &mut [0; 905]));
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{Condvar, Mutex};
-use walrus_common::platform::disk::{Disk, RealDisk};
+use walrus_common::platform::disk::{CHUNK_BYTES, Disk, PAGE_BYTES, RealDisk};
 
 /// A fault to inject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -29,6 +29,11 @@ pub enum Fault {
     Unreadable,
     /// Reads that touch this byte of any file fail with `EIO`, until it is written to.
     BadSector {
+        /// File position of the bad byte.
+        position: u64,
+    },
+    /// Like `BadSector`, but reads through the page cache fail anywhere in the large folio around it.
+    BadFolio {
         /// File position of the bad byte.
         position: u64,
     },
@@ -151,7 +156,8 @@ impl Disk for FaultDisk {
             }
             self.set(Fault::Write { errno, after_bytes: after_bytes - bytes });
         }
-        if matches!(fault, Fault::BadSector { position: bad } if (position..position + bytes).contains(&bad)) {
+        if matches!(fault, Fault::BadSector { position: bad } | Fault::BadFolio { position: bad } if (position..position + bytes).contains(&bad))
+        {
             self.set(Fault::None);
         }
         RealDisk.write(file, position, pieces, synced)?;
@@ -209,10 +215,22 @@ impl Disk for FaultDisk {
         let range = position..position + buffer.len() as u64;
         // A stall blocks only writers.
         let fault = *self.fault.lock();
-        if fault == Fault::Unreadable || matches!(fault, Fault::BadSector { position: bad } if range.contains(&bad)) {
+        let fails = match fault {
+            Fault::BadSector { position: bad } => range.contains(&bad),
+            Fault::BadFolio { position: bad } => {
+                (range.start / CHUNK_BYTES..range.end.div_ceil(CHUNK_BYTES)).contains(&(bad / CHUNK_BYTES))
+            }
+            _ => fault == Fault::Unreadable,
+        };
+        if fails {
             return Err(io::Error::from_raw_os_error(libc::EIO));
         }
         RealDisk.read(file, position, buffer)
+    }
+
+    fn read_from_device(&self, file: &File, position: u64, buffer: &mut [u8]) -> bool {
+        matches!(*self.fault.lock(), Fault::BadFolio { position: bad } if bad / PAGE_BYTES != position / PAGE_BYTES)
+            && RealDisk.read(file, position, buffer).is_ok()
     }
 
     /// Treats everything as cached unless a fault is set, so that tests do not depend on the file system.

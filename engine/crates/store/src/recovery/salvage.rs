@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, IoSlice};
 use std::time::{Duration, Instant};
 
-use walrus_common::platform::disk::{CHUNK_BYTES, Disk};
+use walrus_common::platform::disk::{CHUNK_BYTES, Disk, PAGE_BYTES};
 use walrus_common::types::SegmentUid;
 
 use crate::format::DATA_START;
@@ -12,8 +12,6 @@ use crate::{Shared, StoreError};
 
 /// Size of one read.
 const WINDOW_BYTES: u64 = 1024 * 1024;
-/// Granularity at which unreadable data is discarded.
-const PAGE_BYTES: u64 = 4096;
 /// Timeout for finding a file's bad pages. A device can retry one page for seconds while requests wait for the replica.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -110,7 +108,7 @@ fn read_pieces(
     time_max: Duration,
     mut take: impl FnMut(u64, Option<&[u8]>),
 ) -> io::Result<()> {
-    let (began, length) = (Instant::now(), file.metadata()?.len());
+    let (mut time_left, length) = (time_max, file.metadata()?.len());
     let (mut buffer, mut warned) = (vec![0; length.min(WINDOW_BYTES) as usize], false);
     for start in (0..length).step_by(WINDOW_BYTES as usize) {
         let end = length.min(start + WINDOW_BYTES);
@@ -126,17 +124,18 @@ fn read_pieces(
                 "failed to read part of a file; scanning it page by page, which may be slow"
             );
         }
-        // A bad sector makes its whole folio unreadable. Without small folios, intact records around it would be lost.
+        let began = Instant::now();
+        // Where the device cannot be read directly, each page needs a folio of its own.
         disk.evict(file, start / CHUNK_BYTES * CHUNK_BYTES, CHUNK_BYTES);
         for page in (start..end).step_by(PAGE_BYTES as usize) {
-            if began.elapsed() > time_max {
+            if began.elapsed() > time_left {
                 return Err(io::Error::other("timed out while scanning for unreadable pages"));
             }
             let piece = &mut buffer[..PAGE_BYTES.min(end - page) as usize];
-            disk.read_ahead(file, page, PAGE_BYTES);
-            let is_intact = is_readable(file, disk, page, piece)?;
+            let is_intact = is_page_readable(file, disk, page, piece)?;
             take(page, is_intact.then_some(piece));
         }
+        time_left = time_left.saturating_sub(began.elapsed());
     }
     Ok(())
 }
@@ -156,7 +155,9 @@ impl Pages {
     fn try_device(&self, file: &File, disk: &dyn Disk) -> io::Result<()> {
         let intact = self.intact.ok_or_else(|| io::Error::other("no page of the file is readable"))?;
         let mut byte = [0];
-        disk.read(file, intact, &mut byte)?;
+        if !is_page_readable(file, disk, intact, &mut byte)? {
+            return Err(io::Error::from_raw_os_error(libc::EIO));
+        }
         disk.write(file, intact, &mut [IoSlice::new(&byte)], true)
     }
 
@@ -167,12 +168,22 @@ impl Pages {
         file.set_len(file.metadata()?.len().next_multiple_of(PAGE_BYTES) + PAGE_BYTES)?;
         for page in &self.unreadable {
             // Check again, because the error may have been transient.
-            if !is_readable(file, disk, *page, &mut [0; PAGE_BYTES as usize])? {
+            if !is_page_readable(file, disk, *page, &mut [0; PAGE_BYTES as usize])? {
                 disk.write(file, *page, &mut [IoSlice::new(&[0; PAGE_BYTES as usize])], false)?;
             }
         }
         disk.flush(file)
     }
+}
+
+/// Reads from the start of a page, from the device or else from the page cache. The cache alone cannot tell that a page is
+/// bad: any consumer may load the large folio around a bad sector again, and the intact pages in it would be zeroed.
+fn is_page_readable(file: &File, disk: &dyn Disk, page: u64, buffer: &mut [u8]) -> io::Result<bool> {
+    if disk.read_from_device(file, page, buffer) {
+        return Ok(true);
+    }
+    disk.read_ahead(file, page, PAGE_BYTES);
+    is_readable(file, disk, page, buffer)
 }
 
 fn is_readable(file: &File, disk: &dyn Disk, position: u64, buffer: &mut [u8]) -> io::Result<bool> {

@@ -324,6 +324,18 @@ fn a_file_with_a_page_zeroed_by_replay_is_suspect() {
     assert!(store.is_suspect(&replica));
 }
 
+/// Consumers that keep retrying load the unreadable folio again, whatever the salvage has evicted.
+#[test]
+fn a_bad_sector_in_a_large_folio_costs_only_its_own_page() {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, disk) = (three_large_records(dir.path(), Durability::Synced), FaultDisk::default());
+    disk.set(Fault::BadFolio { position: DATA_START + 15_000 });
+    salvage::zero_unreadable(&file, &disk).unwrap();
+    let (store, _) = store_on(dir.path());
+    let (_, found) = store.open_replica(spec(1, Durability::Synced), Arc::new(NoopObserver)).unwrap();
+    assert_eq!((found.count, found.corrupt_ranges.as_slice()), (3, std::slice::from_ref(&(1..2))));
+}
+
 /// A remount discards the page cache without changing the boot id.
 #[test]
 fn a_remount_after_a_crash_is_treated_like_power_loss() {

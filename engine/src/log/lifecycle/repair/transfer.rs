@@ -196,7 +196,9 @@ pub(super) async fn repair_reported_corruption(
             unreadable.remove(&uid);
             let store = log.store.clone();
             // If this fails, the next read reports the replica again.
-            let _ = blocking(move || store.salvage(uid)).await;
+            if let Err(error) = blocking(move || store.salvage(uid)).await {
+                tracing::warn!(partition = %partition.name, segment = %uid, %error, "failed to salvage a replica; will retry");
+            }
         }
     }
 }
