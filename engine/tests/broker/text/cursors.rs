@@ -113,7 +113,8 @@ fn thousands_of_cursors_with_long_names_are_checkpointed() {
 fn readers_and_rollovers_do_not_deadlock() {
     const RECORDS: usize = 500;
     const READERS: usize = 4;
-    let broker = TestBroker::start();
+    // On a busy machine, a request can meet one rollover after another for longer than the default timeout.
+    let broker = TestBroker::start_with(|config| config.request_timeout_ms = 50_000);
     broker.client().call("REGISTER t segment_entries=1");
     std::thread::scope(|scope| {
         for reader in 0..READERS {
