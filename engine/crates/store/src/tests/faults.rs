@@ -336,6 +336,18 @@ fn a_bad_sector_in_a_large_folio_costs_only_its_own_page() {
     assert_eq!((found.count, found.corrupt_ranges.as_slice()), (3, std::slice::from_ref(&(1..2))));
 }
 
+/// The device may only be offline.
+#[test]
+fn nothing_is_zeroed_in_a_file_without_a_readable_page() {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, disk) = (three_large_records(dir.path(), Durability::Synced), FaultDisk::default());
+    disk.set(Fault::Unreadable);
+    assert!(salvage::zero_unreadable(&file, &disk).is_err());
+    let (store, _) = store_on(dir.path());
+    let (_, found) = store.open_replica(spec(1, Durability::Synced), Arc::new(NoopObserver)).unwrap();
+    assert_eq!((found.count, found.corrupt_ranges.len()), (3, 0));
+}
+
 /// A remount discards the page cache without changing the boot id.
 #[test]
 fn a_remount_after_a_crash_is_treated_like_power_loss() {

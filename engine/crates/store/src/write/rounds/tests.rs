@@ -131,6 +131,31 @@ fn an_inspection_takes_only_rounds_that_may_have_been_in_flight_for_torn() {
 }
 
 #[test]
+fn an_old_round_whose_end_a_new_one_has_overwritten_is_not_damage() {
+    let fixture = Fixture::new();
+    let segment = fixture.store.create(spec(1));
+    segment.try_append(&[&[7; 2 * PAGE as usize]], SplitPolicy::AllOrNone).unwrap();
+    group_commit::write_next(Arc::clone(segment.inner()));
+    fixture.write(fixture.writer.try_begin().unwrap());
+    // In a reused half, a round can reach the disk although the one in flight before it does not.
+    fixture.writer.tail.lock().position = PAGE;
+    fixture.write(fixture.begin(2).1);
+    let Fixture { writer, store, dir, .. } = fixture;
+    drop((segment, writer, store));
+    let findings = crate::inspect::StoppedStore::open(dir.path(), false).unwrap().verify_control_files();
+    assert_eq!(findings.iter().map(|finding| finding.is_damage).collect::<Vec<_>>(), [false]);
+}
+
+#[test]
+fn further_threads_write_while_the_disk_is_slow_and_until_the_journal_stops() {
+    let Fixture { writer, .. } = &Fixture::new();
+    writer.window.lock().write_time = SLOW_WRITE;
+    assert!(writer.wait_for_slow_disk());
+    writer.window.lock().has_stopped = true;
+    assert!(!writer.wait_for_slow_disk());
+}
+
+#[test]
 fn the_writer_switches_halves_when_one_is_exactly_full() {
     let fixture = Fixture::new();
     let (segment, shared) = (fixture.store.create(spec(1)), &fixture.writer.shared);
