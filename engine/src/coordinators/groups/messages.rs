@@ -60,6 +60,17 @@ pub struct Joined {
     pub keeps_assignment: bool,
 }
 
+/// The member that commits offsets.
+#[derive(Debug, Clone, Copy)]
+pub struct CommittingMember<'a> {
+    pub id: &'a str,
+    pub instance_id: Option<&'a str>,
+    /// The generation of a classic group, or the member's epoch.
+    pub generation: i32,
+    /// False if the version of the request can only carry a generation.
+    pub may_have_epoch: bool,
+}
+
 /// The protocol with which a group's members coordinate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum GroupType {

@@ -41,7 +41,7 @@ pub use self::consumer::{
     AWAY_EPOCH, ConsumerDescription, Heartbeat, HeartbeatReply, Identity, JOIN_EPOCH, LEAVE_EPOCH,
 };
 pub use self::coordinator::Coordinator;
-pub use self::messages::{Description, GroupType, JoinRequest, Joined, MemberDescription};
+pub use self::messages::{CommittingMember, Description, GroupType, JoinRequest, Joined, MemberDescription};
 pub use self::records::{Assignor, Committed, PartitionRef};
 use super::internal_topic::GROUPS;
 use crate::budget::Budget;
@@ -132,6 +132,8 @@ pub enum GroupError {
     FencedMemberEpoch,
     /// An offset request has an outdated member epoch. The member may retry with its current one.
     StaleMemberEpoch,
+    /// A member that has an epoch commits with a version of the request that has only generations.
+    CommitWithoutEpoch,
     /// A member with the same instance id has not left.
     UnreleasedInstanceId,
     /// The regular expression of a subscription is invalid, for this reason.

@@ -11,15 +11,15 @@ use super::group::Group;
 use super::owners::with_owner;
 use super::records::{Committed, Event, StoredOffset, TopicPartition};
 use super::state::{State, tombstones};
-use super::{GroupError, Positions};
+use super::{CommittingMember, GroupError, Positions};
 
 impl Coordinator {
-    /// Handles `OffsetCommit`. `offsets` are keyed by partition id. `member` is the member id, instance id and
-    /// generation; it may be `None` only if the group has no members. A group without an owner becomes that of `user`.
+    /// Handles `OffsetCommit`. `offsets` are keyed by partition id. `member` may be `None` only if the group has no
+    /// members. A group without an owner becomes that of `user`.
     pub async fn commit(
         &self,
         name: &str,
-        member: Option<(&str, Option<&str>, i32)>,
+        member: Option<CommittingMember<'_>>,
         offsets: &[(PartitionId, Committed)],
         user: Option<&str>,
     ) -> Result<(), GroupError> {
@@ -54,7 +54,7 @@ impl Coordinator {
     pub(super) fn check_commit<T>(
         &self,
         group: Option<&mut Group>,
-        (member_id, instance_id, generation): (&str, Option<&str>, i32),
+        CommittingMember { id, instance_id, generation, may_have_epoch }: CommittingMember<'_>,
         offsets: &[(TopicPartition, T)],
         now: Instant,
     ) -> Result<(), GroupError> {
@@ -64,12 +64,17 @@ impl Coordinator {
         }
         let group = group.ok_or(GroupError::UnknownGroupOfMember)?;
         let Some(consumer) = &group.consumer else {
-            return group.classic.renew_session(member_id, instance_id, generation, now);
+            return group.classic.renew_session(id, instance_id, generation, now);
         };
-        self.context.metadata.view(|metadata| {
+        let checked = self.context.metadata.view(|metadata| {
             let partitions = offsets.iter().filter_map(|(at, _)| Some((metadata.topics.get(&at.topic)?.id, at.index)));
-            consumer.check_commit(member_id, generation, partitions)
-        })
+            consumer.check_commit(id, generation, partitions)
+        });
+        if may_have_epoch || checked == Err(GroupError::UnknownMember) {
+            checked
+        } else {
+            Err(GroupError::CommitWithoutEpoch)
+        }
     }
 
     /// Replaces partition ids with names. Drops deleted partitions, and keeps the last value of a repeated one.

@@ -20,7 +20,7 @@ use super::coordinator::Coordinator;
 use super::owners::with_owner;
 use super::records::{Committed, Event, PendingOffset, StoredOffset, TopicPartition};
 use super::state::offset_bytes;
-use super::{Coordinators, GroupError};
+use super::{CommittingMember, Coordinators, GroupError};
 use crate::coordinators::internal_topic::GROUPS;
 use crate::log::partition::Partition;
 use crate::log::transactions::{
@@ -156,7 +156,7 @@ impl Coordinator {
     pub async fn commit_in_transaction(
         &self,
         name: &str,
-        member: Option<(&str, Option<&str>, i32)>,
+        member: Option<CommittingMember<'_>>,
         writer: Writer<'_>,
         offsets: &[(PartitionId, Committed)],
         user: Option<&str>,

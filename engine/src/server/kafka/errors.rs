@@ -210,6 +210,7 @@ impl From<&GroupError> for Code {
             GroupError::OtherProtocol => Code::CoordinatorLoadInProgress,
             GroupError::FencedMemberEpoch => Code::FencedMemberEpoch,
             GroupError::StaleMemberEpoch => Code::StaleMemberEpoch,
+            GroupError::CommitWithoutEpoch => Code::UnsupportedVersion,
             GroupError::UnreleasedInstanceId => Code::UnreleasedInstanceId,
             GroupError::InvalidPattern(_) => Code::InvalidRegularExpression,
             GroupError::TooManyMembers | GroupError::ShareStateFull => Code::GroupMaxSizeReached,

@@ -8,6 +8,7 @@ use walrus_security::sasl::{Logins, Mechanism, Step};
 use super::api_versions;
 use super::apis::Api;
 use super::errors::Code;
+use super::messages::cluster::ApiVersionsResponse;
 use super::messages::sasl::{
     SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse,
 };
@@ -116,7 +117,7 @@ pub(super) fn choose(
 
 /// Ends the connection after a request that does not belong at this point of the login.
 async fn reject<T>(client: &mut PendingClient<'_>, header: Header) -> Option<T> {
-    if !matches!(header.api, Api::SaslHandshake | Api::SaslAuthenticate) {
+    if !matches!(header.api, Api::Versions | Api::SaslHandshake | Api::SaslAuthenticate) {
         return client.demand_login(Protocol::Kafka).await;
     }
     client.log_failure(OUT_OF_ORDER);
@@ -141,9 +142,10 @@ pub(super) fn failure(error_code: Code, text: &str) -> SaslAuthenticateResponse<
 }
 
 pub(super) fn illegal_state(api: Api, text: &'static str) -> Box<dyn Encode> {
-    if api == Api::SaslHandshake {
-        Box::new(SaslHandshakeResponse { error_code: Code::IllegalSaslState, mechanisms: Vec::new() })
-    } else {
-        Box::new(failure(Code::IllegalSaslState, text))
+    let error_code = Code::IllegalSaslState;
+    match api {
+        Api::Versions => Box::new(ApiVersionsResponse { error_code, ..Default::default() }),
+        Api::SaslHandshake => Box::new(SaslHandshakeResponse { error_code, mechanisms: Vec::new() }),
+        _ => Box::new(failure(error_code, text)),
     }
 }

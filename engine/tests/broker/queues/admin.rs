@@ -58,6 +58,7 @@ fn a_member_gets_its_assignment_when_it_may_have_changed_and_is_evicted_without_
     let (broker, mut client) = start(0);
     let mut member = join(&broker, "a");
     let epoch = member.heartbeat(0).member_epoch;
+    assert_eq!(epoch, 3, "as in Kafka: 1 for the group, 2 for its member, and 3 for its partitions");
     assert_eq!((member.heartbeat(epoch).assignment, member.heartbeat(epoch + 1).error_code), (None, 110));
     join(&broker, "b");
     assert!(member.heartbeat(epoch).assignment.is_some());

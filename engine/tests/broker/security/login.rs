@@ -116,6 +116,9 @@ fn misplaced_sasl_requests_get_the_error_codes_of_kafka() {
     assert_eq!((unknown.error_code, unknown.mechanisms.len()), (33, 3));
     assert_eq!(connect().authenticate("\0admin\0x").error_code, 34);
     assert_eq!(connect().kafka(&SaslHandshakeRequest::default(), 0).error_code, 35);
+    let mut wire = connect();
+    assert_eq!(wire.handshake("PLAIN").error_code, 0);
+    assert_eq!(wire.kafka(&ApiVersionsRequest::default(), 0).error_code, 34);
 
     let open = Broker::start();
     let mut wire = Wire::plain(open.address);

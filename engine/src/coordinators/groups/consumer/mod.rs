@@ -106,6 +106,8 @@ struct Session {
     first_trusted: ConnectionNumber,
     /// The connection on which the current assignment was sent.
     sent_on: Option<ConnectionNumber>,
+    /// The assignment has not changed since the member's epoch did, so a member with that epoch has received it.
+    epoch_implies_assignment: bool,
     /// The member has reported that it owns all of its assigned partitions.
     has_confirmed: bool,
     /// Who sent the last heartbeat. `None` until this coordinator has received one.
@@ -160,6 +162,7 @@ impl ConsumerGroup {
             connection: ConnectionNumber::default(),
             first_trusted: shared.first_connection,
             sent_on: None,
+            epoch_implies_assignment: stored.assigned.is_empty() && stored.revoking.is_empty(),
             has_confirmed: false,
             identity: None,
         };
@@ -168,6 +171,8 @@ impl ConsumerGroup {
         session.revoke_by = (!stored.revoking.is_empty()).then_some(revoke_by);
         if let Some((before, _)) = before {
             session.sent_on.take_if(|_| before.assigned != stored.assigned);
+            session.epoch_implies_assignment =
+                before.epoch != stored.epoch || session.epoch_implies_assignment && before.assigned == stored.assigned;
             session.has_confirmed &= stored.assigned.keys().all(|partition| before.assigned.contains_key(partition));
         }
         self.deadlines.insert((session.deadline(), id.clone()));

@@ -110,7 +110,8 @@ impl ConsumerGroup {
         // A member that may have missed its assignment gets that again first. Clients acknowledge only changes, so they
         // would never acknowledge the revocation of a partition that they have not heard of.
         let knows_assignment = request.owned.as_ref().is_some_and(|owned| stored.assigned.keys().eq(owned))
-            || session.sent_on == Some(request.connection) && request.epoch == stored.epoch;
+            || request.epoch == stored.epoch
+                && (session.epoch_implies_assignment || session.sent_on == Some(request.connection));
         if !knows_assignment || !stored.revoking.is_empty() || self.is_reconciled(stored) {
             return Ok(None);
         }

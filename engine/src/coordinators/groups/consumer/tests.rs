@@ -193,6 +193,32 @@ fn a_new_coordinator_accepts_no_acknowledgement_from_an_older_connection() {
     assert_eq!(world.handle(&delayed), Err(GroupError::OldConnection));
 }
 
+/// Sends a heartbeat that has only the member's epoch, on a new connection.
+fn bare_heartbeat(world: &mut World, member: usize) -> HeartbeatReply {
+    world.reconnect(member);
+    world.handle(&Heartbeat { topics: None, owned: None, ..world.request(member) }).expect("the epoch is current")
+}
+
+#[test]
+fn the_epoch_shows_that_a_member_knows_its_assignment_on_any_connection() {
+    let mut world = World::new();
+    [0, 1, 1].into_iter().for_each(|member| world.heartbeat(member));
+    assert_eq!(bare_heartbeat(&mut world, 0).assignment.map(|it| it.len()), Some(2));
+}
+
+#[test]
+fn a_partition_that_was_added_within_an_epoch_is_not_revoked_before_the_member_has_heard_of_it() {
+    let mut world = World::new();
+    [0, 1, 1, 0].into_iter().for_each(|member| world.heartbeat(member));
+    world.release(0);
+    world.heartbeat(0);
+    // Both responses are lost, and a third member joins in between.
+    assert_eq!(bare_heartbeat(&mut world, 1).assignment.map(|it| it.len()), Some(2));
+    [2, 2].into_iter().for_each(|member| world.heartbeat(member));
+    let reply = bare_heartbeat(&mut world, 1);
+    assert_eq!((reply.epoch, reply.assignment.map(|it| it.len())), (world.clients[1].epoch, Some(2)));
+}
+
 #[test]
 fn members_are_limited_by_memory_and_release_it() {
     let mut world = World::new();

@@ -202,7 +202,8 @@ impl ShareGroup {
     /// Adds the event that makes the members' assignments outdated, if there are other events.
     fn with_next_epoch(&self, mut events: Vec<ShareEvent>) -> Vec<ShareEvent> {
         if !events.is_empty() {
-            events.push(ShareEvent::Epoch(self.epoch.checked_add(1).unwrap_or(1)));
+            // As in Kafka, a group starts at 1, so its first change gives 2.
+            events.push(ShareEvent::Epoch(self.epoch.max(1).checked_add(1).unwrap_or(1)));
         }
         events
     }

@@ -7,7 +7,7 @@ use walrus_common::types::{PartitionId, split_partition};
 
 use super::{code, coordinator, named_coordinator};
 use crate::access::{Operation, Resource, audit};
-use crate::coordinators::groups::{Committed, GroupError};
+use crate::coordinators::groups::{Committed, CommittingMember, GroupError};
 use crate::log::transactions::{Producer, Writer};
 use crate::server::kafka::apis::Api;
 use crate::server::kafka::authorize::Guarded;
@@ -25,6 +25,8 @@ use crate::server::kafka::messages::transactions::{TxnOffsetCommitRequest, TxnOf
 
 /// Maximum size of the metadata string of a committed offset, as in Kafka.
 const METADATA_BYTES_MAX: usize = 4096;
+/// From this version of `OffsetCommit` on, a request may have a member's epoch in place of a generation.
+const MEMBER_EPOCH_VERSION: i16 = 9;
 /// From this version of `TxnOffsetCommit` on, clients know the error `TRANSACTION_ABORTABLE`.
 const ABORTABLE_VERSION: i16 = 4;
 
@@ -50,15 +52,14 @@ pub async fn offset_commit<'a>(
         });
         topics.push(OffsetCommitResponseTopic { name: topic.name.echo(), partitions: partitions.collect() });
     }
-    let (member_id, generation) = (request.member_id, request.generation_id_or_member_epoch);
-    // A consumer that assigns partitions manually commits without being a member.
-    let member =
-        (generation >= 0 || !member_id.is_empty()).then_some((member_id, request.group_instance_id, generation));
+    let may_have_epoch = context.version >= MEMBER_EPOCH_VERSION;
+    let generation = request.generation_id_or_member_epoch;
+    let member = committing_member(request.member_id, request.group_instance_id, generation, may_have_epoch);
     let done = match coordinator {
         Ok((coordinator, group)) => coordinator.commit(group, member, &offsets, context.session.owner()).await,
         Err(error) => Err(error),
     };
-    let done = if context.version < 9 { done.map_err(without_member_epochs) } else { done };
+    let done = if may_have_epoch { done } else { done.map_err(without_member_epochs) };
     record_outcome(&mut topics, code(&done));
     OffsetCommitResponse { topics, ..Default::default() }
 }
@@ -89,9 +90,8 @@ pub async fn txn_offset_commit<'a>(
     if let Ok((transactional_id, (coordinator, group))) = allowed
         && !offsets.is_empty()
     {
-        let (member_id, generation) = (request.member_id, request.generation_id_or_member_epoch);
-        let member =
-            (generation >= 0 || !member_id.is_empty()).then_some((member_id, request.group_instance_id, generation));
+        let generation = request.generation_id_or_member_epoch;
+        let member = committing_member(request.member_id, request.group_instance_id, generation, true);
         let producer = Producer { id: request.producer_id, epoch: request.producer_epoch };
         let adds = Api::TxnOffsetCommit.is_transaction_version_2(context.version);
         let done = coordinator
@@ -111,6 +111,16 @@ pub async fn txn_offset_commit<'a>(
         record_outcome(&mut topics, outcome);
     }
     TxnOffsetCommitResponse { topics, ..Default::default() }
+}
+
+/// Returns `None` for a consumer that assigns its partitions manually, and commits without being a member.
+fn committing_member<'a>(
+    id: &'a str,
+    instance_id: Option<&'a str>,
+    generation: i32,
+    may_have_epoch: bool,
+) -> Option<CommittingMember<'a>> {
+    (generation >= 0 || !id.is_empty()).then_some(CommittingMember { id, instance_id, generation, may_have_epoch })
 }
 
 /// Gives the outcome of a commit to the partitions that were part of it, which are those without an error.

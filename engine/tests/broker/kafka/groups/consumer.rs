@@ -12,6 +12,7 @@ use super::*;
 
 const COORDINATOR_LOAD_IN_PROGRESS: i16 = 14;
 const UNKNOWN_MEMBER_ID: i16 = 25;
+const UNSUPPORTED: i16 = 35;
 const STALE_MEMBER_EPOCH: i16 = 113;
 
 /// The client side of a member.
@@ -147,7 +148,8 @@ fn an_older_epoch_may_commit_only_what_the_member_has_owned_since() {
     assert_eq!(a.commit(2, 1, 9), 0, "the member commits before it revokes");
     a.acknowledge();
     b.wait_for(1);
-    assert_eq!([a.commit(2, 0, 9), a.commit(2, 1, 9), a.commit(2, 1, 8)], [0, STALE_MEMBER_EPOCH, 22]);
+    assert_eq!([a.commit(2, 0, 9), a.commit(2, 1, 9), a.commit(2, 1, 8)], [0, STALE_MEMBER_EPOCH, UNSUPPORTED]);
+    assert_eq!(a.commit(3, 0, 8), UNSUPPORTED, "only version 9 has member epochs");
     assert_eq!([b.commit(2, 1, 9), b.commit(3, 1, 9), b.commit(4, 1, 9)], [STALE_MEMBER_EPOCH, 0, STALE_MEMBER_EPOCH]);
     for (id, epoch, code) in [(Some("a"), 3, 0), (Some("a"), 2, 113), (Some("c"), 3, 25), (None, -1, 0)] {
         let asked = OffsetFetchRequestGroup::default().with_group_id(group()).with_member_id(id.map(text));
@@ -168,6 +170,7 @@ fn a_consumer_with_a_member_id_but_no_epoch_commits_only_while_the_group_has_no_
     assert_eq!(manual.commit(1, 0, 9), UNKNOWN_MEMBER_ID);
     assert_eq!([manual.commit(-1, 0, 9), manual.commit(-1, 1, 9)], [0, 0], "the first commit creates the group");
     member.wait_for(2);
+    assert_eq!(manual.commit(1, 0, 8), UNKNOWN_MEMBER_ID);
     assert_eq!([manual.commit(-1, 0, 9), member.commit(-1, 0, 9)], [UNKNOWN_MEMBER_ID, STALE_MEMBER_EPOCH]);
     member.leave(-1);
     assert_eq!(manual.commit(-1, 0, 9), 0);
