@@ -23,27 +23,24 @@ fn main() -> ExitCode {
     }
     // Not logged, because the log level is one of the settings.
     let warn = |warning| drop(writeln!(std::io::stderr(), "walrus: warning: {warning}"));
-    let loaded = match config::load(&arguments, std::env::vars_os(), warn) {
-        Ok(loaded) => loaded,
-        Err(error) => {
-            eprintln!("walrus: {error}");
-            return ExitCode::from(EXIT_USAGE);
-        }
+    let config = match config::load(&arguments, std::env::vars_os(), warn) {
+        Ok(config) => config,
+        Err(error) => return invalid(&error),
     };
-    if let Err(error) = defaults::from_flags(&loaded.config) {
-        eprintln!("walrus: {error}");
-        return ExitCode::from(EXIT_USAGE);
+    if let Err(error) = defaults::from_flags(&config) {
+        return invalid(&error);
     }
     if arguments.get_flag(config::CHECK_CONFIG) {
-        if let Err(error) = Security::load(&loaded.config) {
-            eprintln!("walrus: {error}");
-            return ExitCode::from(EXIT_USAGE);
+        if let Err(error) = Security::load(&config) {
+            return invalid(&error);
+        }
+        if let Err(error) = node::open_bucket(&config) {
+            return invalid(&error);
         }
         // The exit code is the verdict, even if the reader has closed the pipe.
-        let _ = write!(std::io::stdout(), "{loaded}");
+        let _ = write!(std::io::stdout(), "{}", config.listing);
         return ExitCode::SUCCESS;
     }
-    let config = loaded.config;
     if let Err(error) = logging::start(&config.log_filter) {
         eprintln!("walrus: failed to start the log thread: {error}; check the limit on threads");
         return ExitCode::FAILURE;
@@ -54,4 +51,9 @@ fn main() -> ExitCode {
     }
     logging::flush();
     if ended.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn invalid(error: &dyn std::error::Error) -> ExitCode {
+    eprintln!("walrus: {error}");
+    ExitCode::from(EXIT_USAGE)
 }

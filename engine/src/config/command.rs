@@ -14,6 +14,21 @@ pub const CHECK_CONFIG: &str = "check-config";
 
 const ABOUT: &str =
     "Walrus: a Kafka-compatible distributed log. Without --seeds or --join, it runs as a single-node broker.";
+/// The settings that `-h` shows: those of a first start.
+const FIRST_SETTINGS: [&str; 11] = [
+    "node-id",
+    "data-dir",
+    "dev",
+    "log",
+    "client-host",
+    "client-port",
+    "seeds",
+    "admin-port",
+    "security-dir",
+    "insecure",
+    "topic-default",
+];
+const AFTER_SHORT_HELP: &str = "`walrus --help` lists all settings. To try Walrus, run `walrus --dev`.";
 const AFTER_HELP: &str = "\
 A setting such as --data-dir is also the variable WALRUS_DATA_DIR and the key data-dir in the file. A flag overrides \
 a variable, which overrides the file. BYTES and MS accept units, such as 512MiB and 30s.
@@ -34,7 +49,8 @@ pub fn command() -> Command {
         .long(CHECK_CONFIG)
         .action(ArgAction::SetTrue)
         .help("Validate the settings, print each with its source, and exit");
-    let command = Command::new("walrus").version(env!("CARGO_PKG_VERSION")).about(ABOUT).after_help(AFTER_HELP);
+    let command = Command::new("walrus").version(env!("CARGO_PKG_VERSION")).about(ABOUT);
+    let command = command.after_help(AFTER_SHORT_HELP).after_long_help(AFTER_HELP);
     command.args([config, check]).args(Setting::all().iter().map(flag))
 }
 
@@ -48,6 +64,7 @@ fn flag(setting: &Setting) -> Arg {
         .help(declared.get_help().cloned().unwrap_or_default())
         .help_heading(declared.get_help_heading().expect("every setting has a section").to_owned())
         .hide(declared.is_hide_set())
+        .hide_short_help(!FIRST_SETTINGS.contains(&setting.name.as_str()))
         .value_parser(value_parser!(std::ffi::OsString));
     if setting.kind == Kind::Switch {
         // `--switch=false` overrides a variable or the file.

@@ -6,7 +6,6 @@
 
 use std::error::Error;
 use std::ffi::OsString;
-use std::fmt;
 use std::path::PathBuf;
 
 use clap::error::ContextKind;
@@ -14,7 +13,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, FromArgMatches};
 
 use super::setting::{self, Assignment, Kind, Setting, Source};
-use super::{Config, ConfigError, DEV_DEFAULTS, command, environment, file};
+use super::{Config, ConfigError, DEV_DEFAULTS, Listed, Listing, command, environment, file};
 
 /// The port that Kafka's clients and tutorials assume.
 const KAFKA_PORT: u16 = 9092;
@@ -27,26 +26,13 @@ const PORT_SETTINGS: [&str; 5] = ["client-host", "client-port", "listener", "raf
 #[error("{0}")]
 pub struct LoadError(pub(super) String);
 
-/// A valid configuration. It displays as a TOML file, with the source of each value in a comment.
-#[derive(Debug)]
-pub struct Loaded {
-    pub config: Config,
-    report: String,
-}
-
-impl fmt::Display for Loaded {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.report)
-    }
-}
-
 /// Builds and validates the configuration from the matches of [`command`](command::command), the environment
 /// `variables`, and the file that either names. Calls `warn` for each variable or key that has no effect.
 pub fn load(
     arguments: &ArgMatches,
     variables: impl IntoIterator<Item = (OsString, OsString)>,
     mut warn: impl FnMut(String),
-) -> Result<Loaded, LoadError> {
+) -> Result<Config, LoadError> {
     let settings = Setting::all();
     let mut variables = environment::collect(variables);
     let path = variables.remove(environment::CONFIG).map(PathBuf::from);
@@ -69,7 +55,8 @@ pub fn load(
     let has_ports = PORT_SETTINGS.iter().filter_map(|name| find(&merged, name)).any(|it| it.source != Source::Dev);
     config.bootstrap_port = (!has_ports && !config.has_peers()).then_some(KAFKA_PORT);
     config.validate().map_err(|error| attribute(&error, &merged))?;
-    Ok(Loaded { config, report: report(&settings, &merged) })
+    config.listing = list(&settings, &merged);
+    Ok(config)
 }
 
 fn flags<'a>(settings: &'a [Setting], arguments: &ArgMatches) -> Vec<Assignment<'a>> {
@@ -182,35 +169,25 @@ fn attribute(error: &ConfigError, merged: &[Assignment<'_>]) -> LoadError {
     LoadError(message)
 }
 
-/// Lists the settings that are in effect, by section of `--help`.
-fn report(settings: &[Setting], merged: &[Assignment<'_>]) -> String {
-    let (mut text, mut section) = (String::new(), None);
-    for setting in settings {
+/// Lists the settings that are in effect.
+fn list(settings: &[Setting], merged: &[Assignment<'_>]) -> Listing {
+    let describe = |setting: &Setting| {
         let assignment = find(merged, &setting.name);
         if assignment.is_none() && (setting.arg.is_hide_set() || excluding(merged, setting).is_some()) {
-            continue;
+            return None;
         }
-        let heading = setting.arg.get_help_heading().unwrap_or_default();
-        if section.replace(heading) != Some(heading) {
-            text += &format!("\n# {heading}\n");
-        }
-        let values: Vec<String> = match assignment {
-            Some(assignment) => assignment.values.iter().map(|value| to_toml(&value.to_string_lossy())).collect(),
+        let values = match assignment {
+            Some(assignment) => assignment.values.iter().map(|value| value.to_string_lossy().into()).collect(),
             None if setting.kind == Kind::Switch => vec![false.to_string()],
-            None => setting.arg.get_default_values().iter().map(|value| to_toml(&value.to_string_lossy())).collect(),
+            None => setting.arg.get_default_values().iter().map(|value| value.to_string_lossy().into()).collect(),
         };
-        let entry = match (setting.kind, values.first()) {
-            (Kind::List, _) => format!("{} = [{}]", setting.name, values.join(", ")),
-            (_, Some(value)) => format!("{} = {value}", setting.name),
-            (_, None) => format!("# {} is not set", setting.name),
-        };
-        let source = assignment.map_or("default".into(), |assignment| assignment.source.to_string());
-        text += &format!("{entry:<47} # {source}\n");
-    }
-    text.trim_start().to_owned()
-}
-
-fn to_toml(value: &str) -> String {
-    let is_number = value.parse::<i64>().is_ok_and(|number| number.to_string() == value);
-    if is_number || value.parse::<bool>().is_ok() { value.to_owned() } else { toml::Value::from(value).to_string() }
+        Some(Listed {
+            section: setting.arg.get_help_heading().unwrap_or_default().to_owned(),
+            name: setting.name.clone(),
+            values,
+            is_list: setting.kind == Kind::List,
+            source: assignment.map(|assignment| assignment.source.to_string()),
+        })
+    };
+    settings.iter().filter_map(describe).collect()
 }

@@ -8,6 +8,7 @@ mod address;
 mod command;
 mod environment;
 mod file;
+mod listing;
 mod load;
 mod memory;
 mod oauth_issuer;
@@ -31,7 +32,8 @@ use walrus_store::StoreConfig;
 
 pub use self::address::{Auth, ListenerConfig};
 pub use self::command::{CHECK_CONFIG, command};
-pub use self::load::{LoadError, Loaded, load};
+pub use self::listing::{Listed, Listing};
+pub use self::load::{LoadError, load};
 pub use self::oauth_issuer::{KeySource, OauthIssuer, parse_provider_url};
 pub use self::topic_default::TopicDefault;
 pub use self::validate::ConfigError;
@@ -84,6 +86,9 @@ pub struct Config {
     /// A line to print on stdout once the node accepts clients. Only for the image that replaces `apache/kafka`.
     #[arg(long, hide = true, value_name = "TEXT", help_heading = NODE)]
     pub ready_line: Option<String>,
+    /// The other fields as text, with their sources. It is not a setting; [`load`] sets it.
+    #[arg(skip)]
+    pub listing: Listing,
 
     /// Address to listen on for clients. Any but loopback requires --security-dir or --insecure.
     #[arg(long, value_name = "HOST", default_value_t = Config::default().client_host, help_heading = CLIENTS)]
@@ -352,6 +357,7 @@ impl Default for Config {
             log_filter: "info,openraft=off".into(),
             levels: Levels::SUPPORTED,
             ready_line: None,
+            listing: Listing::default(),
             client_host: "127.0.0.1".into(),
             client_port: 9091,
             bootstrap_port: None,

@@ -35,6 +35,7 @@ use walrus_common::address::host_port;
 use walrus_common::platform::net::DetachedListener;
 use walrus_common::platform::{Platform, exec, fd_limit, net};
 use walrus_common::types::SegmentUid;
+use walrus_metadata::state::SettingValues;
 use walrus_metadata::{Metadata, MetadataError, Setup};
 use walrus_peer::PeerListener;
 use walrus_security::SecurityError;
@@ -142,9 +143,7 @@ impl Node {
 
     /// Like [`Node::start`], but with the given disk and clock, so that tests can inject faults.
     pub async fn start_on(config: Config, platform: Platform) -> Result<Node, NodeError> {
-        let unusable =
-            |error: walrus_bucket::BucketError| ConfigError { flag: "--remote-storage", problem: error.to_string() };
-        let bucket = config.remote_storage.as_deref().map(Bucket::open).transpose().map_err(unusable)?;
+        let bucket = open_bucket(&config)?;
         Self::start_with_bucket(config, platform, bucket).await
     }
 
@@ -185,6 +184,7 @@ impl Node {
         let verifier = Arc::downgrade(&broker.transactions);
         broker.log.set_coordinators(verifier, offset_markers);
         log_limits(&broker);
+        log_unlimited_retention(&broker, &topic_defaults);
         if broker.context.config.migrate_security {
             tracing::warn!("the cluster {HALF_OPEN_NOTICE}");
         }
@@ -371,6 +371,24 @@ impl Node {
             broker.log.store().shutdown();
         });
         let _ = closed.await;
+    }
+}
+
+/// Returns the bucket that `--remote-storage` names, if any. Sends no request to it.
+pub fn open_bucket(config: &Config) -> Result<Option<Bucket>, ConfigError> {
+    let opened = config.remote_storage.as_deref().map(Bucket::open).transpose();
+    opened.map_err(|error| ConfigError { flag: "--remote-storage", problem: error.to_string() })
+}
+
+/// Points out a default that differs from Kafka's, and that fills the disk. `flags` are this node's defaults.
+fn log_unlimited_retention(broker: &Broker, flags: &SettingValues) {
+    let is_chosen =
+        |values: &SettingValues| ["retention.ms", "retention.bytes"].iter().any(|it| values.contains_key(*it));
+    if !is_chosen(flags) && !broker.context.metadata.view(|state| is_chosen(state.topic_defaults.dynamic())) {
+        tracing::info!(
+            "topics keep their records forever by default, where Kafka keeps them for 7 days; to change that, add \
+             --topic-default retention.ms=7d"
+        );
     }
 }
 

@@ -81,6 +81,36 @@ fn topics_are_listed_and_described_with_their_records_and_settings() {
 }
 
 #[test]
+fn several_topics_are_created_only_if_all_are_valid() {
+    let broker = Broker::start();
+    let cli = Cli::of(&broker);
+    cli.ok("topic create a b -p 2");
+    cli.fails("topic create c a", 1, "`a` already exists");
+    cli.fails("topic create c d!", 1, "name");
+    cli.fails("topic create c c", 2, "named twice");
+    assert_eq!(column(&cli.json("topic list"), "topic"), json!(["a", "b"]));
+    let created = cli.ok("--json topic create a c --if-not-exists");
+    assert!(created[0].contains("\"created\":false") && created[1].contains("\"created\":true"), "{created:?}");
+    assert_eq!(column(&cli.json("topic list"), "partitions"), json!([2, 2, 1]));
+}
+
+#[test]
+fn a_node_reports_its_settings_with_their_sources() {
+    let broker = Broker::start_with(&["--rack=r1", "--topic-default=retention.ms=1d", "--topic-default=segment.ms=1h"]);
+    let cli = Cli::of(&broker);
+    let set = cli.ok("cluster settings");
+    assert!(set.contains(&"rack r1 command line".into()), "{set:?}");
+    assert!(set.contains(&"topic-default retention.ms=1d segment.ms=1h command line".into()), "{set:?}");
+    assert!(set.iter().all(|line| !line.ends_with(" default")), "{set:?}");
+    let all = cli.json("cluster settings 1 --all");
+    for (setting, value) in [("max-cursors", json!("200000")), ("security-dir", json!(null))] {
+        let row = json!({ "setting": setting, "value": value, "source": "default" });
+        assert!(all.as_array().expect("a list").contains(&row), "{all}");
+    }
+    cli.fails("cluster settings 2", 1, "reachable: 1");
+}
+
+#[test]
 fn alter_changes_everything_or_nothing() {
     let broker = Broker::start();
     let cli = Cli::of(&broker);

@@ -30,6 +30,7 @@ const ACTIONS: [(&str, &[&str]); 9] = [
 const FLAGS: [(&str, &[&str]); 9] = [
     ("--replicas", &["--replication-factor"]),
     ("--config", &["--add-config", "--topic-config", "--set"]),
+    ("--compression", &["--compression-codec", "--compression-type"]),
     ("--reset", &["--delete-config"]),
     ("--count", &["--max-messages", "--num", "--limit", "-c"]),
     ("--partition", &["--partitions"]),

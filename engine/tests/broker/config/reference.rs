@@ -38,9 +38,16 @@ fn the_configuration_reference_matches_the_code() {
 #[test]
 fn the_help_has_sections_and_prints_each_default_once() {
     let mut command = config::command().term_width(0);
-    let help = command.render_help().to_string();
+    let help = command.render_long_help().to_string();
     let with_default = command.get_arguments().filter(|flag| flag.get_help_heading().is_some() && !flag.is_hide_set());
     let with_default = with_default.filter(|flag| !flag.get_default_values().is_empty()).count();
     assert_eq!(help.matches("[default: ").count(), with_default);
     assert!(help.contains("\nAdmin port:\n") && help.contains("[default: 128MiB]"), "{help}");
+}
+
+#[test]
+fn the_short_help_has_only_the_flags_of_a_first_start() {
+    let help = config::command().term_width(0).render_help().to_string();
+    let flags = help.lines().filter(|line| line.trim_start().starts_with("--")).count();
+    assert!(flags == 13 && help.contains("--data-dir") && help.contains("`walrus --help`"), "{help}");
 }

@@ -3,11 +3,11 @@
 use std::ffi::OsString;
 
 use walrus_common::types::NodeId;
-use walrus_engine::config::{self, Config, Loaded};
+use walrus_engine::config::{self, Config};
 
 /// Loads the three sources. `flags` and `variables` are separated by spaces. Returns the warnings too. In all messages
 /// the file is called `walrus.toml`.
-fn load(flags: &str, variables: &str, file: &str) -> Result<(Loaded, String), String> {
+fn load(flags: &str, variables: &str, file: &str) -> Result<(Config, String), String> {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("walrus.toml");
     std::fs::write(&path, file).expect("the file is written");
@@ -24,7 +24,7 @@ fn load(flags: &str, variables: &str, file: &str) -> Result<(Loaded, String), St
 fn config(flags: &str, variables: &str, file: &str) -> Config {
     let (loaded, warnings) = load(flags, variables, file).expect("is valid");
     assert_eq!(warnings, "");
-    loaded.config
+    loaded
 }
 
 #[test]
@@ -59,10 +59,8 @@ fn every_setting_is_a_variable_and_a_key() {
         let name = flag.get_long().expect("a long flag");
         let variable = format!("WALRUS_{}=?", name.to_uppercase().replace('-', "_"));
         // Many settings reject the value, which also shows that it has reached them.
-        let outcome = |loaded: Result<(Loaded, String), String>| {
-            loaded
-                .map(|(loaded, _)| format!("{:?}", loaded.config))
-                .map_err(|it| it.split(": ").last().map(str::to_owned))
+        let outcome = |loaded: Result<(Config, String), String>| {
+            loaded.map(|(loaded, _)| format!("{loaded:?}")).map_err(|it| it.split(": ").last().map(str::to_owned))
         };
         let by_flag = outcome(load(&format!("--{name}=?"), "", ""));
         assert_ne!(by_flag, outcome(load("", "", "")), "{name}");
@@ -158,7 +156,7 @@ fn a_conflict_is_an_error_within_a_source_and_an_override_across_sources() {
         assert!(load(flags, variables, file).expect_err("conflicts").contains("cannot be used with"));
     }
     let (loaded, warnings) = load("--client-port 2", "", "listener = ['a=h:1']").expect("the flag wins");
-    assert_eq!(loaded.config.client_listeners()[0].port, 2);
+    assert_eq!(loaded.client_listeners()[0].port, 2);
     assert_eq!(warnings, "walrus.toml:1: listener has no effect, because --client-port replaces it");
     assert_eq!(
         config("", "", "disable-admin = false\nadmin-port = 1\nlistener = []\nclient-port = 2").admin_port,
@@ -177,7 +175,7 @@ fn dev_changes_only_defaults() {
 fn the_printed_settings_name_their_sources_and_load_again() {
     let file = "rack = 'a \"b\"'\nlistener = ['a=h:1,advertise=x:1', 'b=h:2']";
     let (loaded, _) = load("--dev --insecure --node-id 7", "WALRUS_MAX_FRAME_BYTES=1MiB", file).expect("is valid");
-    let printed = loaded.to_string();
+    let printed = loaded.listing.to_string();
     for (start, end) in [
         ("node-id = 7 ", "# command line"),
         ("max-frame-bytes = 1048576 ", "# environment variable WALRUS_MAX_FRAME_BYTES"),
@@ -187,5 +185,5 @@ fn the_printed_settings_name_their_sources_and_load_again() {
     ] {
         assert!(printed.lines().any(|line| line.starts_with(start) && line.ends_with(end)), "{start}\n{printed}");
     }
-    assert_eq!(format!("{:?}", config("", "", &printed)), format!("{:?}", loaded.config));
+    assert_eq!(format!("{:?}", config("", "", &printed)), format!("{loaded:?}"));
 }

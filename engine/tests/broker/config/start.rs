@@ -31,6 +31,20 @@ fn check_config_touches_neither_the_disk_nor_the_ports() {
     let invalid = check("node-id = 0".into());
     assert_eq!((invalid.status.code(), invalid.stdout.len()), (Some(2), 0));
     assert!(String::from_utf8_lossy(&invalid.stderr).contains("walrus: walrus.toml:1: node-id"));
+    for url in ["gs://bucket", "s3://", "file:///no/such/directory"] {
+        let unusable = check(format!("remote-storage = '{url}'"));
+        assert_eq!((unusable.status.code(), unusable.stdout.len()), (Some(2), 0), "{url}");
+        assert!(String::from_utf8_lossy(&unusable.stderr).contains("--remote-storage: cannot open"), "{url}");
+    }
+    assert!(check("remote-storage = 's3://bucket/prefix'".into()).status.success());
+}
+
+#[test]
+fn a_node_points_out_that_the_default_retention_is_unlimited() {
+    let notices =
+        |flags: &[&str]| walrus_testkit::process::Broker::start_with(flags).startup_log.matches("for 7 days").count();
+    let chosen = ["--topic-default=retention.ms=-1", "--topic-default=retention.bytes=1GiB"];
+    assert_eq!([notices(&[]), notices(&chosen[..1]), notices(&chosen[1..])], [1, 0, 0]);
 }
 
 #[test]

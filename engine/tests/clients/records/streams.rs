@@ -42,10 +42,39 @@ fn invalid_input_is_reported_after_the_lines_before_it_are_stored() {
     cli.fails("produce a --input json", "{\"key\":\"k\"}\n", "line 1: `value` must be");
     cli.fails("produce a", &format!("2\n{}\n", "x".repeat(9 << 20)), "line 2: the record exceeds");
     cli.fails("produce a --partition 1", "x\n", "no partition 1");
-    cli.fails("produce missing", "x\n", "does not exist");
     cli.fails("consume missing", "", "does not exist");
     cli.fails("consume a --offset 3", "", "beyond the end");
     assert_eq!(cli.run("consume a"), "1\n2\n");
+}
+
+#[test]
+fn produce_creates_a_topic_where_a_kafka_client_would() {
+    let broker = Broker::start();
+    let cli = Cli::of(&broker);
+    cli.run("produce new x");
+    assert_eq!(cli.run("consume new"), "x\n");
+    let strict = Broker::start_with(&["--kafka-auto-create=false"]);
+    Cli::of(&strict).fails("produce new", "x\n", "does not exist");
+}
+
+#[test]
+fn compressed_records_take_less_space_and_are_read_back() {
+    let broker = Broker::start();
+    let cli = Cli::of(&broker);
+    // The long line needs more than one block of the encoder.
+    let input = format!("{}\n{}", "x".repeat(5 << 20), "a line that repeats\n".repeat(1000));
+    for codec in ["gzip", "snappy", "lz4", "zstd"] {
+        cli.feed(&format!("produce {codec} -z {codec}"), &input);
+        assert!(cli.run(&format!("consume {codec}")) == input, "{codec}");
+        let topic: serde_json::Value =
+            serde_json::from_str(&cli.run(&format!("--json topic describe {codec}"))).expect("JSON");
+        assert!(topic["bytes"].as_u64().is_some_and(|bytes| bytes < 2 << 20), "{topic}");
+    }
+    // With gzip's header and trailer, this batch would exceed the limit.
+    cli.run("topic create small -c max.message.bytes=1024");
+    let noise: Vec<u8> = (0..915_u32).map(|n| (n.wrapping_mul(n).wrapping_mul(2_654_435_761) >> 24) as u8).collect();
+    cli.feed("produce small --input whole -z gzip", noise);
+    cli.fails("produce small x -z brotli", "", "zstd");
 }
 
 #[test]

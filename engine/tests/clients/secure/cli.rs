@@ -239,3 +239,15 @@ fn users_acls_and_quotas_are_created_listed_and_deleted() {
     cli.admin("user delete alice");
     assert_eq!(cli.admin("user list"), json!([]));
 }
+
+#[test]
+fn a_producer_causes_no_denial_and_creates_no_topic_without_the_permission() {
+    let cli = Cli::new().start(&[]);
+    cli.admin("user create alice --new-password-file one");
+    cli.admin("topic create orders");
+    cli.admin("acl add --user alice --operation Write --topic orders --topic other");
+    cli.run(&format!("{ALICE} produce orders x"));
+    cli.fails(&format!("{ALICE} produce other x"), "acl add");
+    let first_denial = cli.broker.as_ref().expect("is started").logged("denied a request");
+    assert!(first_denial.contains("--operation Create"), "{first_denial}");
+}

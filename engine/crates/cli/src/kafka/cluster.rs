@@ -136,6 +136,20 @@ impl Cluster {
         self.retry(|cluster| cluster.try_topic(topic))
     }
 
+    /// Lets the broker create a missing topic, as Kafka's producers do, and returns its metadata. Fails with
+    /// [`KafkaError::NoTopic`] if the broker creates no topics, or does so only after it has responded.
+    pub(crate) fn auto_create(&mut self, topic: &str) -> Result<MetadataResponseTopic, KafkaError> {
+        let topics = vec![MetadataRequestTopic::default().with_name(Some(topic_name(topic)))];
+        let request = MetadataRequest::default().with_topics(Some(topics)).with_allow_auto_topic_creation(true);
+        self.retry(|cluster| {
+            let error_code = cluster.call_any(&request)?.topics.first().map_or(0, |found| found.error_code);
+            if error_code != ResponseError::UnknownTopicOrPartition.code() {
+                check(error_code, Some(&format!("topic `{topic}` does not exist, and could not be created")))?;
+            }
+            cluster.try_topic(topic)
+        })
+    }
+
     /// Returns one offset for each of `partitions`, in the same order: that of the first record at or after `timestamp`
     /// (Unix milliseconds, [`super::EARLIEST`] or [`LATEST`]), or the high watermark if there is no such record.
     ///

@@ -1,4 +1,4 @@
-//! Reads and changes the Kafka settings of a topic or a group.
+//! Reads and changes the Kafka settings of a topic, a group or a node.
 
 use std::collections::BTreeMap;
 
@@ -6,16 +6,23 @@ use kafka_protocol::ResponseError;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::describe_configs_response::DescribeConfigsResourceResult;
 use kafka_protocol::messages::incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
-use kafka_protocol::messages::{DescribeConfigsRequest, IncrementalAlterConfigsRequest};
+use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
+use kafka_protocol::messages::{DescribeConfigsRequest, IncrementalAlterConfigsRequest, MetadataRequest};
 
-use super::{Cluster, KafkaError, To, check, text};
+use super::{Cluster, KafkaError, To, check, text, topic_name};
 
 const TOPIC_RESOURCE: i8 = 2;
+const BROKER_RESOURCE: i8 = 4;
 const GROUP_RESOURCE: i8 = 32;
 /// The source of a value that is set on the topic.
 pub(crate) const SOURCE_TOPIC: i8 = 1;
 /// The source of a value that is set on the group.
 pub(crate) const SOURCE_GROUP: i8 = 8;
+/// The source of a value that nobody has set.
+pub(crate) const SOURCE_DEFAULT: i8 = 5;
+/// The bit of `DescribeConfigs` among the authorized operations.
+const DESCRIBE_CONFIGS: i32 = 1 << 10;
+const OPERATIONS_UNKNOWN: i32 = i32::MIN;
 const SET: i8 = 0;
 const DELETE: i8 = 1;
 
@@ -45,6 +52,32 @@ pub(crate) fn describe(
         }
         Ok(all)
     })
+}
+
+/// Returns true unless the broker says that the user may not read the topic's settings.
+pub(crate) fn may_describe(cluster: &mut Cluster, topic: &str) -> Result<bool, KafkaError> {
+    let request = MetadataRequest::default()
+        .with_topics(Some(vec![MetadataRequestTopic::default().with_name(Some(topic_name(topic)))]))
+        .with_allow_auto_topic_creation(false)
+        .with_include_topic_authorized_operations(true);
+    let topics = cluster.call(To::Any, &request)?.topics;
+    let mut operations = topics.iter().filter(|it| it.error_code == 0).map(|it| it.topic_authorized_operations);
+    Ok(operations.all(|bits| bits == OPERATIONS_UNKNOWN || bits & DESCRIBE_CONFIGS != 0))
+}
+
+/// Reads all settings of one node from that node, with their documentation.
+pub(crate) fn describe_node(
+    cluster: &mut Cluster,
+    node: i32,
+) -> Result<Vec<DescribeConfigsResourceResult>, KafkaError> {
+    let resource = DescribeConfigsResource::default()
+        .with_resource_type(BROKER_RESOURCE)
+        .with_resource_name(text(&node.to_string()))
+        .with_configuration_keys(None);
+    let request = DescribeConfigsRequest::default().with_resources(vec![resource]).with_include_documentation(true);
+    let results = cluster.call(To::Node(node), &request)?.results;
+    results.iter().try_for_each(|result| check(result.error_code, result.error_message.as_deref()))?;
+    Ok(results.into_iter().flat_map(|result| result.configs).collect())
 }
 
 /// Reads all settings of one topic.

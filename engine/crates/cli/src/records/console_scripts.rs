@@ -3,8 +3,6 @@
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use kafka_protocol::messages::MetadataRequest;
-use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 
 use super::consumer::{Consumer, Options};
@@ -14,7 +12,7 @@ use super::printer::Printer;
 use super::reader::{ENDLESS, Ranges, all_partitions, stored_ranges};
 use crate::args::ShellLine;
 use crate::failure::Failure;
-use crate::kafka::{Cluster, KafkaError, To, topic_name};
+use crate::kafka::{Cluster, KafkaError};
 use crate::kafka_image::{Bootstrap, boolean};
 use crate::output::Output;
 use crate::session::Session;
@@ -145,13 +143,10 @@ fn await_topic(
     timeout: Duration,
     output: &Output,
 ) -> Result<Option<MetadataResponseTopic>, KafkaError> {
-    let topics = vec![MetadataRequestTopic::default().with_name(Some(topic_name(name)))];
-    let request = MetadataRequest::default().with_topics(Some(topics)).with_allow_auto_topic_creation(true);
     let started = Instant::now();
     let mut has_warned = false;
     loop {
-        cluster.call(To::Any, &request)?;
-        match cluster.topic(name) {
+        match cluster.auto_create(name) {
             Err(KafkaError::NoTopic(_)) if started.elapsed() >= timeout => return Ok(None),
             Err(KafkaError::NoTopic(_)) => std::thread::sleep(TOPIC_INTERVAL),
             found => return found.map(Some),

@@ -5,11 +5,10 @@ use std::ffi::OsString;
 use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};
 
-use kafka_protocol::ResponseError;
 use kafka_protocol::messages::InitProducerIdRequest;
 use serde_json::json;
 use walrus_client::protocol::DEFAULT_MAX_FRAME_BYTES;
-use walrus_common::records::kafka::{BatchBuilder, HEADER_BYTES, Headers, RecordView};
+use walrus_common::records::kafka::{BatchBuilder, Compressor, HEADER_BYTES, Headers, RecordView};
 
 use super::input::{Input, Lines, parse_json};
 use super::writer::{REQUEST_BYTES, REQUEST_OVERHEAD_BYTES, Writer};
@@ -30,7 +29,7 @@ const JSON_EXPANSION: usize = 6;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ProduceArgs {
-    /// Name of the topic
+    /// Name of the topic; the broker creates a missing one, unless it has --kafka-auto-create false
     topic: String,
     /// The value of one record; without it, the records are read from stdin
     #[arg(allow_negative_numbers = true, conflicts_with_all = ["input", "key_separator", "tombstone"])]
@@ -50,6 +49,9 @@ pub(crate) struct ProduceArgs {
     /// Send a null value for --key, or for each line that ends after --key-separator
     #[arg(long, requires = "keyed", conflicts_with = "input")]
     tombstone: bool,
+    /// Compress the batches; one that would not shrink is sent as it is
+    #[arg(long, short = 'z', value_name = "CODEC", value_parser = Compressor::CODECS)]
+    compression: Option<String>,
     /// Format of stdin
     #[arg(long, value_enum, value_name = "FORMAT", default_value_t = Format::Lines)]
     input: Format,
@@ -77,7 +79,12 @@ impl ProduceArgs {
 
     pub(crate) fn run(&self, session: &Session) -> Result<(), Failure> {
         let mut cluster = Cluster::connect(&session.config)?;
+        if matches!(cluster.topic(&self.topic), Err(KafkaError::NoTopic(_))) {
+            let partitions = output::count(cluster.auto_create(&self.topic)?.partitions.len() as u64, "partition");
+            session.output.note(&format!("created `{}` with {partitions}", self.topic));
+        }
         let mut producer = Producer::new(&mut cluster, &self.topic)?;
+        producer.compressor = self.compression.as_deref().and_then(Compressor::new);
         if let Some(partition) = self.partition {
             producer.check_partition(partition)?;
         }
@@ -180,6 +187,7 @@ pub(super) struct Producer<'a> {
     id: i64,
     epoch: i16,
     limits: SizeLimits,
+    compressor: Option<Compressor>,
     /// The number of records that each partition has acknowledged.
     sequences: Vec<u64>,
     pending: BTreeMap<i32, BatchBuilder>,
@@ -209,6 +217,7 @@ impl<'a> Producer<'a> {
             id: identity.producer_id.0,
             epoch: identity.producer_epoch,
             limits,
+            compressor: None,
             sequences: vec![0; partitions],
             pending: BTreeMap::new(),
             pending_bytes: 0,
@@ -259,7 +268,11 @@ impl<'a> Producer<'a> {
         }
         (self.pending_bytes, self.deadline, self.turn) = (0, None, self.turn.wrapping_add(1));
         let batches = pending.iter().map(|(&partition, batch)| {
-            (partition, batch.finish(self.id, self.epoch, self.sequences[partition as usize]).into())
+            let mut batch = batch.finish(self.id, self.epoch, self.sequences[partition as usize]);
+            if let Some(compressor) = &mut self.compressor {
+                batch = compressor.compress(batch).expect("a codec fails only without memory");
+            }
+            (partition, batch.into())
         });
         let result = self.writer.send(batches.collect(), |partition, offset| {
             let count = pending[&partition].count();
@@ -280,15 +293,13 @@ pub(super) struct SizeLimits {
 
 impl SizeLimits {
     pub(super) fn of(cluster: &mut Cluster, topic: &str) -> Result<Self, KafkaError> {
-        let (batch_bytes, request_bytes) = match settings::batch_bytes_max(cluster, topic) {
-            // The broker's limit for a request is at least its limit for a batch.
-            Ok(limit) => (limit, limit.saturating_sub(REQUEST_OVERHEAD_BYTES).min(REQUEST_BYTES)),
-            // Write does not imply `DescribeConfigs`.
-            Err(error) if error.code() == Some(ResponseError::TopicAuthorizationFailed) => {
-                (DEFAULT_MAX_FRAME_BYTES, CAUTIOUS_REQUEST_BYTES)
-            }
-            Err(error) => return Err(error),
-        };
+        // Write does not imply `DescribeConfigs`. A denied request would raise a false alarm in the audit log.
+        if !settings::may_describe(cluster, topic)? {
+            return Ok(SizeLimits { batch_bytes: DEFAULT_MAX_FRAME_BYTES, request_bytes: CAUTIOUS_REQUEST_BYTES });
+        }
+        let batch_bytes = settings::batch_bytes_max(cluster, topic)?;
+        // The broker's limit for a request is at least its limit for a batch.
+        let request_bytes = batch_bytes.saturating_sub(REQUEST_OVERHEAD_BYTES).min(REQUEST_BYTES);
         Ok(SizeLimits { batch_bytes, request_bytes })
     }
 

@@ -32,5 +32,8 @@ pub use self::name::{MAX_NAME_BYTES, valid_name, valid_partition};
 pub use self::reply::Reply;
 pub use self::verb::Verb;
 
+/// `DescribeConfigs` reports the settings of a node under the names of its flags, with this prefix.
+pub const NODE_SETTING_PREFIX: &str = "walrus.";
+
 #[cfg(test)]
 mod tests;

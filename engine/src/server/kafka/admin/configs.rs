@@ -3,12 +3,14 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use walrus_client::protocol::NODE_SETTING_PREFIX;
 use walrus_metadata::state::{OWNER, TopicConfig};
 
 use crate::access::Operation::{AlterConfigs, DescribeConfigs};
 use crate::access::{Resource, Session, audit};
 use crate::broker::settings::{self, Change, Entry, Kind, Operation, Source, Value};
 use crate::broker::{Broker, topics};
+use crate::config::Listed;
 use crate::coordinators::groups::share::StoredSettings;
 use crate::server::connection::Close;
 use crate::server::kafka::authorize::Guarded;
@@ -36,6 +38,9 @@ const GROUP: i8 = 32;
 #[derive(Clone)]
 enum Described {
     Topic(Arc<TopicConfig>),
+    /// The defaults for all brokers.
+    Nodes,
+    /// This node.
     Node,
     Group(Box<StoredSettings>),
 }
@@ -68,22 +73,27 @@ pub async fn describe_configs<'a>(
         let defaults = Arc::clone(&defaults);
         Lazy(Box::new(move || {
             let (error_code, error_message) = code_and_message(described.clone().map(drop));
-            let mut entries = match &described {
+            let entries = match &described {
                 Ok(Described::Topic(config)) => settings::describe_topic(config, &defaults),
-                Ok(Described::Node) => settings::describe_broker(&defaults),
+                Ok(Described::Node | Described::Nodes) => settings::describe_broker(&defaults),
                 Ok(Described::Group(stored)) => settings::groups::describe(stored),
                 Err(_) => Vec::new(),
             };
+            let entries = entries.into_iter().map(|it| describe(it, include_synonyms, include_documentation));
+            let own =
+                if matches!(described, Ok(Described::Node)) { broker.context.config.listing.settings() } else { &[] };
+            let mut configs: Vec<_> =
+                entries.chain(own.iter().map(|it| describe_own(it, include_documentation))).collect();
             // No keys stand for all of them.
             if let Some(keys) = resource.configuration_keys.as_ref().filter(|keys| !keys.is_empty()) {
-                entries.retain(|entry| keys.contains(&entry.value.name));
+                configs.retain(|config| keys.contains(&&*config.name));
             }
             DescribeConfigsResult {
                 error_code,
                 error_message,
                 resource_type: resource.resource_type,
                 resource_name: resource.resource_name.echo(),
-                configs: entries.into_iter().map(|it| describe(it, include_synonyms, include_documentation)).collect(),
+                configs,
             }
         }))
     });
@@ -146,10 +156,6 @@ async fn find_described(
     lookup: &mut Lookup,
     resource: &DescribeConfigsResource<'_>,
 ) -> Result<Described, ApiError> {
-    let is_node = |name: &str| {
-        name.is_empty()
-            || broker.context.metadata.view(|state| state.nodes.keys().any(|node_id| node_id.to_string() == name))
-    };
     match resource.resource_type {
         TOPIC => {
             let name = resource.resource_name.topic(session, DescribeConfigs)?;
@@ -162,8 +168,12 @@ async fn find_described(
             let stored = settings::groups::load(broker, name).await.map_err(|rejection| api_error(&rejection))?;
             Ok(Described::Group(Box::new(stored)))
         }
-        NODE if is_node(resource.resource_name.node(session, DescribeConfigs)?) => Ok(Described::Node),
-        _ => Err((Code::InvalidRequest, "only topics, groups and the brokers of this cluster have configs".into())),
+        NODE => match resource.resource_name.node(session, DescribeConfigs)? {
+            "" => Ok(Described::Nodes),
+            name if name == broker.context.config.node_id.to_string() => Ok(Described::Node),
+            _ => Err((Code::InvalidRequest, "a broker knows only its own configs; ask the one that you name".into())),
+        },
+        _ => Err((Code::InvalidRequest, "only topics, groups and brokers have configs".into())),
     }
 }
 
@@ -230,8 +240,8 @@ fn describe(entry: Entry, with_synonyms: bool, with_documentation: bool) -> Desc
     let Entry { value, synonyms, kind, is_read_only, documentation } = entry;
     let synonym = |it: Value| DescribeConfigsSynonym { name: it.name, value: it.text, source: source_code(it.source) };
     DescribeConfigsResourceResult {
-        name: value.name,
-        value: value.text,
+        name: value.name.into(),
+        value: Some(value.text),
         read_only: is_read_only,
         is_default: value.source == Source::Default,
         config_source: source_code(value.source),
@@ -239,6 +249,21 @@ fn describe(entry: Entry, with_synonyms: bool, with_documentation: bool) -> Desc
         synonyms: if with_synonyms { synonyms.into_iter().map(synonym).collect() } else { Vec::new() },
         config_type: type_code(kind),
         documentation: with_documentation.then_some(documentation),
+    }
+}
+
+/// Describes one of the node's flags. Its source takes the place of the documentation.
+fn describe_own(setting: &Listed, with_documentation: bool) -> DescribeConfigsResourceResult<'_> {
+    DescribeConfigsResourceResult {
+        name: format!("{NODE_SETTING_PREFIX}{}", setting.name()).into(),
+        value: setting.value(),
+        read_only: true,
+        is_default: setting.is_default(),
+        config_source: source_code(if setting.is_default() { Source::Default } else { Source::Broker }),
+        is_sensitive: false,
+        synonyms: Vec::new(),
+        config_type: type_code(Kind::Text),
+        documentation: with_documentation.then(|| setting.source()),
     }
 }
 

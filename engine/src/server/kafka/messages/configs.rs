@@ -1,5 +1,7 @@
 //! The messages for configs.
 
+use std::borrow::Cow;
+
 use crate::server::kafka::authorize::Guarded;
 use crate::server::kafka::errors::Code;
 use crate::server::kafka::wire::{Lazy, message};
@@ -27,8 +29,8 @@ message! {
         configs: Vec<DescribeConfigsResourceResult<'a>>,
     }
     response DescribeConfigsResourceResult<'a> {
-        name: &'a str,
-        value: String,
+        name: Cow<'a, str>,
+        value: Option<String>,
         read_only: bool,
         is_default: bool [..=0],
         config_source: i8 [1..] = -1,

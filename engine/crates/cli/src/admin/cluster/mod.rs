@@ -1,6 +1,7 @@
 //! `walrus-cli cluster`. The doc comments on the clap types are the `--help` text.
 
 mod nodes;
+mod settings;
 mod status;
 pub(crate) mod usage;
 mod wait;
@@ -22,6 +23,14 @@ use crate::units;
 pub(crate) enum ClusterCommand {
     /// Show the cluster's health and its nodes; exits with 4 if it is degraded, and with 5 if it is unavailable
     Status,
+    /// Show the settings with which a node is running, and where each comes from
+    Settings {
+        /// Id of the node; may be omitted if there is only one
+        node_id: Option<NodeId>,
+        /// Also show the settings that have their default value
+        #[arg(long)]
+        all: bool,
+    },
     /// Follow the automatic balancing until leaders and stored bytes are even
     Rebalance {
         /// Fail if balancing takes longer than this, such as 10m; it continues anyway
@@ -55,6 +64,7 @@ impl ClusterCommand {
     pub(crate) fn run(&self, session: &mut Session) -> Result<(), Failure> {
         match *self {
             ClusterCommand::Status => status::run(session),
+            ClusterCommand::Settings { node_id, all } => settings::run(session, node_id, all),
             ClusterCommand::Rebalance { max_wait } => wait::rebalance(session, max_wait),
             ClusterCommand::Decommission { node_id, lost, max_wait } => {
                 wait::decommission(session, node_id, lost, max_wait)

@@ -1,5 +1,8 @@
 //! `topic create` and `topic alter`.
 
+use std::collections::HashSet;
+use std::io;
+
 use clap::value_parser;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
@@ -13,13 +16,15 @@ use super::settings::{self, Changes, Durability, FLUSH, Setting, SettingArgs, Se
 use crate::admin::{count, did_you_mean};
 use crate::failure::Failure;
 use crate::kafka::{Cluster, KafkaError, To, check, text, topic_name};
+use crate::output::Output;
 use crate::security::bare_name;
 use crate::session::Session;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct CreateArgs {
-    /// Name of the new topic, using the characters A-Z a-z 0-9 . _ -
-    name: String,
+    /// Names of the new topics, using the characters A-Z a-z 0-9 . _ -
+    #[arg(required = true, value_name = "NAME")]
+    names: Vec<String>,
     /// Number of partitions; defaults to the broker's --kafka-partitions
     #[arg(long, short, value_name = "COUNT", value_parser = value_parser!(i32).range(1..))]
     partitions: Option<i32>,
@@ -28,7 +33,7 @@ pub(crate) struct CreateArgs {
     replicas: Option<i16>,
     #[command(flatten)]
     settings: SettingArgs,
-    /// Succeed without changing anything if the topic exists
+    /// Pass over a topic that exists, without changing it
     #[arg(long)]
     if_not_exists: bool,
 }
@@ -62,46 +67,74 @@ impl AlterArgs {
 }
 
 pub(super) fn create(session: &mut Session, args: &CreateArgs) -> Result<(), Failure> {
-    let (name, changes) = (args.name.as_str(), args.settings.changes(&[])?);
+    let changes = args.settings.changes(&[])?;
+    let mut seen = HashSet::new();
+    if let Some(name) = args.names.iter().find(|name| !seen.insert(*name)) {
+        return Err(Failure::Usage(format!("`{name}` is named twice")));
+    }
     let configs = changes.iter().filter_map(|(key, value)| {
         Some(CreatableTopicConfig::default().with_name(text(key)).with_value(Some(text(value.as_ref()?))))
     });
-    let topic = CreatableTopic::default()
-        .with_name(topic_name(name))
+    let template = CreatableTopic::default()
         .with_num_partitions(args.partitions.unwrap_or(-1))
         .with_replication_factor(args.replicas.unwrap_or(-1))
         .with_configs(configs.collect());
+    let topics: Vec<_> = args.names.iter().map(|name| template.clone().with_name(topic_name(name))).collect();
     let mut cluster = Cluster::connect(&session.config)?;
-    // Kafka's settings can make a topic `synced`, but none undoes a broker's default.
-    if args.settings.durability == Some(Durability::PageCache)
-        && send_creation(&mut cluster, &topic, true).is_ok_and(|would_be| settings::is_synced(&settings_of(&would_be)))
-    {
-        return Err(Failure::Refused(format!(
-            "--durability: the broker's default is synced, which this command cannot lower; use `walrus-cli register \
-             {name} durability=page-cache`"
-        )));
-    }
-    let created = match send_creation(&mut cluster, &topic, false) {
-        Err(error) if error.code() == Some(ResponseError::TopicAlreadyExists) => {
-            if args.if_not_exists {
-                let fields = json!({ "topic": name, "created": false });
-                return Ok(session.output.done(fields, &format!("`{name}` already exists"))?);
-            }
+    // Validating all topics first means that an invalid argument creates none.
+    for topic in &topics {
+        let would_be = args.send(&mut cluster, topic, true)?;
+        // Kafka's settings can make a topic `synced`, but none undoes a broker's default.
+        if args.settings.durability == Some(Durability::PageCache)
+            && would_be.is_some_and(|would_be| settings::is_synced(&settings_of(&would_be)))
+        {
             return Err(Failure::Refused(format!(
-                "topic `{name}` already exists; change it with `topic alter`, or add --if-not-exists"
+                "--durability: the broker's default is synced, which this command cannot lower; use `walrus-cli \
+                 register {} durability=page-cache`",
+                topic.name.as_str()
             )));
         }
-        created => created?,
-    };
-    let (partitions, replicas) = (created.num_partitions as u64, created.replication_factor as u64);
-    if let Some(wanted) = args.replicas.filter(|wanted| *wanted > created.replication_factor) {
-        let nodes = count(replicas, "node");
-        session.output.note(&format!("the cluster has {nodes}; the topic gets {wanted} replicas as nodes are added"));
     }
-    let fields = json!({ "topic": name, "created": true, "partitions": partitions, "replicas": replicas });
-    let message =
-        format!("created `{name}` with {} and {}", count(partitions, "partition"), count(replicas, "replica"));
-    Ok(session.output.done(fields, &message)?)
+    for topic in &topics {
+        let created = args.send(&mut cluster, topic, false)?;
+        args.report(&session.output, topic.name.as_str(), created.as_ref())?;
+    }
+    Ok(())
+}
+
+impl CreateArgs {
+    /// Returns `None` for a topic that exists and may be passed over.
+    fn send(
+        &self,
+        cluster: &mut Cluster,
+        topic: &CreatableTopic,
+        validate_only: bool,
+    ) -> Result<Option<CreatableTopicResult>, Failure> {
+        match send_creation(cluster, topic, validate_only) {
+            Ok(created) => Ok(Some(created)),
+            Err(error) if error.code() != Some(ResponseError::TopicAlreadyExists) => Err(error.into()),
+            Err(_) if self.if_not_exists => Ok(None),
+            Err(_) => Err(Failure::Refused(format!(
+                "topic `{}` already exists; change it with `topic alter`, or add --if-not-exists",
+                topic.name.as_str()
+            ))),
+        }
+    }
+
+    fn report(&self, output: &Output, name: &str, created: Option<&CreatableTopicResult>) -> io::Result<()> {
+        let Some(created) = created else {
+            return output.done(json!({ "topic": name, "created": false }), &format!("`{name}` already exists"));
+        };
+        let (partitions, replicas) = (created.num_partitions as u64, created.replication_factor as u64);
+        if let Some(wanted) = self.replicas.filter(|wanted| *wanted > created.replication_factor) {
+            let nodes = count(replicas, "node");
+            output.note(&format!("the cluster has {nodes}; the topic gets {wanted} replicas as nodes are added"));
+        }
+        let fields = json!({ "topic": name, "created": true, "partitions": partitions, "replicas": replicas });
+        let message =
+            format!("created `{name}` with {} and {}", count(partitions, "partition"), count(replicas, "replica"));
+        output.done(fields, &message)
+    }
 }
 
 fn send_creation(

@@ -24,7 +24,7 @@ pub(crate) enum TopicCommand {
         #[arg(long)]
         internal: bool,
     },
-    /// Create a topic
+    /// Create one or more topics with the same settings
     Create(change::CreateArgs),
     /// Show a topic's settings, and the leader, replicas, offsets and size of each partition
     Describe {

@@ -1,4 +1,4 @@
-//! Compresses the batches that compaction has removed records from, one block at a time.
+//! Compresses batches one block at a time: those that compaction has removed records from, and those of `produce`.
 //!
 //! Each codec is written in a form that common producers use, and that every consumer therefore reads: one gzip member,
 //! one lz4 frame of independent blocks, one zstd frame, or snappy, which is framed only if it has several blocks.
@@ -13,6 +13,9 @@ use zstd::zstd_safe::{self, CCtx, CParameter, InBuffer, OutBuffer, ResetDirectiv
 
 use super::matcher::{LENGTH_MIN, Match, Matcher};
 use super::{CHUNK_BYTES, FRAMED_SNAPPY, GZIP, GZIP_WINDOW_BITS, LZ4, SNAPPY, ZSTD, lz4};
+use crate::records::kafka::write::end_batch;
+use crate::records::kafka::{CRC_END, HEADER_BYTES};
+use crate::types::Offset;
 
 /// Maximum size of a [`Block`], which is also that of an lz4 block.
 pub const BLOCK_BYTES: usize = 4 << 20;
@@ -50,6 +53,40 @@ pub struct Block<'a> {
 impl Block<'_> {
     fn is_whole_batch(self) -> bool {
         self.is_first && self.is_last
+    }
+}
+
+/// Compresses the batches of a producer with one codec.
+pub struct Compressor {
+    codec: i16,
+    encoder: Encoder,
+}
+
+impl Compressor {
+    /// The codecs, named as in Kafka's `compression.type`.
+    pub const CODECS: [&str; 4] = ["gzip", "snappy", "lz4", "zstd"];
+
+    /// Returns `None` unless `name` is one of [`Compressor::CODECS`].
+    pub fn new(name: &str) -> Option<Self> {
+        let (_, codec) = Self::CODECS.into_iter().zip([GZIP, SNAPPY, LZ4, ZSTD]).find(|(known, _)| *known == name)?;
+        Some(Compressor { codec, encoder: Encoder::default() })
+    }
+
+    /// Compresses an uncompressed batch that has records, and sets its base offset to 0. Returns it as it is if it would
+    /// not shrink, so that a batch within a size limit stays within it.
+    pub fn compress(&mut self, batch: Vec<u8>) -> io::Result<Vec<u8>> {
+        let (header, records) = batch.split_at(HEADER_BYTES);
+        let mut compressed = header.to_vec();
+        // The codec is in the lowest bits of the attributes.
+        compressed[CRC_END + 1] |= self.codec as u8;
+        let blocks = records.chunks(BLOCK_BYTES);
+        let count = blocks.len();
+        for (index, bytes) in blocks.enumerate() {
+            let block = Block { bytes, is_first: index == 0, is_last: index + 1 == count };
+            self.encoder.put(self.codec, Effort::Default, block, &mut compressed)?;
+        }
+        end_batch(&mut compressed, Offset(0));
+        Ok(if compressed.len() < batch.len() { compressed } else { batch })
     }
 }
 

@@ -13,7 +13,7 @@ use std::io::{self, BufRead, Read};
 
 use zlib_rs::{Inflate, InflateFlush, Status};
 
-pub use self::encode::{BLOCK_BYTES, Block, Effort, Encoder};
+pub use self::encode::{BLOCK_BYTES, Block, Compressor, Effort, Encoder};
 
 const NONE: i16 = 0;
 pub(super) const GZIP: i16 = 1;
