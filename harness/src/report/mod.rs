@@ -58,7 +58,7 @@ pub fn update_readme(dir: &Path, readme: &Path) -> Result<(), ReportError> {
     let parts = old.split_once(MARKERS[0]).and_then(|(before, rest)| Some((before, rest.split_once(MARKERS[1])?.1)));
     let missing = || std::io::Error::other(format!("add the lines {} and {}", MARKERS[0].trim(), MARKERS[1]));
     let (before, after) = parts.ok_or_else(missing).map_err(ReportError::io(readme))?;
-    let card = text::markdown(&Scorecard::of(&View::of(&Results::load(dir)?)).headlines());
+    let card = text::brief_markdown(&Scorecard::of(&View::of(&Results::load(dir)?)).headlines());
     fs::write(readme, [before, MARKERS[0], &card, MARKERS[1], after].concat()).map_err(ReportError::io(readme))
 }
 

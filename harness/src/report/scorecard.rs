@@ -22,13 +22,13 @@ use crate::results::{RowGroup, RowKey, labels};
 const COLUMNS_MAX: usize = 4;
 /// The workloads that can supply a line at a fixed rate, in order of preference.
 const FIXED_RATE: &[&str] = &["typical", "latency", "everyday"];
-/// The README's lines. They are fixed, so that a line stays when Walrus loses it. A test demands one that it loses.
+/// The README's lines. They are fixed, so that a line stays when Walrus loses it. The worst loss follows them.
 const HEADLINES: [&str; 6] = [
     "Burst writes",
     "Sustained writes",
+    "Reads from the disk",
     "End-to-end p99 latency",
     "Peak memory",
-    "Transactions, two ids each: p99 of a commit",
     "Restart after a crash",
 ];
 
@@ -103,6 +103,12 @@ impl Line {
     /// Returns true if the first column is worse than the second.
     pub fn is_loss(&self) -> bool {
         self.ratio().is_some_and(|ratio| ratio.standing == "worse")
+    }
+
+    /// Returns the factor between the first two columns, which is at least 1 whichever is ahead.
+    fn difference(&self) -> f64 {
+        let medians = self.cells.iter().take(2).flatten().map(|cell| cell.spread.median);
+        medians.clone().fold(0.0, f64::max) / medians.fold(f64::INFINITY, f64::min)
     }
 
     fn workload(&self) -> &str {
@@ -191,11 +197,17 @@ impl Scorecard {
         line(view, &self.choose(view, case, measure), measure, &title).into_iter().chain(shared).collect()
     }
 
-    /// Returns the lines that the README shows.
+    /// Returns the lines that the README shows. The label of the worst loss says that it is.
     #[must_use]
     pub fn headlines(mut self) -> Self {
+        let losses = self.lines.iter().filter(|line| line.is_loss());
+        let worst = losses.max_by(|a, b| a.difference().total_cmp(&b.difference())).cloned();
         let find = |label: &&str| self.lines.iter().find(|line| line.label == *label).cloned();
         self.lines = HEADLINES.iter().filter_map(find).collect();
+        if let Some(worst) = worst {
+            self.lines.retain(|line| (&line.label, &line.source) != (&worst.label, &worst.source));
+            self.lines.push(Line { label: format!("{} (the worst loss)", worst.label), ..worst });
+        }
         self
     }
 

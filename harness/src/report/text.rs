@@ -18,9 +18,28 @@ pub fn markdown(card: &Scorecard) -> String {
             [cell.detail.clone()].into_iter().filter(|text| !text.is_empty()).chain(badges).collect();
         format!("**{}**<br><sub>{}</sub>", cell.text, small.join(" ")).replace("<br><sub></sub>", "")
     });
+    with_footnotes(&rows, &notes)
+}
+
+/// Like [`markdown`], but with one figure in each cell. The number of runs has a column of its own.
+pub fn brief_markdown(card: &Scorecard) -> String {
+    let mut notes = Footnotes::default();
+    let cell = |_: &Line, cell: &Reading| {
+        let marks: Vec<String> = cell.caveats.iter().map(|caveat| notes.number(*caveat).to_string()).collect();
+        format!("{}<sup>{}</sup>", cell.text, marks.join(",")).replace("<sup></sup>", "")
+    };
+    let mut rows = rows(card, |line| line.label.clone(), cell);
+    let runs = card.lines.iter().map(|line| line.cells.iter().flatten().map(|cell| cell.spread.count).min());
+    let column = std::iter::once("Runs".to_owned()).chain(runs.map(|count| count.unwrap_or(0).to_string()));
+    rows.iter_mut().zip(column).for_each(|(row, cell)| row.push(cell));
+    with_footnotes(&rows, &notes)
+}
+
+/// Formats the rows of a scorecard as a Markdown table. Returns an empty string if there is only the heading.
+fn with_footnotes(rows: &[Vec<String>], notes: &Footnotes) -> String {
     let notes: Vec<String> =
         notes.iter().map(|(number, caveat)| format!("<sup>{number}</sup> {}", caveat.note)).collect();
-    if card.lines.is_empty() { String::new() } else { format!("{}\n{}\n", markdown_table(&rows), notes.join(" ")) }
+    if rows.len() == 1 { String::new() } else { format!("{}\n{}\n", markdown_table(rows), notes.join(" ")) }
 }
 
 /// Formats the scorecard and its footnotes for a terminal.

@@ -397,10 +397,11 @@ fn the_readme_and_the_committed_pages_match_their_results() {
     let (view, readme) = (View::of(&results), read("README.md"));
     let full = Scorecard::of(&view);
     let headlines = full.clone().headlines();
-    let shows_a_loss = |card: &Scorecard| card.lines.iter().any(Line::is_loss);
-    assert_eq!(headlines.lines.len(), 6);
-    assert_eq!(shows_a_loss(&headlines), shows_a_loss(&full), "`HEADLINES` needs a line that Walrus loses");
-    let is_current = readme.contains(&[MARKERS[0], &text::markdown(&headlines), MARKERS[1]].concat())
+    let factor = |line: &Line| line.ratio().and_then(|it| it.text.parse::<f64>().ok()).map(|it| it.max(1.0 / it));
+    let worst = |card: &Scorecard| card.lines.iter().filter(|line| line.is_loss()).filter_map(factor).reduce(f64::max);
+    assert!(headlines.lines.len() >= 6, "a line of `HEADLINES` is missing");
+    assert_eq!(worst(&headlines), worst(&full), "the README shows the worst loss");
+    let is_current = readme.contains(&[MARKERS[0], &text::brief_markdown(&headlines), MARKERS[1]].concat())
         && read("results/reference/summary.md") == summary(&view)
         && read("results/reference/index.html") == page_of(&results)
         && Some(read("results/reference/charts/writes-per-second.svg"))
