@@ -146,7 +146,7 @@ public class ClusterTests implements InvocationHandler {
         return proxy(Admin.class, (proxy, method, args) -> {
             if (method.getName().equals("createTopics") && !((Collection<?>) args[0]).isEmpty()
                 && ((Collection<?>) args[0]).stream().allMatch(topic -> Topic.isInternal(((NewTopic) topic).name()))) {
-                cluster.createInternalTopics();
+                for (Object topic : (Collection<?>) args[0]) cluster.createInternalTopic(((NewTopic) topic).name());
                 StandIns.Answer done = none -> KafkaFuture.completedFuture(null);
                 return StandIns.standIn(CreateTopicsResult.class, Map.of("all", done, "topicId", done));
             }

@@ -87,8 +87,8 @@ public class HarnessTests {
     }
 
     /** The callers ignore the leaders that Kafka's method returns. */
-    public static scala.collection.immutable.Map<Object, Object> createInternalTopics() throws Exception {
-        WalrusCluster.current().createInternalTopics();
+    public static scala.collection.immutable.Map<Object, Object> createInternalTopic(String name) throws Exception {
+        WalrusCluster.current().createInternalTopic(name);
         return null;
     }
 

@@ -28,10 +28,13 @@ public class Launcher implements TestExecutionListener, ExecutionCondition {
     static final PrintStream OUT = System.out;
     private static final Pattern INVOCATION = Pattern.compile("invocation:(#\\d+)");
     private static Pattern wanted;
+    /** Kafka has users even if nobody logs in. Walrus has them only in secure mode. */
+    static boolean managesUsers;
 
     public static void main(String[] args) throws Exception {
         wanted = Pattern.compile(args[1]);
         if (System.getProperty("walrus") != null) Wire.learnVersions();
+        managesUsers = args[0].endsWith("AlterUserScramCredentialsRequestTest");
         // The other extensions belong to Kafka's newer framework, whose check for leaked threads fails the older tests.
         boolean older = Class.forName("kafka.server.QuorumTestHarness").isAssignableFrom(Class.forName(args[0]));
         var request = LauncherDiscoveryRequestBuilder.request().selectors(selectClass(args[0]))

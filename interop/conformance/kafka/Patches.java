@@ -1,5 +1,4 @@
 import static net.bytebuddy.matcher.ElementMatchers.named;
-import static net.bytebuddy.matcher.ElementMatchers.namedOneOf;
 import static net.bytebuddy.matcher.ElementMatchers.takesArguments;
 
 import java.io.File;
@@ -9,6 +8,7 @@ import net.bytebuddy.ByteBuddy;
 import net.bytebuddy.asm.Advice;
 import net.bytebuddy.dynamic.DynamicType;
 import net.bytebuddy.implementation.MethodCall;
+import org.apache.kafka.common.internals.Topic;
 import org.apache.kafka.common.protocol.ApiKeys;
 import org.apache.kafka.common.protocol.Message;
 import org.apache.kafka.common.requests.AbstractResponse;
@@ -27,8 +27,10 @@ public class Patches {
                 .method(named("newKRaftQuorum").and(takesArguments(2)))
                 .intercept(call(HarnessTests.class, "quorum").withThis()),
             patch("kafka.utils.TestUtils$")
-                .method(namedOneOf("createOffsetsTopicWithAdmin", "createTransactionStateTopicWithAdmin"))
-                .intercept(call(HarnessTests.class, "createInternalTopics"))
+                .method(named("createOffsetsTopicWithAdmin"))
+                .intercept(call(HarnessTests.class, "createInternalTopic").with(Topic.GROUP_METADATA_TOPIC_NAME))
+                .method(named("createTransactionStateTopicWithAdmin"))
+                .intercept(call(HarnessTests.class, "createInternalTopic").with(Topic.TRANSACTION_STATE_TOPIC_NAME))
                 .method(named("verifyTopicDeletion"))
                 .intercept(call(HarnessTests.class, "awaitDeletion").withArgument(0))
                 .method(named("ensureConsistentKRaftMetadata")).intercept(call(HarnessTests.class, "awaitMetadata"))

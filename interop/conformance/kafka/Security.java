@@ -70,7 +70,7 @@ class Security implements AutoCloseable {
         if (protocols.stream().anyMatch(protocol -> protocol.endsWith("SSL"))) {
             throw new TestAbortedException("the fixture serves no TLS");
         }
-        return !authorizer.isEmpty() || protocols.contains("SASL_PLAINTEXT");
+        return Launcher.managesUsers || !authorizer.isEmpty() || protocols.contains("SASL_PLAINTEXT");
     }
 
     /** Returns the security protocol of each listener. */

@@ -89,8 +89,9 @@ class StandIns {
             return null;
         });
         answers.put("awaitShutdown", none -> null);
-        // Only the tests of 4.0 ask for this.
-        answers.put("replicaManager.localLog", args -> Optional.of(standIn(Class.forName("kafka.log.UnifiedLog"),
+        // The fixture has waited for the node already.
+        answers.put("lifecycleManager.initialUnfenceFuture", none -> CompletableFuture.completedFuture(null));
+        answers.put("replicaManager.localLog", args -> Optional.of(standIn(logClass(),
             Map.of("logStartOffset", none -> logStartOffset(cluster, (TopicPartition) args[0])))));
         for (String cache : List.of("metadataCache.", "dataPlaneRequestProcessor.metadataCache.")) {
             answers.put(cache + "getAliveBrokerNodes", none -> List.copyOf(node.metadata(List.of()).brokers()));
@@ -105,6 +106,15 @@ class StandIns {
                 .map(partition -> new LeaderAndIsr(partition.leaderId(), partition.isrNodes())));
         }
         return standIn(BrokerServer.class, answers);
+    }
+
+    /** The class has moved since 4.0. */
+    private static Class<?> logClass() throws ClassNotFoundException {
+        try {
+            return Class.forName("kafka.log.UnifiedLog");
+        } catch (ClassNotFoundException moved) {
+            return Class.forName("org.apache.kafka.storage.internals.log.UnifiedLog");
+        }
     }
 
     private static long logStartOffset(WalrusCluster cluster, TopicPartition partition) throws InterruptedException {

@@ -13,6 +13,7 @@ import java.util.stream.Collectors;
 import org.apache.kafka.clients.admin.AlterConfigOp;
 import org.apache.kafka.clients.admin.ConfigEntry;
 import org.apache.kafka.common.config.ConfigResource;
+import org.apache.kafka.common.internals.Topic;
 import org.apache.kafka.common.message.FindCoordinatorRequestData;
 import org.apache.kafka.common.requests.FindCoordinatorRequest;
 import org.apache.kafka.common.requests.FindCoordinatorRequest.CoordinatorType;
@@ -96,9 +97,12 @@ class WalrusCluster implements AutoCloseable {
         awaitReady();
     }
 
+    /** Kafka's brokers know of a controlled shutdown when it ends. Nodes notice it within a lease length. */
     void stop(Node node) throws InterruptedException {
         node.stop(true);
         watchMajority();
+        await("the others omit the stopped node", () -> !hasMajority() || running().stream()
+            .noneMatch(other -> other.metadata(List.of()).brokersById().containsKey(node.brokerId)));
     }
 
     void killAll() throws InterruptedException {
@@ -164,11 +168,10 @@ class WalrusCluster implements AutoCloseable {
     }
 
     /** Tests create Kafka's internal topics by hand. Walrus creates its own when a coordinator is first looked up. */
-    void createInternalTopics() throws Exception {
-        for (var type : List.of(CoordinatorType.GROUP, CoordinatorType.TRANSACTION)) {
-            var key = new FindCoordinatorRequestData().setKeyType(type.id()).setKey("any");
-            any().ask(new FindCoordinatorRequest.Builder(key).build((short) 3));
-        }
+    void createInternalTopic(String name) throws Exception {
+        var type = name.equals(Topic.TRANSACTION_STATE_TOPIC_NAME) ? CoordinatorType.TRANSACTION : CoordinatorType.GROUP;
+        var key = new FindCoordinatorRequestData().setKeyType(type.id()).setKey("any");
+        any().ask(new FindCoordinatorRequest.Builder(key).build((short) 3));
         awaitMetadata();
     }
 
