@@ -52,7 +52,8 @@ pub(super) fn classify(first: &[u8], kafka_bytes_max: usize) -> Option<Protocol>
         return Some(if is_typed { Protocol::Lines } else { Protocol::Text });
     }
     match first.get(PREFIX_BYTES)? {
-        0 => Some(Protocol::Kafka),
+        // 0xff begins no text, but a negative API key. A Kafka client would take a text error for a huge response.
+        0 | 0xff => Some(Protocol::Kafka),
         _ => Some(Protocol::Text),
     }
 }
@@ -73,6 +74,7 @@ mod tests {
         assert_eq!(classify(b""), None);
         assert_eq!(classify(b"\x04\0\0"), None);
         assert_eq!(classify(b"\x00\0\0\x23\0"), Some(Protocol::Kafka), "a 35-byte Kafka request");
+        assert_eq!(classify(b"\x00\0\0\x0a\xff"), Some(Protocol::Kafka), "a negative API key");
         assert_eq!(classify(b"\x04\0\0\0P"), Some(Protocol::Text));
         assert_eq!(classify(b"\x04\0\0\0"), Some(Protocol::Text), "64 MiB exceeds the Kafka request limit");
         assert_eq!(classify(b"\x01\0\0\0"), None, "16 MiB is within the limit");

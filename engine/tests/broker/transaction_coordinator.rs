@@ -76,6 +76,20 @@ fn markers(broker: &TestBroker) -> u64 {
     broker.client().json("STATE t")["next_offset"].as_u64().expect("an offset")
 }
 
+#[test]
+fn the_age_of_a_transaction_counts_on_after_its_end() {
+    let broker = TestBroker::start();
+    let (producer, mut client) = (Producer::init(&broker, 600_000), connect(&broker));
+    assert_eq!(producer.add(&mut client, &["t"]), [0]);
+    assert_eq!(client.call(&producer.end(true), 3).error_code, 0);
+    let mut older_than = |duration_ms| {
+        let request = ListTransactionsRequest::default().with_state_filters(vec!["CompleteCommit".into()]);
+        client.call(&request.with_duration_filter(duration_ms), 1).transaction_states.len()
+    };
+    eventually("the transaction is listed", || older_than(1) == 1);
+    assert_eq!(older_than(3_600_000), 0);
+}
+
 /// KAFKA-17754.
 #[test]
 fn a_delayed_commit_does_not_end_the_next_transaction() {

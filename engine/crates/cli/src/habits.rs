@@ -27,7 +27,7 @@ const ACTIONS: [(&str, &[&str]); 9] = [
 ];
 
 /// Other names of flags. A row applies to a command that has the flag, and does not have the other name.
-const FLAGS: [(&str, &[&str]); 9] = [
+const FLAGS: [(&str, &[&str]); 10] = [
     ("--replicas", &["--replication-factor"]),
     ("--config", &["--add-config", "--topic-config", "--set"]),
     ("--compression", &["--compression-codec", "--compression-type"]),

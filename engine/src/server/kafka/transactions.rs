@@ -273,7 +273,8 @@ pub async fn list_transactions<'a>(
     let now_ms = now_ms();
     let select = |id: &str, record: &Record| {
         let (transaction_state, producer_id) = (state_name(record.phase), record.writer().id);
-        let running_ms = if record.is_idle() { -1 } else { now_ms.saturating_sub(record.started_ms) as i64 };
+        // As in Kafka, the time counts on after the transaction has ended. Clients filter by state too.
+        let running_ms = now_ms.saturating_sub(record.started_ms) as i64;
         let is_listed = (states.is_empty() || states.contains(transaction_state))
             && (producer_ids.is_empty() || producer_ids.contains(&producer_id))
             && (duration_filter < 0 || running_ms > duration_filter)

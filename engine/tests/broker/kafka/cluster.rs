@@ -1,12 +1,14 @@
 //! The admin APIs for the cluster, on one node. `tests/cluster/clients/kafka_admin.rs` has the cases with several.
 
+use kafka_protocol::messages::alter_partition_reassignments_request::{ReassignablePartition, ReassignableTopic};
+use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::describe_quorum_request::{PartitionData, TopicData};
 use kafka_protocol::messages::elect_leaders_request::TopicPartitions;
 use kafka_protocol::messages::incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
 use kafka_protocol::messages::update_features_request::FeatureUpdateKey;
 use kafka_protocol::messages::{
-    ApiVersionsRequest, DescribeClusterRequest, DescribeQuorumRequest, ElectLeadersRequest,
-    IncrementalAlterConfigsRequest, MetadataRequest, UpdateFeaturesRequest,
+    AlterPartitionReassignmentsRequest, ApiVersionsRequest, DescribeClusterRequest, DescribeConfigsRequest,
+    DescribeQuorumRequest, ElectLeadersRequest, IncrementalAlterConfigsRequest, MetadataRequest, UpdateFeaturesRequest,
 };
 use walrus_testkit::frames::name;
 
@@ -49,6 +51,38 @@ fn a_reassignment_throttle_can_be_removed_but_not_set() {
         client.call(&IncrementalAlterConfigsRequest::default().with_resources(resources), 1).responses[0].error_code
     });
     assert_eq!(codes, [42, 0], "INVALID_REQUEST");
+}
+
+#[test]
+fn a_reassignment_names_its_unknown_partitions() {
+    let broker = TestBroker::start();
+    broker.client().call("REGISTER t");
+    let partition =
+        |index, replicas| ReassignablePartition::default().with_partition_index(index).with_replicas(replicas);
+    let partitions = vec![partition(0, None), partition(1, Some(vec![1.into(), 2.into()])), partition(2, None)];
+    let topic = ReassignableTopic::default().with_name(name("t")).with_partitions(partitions);
+    let request = AlterPartitionReassignmentsRequest::default().with_topics(vec![topic]);
+    let response = Client::connect(&broker).call(&request, 1);
+    let codes: Vec<i16> = response.responses[0].partitions.iter().map(|it| it.error_code).collect();
+    assert_eq!(codes, [85, 3, 3], "NO_REASSIGNMENT_IN_PROGRESS, UNKNOWN_TOPIC_OR_PARTITION");
+}
+
+#[test]
+fn a_node_does_not_pass_its_settings_off_as_those_of_another() {
+    let broker = TestBroker::start();
+    let node =
+        |id: &'static str| DescribeConfigsResource::default().with_resource_type(4).with_resource_name(id.into());
+    let request = DescribeConfigsRequest::default().with_resources(["", "1", "2"].map(node).into());
+    let codes: Vec<i16> = Client::connect(&broker).call(&request, 4).results.iter().map(|it| it.error_code).collect();
+    assert_eq!(codes, [0, 0, 42], "INVALID_REQUEST");
+}
+
+#[test]
+fn an_invalid_topic_name_has_no_settings() {
+    let broker = TestBroker::start();
+    let topic = DescribeConfigsResource::default().with_resource_type(2).with_resource_name("a b".into());
+    let described = Client::connect(&broker).call(&DescribeConfigsRequest::default().with_resources(vec![topic]), 4);
+    assert_eq!(described.results[0].error_code, 17, "INVALID_TOPIC_EXCEPTION");
 }
 
 #[test]

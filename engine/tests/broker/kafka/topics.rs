@@ -215,6 +215,26 @@ fn replica_lists_are_numbered_from_0_and_name_no_node_twice() {
 }
 
 #[test]
+fn a_replica_list_names_only_nodes_that_exist() {
+    use kafka_protocol::messages::create_partitions_request::CreatePartitionsAssignment;
+
+    let broker = TestBroker::start();
+    let client = &mut Client::connect(&broker);
+    let created = [0, -1, 1, 0].map(|node: i32| {
+        let mut request = creation("t", -1);
+        request.topics[0].assignments = vec![CreatableReplicaAssignment::default().with_broker_ids(vec![node.into()])];
+        client.call(&request, 4).topics[0].error_code
+    });
+    assert_eq!(created, [39, 39, 0, 36], "INVALID_REPLICA_ASSIGNMENT, TOPIC_ALREADY_EXISTS");
+    let grown = [2, 1].map(|node: i32| {
+        let lists = vec![CreatePartitionsAssignment::default().with_broker_ids(vec![node.into()])];
+        let topic = CreatePartitionsTopic::default().with_name(name("t")).with_count(2).with_assignments(Some(lists));
+        client.call(&CreatePartitionsRequest::default().with_topics(vec![topic]), 1).results[0].error_code
+    });
+    assert_eq!(grown, [39, 0]);
+}
+
+#[test]
 fn only_one_of_several_concurrent_creators_succeeds() {
     let broker = TestBroker::start();
     for round in 0..20 {
@@ -235,6 +255,7 @@ fn only_one_of_several_concurrent_creators_succeeds() {
 #[test]
 fn an_entry_that_a_request_repeats_is_not_carried_out() {
     use kafka_protocol::messages::alter_configs_request::{AlterConfigsRequest, AlterConfigsResource};
+    use kafka_protocol::messages::{IncrementalAlterConfigsRequest, incremental_alter_configs_request as incremental};
 
     let broker = TestBroker::start();
     let mut client = Client::connect(&broker);
@@ -245,11 +266,14 @@ fn an_entry_that_a_request_repeats_is_not_carried_out() {
 
     let grown = CreatePartitionsTopic::default().with_name(name("t")).with_count(2).with_assignments(None);
     let altered = AlterConfigsResource::default().with_resource_type(2).with_resource_name("t".into());
+    let changed = incremental::AlterConfigsResource::default().with_resource_type(2).with_resource_name("t".into());
     let codes = [
+        client.call(&IncrementalAlterConfigsRequest::default().with_resources(vec![changed; 2]), 1).responses[0]
+            .error_code,
         client.call(&CreatePartitionsRequest::default().with_topics(vec![grown; 2]), 1).results[0].error_code,
         client.call(&AlterConfigsRequest::default().with_resources(vec![altered; 2]), 1).responses[0].error_code,
         client.call(&DeleteTopicsRequest::default().with_topic_names(vec![name("t"); 2]), 3).responses[0].error_code,
     ];
-    assert_eq!(codes, [42; 3]);
+    assert_eq!(codes, [42; 4]);
     assert_eq!(create(&mut client, "t", 1), 36, "the topic still exists");
 }

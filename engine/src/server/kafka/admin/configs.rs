@@ -6,6 +6,7 @@ use std::sync::Arc;
 use walrus_client::protocol::NODE_SETTING_PREFIX;
 use walrus_metadata::state::{OWNER, TopicConfig};
 
+use super::topics::check_name;
 use crate::access::Operation::{AlterConfigs, DescribeConfigs};
 use crate::access::{Resource, Session, audit};
 use crate::broker::settings::{self, Change, Entry, Kind, Operation, Source, Value};
@@ -159,6 +160,7 @@ async fn find_described(
     match resource.resource_type {
         TOPIC => {
             let name = resource.resource_name.topic(session, DescribeConfigs)?;
+            check_name(name)?;
             let topic = lookup.partition(&broker.log, name).await.map_err(|rejection| api_error(&rejection))?;
             Ok(Described::Topic(topic.config()))
         }

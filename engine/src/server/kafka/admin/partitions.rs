@@ -6,7 +6,7 @@ use walrus_common::types::{Offset, split_partition};
 use walrus_store::Segment;
 
 use super::mutation_quota::{CREATE_PARTITIONS_VERSION, MutationQuota};
-use super::topics::check_distinct;
+use super::topics::check_nodes;
 use crate::access::{Operation, Session, audit};
 use crate::broker::{Broker, topics};
 use crate::server::kafka::authorize::Reject;
@@ -181,7 +181,7 @@ async fn add_partitions(
             let text = format!("the lists do not fit {topic}; give {added} with {replicas} replicas each, or none");
             return Err((Code::InvalidReplicaAssignment, text));
         }
-        lists.iter().try_for_each(|list| check_distinct(&list.broker_ids))?;
+        check_nodes(broker, &lists.iter().map(|list| &list.broker_ids[..]).collect::<Vec<_>>()).await?;
     }
     let added = if validate_only {
         topics::check_partition_limit(broker, topic, count - has).await

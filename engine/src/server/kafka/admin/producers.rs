@@ -94,7 +94,8 @@ async fn describe(log: &Arc<Log>, topic: &str, index: i32) -> Result<Vec<ActiveP
         producer_epoch: producer.epoch.into(),
         last_sequence: last_write.map_or(-1, |(sequence, _)| sequence),
         last_timestamp: last_write.map_or(-1, |(_, time_ms)| time_ms as i64),
-        coordinator_epoch: 0,
+        // Markers have no coordinator epoch here. Tools need some value to abort an open transaction.
+        coordinator_epoch: if open_since.is_some() { 0 } else { -1 },
         current_txn_start_offset: open_since.map_or(-1, |offset| offset.0 as i64),
     };
     Ok(transactions::describe_producers(log, &partition).await.map_err(error)?.into_iter().map(active).collect())

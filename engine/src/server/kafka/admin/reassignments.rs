@@ -82,11 +82,12 @@ pub async fn alter_reassignments<'a>(
         let done = alter(broker, session, topic, allow_replication_factor_change).await;
         let (error_code, error_message) = code_and_message(done);
         let partitions = topic.partitions.iter().map(|&ReassignablePartition { partition_index, ref replicas }| {
-            // Null cancels a reassignment.
-            let (error_code, error_message) = if replicas.is_some() {
-                (error_code, error_message.clone())
-            } else {
-                (Code::NoReassignmentInProgress, None)
+            let exists = broker.context.metadata.view(|state| find(state, topic.name, partition_index).is_some());
+            let (error_code, error_message) = match replicas {
+                _ if !exists => (Code::UnknownTopicOrPartition, None),
+                Some(_) => (error_code, error_message.clone()),
+                // Null cancels a reassignment.
+                None => (Code::NoReassignmentInProgress, None),
             };
             ReassignablePartitionResponse { partition_index, error_code, error_message }
         });

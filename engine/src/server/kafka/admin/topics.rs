@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use walrus_client::protocol::valid_name;
-use walrus_common::types::{PARTITIONS_MAX, Rotation, TopicSettings};
+use walrus_common::types::{NodeId, PARTITIONS_MAX, Rotation, TopicSettings};
 use walrus_metadata::state::{State, TopicConfig};
 
 use super::configs::created_configs;
@@ -64,7 +64,6 @@ impl CreatableTopic<'_> {
             let text = "the replica lists must be numbered from 0, without a gap or a repetition";
             return Err((Code::InvalidReplicaAssignment, text.into()));
         }
-        self.assignments.iter().try_for_each(|list| check_distinct(&list.broker_ids))?;
         if count == 0 || self.assignments.iter().any(|other| other.broker_ids.len() != count) {
             let text = "all partitions of a topic need the same number of replicas, and at least one";
             return Err((Code::InvalidReplicaAssignment, text.into()));
@@ -75,14 +74,17 @@ impl CreatableTopic<'_> {
     /// Rejects more `replicas` than the cluster has nodes, because the client would rely on copies that do not exist.
     /// `--dev` accepts them, so that tests can use the settings of production.
     async fn check_replicas(&self, broker: &Broker, name: &str, replicas: u32) -> Result<(), ApiError> {
+        // Applications create their topics at every start, and tolerate only `TOPIC_ALREADY_EXISTS`.
+        let exists = || broker.log.partitions().get(name).is_some();
+        let lists: Vec<&[i32]> = self.assignments.iter().map(|list| &list.broker_ids[..]).collect();
+        check_nodes(broker, &lists).await.or_else(|error| if exists() { Ok(()) } else { Err(error) })?;
         let members = || broker.context.metadata.view(State::members);
         if broker.context.config.dev || replicas as usize <= members() {
             return Ok(());
         }
         broker.log.catch_up().await.map_err(|rejection| api_error(&rejection))?;
         let members = members();
-        // Applications create their topics at every start, and tolerate only `TOPIC_ALREADY_EXISTS`.
-        if replicas as usize <= members || broker.log.partitions().get(name).is_some() {
+        if replicas as usize <= members || exists() {
             return Ok(());
         }
         let has_lists = !self.assignments.is_empty();
@@ -183,12 +185,23 @@ async fn create(
     Ok((first.map_or(0, |first| topic_id(broker, first.id)), config))
 }
 
-/// Rejects a replica list that names a node twice.
-pub(super) fn check_distinct(broker_ids: &[i32]) -> Result<(), ApiError> {
-    if broker_ids.iter().collect::<BTreeSet<_>>().len() == broker_ids.len() {
+/// Rejects replica lists that name a node twice, or one that the cluster does not have. `--dev` accepts any ids, so
+/// that tests can use the settings of production.
+pub(super) async fn check_nodes(broker: &Broker, lists: &[&[i32]]) -> Result<(), ApiError> {
+    if lists.iter().any(|list| list.iter().collect::<BTreeSet<_>>().len() < list.len()) {
+        return Err((Code::InvalidReplicaAssignment, "a replica list must not name a node twice".into()));
+    }
+    let unknown = || {
+        let mut ids = lists.iter().copied().flatten();
+        // Negative numbers become values that no node has.
+        broker.context.metadata.view(|state| ids.find(|id| !state.nodes.contains_key(&NodeId(**id as u64))))
+    };
+    if broker.context.config.dev || unknown().is_none() {
         return Ok(());
     }
-    Err((Code::InvalidReplicaAssignment, "a replica list must not name a node twice".into()))
+    broker.log.catch_up().await.map_err(|rejection| api_error(&rejection))?;
+    let text = |id| format!("the cluster has no node {id}; name others, or give no replica lists");
+    unknown().map_or(Ok(()), |id| Err((Code::InvalidReplicaAssignment, text(id))))
 }
 
 /// Rejects invalid topic names.

@@ -25,6 +25,7 @@ use crate::server::kafka::topic_ids::{first_partition_id, topic_id};
 
 /// The `member_type` of a member that uses this protocol.
 const CONSUMER_MEMBER: i8 = 1;
+const HAS_HIDDEN_TOPIC: &str = "the group has partitions of a topic that this user may not describe";
 
 pub async fn consumer_group_heartbeat(
     context: &RequestContext<'_>,
@@ -129,15 +130,18 @@ pub async fn consumer_group_describe<'a>(
             Ok((coordinator, group)) => coordinator.describe_consumer(group).await,
             Err(error) => Err(error),
         };
-        let mut group = match found {
-            Ok(found) => describe_consumers(context, found),
-            Err(error) => DescribedConsumerGroup {
-                error_code: (&error).into(),
-                error_message: (error == GroupError::UnknownGroup)
-                    .then_some("the group does not exist, or uses the classic protocol"),
-                ..Default::default()
-            },
-        };
+        let mut group =
+            match found {
+                Ok(found) => describe_consumers(context, found).unwrap_or_else(|(error_code, _)| {
+                    DescribedConsumerGroup { error_code, error_message: Some(HAS_HIDDEN_TOPIC), ..Default::default() }
+                }),
+                Err(error) => DescribedConsumerGroup {
+                    error_code: (&error).into(),
+                    error_message: (error == GroupError::UnknownGroup)
+                        .then_some("the group does not exist, or uses the classic protocol"),
+                    ..Default::default()
+                },
+            };
         group.group_id = name.echo();
         if include_authorized_operations && group.error_code == Code::None {
             group.authorized_operations = context.session.authorized_operations(Resource::Group(group.group_id));
@@ -147,44 +151,55 @@ pub async fn consumer_group_describe<'a>(
     ConsumerGroupDescribeResponse { groups, ..Default::default() }
 }
 
-/// Converts a description. Omits deleted topics from assignments, and all topics that the client may not describe.
-fn describe_consumers(context: &RequestContext<'_>, group: ConsumerDescription) -> DescribedConsumerGroup<'static> {
+/// Converts a description. Omits the subscriptions to topics that the client may not describe, and fails like
+/// [`describe_assignment`].
+fn describe_consumers(
+    context: &RequestContext<'_>,
+    group: ConsumerDescription,
+) -> Result<DescribedConsumerGroup<'static>, ApiError> {
     let is_shown = |topic: &String| context.session.allows(Operation::Describe, Resource::Topic(topic));
-    let members = group.members.into_iter().map(|(member_id, member)| DescribedConsumer {
-        member_id,
-        instance_id: member.instance_id,
-        rack_id: member.rack_id,
-        member_epoch: member.epoch,
-        client_id: member.client_id,
-        client_host: client_host(member.address),
-        subscribed_topic_names: member.subscription.names.iter().filter(|it| is_shown(it)).cloned().collect(),
-        subscribed_topic_regex: Some(member.subscription.pattern.clone()),
-        assignment: describe_assignment(context, member.assigned.keys()),
-        target_assignment: describe_assignment(context, &member.target),
-        member_type: CONSUMER_MEMBER,
+    let members = group.members.into_iter().map(|(member_id, member)| {
+        Ok(DescribedConsumer {
+            member_id,
+            instance_id: member.instance_id,
+            rack_id: member.rack_id,
+            member_epoch: member.epoch,
+            client_id: member.client_id,
+            client_host: client_host(member.address),
+            subscribed_topic_names: member.subscription.names.iter().filter(|it| is_shown(it)).cloned().collect(),
+            subscribed_topic_regex: Some(member.subscription.pattern.clone()),
+            assignment: describe_assignment(context, member.assigned.keys())?,
+            target_assignment: describe_assignment(context, &member.target)?,
+            member_type: CONSUMER_MEMBER,
+        })
     });
-    DescribedConsumerGroup {
+    Ok(DescribedConsumerGroup {
         group_state: group.state,
         group_epoch: group.epochs.epoch,
         assignment_epoch: group.epochs.target_epoch,
         assignor_name: group.epochs.assignor.name(),
-        members: members.collect(),
+        members: members.collect::<Result<_, ApiError>>()?,
         ..Default::default()
-    }
+    })
 }
 
-/// Converts sorted partitions. Omits deleted topics, and those that the client may not describe.
+/// Converts sorted partitions, and omits deleted topics. Fails if the client may not describe one of the others,
+/// because it would take the rest for the whole assignment. The error does not name that topic.
 pub fn describe_assignment<'a>(
     context: &RequestContext<'_>,
     partitions: impl IntoIterator<Item = &'a PartitionRef>,
-) -> DescribedAssignment {
+) -> Result<DescribedAssignment, ApiError> {
     let RequestContext { broker, session, .. } = context;
-    let named = by_topic(partitions).into_iter().filter_map(|(first, partitions)| {
+    let mut topic_partitions = Vec::new();
+    for (first, partitions) in by_topic(partitions) {
         let name = broker.context.metadata.view(|state| Some(state.partition_by_id(first)?.topic.clone()));
-        let topic_name = name.filter(|topic| session.allows(Operation::Describe, Resource::Topic(topic)))?;
-        Some(DescribedPartitions { topic_id: topic_id(broker, first), topic_name, partitions })
-    });
-    DescribedAssignment { topic_partitions: named.collect() }
+        let Some(topic_name) = name else { continue };
+        if session.require(Operation::Describe, Resource::Topic(&topic_name)).is_err() {
+            return Err((Code::TopicAuthorizationFailed, HAS_HIDDEN_TOPIC.into()));
+        }
+        topic_partitions.push(DescribedPartitions { topic_id: topic_id(broker, first), topic_name, partitions });
+    }
+    Ok(DescribedAssignment { topic_partitions })
 }
 
 /// Checks the fields of a heartbeat against each other.

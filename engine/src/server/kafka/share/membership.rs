@@ -85,7 +85,7 @@ pub async fn describe<'a>(
     ShareGroupDescribeResponse { groups, ..Default::default() }
 }
 
-/// Omits the topics that the client may not describe.
+/// Omits the subscriptions to topics that the client may not describe, and fails like [`describe_assignment`].
 async fn describe_one<'a>(
     context: &RequestContext<'_>,
     name: Guarded<'a>,
@@ -96,14 +96,16 @@ async fn describe_one<'a>(
     let describing = async { broker.groups.of(name)?.describe_share(name).await };
     let group = describing.await.map_err(|error| explain(&error))?;
     let is_shown = |topic: &String| session.allows(Operation::Describe, Resource::Topic(topic));
-    let describe_member = |ShareMemberDescription { id, member, assignment }| DescribedShareMember {
-        member_id: id,
-        rack_id: member.rack_id,
-        member_epoch: group.epoch,
-        client_id: member.client_id,
-        client_host: client_host(member.address),
-        subscribed_topic_names: member.topics.into_iter().filter(is_shown).collect(),
-        assignment: describe_assignment(context, &assignment),
+    let describe_member = |ShareMemberDescription { id, member, assignment }| {
+        Ok(DescribedShareMember {
+            member_id: id,
+            rack_id: member.rack_id,
+            member_epoch: group.epoch,
+            client_id: member.client_id,
+            client_host: client_host(member.address),
+            subscribed_topic_names: member.topics.into_iter().filter(is_shown).collect(),
+            assignment: describe_assignment(context, &assignment)?,
+        })
     };
     Ok(DescribedShareGroup {
         group_id: name,
@@ -111,7 +113,7 @@ async fn describe_one<'a>(
         group_epoch: group.epoch,
         assignment_epoch: group.epoch,
         assignor_name: "simple",
-        members: group.members.into_iter().map(describe_member).collect(),
+        members: group.members.into_iter().map(describe_member).collect::<Result<_, ApiError>>()?,
         authorized_operations: if with_operations {
             session.authorized_operations(Resource::Group(name))
         } else {

@@ -296,7 +296,7 @@ fn a_pattern_matches_only_the_topics_that_the_member_may_describe() {
     admin.set_acls(&[(Read, Group("g"))], &[]);
     let describe = ConsumerGroupDescribeRequest::default().with_group_ids(vec![text("g").into()]);
     let described = admin.kafka_user().call(&describe, 1).groups.remove(0);
-    assert!(described.members[0].assignment.topic_partitions.is_empty());
+    assert_eq!((described.error_code, described.members.len()), (29, 0), "TOPIC_AUTHORIZATION_FAILED");
     eventually("both topics are revoked", || assigned_topics() == 0);
 }
 
