@@ -292,6 +292,26 @@ test-deploy: needs-root dist ## Install and run the Debian package and the compo
 	deploy/test.sh compose
 	$(if $(KUBE_CONTEXT),deploy/test.sh kubernetes $(KUBE_CONTEXT) $(or $(IMAGE),walrus) $(PACKAGED)/walrus-cli,@echo "SKIPPED: Kubernetes needs KUBE_CONTEXT")
 
+# Another version of Helm may render other white space, and the manifest would seem stale.
+HELM := $(TARGET)/helm-4.2.0
+$(HELM)/bin/helm:
+	micromamba create -q -y -p $(HELM) -c conda-forge kubernetes-helm=4.2.0
+
+KUBERNETES := $(TARGET)/kubernetes-1.34.3
+$(KUBERNETES)/bin/kube-apiserver:
+	micromamba create -q -y -p $(KUBERNETES) -c conda-forge kubernetes-server=1.34.3 kubernetes-client=1.34.3 etcd
+
+manifest: $(HELM)/bin/helm ## Generate deploy/kubernetes.yaml from the Helm chart (needs micromamba)
+	PATH="$(HELM)/bin:$$PATH" deploy/helm/check.sh --update
+
+lint-helm: $(HELM)/bin/helm ## Check the Helm chart, and that the manifest matches it (needs micromamba)
+	PATH="$(HELM)/bin:$$PATH" deploy/helm/check.sh
+
+test-helm: needs-root lint-helm seaweedfs $(KUBERNETES)/bin/kube-apiserver ## Run the Helm chart's pods as processes, or ONLY=secure (needs root, Python, kcat, micromamba)
+	$(PLAIN) build --bin walrus --bin walrus-cli
+	PATH="$(HELM)/bin:$(KUBERNETES)/bin:$$HOME/.cache/walrus/seaweedfs/bin:$$PATH" \
+	  python3 deploy/helm/test/run.py --walrus $(TARGET)/debug/walrus --work $(WORK) $(if $(ONLY),--only $(ONLY))
+
 test-kafka-image: ## Build and run the replacement for apache/kafka, or use BINARIES=<dir> (needs Docker, Java, Maven)
 	docker build -f deploy/Dockerfile -t walrus-kafka --target kafka $(if $(BINARIES),--build-context binaries=$(BINARIES)) .
 	deploy/test-kafka-image.sh walrus-kafka

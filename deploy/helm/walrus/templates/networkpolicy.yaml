@@ -1,0 +1,21 @@
+{{- if .Values.networkPolicy -}}
+# Only nodes may reach the peer port. A listener that you add needs a policy for its port.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ include "walrus.name" . }}
+  labels:
+    {{- include "walrus.labels" . | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels:
+      {{- include "walrus.labels" . | nindent 6 }}
+  policyTypes: [Ingress]
+  ingress:
+    - ports: [{port: 6000}]
+      from:
+        - podSelector:
+            matchLabels:
+              {{- include "walrus.labels" . | nindent 14 }}
+    - ports: [{port: 9091}, {port: 8091}{{ if .Values.external.address }}, {port: 9094}{{ end }}]
+{{- end }}
