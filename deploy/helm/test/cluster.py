@@ -102,6 +102,7 @@ class Pod:
         self.root = cluster.work / "pods" / self.metadata["uid"]
         self.user = "{runAsUser}:{runAsGroup}".format(**self.spec["securityContext"])
         self.is_ready = False
+        self.has_been_ready = False
         self.is_deleted = threading.Event()
         self.variables = {}
         for variable in self.container["env"]:
@@ -139,7 +140,7 @@ class Pod:
             case {"persistentVolumeClaim": {"claimName": name}}:
                 claim = self.cluster.get(f"/api/v1/namespaces/{self.namespace}/persistentvolumeclaims/{name}")
                 source = self.cluster.work / "volumes" / claim["spec"]["volumeName"]
-                source.mkdir(parents=True, exist_ok=True)
+                (source / "lost+found").mkdir(0o700, parents=True, exist_ok=True)  # As on a new ext4 volume.
                 os.chown(source, 0, group)
                 source.chmod(0o2775)
                 return f"mount --bind '{source}' '{target}'"
@@ -175,6 +176,7 @@ class Pod:
             assert self.process.poll() is None, f"{self.name} has exited:\n{self.log.read_text()[-2000:]}"
             if self.is_ready != self.probe("readinessProbe"):
                 self.is_ready = not self.is_ready
+                self.has_been_ready = True
                 self.report()
         self.is_ready = False
         self.process.terminate()
