@@ -345,7 +345,8 @@ class Cluster:
             for endpoint in group["endpoints"] or []:
                 if endpoint["conditions"]["ready"]:
                     [address] = endpoint["addresses"]
-                    endpoints.setdefault((namespace, service), []).extend((address, it["port"]) for it in group["ports"])
+                    targets = [(address, it["port"]) for it in group["ports"]]
+                    endpoints.setdefault((namespace, service), []).extend(targets)
                     if "hostname" in endpoint:
                         domain = f"{service}.{namespace}.svc"
                         hosts.append(f"{address} {endpoint['hostname']}.{domain} {domain}")

@@ -299,9 +299,9 @@ def main() -> None:
     # The Prometheus Operator would define this kind. Here it has no schema.
     version = {"name": "v1", "served": True, "storage": True,
                "schema": {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}}
-    cluster.create("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", "podmonitors.monitoring.coreos.com", spec={
-        "group": "monitoring.coreos.com", "scope": "Namespaced", "versions": [version],
-        "names": {"kind": "PodMonitor", "plural": "podmonitors"}})
+    cluster.create("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", "podmonitors.monitoring.coreos.com",
+                   spec={"group": "monitoring.coreos.com", "scope": "Namespaced", "versions": [version],
+                         "names": {"kind": "PodMonitor", "plural": "podmonitors"}})
     eventually("PodMonitors can be created", lambda: cluster.call("GET", f"{MONITORS}/podmonitors")[0] == 200)
     for name in [options.only] if options.only else TESTS:
         TESTS[name](cluster)

@@ -69,7 +69,7 @@ spec:
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
-          # A pod's volume ties it to its first zone. Without this, a zone that has no machine yet would never get a pod.
+          # A pod's volume ties it to its first zone. Without this, a zone with no machine yet would never get a pod.
           minDomains: {{ .Values.zones }}
           whenUnsatisfiable: DoNotSchedule
           labelSelector:
