@@ -153,7 +153,7 @@ impl<'a> Line<'a> {
     fn translate_flags(&mut self, command: &Command, start: usize) {
         let subject: &[&str] = match command.get_positionals().next().map(|arg| arg.get_id().as_str()) {
             Some("topic") => &["--topic", "-t"],
-            Some("name") if find_flag(command, "--partitions").is_some() => &["--topic", "-t"],
+            Some("names") if find_flag(command, "--partitions").is_some() => &["--topic", "-t"],
             Some("group") => &["--group", "-g"],
             _ => &[],
         };

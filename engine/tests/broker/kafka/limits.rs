@@ -165,7 +165,7 @@ fn the_number_of_partitions_is_limited_however_they_are_created() {
     let topic = MetadataRequestTopic::default().with_name(Some(name("v")));
     let auto_create = MetadataRequest::default().with_topics(Some(vec![topic]));
     assert_eq!(client.call(&auto_create, 8).topics[0].error_code, INVALID_REQUEST);
-    let grow = CreatePartitionsTopic::default().with_name(name("t")).with_count(4);
+    let grow = CreatePartitionsTopic::default().with_assignments(None).with_name(name("t")).with_count(4);
     let grow = CreatePartitionsRequest::default().with_topics(vec![grow]);
     assert_eq!(client.call(&grow, 1).results[0].error_code, INVALID_REQUEST);
     assert_eq!(client.call(&grow.clone().with_validate_only(true), 1).results[0].error_code, INVALID_REQUEST);

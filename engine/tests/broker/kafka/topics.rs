@@ -226,12 +226,12 @@ fn a_replica_list_names_only_nodes_that_exist() {
         client.call(&request, 4).topics[0].error_code
     });
     assert_eq!(created, [39, 39, 0, 36], "INVALID_REPLICA_ASSIGNMENT, TOPIC_ALREADY_EXISTS");
-    let grown = [2, 1].map(|node: i32| {
-        let lists = vec![CreatePartitionsAssignment::default().with_broker_ids(vec![node.into()])];
+    let grown = [None, Some(2), Some(1)].map(|node: Option<i32>| {
+        let lists = Vec::from_iter(node.map(|id| CreatePartitionsAssignment::default().with_broker_ids(vec![id.into()])));
         let topic = CreatePartitionsTopic::default().with_name(name("t")).with_count(2).with_assignments(Some(lists));
         client.call(&CreatePartitionsRequest::default().with_topics(vec![topic]), 1).results[0].error_code
     });
-    assert_eq!(grown, [39, 0]);
+    assert_eq!(grown, [39, 39, 0]);
 }
 
 #[test]

@@ -114,7 +114,7 @@ fn topic_changes_over_the_quota_are_rejected_in_new_versions_and_wait_in_old_one
     assert_eq!(wire.kafka(&creation(&["second"], 1).with_validate_only(true), 7).topics[0].error_code, 0);
     let deletion = DeleteTopicsRequest::default().with_topic_names(vec![name("t")]);
     assert_eq!(wire.kafka(&deletion, 5).responses[0].error_code, THROTTLING_QUOTA_EXCEEDED);
-    let growth = CreatePartitionsTopic::default().with_name(name("t")).with_count(2);
+    let growth = CreatePartitionsTopic::default().with_assignments(None).with_name(name("t")).with_count(2);
     let growth = CreatePartitionsRequest::default().with_topics(vec![growth]);
     assert_eq!(wire.kafka(&growth, 3).results[0].error_code, THROTTLING_QUOTA_EXCEEDED);
     assert_eq!(produce_as(&mut wire, "test", 1), 0, "other requests continue");

@@ -173,7 +173,7 @@ async fn add_partitions(
     let Some(count) = u32::try_from(wanted.count).ok().filter(|count| *count > has) else {
         return Err((Code::InvalidPartitions, format!("{topic} has {has} partitions; the new count must be higher")));
     };
-    if let Some(lists) = wanted.assignments.as_ref().filter(|lists| !lists.is_empty()) {
+    if let Some(lists) = &wanted.assignments {
         let config = first.config();
         let replicas = broker.context.metadata.view(|state| state.target_replicas(&config));
         let added = count - has;

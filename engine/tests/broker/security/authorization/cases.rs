@@ -220,7 +220,7 @@ fn responses_show_the_authorized_operations_and_only_permitted_settings() {
 fn change(client: &mut Client, topic: &str) -> [Vec<i16>; 5] {
     let trim =
         DeleteRecordsTopic::default().with_name(name(topic)).with_partitions(vec![DeleteRecordsPartition::default()]);
-    let grow = CreatePartitionsTopic::default().with_name(name(topic)).with_count(99);
+    let grow = CreatePartitionsTopic::default().with_assignments(None).with_name(name(topic)).with_count(99);
     [
         codes(&client.call(&produce(topic, "x", -1), 7)),
         codes(&client.call(&alter_request(topic, "retention.ms", Some("1")), 1)),
