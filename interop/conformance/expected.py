@@ -47,6 +47,9 @@ class Expectation:
     error: str = ""
 
     def accepts(self, result: Result) -> bool:
+        # A broker that crashes makes any test fail, and is never the expected reason.
+        if re.search(r"node \d+ exited", result.reason):
+            return False
         return result.verdict in OUTCOMES[self.outcome] and bool(re.search(self.error, result.reason))
 
     def accepts_from_kafka(self, result: Result) -> bool:

@@ -55,3 +55,18 @@ fn an_advertised_host_must_not_have_a_port_or_scheme() {
         assert_eq!(config.validate().is_ok(), is_valid, "{host}");
     }
 }
+
+#[test]
+fn a_url_with_credentials_is_rejected_without_being_repeated() {
+    let bucket = |url: &str| Config { remote_storage: Some(url.into()), ..Config::default() };
+    let issuer = |flag: &str| Config { oauth_issuers: vec![flag.parse().expect("is valid")], ..Config::default() };
+    for config in [
+        bucket("s3://key:hunter/2@bucket/prefix"),
+        issuer("a=https://user:hunter2@host/realm,audience=x,jwks=keys.json"),
+        issuer("a=https://host/realm,audience=x,jwks=https://user:hunter2@host/keys"),
+    ] {
+        let text = config.validate().expect_err("has a login").to_string();
+        assert!(text.contains("must not contain credentials") && !text.contains("hunter"), "{text}");
+    }
+    bucket("file:///home/a@b").validate().expect("is a path");
+}

@@ -4,7 +4,7 @@ use tracing_subscriber::EnvFilter;
 use walrus_common::types::{NodeId, PARTITIONS_MAX};
 
 use super::memory::BATCH_OVERHEAD_BYTES;
-use super::{CLIENT_FRAME_BYTES_MAX, Config};
+use super::{CLIENT_FRAME_BYTES_MAX, Config, KeySource, OauthIssuer};
 
 /// Lower limit for `--request-memory-bytes`: enough for the replies that one connection can have queued.
 const REQUEST_MEMORY_BYTES_MIN: usize = 1 << 20;
@@ -23,6 +23,12 @@ pub(super) fn require(holds: bool, flag: &'static str, problem: &str) -> Result<
     if holds { Ok(()) } else { Err(ConfigError { flag, problem: problem.to_owned() }) }
 }
 
+/// Returns true if a URL has a user or a password before its host.
+fn has_login(url: &str) -> bool {
+    // A secret key may contain slashes, so the host cannot be told from the path.
+    url.split_once("://").is_some_and(|(scheme, rest)| scheme != "file" && rest.contains('@'))
+}
+
 impl Config {
     /// Checks value ranges and the constraints between settings.
     pub fn validate(&self) -> Result<(), ConfigError> {
@@ -37,6 +43,20 @@ impl Config {
             !(self.has_peers() && self.remote_storage.as_ref().is_some_and(|url| url.starts_with("file:"))),
             "--remote-storage",
             "a directory works only on a single node, because every node reads what the others offload; use s3://",
+        )?;
+        // Clients can read the settings, and neither URL would use a login.
+        require(
+            !self.remote_storage.as_deref().is_some_and(has_login),
+            "--remote-storage",
+            "the URL must not contain credentials; use the AWS_* variables",
+        )?;
+        let issuer_has_login = |it: &OauthIssuer| {
+            has_login(&it.rules.issuer) || matches!(&it.keys, KeySource::Url(url) if has_login(&url.to_string()))
+        };
+        require(
+            !self.oauth_issuers.iter().any(issuer_has_login),
+            "--oauth-issuer",
+            "a URL must not contain credentials",
         )?;
         require(self.offload_bytes_per_second >= 1, "--offload-bytes-per-second", "must be at least 1")?;
         require(

@@ -86,7 +86,7 @@ fn several_topics_are_created_only_if_all_are_valid() {
     let cli = Cli::of(&broker);
     cli.ok("topic create a b -p 2");
     cli.fails("topic create c a", 1, "`a` already exists");
-    cli.fails("topic create c d!", 1, "name");
+    cli.fails("topic create c d!", 1, "`d!`: ");
     cli.fails("topic create c c", 2, "named twice");
     assert_eq!(column(&cli.json("topic list"), "topic"), json!(["a", "b"]));
     let created = cli.ok("--json topic create a c --if-not-exists");

@@ -20,6 +20,7 @@ public class Findings {
     private boolean onlyTextsDiffer = true;
     private boolean usedInternals;
     private boolean nodeExited;
+    private boolean hadCluster;
 
     static Findings current() {
         return current;
@@ -73,6 +74,14 @@ public class Findings {
     synchronized void nodeExited(int node) {
         nodeExited = true;
         notes.add("node " + node + " exited");
+    }
+
+    synchronized void createCluster() {
+        hadCluster = true;
+    }
+
+    synchronized boolean hadCluster() {
+        return hadCluster;
     }
 
     /** Returns true if the test fails whatever its own result is. */

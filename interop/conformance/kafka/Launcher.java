@@ -78,6 +78,9 @@ public class Launcher implements TestExecutionListener, ExecutionCondition {
         String ignored = findings.ignoredSettings();
         if (findings.differ()) {
             print(test, "fail", findings.describe(error), ignored);
+        } else if (error.isEmpty() && !findings.hadCluster() && System.getProperty("walrus") != null) {
+            // Some classes have unit tests too, which say nothing about the broker.
+            print(test, "skip", "needs no broker", ignored);
         } else if (error.isEmpty()) {
             print(test, "pass", "", ignored);
         } else {

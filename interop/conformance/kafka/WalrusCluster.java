@@ -60,6 +60,7 @@ class WalrusCluster implements AutoCloseable {
             nodes.add(new Node(id, new Settings(broker), directory.resolve("broker" + id), security));
         }
         current = this;
+        Findings.current().createCluster();
     }
 
     static WalrusCluster current() {

@@ -235,6 +235,7 @@ impl From<BadBatch> for Code {
             | BadBatch::NotOne
             | BadBatch::MissingSequence
             | BadBatch::WrongRecords
+            | BadBatch::BaseOffset
             | BadBatch::Control
             | BadBatch::MissingProducer => Code::InvalidRecord,
         }

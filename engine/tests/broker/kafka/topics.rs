@@ -227,7 +227,8 @@ fn a_replica_list_names_only_nodes_that_exist() {
     });
     assert_eq!(created, [39, 39, 0, 36], "INVALID_REPLICA_ASSIGNMENT, TOPIC_ALREADY_EXISTS");
     let grown = [None, Some(2), Some(1)].map(|node: Option<i32>| {
-        let lists = Vec::from_iter(node.map(|id| CreatePartitionsAssignment::default().with_broker_ids(vec![id.into()])));
+        let lists =
+            Vec::from_iter(node.map(|id| CreatePartitionsAssignment::default().with_broker_ids(vec![id.into()])));
         let topic = CreatePartitionsTopic::default().with_name(name("t")).with_count(2).with_assignments(Some(lists));
         client.call(&CreatePartitionsRequest::default().with_topics(vec![topic]), 1).results[0].error_code
     });

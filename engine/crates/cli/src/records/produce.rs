@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};
 
+use clap::builder::PossibleValuesParser;
 use kafka_protocol::messages::InitProducerIdRequest;
 use serde_json::json;
 use walrus_client::protocol::DEFAULT_MAX_FRAME_BYTES;
@@ -50,7 +51,7 @@ pub(crate) struct ProduceArgs {
     #[arg(long, requires = "keyed", conflicts_with = "input")]
     tombstone: bool,
     /// Compress the batches; one that would not shrink is sent as it is
-    #[arg(long, short = 'z', value_name = "CODEC", value_parser = Compressor::CODECS)]
+    #[arg(long, short = 'z', value_name = "CODEC", value_parser = codecs())]
     compression: Option<String>,
     /// Format of stdin
     #[arg(long, value_enum, value_name = "FORMAT", default_value_t = Format::Lines)]
@@ -65,6 +66,10 @@ enum Format {
     Json,
     /// The entire input is the value of one record.
     Whole,
+}
+
+fn codecs() -> PossibleValuesParser {
+    PossibleValuesParser::new(["none"].into_iter().chain(Compressor::CODECS))
 }
 
 fn separator(text: &str) -> Result<String, &'static str> {

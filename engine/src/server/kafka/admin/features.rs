@@ -1,6 +1,8 @@
 //! Kafka's feature flags. `metadata.version` is the cluster's feature level: both fix the formats that nodes exchange
 //! and store, and both are raised after a rolling upgrade. The other features are always on.
 
+use std::ops::RangeInclusive;
+
 use walrus_common::level::Level;
 
 use crate::access::{Session, audit};
@@ -20,6 +22,7 @@ const FEATURE: &str = "metadata.version";
 const FIXED: [(&str, i16); 2] = [("transaction.version", 2), ("share.version", 1)];
 /// The `upgrade_type` that raises a level. The others lower it.
 const UPGRADE: i8 = 1;
+const UPGRADE_TYPES: RangeInclusive<i8> = UPGRADE..=3;
 
 /// Returns the feature fields of an `ApiVersions` response.
 pub(in crate::server::kafka) fn describe(node: &Context) -> ApiVersionsResponse<'static> {
@@ -74,6 +77,9 @@ async fn update(
     validate_only: bool,
 ) -> Result<(), ApiError> {
     let invalid = |text: &str| (Code::InvalidUpdateVersion, text.to_owned());
+    if updates.iter().any(|update| !UPGRADE_TYPES.contains(&update.upgrade_type)) {
+        return Err(invalid("the upgrade type is unknown"));
+    }
     // Level 0 disables a feature, and all unknown ones are disabled already.
     let version_of = |feature| FIXED.into_iter().find(|(name, _)| *name == feature).map_or(0, |(_, version)| version);
     let mut changes =

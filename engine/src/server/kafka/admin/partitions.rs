@@ -31,12 +31,16 @@ pub async fn delete_records<'a>(
 ) -> DeleteRecordsResponse<'a> {
     let DeleteRecordsRequest { topics: requested, .. } = request;
     let RequestContext { broker, session, .. } = context;
+    let repeated = Repeated::among(
+        requested.iter().flat_map(|topic| topic.partitions.iter().map(|it| (topic.name, it.partition_index))),
+    );
     let mut topics = Vec::new();
     for topic in requested {
         let name = topic.name.topic(session, Operation::Delete).map_err(|(code, _)| code);
         let mut partitions = Vec::new();
         for wanted in topic.partitions {
             let done = match name {
+                Ok(_) if let Err((code, _)) = repeated.check(&(topic.name, wanted.partition_index)) => Err(code),
                 Ok(name) => delete_before(broker, session, name, wanted.partition_index, wanted.offset).await,
                 Err(code) => Err(code),
             };

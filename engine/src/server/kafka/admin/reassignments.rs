@@ -20,14 +20,19 @@ use crate::server::kafka::messages::partitions::{
     ReplicaElectionResult,
 };
 
-/// The election type that returns leadership to the first replica. The other type is an unclean election.
+/// The election type that returns leadership to the first replica.
 const PREFERRED: i8 = 0;
+/// The election type that accepts a replica that is out of sync.
+const UNCLEAN: i8 = 1;
 
 /// Changes nothing, and reports for each partition whether it has a leader.
 pub async fn elect_leaders<'a>(
     context: &RequestContext<'_>,
     request: ElectLeadersRequest<'a>,
 ) -> ElectLeadersResponse<'a> {
+    if ![PREFERRED, UNCLEAN].contains(&request.election_type) {
+        return request.reject((Code::InvalidRequest, "the election type is unknown".into()));
+    }
     let ElectLeadersRequest { election_type, topic_partitions, .. } = request;
     let broker = &context.broker;
     if let Err(rejection) = broker.log.catch_up().await {

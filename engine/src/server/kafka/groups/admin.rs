@@ -74,7 +74,10 @@ pub async fn delete_groups<'a>(
     context: &RequestContext<'_>,
     request: DeleteGroupsRequest<'a>,
 ) -> DeleteGroupsResponse<'a> {
-    let DeleteGroupsRequest { groups_names } = request;
+    let DeleteGroupsRequest { mut groups_names } = request;
+    // A second attempt would report that the group was not found.
+    let mut seen = HashSet::new();
+    groups_names.retain(|name| seen.insert(*name));
     let mut results = Vec::with_capacity(groups_names.len());
     for name in groups_names {
         let deleted = match coordinator(context, name, Operation::Delete) {

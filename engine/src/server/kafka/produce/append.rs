@@ -62,7 +62,7 @@ impl Connection {
         {
             return rejected(code);
         }
-        let mut batch = match RecordBatch::parse(batch) {
+        let mut batch = match RecordBatch::parse_produced(batch) {
             Ok(batch) if batch.is_zstd() && version < ZSTD_VERSION => {
                 return rejected(Code::UnsupportedCompressionType);
             }

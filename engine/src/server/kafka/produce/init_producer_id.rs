@@ -20,7 +20,9 @@ pub async fn init_producer_id(
     request: InitProducerIdRequest<'_>,
 ) -> Result<InitProducerIdResponse, Close> {
     let new_id = random_producer_id()?;
-    let assigned = if let Some(id) = request.transactional_id {
+    let assigned = if (request.producer_id == -1) != (request.producer_epoch == -1) {
+        Err(Code::InvalidRequest)
+    } else if let Some(id) = request.transactional_id {
         init_transactional(context, id, &request, new_id).await
     } else {
         check_idempotent(&context.session).map(|()| Producer { id: new_id, epoch: 0 })

@@ -398,7 +398,8 @@ fn clients_cannot_write_to_or_resize_the_internal_topic() {
     }
     assert_eq!(text_client.call("PUT logs x"), "OK", "the connection stays usable");
 
-    let topic = CreatePartitionsTopic::default().with_assignments(None).with_name(name("__consumer_offsets")).with_count(32);
+    let topic =
+        CreatePartitionsTopic::default().with_assignments(None).with_name(name("__consumer_offsets")).with_count(32);
     let request = CreatePartitionsRequest::default().with_topics(vec![topic.with_assignments(None)]);
     assert_ne!(Client::connect(&broker).call(&request, 1).results[0].error_code, 0);
 }

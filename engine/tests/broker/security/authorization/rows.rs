@@ -175,7 +175,10 @@ fn topics() -> Vec<Row> {
         })
         .since(6),
         Row::kafka(&[(Alter, T)], |at| {
-            let topic = CreatePartitionsTopic::default().with_assignments(None).with_name(name("t")).with_count(2 + i32::from(at.version));
+            let topic = CreatePartitionsTopic::default()
+                .with_assignments(None)
+                .with_name(name("t"))
+                .with_count(2 + i32::from(at.version));
             m::CreatePartitionsRequest::default().with_topics(vec![topic])
         }),
     ]

@@ -112,6 +112,9 @@ impl CreateArgs {
     ) -> Result<Option<CreatableTopicResult>, Failure> {
         match send_creation(cluster, topic, validate_only) {
             Ok(created) => Ok(Some(created)),
+            Err(error) if error.code() == Some(ResponseError::InvalidTopicException) => {
+                Err(Failure::Refused(format!("`{}`: {error}", topic.name.escape_debug())))
+            }
             Err(error) if error.code() != Some(ResponseError::TopicAlreadyExists) => Err(error.into()),
             Err(_) if self.if_not_exists => Ok(None),
             Err(_) => Err(Failure::Refused(format!(

@@ -214,6 +214,9 @@ pub enum BadBatch {
     WrongRecords,
     #[error("the record batch has a producer id but no sequence number")]
     MissingSequence,
+    /// Only a broker may choose offsets.
+    #[error("the base offset of a producer's batch must be 0")]
+    BaseOffset,
     /// Only a broker may write transaction markers.
     #[error("clients may not write control batches")]
     Control,
@@ -244,6 +247,13 @@ impl<'a> RecordBatch<'a> {
     /// [`RecordBatch::validate_records`].
     pub fn parse(bytes: &'a [u8]) -> Result<Self, BadBatch> {
         Self::parse_if(bytes, |header| (1..=COUNT_MAX).contains(&header.count) && header.last_delta == header.count - 1)
+    }
+
+    /// Like [`RecordBatch::parse`], for a batch that comes straight from a client.
+    #[inline]
+    pub fn parse_produced(bytes: &'a [u8]) -> Result<Self, BadBatch> {
+        let batch = Self::parse(bytes)?;
+        if bytes.starts_with(&[0; 8]) { Ok(batch) } else { Err(BadBatch::BaseOffset) }
     }
 
     /// Validates a batch, whose header must also pass `is_allowed`.
