@@ -241,6 +241,12 @@ test-ends: ## Run seven Kafka clients to the end of mirrored, restored and compa
 	$(call install_jars,interop/pom.xml,jars)
 	$(VENV)/python interop/ends/run.py --walrus $(TARGET)/debug/walrus --jars $(WORK)/jars
 
+test-schemas: ## Decode the records of real serializers through two registries (needs Python, Java 21, Maven, Go, OpenSSL 3)
+	$(PLAIN) build --bin walrus --bin walrus-cli
+	$(call install_python,interop/schemas)
+	go build -C interop/schemas/franz -o $(WORK)/franz
+	$(VENV)/python interop/schemas/run.py --walrus $(TARGET)/debug/walrus --downloads $(WORK) $(if $(ONLY),--only $(ONLY))
+
 test-racks: build ## Measure Java and librdkafka consumers that fetch from followers (needs Python, Java, Maven)
 	$(call install_python,interop)
 	$(call install_jars,interop/pom.xml,jars)

@@ -39,6 +39,10 @@ fn main() -> ExitCode {
             eprintln!("walrus: {error}");
             return ExitCode::from(EXIT_USAGE);
         }
+        if let Err(error) = loaded.config.open_schema_registry() {
+            eprintln!("walrus: {error}");
+            return ExitCode::from(EXIT_USAGE);
+        }
         // The exit code is the verdict, even if the reader has closed the pipe.
         let _ = write!(std::io::stdout(), "{loaded}");
         return ExitCode::SUCCESS;

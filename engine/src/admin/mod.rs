@@ -34,6 +34,7 @@ use tokio::task::JoinSet;
 use walrus_client::protocol::status::{DAMAGE_NOTICE, TIERING_NOTICE};
 use walrus_common::platform::net;
 use walrus_common::platform::net::TcpListener;
+use walrus_schemas::Registry;
 use walrus_security::PasswordCache;
 
 use self::api::Api;
@@ -70,9 +71,9 @@ fn respond_while_starting(request: &Request<Incoming>) -> Reply {
 
 /// Serves the admin port until the last shutdown stage, so that operators can watch the node drain its clients.
 /// Requests in flight at that point are dropped.
-pub async fn run(listener: TcpListener, status: Arc<Status>, login_runtime: Handle) {
+pub async fn run(listener: TcpListener, status: Arc<Status>, registry: Option<Registry>, login_runtime: Handle) {
     let is_loopback = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
-    let (api, passwords) = (Api::new(Arc::clone(&status)), PasswordCache::default());
+    let (api, passwords) = (Api::new(Arc::clone(&status), registry), PasswordCache::default());
     let (broker, tokens) = (Arc::clone(status.broker()), AuditedTokens::default());
     let admin =
         Arc::new(Admin { broker, status, api, passwords, tokens, is_loopback, request_runtime: Handle::current() });
@@ -221,9 +222,11 @@ impl Admin {
             Route::History => json(&api.history().await),
             Route::Topics { list, internal } => json(&api.topics(session, &list, internal).await),
             Route::Topic { topic, page, unhealthy } => json(&api.topic(session, &topic, page, unhealthy).await?),
-            Route::Records { topic, partitions, start } => json(&api.records(&topic, partitions, &start).await?),
-            Route::Record { topic, partition, offset } => json(&api.record(&topic, partition, offset).await?),
-            Route::Search { topic, search } => json(&api.search(&topic, &search).await?),
+            Route::Records { topic, partitions, start } => {
+                json(&api.records(session, &topic, partitions, &start).await?)
+            }
+            Route::Record { topic, partition, offset } => json(&api.record(session, &topic, partition, offset).await?),
+            Route::Search { topic, search } => json(&api.search(session, &topic, &search).await?),
             Route::Groups { list } => json(&api.groups(session, &list).await),
             Route::Group { group, is_cursor, page } => json(&api.group(session, &group, is_cursor, page).await?),
             Route::Events => json(&api.events(session)),

@@ -157,8 +157,13 @@ pub struct Config {
     /// port is 9xxx and that port is free, and otherwise to any free port.
     #[arg(long, value_name = "PORT", help_heading = ADMIN)]
     pub admin_port: Option<u16>,
+    /// Schema registry through which the console shows Avro, Protobuf and JSON Schema records as JSON. For TLS and a
+    /// login, append `,ca=FILE` and `,user=NAME,password-file=FILE`.
+    // Not parsed by clap, whose errors would quote a password in the URL.
+    #[arg(long, value_name = "URL", help_heading = ADMIN)]
+    pub schema_registry: Option<String>,
     /// Do not open the admin port.
-    #[arg(long, conflicts_with_all = ["admin_host", "admin_port"], help_heading = ADMIN)]
+    #[arg(long, conflicts_with_all = ["admin_host", "admin_port", "schema_registry"], help_heading = ADMIN)]
     pub disable_admin: bool,
 
     /// Run in secure mode, with TLS, logins and ACLs. The directory holds `ca.pem`, `node.pem`, `node.key` and
@@ -370,6 +375,7 @@ impl Default for Config {
             balance_bytes_per_second: 20_000_000,
             admin_host: "127.0.0.1".into(),
             admin_port: None,
+            schema_registry: None,
             disable_admin: false,
             security_dir: None,
             insecure: false,

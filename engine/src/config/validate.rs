@@ -2,6 +2,7 @@
 
 use tracing_subscriber::EnvFilter;
 use walrus_common::types::{NodeId, PARTITIONS_MAX};
+use walrus_schemas::{Address, Registry};
 
 use super::memory::BATCH_OVERHEAD_BYTES;
 use super::{CLIENT_FRAME_BYTES_MAX, Config};
@@ -117,9 +118,22 @@ impl Config {
             "--read-buffer-bytes",
             "must be at most a quarter of --request-memory-bytes, or there would be no memory to read requests",
         )?;
+        self.schema_registry_address()?;
         self.validate_addresses()?;
         self.validate_security()?;
         require(self.idle_timeout_ms >= 1, "--idle-timeout-ms", "must be at least 1")?;
         require(self.frame_timeout_ms >= 1, "--frame-timeout-ms", "must be at least 1")
+    }
+
+    /// Reads the files that `--schema-registry` names, if it is set. Does not connect.
+    pub fn open_schema_registry(&self) -> Result<Option<Registry>, ConfigError> {
+        let open = |address| Registry::open(&address, self.security_dir.is_some());
+        let registry = self.schema_registry_address()?.map(open).transpose();
+        registry.map_err(|problem| ConfigError { flag: "--schema-registry", problem })
+    }
+
+    fn schema_registry_address(&self) -> Result<Option<Address>, ConfigError> {
+        let address = self.schema_registry.as_deref().map(str::parse).transpose();
+        address.map_err(|problem: &str| ConfigError { flag: "--schema-registry", problem: problem.to_owned() })
     }
 }

@@ -40,7 +40,9 @@ pub fn start(filter: &str) -> io::Result<()> {
         }
     })?;
     let colours = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-    tracing_subscriber::fmt().with_env_filter(EnvFilter::new(filter)).with_ansi(colours).with_writer(|| &STDERR).init();
+    // The Avro library warns of each oddity in a schema and quotes it, so any producer could flood the log.
+    let filter = EnvFilter::new(filter).add_directive("apache_avro=off".parse().expect("the directive is valid"));
+    tracing_subscriber::fmt().with_env_filter(filter).with_ansi(colours).with_writer(|| &STDERR).init();
     // The default hook locks stderr, so it would block for as long as the writer does.
     std::panic::set_hook(Box::new(|panic| {
         let thread = std::thread::current();

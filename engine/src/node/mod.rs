@@ -165,6 +165,7 @@ impl Node {
         let addresses: Vec<SocketAddr> = listeners.iter().map(|listener| listener.bound).collect();
         let peer_listener = bind_peers(&config).await?;
         // Last, because its default gives way to the other ports.
+        let registry = config.open_schema_registry()?;
         let admin = listeners::bind_admin(&config).await?;
         let tls = admin::Https::of(security.as_ref(), &config);
         let starting = async {
@@ -208,7 +209,7 @@ impl Node {
         ];
         let mut admin_address = None;
         if let Some((listener, address)) = admin {
-            internal.push(supervisor.spawn(admin::run(listener, Arc::clone(&status), login_runtime.clone())));
+            internal.push(supervisor.spawn(admin::run(listener, Arc::clone(&status), registry, login_runtime.clone())));
             admin_address = Some(address);
             tracing::info!("console: {}://{address}/", if tls.is_some() { "https" } else { "http" });
         }

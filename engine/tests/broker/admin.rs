@@ -8,6 +8,7 @@ use serde_json::Value;
 use walrus_common::types::NodeId;
 use walrus_engine::config::Config;
 use walrus_engine::node::Node;
+use walrus_testkit::registry::{FakeRegistry, ORDER, avro_string, framed};
 use walrus_testkit::{WAIT_TIMEOUT, eventually, frames};
 
 use crate::kafka::client::Client;
@@ -174,6 +175,66 @@ fn a_search_sees_the_end_of_large_records_and_scans_a_bounded_amount_per_request
     assert!(steps.iter().all(|step| step["scanned_bytes"].as_u64().is_some_and(|bytes| bytes < 34 << 20)));
     let rows = steps.iter().flat_map(|step| step["rows"].as_array().expect("rows"));
     assert_eq!(rows.map(|row| &row["offset"]).collect::<Vec<_>>(), ["39"]);
+}
+
+/// Starts a broker whose topic `t` has `values`, in one batch.
+fn broker_with_schemas(registry: Option<&FakeRegistry>, values: &[Vec<u8>]) -> (TestBroker, SocketAddr) {
+    let broker = TestBroker::start_with(|config| {
+        config.admin_port = Some(0);
+        config.schema_registry = registry.map(FakeRegistry::url);
+    });
+    broker.client().call("REGISTER t");
+    assert_eq!(Client::connect(&broker).produce("t", frames::batch(values, Compression::Gzip)).error_code, 0);
+    let admin = broker.admin_address().expect("an admin port");
+    (broker, admin)
+}
+
+#[test]
+fn records_with_schemas_are_shown_and_searched_as_json() {
+    let registry = FakeRegistry::start();
+    (1..=5).for_each(|id| registry.add(id, "t-value", "AVRO", ORDER, &[]));
+    registry.add(6, "t-value", "JSON", "{}", &[]);
+    // The search meets a new schema in the middle of a batch, several times.
+    let mut values: Vec<_> = (0..10).map(|n| framed(1 + n / 2, &avro_string(&n.to_string()))).collect();
+    let long = format!(r#"["{}"]"#, "x".repeat(1000));
+    values.extend([framed(6, long.as_bytes()), framed(7, b""), framed(6, &vec![b'1'; 1 << 20])]);
+    let (_broker, admin) = broker_with_schemas(Some(&registry), &values);
+    let steps = search(admin, "topic=t&text=item", || ());
+    let rows = steps.iter().flat_map(|step| step["rows"].as_array().expect("rows"));
+    let found: Vec<_> = rows.map(|row| row["value"]["text"].as_str().expect("text").to_owned()).collect();
+    assert_eq!(found, (0..10).map(|n| format!(r#"{{"item":"{n}"}}"#)).collect::<Vec<_>>());
+    assert_eq!(steps.iter().filter_map(|step| step["undecoded"]["records"].as_u64()).sum::<u64>(), 2);
+
+    let rows = &api(admin, "records?topic=t&offset=0")["rows"];
+    assert_eq!([&rows[10]["value"]["text"], &rows[10]["value"]["schema"]], [&long[..256], "6"]);
+    assert_eq!(api(admin, "record?topic=t&partition=0&offset=10")["value"]["text"], long);
+    for (row, problem) in [(11, "does not have it"), (12, "up to 1 MiB")] {
+        let value = &rows[row]["value"];
+        assert!(value["hex"].is_string() && value["problem"].to_string().contains(problem), "{value}");
+    }
+}
+
+#[test]
+fn a_registry_that_is_absent_or_stalled_hides_no_record() {
+    let values: Vec<_> = (1..=20).map(|id| framed(id, b"")).collect();
+    let registry = FakeRegistry::start();
+    registry.stall(true);
+    for registry in [None, Some(&registry)] {
+        let (_broker, admin) = broker_with_schemas(registry, &values);
+        let page = api(admin, "records?topic=t&offset=0");
+        let last = &page["rows"][19]["value"];
+        assert_eq!([&last["schema"], &last["hex"]], ["20", "0000000014"], "{page}");
+        assert_eq!(last["problem"].is_string(), registry.is_some());
+    }
+    assert_eq!(registry.requests().len(), 1);
+}
+
+#[test]
+fn a_password_in_the_registrys_url_is_rejected_and_not_printed() {
+    let mut walrus = std::process::Command::new(walrus_testkit::process::binary());
+    let output = walrus.args(["--check-config", "--schema-registry", "https://a:secret@h"]).output().expect("it runs");
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).expect("text");
+    assert!(!output.status.success() && text.contains("password-file=") && !text.contains("secret"), "{text}");
 }
 
 #[test]

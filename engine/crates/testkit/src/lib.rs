@@ -14,6 +14,7 @@ pub mod keyed;
 pub mod oauth;
 pub mod process;
 pub mod queue;
+pub mod registry;
 pub mod route;
 pub mod runbook;
 pub mod secure;

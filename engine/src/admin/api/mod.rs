@@ -22,6 +22,7 @@ use tokio::sync::{Mutex, Semaphore};
 use tokio::time::Instant;
 use walrus_common::types::Offset;
 use walrus_metadata::events::{Change, EVENTS_MAX};
+use walrus_schemas::Registry;
 
 use super::shows_topic;
 use crate::access::Session;
@@ -50,10 +51,11 @@ pub(super) struct Api {
     reads: Arc<Semaphore>,
     /// Held during a step of a search, so that all searches together use at most one core.
     searching: Mutex<()>,
+    registry: Option<Registry>,
 }
 
 impl Api {
-    pub(super) fn new(status: Arc<Status>) -> Self {
+    pub(super) fn new(status: Arc<Status>, registry: Option<Registry>) -> Self {
         Api {
             broker: Arc::clone(status.broker()),
             status,
@@ -62,6 +64,7 @@ impl Api {
             history: Cached(Mutex::default()),
             reads: Arc::new(Semaphore::new(records::READS_MAX)),
             searching: Mutex::default(),
+            registry,
         }
     }
 

@@ -10,22 +10,37 @@ const ROWS_MAX = 200;
 const COLORED_TOKENS_MAX = 20000;
 const ERRORS_SHOWN = 3;
 
+/** A GUID is shortened, so that it leaves room for the record. */
+const schemaPill = ({ schema, problem }) =>
+  pill(problem ? "warning" : "neutral", `schema ${schema.split("-")[0]}`, problem ?? `Schema ${schema}`);
+
 function preview(field) {
   if (!field) return pill("neutral", "null");
-  if (!field.bytes) return pill("neutral", "empty");
-  const text = field.hex ? [pill("neutral", "binary"), " ", spacedHex(field.hex)] : visible(field.text);
+  if (!field.bytes && !field.schema) return pill("neutral", "empty");
+  const label = field.schema ? (field.text ? null : schemaPill(field)) : field.hex && pill("neutral", "binary");
+  const text = [label && [label, " "], "hex" in field ? spacedHex(field.hex) : visible(field.text)];
   return el("bdi", text, field.is_clipped && "…");
 }
 
 function content(field) {
-  if (!field?.bytes) return preview(field);
+  if (!field?.bytes && !field?.text) return preview(field);
   const tokens = !field.hex && !field.is_clipped && jsonTokens(field.text);
   const pre = el("pre");
   if (!tokens) pre.append(field.hex ? hexDump(field.hex) : visible(field.text));
   else if (tokens.length > COLORED_TOKENS_MAX) pre.append(visible(tokens.map(([, text]) => text).join("")));
   else tokens.forEach(([kind, text]) => pre.append(kind ? el(`span.json-${kind}`, visible(text)) : text));
-  return [pre, field.is_clipped && quiet(`Only the beginning of ${size(field.bytes)} is shown.`)];
+  return [pre, field.is_clipped && quiet(`Only the beginning of ${size(field.bytes)} is shown. `), schemaRemark(field)];
 }
+
+function schemaRemark({ schema, text, problem }) {
+  if (!schema) return null;
+  if (text) return quiet(`Decoded with schema ${schema}.`);
+  if (problem) return quiet(`Not decoded: ${problem}.`);
+  return quiet(`This looks like schema ${schema}. To decode it, start the node with --schema-registry.`);
+}
+
+/** Returns why a key or value of these rows is not decoded, or undefined. */
+const decodingProblem = (rows) => rows.map(({ key, value }) => key?.problem ?? value?.problem).find(Boolean);
 
 function details(topic, { partition, offset, key, value, headers, header_count }) {
   const omitted = header_count - headers.length;
@@ -180,6 +195,7 @@ export function messagesPage(view) {
   const [notes, rows, footer, empty] = [el("div"), el("tbody"), el("div.pager"), el("div.empty", "Loading…")];
   view.root.append(topicHeader(view), controls(view), notes, messageTable(rows, empty), footer);
   let page,
+    undecoded,
     skipped = 0;
   return async () => {
     if (page && !isLive) return;
@@ -194,9 +210,11 @@ export function messagesPage(view) {
     empty.hidden = rows.children.length > 0;
     show(empty, isLive ? "Waiting for records…" : "There are no records here.");
     skipped += page.skipped ?? 0;
+    if (page.rows.length) undecoded = decodingProblem(page.rows);
     show(
       notes,
       remarks(page),
+      undecoded && notice("warning", "Some records are shown in hex:", `${undecoded}.`),
       skipped > 0 &&
         notice("neutral", null, `The topic is too busy to show every record: ${count(skipped)} skipped so far.`),
     );

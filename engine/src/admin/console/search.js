@@ -41,12 +41,20 @@ export function searchPage(view) {
   const toggle = el("button.resume", { onclick: () => (state.isRunning ? (state.pausesAt = 0) : run()) });
   root.append(notes, el("div.toolbar", progress, toggle), messageTable(rows, empty));
   const state = { step: null, matches: 0, bytes: 0, errors: new Map(), failure: null, isRunning: false, pausesAt: 0 };
+  const undecoded = { records: 0, problem: null };
   const isDone = () => state.step?.cursor === null;
 
   function render() {
     const { step, matches, bytes, errors, failure, isRunning } = state;
-    const outcome = errors.size ? "Incomplete" : "Finished";
-    show(notes, readErrors([...errors]), failure && notice("critical", "The search failed:", failure.message));
+    const isComplete = !errors.size && !undecoded.records;
+    const outcome = isComplete ? "Finished" : "Incomplete";
+    const bytesOnly = `Searched only the bytes of ${counted(undecoded.records, "record")}:`;
+    show(
+      notes,
+      readErrors([...errors]),
+      undecoded.records > 0 && notice("warning", bytesOnly, `${undecoded.problem}.`),
+      failure && notice("critical", "The search failed:", failure.message),
+    );
     show(
       progress,
       el("b", isDone() ? outcome : isRunning ? "Searching" : "Paused", `: ${counted(matches, "record")} found. `),
@@ -57,7 +65,7 @@ export function searchPage(view) {
     );
     show(toggle, isRunning ? "Pause" : "Continue");
     toggle.hidden = isDone();
-    show(empty, isDone() && !errors.size ? "No record matches." : "No match so far.");
+    show(empty, isDone() && isComplete ? "No record matches." : "No match so far.");
     empty.hidden = matches > 0;
   }
 
@@ -70,6 +78,8 @@ export function searchPage(view) {
         state.step = await get("search", { ...query, topic, cursor: state.step?.cursor });
         rows.append(...state.step.rows.map((message) => messageRow(topic, message)));
         state.step.errors.forEach(([partition, text]) => state.errors.set(partition, text));
+        undecoded.records += state.step.undecoded?.records ?? 0;
+        undecoded.problem ??= state.step.undecoded?.problem;
         state.matches += state.step.rows.length;
         state.bytes += state.step.scanned_bytes;
       }

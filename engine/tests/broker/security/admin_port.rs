@@ -7,6 +7,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use walrus_security::acl::{Operation, Resource};
 use walrus_testkit::eventually;
 use walrus_testkit::oauth::Provider;
+use walrus_testkit::registry::{FakeRegistry, ORDER, avro_string, framed};
 use walrus_testkit::secure::ADMIN_PASSWORD;
 
 use super::manage::{Node, PASSWORD, alter_users, deletion, upsertion};
@@ -130,6 +131,32 @@ fn responses_name_only_what_the_user_may_describe() {
     for route in records {
         assert_eq!(get(&mut connect(&node, address), &format!("/api/{route}"), login).0, 200, "{route}");
     }
+}
+
+#[test]
+fn a_record_does_not_reveal_the_schema_of_a_topic_that_the_user_may_not_read() {
+    let registry = FakeRegistry::start();
+    registry.add(1, "my-topic-value", "AVRO", ORDER, &[]);
+    registry.add(2, "other-value", "AVRO", &ORDER.replace("item", "hidden"), &[]);
+    registry.add(3, "other-key", "AVRO", r#""hidden""#, &[]);
+    let (mut node, address) = start_with(&["--schema-registry", &registry.url()]);
+    node.add_user("a");
+    node.allow("a", Operation::Describe, Resource::Cluster);
+    node.allow("a", Operation::Read, Resource::Topic("my-topic"));
+    let mut text = Wire::admin(&node.broker, &node.files);
+    assert_eq!(text.text("REGISTER my-topic"), "OK");
+    for id in 1..=3 {
+        let value = String::from_utf8(framed(id, &avro_string("x"))).expect("it is ASCII");
+        assert_eq!(text.text(&format!("PUT my-topic {value}")), "OK");
+    }
+    let read = |node: &Node, route: &str| get(&mut connect(node, address), route, Some(("a", PASSWORD))).1;
+    let (page, search) = ("/api/records?topic=my-topic&offset=0", "/api/search?topic=my-topic&text=hidden");
+    let body = read(&node, page);
+    assert!(body.contains("item") && body.contains("you may read") && !body.contains("hidden"), "{body}");
+    assert!(read(&node, search).contains(r#""rows":[]"#));
+    node.allow("a", Operation::Read, Resource::Topic("other"));
+    assert_eq!(read(&node, page).matches("hidden").count(), 2);
+    assert!(read(&node, search).contains("hidden"));
 }
 
 #[test]

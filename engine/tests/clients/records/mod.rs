@@ -5,6 +5,7 @@ mod backup;
 mod failover;
 mod mirror;
 mod queues;
+mod schemas;
 mod search;
 mod streams;
 

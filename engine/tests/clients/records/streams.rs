@@ -29,7 +29,7 @@ fn json_round_trips_binary_data_nulls_headers_and_times() {
     assert_eq!((&records[2]["value"], &records[3]["value"]), (&json!("two\nlines\x1b[2J"), &json!("text")));
     cli.feed("produce b --input json", cli.run("consume a --json"));
     assert_eq!(cli.records("b"), records);
-    let shown = "1970-01-01T00:00:00.005Z partition=1 offset=0 key= [h=(null)] [\\xff=]  \\xff\\u{1b}\\u{0}\n";
+    let shown = "1970-01-01T00:00:00.005Z partition=1 offset=0 key= [h=(null)] [0xff=]  0xff1b00\n";
     assert_eq!(cli.run("consume a --partition 1 --verbose"), shown);
 }
 

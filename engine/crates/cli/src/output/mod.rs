@@ -142,8 +142,8 @@ impl Output {
         }
     }
 
-    /// Prints records of a share group to stdout. With `fields`, a line also says which record it is.
-    pub(crate) fn deliveries(&self, topic: &str, records: &[Delivery], fields: bool) -> io::Result<()> {
+    /// Prints records of a share group to stdout. Unless it is raw, a line also says which record it is.
+    pub(crate) fn deliveries(&self, topic: &str, records: &[Delivery]) -> io::Result<()> {
         let mut out = io::BufWriter::new(io::stdout().lock());
         for Delivery { partition, offset, delivery_count, value } in records {
             if self.is_json() {
@@ -153,7 +153,7 @@ impl Output {
                 object["offset"] = json!(offset);
                 object["delivery_count"] = json!(delivery_count);
                 writeln!(out, "{object}")?;
-            } else if fields && !self.is_raw() {
+            } else if !self.is_raw() {
                 let head = format!("partition={partition} offset={offset} delivery={delivery_count}");
                 writeln!(out, "{}  {}", paint(self.color_stdout, "2", &head), table::cell(&escape(value)))?;
             } else {

@@ -84,13 +84,14 @@ impl ConsumerArgs {
             let options = Options {
                 group: self.group.as_deref(),
                 filter: None,
+                schemas: None,
                 records_max: self.max_messages,
                 idle_timeout: Some(self.timeout()),
                 reads_new_partitions: true,
             };
-            let printer = Printer::like_kafka(&self.topic, output, separator);
-            let mut consumer = Consumer::new(&session, Origin::Cluster(Box::new(cluster), topic), printer, options);
-            consumer.print_ranges(ranges)?;
+            let origins = Origin::all_in(cluster, vec![topic]);
+            let mut consumer = Consumer::new(&session, Printer::like_kafka(output, separator), options);
+            consumer.print_ranges(vec![(&origins[0], ranges)])?;
             count = consumer.printed();
         }
         output.note(&format!("Processed a total of {count} messages"));

@@ -1,56 +1,86 @@
-//! Prints the records of a topic, for `consume` and `kafka-console-consumer.sh`.
+//! Prints the records of topics, for `consume` and `kafka-console-consumer.sh`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Write};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use walrus_common::records::kafka::Filter;
+use walrus_common::records::kafka::{Filter, RecordView};
 
+use super::decoding::{Decoded, SchemaDecoder};
 use super::offsets::{Committed, Offsets};
 use super::origin::Origin;
-use super::printer::Printer;
-use super::reader::{ChunkDecoder, Event, Ranges};
+use super::printer::{Place, Printer};
+use super::reader::{ChunkDecoder, ENDLESS, Event, Ranges};
 use crate::failure::Failure;
 use crate::output::is_stdout_closed;
 use crate::session::Session;
 
 /// Size at which the output is written. It stays in the CPU's cache.
 const OUTPUT_BYTES: usize = 128 << 10;
+/// How long one of several topics that are followed may hold up the others.
+const TURN_WAIT: Duration = Duration::from_millis(2);
+
+/// Topics, with the offsets to read.
+pub(super) type Selection<'o> = Vec<(&'o Origin, Ranges)>;
 
 pub(super) struct Options<'a> {
     /// The group that commits the printed records.
     pub group: Option<&'a str>,
     pub filter: Option<Filter>,
+    pub schemas: Option<SchemaDecoder>,
     pub records_max: Option<u64>,
     /// The consumer stops when nothing has arrived for this long.
     pub idle_timeout: Option<Duration>,
     pub reads_new_partitions: bool,
 }
 
+/// The records that did not match the filter.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Skipped {
+    pub records: u64,
+    /// Those among them that could not be decoded, and so might have matched.
+    pub undecoded: u64,
+}
+
+impl Options<'_> {
+    /// Decodes a record. Returns `None` and counts it if it does not match.
+    #[inline]
+    fn select(&mut self, place: Place<'_>, record: &RecordView<'_>, skipped: &mut Skipped) -> Option<Decoded> {
+        let decoded = self.schemas.as_mut().map(|schemas| schemas.decode(place, record));
+        let is_match = self.filter.as_ref().is_none_or(|filter| match &decoded {
+            Some(decoded) => filter.matches_decoded(filter.check(record), decoded.key_json(), decoded.value_json()),
+            None => filter.matches(record),
+        });
+        if !is_match {
+            skipped.records += 1;
+            skipped.undecoded += u64::from(decoded.as_ref().is_some_and(Decoded::has_failed));
+        }
+        is_match.then(|| decoded.unwrap_or_default())
+    }
+}
+
 pub(super) struct Consumer<'a> {
     session: &'a Session,
-    origin: Origin,
     printer: Printer<'a>,
     options: Options<'a>,
     decoder: ChunkDecoder,
-    skipped: u64,
+    skipped: Skipped,
     /// The number of records that may still be printed.
     left: u64,
 }
 
 impl<'a> Consumer<'a> {
-    pub(super) fn new(session: &'a Session, origin: Origin, printer: Printer<'a>, options: Options<'a>) -> Self {
+    pub(super) fn new(session: &'a Session, printer: Printer<'a>, options: Options<'a>) -> Self {
         let left = options.records_max.unwrap_or(u64::MAX);
-        Consumer { session, origin, printer, options, decoder: ChunkDecoder::new(), skipped: 0, left }
+        Consumer { session, printer, options, decoder: ChunkDecoder::new(), skipped: Skipped::default(), left }
     }
 
     pub(super) fn printed(&self) -> u64 {
         self.options.records_max.unwrap_or(u64::MAX) - self.left
     }
 
-    /// Returns the number of records that did not match the filter.
-    pub(super) fn skipped(&self) -> u64 {
+    pub(super) fn skipped(&self) -> Skipped {
         self.skipped
     }
 
@@ -58,24 +88,36 @@ impl<'a> Consumer<'a> {
         self.left == 0 || self.session.interrupted.load(Ordering::Relaxed)
     }
 
-    pub(super) fn print_ranges(&mut self, ranges: Ranges) -> Result<(), Failure> {
-        let reader = self.origin.read(&self.session.config, ranges, self.options.reads_new_partitions);
+    /// Prints one topic after another, or all at once if they have no end.
+    pub(super) fn print_ranges(&mut self, selection: Selection<'_>) -> Result<(), Failure> {
+        let is_endless = selection.iter().flat_map(|(_, ranges)| ranges.values()).any(|range| range.end == ENDLESS);
+        let readers_max = if is_endless { selection.len() } else { 1 };
+        let mut waiting = selection.into_iter().filter(|(_, ranges)| !ranges.values().all(std::ops::Range::is_empty));
+        let mut readers = VecDeque::new();
         let mut stdout = io::stdout().lock();
         let mut out = Vec::new();
         let idle_timeout = self.options.idle_timeout.unwrap_or(Duration::MAX);
         let mut idle_since = Instant::now();
         while !self.should_stop() && idle_since.elapsed() < idle_timeout {
-            let chunks = match reader.next_event()? {
-                None => break,
-                Some(Event::Chunks(chunks)) => chunks,
-                Some(Event::Deleted { partition, offsets }) => {
+            for (origin, ranges) in waiting.by_ref().take(readers_max - readers.len()) {
+                readers
+                    .push_back((origin, origin.read(&self.session.config, ranges, self.options.reads_new_partitions)));
+            }
+            let Some((origin, reader)) = readers.pop_front() else { break };
+            let event = if readers.is_empty() { reader.next_event() } else { reader.next_event_within(TURN_WAIT) };
+            let Some(event) = event? else { continue };
+            readers.push_back((origin, reader));
+            let topic = origin.name();
+            let chunks = match event {
+                Event::Chunks(chunks) => chunks,
+                Event::Deleted { partition, offsets } => {
                     let (first, last) = (offsets.start, offsets.end - 1);
-                    let note =
-                        format!("offsets {first} to {last} of partition {partition} were deleted; skipping them");
-                    self.session.output.note(&note);
+                    self.session.output.note(&format!(
+                        "offsets {first} to {last} of partition {partition} were deleted from `{topic}`; skipping them"
+                    ));
                     continue;
                 }
-                Some(Event::Outage(error)) => {
+                Event::Outage(error) => {
                     self.session.output.note(&format!("{error}; trying again"));
                     continue;
                 }
@@ -95,12 +137,10 @@ impl<'a> Consumer<'a> {
                         next = next.min(offset);
                         return Ok(());
                     }
-                    if self.options.filter.as_ref().is_some_and(|filter| !filter.matches(record)) {
-                        self.skipped += 1;
-                        return Ok(());
-                    }
+                    let place = Place { topic, partition: chunk.partition, offset };
+                    let Some(decoded) = self.options.select(place, record, &mut self.skipped) else { return Ok(()) };
                     self.left -= 1;
-                    self.printer.print(&mut out, chunk.partition, offset, record)?;
+                    self.printer.print(&mut out, place, record, &decoded)?;
                     if out.len() >= OUTPUT_BYTES {
                         stdout.write_all(&out)?;
                         out.clear();
@@ -118,7 +158,7 @@ impl<'a> Consumer<'a> {
             stdout.flush()?;
             out.clear();
             if let Some(group) = self.options.group {
-                self.origin.commit(group, &printed)?;
+                origin.commit(group, &printed)?;
             }
             formatted?;
             idle_since = Instant::now();
@@ -126,15 +166,32 @@ impl<'a> Consumer<'a> {
         Ok(())
     }
 
-    /// Prints the newest `count` records in `stored`.
-    pub(super) fn print_last(&mut self, count: usize, stored: &Ranges) -> Result<(), Failure> {
+    /// Prints the newest `count` records of all topics together.
+    pub(super) fn print_last(&mut self, count: usize, selection: &Selection<'_>) -> Result<(), Failure> {
+        let mut newest = Newest::new();
+        for (origin, stored) in selection {
+            newest.append(&mut self.find_newest(count, origin, stored)?);
+            while newest.len() > count {
+                newest.pop_first();
+            }
+        }
+        let mut stdout = io::BufWriter::with_capacity(OUTPUT_BYTES, io::stdout().lock());
+        for text in newest.values().take(self.left as usize) {
+            stdout.write_all(text)?;
+            self.left -= 1;
+        }
+        Ok(stdout.flush()?)
+    }
+
+    fn find_newest<'o>(&mut self, count: usize, origin: &'o Origin, stored: &Ranges) -> Result<Newest<'o>, Failure> {
+        let skipped = self.skipped;
         let widen = |start: i64, end: i64, floor: i64| end.saturating_sub((end - start).saturating_mul(8)).max(floor);
         let window = i64::try_from(count).unwrap_or(i64::MAX);
         let mut ranges = stored.clone();
         ranges.values_mut().for_each(|range| range.start = range.start.max(range.end - window));
-        let newest = loop {
-            self.skipped = 0;
-            let (newest, found) = self.read_newest(count, ranges.clone())?;
+        loop {
+            self.skipped = skipped;
+            let (newest, found) = self.read_newest(count, origin, ranges.clone())?;
             // A range has fewer records than offsets if it includes a gap or transactions, or is compacted or filtered.
             let mut is_complete = true;
             for (partition, range) in &mut ranges {
@@ -144,20 +201,20 @@ impl<'a> Consumer<'a> {
                 }
             }
             if is_complete || self.should_stop() {
-                break newest;
+                return Ok(newest);
             }
-        };
-        let mut stdout = io::BufWriter::with_capacity(OUTPUT_BYTES, io::stdout().lock());
-        for text in newest.values().take(self.left as usize) {
-            stdout.write_all(text)?;
-            self.left -= 1;
         }
-        Ok(stdout.flush()?)
     }
 
     /// Returns the newest `count` records of `ranges` as they are printed, and how many records each partition had.
-    fn read_newest(&mut self, count: usize, ranges: Ranges) -> Result<(Newest, BTreeMap<i32, usize>), Failure> {
-        let reader = self.origin.read(&self.session.config, ranges, false);
+    fn read_newest<'o>(
+        &mut self,
+        count: usize,
+        origin: &'o Origin,
+        ranges: Ranges,
+    ) -> Result<(Newest<'o>, BTreeMap<i32, usize>), Failure> {
+        let topic = origin.name();
+        let reader = origin.read(&self.session.config, ranges, false);
         let (mut newest, mut found, mut times) = (Newest::new(), BTreeMap::new(), BTreeMap::new());
         while let Some(event) = reader.next_event()?.filter(|_| !self.should_stop()) {
             let Event::Chunks(chunks) = event else { continue };
@@ -165,15 +222,13 @@ impl<'a> Consumer<'a> {
                 let found = found.entry(chunk.partition).or_insert(0);
                 let time_ms = times.entry(chunk.partition).or_insert(i64::MIN);
                 self.decoder.for_each(chunk, |offset, record, _| {
-                    if self.options.filter.as_ref().is_some_and(|filter| !filter.matches(record)) {
-                        self.skipped += 1;
-                        return Ok(());
-                    }
+                    let place = Place { topic, partition: chunk.partition, offset };
+                    let Some(decoded) = self.options.select(place, record, &mut self.skipped) else { return Ok(()) };
                     // A partition stays in the order of its offsets even if its timestamps go backwards.
                     (*found, *time_ms) = (*found + 1, record.time_ms.max(*time_ms));
                     let mut text = Vec::new();
-                    self.printer.print(&mut text, chunk.partition, offset, record)?;
-                    newest.insert((*time_ms, chunk.partition, offset), text);
+                    self.printer.print(&mut text, place, record, &decoded)?;
+                    newest.insert((*time_ms, place), text);
                     if newest.len() > count {
                         newest.pop_first();
                     }
@@ -185,5 +240,5 @@ impl<'a> Consumer<'a> {
     }
 }
 
-/// Formatted records by time, partition and offset.
-type Newest = BTreeMap<(i64, i32, i64), Vec<u8>>;
+/// Formatted records by time and place.
+type Newest<'o> = BTreeMap<(i64, Place<'o>), Vec<u8>>;

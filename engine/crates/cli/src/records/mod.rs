@@ -5,6 +5,7 @@ mod backup;
 pub(crate) mod console_scripts;
 mod consume;
 mod consumer;
+mod decoding;
 mod destination;
 mod input;
 mod mirror;
@@ -17,6 +18,7 @@ mod reader;
 mod redrive;
 mod remote;
 mod share_consumer;
+mod template;
 mod writer;
 
 pub(crate) use backup::{BackupArgs, RestoreArgs};

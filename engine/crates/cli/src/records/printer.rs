@@ -4,18 +4,33 @@ use std::io::{self, IsTerminal, Write};
 
 use base64::engine::general_purpose::STANDARD;
 use base64::write::EncoderWriter;
+use walrus_client::Delivery;
 use walrus_common::records::kafka::RecordView;
+use walrus_schemas::{Framed, Part, SchemaId};
 
-use crate::output::Output;
+use super::decoding::{Decoded, Field};
+use super::template::{Piece, Template};
+use crate::output::{Output, paint};
 use crate::units::show_time;
+
+/// Where a record is stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Place<'a> {
+    pub topic: &'a str,
+    pub partition: i32,
+    pub offset: i64,
+}
 
 #[derive(Debug, Clone, Copy)]
 enum Format<'a> {
-    /// Each value verbatim, followed by this separator.
-    Values(&'static [u8]),
+    /// Each value verbatim, even if it has a schema.
+    Raw,
+    /// Each value on a line: verbatim, unless it has been looked up in a registry.
+    Values,
     /// One line with all fields, without control characters.
     Fields,
     Json,
+    Template(&'a Template),
     /// The format of Kafka's console consumer. It includes the key if there is a separator.
     Kafka {
         key_separator: Option<&'a str>,
@@ -25,8 +40,8 @@ enum Format<'a> {
 /// Appends records to a buffer in the format that the flags and the kind of stdout call for.
 #[derive(Debug)]
 pub(super) struct Printer<'a> {
-    topic: &'a str,
     format: Format<'a>,
+    names_topic: bool,
     is_terminal: bool,
     has_color: bool,
     /// The latest timestamp and its text, which consecutive records often share.
@@ -34,32 +49,39 @@ pub(super) struct Printer<'a> {
 }
 
 impl<'a> Printer<'a> {
-    pub(super) fn new(topic: &'a str, output: &Output, fields: bool) -> Self {
+    pub(super) fn new(output: &Output, fields: bool, template: Option<&'a Template>) -> Self {
         let is_terminal = io::stdout().is_terminal();
-        let format = match () {
-            () if output.is_json() => Format::Json,
-            () if output.is_raw() => Format::Values(b""),
-            () if fields || is_terminal => Format::Fields,
-            () => Format::Values(b"\n"),
+        let format = match template {
+            Some(template) => Format::Template(template),
+            None if output.is_json() => Format::Json,
+            None if output.is_raw() => Format::Raw,
+            None if fields || is_terminal => Format::Fields,
+            None => Format::Values,
         };
-        Printer { topic, format, is_terminal, has_color: output.color_stdout(), time: (-1, "-".into()) }
+        Printer { format, names_topic: false, is_terminal, has_color: output.color_stdout(), time: (-1, "-".into()) }
     }
 
-    pub(super) fn like_kafka(topic: &'a str, output: &Output, key_separator: Option<&'a str>) -> Self {
-        Printer { format: Format::Kafka { key_separator }, ..Printer::new(topic, output, false) }
+    pub(super) fn like_kafka(output: &Output, key_separator: Option<&'a str>) -> Self {
+        Printer { format: Format::Kafka { key_separator }, ..Printer::new(output, false, None) }
+    }
+
+    /// Adds the topic to the line with all fields.
+    pub(super) fn name_topic(&mut self) {
+        self.names_topic = true;
     }
 
     pub(super) fn print(
         &mut self,
         out: &mut Vec<u8>,
-        partition: i32,
-        offset: i64,
+        place: Place<'_>,
         record: &RecordView<'_>,
+        decoded: &Decoded,
     ) -> io::Result<()> {
         match self.format {
-            Format::Values(separator) => {
-                out.extend_from_slice(record.value.unwrap_or_default());
-                out.write_all(separator)
+            Format::Raw => out.write_all(record.value.unwrap_or_default()),
+            Format::Values => {
+                for_program(out, record.value, decoded.value.as_ref());
+                out.write_all(b"\n")
             }
             Format::Kafka { key_separator } => {
                 if let Some(separator) = key_separator {
@@ -69,39 +91,109 @@ impl<'a> Printer<'a> {
                 out.write_all(record.value.unwrap_or(b"null"))?;
                 out.write_all(b"\n")
             }
-            Format::Fields => self.fields(out, partition, offset, record),
-            Format::Json => self.json(out, partition, offset, record),
+            Format::Fields => self.fields(out, place, record, decoded),
+            Format::Json => self.json(out, place, record, decoded),
+            Format::Template(template) => self.template(out, template, place, record, decoded),
         }
     }
 
-    fn fields(&mut self, out: &mut Vec<u8>, partition: i32, offset: i64, record: &RecordView<'_>) -> io::Result<()> {
+    /// Prints a record of a share group. `record` holds only its value.
+    pub(super) fn print_delivery(
+        &mut self,
+        out: &mut Vec<u8>,
+        place: Place<'_>,
+        Delivery { delivery_count, .. }: &Delivery,
+        record: &RecordView<'_>,
+        decoded: &Decoded,
+    ) -> io::Result<()> {
+        let Place { topic, partition, offset } = place;
+        match self.format {
+            Format::Fields => {
+                let head = format!("partition={partition} offset={offset} delivery={delivery_count}");
+                write!(out, "{}  ", paint(self.has_color, "2", &head))?;
+                for_person(out, record, Part::Value, decoded.value_json())?;
+                out.write_all(b"\n")
+            }
+            Format::Json => {
+                write!(out, r#"{{"delivery_count":{delivery_count},"offset":{offset},"partition":{partition}"#)?;
+                write!(out, r#","topic":"{topic}""#)?;
+                self.part(out, b",\"value", record.value, decoded.value.as_ref())?;
+                out.write_all(b"}\n")
+            }
+            _ => self.print(out, place, record, decoded),
+        }
+    }
+
+    fn fields(
+        &mut self,
+        out: &mut Vec<u8>,
+        place: Place<'_>,
+        record: &RecordView<'_>,
+        decoded: &Decoded,
+    ) -> io::Result<()> {
         if self.time.0 != record.time_ms {
             self.time = (record.time_ms, if record.time_ms == -1 { "-".into() } else { show_time(record.time_ms) });
         }
         let (dim, normal) = if self.has_color { ("\x1b[2m", "\x1b[0m") } else { ("", "") };
-        write!(out, "{dim}{} partition={partition} offset={offset}", self.time.1)?;
+        write!(out, "{dim}{}", self.time.1)?;
+        if self.names_topic {
+            write!(out, " topic={}", place.topic)?;
+        }
+        write!(out, " partition={} offset={}", place.partition, place.offset)?;
         if record.key.is_some() {
             out.write_all(b" key=")?;
-            escaped(out, record.key)?;
+            for_person(out, record, Part::Key, decoded.key_json())?;
         }
         for (name, value) in record.headers.pairs() {
             out.write_all(b" [")?;
-            escaped(out, Some(name))?;
+            text_or_hex(out, Some(name))?;
             out.push(b'=');
-            escaped(out, value)?;
+            text_or_hex(out, value)?;
             out.push(b']');
         }
         write!(out, "{normal}  ")?;
-        escaped(out, record.value)?;
+        for_person(out, record, Part::Value, decoded.value_json())?;
         out.write_all(b"\n")
     }
 
-    fn json(&self, out: &mut Vec<u8>, partition: i32, offset: i64, record: &RecordView<'_>) -> io::Result<()> {
+    fn template(
+        &self,
+        out: &mut Vec<u8>,
+        template: &Template,
+        place: Place<'_>,
+        record: &RecordView<'_>,
+        decoded: &Decoded,
+    ) -> io::Result<()> {
+        for piece in template.pieces() {
+            match piece {
+                Piece::Literal(letter) => write!(out, "{letter}")?,
+                Piece::Topic => out.write_all(place.topic.as_bytes())?,
+                Piece::Partition => write!(out, "{}", place.partition)?,
+                Piece::Offset => write!(out, "{}", place.offset)?,
+                Piece::Timestamp => write!(out, "{}", record.time_ms)?,
+                Piece::Key if self.is_terminal => for_person(out, record, Part::Key, decoded.key_json())?,
+                Piece::Key => for_program(out, record.key, decoded.key.as_ref()),
+                Piece::Value if self.is_terminal => for_person(out, record, Part::Value, decoded.value_json())?,
+                Piece::Value => for_program(out, record.value, decoded.value.as_ref()),
+                Piece::Headers => {
+                    for (index, (name, value)) in record.headers.pairs().enumerate() {
+                        out.extend((index > 0).then_some(b','));
+                        text_or_hex(out, Some(name))?;
+                        out.push(b'=');
+                        text_or_hex(out, value)?;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn json(&self, out: &mut Vec<u8>, place: Place<'_>, record: &RecordView<'_>, decoded: &Decoded) -> io::Result<()> {
         // The characters of a topic name need no escaping.
-        let (topic, time_ms) = (self.topic, record.time_ms);
-        write!(out, r#"{{"topic":"{topic}","partition":{partition},"offset":{offset},"timestamp":{time_ms}"#)?;
-        self.member(out, b",\"key", record.key)?;
-        self.member(out, b",\"value", record.value)?;
+        let Place { topic, partition, offset } = place;
+        write!(out, r#"{{"topic":"{topic}","partition":{partition},"offset":{offset},"timestamp":{}"#, record.time_ms)?;
+        self.part(out, b",\"key", record.key, decoded.key.as_ref())?;
+        self.part(out, b",\"value", record.value, decoded.value.as_ref())?;
         out.write_all(b",\"headers\":[")?;
         for (index, (name, value)) in record.headers.pairs().enumerate() {
             self.member(out, if index == 0 { b"{\"key" } else { b",{\"key" }, Some(name))?;
@@ -109,6 +201,22 @@ impl<'a> Printer<'a> {
             out.push(b'}');
         }
         out.write_all(b"]}\n")
+    }
+
+    /// Like [`Printer::member`], for a key or a value. A decoded one gets other names, which `produce --json` rejects.
+    /// Otherwise it would store the JSON in place of the original bytes.
+    fn part(&self, out: &mut Vec<u8>, opening: &[u8], bytes: Option<&[u8]>, field: Option<&Field>) -> io::Result<()> {
+        let Some(Field { id, json }) = field else { return self.member(out, opening, bytes) };
+        out.write_all(opening)?;
+        match id {
+            SchemaId::Number(_) => write!(out, r#"_schema_id":{id}"#)?,
+            SchemaId::Guid(_) => write!(out, r#"_schema_id":"{id}""#)?,
+        }
+        out.write_all(opening)?;
+        match json {
+            Some(json) => write!(out, r#"_json":{json}"#),
+            None => base64_member(out, bytes.unwrap_or_default()),
+        }
     }
 
     /// Writes `opening`, which ends within the name of a JSON member, and then the rest of that member.
@@ -121,24 +229,60 @@ impl<'a> Printer<'a> {
             out.write_all(b"\":")?;
             return Ok(serde_json::to_writer(out, text)?);
         }
-        out.write_all(b"_base64\":\"")?;
-        let mut encoder = EncoderWriter::new(out, &STANDARD);
-        encoder.write_all(bytes)?;
-        encoder.finish()?.write_all(b"\"")
+        base64_member(out, bytes)
     }
 }
 
-/// Escapes invalid UTF-8 and all control characters, so that a record can neither command the terminal nor pose as
-/// several records.
-fn escaped(out: &mut Vec<u8>, bytes: Option<&[u8]>) -> io::Result<()> {
-    for chunk in bytes.unwrap_or(b"(null)").utf8_chunks() {
-        let (text, mut start) = (chunk.valid(), 0);
-        for (index, control) in text.match_indices(char::is_control) {
-            write!(out, "{}{}", &text[start..index], control.escape_default())?;
-            start = index + control.len();
-        }
-        out.write_all(&text.as_bytes()[start..])?;
-        chunk.invalid().iter().try_for_each(|byte| write!(out, "\\x{byte:02x}"))?;
+fn base64_member(out: &mut Vec<u8>, bytes: &[u8]) -> io::Result<()> {
+    out.write_all(b"_base64\":\"")?;
+    let mut encoder = EncoderWriter::new(out, &STANDARD);
+    encoder.write_all(bytes)?;
+    encoder.finish()?.write_all(b"\"")
+}
+
+/// Writes a key or a value for a pipe. Null is empty.
+fn for_program(out: &mut Vec<u8>, bytes: Option<&[u8]>, field: Option<&Field>) {
+    match field {
+        None => out.extend_from_slice(bytes.unwrap_or_default()),
+        Some(Field { json: Some(json), .. }) => out.extend_from_slice(json.as_bytes()),
+        Some(Field { json: None, .. }) => hex(out, bytes.unwrap_or_default()),
     }
-    Ok(())
+}
+
+/// Writes a key or a value for a terminal. `json` has no control characters.
+fn for_person(out: &mut Vec<u8>, record: &RecordView<'_>, part: Part, json: Option<&str>) -> io::Result<()> {
+    if let Some(json) = json {
+        return out.write_all(json.as_bytes());
+    }
+    let bytes = if part == Part::Key { record.key } else { record.value };
+    match bytes.and_then(|bytes| Framed::find(part, bytes, record.headers.pairs())) {
+        Some(framed) => {
+            write!(out, "(schema {}) ", framed.id())?;
+            hex(out, bytes.unwrap_or_default());
+            Ok(())
+        }
+        None => text_or_hex(out, bytes),
+    }
+}
+
+/// Writes printable UTF-8 with its tabs and line breaks escaped, and anything else in hexadecimal. A record can
+/// therefore neither command the terminal nor pose as several records.
+fn text_or_hex(out: &mut Vec<u8>, bytes: Option<&[u8]>) -> io::Result<()> {
+    let bytes = bytes.unwrap_or(b"(null)");
+    let is_binary = |letter: char| letter.is_control() && !matches!(letter, '\t' | '\n' | '\r');
+    let Some(text) = std::str::from_utf8(bytes).ok().filter(|text| !text.contains(is_binary)) else {
+        hex(out, bytes);
+        return Ok(());
+    };
+    let mut start = 0;
+    for (index, control) in text.match_indices(['\t', '\n', '\r']) {
+        write!(out, "{}{}", &text[start..index], control.escape_default())?;
+        start = index + control.len();
+    }
+    out.write_all(&bytes[start..])
+}
+
+fn hex(out: &mut Vec<u8>, bytes: &[u8]) {
+    out.extend_from_slice(b"0x");
+    out.extend(bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]).map(|digit| b"0123456789abcdef"[digit as usize]));
 }

@@ -163,7 +163,12 @@ impl Reader {
 
     /// Returns the next event, or `None` at the end.
     pub(super) fn next_event(&self) -> Result<Option<Event>, Failure> {
-        match self.0.recv_timeout(2 * ROUND_WAIT) {
+        self.next_event_within(2 * ROUND_WAIT)
+    }
+
+    /// Like [`Reader::next_event`], but returns no chunks after `timeout`.
+    pub(super) fn next_event_within(&self, timeout: Duration) -> Result<Option<Event>, Failure> {
+        match self.0.recv_timeout(timeout) {
             Ok(event) => event,
             Err(RecvTimeoutError::Timeout) => Ok(Some(Event::Chunks(Vec::new()))),
             Err(RecvTimeoutError::Disconnected) => panic!("the fetching thread ended without a result"),

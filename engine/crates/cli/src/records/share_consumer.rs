@@ -1,11 +1,14 @@
 //! `walrus-cli consume --share`, a worker that accepts each record once it has written it to stdout.
 
-use std::io::{self, IsTerminal};
+use std::io::{self, Write};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use walrus_client::{AckType, Client, ClientError, Delivery, ErrorCode, Retry};
+use walrus_common::records::kafka::RecordView;
 
+use super::decoding::SchemaDecoder;
+use super::printer::{Place, Printer};
 use crate::failure::Failure;
 use crate::output::is_stdout_closed;
 use crate::session::Session;
@@ -20,11 +23,12 @@ pub(super) struct ShareConsumer<'a> {
     pub group: &'a str,
     pub records_max: Option<u64>,
     pub follow: bool,
-    pub verbose: bool,
+    pub printer: Printer<'a>,
+    pub schemas: Option<SchemaDecoder>,
 }
 
 impl ShareConsumer<'_> {
-    pub(super) fn run(&self, session: &Session) -> Result<(), Failure> {
+    pub(super) fn run(&mut self, session: &Session) -> Result<(), Failure> {
         // The shell's connection would stay a member, and keep its locks, after the command has ended.
         let mut client = Client::with_config(session.config.clone())?;
         let records_max = self.records_max.unwrap_or(u64::MAX);
@@ -38,7 +42,7 @@ impl ShareConsumer<'_> {
             let result = match client.take(self.topic, self.group, RECORDS_MAX.min(records_max - printed), wait) {
                 Ok(records) if records.is_empty() && !self.follow => break,
                 Ok(records) => {
-                    session.output.deliveries(self.topic, &records, self.verbose || io::stdout().is_terminal())?;
+                    self.print(&records)?;
                     printed += records.len() as u64;
                     self.accept(session, &mut client, &records)
                 }
@@ -59,6 +63,21 @@ impl ShareConsumer<'_> {
             session.output.note("no record is available; `group describe` shows the group's offsets and locks");
         }
         Ok(())
+    }
+
+    fn print(&mut self, deliveries: &[Delivery]) -> io::Result<()> {
+        let mut stdout = io::BufWriter::new(io::stdout().lock());
+        let mut out = Vec::new();
+        for delivery in deliveries {
+            let place =
+                Place { topic: self.topic, partition: delivery.partition as i32, offset: delivery.offset as i64 };
+            let record = RecordView { value: Some(&delivery.value), ..RecordView::default() };
+            let decoded = self.schemas.as_mut().map(|schemas| schemas.decode(place, &record)).unwrap_or_default();
+            out.clear();
+            self.printer.print_delivery(&mut out, place, delivery, &record, &decoded)?;
+            stdout.write_all(&out)?;
+        }
+        stdout.flush()
     }
 
     fn accept(&self, session: &Session, client: &mut Client, records: &[Delivery]) -> Result<(), ClientError> {

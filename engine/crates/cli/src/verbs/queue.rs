@@ -23,7 +23,7 @@ impl Session {
         if records.is_empty() {
             return Err(Failure::NoRecord);
         }
-        Ok(self.output.deliveries(split_partition(topic).0, &records, true)?)
+        Ok(self.output.deliveries(split_partition(topic).0, &records)?)
     }
 
     pub(super) fn ack(&mut self, topic: &str, group: &str, ack_type: AckType, offsets: &str) -> Result<(), Failure> {

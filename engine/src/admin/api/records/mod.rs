@@ -3,6 +3,7 @@
 //! A page takes consecutive records from each partition, and returns the positions at both of its ends. Paging
 //! therefore neither skips nor repeats a record, whatever the timestamps are.
 
+mod decoding;
 mod read;
 mod search;
 
@@ -20,8 +21,10 @@ use walrus_common::records::kafka::ClipLimits;
 use walrus_common::types::Offset;
 use walrus_metadata::state::{Loss, Phase};
 
-use self::read::Message;
+use self::decoding::Decoding;
+use self::read::{Message, Viewer};
 use super::{Api, PAGE_ROWS};
+use crate::access::Session;
 use crate::admin::routes::{BROWSED_PARTITIONS_MAX, Failure, Positions, Start};
 use crate::broker::Broker;
 use crate::budget::turns::{self, Queue};
@@ -78,6 +81,7 @@ struct Plan {
 impl Api {
     pub(in crate::admin) async fn records(
         &self,
+        session: &Session,
         topic: &str,
         partitions: Option<RangeInclusive<u32>>,
         start: &Start,
@@ -100,7 +104,11 @@ impl Api {
             Some(source)
         };
         let mut sources: Vec<Source> = positions.iter().filter_map(source).collect();
-        let mut page = if is_tail { self.tail(&mut sources).await } else { self.page(&mut sources, start).await };
+        let mut page = if is_tail {
+            self.tail(session, &mut sources).await
+        } else {
+            self.page(session, &mut sources, start).await
+        };
         let error = |source: &Source| match &source.error {
             Some(error) => Some(json!([source.index, *error.text])),
             None if source.has_leader => None,
@@ -112,10 +120,16 @@ impl Api {
         Ok(page)
     }
 
-    pub(in crate::admin) async fn record(&self, topic: &str, index: u32, offset: Offset) -> Result<Value, Failure> {
+    pub(in crate::admin) async fn record(
+        &self,
+        session: &Session,
+        topic: &str,
+        index: u32,
+        offset: Offset,
+    ) -> Result<Value, Failure> {
         let mut sources: Vec<Source> = self.source(&*self.snapshot().await, topic, index, offset).into_iter().collect();
         let plan = Plan { is_backward: false, time_ms: None, records_max: 1, bytes: PAGE_BYTES, limits: DETAIL };
-        self.read_all(&mut sources, plan).await;
+        self.read_all(session, &mut sources, plan).await;
         if let Some(error) = sources.first().and_then(|source| source.error.as_ref()) {
             return Err(Failure(StatusCode::SERVICE_UNAVAILABLE, error.text.to_string()));
         }
@@ -168,12 +182,16 @@ impl Api {
         Some(Source { index, partition, stored, gaps, has_leader, record_bytes, from, to: from, messages, error })
     }
 
-    async fn page(&self, sources: &mut Vec<Source>, start: &Start) -> Value {
+    async fn page(&self, session: &Session, sources: &mut Vec<Source>, start: &Start) -> Value {
         let is_backward = matches!(start, Start::Newest | Start::Before(_));
         let time_ms = if let Start::Time(ms) = start { Some(*ms) } else { None };
         let bytes = PAGE_BYTES / sources.iter().filter(|source| !source.stored.is_empty()).count().max(1) as u64;
-        self.read_all(sources, Plan { is_backward, time_ms, records_max: PAGE_ROWS as u64, bytes, limits: PREVIEW })
-            .await;
+        self.read_all(
+            session,
+            sources,
+            Plan { is_backward, time_ms, records_max: PAGE_ROWS as u64, bytes, limits: PREVIEW },
+        )
+        .await;
         let rows = merge(sources, is_backward);
         let ends = |source: &Source| match source.messages.front() {
             None => (source.from.min(source.to), source.from.max(source.to)),
@@ -190,7 +208,7 @@ impl Api {
     }
 
     /// Returns the newest records after the sources' positions, and how many were left out before them.
-    async fn tail(&self, sources: &mut Vec<Source>) -> Value {
+    async fn tail(&self, session: &Session, sources: &mut Vec<Source>) -> Value {
         sources.sort_by_key(|source| Reverse(source.stored.end.since(source.from)));
         let active = sources.iter().take(TAIL_PARTITIONS_MAX).filter(|source| source.from < source.stored.end).count();
         let waiting = sources.split_off(active);
@@ -198,7 +216,8 @@ impl Api {
             (source.stored.start, source.from, source.to) = (source.from, source.stored.end, source.stored.end);
         }
         let (records_max, bytes) = (PAGE_ROWS as u64, TAIL_BYTES / active.max(1) as u64);
-        self.read_all(sources, Plan { is_backward: true, time_ms: None, records_max, bytes, limits: PREVIEW }).await;
+        self.read_all(session, sources, Plan { is_backward: true, time_ms: None, records_max, bytes, limits: PREVIEW })
+            .await;
         let rows = merge(sources, true);
         // Counting the offsets that were read would include the markers of transactions.
         let left_out = |Source { stored, to, gaps, messages, .. }: &Source| {
@@ -210,15 +229,17 @@ impl Api {
         json!({ "rows": rows, "skipped": skipped, "after": positions(sources, |source| source.from) })
     }
 
-    async fn read_all(&self, sources: &mut Vec<Source>, plan: Plan) {
+    async fn read_all(&self, session: &Session, sources: &mut Vec<Source>, plan: Plan) {
         let _turn = turns::take(Queue::Pages).await;
         let (deadline, mut reads) = (Instant::now() + TIMEOUT, JoinSet::new());
+        let decoding = Decoding::new(self.registry.clone(), session);
         for mut source in sources.drain(..) {
+            let decoding = decoding.clone();
             let (broker, permits) = (Arc::clone(&self.broker), Arc::clone(&self.reads));
             reads.spawn(async move {
                 let read = async {
                     let _permit = permits.acquire().await;
-                    source.read(&broker, plan).await
+                    source.read(&broker, plan, Viewer::for_page(decoding, plan.limits)).await
                 };
                 source.error = timeout_at(deadline, read).await.unwrap_or_else(|_| Err(timed_out())).err();
                 source
@@ -230,7 +251,7 @@ impl Api {
 }
 
 impl Source {
-    async fn read(&mut self, broker: &Arc<Broker>, plan: Plan) -> Result<(), BrokerError> {
+    async fn read(&mut self, broker: &Arc<Broker>, plan: Plan, mut viewer: Viewer) -> Result<(), BrokerError> {
         if let Some(time_ms) = plan.time_ms {
             let found = broker.first_since(&self.partition, time_ms, self.stored.end).await?;
             self.from = found.unwrap_or(self.stored.end);
@@ -238,10 +259,10 @@ impl Source {
         self.to = self.from;
         let count = (plan.bytes / self.record_bytes).clamp(1, plan.records_max);
         if plan.is_backward {
-            self.read_backward(broker, count, plan.limits).await?;
+            self.read_backward(broker, count, &mut viewer).await?;
         } else {
             let range = self.from..self.stored.end;
-            let (messages, next) = read::read(broker, &self.partition, range, count, plan.limits).await?;
+            let (messages, next) = read::read(broker, &self.partition, range, count, &mut viewer).await?;
             (self.messages, self.to) = (messages.into(), next);
         }
         Ok(())
@@ -249,11 +270,16 @@ impl Source {
 
     /// Reads the `count` records before `to`, or up to twice as many. Compaction may have removed any number of
     /// offsets, so the range of a read grows until it holds too many records, and then shrinks.
-    async fn read_backward(&mut self, broker: &Arc<Broker>, count: u64, limits: ClipLimits) -> Result<(), BrokerError> {
+    async fn read_backward(
+        &mut self,
+        broker: &Arc<Broker>,
+        count: u64,
+        viewer: &mut Viewer,
+    ) -> Result<(), BrokerError> {
         let (mut width, mut may_grow) = (count, true);
         while (self.messages.len() as u64) < count && self.to > self.stored.start {
             let start = step_back(self.to, width, &self.gaps).max(self.stored.start);
-            let (messages, next) = read::read(broker, &self.partition, start..self.to, count, limits).await?;
+            let (messages, next) = read::read(broker, &self.partition, start..self.to, count, viewer).await?;
             if width > count && messages.len() as u64 == count && next < self.to {
                 (width, may_grow) = (count.max(width / 2), false);
                 continue;

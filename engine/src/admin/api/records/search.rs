@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
-use walrus_common::records::kafka::{Filter, Scanner};
+use walrus_common::records::kafka::Filter;
 use walrus_common::types::Offset;
 
-use super::read::{self, DECODED_BYTES_MAX};
-use super::{NO_LEADER, PREVIEW, Source, TIMEOUT, timed_out};
+use super::decoding::Decoding;
+use super::read::{self, DECODED_BYTES_MAX, Viewer};
+use super::{NO_LEADER, Source, TIMEOUT, timed_out};
+use crate::access::Session;
 use crate::admin::api::{Api, PAGE_ROWS};
 use crate::admin::routes::{BROWSED_PARTITIONS_MAX, Cursor, Failure, Search};
 use crate::budget::turns::{self, Queue};
@@ -23,13 +25,18 @@ const STEP_TIME: Duration = Duration::from_millis(500);
 /// The work of one request.
 struct Step<'a> {
     search: &'a Search,
-    scanner: Scanner,
+    viewer: Viewer,
     cursor: Cursor,
     rows: Vec<Value>,
 }
 
 impl Api {
-    pub(in crate::admin) async fn search(&self, topic: &str, search: &Search) -> Result<Value, Failure> {
+    pub(in crate::admin) async fn search(
+        &self,
+        session: &Session,
+        topic: &str,
+        search: &Search,
+    ) -> Result<Value, Failure> {
         let range = self.partition_range(topic, search.partitions.clone())?;
         let snapshot = self.snapshot().await;
         let _turn = turns::take(Queue::Searches).await;
@@ -37,7 +44,8 @@ impl Api {
         let filter = Filter::new(search.key.as_deref().map(str::as_bytes), search.text.as_deref().map(str::as_bytes));
         let cursor = search.cursor.clone().unwrap_or(Cursor::start_of(range.start));
         let end = range.end.min(cursor.partition.saturating_add(BROWSED_PARTITIONS_MAX as u32));
-        let mut step = Step { search, scanner: Scanner::new(filter, PREVIEW), cursor, rows: Vec::new() };
+        let viewer = Viewer::for_search(Decoding::new(self.registry.clone(), session), filter);
+        let mut step = Step { search, viewer, cursor, rows: Vec::new() };
         let mut errors = Vec::new();
         let started = Instant::now();
         while step.cursor.partition < end {
@@ -57,7 +65,7 @@ impl Api {
                 errors.push(json!([index, problem]));
                 step.cursor = Cursor::start_of(index + 1);
             }
-            let is_full = step.rows.len() >= PAGE_ROWS || step.scanner.scanned_bytes() >= DECODED_BYTES_MAX;
+            let is_full = step.rows.len() >= PAGE_ROWS || step.viewer.scanned_bytes() >= DECODED_BYTES_MAX;
             if is_full || started.elapsed() >= STEP_TIME {
                 break;
             }
@@ -65,7 +73,8 @@ impl Api {
         Ok(json!({
             "rows": step.rows,
             "errors": errors,
-            "scanned_bytes": step.scanner.scanned_bytes(),
+            "undecoded": step.viewer.undecoded(),
+            "scanned_bytes": step.viewer.scanned_bytes(),
             "partitions_done": step.cursor.partition.saturating_sub(range.start),
             "partitions_total": range.len(),
             "cursor": (step.cursor.partition < range.end).then(|| step.cursor.to_string()),
@@ -85,7 +94,7 @@ impl Api {
             let count = (PAGE_ROWS - step.rows.len()) as u64;
             let records_max = offsets.end - offsets.start;
             let (found, next) =
-                read::scan(&self.broker, &source.partition, &offsets, records_max, count, &mut step.scanner).await?;
+                read::scan(&self.broker, &source.partition, &offsets, records_max, count, &mut step.viewer).await?;
             step.rows.extend(found.iter().map(|message| message.describe(source.index)));
             // A read returns nothing if the partition now ends earlier.
             offsets.start = if next > offsets.start { next } else { offsets.end };

@@ -25,6 +25,7 @@ mod verify;
 
 pub(crate) use source::explain as explain_source_error;
 
+pub(super) use self::topics::whole_name;
 use crate::failure::Failure;
 use crate::session::Session;
 

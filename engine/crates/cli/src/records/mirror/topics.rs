@@ -26,7 +26,7 @@ pub(super) struct Selection {
     exclude: Vec<Regex>,
 }
 
-fn whole_name(pattern: &str) -> Result<Regex, String> {
+pub(in crate::records) fn whole_name(pattern: &str) -> Result<Regex, String> {
     let anchored = Regex::new(pattern).and_then(|_| Regex::new(&format!("^(?:{pattern})$")));
     anchored.map_err(|error| format!("{error}; '.*' matches all topics"))
 }

@@ -25,11 +25,44 @@ impl Filter {
     /// Returns true if the record meets the conditions.
     #[inline]
     pub fn matches(&self, record: &RecordView<'_>) -> bool {
+        self.key.as_deref().is_none_or(|key| record.key == Some(key)) && self.has_text(record)
+    }
+
+    /// Returns the conditions that the record's bytes meet.
+    pub fn check(&self, record: &RecordView<'_>) -> Met {
+        Met { key: self.key.as_deref().is_none_or(|key| record.key == Some(key)), text: self.has_text(record) }
+    }
+
+    /// Returns true if each condition is met by the record's bytes or by the JSON of its key and value. A key that is
+    /// a JSON string also equals that string without its quotes.
+    pub fn matches_decoded(&self, bytes: Met, key_json: Option<&str>, value_json: Option<&str>) -> bool {
+        let unquoted = key_json.and_then(|json| json.strip_prefix('"')?.strip_suffix('"'));
+        let is_key = |json: &str| self.key.as_deref() == Some(json.as_bytes());
+        let has_text = |json: &str| self.text.as_ref().is_some_and(|text| text.find(json.as_bytes()).is_some());
+        (bytes.key || key_json.into_iter().chain(unquoted).any(is_key))
+            && (bytes.text || key_json.into_iter().chain(value_json).any(has_text))
+    }
+
+    #[inline]
+    fn has_text(&self, record: &RecordView<'_>) -> bool {
         let contains = |text: &Finder<'_>| {
             let headers = record.headers.pairs().flat_map(|(name, value)| [Some(name), value]);
             [record.key, record.value].into_iter().chain(headers).flatten().any(|field| text.find(field).is_some())
         };
-        self.key.as_deref().is_none_or(|key| record.key == Some(key)) && self.text.as_ref().is_none_or(contains)
+        self.text.as_ref().is_none_or(contains)
+    }
+}
+
+/// Which conditions of a [`Filter`] a record meets. One that the filter does not have is met.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Met {
+    key: bool,
+    text: bool,
+}
+
+impl Met {
+    pub fn is_all(self) -> bool {
+        self.key && self.text
     }
 }
 
@@ -85,8 +118,9 @@ impl Matcher {
     }
 
     /// Returns the result for the current record. `has_key` is false if its key is null.
-    pub(super) fn is_match(&self, has_key: bool) -> bool {
-        self.has_text && self.filter.key.as_ref().is_none_or(|key| has_key && self.key_bytes == Some(key.len()))
+    pub(super) fn met(&self, has_key: bool) -> Met {
+        let key = self.filter.key.as_ref().is_none_or(|key| has_key && self.key_bytes == Some(key.len()));
+        Met { key, text: self.has_text }
     }
 }
 
@@ -109,7 +143,8 @@ mod tests {
                     key.unwrap_or_default().chunks(piece_bytes).for_each(|piece| matcher.push_key(piece));
                     matcher.begin_field();
                     value.unwrap_or_default().chunks(piece_bytes).for_each(|piece| matcher.push(piece));
-                    assert_eq!(matcher.is_match(key.is_some()), filter.matches(&record), "{filter:?} {record:?}");
+                    assert_eq!(matcher.met(key.is_some()), filter.check(&record), "{filter:?} {record:?}");
+                    assert_eq!(filter.check(&record).is_all(), filter.matches(&record));
                 }
             }
         }

@@ -22,7 +22,7 @@ mod write;
 
 pub use self::compression::{Decoder, DecoderLimits};
 pub use self::entries::{Entry, entries, from_entries};
-pub use self::filter::Filter;
+pub use self::filter::{Filter, Met};
 pub use self::read::{
     ClipLimits, Clipped, ClippedRecord, Contents, EntireRecord, PayloadError, PayloadLimits, Payloads, Record,
     RecordReader, Scanner, payloads,

@@ -3,7 +3,7 @@
 use std::io::{self, BufRead};
 
 use super::{RecordReader, for_each_chunk, read_length, read_varint};
-use crate::records::kafka::filter::{Filter, Matcher};
+use crate::records::kafka::filter::{Filter, Matcher, Met};
 
 /// How much of a record is kept.
 #[derive(Debug, Clone, Copy)]
@@ -43,12 +43,33 @@ pub struct Scanner {
     key: Vec<u8>,
     value: Vec<u8>,
     scanned_bytes: u64,
+    keeps_all: bool,
+    met: Met,
 }
 
 impl Scanner {
     /// Creates a scanner. The filter sees entire records, whatever the limits are.
     pub fn new(filter: Filter, limits: ClipLimits) -> Self {
-        Scanner { matcher: Matcher::new(filter), limits, key: Vec::new(), value: Vec::new(), scanned_bytes: 0 }
+        Scanner {
+            matcher: Matcher::new(filter),
+            limits,
+            key: Vec::new(),
+            value: Vec::new(),
+            scanned_bytes: 0,
+            keeps_all: false,
+            met: Met::default(),
+        }
+    }
+
+    /// Makes the scanner return the records that do not match too, for a caller that decodes them first.
+    #[must_use]
+    pub fn keeping_all(self) -> Self {
+        Scanner { keeps_all: true, ..self }
+    }
+
+    /// Returns the conditions that the bytes of the latest record meet.
+    pub fn met(&self) -> Met {
+        self.met
     }
 
     /// Returns the uncompressed size of the keys, values and headers of all records so far.
@@ -71,7 +92,7 @@ impl RecordReader<'_> {
         if delta < first_delta {
             return Ok(Some((delta, None)));
         }
-        let Scanner { matcher, limits, key, value, scanned_bytes } = scanner;
+        let Scanner { matcher, limits, key, value, scanned_bytes, keeps_all, met } = scanner;
         let input = &mut self.input;
         *scanned_bytes += input.limit();
         matcher.begin_record();
@@ -94,7 +115,8 @@ impl RecordReader<'_> {
             let value = read()?;
             headers.extend(is_kept.then_some((name, value)));
         }
-        let record = matcher.is_match(key_bytes.is_some()).then(|| ClippedRecord {
+        *met = matcher.met(key_bytes.is_some());
+        let record = (*keeps_all || met.is_all()).then(|| ClippedRecord {
             time_ms,
             key: key_bytes.map(|bytes| Clipped { start: std::mem::take(key), bytes }),
             value: value_bytes.map(|bytes| Clipped { start: std::mem::take(value), bytes }),
