@@ -7,7 +7,7 @@ from uuid import UUID
 
 from confluent_kafka import Producer
 from confluent_kafka.schema_registry import (Schema, SchemaReference, SchemaRegistryClient, header_schema_id_serializer,
-                                             prefix_schema_id_serializer, topic_subject_name_strategy)
+                                             topic_subject_name_strategy)
 from confluent_kafka.schema_registry.avro import AvroSerializer
 from confluent_kafka.schema_registry.json_schema import JSONSerializer
 from confluent_kafka.schema_registry.protobuf import ProtobufSerializer
@@ -44,17 +44,27 @@ def protobuf(registry: SchemaRegistryClient, conf: dict) -> list:
 
 def json_schema(registry: SchemaRegistryClient, conf: dict) -> list:
     schema = with_customer(registry, "JSON", "json", "customer.json")
-    return [(JSONSerializer('{"title": "Key", "type": "string"}', registry, conf=conf), "order-17"),
+    return [(JSONSerializer((DEFINITIONS / "key.json").read_text(), registry, conf=conf), "order-17"),
             (JSONSerializer(schema, registry, conf=conf), {"id": ID, "customer": {"name": "Zoë"}})]
 
 
-def produce(broker: str, settings: dict, topic: str, kind: str, in_headers: bool) -> None:
-    conf = {"schema.id.serializer": header_schema_id_serializer if in_headers else prefix_schema_id_serializer,
-            "subject.name.strategy": topic_subject_name_strategy}
+def serialize(settings: dict, topic: str, kind: str, conf: dict) -> tuple[bytes, bytes, list]:
+    """Returns the key, the value and the headers."""
+    conf = {"subject.name.strategy": topic_subject_name_strategy, **conf}
     parts = {"avro": avro, "protobuf": protobuf, "json": json_schema}[kind](SchemaRegistryClient(settings), conf)
     headers = []
     key, value = [serializer(content, SerializationContext(topic, field, headers))
                   for (serializer, content), field in zip(parts, [MessageField.KEY, MessageField.VALUE])]
+    return key, value, headers
+
+
+def produce(broker: str, settings: dict, topic: str, kind: str, in_headers: bool) -> None:
+    key, value, headers = serialize(settings, topic, kind, {})
+    if in_headers:
+        # srfake returns a GUID when a schema is looked up, but not when it is registered.
+        conf = {"schema.id.serializer": header_schema_id_serializer, "auto.register.schemas": False}
+        key, value, headers = serialize(settings, topic, kind, conf)
+        assert len(headers) == 2
     producer = Producer({"bootstrap.servers": broker})
     producer.produce(topic, value, key, headers=headers)
     producer.flush(30)

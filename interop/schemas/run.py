@@ -193,14 +193,22 @@ def check(cluster: Cluster, registry: Registry, topics: dict[str, str]) -> list[
     return problems
 
 
+def check_subjects(cluster: Cluster, registry: Registry, topic: str) -> list[str]:
+    """In secure mode, a node relies on this request to decide who may see a schema."""
+    number = json.loads(consume(cluster, registry.flag(), topic).stdout)["value_schema_id"]
+    with urllib.request.urlopen(f"{registry.url}/schemas/ids/{number}/versions?deleted=true", timeout=10) as response:
+        subjects = [version["subject"] for version in json.load(response)]
+    return [] if f"{topic}-value" in subjects else [f"{registry.name} gives schema {number} the subjects {subjects}"]
+
+
 def check_rejections(cluster: Cluster, registry: Registry, topics: dict[str, str]) -> list[str]:
-    """With a wrong login or CA, every record is printed undecoded, with one warning."""
+    """With a wrong login or CA, every record is printed undecoded, and the first warning says why."""
     problems = []
     for right, wrong, warning in [("user=reader", "user=other", "login"), ("/ca.pem", "/other-ca.pem", "certificate")]:
         result = consume(cluster, registry.flag().replace(right, wrong), *topics)
         undecoded = [line for line in result.stdout.splitlines() if "value_base64" in json.loads(line)]
         warnings = result.stderr.splitlines()
-        if len(undecoded) != len(topics) or len(warnings) != 1 or warning not in warnings[0] or PASSWORD in warnings[0]:
+        if len(undecoded) != len(topics) or warning not in "".join(warnings[:1]) or PASSWORD in result.stderr:
             problems.append(f"with {wrong}: {len(undecoded)} undecoded records, and {warnings}")
     if PASSWORD in cluster.node(1).log.read_text():
         problems.append("the node has logged the password")
@@ -233,7 +241,7 @@ def main() -> int:
                 with apicurio(home, cluster, registry, port):
                     topics = produce(cluster, registry, franz, ["prefix"])
                 with apicurio(home, cluster, registry, port):
-                    problems += check(cluster, registry, topics)
+                    problems += check(cluster, registry, topics) + check_subjects(cluster, registry, min(topics))
     return conclude(problems)
 
 

@@ -100,7 +100,8 @@ func protobufParts(registry *sr.Client) (key, value part) {
 
 func jsonParts(registry *sr.Client) (key, value part) {
 	order := map[string]any{"id": id, "customer": map[string]any{"name": "Zoë"}}
-	key = part{sr.Schema{Schema: `{"type": "string"}`, Type: sr.TypeJSON}, nil, must(json.Marshal("order-17"))}
+	keySchema := string(read(*definitions, "key.json"))
+	key = part{sr.Schema{Schema: keySchema, Type: sr.TypeJSON}, nil, must(json.Marshal("order-17"))}
 	schema := withCustomer(registry, sr.TypeJSON, "json", "customer.json")
 	return key, part{schema, nil, must(json.MarshalIndent(order, "", "  "))}
 }

@@ -70,6 +70,10 @@ impl Client {
             StatusCode::UNAUTHORIZED => Err(Failure::Unavailable(
                 "it rejected the login; check user= and password-file= of --schema-registry".into(),
             )),
+            // A registry can deny single subjects.
+            StatusCode::FORBIDDEN => Err(Failure::Schema(
+                "the registry denied access; check the login of --schema-registry and its permissions".into(),
+            )),
             status @ (StatusCode::TOO_MANY_REQUESTS
             | StatusCode::BAD_GATEWAY
             | StatusCode::SERVICE_UNAVAILABLE

@@ -47,7 +47,7 @@ fn records_are_decoded_or_else_shown_in_hex_with_one_warning() {
     assert_eq!([&records[1]["value_schema_id"], &records[1]["value_base64"]], [&json!(42), &json!("AAAAACoI")]);
     cli.fails("produce a --input json", &lines, "unknown field");
 
-    cli.run("group seek workers --share --topic a --to first");
+    cli.run("group seek workers --create --share --topic a --to first");
     assert_eq!(cli.run(&format!("{consume} --share workers -n 1")), "{\"item\":\"tea\"}\n");
 }
 

@@ -125,6 +125,9 @@ async fn a_record_is_limited_in_memory_before_it_is_decoded() {
 async fn a_schema_is_limited_in_its_definitions_and_names() {
     let values: String = (0..10_000).map(|number| format!("V{number} = {number};")).collect();
     assert_fails(proto3(&format!("message M {{}} enum E {{ {values} }}"), &[]).await, "too many definitions");
+    let extensions: String = (1..=500).map(|number| format!("optional int32 e{number} = {number};")).collect();
+    let extended = format!("message M {{ extensions 1 to 500; }} extend M {{ {extensions} }}");
+    assert_fails(decode_with("PROTOBUF", &extended, &[0]).await, "too many definitions");
     assert_fails(proto3(&format!("package {0}; message {0} {{}}", "n".repeat(256)), &[]).await, "512 bytes");
     let nested = |depth| "message M {".repeat(depth) + &"}".repeat(depth);
     assert!(proto3(&nested(31), &[]).await.is_ok());

@@ -112,10 +112,12 @@ async fn responses_schemas_and_references_are_limited() {
 async fn the_cache_is_limited() {
     let registry = FakeRegistry::start();
     let client = client(&registry.url());
-    let padded = format!(r#""int"{}"#, " ".repeat(500 << 10));
-    for id in 1..=70 {
-        registry.add(id, "s", "AVRO", &padded, &[]);
+    // Each value's full name repeats the package, which makes about 9 MB.
+    let values: String = (0..3000).map(|number| format!("V{number} = {number};")).collect();
+    let schema = format!("package {}; message M {{}} enum E {{ {values} }}", "p".repeat(500));
+    for id in 1..=4 {
+        registry.add(id, "s", "PROTOBUF", &schema, &[]);
         assert!(decode(&client, id, &[0]).await.is_ok());
     }
-    assert!(client.cached(SchemaId::Number(1)).is_none() && client.cached(SchemaId::Number(70)).is_some());
+    assert!(client.cached(SchemaId::Number(1)).is_none() && client.cached(SchemaId::Number(2)).is_some());
 }

@@ -7,7 +7,9 @@
 mod schema;
 
 use chrono::{DateTime, SecondsFormat};
-use prost_reflect::{DynamicMessage, FileDescriptor, Kind, MapKey, MessageDescriptor, ReflectMessage, Value};
+use prost_reflect::{
+    DynamicMessage, FieldDescriptor, FileDescriptor, Kind, MapKey, MessageDescriptor, ReflectMessage, Value,
+};
 
 use super::{DEPTH_MAX, Json, TOO_DEEP, TOO_LARGE, take, varint, zigzag};
 use crate::{Framed, Source};
@@ -76,9 +78,12 @@ impl Reader<'_> {
         while !input.is_empty() {
             self.charge(VALUE_BYTES)?;
             let tag = varint(input)?;
-            let kind = message.zip(u32::try_from(tag >> 3).ok()).and_then(|(message, number)| {
-                message.get_field(number).map(|it| it.kind()).or_else(|| Some(message.get_extension(number)?.kind()))
-            });
+            let known = message.zip(u32::try_from(tag >> 3).ok());
+            let field = known.and_then(|(message, number)| message.get_field(number));
+            // Setting a member of a oneof takes time for each of the others.
+            self.charge(field.as_ref().and_then(FieldDescriptor::containing_oneof).map_or(0, |it| it.fields().len()))?;
+            let extension = || known.and_then(|(message, number)| message.get_extension(number));
+            let kind = field.map(|it| it.kind()).or_else(|| extension().map(|it| it.kind()));
             match tag & 7 {
                 0 => _ = varint(input)?,
                 1 => _ = take(input, 8)?,

@@ -21,6 +21,8 @@ const DECIMAL_SOURCE: &str = r#"syntax = "proto3"; package confluent.type;
 
 /// Maximum number of messages, fields, enums and their values.
 const DEFINITIONS_MAX: usize = 10_000;
+/// An extension counts as this many, because the library goes through all of them for each unknown field.
+const DEFINITIONS_PER_EXTENSION: usize = 20;
 /// The estimated memory for a definition, without its names.
 const DEFINITION_BYTES: usize = 1 << 10;
 /// The estimated memory for a built-in file. The largest, `descriptor.proto`, is rarely imported.
@@ -142,6 +144,9 @@ impl Builder {
     fn reduce_field(&mut self, scope: usize, field: &mut FieldDescriptorProto) -> Result<(), String> {
         field.options = None;
         field.default_value = None;
+        if field.extendee.is_some() {
+            self.definitions += DEFINITIONS_PER_EXTENSION;
+        }
         self.count(scope, field.name())?;
         if field.type_name().len().max(field.extendee().len()) > NAME_BYTES_MAX { Err(TOO_LONG.into()) } else { Ok(()) }
     }
