@@ -48,7 +48,7 @@ pub(crate) fn tip(word: &str) -> Option<&'static str> {
         }
         "--password" => "other users could see a password in an argument; use --password-file, or type it when asked",
         "--property" | "--formatter" | "--format" => {
-            "`consume --verbose`, --json and --format print keys and headers, and `produce --key-separator :` reads keys"
+            "`consume --verbose` and --format print keys and headers, and `produce --key-separator :` reads keys"
         }
         // Kafka's command is a dry run by default, so translating it could move a group by surprise.
         "--reset-offsets" | "reset-offsets" | "reset" | "--execute" => {

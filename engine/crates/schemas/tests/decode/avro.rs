@@ -16,7 +16,10 @@ fn record(name: &str, field: &Value) -> Value {
 #[tokio::test]
 async fn each_type_has_its_json() {
     let logical = |base: &str, name: &str| json!({ "type": base, "logicalType": name, "precision": 9, "scale": 2 });
-    let fixed = |size: u8, name: &str| json!({ "type": "fixed", "name": "F", "size": size, "logicalType": name, "precision": 4, "scale": 3 });
+    let fixed = |size: u8, name: &str| {
+        json!({ "type": "fixed", "name": "F", "size": size,
+            "logicalType": name, "precision": 4, "scale": 3 })
+    };
     for (schema, data, expected) in [
         (json!("boolean"), vec![1], "true"),
         (json!("long"), zigzag(i64::MIN), "-9223372036854775808"),
