@@ -37,6 +37,9 @@ fn main() -> ExitCode {
         if let Err(error) = node::open_bucket(&config) {
             return invalid(&error);
         }
+        if let Err(error) = config.open_schema_registry() {
+            return invalid(&error);
+        }
         // The exit code is the verdict, even if the reader has closed the pipe.
         let _ = write!(std::io::stdout(), "{}", config.listing);
         return ExitCode::SUCCESS;
