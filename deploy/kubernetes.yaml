@@ -143,7 +143,6 @@ spec:
               memory: 2Gi
             requests:
               cpu: 500m
-              memory: 2Gi
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -32,6 +32,7 @@ security:
 external:
   # HOST:PORT under which those clients reach a node, with {id} for the node's id. Empty turns the listener off.
   # For example "walrus-{id}.example.com:9094", or with NodePort "machines.example.com:3009{id}".
+  # A node port must be in the cluster's range, by default 30000 to 32767.
   address: ""
   # LoadBalancer or NodePort.
   type: LoadBalancer
@@ -67,10 +68,13 @@ networkPolicy: true
 # Further flags of the broker, such as --topic-default=retention.ms=7d, and further variables.
 extraArgs: []
 extraEnv: []
+# Further volumes of the pods and their mounts, as for the files that --schema-registry names.
+extraVolumes: []
+extraVolumeMounts: []
 
 resources:
-  requests: {cpu: 500m, memory: 2Gi}
-  # The page cache counts towards this limit.
+  requests: {cpu: 500m}
+  # The page cache counts towards this limit. Kubernetes also requests it, unless you give a request.
   limits: {memory: 2Gi}
 
 # Gives each pod a machine of its own. Turn it off only to try the chart on one machine.

@@ -194,11 +194,21 @@ spec:
             - {name: data, mountPath: /var/lib/walrus}
             {{- if $isSecure }}
             - {name: security, mountPath: /etc/walrus/security, readOnly: true}
+            {{- end }}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+      {{- if or $isSecure .Values.extraVolumes }}
       volumes:
+        {{- if $isSecure }}
         - name: security
           # The broker reads the files through `fsGroup`, and refuses a key that all users can read.
           secret: {secretName: {{ include "walrus.securitySecret" . | quote }}, defaultMode: 0440}
-            {{- end }}
+        {{- end }}
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+      {{- end }}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -139,13 +139,15 @@ fn a_record_does_not_reveal_the_schema_of_a_topic_that_the_user_may_not_read() {
     registry.add(1, "my-topic-value", "AVRO", ORDER, &[]);
     registry.add(2, "other-value", "AVRO", &ORDER.replace("item", "hidden"), &[]);
     registry.add(3, "other-key", "AVRO", r#""hidden""#, &[]);
+    registry.add(4, "my-topic-salaries", "AVRO", &ORDER.replace("item", "hidden"), &[]);
+    registry.add(5, "my-topic-com.acme.Order", "AVRO", &ORDER.replace("item", "named"), &[]);
     let (mut node, address) = start_with(&["--schema-registry", &registry.url()]);
     node.add_user("a");
     node.allow("a", Operation::Describe, Resource::Cluster);
     node.allow("a", Operation::Read, Resource::Topic("my-topic"));
     let mut text = Wire::admin(&node.broker, &node.files);
     assert_eq!(text.text("REGISTER my-topic"), "OK");
-    for id in 1..=3 {
+    for id in 1..=5 {
         let value = String::from_utf8(framed(id, &avro_string("x"))).expect("it is ASCII");
         assert_eq!(text.text(&format!("PUT my-topic {value}")), "OK");
     }
@@ -153,6 +155,7 @@ fn a_record_does_not_reveal_the_schema_of_a_topic_that_the_user_may_not_read() {
     let (page, search) = ("/api/records?topic=my-topic&offset=0", "/api/search?topic=my-topic&text=hidden");
     let body = read(&node, page);
     assert!(body.contains("item") && body.contains("you may read") && !body.contains("hidden"), "{body}");
+    assert!(body.contains("named"), "{body}");
     assert!(read(&node, search).contains(r#""rows":[]"#));
     node.allow("a", Operation::Read, Resource::Topic("other"));
     assert_eq!(read(&node, page).matches("hidden").count(), 2);

@@ -5,8 +5,8 @@
 
 use std::collections::HashMap;
 
-use apache_avro::Schema;
 use apache_avro::schema::{InnerDecimalSchema, Name, UuidSchema};
+use apache_avro::{AvroResult, Schema, validator};
 use chrono::{DateTime, NaiveDate, NaiveTime, SecondsFormat};
 use serde_json::{Value, json};
 
@@ -52,12 +52,14 @@ enum Type {
     Enum(Vec<String>),
     Array(TypeIndex),
     Map(TypeIndex),
-    Union(Vec<TypeIndex>),
+    /// A branch has its name if the union has several named ones, whose values could look alike.
+    Union(Vec<(Option<String>, TypeIndex)>),
     Record(Vec<(String, TypeIndex)>),
 }
 
 impl Avro {
     pub(super) fn parse(sources: &[Source]) -> Result<(Self, usize), String> {
+        AnyName::install();
         let mut cost = 0;
         let mut fields = Vec::new();
         for (index, source) in sources.iter().enumerate() {
@@ -118,7 +120,10 @@ impl Avro {
             Schema::Array(array) => Type::Array(self.add(&array.items, names)?),
             Schema::Map(map) => Type::Map(self.add(&map.types, names)?),
             Schema::Union(union) => {
-                Type::Union(union.variants().iter().map(|it| self.add(it, names)).collect::<Result<_, _>>()?)
+                let needs_names = union.variants().iter().filter_map(Schema::name).count() > 1;
+                let name = |branch: &Schema| branch.name().filter(|_| needs_names).map(ToString::to_string);
+                let branches = union.variants().iter().map(|branch| Ok((name(branch), self.add(branch, names)?)));
+                Type::Union(branches.collect::<Result<_, String>>()?)
             }
             Schema::Record(record) => {
                 let fields =
@@ -143,7 +148,15 @@ impl Avro {
     /// cannot hold another, so the limits of `json` bound the time and the stack.
     fn read(&self, index: TypeIndex, input: &mut &[u8], json: &mut Json) -> Result<(), String> {
         match &self.types[index] {
-            Type::Union(variants) => self.read(*choose(variants, input)?, input, json),
+            Type::Union(branches) => match choose(branches, input)? {
+                (None, branch) => self.read(*branch, input, json),
+                (Some(name), branch) => {
+                    json.open('{')?;
+                    json.member(name)?;
+                    self.read(*branch, input, json)?;
+                    json.close('}')
+                }
+            },
             Type::Record(fields) => {
                 json.open('{')?;
                 for (name, field) in fields {
@@ -170,6 +183,44 @@ impl Avro {
     }
 }
 
+/// Accepts the names that the specification forbids but some serializers write, such as those with a hyphen.
+struct AnyName;
+
+impl AnyName {
+    fn install() {
+        // Each fails only if it has been called before.
+        drop(validator::set_schema_name_validator(Box::new(AnyName)));
+        drop(validator::set_schema_namespace_validator(Box::new(AnyName)));
+        drop(validator::set_record_field_name_validator(Box::new(AnyName)));
+        drop(validator::set_enum_symbol_name_validator(Box::new(AnyName)));
+    }
+}
+
+impl validator::SchemaNameValidator for AnyName {
+    /// Returns where the name begins after its namespace.
+    fn validate(&self, name: &str) -> AvroResult<usize> {
+        Ok(name.rfind('.').map_or(0, |dot| dot + 1))
+    }
+}
+
+impl validator::SchemaNamespaceValidator for AnyName {
+    fn validate(&self, _: &str) -> AvroResult<()> {
+        Ok(())
+    }
+}
+
+impl validator::RecordFieldNameValidator for AnyName {
+    fn validate(&self, _: &str) -> AvroResult<()> {
+        Ok(())
+    }
+}
+
+impl validator::EnumSymbolNameValidator for AnyName {
+    fn validate(&self, _: &str) -> AvroResult<()> {
+        Ok(())
+    }
+}
+
 /// Removes the attributes that are not needed, and fails if the rest is beyond a limit.
 fn reduce(value: &mut Value, depth: usize, cost: &mut usize) -> Result<(), String> {
     *cost += VALUE_COST + depth;
@@ -180,6 +231,10 @@ fn reduce(value: &mut Value, depth: usize, cost: &mut usize) -> Result<(), Strin
         Value::Array(items) => items.iter_mut().try_for_each(|item| reduce(item, depth + 1, cost)),
         Value::Object(members) => {
             members.retain(|name, _| ATTRIBUTES.contains(&name.as_str()));
+            // The library lacks this other name of a record.
+            if members.contains_key("fields") && members.get("type").is_some_and(|kind| kind == "error") {
+                members.insert("type".into(), "record".into());
+            }
             members.values_mut().try_for_each(|member| reduce(member, depth + 1, cost))
         }
         _ => Ok(()),

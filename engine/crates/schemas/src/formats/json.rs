@@ -79,8 +79,7 @@ impl Json {
     pub(super) fn string(&mut self, text: &str) -> Result<(), String> {
         self.raw('"')?;
         let mut start = 0;
-        // JSON allows the control characters from U+007F on, but a terminal would obey them.
-        for (index, special) in text.match_indices(|letter: char| letter.is_control() || matches!(letter, '"' | '\\')) {
+        for (index, special) in text.match_indices(|letter: char| is_control(letter) || matches!(letter, '"' | '\\')) {
             self.raw(&text[start..index])?;
             special.chars().try_for_each(|letter| self.escape(letter))?;
             start = index + special.len();
@@ -130,7 +129,7 @@ impl Json {
                 '[' | '{' if !is_in_string => self.open(letter)?,
                 ']' | '}' if !is_in_string => self.close(letter)?,
                 _ if !is_in_string && letter.is_whitespace() => {}
-                _ if letter.is_control() => self.escape(letter)?,
+                _ if is_control(letter) => self.escape(letter)?,
                 _ => self.write_char(letter).map_err(|_| TOO_LARGE)?,
             }
             is_in_string ^= letter == '"' && !is_escaped;
@@ -138,4 +137,9 @@ impl Json {
         }
         Ok(())
     }
+}
+
+/// JSON allows the control characters from U+007F on, and those that reorder text, but a terminal would obey them.
+fn is_control(letter: char) -> bool {
+    letter.is_control() || matches!(letter, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }

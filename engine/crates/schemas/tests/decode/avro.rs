@@ -25,7 +25,7 @@ async fn each_type_has_its_json() {
         (json!("long"), zigzag(i64::MIN), "-9223372036854775808"),
         (json!("float"), 0.1_f32.to_le_bytes().into(), "0.1"),
         (json!("double"), f64::NEG_INFINITY.to_le_bytes().into(), r#""-Infinity""#),
-        (json!("string"), avro_string("é\"\n\x1b\u{9b}"), r#""é\"\n\u001b\u009b""#),
+        (json!("string"), avro_string("é\"\n\x1b\u{9b}\u{202e}"), r#""é\"\n\u001b\u009b\u202e""#),
         (json!("bytes"), vec![2, 255], r#""/w==""#),
         (json!(["null", "int"]), vec![2, 3], "-2"),
         (json!({ "type": "enum", "name": "E", "symbols": ["A", "B"] }), vec![2], r#""B""#),
@@ -56,7 +56,7 @@ async fn a_type_may_be_nested_in_a_reference_that_is_reached_twice() {
     registry.add(1, "a.Base", "AVRO", &record("a.Base", &inner).to_string(), &[]);
     registry.add(2, "b.Middle", "AVRO", &record("b.Middle", &json!("a.Inner")).to_string(), &["a.Base"]);
     registry.add(3, "top", "AVRO", r#"["a.Base", "b.Middle"]"#, &["b.Middle", "a.Base"]);
-    assert_eq!(decode(&client(&registry.url()), 3, &[2, 0]).await.as_deref(), Ok(r#"{"f":"A"}"#));
+    assert_eq!(decode(&client(&registry.url()), 3, &[2, 0]).await.as_deref(), Ok(r#"{"b.Middle":{"f":"A"}}"#));
     assert_eq!(registry.requests().len(), 3);
 }
 
@@ -107,4 +107,21 @@ async fn defaults_and_aliases_are_not_evaluated() {
     let field = json!({ "name": "f", "type": "int", "default": "not a number" });
     let schema = json!({ "type": "record", "name": "R", "aliases": ["not a name"], "fields": [field] });
     assert_eq!(avro(&schema, &[2]).await.as_deref(), Ok(r#"{"f":1}"#));
+}
+
+#[tokio::test]
+async fn a_union_names_its_branch_only_if_it_has_several_named_ones() {
+    let [created, deleted] = ["a.Created", "a.Deleted"].map(|name| record(name, &json!("int")));
+    let events = json!(["null", created, deleted]);
+    assert_eq!(avro(&events, &[4, 2]).await.as_deref(), Ok(r#"{"a.Deleted":{"f":1}}"#));
+    assert_eq!(avro(&events, &[0]).await.as_deref(), Ok("null"));
+    assert_eq!(avro(&json!(["null", created]), &[2, 2]).await.as_deref(), Ok(r#"{"f":1}"#));
+}
+
+#[tokio::test]
+async fn names_that_only_some_serializers_allow_are_accepted() {
+    let state = json!({ "type": "enum", "name": "State", "symbols": ["on-hold"] });
+    let fields = json!([{ "name": "my-field", "type": state }, { "name": "g", "type": "db-1.inventory.State" }]);
+    let schema = json!({ "type": "error", "name": "Value", "namespace": "db-1.inventory", "fields": fields });
+    assert_eq!(avro(&schema, &[0, 0]).await.as_deref(), Ok(r#"{"my-field":"on-hold","g":"on-hold"}"#));
 }

@@ -133,3 +133,32 @@ async fn a_schema_is_limited_in_its_definitions_and_names() {
     assert!(proto3(&nested(31), &[]).await.is_ok());
     assert_fails(proto3(&nested(32), &[]).await, "recursion limit");
 }
+
+#[tokio::test]
+async fn a_map_does_not_shift_the_indexes_of_the_types_in_a_text() {
+    let schema = r#"syntax = "proto3"; message Event { map<string, string> tags = 1;
+        message Created { int32 created = 1; } message Deleted { int32 deleted = 1; } }"#;
+    for (index, expected) in [(0, r#"{"created":7}"#), (2, r#"{"deleted":7}"#), (4, r#"{"deleted":7}"#)] {
+        assert_eq!(decode_with("PROTOBUF", schema, &[4, 0, index, 8, 7]).await.as_deref(), Ok(expected));
+    }
+}
+
+#[tokio::test]
+async fn comments_strings_and_options_may_contain_anything() {
+    let schema = r#"option java_package = "a\"}'[//é"; /* ] " */ message M { // [ '
+        int32/**/n = 1 [(a).b = { list: [1, 2] text: "]" }, deprecated = true]; reserved "x"; } option go_package = 'y\\';"#;
+    assert_eq!(proto3(schema, &[8, 7]).await.as_deref(), Ok(r#"{"n":7}"#));
+    for (text, problem) in [("/* ", "comment without"), ("option a = \"", "string without"), ("]", "without a `[`")] {
+        assert_fails(proto3(text, &[]).await, problem);
+    }
+}
+
+#[tokio::test]
+async fn a_text_is_limited_in_its_tokens_and_names_before_it_is_parsed() {
+    let empty_statements = |count| format!("message M {{ {} }}", ";".repeat(count));
+    assert!(proto3(&empty_statements(94_000), &[]).await.is_ok());
+    assert_fails(proto3(&empty_statements(94_200), &[]).await, "too many definitions");
+    let service = |parts| format!("message M {{}} service S {{ rpc R({}a) returns (M); }}", "a . ".repeat(parts));
+    assert!(proto3(&service(255), &[]).await.is_ok());
+    assert_fails(proto3(&service(256), &[]).await, "512 bytes");
+}

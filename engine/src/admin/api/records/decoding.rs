@@ -115,9 +115,13 @@ impl Decoding {
     }
 
     fn may_see(&self, id: SchemaId, schema: &Schema) -> bool {
-        // `TOPIC-key`, `TOPIC-value` or `TOPIC-RECORD`. A subject without a topic stands for one of its own name.
+        // `TOPIC-key`, `TOPIC-value` or `TOPIC-NAMESPACE.RECORD`. Any other subject stands for a topic of its own name.
+        let is_suffix = |suffix: &str| matches!(suffix, "key" | "value") || suffix.contains('.');
         let is_readable = |subject: &String| {
-            let topic = subject.rsplit_once('-').map_or(subject.as_str(), |(topic, _)| topic);
+            let topic = subject
+                .rsplit_once('-')
+                .filter(|(_, suffix)| is_suffix(suffix))
+                .map_or(subject.as_str(), |(topic, _)| topic);
             self.session.allows(Operation::Read, Resource::Topic(topic))
         };
         self.session.principal().is_none()

@@ -5,6 +5,7 @@
 //! it does not know the type. It is close to Protobuf's own, but fields keep their names and all integers are numbers.
 
 mod schema;
+mod source;
 
 use chrono::{DateTime, SecondsFormat};
 use prost_reflect::{
@@ -44,8 +45,10 @@ impl Protobuf {
             let index = next()?;
             // Serializers differ in whether they count the types of map entries, which are never a record's type.
             let is_declared = |child: &MessageDescriptor| !child.is_map_entry();
+            let declared = |index| message.child_messages().filter(is_declared).nth(index);
+            let entries = message.child_messages().filter(MessageDescriptor::is_map_entry).count();
             let child = message.child_messages().nth(index).filter(is_declared);
-            let child = child.or_else(|| message.child_messages().filter(is_declared).nth(index));
+            let child = child.or_else(|| declared(index)).or_else(|| declared(index.checked_sub(entries)?));
             message = child.ok_or(NO_MESSAGE)?;
         }
         Ok(message)

@@ -9,6 +9,7 @@ use prost_reflect::prost_types::{
 };
 use prost_reflect::{DescriptorPool, FileDescriptor, Kind, MessageDescriptor};
 
+use super::source;
 use crate::Source;
 use crate::formats::{NAME_BYTES_MAX, TOO_COMPLEX, TOO_LONG};
 
@@ -53,7 +54,16 @@ pub(super) fn build(sources: &[Source]) -> Result<(FileDescriptor, usize), Strin
 }
 
 fn parse(name: &str, text: &str) -> Result<FileDescriptorProto, String> {
-    protox_parse::parse(name, text).map_err(|error| error.to_string())
+    let mut file = protox_parse::parse(name, &source::reduce(text)?).map_err(|error| error.to_string())?;
+    file.message_type.iter_mut().for_each(put_generated_types_last);
+    Ok(file)
+}
+
+/// The parser generates a type for the entries of each map. A serializer that reads the same text does not count those
+/// in its message indexes.
+fn put_generated_types_last(message: &mut DescriptorProto) {
+    message.nested_type.sort_by_key(|nested| nested.options.as_ref().is_some_and(MessageOptions::map_entry));
+    message.nested_type.iter_mut().for_each(put_generated_types_last);
 }
 
 /// A registry that turns a descriptor into text may spell out a map's entry type, with `option map_entry = true`.
