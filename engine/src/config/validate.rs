@@ -45,20 +45,7 @@ impl Config {
             "--remote-storage",
             "a directory works only on a single node, because every node reads what the others offload; use s3://",
         )?;
-        // Clients can read the settings, and neither URL would use a login.
-        require(
-            !self.remote_storage.as_deref().is_some_and(has_login),
-            "--remote-storage",
-            "the URL must not contain credentials; use the AWS_* variables",
-        )?;
-        let issuer_has_login = |it: &OauthIssuer| {
-            has_login(&it.rules.issuer) || matches!(&it.keys, KeySource::Url(url) if has_login(&url.to_string()))
-        };
-        require(
-            !self.oauth_issuers.iter().any(issuer_has_login),
-            "--oauth-issuer",
-            "a URL must not contain credentials",
-        )?;
+        self.reject_credentials()?;
         require(self.offload_bytes_per_second >= 1, "--offload-bytes-per-second", "must be at least 1")?;
         require(
             (self.monitor_check_ms..=30 * 24 * 3_600_000).contains(&self.remote_delete_delay_ms)
@@ -143,6 +130,23 @@ impl Config {
         self.validate_security()?;
         require(self.idle_timeout_ms >= 1, "--idle-timeout-ms", "must be at least 1")?;
         require(self.frame_timeout_ms >= 1, "--frame-timeout-ms", "must be at least 1")
+    }
+
+    /// Clients can read the settings, and neither of these URLs would use a login.
+    fn reject_credentials(&self) -> Result<(), ConfigError> {
+        require(
+            !self.remote_storage.as_deref().is_some_and(has_login),
+            "--remote-storage",
+            "the URL must not contain credentials; use the AWS_* variables",
+        )?;
+        let issuer_has_login = |it: &OauthIssuer| {
+            has_login(&it.rules.issuer) || matches!(&it.keys, KeySource::Url(url) if has_login(&url.to_string()))
+        };
+        require(
+            !self.oauth_issuers.iter().any(issuer_has_login),
+            "--oauth-issuer",
+            "a URL must not contain credentials",
+        )
     }
 
     /// Reads the files that `--schema-registry` names, if it is set. Does not connect.

@@ -28,7 +28,7 @@ public class Launcher implements TestExecutionListener, ExecutionCondition {
     static final PrintStream OUT = System.out;
     private static final Pattern INVOCATION = Pattern.compile("invocation:(#\\d+)");
     private static Pattern wanted;
-    /** Kafka has users even if nobody logs in. Walrus has them only in secure mode. */
+    /** Kafka has users even without logins. Walrus has them only in secure mode. */
     static boolean managesUsers;
 
     public static void main(String[] args) throws Exception {

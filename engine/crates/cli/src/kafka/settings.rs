@@ -18,7 +18,7 @@ const GROUP_RESOURCE: i8 = 32;
 pub(crate) const SOURCE_TOPIC: i8 = 1;
 /// The source of a value that is set on the group.
 pub(crate) const SOURCE_GROUP: i8 = 8;
-/// The source of a value that nobody has set.
+/// The source of a value that is the default.
 pub(crate) const SOURCE_DEFAULT: i8 = 5;
 /// The bit of `DescribeConfigs` among the authorized operations.
 const DESCRIBE_CONFIGS: i32 = 1 << 10;

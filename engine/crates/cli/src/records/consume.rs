@@ -36,6 +36,7 @@ Examples:
   walrus-cli consume orders --remote s3://bucket/prefix --since 2026-03-01";
 
 #[derive(Debug, clap::Args)]
+#[allow(clippy::struct_excessive_bools, reason = "each one is an independent flag")]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ConsumeArgs {
     /// Names of the topics. They are printed one after another, except with --last and --follow

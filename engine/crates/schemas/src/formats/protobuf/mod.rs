@@ -98,10 +98,10 @@ impl Reader<'_> {
                         None | Some(Kind::String | Kind::Bytes) => self.charge(bytes.len())?,
                         // The rest are packed lists.
                         Some(Kind::Double | Kind::Fixed64 | Kind::Sfixed64) => {
-                            self.charge(bytes.len() / 8 * VALUE_BYTES)?
+                            self.charge(bytes.len() / 8 * VALUE_BYTES)?;
                         }
                         Some(Kind::Float | Kind::Fixed32 | Kind::Sfixed32) => {
-                            self.charge(bytes.len() / 4 * VALUE_BYTES)?
+                            self.charge(bytes.len() / 4 * VALUE_BYTES)?;
                         }
                         Some(_) => self.charge(bytes.len() * VALUE_BYTES)?,
                     }
