@@ -103,7 +103,9 @@ fn a_node_reports_its_settings_with_their_sources() {
     assert!(set.contains(&"topic-default retention.ms=1d segment.ms=1h command line".into()), "{set:?}");
     assert!(set.iter().all(|line| !line.ends_with(" default")), "{set:?}");
     let all = cli.json("cluster settings 1 --all");
-    for (setting, value) in [("max-cursors", json!("200000")), ("security-dir", json!(null))] {
+    for (setting, value) in
+        [("max-cursors", json!("200000")), ("security-dir", json!(null)), ("insecure", json!("false"))]
+    {
         let row = json!({ "setting": setting, "value": value, "source": "default" });
         assert!(all.as_array().expect("a list").contains(&row), "{all}");
     }

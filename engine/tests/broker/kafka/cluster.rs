@@ -2,15 +2,17 @@
 
 use kafka_protocol::messages::alter_partition_reassignments_request::{ReassignablePartition, ReassignableTopic};
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
+use kafka_protocol::messages::describe_producers_request::TopicRequest;
 use kafka_protocol::messages::describe_quorum_request::{PartitionData, TopicData};
 use kafka_protocol::messages::elect_leaders_request::TopicPartitions;
 use kafka_protocol::messages::incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
 use kafka_protocol::messages::update_features_request::FeatureUpdateKey;
 use kafka_protocol::messages::{
     AlterPartitionReassignmentsRequest, ApiVersionsRequest, DescribeClusterRequest, DescribeConfigsRequest,
-    DescribeQuorumRequest, ElectLeadersRequest, IncrementalAlterConfigsRequest, MetadataRequest, UpdateFeaturesRequest,
+    DescribeProducersRequest, DescribeQuorumRequest, ElectLeadersRequest, IncrementalAlterConfigsRequest,
+    MetadataRequest, UpdateFeaturesRequest,
 };
-use walrus_testkit::frames::name;
+use walrus_testkit::frames::{idempotent_batch, name};
 
 use super::client::Client;
 use crate::support::TestBroker;
@@ -75,6 +77,18 @@ fn a_node_does_not_pass_its_settings_off_as_those_of_another() {
     let request = DescribeConfigsRequest::default().with_resources(["", "1", "2"].map(node).into());
     let codes: Vec<i16> = Client::connect(&broker).call(&request, 4).results.iter().map(|it| it.error_code).collect();
     assert_eq!(codes, [0, 0, 42], "INVALID_REQUEST");
+}
+
+#[test]
+fn a_producer_without_a_transaction_has_no_coordinator_epoch() {
+    let broker = TestBroker::start();
+    broker.client().call("REGISTER t");
+    let mut client = Client::connect(&broker);
+    assert_eq!(client.produce("t", idempotent_batch(&["x"], (7, 0, 0))).error_code, 0);
+    let topic = TopicRequest::default().with_name(name("t")).with_partition_indexes(vec![0]);
+    let described = client.call(&DescribeProducersRequest::default().with_topics(vec![topic]), 0);
+    let producer = &described.topics[0].partitions[0].active_producers[0];
+    assert_eq!((*producer.producer_id, producer.coordinator_epoch), (7, -1));
 }
 
 #[test]

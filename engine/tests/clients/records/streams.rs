@@ -86,6 +86,7 @@ fn the_size_limit_applies_to_the_record_and_not_to_its_json() {
     let value = "\u{1}".repeat(90_000);
     cli.feed("produce a --input json", format!("{}\n", json!({ "value": value })));
     assert_eq!(cli.records("a")[0]["value"], value);
+    cli.fails("produce a", &"x".repeat(100_000), "exceeds the limit of `a`");
 }
 
 #[test]

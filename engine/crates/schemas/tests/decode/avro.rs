@@ -26,6 +26,7 @@ async fn each_type_has_its_json() {
         (json!("float"), 0.1_f32.to_le_bytes().into(), "0.1"),
         (json!("double"), f64::NEG_INFINITY.to_le_bytes().into(), r#""-Infinity""#),
         (json!("string"), avro_string("é\"\n\x1b\u{9b}\u{202e}"), r#""é\"\n\u001b\u009b\u202e""#),
+        (json!("double"), f64::INFINITY.to_le_bytes().into(), r#""Infinity""#),
         (json!("bytes"), vec![2, 255], r#""/w==""#),
         (json!(["null", "int"]), vec![2, 3], "-2"),
         (json!({ "type": "enum", "name": "E", "symbols": ["A", "B"] }), vec![2], r#""B""#),

@@ -33,3 +33,9 @@ fn a_header_takes_precedence_over_a_prefix() {
         assert_eq!(id(Part::Key, plain), None);
     }
 }
+
+#[tokio::test]
+async fn brackets_in_a_string_do_not_count_as_nesting() {
+    let document = r#"{"a":"]} ]}","b":"[{"}"#;
+    assert_eq!(decode_with("JSON", "{}", document.as_bytes()).await.as_deref(), Ok(document));
+}

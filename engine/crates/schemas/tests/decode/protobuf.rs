@@ -119,6 +119,14 @@ async fn a_record_is_limited_in_memory_before_it_is_decoded() {
     assert!(proto3(schema, &sized(1, "").repeat(10_000)).await.is_ok());
     assert_fails(proto3(schema, &sized(1, "").repeat(15_000)).await, "too large");
     assert_fails(proto3(schema, &sized(2, vec![1; 140_000])).await, "too large");
+    for (kind, width) in [("fixed32", 4), ("fixed64", 8)] {
+        let schema = format!("message M {{ repeated {kind} list = 1; }}");
+        assert!(proto3(&schema, &sized(1, vec![0; width * 120_000])).await.is_ok(), "{kind}");
+        assert_fails(proto3(&schema, &sized(1, vec![0; width * 140_000])).await, "too large");
+    }
+    let unknown_group = [3 << 3 | 3, 3 << 3 | 4];
+    assert!(proto3(schema, &unknown_group).await.is_ok());
+    assert_fails(proto3(schema, &unknown_group.repeat(15_000)).await, "too large");
 }
 
 #[tokio::test]
@@ -161,4 +169,7 @@ async fn a_text_is_limited_in_its_tokens_and_names_before_it_is_parsed() {
     let service = |parts| format!("message M {{}} service S {{ rpc R({}a) returns (M); }}", "a . ".repeat(parts));
     assert!(proto3(&service(255), &[]).await.is_ok());
     assert_fails(proto3(&service(256), &[]).await, "512 bytes");
+    let named = |bytes| format!("message M {{}} service {} {{}}", "s".repeat(bytes));
+    assert!(proto3(&named(512), &[]).await.is_ok());
+    assert_fails(proto3(&named(513), &[]).await, "512 bytes");
 }

@@ -24,6 +24,7 @@ fn an_invalid_address_is_rejected_without_quoting_it() {
         ("http://h:99999", "expected a URL"),
         ("http://h,ca=c", "no effect"),
         ("http://h,user=a", "give both"),
+        ("http://h,user=a:b,password-file=p", "colon"),
         ("https://h,ca=a,ca=b", "one value"),
     ] {
         let error = text.parse::<Address>().expect_err(text);
