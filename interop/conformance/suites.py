@@ -197,6 +197,8 @@ class GoSuite(Suite):
     # False if the names of the subtests vary between runs.
     counts_subtests = True
     timeout_s = 180
+    # Subtests that are left out, because they would end the process and cost the verdicts of those beside them.
+    skipped: tuple[str, ...] = ()
 
     @property
     def source(self) -> Path:
@@ -233,11 +235,15 @@ class GoSuite(Suite):
 
     def run(self, unit: str, tests: list[str] | None, log: Path) -> Iterator[Result]:
         command = [self.binary, "-test.v", f"-test.timeout={self.timeout_s}s", f"-test.run=^{unit}$"]
+        skipped = [test for test in self.skipped if self.unit_of(test) == unit]
+        if skipped:
+            command.append(f"-test.skip={'|'.join(skipped)}")
         # Some tests read their own sources.
         with output_of(command, log, cwd=self.source / self.package, env=os.environ | self.environment()) as lines:
             output = "\n".join(lines)
         self.check_brokers()
         verdicts = {test: verdict.lower() for verdict, test in re.findall(r"--- (PASS|FAIL|SKIP): (\S+)", output)}
+        verdicts |= dict.fromkeys(skipped, "skip")
         # A timeout is a panic too.
         if re.search(r"^panic: ", output, re.MULTILINE):
             verdicts[unit] = "fail"
@@ -298,6 +304,9 @@ class Sarama(GoSuite):
 class KafkaGo(GoSuite):
     name, title, version = "kafka-go", "kafka-go", "0.4.51"
     module = "github.com/segmentio/kafka-go"
+    skipped = tuple(f"TestReaderConsumerGroup/{name}" for name in (
+        "consumer_group_commits_on_close", "verify_offset_committed",
+        "verify_offset_committed_when_using_interval_committer"))
     # The suite names localhost:9092 everywhere.
     brokers = Brokers(["--kafka-partitions=2"], {"num.partitions": 2, "group.initial.rebalance.delay.ms": 300},
                       port_offset=1, advertised_host="localhost")
