@@ -74,7 +74,8 @@ wanted = $(if $(WORKLOAD),$(findstring $(1),$(WORKLOAD)),$(shell grep -ls $(1) h
 runs = $(if $(BOOTSTRAP),,$(if $(call chosen,kafka)$(call chosen,walrus-kafka),$(call wanted,$(1))))
 TLS := $(call runs,typical-tls)
 TIERED := $(call runs,typical-tiered)
-FEATURES := $(strip $(if $(call chosen,kafka)$(call chosen,walrus-kafka)$(if $(SYSTEMS),$(speaks_kafka)),kafka) $(if $(call chosen,rocksdb),rocksdb) $(if $(TLS),tls))
+UPSTREAM := $(if $(BUILT),$(call chosen,upstream),$(shell grep -ls upstream harness/profiles/$(PROFILE).toml $(PROFILE)))
+FEATURES := $(strip $(if $(call chosen,kafka)$(call chosen,walrus-kafka)$(if $(SYSTEMS),$(speaks_kafka)),kafka) $(if $(call chosen,rocksdb),rocksdb) $(if $(TLS),tls) $(if $(UPSTREAM),upstream))
 
 PACKAGED := $(TARGET)/$(HOST)/packaged
 PLAIN  = CARGO_TARGET_DIR=$(TARGET) cargo
@@ -83,10 +84,10 @@ PLAIN  = CARGO_TARGET_DIR=$(TARGET) cargo
 QUOTED := $(filter reference,$(PROFILE))
 TUNED  = RUSTFLAGS="-C target-cpu=native" CARGO_TARGET_DIR=$(NATIVE) cargo
 HARNESS = $(if $(QUOTED),$(NATIVE)/release,$(TARGET)/measure)/harness
-ENGINE_TESTS = $(PLAIN) test --workspace --exclude walrus-drivers --exclude walrus-harness
+ENGINE_TESTS = $(PLAIN) test --workspace --exclude walrus-drivers --exclude walrus-harness --exclude walrus-worker
 # The slow tests mostly wait for timeouts, and each cluster has loopback addresses of its own.
 SLOW_THREADS ?= 4
-DRIVER_FEATURES = walrus-drivers/kafka,walrus-drivers/rocksdb$(if $(TLS),$(comma)walrus-drivers/tls)
+DRIVER_FEATURES = walrus-drivers/kafka,walrus-drivers/rocksdb,walrus-drivers/upstream$(if $(TLS),$(comma)walrus-drivers/tls)
 SIM = $(PLAIN) test -q -p walrus-engine --features sim --test sim
 # An optimised build pays off only for many seeds.
 SIM_LONG = $(SIM) --profile sim
@@ -331,11 +332,11 @@ test-drivers: setup harness ## Test the benchmark drivers against real Kafka and
 	$(PLAIN) test --profile measure -p walrus-drivers --features $(DRIVER_FEATURES)
 
 test-harness: setup harness ## Test the benchmark harness
-	$(PLAIN) test --profile measure -p walrus-harness
+	$(PLAIN) test --profile measure -p walrus-harness -p walrus-worker
 
 # Two calls would build the dependencies twice, with different features.
 test-benchmark: setup harness ## Run both of the above with one build
-	$(PLAIN) test --profile measure -p walrus-drivers -p walrus-harness --features $(DRIVER_FEATURES)
+	$(PLAIN) test --profile measure -p walrus-drivers -p walrus-harness -p walrus-worker --features $(DRIVER_FEATURES)
 
 ##@ Find bugs: simulation, model checking and fault injection
 

@@ -31,7 +31,7 @@ import org.apache.kafka.common.serialization.ByteArraySerializer;
 
 /**
  * Generates load with Kafka's Java client. It uses the same records, in-flight limit and JSON-lines protocol as the
- * harness's own worker (harness/src/worker/protocol.rs), which reads the records back afterwards.
+ * harness's own worker (harness/worker/src/protocol.rs), which reads the records back afterwards.
  *
  * <p>Run: {@code java -cp 'libs/*' KafkaWorker.java}
  */
@@ -554,7 +554,7 @@ public final class KafkaWorker {
         }
     }
 
-    /** Writes producer, sequence number and checksum into a record. See harness/src/worker/record.rs. */
+    /** Writes producer, sequence number and checksum into a record. See harness/worker/src/record.rs. */
     private static final class Header {
         static final int BYTES = 16;
 

@@ -30,6 +30,7 @@ mod settings;
 #[cfg(target_os = "linux")]
 pub mod slow_fsync;
 mod topic_batch;
+#[cfg(feature = "upstream")]
 pub mod upstream;
 pub mod walrus;
 pub mod walrus_embedded;
@@ -294,7 +295,7 @@ pub trait System: Send + Sync {
     /// Opens the client, or the embedded store, in this process. Reopening a `data_dir` after a kill recovers its data.
     fn open(&self, setup: &Setup) -> Result<Box<dyn Session>, DriverError>;
     /// Returns the command line of an external worker, for systems whose client is not written in Rust. It speaks the
-    /// protocol of `harness/src/worker/protocol.rs` on stdin and stdout. The harness uses it to generate load only;
+    /// protocol of `harness/worker/src/protocol.rs` on stdin and stdout. The harness uses it to generate load only;
     /// reading back goes through `open`.
     fn worker_command(&self, _setup: &Setup) -> Result<Option<Vec<String>>, DriverError> {
         Ok(None)

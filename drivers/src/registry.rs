@@ -34,7 +34,14 @@ fn drivers() -> Vec<Box<dyn System>> {
         Box::new(crate::walrus::Walrus),
         Box::new(crate::walrus::Baseline),
         Box::new(crate::walrus_embedded::WalrusEmbedded),
+        #[cfg(feature = "upstream")]
         Box::new(crate::upstream::Upstream),
+        #[cfg(not(feature = "upstream"))]
+        Box::new(crate::not_built::NotBuilt {
+            name: "upstream",
+            feature: "upstream",
+            deployment: Deployment::Embedded,
+        }),
         #[cfg(feature = "rocksdb")]
         Box::new(crate::rocksdb::RocksDb),
         #[cfg(not(feature = "rocksdb"))]

@@ -1,4 +1,5 @@
 //! The crate `walrus-rust` keeps process-wide settings, so this file has one test only.
+#![cfg(feature = "upstream")]
 #![allow(clippy::unwrap_used)]
 
 mod common;

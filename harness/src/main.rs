@@ -15,7 +15,6 @@ pub mod plan;
 pub mod report;
 pub mod results;
 pub mod run;
-pub mod worker;
 
 fn main() {
     std::process::exit(cli::main());

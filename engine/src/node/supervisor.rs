@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::SetOnce;
 use tokio::task::JoinHandle;
 
@@ -19,9 +20,13 @@ struct Guard(Arc<SetOnce<()>>);
 
 impl Supervisor {
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+        self.spawn_boxed(Box::pin(task))
+    }
+
+    /// Takes a box, because the wrapper would hold a large future twice. It is not generic, so that Tokio's code for a
+    /// task is compiled only once.
+    fn spawn_boxed(&self, task: BoxFuture<'static, ()>) -> JoinHandle<()> {
         let panicked = Arc::clone(&self.panicked);
-        // Boxed, because the wrapper would hold a large future twice.
-        let task = Box::pin(task);
         tokio::spawn(async move {
             let _guard = Guard(panicked);
             task.await;

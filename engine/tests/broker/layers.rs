@@ -55,7 +55,7 @@ const ENGINE: &[&str] = &[
 ];
 
 /// The harness's layers from top to bottom.
-const HARNESS: &[&str] = &["cli", "run", "report", "chart", "plan", "worker", "host", "results", "error"];
+const HARNESS: &[&str] = &["cli", "run", "report", "chart", "plan", "host", "results", "error"];
 
 #[test]
 fn every_import_of_the_engine_points_downward() {

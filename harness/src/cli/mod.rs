@@ -19,6 +19,7 @@ use walrus_drivers::{System, Tools, registry};
 
 use self::exit::{EXIT_INCOMPLETE, EXIT_INTERRUPTED, conclude};
 use crate::error::{RunError, STOP};
+use crate::host;
 use crate::host::Throttle;
 use crate::host::bench_dir::BenchDir;
 use crate::host::memory::FreedMemory;
@@ -28,7 +29,6 @@ use crate::run::preflight::Finding;
 use crate::run::provenance::ResumeState;
 use crate::run::session::{Session, SessionError};
 use crate::run::{Env, estimate, preflight, progress, provenance, remote};
-use crate::{host, worker};
 
 const RUN_EXIT_CODES: &str = "Exit codes: 0 all rows were measured and verified, with no regression against the \
     baseline; 1 rows are missing, or the baseline comparison is inconclusive; 2 usage error; 3 a row is slower than \
@@ -145,7 +145,7 @@ fn seconds(text: &str) -> Result<f64, String> {
 /// Runs the command line and returns the process exit code.
 pub(crate) fn main() -> i32 {
     match Cli::parse().command {
-        Command::Worker => worker::main(),
+        Command::Worker => walrus_worker::main(crate::run::crash_trial::run),
         Command::RawServer(args) => raw_server(&args),
         Command::Systems(folders) => systems(&folders),
         Command::Show(command) => report(show::run(&command).map(|()| 0).map_err(|error| error.to_string())),

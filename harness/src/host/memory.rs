@@ -10,6 +10,8 @@ use std::time::Instant;
 
 use serde::Serialize;
 
+use walrus_worker::meminfo;
+
 use crate::error::{RunError, check_stop};
 use crate::host::proc;
 use crate::results::stats::Spread;
@@ -60,7 +62,7 @@ impl FreedMemory {
 /// Touches `bytes` of memory before the first run, which would otherwise pay for its first use. Returns how fast that
 /// was, or `None` if `bytes` is 0.
 pub fn warm_and_measure(dir: &Path, bytes: u64) -> Result<Option<FreedMemory>, RunError> {
-    let mut idle = touch(dir, bytes.min(proc::meminfo_bytes("MemAvailable") * 7 / 10))?;
+    let mut idle = touch(dir, bytes.min(meminfo::bytes("MemAvailable") * 7 / 10))?;
     idle.truncate((IDLE_BYTES_MAX / STEP_BYTES) as usize);
     let reused = touch(dir, bytes.min(REUSED_BYTES))?;
     Ok(FreedMemory::of(&idle, &reused))
@@ -69,8 +71,8 @@ pub fn warm_and_measure(dir: &Path, bytes: u64) -> Result<Option<FreedMemory>, R
 /// Pre-faults page-cache memory for `bytes` of files. Call this right before a run.
 pub fn warm_page_cache(dir: &Path, bytes: u64) -> Result<(), RunError> {
     // A guest reports a sixteenth of its free pages every two seconds.
-    let bytes = bytes + bytes.min(proc::meminfo_bytes("MemFree") / 16);
-    touch(dir, bytes.min(proc::meminfo_bytes("MemAvailable") / 100 * 90)).map(drop)
+    let bytes = bytes + bytes.min(meminfo::bytes("MemFree") / 16);
+    touch(dir, bytes.min(meminfo::bytes("MemAvailable") / 100 * 90)).map(drop)
 }
 
 /// Fills `bytes` of page cache by reading a sparse file, and frees them. Returns the MB/s of each step.

@@ -13,6 +13,8 @@ use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use walrus_worker::meminfo;
+
 use crate::error::{RunError, check_stop};
 
 /// The device counts as idle below this many dirty bytes.
@@ -40,7 +42,7 @@ impl Throttle {
             let text = fs::read_to_string(format!("/proc/sys/vm/{name}")).unwrap_or_default();
             text.trim().parse().unwrap_or(0)
         };
-        let available = proc::meminfo_bytes("MemAvailable");
+        let available = meminfo::bytes("MemAvailable");
         let bytes = |absolute: &str, ratio: &str| match number(absolute) {
             0 => available / 100 * number(ratio),
             bytes => bytes,
@@ -64,7 +66,7 @@ pub fn quiesce() -> Result<(), RunError> {
     // SAFETY: takes no arguments and cannot fail.
     unsafe { libc::sync() };
     let deadline = Instant::now() + QUIET_TIMEOUT;
-    while proc::dirty_bytes() > QUIET_BYTES && Instant::now() < deadline {
+    while meminfo::dirty_bytes() > QUIET_BYTES && Instant::now() < deadline {
         check_stop()?;
         std::thread::sleep(Duration::from_millis(20));
     }

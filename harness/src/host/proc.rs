@@ -89,17 +89,6 @@ fn field(text: &str, name: &str) -> Option<u64> {
     line[name.len()..].split_whitespace().next()?.parse().ok()
 }
 
-/// Returns a field of `/proc/meminfo` in bytes.
-pub fn meminfo_bytes(name: &str) -> u64 {
-    let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    field(&text, &format!("{name}:")).unwrap_or(0) * 1024
-}
-
-/// Returns the bytes in the page cache that have not reached the device yet.
-pub fn dirty_bytes() -> u64 {
-    meminfo_bytes("Dirty") + meminfo_bytes("Writeback")
-}
-
 /// CPU time of the machine in ticks, since boot.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct MachineCpu {

@@ -20,7 +20,7 @@ use self::workload::{Case, Kind};
 use crate::host::Throttle;
 use crate::results::stats::PAIRS;
 use crate::results::survival::NAME as SURVIVAL;
-use crate::worker::protocol::Load;
+use walrus_worker::protocol::Load;
 
 /// Duration of a failover run in seconds. It must outlast Kafka's default broker session timeout of 9 s.
 pub const FAILOVER_S: f64 = 30.0;

@@ -30,8 +30,8 @@ use walrus_drivers::{Codec, Durability, KEY_BYTES, Queue, Usage};
 
 use crate::results::csv::LoadMode;
 use crate::results::{ALTERNATING, ZSTD};
-use crate::worker::load::OPEN_LOOP_BYTES_MAX;
-use crate::worker::record::{COMPRESSION_RATIO, JSON_COMPRESSION_RATIO_MAX, RecordBytes};
+use walrus_worker::load::OPEN_LOOP_BYTES_MAX;
+use walrus_worker::record::{COMPRESSION_RATIO, JSON_COMPRESSION_RATIO_MAX, RecordBytes};
 
 /// The built-in workloads.
 const TEXTS: [(&str, &str); 22] = [

@@ -14,7 +14,6 @@ pub mod labels;
 pub mod measure;
 pub mod stats;
 pub mod survival;
-mod survival_outcome;
 pub mod units;
 
 use std::collections::{BTreeMap, HashMap, HashSet};

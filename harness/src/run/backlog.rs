@@ -9,8 +9,8 @@ use super::watch::{WORKER_TIMEOUT, wait_ready};
 use super::{Run, all_read, warm_up};
 use crate::error::RunError;
 use crate::results::csv::SummaryRow;
-use crate::worker::process::Worker;
-use crate::worker::protocol::{Drained, Event, Job, Load, Spec};
+use crate::run::worker::Worker;
+use walrus_worker::protocol::{Drained, Event, Job, Load, Spec};
 
 /// Time limit for moving the backlog to the bucket. A slow disk needs minutes for its gigabytes.
 const OFFLOAD_TIMEOUT: Duration = Duration::from_mins(10);

@@ -15,9 +15,9 @@ use crate::error::{RunError, check_stop};
 use crate::host;
 use crate::host::meter::{Meter, Reading};
 use crate::host::proc::Device;
-use crate::worker::keys::WRITES_PER_KEY;
-use crate::worker::process::Worker;
-use crate::worker::protocol::{Drained, Job, Spec};
+use crate::run::worker::Worker;
+use walrus_worker::keys::WRITES_PER_KEY;
+use walrus_worker::protocol::{Drained, Job, Spec};
 
 /// Interval at which the directory is measured, and so the resolution of the result.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -11,7 +11,7 @@ use crate::plan::workload::Kind;
 use crate::plan::{Block, Plan, page_cache_bytes};
 use crate::run::WARM_PASSES;
 use crate::run::warm_up::WarmUp;
-use crate::worker::protocol::Load;
+use walrus_worker::protocol::Load;
 
 /// Bytes that the page cache absorbs before the device becomes the bottleneck.
 const CACHE_BYTES: f64 = 3e9;

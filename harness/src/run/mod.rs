@@ -9,6 +9,7 @@
 
 mod backlog;
 mod compaction;
+pub mod crash_trial;
 pub mod estimate;
 pub mod noise;
 pub mod preflight;
@@ -23,6 +24,7 @@ pub mod tune;
 pub mod warm_servers;
 pub mod warm_up;
 mod watch;
+mod worker;
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -39,10 +41,10 @@ use crate::host::proc::Device;
 use crate::plan::profile::RowName;
 use crate::plan::workload::{Case, Kind};
 use crate::results::csv::{LatencyRow, LoadMode, SummaryRow, ThroughputRow};
-use crate::worker::process::Worker;
-use crate::worker::protocol::{Drained, Event, Job, Load, Spec};
-use crate::worker::verify::{AckedSet, Verification};
+use crate::run::worker::Worker;
 use crate::{host, plan};
+use walrus_worker::protocol::{Drained, Event, Job, Load, Spec};
+use walrus_worker::verify::{AckedSet, Verification};
 
 /// A cold read fails if more than this percentage of its files is still in the page cache.
 const CACHED_PCT_MAX: f64 = 5.0;

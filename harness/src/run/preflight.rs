@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use walrus_drivers::{Tools, registry};
 
+use walrus_worker::meminfo;
+
 use crate::host::mount::{Mount, free_bytes};
 use crate::host::proc;
 use crate::host::proc::MachineCpu;
@@ -69,7 +71,7 @@ fn disk(estimate: &Estimate, dir: &Path) -> Option<Finding> {
 }
 
 fn memory(plan: &Plan) -> Option<Finding> {
-    let available = proc::meminfo_bytes("MemAvailable");
+    let available = meminfo::bytes("MemAvailable");
     let brokers = plan.blocks.iter().filter(|block| block.rows.iter().any(|row| row.system.starts_with("kafka")));
     let more_brokers = brokers.map(|block| u64::from(block.case.nodes - 1)).max().unwrap_or(0);
     let needed = MEMORY_BYTES_MIN + plan.burst_bytes + more_brokers * BROKER_BYTES;

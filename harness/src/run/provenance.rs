@@ -11,6 +11,8 @@ use serde_json::{Value, json};
 use walrus_drivers::walrus::BASELINE;
 use walrus_drivers::{Durability, System, registry};
 
+use walrus_worker::meminfo;
+
 use crate::host::mount::{Mount, free_bytes};
 use crate::host::{Throttle, proc};
 use crate::plan::{Plan, resume, settings};
@@ -137,7 +139,7 @@ fn machine(cores: u32) -> Value {
         "cores": cores,
         "pinned": crate::host::cores::split(),
         "hypervisor": cpuinfo.contains(" hypervisor"),
-        "memory_bytes": proc::meminfo_bytes("MemTotal"),
+        "memory_bytes": meminfo::bytes("MemTotal"),
         "kernel": fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default().trim(),
         "os": os_name(),
         "tcp_congestion_control": fs::read_to_string("/proc/sys/net/ipv4/tcp_congestion_control")

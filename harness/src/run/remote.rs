@@ -7,8 +7,8 @@ use walrus_drivers::remote::RemoteCluster;
 use super::watch::{WORKER_TIMEOUT, wait_ready};
 use super::{Outcome, Run, warm_up};
 use crate::error::RunError;
-use crate::worker::process::Worker;
-use crate::worker::protocol::{Event, Job, Load};
+use crate::run::worker::Worker;
+use walrus_worker::protocol::{Event, Job, Load};
 
 /// Limits of the load that precedes a row's first repeat. A remote JIT compiler cannot be observed, so the time is
 /// fixed, unless the profile allows less.

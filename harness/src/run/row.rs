@@ -7,10 +7,10 @@ use crate::host::meter::Reading;
 use crate::host::proc::Device;
 use crate::plan::workload::Kind;
 use crate::results::csv::{LatencyRow, SummaryRow, ThroughputRow};
-use crate::worker::histogram;
-use crate::worker::protocol::{Drained, Load};
-use crate::worker::ramp::WAIT_S_MAX;
-use crate::worker::verify::Verification;
+use walrus_worker::histogram;
+use walrus_worker::protocol::{Drained, Load};
+use walrus_worker::ramp::WAIT_S_MAX;
+use walrus_worker::verify::Verification;
 
 /// A fixed-rate run saturates the machine if client and server together use more than this share of its cores.
 const SATURATED_SHARE: f64 = 0.85;
@@ -263,7 +263,7 @@ pub(super) fn blank_row(task: &Task) -> SummaryRow {
 mod tests {
     use super::*;
     use crate::results::fixture::plain_row;
-    use crate::worker::ramp::Totals;
+    use walrus_worker::ramp::Totals;
 
     fn sample(t_ms: u64, records_acked: u64) -> ThroughputRow {
         ThroughputRow { run_id: "r".into(), t_ms, records_acked, bytes_acked: 0, dirty_bytes: 0 }

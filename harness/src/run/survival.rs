@@ -13,8 +13,8 @@ use crate::results::csv;
 use crate::results::survival::{FILE, NAME, Setting, SurvivalRow, Trial};
 use crate::run::Env;
 use crate::run::session::SessionError;
-use crate::worker::process::Worker;
-use crate::worker::protocol::{Event, Job, Spec};
+use crate::run::worker::Worker;
+use walrus_worker::protocol::{Event, Job, Spec};
 
 /// Number of producers. Each has its own topic, so that every node of a cluster can lead one.
 const PRODUCERS: u32 = 3;

@@ -10,7 +10,7 @@ use crate::run;
 use crate::run::warm_servers::WarmServers;
 use crate::run::warm_up::WarmUp;
 use crate::run::{Env, Task};
-use crate::worker::protocol::Load;
+use walrus_worker::protocol::Load;
 
 /// Volume of a trial, small enough to avoid kernel throttling.
 const TRIAL_BYTES: u64 = 1 << 30;

@@ -17,9 +17,9 @@ use crate::error::{RunError, check_stop};
 use crate::host::jit::{self, Jit};
 use crate::host::{cores, proc};
 use crate::run::watch::{WORKER_TIMEOUT, wait_ready};
+use crate::run::worker::Worker;
 use crate::run::{Task, compaction};
-use crate::worker::process::Worker;
-use crate::worker::protocol::{Event, Job, Load, Spec};
+use walrus_worker::protocol::{Event, Job, Load, Spec};
 
 /// A rehearsal ends with a round below this, which leaves a margin for the row.
 const QUIET_PCT: f64 = jit::BUSY_PCT / 2.0;

@@ -2,11 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use walrus_worker::meminfo;
+
 use crate::error::RunError;
 use crate::host::meter::Meter;
 use crate::results::csv::ThroughputRow;
-use crate::worker::process::Worker;
-use crate::worker::protocol::{Drained, Event};
+use crate::run::worker::Worker;
+use walrus_worker::protocol::{Drained, Event};
 
 /// A worker that sends nothing for this long is considered stuck.
 pub(super) const WORKER_TIMEOUT: Duration = Duration::from_mins(3);
@@ -37,7 +39,7 @@ pub(super) fn watch(
                     t_ms,
                     records_acked: records,
                     bytes_acked: bytes,
-                    dirty_bytes: crate::host::proc::dirty_bytes(),
+                    dirty_bytes: meminfo::dirty_bytes(),
                 });
             }
             Event::Ramped => meter.restart(),
@@ -47,7 +49,7 @@ pub(super) fn watch(
                     t_ms: Duration::from_secs_f64(drained.duration_s).as_millis() as u64 + 1,
                     records_acked: drained.records,
                     bytes_acked: drained.bytes,
-                    dirty_bytes: crate::host::proc::dirty_bytes(),
+                    dirty_bytes: meminfo::dirty_bytes(),
                 });
                 return Ok(*drained);
             }

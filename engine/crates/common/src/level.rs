@@ -8,7 +8,7 @@
 //! | Level | Release | Adds |
 //! |---|---|---|
 //! | 3 | 0.3.0 | Everything that has no constant here. It is the lowest level at which this release runs |
-//! | 4 | Next | Reports of failing requests; accepted losses; holes in the metadata; lag as a time; promoted ends |
+//! | 4 | 0.4.0 | Reports of failing requests; accepted losses; holes in the metadata; lag as a time; promoted ends |
 //!
 //! Levels 1 and 2 remain only in stored data: a Raft log may begin at one of them, and is replayed as it was written.
 //!

@@ -7,7 +7,7 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use crate::error::{RunError, check_stop};
-use crate::worker::protocol::{Event, Spec};
+use walrus_worker::protocol::{Event, Spec};
 
 /// A running worker process. It is killed on drop, and when the harness exits.
 #[derive(Debug)]

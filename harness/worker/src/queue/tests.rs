@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use walrus_drivers::{Ack, Consumer, Producer};
 
 use super::*;
-use crate::worker::record::{Header, Pool, RecordBytes, peek};
+use crate::record::{Header, Pool, RecordBytes, peek};
 
 const QUEUE: Queue = Queue { workers: 3, poll_records: 10, records: 1000 };
 const SIZES: RecordBytes = RecordBytes { min: 64, max: 64 };
@@ -120,7 +120,7 @@ impl QueueWorker for Client<'_> {
 
 /// Returns the result of the load, and the verdict on both the load and the rest of the backlog.
 fn drain(fault: Fault, queue: Queue, seconds: Option<f64>) -> (Drained, Result<(), String>) {
-    let setup = Setup { producers: 1, partitions: 1, ..crate::worker::tests::setup() };
+    let setup = Setup { producers: 1, partitions: 1, ..crate::tests::setup() };
     let broker = Broker { available: Mutex::default(), fault };
     let load = Load { record_bytes: SIZES, seconds, ..Load::default() };
     let drained = run(&setup, &broker, &load, queue, || Ok(true)).unwrap();

@@ -18,10 +18,10 @@ use self::ack_log::AckLog;
 pub use self::limit::{Limit, Progress};
 pub use self::open_loop::Schedule;
 use self::pauses::Pauses;
-use crate::worker::acks::AckTracker;
-use crate::worker::histogram::Latencies;
-use crate::worker::record::{Assignment, Body, Checker, Header, Pool, RecordBytes};
-use crate::worker::verify::AckedSet;
+use crate::acks::AckTracker;
+use crate::histogram::Latencies;
+use crate::record::{Assignment, Body, Checker, Header, Pool, RecordBytes};
+use crate::verify::AckedSet;
 
 /// Timeout for outstanding acknowledgements at the end of the load.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);

@@ -8,7 +8,7 @@ use std::time::Instant;
 use walrus_drivers::{DriverError, Producer};
 
 use super::{DRAIN_TIMEOUT, Limit, POLL_MAX, ProducerLoop, ProducerResult, Progress};
-use crate::worker::verify::AckedSet;
+use crate::verify::AckedSet;
 
 /// Each producer aborts one transaction in this many.
 const ABORT_STRIDE: u64 = 10;

@@ -11,12 +11,12 @@ use super::follow::Followers;
 use super::keys::Keys;
 use super::ramp::{Observation, Ramp, Step, Totals, WAIT_S_MAX};
 use super::{SAMPLE_EVERY, SAMPLE_OFTEN, WorkerError, send_event};
-use crate::host::proc;
-use crate::worker::histogram::{self, Latencies};
-use crate::worker::load::ack_log::AckLog;
-use crate::worker::load::{Limit, ProducerLoop, ProducerResult, Progress, Schedule};
-use crate::worker::protocol::{Drained, Event, Load};
-use crate::worker::record::{Assignment, Body, COMPRESSION_RATIO};
+use crate::histogram::{self, Latencies};
+use crate::load::ack_log::AckLog;
+use crate::load::{Limit, ProducerLoop, ProducerResult, Progress, Schedule};
+use crate::meminfo;
+use crate::protocol::{Drained, Event, Load};
+use crate::record::{Assignment, Body, COMPRESSION_RATIO};
 
 /// The state that the threads of a load share.
 struct Job<'a> {
@@ -213,7 +213,7 @@ impl<'a> Job<'a> {
             busy.map(|(id, progress)| progress.bytes.load(Relaxed) / assignment.topics_of(id)).min().unwrap_or(0)
         };
         let totals = Totals { seconds: start.elapsed().as_secs_f64(), records, bytes };
-        match ramp.observe(Observation { totals, partition_bytes, dirty_bytes: proc::dirty_bytes() }) {
+        match ramp.observe(Observation { totals, partition_bytes, dirty_bytes: meminfo::dirty_bytes() }) {
             Step::Continue => {}
             Step::Measure => {
                 self.progress.iter().for_each(|progress| progress.is_ramping.store(false, Relaxed));

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
-use crate::worker::acks;
+use crate::acks;
 
 /// Acknowledges half of the in-flight records per poll, and tracks the peak bytes in flight.
 #[derive(Default)]
@@ -121,7 +121,7 @@ fn a_synchronous_write_is_timed_individually() {
     let limit = Limit::new(Instant::now(), None, Some(64 << 10));
     let result =
         producer_loop().run_closed(&mut AtOnce::default(), Some(1 << 20), &limit, &Progress::default()).unwrap();
-    let median_us = crate::worker::histogram::at(&result.latencies.percentiles_us(), 50.0).unwrap();
+    let median_us = crate::histogram::at(&result.latencies.percentiles_us(), 50.0).unwrap();
     assert!((1_000.0..30_000.0).contains(&median_us), "{median_us} µs; 64 of them take 64 ms");
 }
 

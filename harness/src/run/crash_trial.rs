@@ -7,12 +7,12 @@ use walrus_faults::{DiskCache, DiskSize, Machine, cut_power};
 
 use crate::error::RunError;
 use crate::results::survival::{Event, SurvivalRow, Trial};
-use crate::worker::load::ack_log;
-use crate::worker::process::Worker;
-use crate::worker::protocol::{Job, Load, Spec};
-use crate::worker::record::RecordBytes;
-use crate::worker::verify::AckedSet;
-use crate::worker::{WorkerError, protocol, ready, send_event};
+use crate::run::worker::Worker;
+use walrus_worker::load::ack_log;
+use walrus_worker::protocol::{Job, Load, Spec};
+use walrus_worker::record::RecordBytes;
+use walrus_worker::verify::AckedSet;
+use walrus_worker::{WorkerError, protocol, ready, send_event};
 
 /// Total records per second. Low enough for most systems to sustain even with an fsync per acknowledgement.
 const RATE_PER_S: f64 = 10_000.0;

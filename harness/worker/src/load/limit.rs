@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::worker::follow::Followers;
+use crate::follow::Followers;
 
 /// Producers reserve the fixed volume in portions of this size, so that they all finish together.
 const PORTION_BYTES: u64 = 256 << 10;

@@ -9,9 +9,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::worker::acks;
-use crate::worker::acks::Ranges;
-use crate::worker::record::{Assignment, Checker, Header};
+use crate::acks;
+use crate::acks::Ranges;
+use crate::record::{Assignment, Checker, Header};
 
 /// The records that one producer sent, and which of them were acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -259,7 +259,7 @@ impl Stream {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::worker::record::{Pool, RecordBytes};
+    use crate::record::{Pool, RecordBytes};
 
     const ONE: Assignment = Assignment { producers: 1, topics: 1, is_shared: false };
 

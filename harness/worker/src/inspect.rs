@@ -10,10 +10,10 @@ use walrus_drivers::{Ack, DriverError, Session, Setup};
 
 use super::read::{FETCH_WAIT, IDLE_TIMEOUT, for_each_topic};
 use super::{WorkerError, send_event};
-use crate::worker::protocol::Event;
-use crate::worker::record;
-use crate::worker::record::{Assignment, Checker, HEADER_BYTES, Header, Pool, RecordBytes};
-use crate::worker::verify::{AckedSet, TopicVerifier, Verification};
+use crate::protocol::Event;
+use crate::record;
+use crate::record::{Assignment, Checker, HEADER_BYTES, Header, Pool, RecordBytes};
+use crate::verify::{AckedSet, TopicVerifier, Verification};
 
 /// The producer id of marker records. No real producer has it.
 const MARKER: u32 = u32::MAX;

@@ -1,4 +1,4 @@
-//! The messages between the harness and its workers. [`crate::worker`] describes the protocol.
+//! The messages between the harness and its workers. The [crate](crate) describes the protocol.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -6,10 +6,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use walrus_drivers::{Deployment, Setup};
 
-use crate::results::survival::{SurvivalRow, Trial};
-use crate::worker::ramp::Totals;
-use crate::worker::record::RecordBytes;
-use crate::worker::verify::{AckedSet, Verification};
+use crate::ramp::Totals;
+use crate::record::RecordBytes;
+use crate::survival::{SurvivalRow, Trial};
+use crate::verify::{AckedSet, Verification};
 
 /// The job description, sent as the first line of a worker's input.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -63,7 +63,7 @@ pub enum Job {
         #[serde(rename = "claims")]
         acked_sets: Vec<AckedSet>,
     },
-    /// Run a crash test. See [`crate::results::survival`].
+    /// Run a crash test. See [`crate::survival`].
     Crash(Trial),
 }
 
@@ -84,7 +84,7 @@ pub struct Load {
     pub tail: bool,
     /// Number of consumer groups that follow the topics instead.
     pub groups: u32,
-    /// Whether a ramp precedes the measured `seconds`: see [`crate::worker::ramp`] for a closed loop. An open loop
+    /// Whether a ramp precedes the measured `seconds`: see [`crate::ramp`] for a closed loop. An open loop
     /// fills the retention before `go`.
     pub has_ramp: bool,
     /// Makes the last producer send this many records per second beside a closed loop.

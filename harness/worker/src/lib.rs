@@ -1,5 +1,8 @@
 //! The worker: the process in which the client (or the embedded store) runs.
 //!
+//! Everything that the harness does for each record belongs in this crate. The profile `measure` compiles the rest of
+//! the harness without optimisation, which takes a seventh of the time.
+//!
 //! # Protocol
 //! The harness starts one worker per job and exchanges lines of JSON with it. A worker written in another language only
 //! needs to implement `load` jobs.
@@ -34,7 +37,7 @@
 //!   together, whichever is first (one of them may be null). Then the window is drained.
 //! - Open loop: record number t of producer p of P is due `(t·P + p) / rate_per_s` seconds after
 //!   `go`. Latency counts from then. Records due before `warmup_s` are not timed.
-//! - [`crate::worker::record`] defines the record format. A producer's records have the sequence numbers 0, 1, 2 …
+//! - [`crate::record`] defines the record format. A producer's records have the sequence numbers 0, 1, 2 …
 //!   Record t goes to the producer's topic number t mod k, with the per-topic sequence t div k. The k topics of
 //!   producer p are p, p+P, p+2P …, or only p mod T if there are more producers than topics.
 //!
@@ -45,21 +48,21 @@
 //!  "latency_us":[[50.0,120.5],[99.0,900.0]], "lateness_us":[]}
 //! ```
 //! `duration_s` runs from `go` to the last ack; `acked` holds half-open, sorted ranges of sequence numbers;
-//! `latency_us` holds pairs of percentile and µs at [`crate::worker::histogram::PERCENTILES`].
+//! `latency_us` holds pairs of percentile and µs at [`crate::histogram::PERCENTILES`].
 
 pub mod acks;
-pub mod crash_trial;
 mod follow;
 pub mod histogram;
 mod inspect;
 pub mod keys;
 pub mod load;
-pub mod process;
+pub mod meminfo;
 pub mod protocol;
 mod queue;
 pub mod ramp;
 mod read;
 pub mod record;
+pub mod survival;
 #[cfg(test)]
 mod tests;
 pub mod verify;
@@ -68,9 +71,10 @@ mod write;
 use std::io::{BufRead, Write};
 use std::time::{Duration, Instant};
 
-use walrus_drivers::{DriverError, Session, Usage, registry};
+use walrus_drivers::{DriverError, Session, System, Usage, registry};
 
 use self::protocol::{Event, Job, Spec};
+use self::survival::Trial;
 
 /// Time between two samples.
 pub const SAMPLE_EVERY: Duration = Duration::from_millis(500);
@@ -92,9 +96,12 @@ pub enum WorkerError {
     Panic,
 }
 
+/// Runs a [`Job::Crash`]. The harness provides it, because such a job starts servers and further workers.
+pub type CrashTrial = fn(&Spec, &Trial, &dyn System) -> Result<(), WorkerError>;
+
 /// Runs one job over stdin and stdout, and returns the process exit code.
-pub fn main() -> i32 {
-    match run() {
+pub fn main(crash_trial: CrashTrial) -> i32 {
+    match run(crash_trial) {
         Ok(()) => 0,
         Err(WorkerError::Pipe(_)) => 2,
         Err(error) => {
@@ -104,7 +111,7 @@ pub fn main() -> i32 {
     }
 }
 
-fn run() -> Result<(), WorkerError> {
+fn run(crash_trial: CrashTrial) -> Result<(), WorkerError> {
     let mut line = String::new();
     std::io::stdin().lock().read_line(&mut line)?;
     let spec: Spec = serde_json::from_str(&line)?;
@@ -114,7 +121,7 @@ fn run() -> Result<(), WorkerError> {
             remedy: "`harness systems` lists the known ones".into(),
         })?;
     if let Job::Crash(trial) = &spec.job {
-        return crash_trial::run(&spec, trial, system.as_ref());
+        return crash_trial(&spec, trial, system.as_ref());
     }
     let opening = Instant::now();
     let session = system.open(&spec.setup)?;
@@ -194,7 +201,7 @@ fn settle(session: &dyn Session) -> Result<(), WorkerError> {
 }
 
 /// Sends `ready` and waits for `go`. Returns false if anything else arrives.
-fn ready() -> Result<bool, WorkerError> {
+pub fn ready() -> Result<bool, WorkerError> {
     send_event(&Event::Ready)?;
     Ok(read_command()?.as_deref() == Some("go"))
 }
@@ -207,7 +214,7 @@ fn read_command() -> Result<Option<String>, std::io::Error> {
 }
 
 /// Sends an event to the harness.
-pub(crate) fn send_event(event: &Event) -> Result<(), std::io::Error> {
+pub fn send_event(event: &Event) -> Result<(), std::io::Error> {
     let mut line = serde_json::to_vec(event)?;
     line.push(b'\n');
     let mut out = std::io::stdout().lock();

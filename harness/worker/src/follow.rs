@@ -11,11 +11,11 @@ use std::time::{Duration, Instant, SystemTime};
 use walrus_drivers::{Consumer, DriverError, GroupMember, Session, Setup};
 
 use super::read::{FETCH_WAIT, IDLE_TIMEOUT};
-use crate::worker::histogram::Latencies;
-use crate::worker::load::Schedule;
-use crate::worker::protocol::Load;
-use crate::worker::record::Assignment;
-use crate::worker::verify::{AckedSet, TopicVerifier, Verification};
+use crate::histogram::Latencies;
+use crate::load::Schedule;
+use crate::protocol::Load;
+use crate::record::Assignment;
+use crate::verify::{AckedSet, TopicVerifier, Verification};
 
 /// Members of each consumer group.
 const MEMBERS: usize = 2;

@@ -9,10 +9,10 @@ use walrus_drivers::{Consumer, DriverError, Session, Setup, Usage};
 use super::keys::Keys;
 use super::write::with_samples;
 use super::{WorkerError, ready};
-use crate::worker::load::Progress;
-use crate::worker::protocol::Drained;
-use crate::worker::record::Assignment;
-use crate::worker::verify::{AckedSet, TopicVerifier, Verification};
+use crate::load::Progress;
+use crate::protocol::Drained;
+use crate::record::Assignment;
+use crate::verify::{AckedSet, TopicVerifier, Verification};
 
 /// If no record arrives for this long, the remaining ones count as missing.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
