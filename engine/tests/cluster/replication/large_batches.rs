@@ -100,7 +100,8 @@ fn a_write_that_fails_halfway_on_the_leader_does_not_reach_its_followers() {
 /// This is what a truncation does to the pages that are in a socket already.
 #[test]
 fn a_follower_rejects_batches_that_are_zeroed_on_their_way_and_gets_them_again() {
-    let cluster = start(3, &[]);
+    // With TLS, the leader sends copies.
+    let cluster = Cluster::start_open(3, &[]);
     cluster.register("t", &[]);
     let leader = cluster.leader(1, "t");
     let follower = cluster.other_than(&[leader]);
