@@ -7,11 +7,15 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::types::{NodeId, SegmentUid};
 use walrus_metadata::state::segment_spec::segment_spec;
 use walrus_metadata::state::{Command, PartitionIndex, PartitionInfo, Phase, Replica, SegmentInfo, State};
+use walrus_peer::service::Purpose;
 use walrus_store::SegmentSpec;
 
 use crate::log::Log;
@@ -20,6 +24,8 @@ use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
 
 /// Maximum number of segments per round.
 const SEGMENTS_MAX: usize = 256;
+/// Maximum number of segments that are checked at a time: one for each connection that is kept open.
+const CHECKS_MAX: usize = Purpose::Call.idle_max();
 
 /// A planned change that removes departing nodes from a sealed segment's replica set.
 struct Departure {
@@ -33,23 +39,36 @@ struct Departure {
 /// partitions with a departing replica between the passes.
 pub async fn round(log: &Arc<Log>, complete: &HashSet<SegmentUid>, affected: &mut PartitionIndex) {
     let departures = log.context.metadata.view(|state| plan(log, state, complete, affected));
-    let mut short = HashSet::new();
-    for Departure { spec, count, from, to } in departures {
-        // Skip a node for the rest of the round once it fails, or its timeouts would delay all other segments.
-        if to.iter().any(|replica| short.contains(&replica.node_id)) {
-            continue;
-        }
-        if let Some(node_id) = first_that_lacks(log, spec, count, &to).await {
-            tracing::debug!(node = %node_id, segment = %spec.uid, "decommission is waiting for an incomplete replica");
-            short.insert(node_id);
-            continue;
-        }
-        let command =
-            Command::SetReplicas { incarnation_id: log.context.metadata.incarnation_id(), uid: spec.uid, from, to };
-        if let Err(error) = log.context.metadata.propose(command).await {
-            tracing::debug!(segment = %spec.uid, %error, "failed to remove a departing node from the replica set");
-            return;
-        }
+    let (slots, short) = (Semaphore::new(CHECKS_MAX), Mutex::default());
+    let checked = join_all(departures.into_iter().map(|departure| check(log, departure, &slots, &short))).await;
+    // Concurrent proposals share Raft entries. One commit after the other would keep repair waiting for up to a minute.
+    join_all(checked.into_iter().flatten().map(|departure| propose(log, departure))).await;
+}
+
+/// Returns the departure if the remaining replicas are complete. `short` holds the nodes that have failed a check in
+/// this round. They are not asked again, or their timeouts would delay all other segments.
+async fn check(
+    log: &Arc<Log>,
+    departure: Departure,
+    slots: &Semaphore,
+    short: &Mutex<HashSet<NodeId>>,
+) -> Option<Departure> {
+    let Departure { spec, count, ref to, .. } = departure;
+    let _slot = slots.acquire().await;
+    if to.iter().any(|replica| short.lock().contains(&replica.node_id)) {
+        return None;
+    }
+    let Some(node_id) = first_that_lacks(log, spec, count, to).await else { return Some(departure) };
+    tracing::debug!(node = %node_id, segment = %spec.uid, "decommission is waiting for an incomplete replica");
+    short.lock().insert(node_id);
+    None
+}
+
+async fn propose(log: &Log, Departure { spec, from, to, .. }: Departure) {
+    let command =
+        Command::SetReplicas { incarnation_id: log.context.metadata.incarnation_id(), uid: spec.uid, from, to };
+    if let Err(error) = log.context.metadata.propose(command).await {
+        tracing::debug!(segment = %spec.uid, %error, "failed to remove a departing node from the replica set");
     }
 }
 

@@ -43,6 +43,25 @@ fn decommissioning_keeps_writes_available_and_segments_fully_replicated() {
     assert!(matches!(&rejected, ClientError::Rejected { code: ErrorCode::BadRequest, .. }), "{rejected}");
 }
 
+/// Repair waits while the departing node is removed from the replica sets, so that must not take a commit per segment.
+#[test]
+fn the_segments_of_a_departing_node_share_raft_entries() {
+    const SEGMENTS: u64 = 200;
+    let cluster = start(3, &["--max-segment-entries", "1"]);
+    cluster.register("t", &[]);
+    let mut client = cluster.client(1);
+    let segments = || cluster.state(1, "t")["current_segment"].as_u64().expect("a number");
+    while segments() <= SEGMENTS {
+        eventually("the record is stored", || client.put("t", b"x").is_ok());
+    }
+    let entries = || eventually("node 1 answers", || cluster.node(1).metrics()?["last_log_index"].as_u64());
+    let before = entries();
+    client.leave(NodeId(3)).unwrap();
+    eventually("the node is no longer a member", || members_are(&mut client, &[1, 2]));
+    let used = entries() - before;
+    assert!(used < SEGMENTS / 2, "{used} entries");
+}
+
 /// The machine may be reused for another cluster.
 #[test]
 fn a_decommissioned_node_is_no_longer_contacted() {
