@@ -25,11 +25,11 @@ pub mod registry;
 pub mod remote;
 #[cfg(feature = "rocksdb")]
 pub mod rocksdb;
+mod sequence_ranges;
 mod server_process;
 mod settings;
 #[cfg(target_os = "linux")]
 pub mod slow_fsync;
-mod topic_batch;
 #[cfg(feature = "upstream")]
 pub mod upstream;
 pub mod walrus;

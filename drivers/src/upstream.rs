@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use walrus_rust::{FsyncSchedule, ReadConsistency, Walrus};
 
 use crate::process::io_error;
+use crate::sequence_ranges::SequenceRanges;
 use crate::settings::Settings;
-use crate::topic_batch::{SequenceRanges, TopicBatch};
 use crate::{Ack, Consumer, Deployment, DriverError, Durability, Producer, Server, Session, Setup, System, Tools};
 
 /// The crate rejects larger batches.
@@ -271,5 +271,64 @@ impl Consumer for UpstreamConsumer<'_> {
             // The crate has no blocking read, so poll.
             std::thread::sleep(Duration::from_millis(1));
         }
+    }
+}
+
+/// The records of one topic for a batch call, stored contiguously, with their sequence numbers.
+#[derive(Debug, Default)]
+struct TopicBatch {
+    bytes: Vec<u8>,
+    ends: Vec<usize>,
+    sequences: SequenceRanges,
+}
+
+impl TopicBatch {
+    fn push(&mut self, sequence_number: u64, record: &[u8]) {
+        self.bytes.extend_from_slice(record);
+        self.ends.push(self.bytes.len());
+        self.sequences.push(sequence_number);
+    }
+
+    fn records(&self) -> impl Iterator<Item = &[u8]> + Clone {
+        let starts = std::iter::once(0).chain(self.ends.iter().copied());
+        starts.zip(&self.ends).map(|(start, &end)| &self.bytes[start..end])
+    }
+
+    fn len(&self) -> usize {
+        self.ends.len()
+    }
+
+    fn bytes(&self) -> usize {
+        self.bytes.len()
+    }
+
+    fn is_empty(&self) -> bool {
+        self.ends.is_empty()
+    }
+
+    /// Reports the batch's outcome in `acks` and empties it, keeping its memory.
+    fn complete(&mut self, ok: bool, acks: &mut Vec<Ack>) {
+        self.bytes.clear();
+        self.ends.clear();
+        self.sequences.complete(ok, acks);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_batch_returns_its_records_and_acknowledges_them_as_ranges() {
+        let mut batch = TopicBatch::default();
+        for (sequence_number, record) in [(3, &b"a"[..]), (4, b""), (7, b"ccc")] {
+            batch.push(sequence_number, record);
+        }
+        assert_eq!(batch.records().collect::<Vec<_>>(), [&b"a"[..], b"", b"ccc"]);
+        let mut acks = Vec::new();
+        batch.complete(true, &mut acks);
+        let runs: Vec<_> = acks.iter().map(|ack| (ack.first_sequence, ack.count)).collect();
+        assert_eq!(runs, [(3, 2), (7, 1)]);
+        assert!(batch.is_empty());
     }
 }

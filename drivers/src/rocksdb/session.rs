@@ -10,8 +10,8 @@ use rocksdb::{DB, DBRawIterator, Options, ReadOptions, WaitForCompactOptions, Wr
 use super::OWN_SETTINGS;
 use super::keys::{KeyForm, KeySpace};
 use crate::process::io_error;
+use crate::sequence_ranges::SequenceRanges;
 use crate::settings::Settings;
-use crate::topic_batch::SequenceRanges;
 use crate::{Ack, Consumer, DriverError, Durability, Producer, Session, Setup};
 
 pub(super) struct RocksSession {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use walrus_client::{ClientConfig, ClientError, Outcome, Pipeline, PipelineConfig, RecordBatch};
 
 use super::client::failed;
-use crate::topic_batch::SequenceRanges;
+use crate::sequence_ranges::SequenceRanges;
 use crate::{Ack, DriverError, Producer};
 
 /// How records become requests.

@@ -13,7 +13,6 @@ use serde::Serialize;
 use walrus_worker::meminfo;
 
 use crate::error::{RunError, check_stop};
-use crate::host::proc;
 use crate::results::stats::Spread;
 use crate::results::units::thousands;
 

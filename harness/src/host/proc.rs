@@ -186,7 +186,6 @@ mod tests {
         assert!(before.rss_peak_bytes > 1 << 20);
         assert!(!thread_cpu(std::process::id()).is_empty());
         assert!(MachineCpu::read().total > 0);
-        assert!(meminfo_bytes("MemTotal") > 1 << 27);
     }
 
     #[test]

@@ -9,7 +9,6 @@ use walrus_drivers::{Tools, registry};
 use walrus_worker::meminfo;
 
 use crate::host::mount::{Mount, free_bytes};
-use crate::host::proc;
 use crate::host::proc::MachineCpu;
 use crate::plan::profile::natural_deployment;
 use crate::plan::{Plan, settings};

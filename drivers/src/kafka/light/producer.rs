@@ -16,7 +16,7 @@ use super::Config;
 use super::link::{Link, take_response};
 use super::wire::{self, CRC_AT, CRC_END, Failure, put_varint, varint_bytes};
 use crate::protocol::socket::{self, Socket};
-use crate::topic_batch::SequenceRanges;
+use crate::sequence_ranges::SequenceRanges;
 use crate::{Ack, DriverError, Producer};
 
 /// A broker recognizes duplicates only among a producer's last five batches.

@@ -17,7 +17,7 @@ pub struct Limit<'a> {
     abort: AtomicBool,
     stop: AtomicBool,
     /// The consumers that the producers must not outrun.
-    pub(in crate::worker) followers: Option<&'a Followers>,
+    pub(crate) followers: Option<&'a Followers>,
 }
 
 impl Limit<'_> {

@@ -36,7 +36,7 @@ const SAMPLE_STRIDE: u64 = 64;
 /// Capacity of the ring buffer of send times.
 const SAMPLES: usize = 8192;
 /// Maximum unacknowledged bytes per producer in an open loop.
-pub(crate) const OPEN_LOOP_BYTES_MAX: u64 = 64 << 20;
+pub const OPEN_LOOP_BYTES_MAX: u64 = 64 << 20;
 
 /// The result of one producer's load.
 #[derive(Debug)]
