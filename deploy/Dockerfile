@@ -11,11 +11,12 @@ RUN cargo build --locked --release -p walrus-engine && deploy/stage.sh target/re
 FROM scratch AS binaries
 COPY --from=build /staged/bin/walrus /staged/bin/walrus-cli /staged/share/doc/walrus/THIRD-PARTY-NOTICES /
 
-FROM scratch AS files
-COPY LICENSE /share/doc/walrus/
-# The pattern makes the file optional.
-COPY --from=binaries /THIRD-PARTY-NOTICES* /share/doc/walrus/
-COPY --from=binaries /walrus /walrus-cli /bin/
+FROM docker.io/library/debian:bookworm-slim AS files
+WORKDIR /files
+COPY LICENSE share/doc/walrus/
+# The pattern makes the notices optional. They cannot have a COPY of their own: Buildah fails one that matches no file.
+COPY --from=binaries /walrus /walrus-cli /THIRD-PARTY-NOTICES* share/doc/walrus/
+RUN mkdir bin && mv share/doc/walrus/walrus* bin/
 
 # The paths, the user, the port and the lack of an entry point are those of apache/kafka. See docs/kafka-image.md.
 FROM docker.io/library/debian:bookworm-slim AS kafka
@@ -32,7 +33,7 @@ RUN groupadd --gid 1000 appuser && \
     for name in topics cluster broker-api-versions console-producer console-consumer; do \
         cp /etc/kafka/docker/run /opt/kafka/bin/kafka-$name.sh; \
     done
-COPY --from=files / /usr/local/
+COPY --from=files /files/ /usr/local/
 USER 1000:1000
 ENV PATH=$PATH:/opt/kafka/bin WALRUS_ADDR=localhost:9092
 # No other node connects. On a fixed peer port, an empty node would first wait for a former cluster to contact it.
@@ -45,7 +46,7 @@ CMD ["/etc/kafka/docker/run"]
 FROM docker.io/library/debian:bookworm-slim AS walrus
 # The public CAs, for identity providers and other servers that Walrus connects to.
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates && rm -rf /var/lib/apt/lists/*
-COPY --from=files / /usr/local/
+COPY --from=files /files/ /usr/local/
 RUN walrus-cli completions bash > /etc/walrus-cli.bash && echo '. /etc/walrus-cli.bash' >> /etc/bash.bashrc
 RUN groupadd --gid 10001 walrus && \
     useradd --uid 10001 --gid walrus --home-dir /var/lib/walrus --shell /usr/sbin/nologin walrus && \
