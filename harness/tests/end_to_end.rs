@@ -201,8 +201,8 @@ fn a_slow_fsync_delays_every_poll_of_a_queue() {
         // The test framework captures `println!`, and CI has to see this line.
         return writeln!(std::io::stderr(), "SKIPPED: failed to delay fsyncs: {error}").unwrap();
     }
-    // Each of the four cases runs twice, and the broker is killed after the second run.
-    let summary = verified_rows("queue-slow-fsync", 8);
+    // Each of the four cases runs three times, and the broker is killed after the last run.
+    let summary = verified_rows("queue-slow-fsync", 12);
     assert!(flag_values(&summary, "fsync_delay_ms").iter().all(|ms| *ms >= 4.0), "{summary}");
     let single = column(&summary, "run_id").iter().position(|id| id.contains("w1-poll1.")).unwrap();
     assert!(column(&summary, "records_per_s")[single].parse::<f64>().unwrap() < 250.0, "{summary}");
