@@ -64,7 +64,7 @@ fn overview(view: &View<'_>, card: &Scorecard, first: Option<&Figure>) -> Markup
         (folded("folded", &others, &Scorecard::of_embedded(view)))
         p.muted {
             @if card.tally().is_some() {
-                "Similar: within 10%, or the ranges of the runs overlap. A single run within 25% has no verdict. "
+                "Similar: within 10%. No verdict: further apart with overlapping runs, or a single run within 25%. "
             }
             @if card.lines.iter().any(|line| line.about.contains(Client::Light.name())) {
                 "Light client: the benchmark's own Kafka client, which needs less CPU than librdkafka. "

@@ -62,8 +62,12 @@ pub fn skipped(env: &Value) -> Vec<String> {
 }
 
 /// Returns the distinct warnings of the run and all its resumptions.
+///
+/// Each resumption measures the machine again, so of warnings that differ only in their numbers, the first is kept.
 pub fn warnings(env: &Value) -> Vec<String> {
-    list(env, "warnings").into_iter().map(plain).collect()
+    let wording = |text: &str| text.split(' ').filter(|word| word.contains(char::is_alphabetic)).collect::<String>();
+    let mut seen = std::collections::HashSet::new();
+    list(env, "warnings").into_iter().map(plain).filter(|text| seen.insert(wording(text))).collect()
 }
 
 /// Renders a table of each system's version and licence.
@@ -118,6 +122,8 @@ mod tests {
     fn warnings_are_deduplicated_across_resumptions() {
         let env = serde_json::json!({"warnings": ["a"], "continued": [{"warnings": ["b", "a"]}, {}]});
         assert_eq!(warnings(&env), ["a", "b"]);
+        let env = serde_json::json!({"warnings": ["v1: 9 MB"], "continued": [{"warnings": ["v1: 10 MB", "v2: 9 MB"]}]});
+        assert_eq!(warnings(&env), ["v1: 9 MB", "v2: 9 MB"]);
     }
 
     #[test]

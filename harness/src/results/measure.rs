@@ -275,12 +275,14 @@ impl Ratio {
         let measures_the_client = [first, second].iter().all(|one| one.caveats.contains(&Caveat::CLIENT_BOUND));
         let repeats_overlap = a.min <= b.max && b.min <= a.max;
         let is_within = |factor: f64| (1.0 / factor..=factor).contains(&value);
-        let is_similar = repeats_overlap || is_within(SIMILAR);
+        let is_similar = is_within(SIMILAR);
+        // Repeats that scatter this widely show neither a difference nor a tie.
+        let is_scattered = repeats_overlap && !is_similar;
         let is_close_single_run = a.count.min(b.count) == 1 && is_within(SINGLE_RUN_NOISE);
         let was_slowed = |reading: &Reading| reading.caveats.contains(&Caveat::STOLEN);
         // Stolen time may explain a deficit or a tie, but not a lead.
         let is_distorted = was_slowed(behind) || is_similar && (was_slowed(first) || was_slowed(second));
-        let standing = if measures_the_client || is_close_single_run || is_distorted {
+        let standing = if measures_the_client || is_close_single_run || is_scattered || is_distorted {
             "no verdict"
         } else if is_similar {
             "similar"

@@ -211,9 +211,9 @@ fn a_fixed_rate_line_uses_the_highest_rate_that_both_systems_sustain() {
 }
 
 #[test]
-fn overlapping_repeats_are_similar() {
+fn distant_medians_with_overlapping_repeats_have_no_verdict() {
     let f = duel(|row| row.records_per_s *= if row.repeat == 3 { 1.5 } else { 1.0 });
-    assert_eq!(ratio(&line(&f, "Burst")).as_deref(), Some("1.50 similar"));
+    assert_eq!(ratio(&line(&f, "Burst")).as_deref(), Some("1.50 no verdict"));
 }
 
 #[test]
