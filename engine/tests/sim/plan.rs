@@ -249,11 +249,11 @@ impl Plan {
             Bug::CompactionStarvesRepair => &[Feature::Compaction, Feature::Repair],
             Bug::DecommissionUnchecked => &[Feature::Settings, Feature::Decommission],
             Bug::UnfetchedReplicaListed => &[Feature::Settings, Feature::Repair],
-            Bug::BucketErrorSkips
-            | Bug::EvictedUnverified
-            | Bug::LossIgnoresBucket
-            | Bug::ForeignTokenIgnored
-            | Bug::SweepIgnoresAttempts => &[Feature::Tiering],
+            Bug::BucketErrorSkips | Bug::EvictedUnverified | Bug::ForeignTokenIgnored | Bug::SweepIgnoresAttempts => {
+                &[Feature::Tiering]
+            }
+            // All replicas must lose an offloaded record. Blackouts cause that, and only keyed runs have them.
+            Bug::LossIgnoresBucket => &[Feature::Transactions, Feature::Tiering],
             // With retention, three idempotent producers write and repeat their requests.
             Bug::ReplaySkipsEvicted => &[Feature::Retention, Feature::Settings, Feature::Tiering],
             Bug::AbortedRecordAcquired => &[Feature::Transactions, Feature::ShareGroup],
@@ -268,7 +268,9 @@ impl Plan {
             _ => &[Feature::Settings],
         };
         let can_show = match bug {
-            Bug::CompactsUnsynced | Bug::LookupCrossesGap => self.limits.blackouts,
+            Bug::CompactsUnsynced | Bug::LookupCrossesGap | Bug::LossIgnoresBucket => self.limits.blackouts,
+            // Only with two replicas does one response tell where the segment ends.
+            Bug::CopiedBeforeAllReplied => self.away.is_some() && !self.limits.three_nodes,
             Bug::CrashForgotten => self.topics.iter().any(|(durability, _)| *durability == Durability::PageCache),
             Bug::HighWatermarkByLeaseOnly
             | Bug::LeaseFromReply

@@ -101,8 +101,12 @@ pub fn find_bug(bug: &str, first: u64, count: u64) -> bool {
         if output.status.success() && number_of(seed).is_multiple_of(PROGRESS_SEEDS) {
             println!("bug {bug}: still searching after {} of {count} seeds", number_of(seed));
         }
+        if output.status.success() {
+            return true;
+        }
         // A failure counts only if the seed passes without the bug, which rules out false alarms and a lack of memory.
-        if output.status.success() || !run(seed, None, None).status.success() {
+        if !run(seed, None, None).status.success() {
+            println!("bug {bug}: seed {seed} also FAILS without the bug; replay it with: make sim SEED={seed}");
             return true;
         }
         let mut found = found.lock();

@@ -334,7 +334,8 @@ fn record_write_back(states: &mut HashMap<SegmentUid, State>, uid: SegmentUid, c
 fn decide(log: &Arc<Log>, states: &mut HashMap<SegmentUid, State>, tasks: &mut JoinSet<TaskResult>) {
     let unreachable = log.context.metadata.unreachable_nodes();
     for state in states.values_mut().filter(|state| matches!(state.progress, Progress::Fencing)) {
-        if !state.avoid_bad_sources(&unreachable) {
+        // This also waits for all replicas once a write-back has failed, which would hide the injected bug.
+        if !state.avoid_bad_sources(&unreachable) && !injected_bugs::is_on(Bug::CopiedBeforeAllReplied) {
             continue;
         }
         let Some(end) = end_of(log, state) else { continue };
