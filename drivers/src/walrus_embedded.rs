@@ -1,4 +1,4 @@
-//! The embedded Walrus log, through the public API of `walrus-log`.
+//! The embedded Walrus log, through the public API of `walrus-embedded`.
 //!
 //! With one record in flight, each append waits for its write. Otherwise appends are pipelined.
 
@@ -6,12 +6,12 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
-use walrus_log::{Appender, Log, Options, Topic};
+use walrus_embedded::{Appender, Log, Options, Topic};
 
 use crate::settings::Settings;
 use crate::{Ack, Consumer, Deployment, DriverError, Durability, Producer, Server, Session, Setup, System, Tools};
 
-/// The `walrus-log` library.
+/// The `walrus-embedded` library.
 #[derive(Debug, Default)]
 pub struct WalrusEmbedded;
 
@@ -60,8 +60,8 @@ impl LogSession {
         let options = Options {
             durability: match setup.durability {
                 Durability::Memory => return Err(no_memory_durability()),
-                Durability::PageCache => walrus_log::Durability::PageCache,
-                Durability::Synced => walrus_log::Durability::Synced,
+                Durability::PageCache => walrus_embedded::Durability::PageCache,
+                Durability::Synced => walrus_embedded::Durability::Synced,
             },
             segment_records: settings.number("segment_entries", defaults.segment_records)?,
             segment_bytes: settings.number("segment_bytes", defaults.segment_bytes)?,
@@ -199,6 +199,6 @@ fn no_memory_durability() -> DriverError {
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "fits `map_err`")]
-fn failed(error: walrus_log::Error) -> DriverError {
+fn failed(error: walrus_embedded::Error) -> DriverError {
     DriverError::System(format!("log: {error}"))
 }

@@ -13,13 +13,13 @@ use walrus_metadata::state::State;
 use super::Broker;
 use crate::log::ends::Ends;
 use crate::log::in_sync::{ReplicaStates, holders, lag_report};
-use crate::log::rpc::messages::LagReport;
+use crate::log::rpc::messages::ReplicaLagReport;
 
 /// Maximum age of the reports behind [`Broker::recent_replica_lag`].
 const MAX_AGE: Duration = Duration::from_secs(1);
 
 /// A node's lag report, or `None` if it did not respond.
-type Reply = Option<Arc<LagReport>>;
+type Reply = Option<Arc<ReplicaLagReport>>;
 
 /// The in-sync replicas and the ends of all partitions.
 pub struct Replicas {
@@ -32,7 +32,7 @@ pub struct Replicas {
 pub(super) struct Cache {
     full: Cached<Arc<Replicas>>,
     /// Each node has its own lock, so that a slow one delays only the callers that need it.
-    lag: Mutex<BTreeMap<NodeId, Arc<Cached<Reply>>>>,
+    replica_lag: Mutex<BTreeMap<NodeId, Arc<Cached<Reply>>>>,
 }
 
 /// A response, and when it was requested.
@@ -116,7 +116,7 @@ impl Broker {
                 return reports;
             }
             let requests = missing.into_iter().map(|node_id| async move {
-                let cached = Arc::clone(self.replica_states.lag.lock().entry(node_id).or_default());
+                let cached = Arc::clone(self.replica_states.replica_lag.lock().entry(node_id).or_default());
                 let request = async { lag_report(&self.log, node_id).await.map(Arc::new) };
                 (node_id, cached.get(max_age, request).await)
             });
@@ -134,7 +134,7 @@ impl Broker {
     }
 }
 
-fn responses(replies: Vec<(NodeId, Reply)>) -> BTreeMap<NodeId, Arc<LagReport>> {
+fn responses(replies: Vec<(NodeId, Reply)>) -> BTreeMap<NodeId, Arc<ReplicaLagReport>> {
     replies.into_iter().filter_map(|(node_id, report)| Some((node_id, report?))).collect()
 }
 
@@ -164,7 +164,7 @@ mod tests {
         let broker = nodes[0].broker();
         let settings = TopicSettings { replicas: Some(1), ..TopicSettings::default() };
         eventually("the topic is created", || runtime.block_on(topics::register(broker, "t", settings)).ok());
-        let asked = || std::mem::take(&mut *broker.replica_states.lag.lock()).into_keys().collect::<Vec<_>>();
+        let asked = || std::mem::take(&mut *broker.replica_states.replica_lag.lock()).into_keys().collect::<Vec<_>>();
         eventually("only the replica is asked", || {
             runtime.block_on(broker.recent_replica_lag(&["t"], &mut BTreeSet::new()));
             asked() == [broker.context.metadata.view(|state| state.named("t").last().leader)]

@@ -1,7 +1,7 @@
 //! Determines the in-sync replicas (ISR) of partitions from the reports of nodes.
 //!
 //! The metadata lists where replicas belong, not what they hold. Each node therefore reports the partitions in which it
-//! lacks data ([`crate::log::catch_up`]), and each leader reports the followers that lag in its open
+//! lacks data ([`crate::log::incomplete_segments`]), and each leader reports the followers that lag in its open
 //! segment. The ISR is informational: commits and recovery use quorums and never read it.
 //!
 //! **Invariant:** the ISR of a partition is never larger than the number of healthy replicas of any of its segments,
@@ -19,7 +19,7 @@ use walrus_metadata::state::{PartitionInfo, Phase, Replica, SegmentInfo, State};
 
 use super::Log;
 use super::rpc::call;
-use super::rpc::messages::{LagReport, LedPartition, ReplicaReport, ReplicaRequest, ReplicaResponse};
+use super::rpc::messages::{LedPartition, ReplicaLagReport, ReplicaReport, ReplicaRequest, ReplicaResponse};
 
 /// Timeout for a node's report. A node that misses it is in no ISR.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -27,7 +27,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The combined reports of the nodes that responded.
 #[derive(Debug, Default)]
 pub struct ReplicaStates {
-    nodes: BTreeMap<NodeId, Arc<LagReport>>,
+    nodes: BTreeMap<NodeId, Arc<ReplicaLagReport>>,
 }
 
 /// Returns the reports of those `nodes` that respond within `timeout`.
@@ -52,7 +52,7 @@ pub async fn reports(
 }
 
 /// Returns the lagging replicas that a node knows of, or `None` if it does not respond in time.
-pub async fn lag_report(log: &Arc<Log>, node_id: NodeId) -> Option<LagReport> {
+pub async fn lag_report(log: &Arc<Log>, node_id: NodeId) -> Option<ReplicaLagReport> {
     match ask(log, node_id, ReplicaRequest::Lag).await? {
         ReplicaResponse::Lag(report) => Some(report),
         _ => None,
@@ -80,7 +80,7 @@ pub fn holders(partition: &PartitionInfo) -> impl Iterator<Item = NodeId> {
 
 /// Returns the nodes whose reports determine whether this node lags: itself, and the leaders that it follows.
 pub fn own_leaders(log: &Log, state: &State) -> BTreeSet<NodeId> {
-    let mut nodes = log.catching_up.leaders(state, &log.replicas.me);
+    let mut nodes = log.incomplete_segments.leaders(state, &log.replicas.me);
     nodes.insert(log.context.config.node_id);
     nodes
 }
@@ -88,18 +88,18 @@ pub fn own_leaders(log: &Log, state: &State) -> BTreeSet<NodeId> {
 /// Returns reports in which this node's is real, and the others know of no lag.
 #[cfg(feature = "sim")]
 pub fn local_states(log: &Log) -> ReplicaStates {
-    let healthy = |incarnation_id| Arc::new(LagReport { incarnation_id, ..LagReport::default() });
+    let healthy = |incarnation_id| Arc::new(ReplicaLagReport { incarnation_id, ..ReplicaLagReport::default() });
     let mut nodes: BTreeMap<_, _> = log
         .context
         .metadata
         .view(|state| state.nodes.iter().map(|(id, node)| (*id, healthy(node.incarnation_id))).collect());
-    nodes.insert(log.context.config.node_id, Arc::new(super::rpc::report::lag(log)));
+    nodes.insert(log.context.config.node_id, Arc::new(super::rpc::report::replica_lag(log)));
     ReplicaStates::from_lag_reports(nodes)
 }
 
 impl ReplicaStates {
     /// Combines reports that have no offsets.
-    pub fn from_lag_reports(nodes: BTreeMap<NodeId, Arc<LagReport>>) -> Self {
+    pub fn from_lag_reports(nodes: BTreeMap<NodeId, Arc<ReplicaLagReport>>) -> Self {
         ReplicaStates { nodes }
     }
 
@@ -127,7 +127,7 @@ impl ReplicaStates {
     }
 
     /// Returns a node's report, unless it comes from another process than the registered one.
-    fn current_report(&self, state: &State, node_id: NodeId) -> Option<&LagReport> {
+    fn current_report(&self, state: &State, node_id: NodeId) -> Option<&ReplicaLagReport> {
         let report = self.nodes.get(&node_id)?;
         (report.incarnation_id == state.nodes.get(&node_id)?.incarnation_id).then_some(report)
     }
@@ -237,7 +237,7 @@ fn select<'a, T>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::catch_up::tests::{INCARNATION_ID, cluster};
+    use crate::log::incomplete_segments::tests::{INCARNATION_ID, cluster};
 
     /// Returns the ISR of `t` after `change` has edited the reports of a healthy cluster.
     fn in_sync(state: &State, change: impl FnOnce(&mut BTreeMap<NodeId, ReplicaReport>)) -> Vec<u64> {
@@ -276,7 +276,14 @@ mod tests {
         let lagging_and_under_replicated = |reporter, follower| {
             let report = |node_id: &NodeId| {
                 let disconnected = (node_id.0 == reporter).then_some(NodeId(follower)).into_iter().collect();
-                (*node_id, Arc::new(LagReport { incarnation_id: INCARNATION_ID, disconnected, ..LagReport::default() }))
+                (
+                    *node_id,
+                    Arc::new(ReplicaLagReport {
+                        incarnation_id: INCARNATION_ID,
+                        disconnected,
+                        ..ReplicaLagReport::default()
+                    }),
+                )
             };
             let states = ReplicaStates::from_lag_reports(state.nodes.keys().map(report).collect());
             let lagging = states.lagging_partitions(&state, NodeId(follower)).len();

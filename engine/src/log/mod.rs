@@ -10,7 +10,6 @@
 
 pub mod append;
 pub mod balance;
-pub mod catch_up;
 pub mod compaction;
 pub mod ends;
 pub mod failures;
@@ -19,6 +18,7 @@ mod follower_standing;
 #[cfg(test)]
 mod golden;
 pub mod in_sync;
+pub mod incomplete_segments;
 pub mod lifecycle;
 pub mod partition;
 pub mod read;
@@ -47,10 +47,10 @@ use walrus_store::Segment;
 use walrus_store::Store;
 
 use self::balance::Balance;
-use self::catch_up::CatchUp;
 use self::failures::Failures;
 use self::fetched_bytes::FetchedBytes;
 use self::follower_standing::FollowerStanding;
+use self::incomplete_segments::IncompleteSegments;
 use self::partition::name_hash::{NameHash, NameHasher};
 use self::partition::producer_budget::{self, ProducerBudget};
 use self::partition::registry::PartitionRegistry;
@@ -92,7 +92,7 @@ pub struct Log {
     /// Set once the startup cleanup has deleted obsolete segment files.
     cleaned: AtomicBool,
     /// Segments that this node has yet to catch up with.
-    catching_up: CatchUp,
+    incomplete_segments: IncompleteSegments,
     balance: Balance,
     rollovers: Histogram,
     failures: Failures,
@@ -122,7 +122,7 @@ impl Log {
             follower_standing: FollowerStanding::default(),
             applied_here,
             cleaned: AtomicBool::new(false),
-            catching_up: CatchUp::default(),
+            incomplete_segments: IncompleteSegments::default(),
             balance: Balance::default(),
             rollovers: Histogram::default(),
             failures: Failures::default(),
@@ -171,7 +171,7 @@ impl Log {
         if !unreadable.is_empty() {
             // Nothing opens a replica again that is gone, or that is sealed and complete, so its failure would stay.
             self.context.metadata.view(|state| {
-                let lagging = self.catching_up.lagging_partitions(state, &self.replicas.me);
+                let lagging = self.incomplete_segments.lagging_partitions(state, &self.replicas.me);
                 unreadable.retain(|uid| {
                     let own = state.segment(*uid).filter(|segment| self.replicas.is_named(&segment.replicas));
                     own.is_some_and(|segment| !segment.is_sealed() || lagging.contains(&uid.partition_id))
@@ -223,7 +223,7 @@ impl Log {
     /// Returns true if this node has yet to catch up with a segment of the partition.
     #[cfg(feature = "sim")]
     pub fn lags(&self, state: &State, id: walrus_common::types::PartitionId) -> bool {
-        self.catching_up.lagging_partitions(state, &self.replicas.me).contains(&id)
+        self.incomplete_segments.lagging_partitions(state, &self.replicas.me).contains(&id)
     }
 
     /// Stores what a leader replicates over `stream`, until it closes. `number` orders the connections of one leader.

@@ -28,7 +28,7 @@ static STDERR: Queue = Queue::new();
 /// Starts the thread that writes to stderr, and sends the events that pass `filter` and all panics through it. Call it
 /// once, and call [`flush`] before the process exits.
 pub fn start(filter: &str) -> io::Result<()> {
-    std::thread::Builder::new().name("walrus-log".into()).spawn(|| {
+    std::thread::Builder::new().name("walrus-stderr".into()).spawn(|| {
         let mut reported = 0;
         loop {
             // While the output rejects lines, the warning would be dropped too, and cause the next one.

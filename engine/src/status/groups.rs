@@ -115,7 +115,7 @@ pub fn shows(session: &Session, row: &GroupRow) -> bool {
 
 impl Status {
     /// Returns the [`METRICS_ROWS_MAX`] largest lags of the groups that this node coordinates.
-    pub async fn own_lags(&self, session: &Session, ages: Ages) -> Vec<GroupRow> {
+    pub async fn own_consumer_lags(&self, session: &Session, ages: Ages) -> Vec<GroupRow> {
         let me = self.broker.context.config.node_id;
         let mut groups: Vec<Group> = self.known_groups().map(|summary| Group::new(summary, Some(me))).collect();
         self.measure(&mut groups, ages).await;
@@ -148,7 +148,7 @@ impl Status {
     }
 
     /// Handles `GROUPS` without a topic. Fails if a coordinator does not respond, because a group would be missing.
-    pub async fn all_lags(&self, session: &Session) -> Result<Vec<GroupRow>, BrokerError> {
+    pub async fn all_consumer_lags(&self, session: &Session) -> Result<Vec<GroupRow>, BrokerError> {
         let GroupList { groups, is_complete, .. } = self.all_groups().await;
         if !is_complete {
             return Err(BrokerError::not_ready("a group coordinator is unavailable; try again"));
@@ -228,7 +228,7 @@ impl Status {
         // If not all ages can be found at once, those of the largest lags matter most.
         behind.sort_by_key(|(_, lag)| Reverse(lag.records));
         let found = self.ages_ms(behind.iter().map(|(_, lag)| lag.oldest)).await;
-        for (number, PartitionLag { topic, index, oldest, .. }) in behind {
+        for (number, ConsumerLag { topic, index, oldest, .. }) in behind {
             let Some(&age_ms) = found.get(&oldest) else { continue };
             let rows = &mut groups[number].rows;
             let row = rows.binary_search_by_key(&&topic, |row| &row.topic).expect("a topic with a lag has a row");
@@ -239,7 +239,7 @@ impl Status {
     }
 
     /// Sets a group's rows, in which a lag has no age yet. Returns the partitions that have a lag.
-    fn count(&self, group: &mut Group, ends: &Ends) -> Vec<PartitionLag> {
+    fn count(&self, group: &mut Group, ends: &Ends) -> Vec<ConsumerLag> {
         let GroupSummary { name, members, offsets, unfinished, first_unfinished, .. } = &group.summary;
         let first_unfinished: HashMap<PartitionId, u64> = first_unfinished.iter().copied().collect();
         let (mut lags, mut partial, mut behind) = (unfinished.clone(), BTreeSet::new(), Vec::new());
@@ -254,7 +254,7 @@ impl Status {
             let oldest = first_unfinished.get(&info.id).copied().map(Offset).or((records > 0).then_some(offset));
             behind.extend(oldest.map(|oldest| {
                 let oldest = (info.id, oldest.max(info.first_offset()));
-                PartitionLag { topic: info.topic.clone(), index: info.index, records, oldest }
+                ConsumerLag { topic: info.topic.clone(), index: info.index, records, oldest }
             }));
         });
         let row = |(topic, lag)| GroupRow {
@@ -283,7 +283,7 @@ impl Status {
 }
 
 /// A partition in which a group is behind.
-struct PartitionLag {
+struct ConsumerLag {
     topic: String,
     index: u32,
     records: u64,

@@ -61,7 +61,7 @@ impl Status {
 
     /// Handles `METRICS`. Omits the topics and groups that `session` may not describe.
     pub async fn metrics_for(&self, session: &Session) -> NodeMetrics {
-        let mut metrics = self.metrics(self.own_lags(session, Ages::Omitted).await);
+        let mut metrics = self.metrics(self.own_consumer_lags(session, Ages::Omitted).await);
         if let Some(report) = &mut metrics.broker.report {
             report.redact(
                 |partition| session.allows(Operation::Describe, topic_of(partition)),

@@ -40,7 +40,7 @@ const ENGINE: &[&str] = &[
     "log",
     "log/read/budget",
     "log/tiering/cache",
-    "log/catch_up",
+    "log/incomplete_segments",
     "log/replication",
     "log/partition",
     "context",

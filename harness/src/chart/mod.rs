@@ -21,7 +21,8 @@ use std::path::{Path, PathBuf};
 
 pub use self::palette::{Tone, style_sheet};
 use crate::results::ReportError;
-use crate::results::measure::{Ratio, Reading};
+use crate::results::measure::Reading;
+use crate::results::verdict::Ratio;
 
 /// The subdirectory of a run that holds its charts.
 pub const CHART_DIR: &str = "charts";

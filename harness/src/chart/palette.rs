@@ -2,6 +2,8 @@
 
 use plotters::style::RGBColor;
 
+use crate::results::verdict::Standing;
+
 /// A colour in both schemes, as `0xRRGGBB`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tone {
@@ -45,8 +47,12 @@ impl Tone {
     }
 
     /// Returns the colour of a ratio's standing.
-    pub fn of_standing(standing: &str) -> Self {
-        [Self::BETTER, Self::WORSE].into_iter().find(|tone| tone.class == standing).unwrap_or(Self::MUTED)
+    pub fn of_standing(standing: Standing) -> Self {
+        match standing {
+            Standing::Better => Self::BETTER,
+            Standing::Worse => Self::WORSE,
+            Standing::Similar | Standing::NoVerdict => Self::MUTED,
+        }
     }
 
     /// Returns the class in the [`style_sheet`] that gives HTML this colour.

@@ -5,9 +5,10 @@ use walrus_drivers::Deployment;
 use super::view::{self, Client, View};
 use crate::chart::{Bar, Figure, Plot, Section, Series, Strip};
 use crate::results::csv::ThroughputRow;
-use crate::results::measure::{Measure, Ratio};
+use crate::results::measure::Measure;
 use crate::results::stats::Better;
 use crate::results::units::{seconds, thousands};
+use crate::results::verdict::Ratio;
 use crate::results::{RowGroup, RowKey, labels};
 
 /// The charts of a run, by tab.

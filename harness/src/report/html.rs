@@ -9,8 +9,9 @@ use maud::{DOCTYPE, Markup, PreEscaped, html};
 use super::scorecard::{Line, Scorecard};
 use crate::chart::{self, Bar, Figure, Tone};
 use crate::results::labels::count;
-use crate::results::measure::{Footnotes, Ratio, Reading};
+use crate::results::measure::{Footnotes, Reading};
 use crate::results::stats::Better;
+use crate::results::verdict::Ratio;
 
 /// Renders a self-contained page.
 pub fn document(title: &str, main: &Markup) -> String {

@@ -13,9 +13,10 @@ use super::survival;
 use super::view::{self, Client, View};
 use crate::chart::Tone;
 use crate::results::csv::LoadMode;
-use crate::results::measure::{Caveat, Measure, Ratio, Reading};
+use crate::results::measure::{Caveat, Measure, Reading};
 use crate::results::stats::Better;
 use crate::results::units::seconds;
+use crate::results::verdict::{Ratio, Standing};
 use crate::results::{RowGroup, RowKey, labels};
 
 /// More columns do not fit a phone.
@@ -102,7 +103,7 @@ impl Line {
 
     /// Returns true if the first column is worse than the second.
     pub fn is_loss(&self) -> bool {
-        self.ratio().is_some_and(|ratio| ratio.standing == "worse")
+        self.ratio().is_some_and(|ratio| ratio.standing == Standing::Worse)
     }
 
     /// Returns the factor between the first two columns, which is at least 1 whichever is ahead.
@@ -299,7 +300,7 @@ impl Scorecard {
         workloads.sort_unstable();
         workloads.dedup();
         let total = workloads.len();
-        let [worse, better, similar] = ["worse", "better", "similar"].map(|standing| {
+        let [worse, better, similar] = [Standing::Worse, Standing::Better, Standing::Similar].map(|standing| {
             let has_standing = |workload: &mut &str| {
                 let lines = self.lines.iter().filter(|line| line.workload() == *workload);
                 lines.filter_map(Line::ratio).any(|ratio| ratio.standing == standing)

@@ -1,16 +1,11 @@
-//! The quantities by which systems are compared, the caveats that qualify them, and their ratios.
+//! The quantities by which systems are compared, and the caveats that qualify a measured value.
 
 use serde::Serialize;
 
 use crate::results::RowKey;
 use crate::results::csv::SummaryRow;
 use crate::results::stats::{Better, Spread};
-use crate::results::units::{human, human_us, rounded, thousands, three_digits};
-
-/// Values that differ by less than this factor count as similar.
-const SIMILAR: f64 = 1.1;
-/// Single runs of identical code differ by up to this factor, so a smaller difference needs repeats.
-const SINGLE_RUN_NOISE: f64 = 1.25;
+use crate::results::units::{human, human_us, thousands, three_digits};
 
 /// A quantity that rows are compared by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -246,57 +241,6 @@ impl Reading {
     pub fn failed() -> Self {
         let spread = Spread { median: 0.0, min: 0.0, max: 0.0, count: 0 };
         Self { spread, text: "no result".to_owned(), detail: String::new(), caveats: vec![Caveat::FAILED] }
-    }
-}
-
-/// One system's value divided by another's.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ratio {
-    /// The quotient of the two values as they are printed, so that a reader can check it.
-    pub text: String,
-    /// `better`, `worse` or `similar`, from the first system's point of view, or `no verdict`.
-    pub standing: &'static str,
-}
-
-impl Ratio {
-    /// Returns `first` ÷ `second`, unless a caveat forbids it.
-    pub fn of(first: &Reading, second: &Reading, better: Better) -> Option<Self> {
-        let (a, b) = (first.spread, second.spread);
-        if b.median <= 0.0 || first.caveats.iter().chain(&second.caveats).any(|caveat| caveat.prevents_ratio) {
-            return None;
-        }
-        let value = rounded(a.median) / rounded(b.median);
-        let is_first_ahead = (value > 1.0) == (better == Better::Higher);
-        // A full warm-up could only widen a system's lead, but it could close a deficit.
-        let behind = if is_first_ahead { second } else { first };
-        if behind.caveats.contains(&Caveat::NOT_WARM) {
-            return None;
-        }
-        let measures_the_client = [first, second].iter().all(|one| one.caveats.contains(&Caveat::CLIENT_BOUND));
-        let repeats_overlap = a.min <= b.max && b.min <= a.max;
-        let is_within = |factor: f64| (1.0 / factor..=factor).contains(&value);
-        let is_similar = is_within(SIMILAR);
-        // Repeats that scatter this widely show neither a difference nor a tie.
-        let is_scattered = repeats_overlap && !is_similar;
-        let is_close_single_run = a.count.min(b.count) == 1 && is_within(SINGLE_RUN_NOISE);
-        let was_slowed = |reading: &Reading| reading.caveats.contains(&Caveat::STOLEN);
-        // Stolen time may explain a deficit or a tie, but not a lead.
-        let is_distorted = was_slowed(behind) || is_similar && (was_slowed(first) || was_slowed(second));
-        let standing = if measures_the_client || is_close_single_run || is_scattered || is_distorted {
-            "no verdict"
-        } else if is_similar {
-            "similar"
-        } else if is_first_ahead {
-            "better"
-        } else {
-            "worse"
-        };
-        let decimals = match value {
-            10.0.. => 1,
-            0.1.. | ..=0.0 => 2,
-            _ => (1.0 - value.log10().floor()) as usize,
-        };
-        Some(Self { text: format!("{value:.decimals$}"), standing })
     }
 }
 

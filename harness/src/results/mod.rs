@@ -15,6 +15,7 @@ pub mod measure;
 pub mod stats;
 pub mod survival;
 pub mod units;
+pub mod verdict;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::{Path, PathBuf};

@@ -1,11 +1,11 @@
 //! Appends to a topic on one thread and follows it on another. Each run continues where the last one ended.
 //!
-//! Run it with `cargo run -p walrus-log --example embedded -- /tmp/events`.
+//! Run it with `cargo run -p walrus-embedded --example embedded -- /tmp/events`.
 
 use std::path::Path;
 use std::time::Duration;
 
-use walrus_log::{Error, Log, Options, Topic};
+use walrus_embedded::{Error, Log, Options, Topic};
 
 const COUNT: u64 = 100_000;
 

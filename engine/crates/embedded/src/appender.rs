@@ -16,7 +16,7 @@ use crate::{Error, Topic};
 ///
 /// ```
 /// # let dir = tempfile::tempdir()?;
-/// # let log = walrus_log::Log::open(dir.path(), walrus_log::Options::default())?;
+/// # let log = walrus_embedded::Log::open(dir.path(), walrus_embedded::Options::default())?;
 /// let mut appender = log.create_topic("events")?.appender();
 /// for number in 0..10_000_u32 {
 ///     appender.enqueue(&number.to_le_bytes())?;

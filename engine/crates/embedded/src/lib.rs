@@ -4,7 +4,7 @@
 //! record has an offset. All calls block, all handles can be used from several threads, and no async runtime is needed.
 //!
 //! ```
-//! use walrus_log::{Log, Options};
+//! use walrus_embedded::{Log, Options};
 //!
 //! # let temporary = tempfile::tempdir()?;
 //! # let dir = temporary.path();

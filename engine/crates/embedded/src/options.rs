@@ -16,7 +16,7 @@ pub(crate) const SEGMENT_OFFSETS_MAX: u64 = SEGMENT_RECORDS_MAX + WRITE_BUFFER_B
 /// The settings of a [`Log`](crate::Log).
 ///
 /// ```
-/// use walrus_log::{Durability, Options};
+/// use walrus_embedded::{Durability, Options};
 ///
 /// let options = Options { durability: Durability::Synced, retention_bytes: Some(10 << 30), ..Options::default() };
 /// ```

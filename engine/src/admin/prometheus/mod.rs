@@ -112,7 +112,7 @@ impl Scrape {
 
 /// Returns the body of `/metrics`, or `None` if the task that renders it fails.
 pub(super) async fn scrape(status: &Arc<Status>, session: &Session) -> Option<String> {
-    let (cluster, lags) = tokio::join!(status.scraped(), status.own_lags(session, Ages::Wanted));
+    let (cluster, lags) = tokio::join!(status.scraped(), status.own_consumer_lags(session, Ages::Wanted));
     let (status, session) = (Arc::clone(status), session.clone());
     // Rendering is slow with thousands of groups and partitions.
     exec::spawn_blocking(move || render(&status, &session, &cluster, lags)).await.ok()

@@ -21,7 +21,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 pub async fn run(log: Arc<Log>) {
     let update = async {
         loop {
-            match log.context.metadata.view(|state| log.catching_up.prune(state, &log.replicas.me)) {
+            match log.context.metadata.view(|state| log.incomplete_segments.prune(state, &log.replicas.me)) {
                 Some(open) => {
                     confirm(&log, open).await;
                     tokio::time::sleep(INTERVAL).await;
@@ -50,7 +50,7 @@ async fn confirm(log: &Arc<Log>, mut open: Vec<SegmentAt>) {
         // A lag report would be no evidence: it also omits a segment that the node has stopped leading.
         for led in led_partitions(log, leader, segments.iter().map(|uid| uid.partition_id).collect()).await {
             if segments.contains(&led.uid) && !led.lagging.contains(&log.context.config.node_id) {
-                log.catching_up.remove(led.uid);
+                log.incomplete_segments.remove(led.uid);
             }
         }
     });

@@ -12,7 +12,7 @@ use walrus_common::types::{NodeId, SegmentUid};
 
 use crate::log::Log;
 use crate::log::in_sync::lag_report;
-use crate::log::rpc::messages::LagReport;
+use crate::log::rpc::messages::ReplicaLagReport;
 
 /// Interval between two requests to a leader.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -52,7 +52,7 @@ async fn ask_leaders(log: &Arc<Log>) {
     join_all(by_leader.into_iter().map(ask)).await;
 }
 
-fn lags(report: Option<&LagReport>, node_id: NodeId, uid: SegmentUid) -> bool {
+fn lags(report: Option<&ReplicaLagReport>, node_id: NodeId, uid: SegmentUid) -> bool {
     report.is_none_or(|report| report.disconnected.contains(&node_id) || report.followers.contains(&(node_id, uid)))
 }
 
@@ -66,9 +66,9 @@ mod tests {
     #[test]
     fn two_bad_reports_in_a_row_send_the_consumers_back_until_a_good_one() {
         let (me, uid) = (NodeId(2), SegmentUid { partition_id: PartitionId(7), number: 3 });
-        let good = LagReport { followers: [(NodeId(3), uid)].into(), ..LagReport::default() };
-        let behind = LagReport { followers: [(me, uid)].into(), ..LagReport::default() };
-        let disconnected = LagReport { disconnected: [me].into(), ..LagReport::default() };
+        let good = ReplicaLagReport { followers: [(NodeId(3), uid)].into(), ..ReplicaLagReport::default() };
+        let behind = ReplicaLagReport { followers: [(me, uid)].into(), ..ReplicaLagReport::default() };
+        let disconnected = ReplicaLagReport { disconnected: [me].into(), ..ReplicaLagReport::default() };
         let standing = FollowerStanding::default();
         let is_in_sync_after = |report| {
             standing.record(uid.partition_id, lags(report, me, uid));

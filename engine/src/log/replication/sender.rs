@@ -204,23 +204,23 @@ impl Sender {
         let Some((segment, leading)) = self.led.get(at.uid).filter(|(_, leading)| leading.at == at) else { return };
         match *message {
             Message::Stored { stored, .. } => {
-                if let Some((length, token)) = leading.stored(&segment, self.queue.node_id(), stored) {
+                if let Some((length, token)) = leading.on_acknowledged(&segment, self.queue.node_id(), stored) {
                     self.queue.push_message(&Message::ClearSuspect { at, length, token });
                 }
             }
-            Message::Position { next, token, .. } => leading.position(self.queue.node_id(), next, token),
+            Message::Position { next, token, .. } => leading.on_position(self.queue.node_id(), next, token),
             Message::Rejected { fence_epoch, .. } => {
                 tracing::info!(
                     segment = %at.uid, node = %self.queue.node_id(), %fence_epoch,
                     "a follower rejected this leader's batches"
                 );
                 if fence_epoch == Epoch::NONE {
-                    leading.failed(self.queue.node_id());
+                    leading.on_replica_failed(self.queue.node_id());
                 } else {
                     leading.pause_follower(self.queue.node_id());
                 }
             }
-            Message::HasConsumers { .. } => leading.has_consumers(&segment, self.queue.node_id()),
+            Message::HasConsumers { .. } => leading.on_has_consumers(&segment, self.queue.node_id()),
             Message::Later { .. } => {
                 leading.pause_follower(self.queue.node_id());
                 self.queue.waiting.lock().to_ask.insert(at.uid);

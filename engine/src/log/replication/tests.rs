@@ -251,7 +251,7 @@ async fn a_follower_catches_up_from_a_batch_that_was_left_out() {
     let leading = fixture.leading();
     let led = LedSegments::default();
     led.insert(&fixture.segment, &leading);
-    leading.position(FOLLOWER, 0, 0);
+    leading.on_position(FOLLOWER, 0, 0);
     leading.submitted(&fixture.segment, &first);
     assert_eq!(leading.next_for(FOLLOWER), Next::Nothing);
     fixture.queue.waiting.lock().lapsed.push((AT, 0));

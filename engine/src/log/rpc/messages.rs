@@ -96,7 +96,7 @@ pub enum ReplicaRequest {
     Quorum,
     /// Asks a leader to roll over segments, in order to balance the cluster.
     HandOver { handovers: Vec<Handover> },
-    /// Requests a [`LagReport`].
+    /// Requests a [`ReplicaLagReport`].
     Lag,
     /// Asks about those of these partitions that the node leads.
     Led { partitions: Vec<PartitionId> },
@@ -131,7 +131,7 @@ pub struct ReplicaReport {
 /// The part of a [`ReplicaReport`] that determines the ISR. It lists nothing while all replicas are in sync.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct LagReport {
+pub struct ReplicaLagReport {
     pub incarnation_id: u64,
     /// Ids of the partitions in which the node lacks data.
     pub lagging: BTreeSet<PartitionId>,
@@ -141,9 +141,9 @@ pub struct LagReport {
     pub followers: BTreeSet<(NodeId, SegmentUid)>,
 }
 
-impl From<&ReplicaReport> for LagReport {
+impl From<&ReplicaReport> for ReplicaLagReport {
     fn from(report: &ReplicaReport) -> Self {
-        LagReport {
+        ReplicaLagReport {
             incarnation_id: report.incarnation_id,
             lagging: report.lagging.clone(),
             disconnected: BTreeSet::new(),
@@ -225,7 +225,7 @@ pub enum ReplicaResponse {
     /// The response to [`ReplicaRequest::Quorum`], or `None` if the node is not the Raft leader.
     Quorum(Option<QuorumStatus>),
     /// The response to [`ReplicaRequest::Lag`].
-    Lag(LagReport),
+    Lag(ReplicaLagReport),
     /// The response to [`ReplicaRequest::Led`].
     Led(Vec<LedPartition>),
     /// The request failed.

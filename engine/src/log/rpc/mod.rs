@@ -122,7 +122,7 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
         }
         ReplicaRequest::Report => return (ReplicaResponse::Report(report(log)), Bytes::new()),
         ReplicaRequest::Quorum => return (ReplicaResponse::Quorum(log.context.metadata.quorum_status()), Bytes::new()),
-        ReplicaRequest::Lag => return (ReplicaResponse::Lag(report::lag(log)), Bytes::new()),
+        ReplicaRequest::Lag => return (ReplicaResponse::Lag(report::replica_lag(log)), Bytes::new()),
         ReplicaRequest::Led { partitions } => {
             let partitions = partitions.into_iter().filter_map(|id| log.partitions.by_id(id));
             return (ReplicaResponse::Led(report::led(log, partitions)), Bytes::new());

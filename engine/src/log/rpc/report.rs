@@ -5,17 +5,18 @@ use std::sync::Arc;
 use walrus_metadata::state::segment_spec;
 use walrus_store::Segment;
 
-use super::messages::{LagReport, LedPartition, ReplicaReport};
+use super::messages::{LedPartition, ReplicaLagReport, ReplicaReport};
 use crate::log::Log;
 use crate::log::partition::Partition;
 use crate::log::partition::activity::Watcher;
 use crate::log::partition::transactions::try_last_stable_offset;
 
 /// Lists the lagging replicas that this node knows of. Its cost does not depend on the idle partitions.
-pub fn lag(log: &Log) -> LagReport {
+pub fn replica_lag(log: &Log) -> ReplicaLagReport {
     let (disconnected, followers) = log.led.lagging();
-    let lagging = log.context.metadata.view(|state| log.catching_up.lagging_partitions(state, &log.replicas.me));
-    LagReport { incarnation_id: log.context.metadata.incarnation_id(), lagging, disconnected, followers }
+    let lagging =
+        log.context.metadata.view(|state| log.incomplete_segments.lagging_partitions(state, &log.replicas.me));
+    ReplicaLagReport { incarnation_id: log.context.metadata.incarnation_id(), lagging, disconnected, followers }
 }
 
 /// Describes those of the `partitions` that this node leads.
@@ -52,7 +53,8 @@ pub fn brief_report(log: &Log, load: bool) -> ReplicaReport {
         let written = log.partitions.activities().take(Watcher::Load);
         report.led = led(log, written.into_iter().filter_map(|id| log.partitions.by_id(id)));
     } else {
-        report.lagging = log.context.metadata.view(|state| log.catching_up.lagging_partitions(state, &log.replicas.me));
+        report.lagging =
+            log.context.metadata.view(|state| log.incomplete_segments.lagging_partitions(state, &log.replicas.me));
     }
     report
 }

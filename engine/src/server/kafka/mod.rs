@@ -42,7 +42,7 @@ mod wire;
 use walrus_common::types::partition_name;
 
 pub(super) use self::connection::Connection;
-pub(super) use self::produce::validation::Validator;
+pub(super) use self::produce::decompress::Validator;
 pub(super) use self::sasl::log_in;
 use crate::config::Config;
 use crate::log::read::Isolation;

@@ -142,7 +142,7 @@ async fn dispatch(
             let json = serde_json::to_vec(&Box::pin(status.partitions(session)).await).unwrap_or_default();
             return Ok(BrokerResponse::Json(json.into()));
         }
-        Request::AllGroups => return Ok(BrokerResponse::json(&Box::pin(status.all_lags(session)).await?)),
+        Request::AllGroups => return Ok(BrokerResponse::json(&Box::pin(status.all_consumer_lags(session)).await?)),
         Request::Get { topic, group } => BrokerRequest::Next { topic, group: group.unwrap_or(SHARED_GROUP) },
         Request::Seek { topic, group, to } => BrokerRequest::Seek { topic, group, to },
         Request::DeleteGroup { topic, group } => BrokerRequest::DeleteGroup { topic, group },

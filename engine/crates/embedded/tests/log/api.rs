@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use walrus_log::{Durability, Error, Log, Options};
+use walrus_embedded::{Durability, Error, Log, Options};
 
 use crate::support::{TIMEOUT, eventually, fill, offsets, record, segment_files, small};
 
@@ -17,7 +17,7 @@ fn topics_and_offsets_continue_after_a_close_with_other_options() {
         fill(&topics[0], 15);
         assert_eq!(offsets(&topics[2]), (0..15 * round).collect::<Vec<_>>());
         assert_eq!((topics[0].gaps(), topics[1].end_offset()), (vec![], 0));
-        assert_eq!(log.topics().iter().map(walrus_log::Topic::name).collect::<Vec<_>>(), ["a/ü", "b"]);
+        assert_eq!(log.topics().iter().map(walrus_embedded::Topic::name).collect::<Vec<_>>(), ["a/ü", "b"]);
         log.close().unwrap();
     }
     assert_eq!(segment_files(&dir.path().join("new/log")).len(), 2 + 15 + 2);

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use serde_json::Value;
-use walrus_log::{Durability, Log, Options};
+use walrus_embedded::{Durability, Log, Options};
 use walrus_store::format::{FlushedMark, MARK_POSITION};
 
 use crate::support::{fill, offsets, record, segment_files, small};

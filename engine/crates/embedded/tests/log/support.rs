@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use walrus_log::{Options, Topic};
+use walrus_embedded::{Options, Topic};
 
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -145,9 +145,9 @@ pub async fn run(log: Arc<Log>) {
             () = &mut stopping => return,
         }
     }
-    log.context
-        .metadata
-        .view(|state| log.catching_up.initialize(state, &log.replicas.me, log.context.metadata.incarnation_id()));
+    log.context.metadata.view(|state| {
+        log.incomplete_segments.initialize(state, &log.replicas.me, log.context.metadata.incarnation_id())
+    });
     let limits = Arc::new(Limits::new(log.context.config.repair_bytes_per_second));
     let mut memory = RepairState::default();
     let mut mover = Mover::new(log.context.config.balance_bytes_per_second);
@@ -188,7 +188,7 @@ async fn round(log: &Arc<Log>, limits: &Arc<Limits>, memory: &mut RepairState) -
             Ok(true) => {
                 memory.verified.insert(uid);
                 memory.lacking_since.remove(&(uid.partition_id, uid.position()));
-                log.catching_up.remove(uid);
+                log.incomplete_segments.remove(uid);
             }
             Ok(false) => {}
             Err(error) => {
@@ -304,7 +304,8 @@ async fn check(
     job: &Job,
 ) -> io::Result<bool> {
     let uid = job.uid();
-    let is_known_to_lag = log.catching_up.contains(uid) || job.info.incomplete.contains(&log.context.config.node_id);
+    let is_known_to_lag =
+        log.incomplete_segments.contains(uid) || job.info.incomplete.contains(&log.context.config.node_id);
     if !is_known_to_lag && segment.sealed_count().is_some_and(|count| segment.local_end() < count) {
         // A quorum seals a segment, so a healthy follower may still be receiving it. That must not make it unready.
         let _ = tokio::time::timeout(TRAILING_TIMEOUT, segment.finished()).await;
@@ -321,9 +322,9 @@ async fn check(
     }
     // Readiness waits for this replica only if there is another one to repair it from.
     if job.surviving.iter().any(|replica| replica.node_id != log.context.config.node_id) {
-        log.catching_up.insert(uid);
+        log.incomplete_segments.insert(uid);
     } else {
-        log.catching_up.remove(uid);
+        log.incomplete_segments.remove(uid);
     }
     if let Some(corrupt) = interior_corruption(&segment).await? {
         // The next round verifies that the whole replica is on disk.

@@ -93,8 +93,8 @@ fn a_follower_that_is_still_writing_the_end_of_a_sealed_segment_does_not_lag() {
     // The metadata does not list this segment, so the node's own repair task ignores it.
     let uid = SegmentUid { partition_id: partition.id, number: 99 };
     eventually("the backlog is initialized", || {
-        log.catching_up.insert(uid);
-        log.catching_up.contains(uid).then(|| log.catching_up.remove(uid))
+        log.incomplete_segments.insert(uid);
+        log.incomplete_segments.contains(uid).then(|| log.incomplete_segments.remove(uid))
     });
     let open = log.context.metadata.view(|state| state.named("t").last().clone());
     let info = SegmentInfo { number: uid.number, phase: Phase::Sealed { count: 2, bytes: 2, at_ms: 1 }, ..open };
@@ -124,10 +124,10 @@ fn a_follower_that_is_still_writing_the_end_of_a_sealed_segment_does_not_lag() {
         let mut checked = std::pin::pin!(check(log, &limits, &partition, segment.clone(), &job));
         let early = tokio::time::timeout(TRAILING_TIMEOUT / 2, &mut checked).await;
         drop(hanging);
-        assert!(!log.catching_up.contains(uid), "the node became unready");
+        assert!(!log.incomplete_segments.contains(uid), "the node became unready");
         assert!(early.is_err(), "the check waits for the last batch");
         segment.wait_local_end_blocking(2).expect("is written");
         assert!(checked.await.expect("is verified"));
-        assert!(!log.catching_up.contains(uid));
+        assert!(!log.incomplete_segments.contains(uid));
     });
 }

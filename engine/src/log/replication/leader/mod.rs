@@ -1,7 +1,7 @@
 //! The leader's side of a replicated segment: tracks each follower's progress and advances the high watermark.
 //!
 //! ```text
-//!              submitted                         progressed / stored
+//!              submitted                         progressed / on_acknowledged
 //! store ──(a batch, not yet stored)────▶ LedSegment ◀──(follower acknowledgements)── senders
 //!                                          │ committed_end(needed), while the lease is valid
 //!                                          ▼
@@ -208,13 +208,15 @@ impl LedSegment {
 
     /// Handles a follower's `Position`: resumes sending at `next`. `suspect_token` is nonzero if its replica is
     /// suspect.
-    pub fn position(&self, node_id: NodeId, next: u64, suspect_token: u64) {
+    pub fn on_position(&self, node_id: NodeId, next: u64, suspect_token: u64) {
         let Some(index) = self.index_of(node_id) else { return };
         let mut progress = self.progress.lock();
         let submitted = progress.submitted;
         let follower = &mut progress.followers[index];
-        (follower.next, follower.suspect_token, follower.complete_at, follower.failed_since) =
-            (next, suspect_token, submitted, None);
+        follower.next = next;
+        follower.suspect_token = suspect_token;
+        follower.complete_at = submitted;
+        follower.failed_since = None;
         self.may_lag(index, follower);
         // The follower may have lost records that it acknowledged earlier.
         follower.stored = follower.stored.min(next);
@@ -237,7 +239,7 @@ impl LedSegment {
     }
 
     /// Stops sending to a follower whose replica has failed, for example in a write or fsync.
-    pub fn failed(&self, node_id: NodeId) {
+    pub fn on_replica_failed(&self, node_id: NodeId) {
         if let Some(index) = self.index_of(node_id) {
             let follower = &mut self.progress.lock().followers[index];
             follower.state = FollowerState::Unavailable;
@@ -298,7 +300,7 @@ impl LedSegment {
 
     /// Handles a follower's acknowledgement of all records below `stored`. If that clears its suspect state, returns
     /// the length and token to send back.
-    pub fn stored(&self, segment: &Segment, node_id: NodeId, stored: u64) -> Option<(u64, u64)> {
+    pub fn on_acknowledged(&self, segment: &Segment, node_id: NodeId, stored: u64) -> Option<(u64, u64)> {
         let index = self.index_of(node_id)?;
         let mut progress = self.progress.lock();
         let follower = &mut progress.followers[index];
@@ -309,12 +311,12 @@ impl LedSegment {
         if complete {
             segment.trace_step(Step::Whole { copy: node_id });
         }
-        self.count(&mut progress, segment);
+        self.advance_high_watermark(&mut progress, segment);
         clears
     }
 
     /// Handles a follower's `HasConsumers`, which holds until the segment is sealed.
-    pub fn has_consumers(&self, segment: &Segment, node_id: NodeId) {
+    pub fn on_has_consumers(&self, segment: &Segment, node_id: NodeId) {
         let Some(index) = self.index_of(node_id) else { return };
         self.progress.lock().followers[index].has_consumers = true;
         self.queues[index].push_message(&Message::Commit { at: self.at, committed: segment.committed() });
@@ -330,7 +332,7 @@ impl LedSegment {
     pub fn lease_renewed(&self, segment: &Segment) {
         let mut progress = self.progress.lock();
         if progress.held {
-            self.count(&mut progress, segment);
+            self.advance_high_watermark(&mut progress, segment);
         }
     }
 
@@ -410,7 +412,7 @@ impl LedSegment {
 
     /// Advances the high watermark to what a quorum has stored. The lease is checked here, after the write and before
     /// the acknowledgement.
-    fn count(&self, progress: &mut Progress, segment: &Segment) {
+    fn advance_high_watermark(&self, progress: &mut Progress, segment: &Segment) {
         let followers = progress.followers.iter().map(|follower| follower.stored);
         let high_watermark = committed_end(followers.chain([progress.stored_here]), self.needed);
         if high_watermark > segment.committed() {
@@ -475,7 +477,8 @@ impl Observer for LedSegment {
 
     fn progressed(&self, segment: &Segment) {
         // Read the local end before the fence epoch. `Reports::progressed` explains why.
-        let (stored, fence_epoch) = (segment.local_end(), segment.fence_epoch());
+        let stored = segment.local_end();
+        let fence_epoch = segment.fence_epoch();
         // The store also calls this when the segment fails, which a background fsync can do long after the last append.
         self.activity.notify(Watcher::Commits);
         let mut progress = self.progress.lock();
@@ -483,7 +486,7 @@ impl Observer for LedSegment {
         if fence_epoch <= self.at.epoch {
             // Another thread may already have reported a later end.
             progress.stored_here = progress.stored_here.max(stored);
-            self.count(&mut progress, segment);
+            self.advance_high_watermark(&mut progress, segment);
         }
         for (follower, queue) in progress.followers.iter().zip(&self.queues) {
             if follower.state == FollowerState::CatchingUp {

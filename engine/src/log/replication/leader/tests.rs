@@ -36,17 +36,17 @@ fn only_the_fastest_quorum_gets_a_batch_immediately() {
     let Fixture { segment, leading, .. } = &led(Durability::PageCache, 2, 4);
     let awaited = || leading.awaited(&leading.progress.lock());
     for node in (2..=4).map(NodeId) {
-        leading.position(node, 0, 0);
+        leading.on_position(node, 0, 0);
     }
     assert_eq!(awaited(), 0b010, "one follower is needed, and the partition id breaks the tie");
     segment.try_append(&[&b"x"[..]; 5], SplitPolicy::AllOrNone).unwrap();
     segment.wait_local_end_blocking(5).unwrap();
     for node in (2..=4).map(NodeId) {
-        leading.position(node, 5, 0);
+        leading.on_position(node, 5, 0);
     }
-    leading.stored(segment, NodeId(4), 5);
+    leading.on_acknowledged(segment, NodeId(4), 5);
     assert_eq!(awaited(), 0b100, "the others have not answered yet");
-    leading.stored(segment, NodeId(2), 5);
+    leading.on_acknowledged(segment, NodeId(2), 5);
     leading.pause_follower(NodeId(4));
     assert_eq!(awaited(), 0b001, "an unavailable follower is not awaited");
     assert!(leading.short_of(segment, 5).is_empty(), "node 4 is complete, and node 3 is live");
@@ -65,13 +65,13 @@ fn a_replica_that_lacks_records_sent_by_a_failed_leader_stays_suspect() {
     segment.try_append(&[&b"x"[..]; 5], SplitPolicy::AllOrNone).unwrap();
     assert!(segment.wait_local_end_blocking(10).is_err());
     for node in (2..=4).map(NodeId) {
-        leading.stored(segment, node, 10);
+        leading.on_acknowledged(segment, node, 10);
     }
     assert_eq!(segment.committed(), 10);
     // Node 3 loses them in a power failure, and reports its replica as suspect.
-    leading.position(NodeId(3), 5, 77);
-    assert_eq!(leading.stored(segment, NodeId(3), 5), None, "five committed records are missing");
-    assert_eq!(leading.stored(segment, NodeId(3), 10), Some((10, 77)), "the replica is complete again");
+    leading.on_position(NodeId(3), 5, 77);
+    assert_eq!(leading.on_acknowledged(segment, NodeId(3), 5), None, "five committed records are missing");
+    assert_eq!(leading.on_acknowledged(segment, NodeId(3), 10), Some((10, 77)), "the replica is complete again");
 }
 
 #[test]
@@ -79,8 +79,8 @@ fn a_reconnected_follower_is_sent_the_high_watermark_of_an_idle_segment() {
     let Fixture { segment, leading, .. } = &led(Durability::PageCache, 2, 3);
     segment.try_append(&[&b"x"[..]; 5], SplitPolicy::AllOrNone).unwrap();
     segment.wait_local_end_blocking(5).unwrap();
-    leading.stored(segment, NodeId(2), 5);
-    leading.position(NodeId(3), 5, 0);
+    leading.on_acknowledged(segment, NodeId(2), 5);
+    leading.on_position(NodeId(3), 5, 0);
     assert!(leading.take_commit_due(NodeId(3)));
     assert!(leading.queues[1].waiting.lock().commits.contains(&leading.at));
 }
@@ -97,26 +97,26 @@ async fn a_report_visits_a_segment_only_while_its_follower_may_lag() {
     queue.connect(&Arc::new(tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap().into()));
     let lagging_and_listed = || (all.lagging().1.len(), queue.may_lag.lock().len());
     assert_eq!(lagging_and_listed(), (1, 1), "its position is unknown");
-    leading.position(follower, 0, 0);
+    leading.on_position(follower, 0, 0);
     assert_eq!(lagging_and_listed(), (0, 0));
     segment.try_append(&[&b"x"[..]; 5], SplitPolicy::AllOrNone).unwrap();
     segment.wait_local_end(5).await.unwrap();
     assert_eq!(lagging_and_listed(), (0, 1), "it is only slightly behind");
     let setbacks: [&dyn Fn(); 4] = [
         &|| leading.pause_follower(follower),
-        &|| leading.failed(follower),
+        &|| leading.on_replica_failed(follower),
         &|| leading.reconnected(segment, follower),
-        &|| leading.position(follower, 2, 0),
+        &|| leading.on_position(follower, 2, 0),
     ];
     for setback in setbacks {
-        leading.position(follower, 5, 0);
-        leading.stored(segment, follower, 5);
+        leading.on_position(follower, 5, 0);
+        leading.on_acknowledged(segment, follower, 5);
         assert_eq!(lagging_and_listed(), (0, 0));
         setback();
         assert_eq!(lagging_and_listed(), (1, 1));
     }
     all.remove(leading.at.uid);
-    leading.failed(follower);
+    leading.on_replica_failed(follower);
     assert_eq!(lagging_and_listed(), (0, 0));
 }
 
@@ -125,11 +125,11 @@ fn a_suspect_replica_is_cleared_while_appends_continue() {
     let Fixture { segment, leading, .. } = &led(Durability::PageCache, 2, 3);
     segment.try_append(&[&b"x"[..]; 5], SplitPolicy::AllOrNone).unwrap();
     segment.wait_local_end_blocking(5).unwrap();
-    leading.position(NodeId(2), 0, 77);
+    leading.on_position(NodeId(2), 0, 77);
     segment.try_append(&[&b"x"[..]; 5], SplitPolicy::AllOrNone).unwrap();
     segment.wait_local_end_blocking(10).unwrap();
-    assert_eq!(leading.stored(segment, NodeId(2), 4), None, "it may once have acknowledged the fifth");
-    assert_eq!(leading.stored(segment, NodeId(2), 5), Some((5, 77)), "it cannot have lost later records");
+    assert_eq!(leading.on_acknowledged(segment, NodeId(2), 4), None, "it may once have acknowledged the fifth");
+    assert_eq!(leading.on_acknowledged(segment, NodeId(2), 5), Some((5, 77)), "it cannot have lost later records");
 }
 
 /// The leader's disk stalls. The followers commit the submitted records, and later records wait.
@@ -138,7 +138,7 @@ fn records_behind_a_stalled_write_count_as_waiting() {
     let Fixture { disk, segment, leading, .. } = &led(Durability::Synced, 2, 3);
     segment.try_append(&[&b"x"[..]; 5], SplitPolicy::AllOrNone).unwrap();
     segment.wait_local_end_blocking(5).unwrap();
-    leading.stored(segment, NodeId(2), 5);
+    leading.on_acknowledged(segment, NodeId(2), 5);
     // The leader's own replica is counted shortly after its waiters are woken.
     while segment.committed() < 5 {
         std::thread::yield_now();
@@ -150,8 +150,8 @@ fn records_behind_a_stalled_write_count_as_waiting() {
     while leading.progress.lock().submitted < 10 {
         std::thread::yield_now();
     }
-    leading.stored(segment, NodeId(2), 10);
-    leading.stored(segment, NodeId(3), 10);
+    leading.on_acknowledged(segment, NodeId(2), 10);
+    leading.on_acknowledged(segment, NodeId(3), 10);
     assert_eq!((segment.committed(), leading.waiting(segment)), (10, None), "two replicas are enough");
     segment.try_append(&[&b"x"[..]; 5], SplitPolicy::AllOrNone).unwrap();
     assert!(leading.waiting(segment).is_some(), "records 10..15 are appended but not submitted");
@@ -168,16 +168,16 @@ async fn late_after(share: f64) -> Option<u64> {
     leading.queues[0].connect(&Arc::new(stream.into()));
     let segments = LedSegments::default();
     segments.insert(segment, leading);
-    leading.position(NodeId(2), 0, 0);
+    leading.on_position(NodeId(2), 0, 0);
     let start = Instant::now();
     let late = (1..=90).find(|&second| {
         segment.try_append(&[&b"x"[..]; 10], SplitPolicy::AllOrNone).unwrap();
         segment.wait_local_end_blocking(10 * second).unwrap();
-        leading.stored(segment, NodeId(2), ((10 * second - 1) as f64 * share) as u64);
+        leading.on_acknowledged(segment, NodeId(2), ((10 * second - 1) as f64 * share) as u64);
         segments.find_late_followers(start + Duration::from_secs(second));
         !segments.lagging().1.is_empty()
     })?;
-    leading.stored(segment, NodeId(2), 10 * late);
+    leading.on_acknowledged(segment, NodeId(2), 10 * late);
     segments.find_late_followers(start + Duration::from_secs(late + 1));
     segment.try_append(&[b"x"], SplitPolicy::AllOrNone).unwrap();
     segment.wait_local_end_blocking(10 * late + 1).unwrap();

@@ -4,12 +4,12 @@
 //! producer with `acks=0` follows a leader that has moved.
 
 mod append;
+pub(super) mod decompress;
 pub(super) mod forward;
 pub(super) mod init_producer_id;
 pub(super) mod order;
 mod record_errors;
 mod transactional;
-pub(super) mod validation;
 
 use std::collections::VecDeque;
 use std::sync::Arc;

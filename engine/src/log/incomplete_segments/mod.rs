@@ -3,8 +3,8 @@
 //! An operator stops the next node, or replaces its disk, as soon as this one reports ready.
 //!
 //! **Invariant:** a partition counts as caught up only on evidence, never after a timeout. At startup, every segment
-//! that lists this node as a replica or is under-replicated enters the backlog of [`CatchUp`]. It leaves in one of
-//! these ways:
+//! that lists this node as a replica or is under-replicated enters the backlog of [`IncompleteSegments`]. It leaves in
+//! one of these ways:
 //!
 //! | segment | evidence |
 //! |---|---|
@@ -25,7 +25,7 @@ use walrus_metadata::state::{PartitionIndex, PartitionInfo, Phase, Replica, Segm
 
 /// Lock order: the metadata first.
 #[derive(Debug, Default)]
-pub struct CatchUp {
+pub struct IncompleteSegments {
     /// The numbers, by partition, of the segments that this node may have to hold and is not known to hold completely.
     /// `None` until the node has current metadata.
     backlog: Mutex<Option<BTreeMap<PartitionId, BTreeSet<u64>>>>,
@@ -35,7 +35,7 @@ pub struct CatchUp {
     followed: Mutex<PartitionIndex<NodeId>>,
 }
 
-impl CatchUp {
+impl IncompleteSegments {
     /// Fills the backlog. Must be called once, after the node has caught up with the metadata and before any repair.
     pub fn initialize(&self, state: &State, me: &Replica, incarnation_id: u64) {
         let mut segments = BTreeMap::new();

@@ -1,4 +1,5 @@
-//! Validates the records of compressed batches without stalling the other connections of a thread.
+//! Decides where and when a produced batch is decompressed for validation, so that a large one does not stall the other
+//! connections of its thread. The rules that a topic sets for its records are in `log/append/rules.rs`.
 
 use walrus_common::platform::exec;
 use walrus_common::records::kafka::{BadBatch, Contents, RecordBatch};

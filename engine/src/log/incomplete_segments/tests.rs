@@ -47,20 +47,20 @@ fn segments(state: &mut State) -> &mut Segments {
     &mut state.partitions.get_mut(&state.topics["t"].id).expect("exists").segments
 }
 
-fn started(state: &State, node_id: u64) -> CatchUp {
-    let backlog = CatchUp::default();
+fn started(state: &State, node_id: u64) -> IncompleteSegments {
+    let backlog = IncompleteSegments::default();
     backlog.initialize(state, &replica(node_id), INCARNATION_ID + 1);
     backlog
 }
 
-fn lags(backlog: &CatchUp, state: &State, node_id: u64) -> bool {
+fn lags(backlog: &IncompleteSegments, state: &State, node_id: u64) -> bool {
     !backlog.lagging_partitions(state, &replica(node_id)).is_empty()
 }
 
 #[test]
 fn a_restarted_node_lags_until_each_of_its_replicas_is_confirmed() {
     let state = cluster(3, &[1, 2, 3], &[1, 2, 3]);
-    assert!(lags(&CatchUp::default(), &state, 3), "before it has current metadata");
+    assert!(lags(&IncompleteSegments::default(), &state, 3), "before it has current metadata");
     let backlog = started(&state, 3);
     for number in [2, 1] {
         assert!(lags(&backlog, &state, 3));
@@ -94,7 +94,7 @@ fn a_segment_in_recovery_keeps_a_new_disk_lagging() {
 
 #[test]
 fn a_running_node_lags_when_it_has_missed_a_segment() {
-    let empty = || CatchUp { backlog: Mutex::new(Some(BTreeMap::new())), ..CatchUp::default() };
+    let empty = || IncompleteSegments { backlog: Mutex::new(Some(BTreeMap::new())), ..IncompleteSegments::default() };
     assert!(lags(&empty(), &cluster(3, &[1, 2], &[1, 2, 3]), 3));
     let mut state = cluster(5, &[1, 2, 3], &[1, 2, 4]);
     segments(&mut state).edit(0, |first| first.incomplete = vec![NodeId(3)]);
