@@ -30,7 +30,7 @@ REV ?= d547933
 BASELINE = $(TARGET)/baseline/$(shell git rev-parse --short $(REV))
 
 # The revision of the latest release. `make test-upgrade` rolls a cluster from it to the working tree and back.
-PREVIOUS_RELEASE := 2292000ab630
+PREVIOUS_RELEASE := 50ac37597c0e
 PREVIOUS = $(TARGET)/previous-release/$(PREVIOUS_RELEASE)
 
 # Local cluster options: make cluster-bootstrap NODES=5 SECURE=1, make cluster-kill N=2

@@ -1,9 +1,7 @@
 //! Lets an operator deal with damaged objects, and accept the gaps that losses have left.
 
 use walrus_client::protocol::status::VerifiedObject;
-use walrus_common::level::Level;
 use walrus_common::types::Offset;
-use walrus_metadata::MetadataError;
 use walrus_metadata::state::Command;
 
 use super::Broker;
@@ -29,11 +27,6 @@ impl Broker {
     pub async fn accept_losses(&self) -> Result<Vec<String>, BrokerError> {
         let metadata = &self.context.metadata;
         metadata.catch_up().await?;
-        if metadata.level() < Level::ACCEPTED_LOSSES {
-            return Err(
-                MetadataError::LevelTooLow { feature: "accepted losses", needed: Level::ACCEPTED_LOSSES }.into()
-            );
-        }
         let (partitions, names): (Vec<_>, Vec<_>) = metadata.view(|state| {
             let open = state.partitions.values().filter(|info| info.has_open_loss());
             open.map(|info| ((info.id, info.losses), info.name())).unzip()

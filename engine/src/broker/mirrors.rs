@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use walrus_common::level::Level;
 use walrus_common::types::{Offset, PARTITIONS_MAX, TopicSettings};
-use walrus_metadata::MetadataError;
 use walrus_metadata::state::{Command, ConfigChange, Mirror, State, TopicConfig, TopicInfo};
 
 use super::settings::{self, Change};
@@ -58,7 +56,7 @@ pub async fn promote(broker: &Arc<Broker>, name: &str, source: &str, ends: Vec<O
     let TopicInfo { id, mut config, configured, .. } = find(broker, name).await?;
     check_source(&config, name, source)?;
     if let Some(mirror) = config.mirror.as_mut().filter(|mirror| !mirror.promoted) {
-        check_ends(broker, name, config.partitions, &ends)?;
+        check_ends(name, config.partitions, &ends)?;
         let with_gap = |state: &State| Some(state.partitions_of(name).find(|info| info.losses > 0)?.name());
         if let Some(partition) = broker.context.metadata.view(with_gap) {
             return Err(lost_records(&partition));
@@ -73,14 +71,8 @@ pub async fn promote(broker: &Arc<Broker>, name: &str, source: &str, ends: Vec<O
     topics::wait_until_in_effect(broker, Some(name)).await
 }
 
-fn check_ends(broker: &Broker, name: &str, partitions: u32, ends: &[Offset]) -> Result<(), BrokerError> {
-    if ends.is_empty() {
-        return Ok(());
-    }
-    if broker.context.metadata.level() < Level::PROMOTED_ENDS {
-        return Err(MetadataError::LevelTooLow { feature: "the ends of a mirror", needed: Level::PROMOTED_ENDS }.into());
-    }
-    if ends.len() != partitions as usize {
+fn check_ends(name: &str, partitions: u32, ends: &[Offset]) -> Result<(), BrokerError> {
+    if !ends.is_empty() && ends.len() != partitions as usize {
         let text = format!("{name} has {partitions} partitions, but the request has {} ends; try again", ends.len());
         return Err(BrokerError::new(ErrorKind::BadRequest, text));
     }

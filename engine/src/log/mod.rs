@@ -35,15 +35,12 @@ use std::sync::atomic::AtomicBool;
 
 use tokio::sync::watch;
 use walrus_bucket::Bucket;
-use walrus_common::counts::Holes;
 use walrus_common::histogram::Histogram;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
-use walrus_common::level::Level;
 use walrus_common::types::{NodeId, SegmentUid};
 use walrus_metadata::state::{Phase, Replica, State};
 use walrus_security::Stream;
-use walrus_store::Segment;
 use walrus_store::Store;
 
 use self::balance::Balance;
@@ -203,11 +200,6 @@ impl Log {
 
     pub fn balance_progress(&self) -> balance::Progress {
         self.balance.progress()
-    }
-
-    /// Returns the holes below index `count` of a segment, as far as the feature level allows sending them.
-    fn holes_to_send(&self, segment: &Segment, count: u64) -> Holes {
-        if self.context.metadata.level() >= Level::HOLES { segment.holes(count) } else { Holes::NONE }
     }
 
     /// Returns true if a request to this node would probably time out, so that other replicas should be tried first.

@@ -14,7 +14,8 @@ use super::NodeError;
 ///
 /// # Errors
 ///
-/// [`MetadataError::Level`] if the directory's cluster is below the `supported` levels. No file has changed then.
+/// [`MetadataError::Level`] if the directory is older than level 3, and its cluster is below the `supported` levels. No
+/// file has changed then.
 /// [`NodeError::OutdatedMetadata`] if the node is alone, and its Raft log has lost entries.
 pub(super) fn open_store(
     config: StoreConfig,
@@ -23,9 +24,10 @@ pub(super) fn open_store(
     disk: Arc<dyn Disk>,
 ) -> Result<Store, NodeError> {
     let dir = config.data_dir.join("metadata");
-    // The level is checked before the store starts, because that replays the journals and rewrites `store.json`. Only a
-    // directory of an old version can be below level 3, so other starts of a cluster do not read the metadata twice.
-    // Damaged metadata is reported when it is opened.
+    // Starting the store replays the journals and raises the version in `store.json`, after which a release before
+    // 0.3.0 could not open the directory. So the level of such a directory is checked first. A directory at level 3
+    // already has the current version, and its node is refused when it registers. Damaged metadata is reported when it
+    // is opened.
     if stored_version(&config.data_dir).is_some_and(|version| version < STORE_VERSION_LEVEL_3)
         && let Ok(Some(metadata)) = StoppedMetadata::read(&dir)
     {

@@ -8,7 +8,6 @@ use std::sync::mpsc::{Sender, channel};
 use tokio::runtime::Runtime;
 use walrus_bucket::Bucket;
 use walrus_client::Client;
-use walrus_common::level::Levels;
 use walrus_common::platform::Platform;
 use walrus_common::types::{Durability, NodeId};
 pub(crate) use walrus_testkit::eventually;
@@ -46,12 +45,7 @@ impl Running {
 
     /// Starts a single node that offloads to `bucket`, and sweeps it, many times per second.
     pub(crate) fn start_tiered(dir: &Path, bucket: Bucket) -> Self {
-        Running::start_tiered_at(Levels::SUPPORTED, dir, bucket)
-    }
-
-    /// Like [`Running::start_tiered`], for a release that supports `levels`.
-    pub(crate) fn start_tiered_at(levels: Levels, dir: &Path, bucket: Bucket) -> Self {
-        let config = Config { levels, monitor_check_ms: 20, remote_delete_delay_ms: 200, ..config_in(dir) };
+        let config = Config { monitor_check_ms: 20, remote_delete_delay_ms: 200, ..config_in(dir) };
         Running::launch(config, Platform::default(), Some(bucket))
     }
 

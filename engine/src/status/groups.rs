@@ -41,7 +41,7 @@ pub struct GroupSummary {
     /// A share group's unfinished records below those offsets, by topic.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unfinished: BTreeMap<String, u64>,
-    /// The first of those records in each partition. Needs `Level::LAG_TIMES`.
+    /// The first of those records in each partition.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub first_unfinished: Vec<(PartitionId, u64)>,
 }

@@ -10,7 +10,6 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
-use walrus_common::level::Level;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::types::{NodeId, Offset, PartitionId};
 use walrus_metadata::state::State;
@@ -51,12 +50,9 @@ impl Default for Timestamps {
 
 impl Status {
     /// Returns the age of the first record at or after each position, in milliseconds. Leaves out the positions that
-    /// are beyond the limits of one call, which are the last ones, and all below feature level 4.
+    /// are beyond the limits of one call, which are the last ones.
     pub(super) async fn ages_ms(&self, positions: impl Iterator<Item = Position>) -> BTreeMap<Position, u64> {
         let metadata = &self.broker.context.metadata;
-        if metadata.level() < Level::LAG_TIMES {
-            return BTreeMap::new();
-        }
         let (mut found, mut seen) = (BTreeMap::new(), BTreeSet::new());
         let mut missing = BTreeMap::<NodeId, Vec<Position>>::new();
         for position in positions.filter(|position| seen.insert(*position)) {

@@ -11,7 +11,6 @@ use bytes::{Buf, Bytes};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use walrus_client::protocol::status::NodeReport;
-use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 use walrus_peer::service::{self, Purpose, Service};
 use walrus_security::Stream;
@@ -45,7 +44,7 @@ pub enum Request {
     Members {
         group: String,
     },
-    /// The timestamp of the first record at or after each position. Needs [`Level::LAG_TIMES`].
+    /// The timestamp of the first record at or after each position.
     Timestamps(Vec<Position>),
 }
 
@@ -104,7 +103,7 @@ impl Status {
     pub async fn serve(&self, stream: Stream) -> io::Result<()> {
         service::serve(stream, |request, _| async move {
             let response = self.answer(request).await;
-            Some((response.for_level(self.broker.context.metadata.level()), Bytes::new()))
+            Some((response, Bytes::new()))
         })
         .await
     }
@@ -119,20 +118,6 @@ impl Status {
                 Response::Members(described.await.map(members).unwrap_or_default())
             }
             Request::Timestamps(positions) => Response::Timestamps(self.read_timestamps(positions).await),
-        }
-    }
-}
-
-impl Response {
-    /// Removes the fields that the nodes of a cluster at this level may not know.
-    fn for_level(self, level: Level) -> Self {
-        match self {
-            Response::Node(report) => Response::Node(Box::new(report.for_level(level))),
-            Response::Groups(mut lists) if level < Level::LAG_TIMES => {
-                lists.iter_mut().flatten().flatten().for_each(|group| group.first_unfinished.clear());
-                Response::Groups(lists)
-            }
-            response => response,
         }
     }
 }
@@ -189,17 +174,6 @@ mod tests {
             include_str!("golden/level3/responses.json"),
             include_str!("golden/level4/responses.json")
         ));
-    }
-
-    #[test]
-    fn a_response_has_the_fields_of_level_4_only_at_that_level() {
-        let sent = |level| {
-            let all: Vec<Response> = serde_json::from_str(include_str!("golden/level4/responses.json")).expect("valid");
-            serde_json::json!(all.into_iter().map(|it| it.for_level(Level(level))).collect::<Vec<_>>()).to_string()
-        };
-        for field in ["failing", "first_unfinished"] {
-            assert_eq!([3, 4].map(|level| sent(level).contains(field)), [false, true], "{field}");
-        }
     }
 
     #[test]

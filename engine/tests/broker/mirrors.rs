@@ -1,6 +1,5 @@
 //! Topics that hold the records of another log at their original offsets.
 
-use std::net::TcpStream;
 use std::ops::Range;
 use std::process::Command;
 
@@ -13,7 +12,7 @@ use walrus_cli::mirror_messages::{
 };
 use walrus_common::records::kafka::copy::Copier;
 use walrus_testkit::eventually;
-use walrus_testkit::frames::{alter_request, at_offset, batch, call, idempotent_batch, name};
+use walrus_testkit::frames::{alter_request, at_offset, batch, idempotent_batch, name};
 use walrus_testkit::process::Broker;
 
 use crate::kafka::client::Client;
@@ -122,16 +121,6 @@ fn the_first_promotion_stores_its_ends_for_good() {
 }
 
 #[test]
-fn no_ends_are_stored_below_level_4() {
-    let broker = Broker::start_with(&["--test-levels", "3"]);
-    let mut stream = TcpStream::connect(broker.address).expect("connects");
-    assert_eq!(call(&mut stream, &creation("", &[]), 0).expect("a response").error_code, 0);
-    let request = PromoteMirrorRequest { topic: "t".into(), source: "s".into(), ends: vec![0] };
-    let refused = call(&mut stream, &request, 1).expect("a response");
-    assert!(refused.error_message.contains("cluster upgrade"), "{refused:?}");
-}
-
-#[test]
 fn only_a_copy_from_the_same_source_that_begins_at_the_end_is_stored() {
     let (broker, mut client) = start("", &[]);
     assert_eq!(append(&mut client, 0..5, &[1]), Ok(5));
@@ -176,27 +165,25 @@ fn a_transaction_ends_without_taking_an_offset() {
 /// The source has transactions here, which the tests of the CLI cannot write.
 #[test]
 fn the_cli_compares_only_committed_records_and_waits_for_open_transactions() {
-    for flags in [&[][..], &["--test-levels", "3"]] {
-        let source = TestBroker::start();
-        let copy = Broker::start_with(flags);
-        let mirror = |arguments: &str| {
-            let mut command = Command::new(env!("CARGO_BIN_EXE_walrus-cli"));
-            command.args(["--yes", "--addr", &copy.address.to_string(), "mirror"]).args(arguments.split(' '));
-            command.args(["t", "--from", &source.address().to_string()]).output().expect("it runs").status.code()
-        };
-        assert_eq!(source.client().call("REGISTER t"), "OK");
-        let mut producer = Producer::new(&source, "p");
-        producer.send(&["a", "b"]).commit();
-        producer.send(&["aborted"; 100]).abort();
-        producer.send(&["open"]);
-        let commands = ["run --once", "verify --wait 0s", "status", "promote --idle-for 0s"];
-        assert_eq!(commands.map(mirror), [0, 8, 0, 1].map(Some));
-        producer.commit();
-        let commands = ["verify --wait 0s", "promote --idle-for 0s", "verify", "status"];
-        assert_eq!(commands.map(mirror), [7, 0, 0, 0].map(Some));
-        producer.send(&["late"]).commit();
-        assert_eq!(["verify", "status"].map(mirror), [7, 1].map(Some));
-    }
+    let source = TestBroker::start();
+    let copy = Broker::start_with(&[]);
+    let mirror = |arguments: &str| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_walrus-cli"));
+        command.args(["--yes", "--addr", &copy.address.to_string(), "mirror"]).args(arguments.split(' '));
+        command.args(["t", "--from", &source.address().to_string()]).output().expect("it runs").status.code()
+    };
+    assert_eq!(source.client().call("REGISTER t"), "OK");
+    let mut producer = Producer::new(&source, "p");
+    producer.send(&["a", "b"]).commit();
+    producer.send(&["aborted"; 100]).abort();
+    producer.send(&["open"]);
+    let commands = ["run --once", "verify --wait 0s", "status", "promote --idle-for 0s"];
+    assert_eq!(commands.map(mirror), [0, 8, 0, 1].map(Some));
+    producer.commit();
+    let commands = ["verify --wait 0s", "promote --idle-for 0s", "verify", "status"];
+    assert_eq!(commands.map(mirror), [7, 0, 0, 0].map(Some));
+    producer.send(&["late"]).commit();
+    assert_eq!(["verify", "status"].map(mirror), [7, 1].map(Some));
 }
 
 #[test]

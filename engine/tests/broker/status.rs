@@ -7,8 +7,6 @@ use serde_json::json;
 use walrus_common::platform::clock::now_ms;
 use walrus_testkit::eventually;
 use walrus_testkit::frames::{alter_request, call, produce_request, timed_batch};
-use walrus_testkit::process::Broker;
-use walrus_testkit::text::RawClient;
 
 use crate::support::TestBroker;
 
@@ -86,18 +84,6 @@ fn a_healthy_node_reports_no_problem_and_has_no_loss_to_accept() {
     assert_eq!((&status["problems"], &status["stale"]), (&json!([]), &json!(false)));
     assert_eq!(status["nodes"][0]["contact"]["reported"]["version"], env!("CARGO_PKG_VERSION"));
     assert_eq!(client.json("CLUSTER accept-loss"), json!([]));
-}
-
-#[test]
-fn level_3_accepts_no_loss_and_knows_no_ages() {
-    let broker = Broker::start_with(&["--test-levels", "3"]);
-    let mut client = RawClient::connect(broker.address);
-    assert!(client.call("CLUSTER accept-loss").contains("need feature level 4"));
-    client.call("REGISTER t");
-    client.call("PUT t x");
-    client.call("SEEK t g first");
-    let row = &client.json("GROUPS")[0];
-    assert_eq!((&row["lag"], &row["lag_ms"]), (&json!(1), &json!(null)));
 }
 
 #[test]

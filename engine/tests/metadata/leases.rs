@@ -171,26 +171,6 @@ fn a_live_node_keeps_its_segments_when_the_raft_leader_changes() {
     assert!(cluster.nodes[&kept].lease().is_valid());
 }
 
-/// A higher factor would extend the leases, and so delay every failover for a minute after the quorum has returned.
-#[test]
-fn elections_without_a_quorum_do_not_extend_the_timeouts() {
-    // With pre-vote, there would be none.
-    let mut cluster = MetadataCluster::start_at_level_3(5);
-    let leader = cluster.leader();
-    let followers: Vec<NodeId> = cluster.nodes.keys().copied().filter(|node_id| *node_id != leader).collect();
-    let term = |node: &Metadata| node.raft_metrics().current_term;
-    let first_term = term(&cluster.nodes[&leader]);
-    for node_id in [followers[0], followers[1], leader] {
-        cluster.stop_node(node_id);
-    }
-    eventually("twenty elections have failed", || cluster.nodes.values().all(|node| term(node) >= first_term + 20));
-    for node in cluster.nodes.values() {
-        // Pauses of a busy machine may raise the factor a little.
-        let factor = node.peers().backoff().factor();
-        assert!(factor <= 4, "the factor is {factor}");
-    }
-}
-
 /// Each request makes the leader send heartbeats. If a heartbeat caused a request, an idle cluster would never rest.
 #[test]
 fn a_heartbeat_does_not_make_a_follower_renew_its_lease() {

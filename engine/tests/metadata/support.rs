@@ -25,7 +25,6 @@ pub struct MetadataCluster {
     disks: BTreeMap<NodeId, u64>,
     /// The timeouts of nodes started from now on.
     pub timeouts: Timeouts,
-    levels: Levels,
 }
 
 /// Stands in for the main runtime of every node.
@@ -40,15 +39,6 @@ impl MetadataCluster {
 
     /// Like [`Self::start`], with custom timeouts.
     pub fn start_with_timeouts(count: u64, timeouts: Timeouts) -> Self {
-        Self::start_all(count, timeouts, Levels::SUPPORTED)
-    }
-
-    /// Like [`Self::start`], with nodes that send only the messages of release 0.3.0.
-    pub fn start_at_level_3(count: u64) -> Self {
-        Self::start_all(count, Timeouts::default(), "3".parse().expect("is a level"))
-    }
-
-    fn start_all(count: u64, timeouts: Timeouts, levels: Levels) -> Self {
         let mut cluster = MetadataCluster {
             root: tempfile::tempdir().expect("temp dir"),
             addresses: BTreeMap::new(),
@@ -56,7 +46,6 @@ impl MetadataCluster {
             listeners: BTreeMap::new(),
             disks: BTreeMap::new(),
             timeouts,
-            levels,
         };
         cluster.start_node(NodeId(1), &[]);
         for node_id in (2..=count).map(NodeId) {
@@ -93,7 +82,7 @@ impl MetadataCluster {
             client_listeners: BTreeMap::new(),
             seeds: Vec::new(),
             join: join.iter().map(|node_id| self.addresses[node_id].clone()).collect(),
-            levels: self.levels,
+            levels: Levels::SUPPORTED,
             address_is_known: false,
             stamp: DirectoryStamp::default(),
             member: None,

@@ -243,7 +243,7 @@ impl Client {
     /// partitions as JSON.
     ///
     /// # Errors
-    /// Those of [`Client::call`], with the code `BadRequest` below feature level 4.
+    /// Those of [`Client::call`].
     pub fn accept_loss(&mut self) -> Result<&str, ClientError> {
         self.expect_json(&Request::ClusterAcceptLoss)
     }

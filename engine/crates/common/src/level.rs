@@ -7,10 +7,9 @@
 //!
 //! | Level | Release | Adds |
 //! |---|---|---|
-//! | 3 | 0.3.0 | Everything that has no constant here. It is the lowest level at which this release runs |
-//! | 4 | 0.4.0 | Reports of failing requests; accepted losses; holes in the metadata; lag as a time; promoted ends |
+//! | 4 | 0.4.0 | Everything. It is the lowest level at which this release runs |
 //!
-//! Levels 1 and 2 remain only in stored data: a Raft log may begin at one of them, and is replayed as it was written.
+//! Levels 1 to 3 remain only in stored data: a Raft log may begin at one of them, and is replayed as it was written.
 //!
 //! CONTRIBUTING.md describes how to put a feature behind a level.
 
@@ -32,24 +31,9 @@ impl Level {
     /// The metadata records which of a user's two credentials is the older one. Only the replay of an old Raft log
     /// runs below this level.
     pub const NEWEST_PASSWORD: Level = Level(3);
-    /// A node's report lists its failing requests, its expired certificates and its unreadable replicas.
-    pub const PROBLEM_REPORTS: Level = Level(4);
-    /// The metadata records which losses an operator has accepted.
-    pub const ACCEPTED_LOSSES: Level = Level(4);
-    /// The metadata and the leaders' reports list the offsets that have no record.
-    pub const HOLES: Level = Level(4);
-    /// Nodes ask a partition's leader for the timestamp of a group's next record.
-    pub const LAG_TIMES: Level = Level(4);
-    /// A gap may lie within a segment, and nodes ask each other where its intact records resume.
-    pub const INNER_GAPS: Level = Level(4);
-    /// A pass may skip the versions of another history, and records the producers of the segments that it evicts.
-    pub const REPAIRED_MANIFESTS: Level = Level(4);
-    /// A candidate asks for pre-votes first, and a Raft leader announces its successor to the voters.
-    pub const PRE_VOTE: Level = Level(4);
-    /// Nodes probe their links and report the failing ones, and a grant lists the excluded nodes.
-    pub const EXCLUSION: Level = Level(4);
-    /// The metadata records where each partition of a mirror ended at its promotion.
-    pub const PROMOTED_ENDS: Level = Level(4);
+    /// Recording a loss keeps the manifest that may list the only copy of the lost records. Only the replay of an old
+    /// Raft log runs below this level.
+    pub const MANIFEST_BEFORE_LOSS: Level = Level(4);
 }
 
 impl Default for Level {
@@ -64,7 +48,7 @@ impl fmt::Display for Level {
     }
 }
 
-/// An inclusive range of levels, written as `3` or `3-4`. The default is the first level alone.
+/// An inclusive range of levels, written as `4` or `4-5`. The default is the first level alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Levels {
@@ -74,7 +58,7 @@ pub struct Levels {
 
 impl Levels {
     /// The levels that this release supports. They must include the highest level of the previous release.
-    pub const SUPPORTED: Levels = Levels { min: Level(3), max: Level(4) };
+    pub const SUPPORTED: Levels = Levels { min: Level(4), max: Level(4) };
 
     pub fn contains(self, level: Level) -> bool {
         (self.min..=self.max).contains(&level)
@@ -94,7 +78,7 @@ impl FromStr for Levels {
         let (min, max) = text.split_once('-').unwrap_or((text, text));
         match (min.parse().map(Level), max.parse().map(Level)) {
             (Ok(min), Ok(max)) if Level::FIRST <= min && min <= max => Ok(Levels { min, max }),
-            _ => Err("expected a feature level or a range of them, such as 3-4"),
+            _ => Err("expected a feature level or a range of them, such as 4-5"),
         }
     }
 }
@@ -117,8 +101,11 @@ impl UnsupportedLevel {
     fn remedy(self) -> &'static str {
         if self.level > self.supported.max {
             "a level cannot be lowered, so start a newer release"
+        } else if self.level < Level(3) {
+            "run Walrus 0.3.0 on every node, raise the level with `walrus-cli cluster upgrade`, do the same with \
+             0.4.0, and then start this release again"
         } else {
-            "run Walrus 0.3.0 on every node, raise the level with `walrus-cli cluster upgrade`, and then start this \
+            "run Walrus 0.4.0 on every node, raise the level with `walrus-cli cluster upgrade`, and then start this \
              release again"
         }
     }

@@ -45,7 +45,8 @@ pub(crate) enum Request {
         /// True if the sender is shutting down, so that it should get no new segments.
         stopping: bool,
     },
-    /// Asks a follower to start an election, as part of a leadership transfer at level 3.
+    /// Asks a follower to start an election, as part of a leadership transfer. Only a node of 0.4.0 that has not
+    /// applied level 4 yet sends it.
     Elect { target: RaftId },
     /// Tests a link. The recipient echoes the text.
     Probe(String),

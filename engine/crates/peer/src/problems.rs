@@ -43,7 +43,8 @@ impl Problems {
             peer = %node_id, address, own_levels = %own.supported, peer_levels = %peer.supported,
             cluster_level = %own.applied.max(peer.applied),
             "failed to connect to a node because no feature level suits both; run a release that supports the \
-             cluster's level on every node, and skip no release. Releases before 0.3.0 must be upgraded to 0.3.0 first"
+             cluster's level on every node, and skip no release. A cluster below level 4 must run Walrus 0.4.0 \
+             and `walrus-cli cluster upgrade` first"
         );
     }
 }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::task::JoinSet;
 use walrus_common::counts::Holes;
-use walrus_common::level::Level;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::records::{RecordFormat, kafka};
 use walrus_common::types::{NodeId, Offset};
@@ -96,7 +95,6 @@ impl Output {
         self.send().await?;
         self.replicas.sync(self.end - self.base_offset).await?;
         let Output { end, file_bytes: bytes, replicas, holes, .. } = self;
-        let holes = if replicas.log.context.metadata.level() >= Level::HOLES { holes } else { Holes::NONE };
         Ok((CompactionStep::Swap { end, bytes, synced: replicas.nodes, holes }, bytes))
     }
 

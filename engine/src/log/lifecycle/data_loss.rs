@@ -10,7 +10,6 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use walrus_common::level::Level;
 use walrus_metadata::state::segment_spec::segment_spec;
 use walrus_metadata::state::{Command, Outcome, Phase, Replica, SegmentInfo};
 use walrus_store::Boundary;
@@ -48,10 +47,7 @@ pub async fn record(
         Some(next) if next.index <= from => {
             return Err(io::Error::other("a copy has the records, but did not send them"));
         }
-        Some(next) if log.context.metadata.level() >= Level::INNER_GAPS => {
-            Command::RecordGap { uid, replicas, records: from..next.index }
-        }
-        Some(_) => return Err(io::Error::other("a gap within a segment needs feature level 4; run `cluster upgrade`")),
+        Some(next) => Command::RecordGap { uid, replicas, records: from..next.index },
     };
     let outcome = log.context.metadata.propose(command).await;
     // Stale: the replicas were deleted, moved or compacted since the repair was planned.
@@ -76,17 +72,10 @@ async fn next_intact(
     replica: &Replica,
     from: u64,
 ) -> io::Result<Option<Boundary>> {
-    let (spec, disk_id) = (segment_spec(partition.id, &partition.config(), info).into(), replica.disk_id.clone());
-    let ask = match info.phase {
-        Phase::Sealed { count, .. } if log.context.metadata.level() < Level::INNER_GAPS => {
-            ReplicaRequest::Held { spec, disk_id, count }
-        }
-        _ => ReplicaRequest::NextIntact { spec, disk_id, from },
-    };
+    let spec = segment_spec(partition.id, &partition.config(), info).into();
+    let ask = ReplicaRequest::NextIntact { spec, disk_id: replica.disk_id.clone(), from };
     match call(log, replica.node_id, ask, &Bytes::new()).await {
         Ok((ReplicaResponse::NextIntact(next), _)) => Ok(next),
-        // Such a replica tells only its length, so it counts as having the record.
-        Ok((ReplicaResponse::Held(held), _)) => Ok((held > from).then_some(Boundary { index: from, position: 0 })),
         Ok((ReplicaResponse::Failed { reason }, _)) => Err(io::Error::other(reason)),
         Err(_) if declared_dead(log).contains(&replica.node_id) => Ok(None),
         Err(error) => Err(error),

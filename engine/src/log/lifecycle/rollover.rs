@@ -171,7 +171,7 @@ async fn close(log: &Log, partition: &Partition, segment: &Segment) -> Result<Cl
         hands_over: is_stuck || log.context.shutdown.is_leaving(),
         max_time_ms: Some(segment.max_time_ms(count)),
         ahead_ms: None,
-        holes: log.holes_to_send(segment, count),
+        holes: segment.holes(count),
         // A transactional partition has this state since its leader opened the segment. Any other asks to become one.
         stable_before: partition.used_transactions().and_then(|_| try_last_stable_offset(partition)),
         incomplete: led.map_or_else(Vec::new, |(_, leading)| leading.short_of(segment, count)),

@@ -49,7 +49,8 @@ pub enum ReplicaRequest {
         #[serde(default, skip_serializing_if = "is_default")]
         swaps: u64,
     },
-    /// Asks how many records of a sealed segment the node's file still holds.
+    /// Asks how many records of a sealed segment the node's file still holds. Only a node of 0.4.0 that has not
+    /// applied level 4 yet sends it.
     Held {
         spec: Spec,
         /// The disk id that the replica set lists.
@@ -57,8 +58,7 @@ pub enum ReplicaRequest {
         /// The segment's record count according to the metadata.
         count: u64,
     },
-    /// Asks for the first intact batch of a sealed segment that ends after the record `from`. Needs
-    /// [`Level::INNER_GAPS`](walrus_common::level::Level::INNER_GAPS).
+    /// Asks for the first intact batch of a sealed segment that ends after the record `from`.
     NextIntact {
         spec: Spec,
         /// The disk id that the replica set lists.
@@ -167,7 +167,7 @@ pub struct LedPartition {
     pub record_bytes: u64,
     /// Node ids of the followers that lag in the open segment.
     pub lagging: Vec<NodeId>,
-    /// The holes of the open segment, by index. Needs `Level::HOLES`.
+    /// The holes of the open segment, by index.
     #[serde(default, skip_serializing_if = "Holes::is_empty")]
     pub holes: Holes,
 }

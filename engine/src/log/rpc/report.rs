@@ -30,7 +30,7 @@ pub fn led(log: &Log, partitions: impl IntoIterator<Item = Arc<Partition>>) -> V
         let stable = partition.is_transactional().then(|| try_last_stable_offset(&partition)).flatten();
         let last_stable_offset = stable.map(|stable| stable.min(high_watermark));
         let open = partition.led_segment().filter(|open| open.spec().uid == uid);
-        let holes = open.map(|open| log.holes_to_send(&open, open.committed())).unwrap_or_default();
+        let holes = open.map(|open| open.holes(open.committed())).unwrap_or_default();
         LedPartition { uid, high_watermark, last_stable_offset, record_bytes, lagging, holes }
     };
     partitions.into_iter().filter(|partition| partition.is_led_here()).map(describe).collect()

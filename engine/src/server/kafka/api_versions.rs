@@ -1,7 +1,5 @@
 //! `ApiVersions`: lists the supported APIs, and the cluster's feature level.
 
-use walrus_common::level::Level;
-
 use super::admin::features;
 use super::apis::{Api, SERVED, Served};
 use super::errors::Code;
@@ -27,11 +25,10 @@ pub(super) fn describe(
 ) -> ApiVersionsResponse<'static> {
     let is_supported = Api::find(Api::Versions as i16, version).is_some();
     let error_code = if is_supported { check_address(node, request) } else { Code::UnsupportedVersion };
-    let stores_ends = node.metadata.level() >= Level::PROMOTED_ENDS;
     let describe = |served: &Served| ApiVersion {
         api_key: served.api as i16,
         min_version: *served.versions.start(),
-        max_version: if served.api == Api::PromoteMirror && !stores_ends { 0 } else { *served.versions.end() },
+        max_version: *served.versions.end(),
     };
     // Other clients guess Kafka's version from the list, and need not cope with keys that Kafka does not have.
     let is_listed = |served: &&Served| !served.api.is_extension() || client_id == Some("walrus-cli");

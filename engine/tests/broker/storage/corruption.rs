@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::json;
-use walrus_client::{Client, ErrorCode};
+use walrus_client::Client;
 use walrus_testkit::eventually;
 use walrus_testkit::process::Broker;
 use walrus_testkit::text::{RawClient, parse_fetched};
@@ -70,20 +70,16 @@ fn a_corrupt_batch_becomes_a_gap_in_a_sealed_segment_and_in_an_open_one() {
 }
 
 #[test]
-fn the_log_names_the_record_that_stops_a_share_group_at_level_3() {
+fn a_share_group_gets_past_a_corrupt_batch() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut broker = Broker::start_in(dir.path(), &["--test-levels", "3"]);
+    let mut broker = Broker::start_in(dir.path(), &[]);
     put_records(&mut RawClient::connect(broker.address), 3);
     broker.process.signal(libc::SIGTERM);
     broker.process.wait();
     corrupt(dir.path(), b"the record number 1");
     let broker = Broker::start_in(dir.path(), &[]);
     let mut worker = Client::connect(&broker.address.to_string()).expect("the broker listens");
-    eventually("the worker reaches the record", || {
-        worker.take("t", "q", 1, Duration::ZERO).is_err_and(|error| error.code() == Some(ErrorCode::Corrupt))
+    eventually("the worker gets past the gap", || {
+        worker.take("t", "q", 9, Duration::ZERO).is_ok_and(|records| records.iter().any(|record| record.offset == 2))
     });
-    let line = broker.logged("reads of a partition keep failing");
-    assert!(line.contains("partition=t offset=1 "), "{line}");
-    worker.cluster_upgrade(None).expect("the node supports level 4");
-    eventually("the worker gets past the gap", || worker.take("t", "q", 1, Duration::ZERO).is_ok());
 }

@@ -3,6 +3,7 @@
 mod corruption;
 mod data_directory;
 mod disk_full;
+mod dropped_level;
 mod earlier_version;
 mod file_systems;
 mod killed;

@@ -67,7 +67,7 @@ fn opens_with_records_settings_and_offsets_intact() {
 }
 
 #[test]
-fn a_cluster_below_level_3_is_sent_to_the_release_in_between_and_stays_untouched() {
+fn a_cluster_below_level_3_is_sent_to_the_releases_in_between_and_stays_untouched() {
     let dir = tempfile::tempdir().expect("temp dir");
     unpack(dir.path());
     // The archive lacks the lock file that every broker leaves.
@@ -78,7 +78,7 @@ fn a_cluster_below_level_3_is_sent_to_the_release_in_between_and_stays_untouched
         let output = Command::new(binary()).args(arguments).arg(dir.path()).output().expect("walrus runs");
         let error = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success() && error.contains("at feature level 1"), "{error}");
-        assert!(error.contains("run Walrus 0.3.0 on every node"), "{error}");
+        assert!(error.contains("run Walrus 0.3.0 on every node") && error.contains("0.4.0"), "{error}");
         assert!(contents(dir.path()) == before, "{arguments:?} has changed the directory");
     }
 }

@@ -163,8 +163,9 @@ fn a_follower_gets_each_high_watermark_at_once_while_it_has_consumers() {
 #[test]
 fn a_follower_that_is_cut_off_from_the_leader_sends_its_idle_consumer_back() {
     let Some(network) = Network::build(3) else { return };
-    // At level 4, the cluster may exclude the leader first, and the follower is then in sync with its successor.
-    let cluster = start_in_racks(Cluster::prepare_on(&network, 3, &["--test-levels", "3"]));
+    // The cluster may exclude the leader, and the follower would be in sync with its successor. The long lease keeps
+    // the leader in place until the follower has noticed the cut.
+    let cluster = start_in_racks(Cluster::prepare_on(&network, 3, &["--lease-timeout-ms", "20000"]));
     let controller = cluster.raft_leader();
     let topic = cluster.register_led_by(&[], |leader| leader != controller);
     let leader = cluster.leader(1, &topic);

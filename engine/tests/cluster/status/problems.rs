@@ -1,13 +1,13 @@
 //! The CLI, the console and the metrics name the same problems, and each problem has an end.
 
 use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
 use serde_json::json;
 use walrus_faults::{DiskSize, DiskStall, Machine, SmallDisk, or_skip};
 use walrus_testkit::cluster::{Cluster, Node};
 use walrus_testkit::eventually;
-use walrus_testkit::process::segment_files;
 use walrus_testkit::text::RawClient;
 
 use crate::support::load::Load;
@@ -84,23 +84,38 @@ fn a_write_that_hangs_on_a_single_node_is_a_problem() {
     cluster.node_mut(1).kill();
 }
 
-#[test]
-fn a_corrupt_record_is_logged_once_and_is_a_problem_until_it_is_deleted() {
-    // A higher level would turn the record into a gap.
-    let mut cluster = Cluster::start_open(2, &["--test-levels=3"]);
-    cluster.register("t", &["replicas=1", "segment_entries=3"]);
-    let holder = cluster.leader(1, "t");
-    (0..4).for_each(|number| put(&cluster, holder, "t", &format!("the record number {number}")));
-    cluster.node_mut(holder).stop();
-    for path in segment_files(&cluster.node(holder).data_dir()) {
-        let mut bytes = fs::read(&path).expect("a segment file");
-        if let Some(at) = bytes.windows(8).position(|window| window == b"number 1") {
+/// Flips a bit of `value` in each file below `dir` that contains it.
+fn corrupt(dir: &Path, value: &[u8]) {
+    for entry in fs::read_dir(dir).expect("a directory") {
+        let path = entry.expect("an entry").path();
+        if path.is_dir() {
+            corrupt(&path, value);
+        } else if let Ok(mut bytes) = fs::read(&path)
+            && let Some(at) = bytes.windows(value.len()).position(|window| window == value)
+        {
             bytes[at] ^= 1;
             fs::write(&path, bytes).expect("it can be written");
         }
     }
-    cluster.start_node(holder);
-    let node = cluster.node(holder);
+}
+
+#[test]
+fn a_corrupt_record_is_logged_once_and_is_a_problem_until_it_is_deleted() {
+    // A corrupt record on a disk would soon become a gap. One in the bucket stays until an operator gives it up.
+    let bucket = tempfile::tempdir().expect("temp dir");
+    let url = format!("file://{}", bucket.path().display());
+    let cluster = Cluster::start_open(2, &["--remote-storage", &url, "--monitor-check-ms", "200"]);
+    cluster.register("t", &["replicas=1", "segment_entries=3"]);
+    let tiering = "topic alter t --config remote.storage.enable=true --config local.retention.ms=100";
+    assert!(cli(cluster.node(1), tiering).status.success());
+    (0..4).for_each(|number| put(&cluster, 1, "t", &format!("the record number {number}")));
+    eventually("the first segment is evicted", || {
+        let state = RawClient::connect(cluster.node(1).client_address().parse().expect("an address")).json("STATE t");
+        state["remote"]["first_local_offset"] == 3
+    });
+    corrupt(bucket.path(), b"number 1");
+    let reader = cluster.leader(1, "t");
+    let node = cluster.node(reader);
     let is_corrupt = || {
         let fetched = node.client().fetch("t", 1, 1, 1000, Duration::ZERO).map(drop);
         fetched.is_err_and(|error| error.to_string().contains("corrupt"))
@@ -109,7 +124,7 @@ fn a_corrupt_record_is_logged_once_and_is_a_problem_until_it_is_deleted() {
     eventually("the read fails", is_corrupt);
     let problems = wait_for_verdict(node, 5, &["reads_failing"]);
     let text = problems[0]["text"].as_str().expect("a text");
-    assert!(text.starts_with(&format!("node {holder} cannot read t/0 at offset 1: ")), "{text}");
+    assert!(text.starts_with(&format!("node {reader} cannot read t/0 at offset 1: ")), "{text}");
     assert_eq!(exported(node, "reads_failing"), 1);
     assert!((0..10).all(|_| is_corrupt()));
     eventually("the failure is logged", || node.log().contains("keep failing"));

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 use walrus_common::injected_bugs::{self, Bug};
-use walrus_common::level::Level;
 use walrus_common::types::{Member, NodeId};
 use walrus_peer::handshake::{Purpose, fingerprint};
 use walrus_peer::{Peers, REPLACED, control};
@@ -172,10 +171,6 @@ impl RaftNode {
     /// Like [`RaftNode::introduce_to`], but returns the addresses in that member's metadata.
     async fn ask_for_addresses(&self, address: &str) -> Option<Vec<String>> {
         let stream = self.introduce_to(address).await?;
-        // Without pre-votes, this node's elections continue until a node that knows its address leads.
-        if self.view.level.applied() < Level::PRE_VOTE {
-            return None;
-        }
         let request = Request::Addresses.encode();
         let body = timeout(ADDRESSES_TIMEOUT, control::call_once(stream, &request)).await.ok()?.ok()?;
         if let Ok(Reply::Addresses(addresses)) = Reply::decode(&body) { Some(addresses) } else { None }

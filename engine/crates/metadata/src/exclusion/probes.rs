@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
-use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 use walrus_peer::control;
 use walrus_peer::handshake::Purpose;
@@ -73,7 +72,7 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
 
 /// A stalled node has stopped renewing its lease by itself, and its reports would make that look like a network fault.
 fn may_probe(raft_node: &RaftNode) -> bool {
-    raft_node.view.level.applied() >= Level::EXCLUSION && !raft_node.holder.self_check().is_stalled()
+    !raft_node.holder.self_check().is_stalled()
 }
 
 /// Returns true if the node at `address` can be used.

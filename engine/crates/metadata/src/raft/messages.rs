@@ -80,7 +80,7 @@ impl Appended {
 pub(crate) struct Candidacy {
     vote: Vote,
     last_log_id: Option<LogId>,
-    /// The leader that has asked for this election. Only a leadership transfer of level 4 sets it.
+    /// The leader that has asked for this election. Only a leadership transfer sets it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     leadership_transfer_from: Option<Vote>,
 }

@@ -12,8 +12,7 @@ use openraft::raft::{
 };
 use openraft::{BasicNode, OptionalSend};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, sleep_until};
-use walrus_common::level::Level;
+use tokio::time::{Instant, sleep_until};
 use walrus_common::types::NodeId;
 use walrus_peer::Peers;
 use walrus_peer::control::{CallError, Control};
@@ -110,10 +109,6 @@ impl RaftClient {
     async fn ask_for_vote(&self, request: Request) -> Result<VoteResponse<TypeConfig>, Failed> {
         self.ask(request, REPLY_TIMEOUT, |reply| if let Reply::Vote(vote) = reply { vote.ok() } else { None }).await
     }
-
-    fn level(&self) -> Level {
-        self.network.view.level.applied()
-    }
 }
 
 impl RaftNetworkV2<TypeConfig> for RaftClient {
@@ -182,9 +177,6 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
         request: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, Failed> {
-        if self.level() < Level::PRE_VOTE {
-            return Ok(VoteResponse::new(request.vote, None, true));
-        }
         self.network.election.set_campaigning(true);
         self.ask_for_vote(Request::PreVote { target: self.target, request: request.into() }).await
     }
@@ -194,17 +186,11 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
         request: TransferLeaderRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, Failed> {
-        let target = self.target;
-        let request = if self.level() >= Level::PRE_VOTE {
-            let (from, to, last_log_id) =
-                (*request.from_leader(), *request.to_node_id(), request.last_log_id().copied());
-            Request::TransferLeadership { target, from, to, last_log_id }
-        } else if *request.to_node_id() == target {
-            // No message makes the voters accept a candidate, so their leader stickiness must pass first.
-            sleep(self.network.timeouts.stickiness_wait()).await;
-            Request::Elect { target }
-        } else {
-            return Ok(Ok(()));
+        let request = Request::TransferLeadership {
+            target: self.target,
+            from: *request.from_leader(),
+            to: *request.to_node_id(),
+            last_log_id: request.last_log_id().copied(),
         };
         self.ask(request, REPLY_TIMEOUT, |reply| matches!(reply, Reply::Elect).then_some(Ok(()))).await
     }

@@ -78,7 +78,7 @@ pub struct Closing {
     /// [`TransactionBounds`](crate::state::TransactionBounds).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stable_before: Option<Offset>,
-    /// The segment's holes, by index. Needs [`Level::HOLES`].
+    /// The segment's holes, by index.
     #[serde(default, skip_serializing_if = "Holes::is_empty")]
     pub holes: Holes,
 }
@@ -136,7 +136,7 @@ pub enum ConfigChange {
     SegmentBytes(u64),
     /// See [`TopicConfig::ignores_retention`].
     Compact(bool),
-    /// See [`TopicInfo::promoted_ends`](crate::state::TopicInfo::promoted_ends). Needs [`Level::PROMOTED_ENDS`].
+    /// See [`TopicInfo::promoted_ends`](crate::state::TopicInfo::promoted_ends).
     PromotedEnds(Vec<Offset>),
 }
 
@@ -245,8 +245,7 @@ pub enum Command {
         /// Number of surviving records, counted from the start of the segment.
         left: u64,
     },
-    /// Records that no copy of a sealed segment has these records, although one has later ones. Needs
-    /// [`Level::INNER_GAPS`].
+    /// Records that no copy of a sealed segment has these records, although one has later ones.
     RecordGap {
         uid: SegmentUid,
         /// The replicas that were inspected. Must equal the segment's replica set.
@@ -254,9 +253,9 @@ pub enum Command {
         /// The indices of the lost records.
         records: Range<u64>,
     },
-    /// Records that an operator has given up these evicted records. Needs [`Level::INNER_GAPS`].
+    /// Records that an operator has given up these evicted records.
     RecordEvictedLoss { partition_id: PartitionId, offsets: Range<Offset> },
-    /// Records that an operator knows of each partition's losses up to this count. Needs [`Level::ACCEPTED_LOSSES`].
+    /// Records that an operator knows of each partition's losses up to this count.
     AcceptLosses { partitions: Vec<(PartitionId, u64)> },
     /// Deletes the sealed or evicted segments that end at or below an offset.
     Trim {

@@ -50,7 +50,7 @@ impl State {
             matches!(segment.phase, Phase::Sealed { count: is, .. } if is == count) && segment.replicas == replicas
         });
         let Some(index) = meant.filter(|_| left < count) else { return Outcome::Stale };
-        if self.level >= Level::INNER_GAPS {
+        if self.level >= Level::MANIFEST_BEFORE_LOSS {
             partition.keep_manifest_before_loss(partition.segments[index].base_offset + left);
         }
         partition.truncate_sealed(index, left);

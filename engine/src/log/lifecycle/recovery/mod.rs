@@ -458,7 +458,7 @@ fn propose(log: &Arc<Log>, states: &HashMap<SegmentUid, State>, tasks: &mut Join
         Progress::Decided(closing) => {
             let segment = log.replicas.get(closing.segment.uid).map(|replica| replica.segment);
             let max_time_ms = segment.as_ref().map_or(i64::MAX, |segment| segment.max_time_ms(closing.count));
-            let holes = segment.map(|segment| log.holes_to_send(&segment, closing.count)).unwrap_or_default();
+            let holes = segment.map(|segment| segment.holes(closing.count)).unwrap_or_default();
             Some(Closing { max_time_ms: Some(max_time_ms), holes, ..Closing::clone(closing) })
         }
         _ => None,

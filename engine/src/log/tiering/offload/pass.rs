@@ -7,7 +7,6 @@ use std::sync::Arc;
 use walrus_bucket::{Manifest, ObjectName, SegmentObject};
 use walrus_common::counts::skip_gaps;
 use walrus_common::injected_bugs::{self, Bug};
-use walrus_common::level::Level;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::{exec, random};
 use walrus_common::types::Offset;
@@ -89,7 +88,7 @@ pub(super) async fn run(
     let Some(mut plan) = facts.plan() else { return Ok(has_expired) };
     let mut batches = None;
     if let Plan::Upload { evict_before, .. } = &mut plan
-        && evicts_recent(log, &claim, *evict_before)
+        && evicts_recent(&claim, *evict_before)
     {
         match producer_replay::committed_batches(log, partition, RETRY_WINDOW).await {
             Ok(Some(listed)) => {
@@ -109,12 +108,10 @@ pub(super) async fn run(
 }
 
 /// Returns true if the metadata should list the batches that an eviction takes from the disks.
-fn evicts_recent(log: &Log, claim: &Claim, evict_before: Offset) -> bool {
+fn evicts_recent(claim: &Claim, evict_before: Offset) -> bool {
     let evicted = claim.info.segments_below(evict_before);
     let since_ms = now_ms().saturating_sub(RETRY_WINDOW.as_millis() as u64);
-    evicted > 0
-        && claim.info.segments[evicted].opened_at_ms >= since_ms
-        && log.context.metadata.level() >= Level::REPAIRED_MANIFESTS
+    evicted > 0 && claim.info.segments[evicted].opened_at_ms >= since_ms
 }
 
 /// Writes a new manifest, for which the segments on disk are uploaded again if their objects are missing or `damaged`.
@@ -198,9 +195,7 @@ impl<'a> Pass<'a> {
         batches: Option<Vec<EvictedBatch>>,
     ) -> Result<Self, BrokerError> {
         let highest = names.iter().map(|name| name.attempt().version).filter(|version| *version < VERSION_MAX).max();
-        if let Some(version) = highest.filter(|version| *version >= claim.steps())
-            && transfers.log.context.metadata.level() >= Level::REPAIRED_MANIFESTS
-        {
+        if let Some(version) = highest.filter(|version| *version >= claim.steps()) {
             claim.overtake(version).await?;
         }
         let nonce = random::random_u64().map_err(|error| BrokerError::new(ErrorKind::Internal, error.to_string()))?;

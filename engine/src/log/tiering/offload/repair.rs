@@ -9,9 +9,7 @@ use std::time::Duration;
 use walrus_bucket::{BucketError, ObjectName, SegmentObject};
 use walrus_client::protocol::status::{ObjectState, VerifiedObject};
 use walrus_common::counts::{Loss, outside_gaps};
-use walrus_common::level::Level;
 use walrus_common::types::Offset;
-use walrus_metadata::MetadataError;
 use walrus_metadata::state::{Command, Offloaded, Outcome, PartitionInfo};
 
 use super::{check_interval, require_own_bucket};
@@ -136,9 +134,6 @@ async fn give_up(
     lost: &[Range<Offset>],
 ) -> Result<(), BrokerError> {
     let metadata = &log.context.metadata;
-    if metadata.level() < Level::INNER_GAPS {
-        return Err(MetadataError::LevelTooLow { feature: "gaps in evicted records", needed: Level::INNER_GAPS }.into());
-    }
     // The store may have lacked the whole bucket during the survey, or the sweeper may have deleted a replaced object.
     let storage = require_own_bucket(log).await?;
     let changed = || BrokerError::not_ready("the partition has changed meanwhile; try again");

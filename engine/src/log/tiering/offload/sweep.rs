@@ -19,7 +19,6 @@ use tokio::time::Instant;
 use walrus_bucket::{ObjectName, SegmentObject};
 use walrus_common::counts::skip_gaps;
 use walrus_common::injected_bugs::{self, Bug};
-use walrus_common::level::Level;
 use walrus_common::records::RecordFormat;
 use walrus_common::types::PartitionId;
 use walrus_metadata::state::{Offloaded, PartitionInfo, State};
@@ -159,7 +158,7 @@ async fn audit(
     }
     let missing: Vec<_> = segments.iter().filter(|segment| names.binary_search(&segment.name()).is_err()).collect();
     if let Some(info) = current.filter(|info| info.offloaded.as_deref() == observed.manifest.as_ref()) {
-        if has_other_history(&info, &names) && log.context.metadata.level() >= Level::REPAIRED_MANIFESTS {
+        if has_other_history(&info, &names) {
             storage.request_repair(id, None);
         }
         missing.iter().for_each(|segment| report_missing(log, storage, &info, segment));

@@ -6,7 +6,6 @@ use tempfile::{TempDir, tempdir};
 use walrus_bucket::memory::MemoryObjects;
 use walrus_bucket::{Bucket, BucketError, Objects, Response, Upload};
 use walrus_client::protocol::status::ObjectState;
-use walrus_common::level::Levels;
 use walrus_common::records::kafka::{self, RecordBatch};
 use walrus_common::types::{Offset, SegmentUid, TopicSettings};
 use walrus_metadata::state::{Command, ConfigChange, OwnerToken, OwnerTokens, PartitionInfo};
@@ -41,12 +40,8 @@ impl Fixture {
 
     /// Starts a node that reaches `objects` through `store`.
     fn start_on(objects: MemoryObjects, store: Arc<dyn Objects>) -> Self {
-        Self::start_at(Levels::SUPPORTED, objects, store)
-    }
-
-    fn start_at(levels: Levels, objects: MemoryObjects, store: Arc<dyn Objects>) -> Self {
         let dir = tempdir().expect("a directory");
-        let node = Running::start_tiered_at(levels, dir.path(), Bucket::new("memory:", store));
+        let node = Running::start_tiered(dir.path(), Bucket::new("memory:", store));
         node.client().register("t", TopicSettings::default()).expect("is registered");
         let fixture = Fixture { node, objects, dir };
         fixture.set(&[("remote.storage.enable", "true"), ("segment.bytes", "1048576")]);
@@ -265,18 +260,6 @@ fn only_an_operator_gives_up_evicted_records_and_only_the_damaged_ones() {
     assert_eq!(fixture.repair(0, false), Ok(Some(ObjectState::Intact)));
     assert_eq!(fixture.read(0), ([0..2, 3..10, 20..25, 30..40].into_iter().flatten().collect(), None));
     eventually("the manifest has the gaps", || fixture.info().offloaded.is_some_and(|it| it.segments == 3));
-}
-
-#[test]
-fn evicted_records_are_not_given_up_at_a_level_without_such_gaps() {
-    let objects = MemoryObjects::default();
-    let fixture = Fixture::start_at("3".parse().expect("is a level"), objects.clone(), Arc::new(objects));
-    fixture.set(&[EVICT_ALL]);
-    fixture.fill(2);
-    fixture.wait_for(20, 20);
-    fixture.flip("1.seg", in_record(2));
-    assert_eq!(fixture.repair(0, false), Ok(Some(ObjectState::Damaged)));
-    assert_eq!((fixture.repair(0, true), fixture.gaps()), (Err(ErrorKind::BadRequest), Vec::new()));
 }
 
 #[test]

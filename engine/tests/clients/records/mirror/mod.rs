@@ -178,18 +178,15 @@ fn the_status_does_not_tell_anyone_to_delete_a_promoted_topic() {
 
 #[test]
 fn the_status_shows_a_late_write_that_the_source_has_deleted() {
-    for (flags, state) in [(&[][..], "failed"), (&["--test-levels", "3"], "unknown")] {
-        let pair = Pair::start_with(flags);
-        pair.mirror("run orders --once");
-        let warnings = pair.mirror("promote orders --idle-for 0s")["warnings"].to_string();
-        assert_eq!(warnings.contains("cluster upgrade"), !flags.is_empty(), "{warnings}");
-        assert_eq!(pair.mirror("status orders")[0]["state"], "promoted");
-        pair.old.run("produce orders --partition 0 forgotten");
-        pair.old.run("topic trim orders/0 --before last");
-        pair.new.feed("produce orders --partition 0", "one\ntwo\n");
-        let (code, topics) = pair.attempt("status orders");
-        assert_eq!((code, &topics[0]["state"]), (1, &json!(state)), "{topics}");
-    }
+    let pair = Pair::start();
+    pair.mirror("run orders --once");
+    pair.mirror("promote orders --idle-for 0s");
+    assert_eq!(pair.mirror("status orders")[0]["state"], "promoted");
+    pair.old.run("produce orders --partition 0 forgotten");
+    pair.old.run("topic trim orders/0 --before last");
+    pair.new.feed("produce orders --partition 0", "one\ntwo\n");
+    let (code, topics) = pair.attempt("status orders");
+    assert_eq!((code, &topics[0]["state"]), (1, &json!("failed")), "{topics}");
 }
 
 #[test]

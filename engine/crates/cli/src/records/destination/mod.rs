@@ -207,15 +207,10 @@ impl Destination {
         self.promote_at(topic, source, Vec::new())
     }
 
-    /// Like [`Destination::promote`], and stores the end of each partition if [`Destination::stores_ends`].
+    /// Like [`Destination::promote`], and stores the end of each partition.
     pub(super) fn promote_at(&mut self, topic: &str, source: &str, ends: Vec<i64>) -> Result<(), Failure> {
         self.call(topic, &PromoteMirrorRequest { topic: topic.into(), source: source.into(), ends })?;
         Ok(())
-    }
-
-    /// Returns false below feature level 4.
-    pub(super) fn stores_ends(&self) -> bool {
-        self.cluster.supports::<PromoteMirrorRequest>(1)
     }
 
     fn copy(

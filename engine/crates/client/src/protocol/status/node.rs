@@ -1,7 +1,7 @@
 //! What only a node itself knows. Nodes send these types to each other, so a new field needs a new feature level.
 
 use serde::{Deserialize, Serialize};
-use walrus_common::level::{Level, is_default};
+use walrus_common::level::is_default;
 
 /// The state of one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,21 +51,6 @@ pub struct NodeReport {
 }
 
 impl NodeReport {
-    /// Removes the fields that the nodes of a cluster at this level may not know.
-    #[must_use]
-    pub fn for_level(self, level: Level) -> Self {
-        if level >= Level::PROBLEM_REPORTS {
-            return self;
-        }
-        NodeReport {
-            stalled_partition: None,
-            expired_certificates: Vec::new(),
-            unreadable_replicas: 0,
-            failing: Vec::new(),
-            ..self
-        }
-    }
-
     /// Removes the names of the partitions and groups that a user may not describe. The problems remain.
     pub fn redact(&mut self, shows_partition: impl Fn(&str) -> bool, shows_group: impl Fn(&str) -> bool) {
         self.stalled_partition.take_if(|name| !shows_partition(name));

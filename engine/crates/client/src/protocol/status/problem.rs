@@ -96,8 +96,6 @@ problem_kinds! {
     PartitionsUnderReplicated = "partitions_under_replicated", Warning, "runbooks.md#a-node-does-not-become-ready";
     /// Ends when retention passes the gaps, or an operator accepts the loss.
     RecordsLost = "records_lost", Warning, "runbooks.md#records-are-reported-lost";
-    /// The same below feature level 4, where no loss can be accepted. A warning might then never end.
-    RecordsLostBeforeUpgrade = "records_lost_before_upgrade", Note, "runbooks.md#records-are-reported-lost";
     /// Ends when no node has `--migrate-security`. Only a note, because that restart waits for a healthy cluster.
     SecurityHalfOpen = "security_half_open", Note, "security.md#switch-an-existing-cluster";
     /// Ends when the node has left.

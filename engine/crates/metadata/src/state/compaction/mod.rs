@@ -77,21 +77,21 @@ pub enum CompactionStep {
         bytes: u64,
         /// The replicas that have fsynced the whole output. Repair completes the others.
         synced: Vec<NodeId>,
-        /// The output's holes, by index. Needs `Level::HOLES`.
+        /// The output's holes, by index.
         #[serde(default, skip_serializing_if = "Holes::is_empty")]
         holes: Holes,
     },
     /// Records a complete pass, and ends the claim.
     Finish { cleaned_end: Offset, cleaned: Vec<Cleaned> },
     /// Continues the count of steps after `version`, which another history of the partition has reached. A restore takes
-    /// the manifest with the highest version. Needs `Level::REPAIRED_MANIFESTS`.
+    /// the manifest with the highest version.
     Overtake { version: u64 },
     /// Installs a manifest, evicts the segments that end at or below `evict_before`, and ends the claim. Follows `Claim`
     /// or `Overtake` directly.
     Offload {
         offloaded: Box<Offloaded>,
         evict_before: Offset,
-        /// The new [`PartitionInfo::evicted_batches`], if the step evicts. Needs `Level::REPAIRED_MANIFESTS`.
+        /// The new [`PartitionInfo::evicted_batches`], if the step evicts.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         batches: Option<Vec<EvictedBatch>>,
     },

@@ -180,13 +180,6 @@ impl<'a> Review<'a> {
         snapshot: &Snapshot,
         allows_expiry: bool,
     ) -> Result<(), Failure> {
-        if !pool.destination().stores_ends() {
-            self.warnings.add(
-                "below feature level 4, the ends are not stored, so `mirror status` cannot always tell whether the \
-                 source is written to later; run `cluster upgrade` before the promotion"
-                    .into(),
-            );
-        }
         let results = pool.map(pairs, |_, destination, pair| {
             let partitions = snapshot.layouts[pair.name()].copy().partitions().len();
             match destination.expired_ends(pair.name(), &pair.topic().identity, partitions) {

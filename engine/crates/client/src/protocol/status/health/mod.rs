@@ -3,7 +3,6 @@
 use std::cmp::Reverse;
 
 use serde::Serialize;
-use walrus_common::level::Level;
 use walrus_common::types::{NodeId, split_partition};
 
 use super::{
@@ -78,7 +77,7 @@ pub fn problems(cluster: &ClusterReport) -> Vec<Problem> {
         }
     } else {
         cluster.nodes.iter().for_each(|member| check_member(member, &mut all));
-        cluster.partitions.iter().for_each(|partitions| check_partitions(partitions, cluster.level, &mut all));
+        cluster.partitions.iter().for_each(|partitions| check_partitions(partitions, &mut all));
         if let Some(level) = cluster.nodes.iter().map(|it| it.max_level).min().filter(|level| *level > cluster.level) {
             let text = format!("all nodes support level {level}; `cluster upgrade` enables its features");
             all.push(of_cluster(ProblemKind::UpgradePending, text));
@@ -172,7 +171,7 @@ fn of_failing(id: NodeId, failing: &FailingRequest) -> Problem {
     Problem { node_id: Some(id), ..of_partitions(kind, partition.as_deref(), *count, text) }
 }
 
-fn check_partitions(impaired: &ImpairedPartitions, level: Level, all: &mut Vec<Problem>) {
+fn check_partitions(impaired: &ImpairedPartitions, all: &mut Vec<Problem>) {
     let mut add = |kind, Affected { count, examples }: &Affected, adjective: &str, remedy: &str| {
         let first = examples.first().map(String::as_str);
         let such_as = if *count > 1 { ", such as" } else { ":" };
@@ -183,12 +182,8 @@ fn check_partitions(impaired: &ImpairedPartitions, level: Level, all: &mut Vec<P
     let ImpairedPartitions { unavailable, under_replicated, lost } = impaired;
     add(ProblemKind::PartitionsUnavailable, unavailable, "unavailable", "; `topic describe` shows the nodes to start");
     add(ProblemKind::PartitionsUnderReplicated, under_replicated, "under-replicated", "");
-    let remedy = "; `state` lists the offsets that may be lost";
-    if level >= Level::ACCEPTED_LOSSES {
-        add(ProblemKind::RecordsLost, lost, "incomplete", &format!("{remedy}, and `cluster accept-loss` accepts that"));
-    } else {
-        add(ProblemKind::RecordsLostBeforeUpgrade, lost, "incomplete", remedy);
-    }
+    let remedy = "; `state` lists the offsets that may be lost, and `cluster accept-loss` accepts that";
+    add(ProblemKind::RecordsLost, lost, "incomplete", remedy);
 }
 
 fn of_cluster(kind: ProblemKind, text: String) -> Problem {

@@ -1,10 +1,12 @@
 use std::collections::BTreeSet;
 
+use walrus_common::level::Level;
+
 use super::*;
 use crate::protocol::metrics::BrokerMetrics;
 use crate::protocol::status::Condition;
 
-const LEVEL: Level = Level::ACCEPTED_LOSSES;
+const LEVEL: Level = Level(5);
 
 /// Returns the report of node 1 on three healthy nodes, after `change` has edited it.
 fn cluster(change: impl FnOnce(&mut ClusterReport)) -> ClusterReport {
@@ -51,9 +53,6 @@ fn each_kind_has_a_cause_that_gives_no_other_problem() {
 
     let name = || "t".to_owned();
     let fails = |kind| with_report(|it| it.failing.push(failing(kind)));
-    let mut old_loss = with_partitions(|it| it.lost.add(name));
-    old_loss.level = Level(3);
-    old_loss.nodes[2].max_level = Level(3);
     let cases = [
         (Kind::NoMajority, Unavailable, cluster(|it| it.stale = true)),
         (Kind::PartitionsUnavailable, Unavailable, with_partitions(|it| it.add(Condition::Unavailable, name))),
@@ -74,10 +73,9 @@ fn each_kind_has_a_cause_that_gives_no_other_problem() {
         (Kind::TransactionStalled, Degraded, with_report(|it| it.stalled_ms = 20 * 60_000)),
         (Kind::PartitionsUnderReplicated, Degraded, with_partitions(|it| it.add(Condition::UnderReplicated, name))),
         (Kind::RecordsLost, Degraded, with_partitions(|it| it.lost.add(name))),
-        (Kind::RecordsLostBeforeUpgrade, Healthy, old_loss),
         (Kind::SecurityHalfOpen, Healthy, cluster(|it| it.half_open = true)),
         (Kind::NodeLeaving, Healthy, cluster(|it| it.nodes[1].leaving = true)),
-        (Kind::UpgradePending, Healthy, cluster(|it| it.level = Level(3))),
+        (Kind::UpgradePending, Healthy, cluster(|it| it.level = Level(4))),
     ];
     assert_eq!(cases.iter().map(|(kind, ..)| *kind).collect::<Vec<_>>(), Kind::ALL);
     for (kind, health, cluster) in cases {
@@ -151,19 +149,6 @@ fn redaction_removes_names_but_no_problem() {
 }
 
 #[test]
-fn a_report_for_level_3_has_no_newer_field() {
-    let new = NodeReport {
-        stalled_partition: Some("t".into()),
-        expired_certificates: vec!["ca".into()],
-        unreadable_replicas: 1,
-        failing: vec![failing(RequestKind::Read)],
-        ..NodeReport::default()
-    };
-    assert_eq!(new.clone().for_level(Level::PROBLEM_REPORTS), new);
-    assert_eq!(new.for_level(Level(3)), NodeReport::default());
-}
-
-#[test]
 fn the_name_of_a_health_is_that_in_its_json() {
     for health in [Health::Healthy, Health::Degraded, Health::Unavailable] {
         assert_eq!(serde_json::to_value(health).ok(), Some(health.name().into()));
@@ -171,7 +156,7 @@ fn the_name_of_a_health_is_that_in_its_json() {
 }
 
 #[test]
-fn a_node_of_the_previous_release_reports_through_its_metrics() {
+fn a_node_of_0_3_0_reports_through_its_metrics() {
     let expired_certificates = vec!["ca".to_owned()];
     let old = BrokerMetrics { damaged_coordinators: 2, expired_certificates, ..BrokerMetrics::default() };
     let report = old.report();
