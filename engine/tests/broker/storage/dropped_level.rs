@@ -1,4 +1,4 @@
-//! A cluster at a feature level that this release has dropped is refused, and the operator is told how to continue.
+//! A cluster at a feature level that this release has dropped is refused, with an error that names the remedy.
 
 use std::process::Command;
 
