@@ -47,7 +47,7 @@ pub enum BackPressure {
 pub enum NotReady {
     /// The next segment is being opened.
     RollingOver,
-    /// The open segment is not the one that the caller named.
+    /// The append is valid only in a specific segment, and that is not the open one.
     OtherSegment,
     /// This node's lease has expired. Either it is renewed or another node takes over.
     NoLease,
@@ -101,7 +101,9 @@ impl Log {
             NotReady::NoLease => {
                 let led = partition.route();
                 let decided = async {
-                    // Sleep first even if the lease is valid again: the partition may not reflect the metadata yet.
+                    // Sleep before the first check, even if the lease is valid again. The reconciler may not yet have
+                    // applied the metadata that came with the lease, so the partition may still name this node as its
+                    // leader.
                     loop {
                         tokio::time::sleep(LEASE_INTERVAL).await;
                         if lease.is_valid() || lease.is_isolated() || partition.route() != led {

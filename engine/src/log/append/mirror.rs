@@ -1,8 +1,9 @@
 //! Appends to a mirror: a topic that holds the records of another log at their original offsets.
 //!
-//! **Invariant:** until the promotion, a partition's end moves only by a copy that begins exactly there. Retries,
-//! delayed requests and concurrent writers therefore store nothing twice, and need no producer state. The exception is
-//! the gap after a data loss, which ends the mirror. See `docs/decisions/029`.
+//! **Invariant:** until the mirror is promoted, a copied batch is appended only if its base offset equals the
+//! partition's end. A batch that is retried, delayed or sent by a second writer no longer matches the end, so nothing
+//! is stored twice, and no producer state is needed. The only other way for the end to move is the gap after a data
+//! loss, after which the mirror accepts no more copies. See `docs/decisions/029`.
 
 use std::sync::Arc;
 
@@ -14,8 +15,9 @@ use crate::log::Log;
 use crate::log::partition::Partition;
 
 impl Log {
-    /// Appends `copy` if the partition ends at its base offset. Either way, the result reaches up to the partition's
-    /// end, which the caller may report once it is committed.
+    /// Appends `copy` if its base offset is the partition's end, and otherwise appends nothing. In both cases, the
+    /// returned range ends at the partition's end. The caller may report that end to the client once the range is
+    /// committed.
     ///
     /// The topic's rules for sizes, keys and timestamps do not apply, because a log can be older than its rules.
     pub fn append_copy(
@@ -23,19 +25,22 @@ impl Log {
         partition: &Arc<Partition>,
         copy: Option<RecordBatch<'_>>,
     ) -> Result<Accepted, Blocked> {
-        // Without the lock, two writers could both find the end at their batch's offset.
+        // Hold this lock until the batch is appended. Otherwise two writers could both find that the partition ends at
+        // their batch's offset, and both append it.
         let _appending = partition.producers();
         let target = open_segment(self, partition, true)?;
         if !target.rules.is_mirror {
             return Err(promoted(&partition.name).into());
         }
-        // Checked after `target` was read. Otherwise its base offset could lie behind a gap that this check has missed.
+        // Check for losses after reading `target`. In the other order, a loss could be recorded in between, and
+        // `target` would be a segment after the gap, whose end the mirror must not continue from.
         if partition.chain().losses > 0 {
             return Err(lost_records(&partition.name).into());
         }
         let assigned = target.segment.next_index();
         let Some(copy) = copy.filter(|copy| copy.base_offset() == target.base_offset + assigned) else {
-            // A former leader would report an end below records that its successor has acknowledged.
+            // Nothing is appended, so no commit will prove that this node still leads. Check that here: a deposed
+            // leader would report an end below records that its successor has acknowledged.
             if !self.knows_high_watermark(partition) {
                 return Err(Blocked::NotReady(NotReady::NoLease));
             }

@@ -44,8 +44,8 @@ pub enum Payload<'a> {
 /// What the leader must know about the request that carries a Kafka record batch.
 #[derive(Clone, Copy)]
 pub struct BatchOptions {
-    /// An earlier batch of this producer was rejected and will be retried, so this batch must not be mistaken for the
-    /// producer's first.
+    /// An earlier batch of this producer was rejected, and the producer will retry it. The leader must not accept this
+    /// batch as the first one of an unknown producer, because the earlier batch would then be out of order.
     pub is_behind: bool,
     /// False if the producer waives `min.insync.replicas`.
     pub acks_all: bool,
@@ -212,12 +212,13 @@ impl Log {
         append_to(self, partition, target, Payload::Batch { batch, options })
     }
 
-    /// Goes through the checks of an append without appending, so that a failure that persists is recorded again.
+    /// Runs the checks of an append without appending anything. If the partition still rejects appends, the checks
+    /// record that in `Failures` again, which keeps the failure reported.
     pub(super) fn check_writable(self: &Arc<Self>, partition: &Arc<Partition>, acks_all: bool) {
         drop(open_segment(self, partition, acks_all));
     }
 
-    /// Records a failure that no append gets past.
+    /// Records a failure that affects all appends to the partition. Any later commit proves that it has ended.
     #[cold]
     fn failed_write(&self, partition: &Partition, error: &dyn Display) {
         let high_watermark = Some(partition.offsets().high_watermark);
@@ -240,7 +241,8 @@ fn append_idempotent<E: From<Blocked>>(
     BatchOptions { is_behind, acks_all, user }: BatchOptions,
     append: impl FnOnce(Target) -> Result<Accepted, E>,
 ) -> Result<Accepted, E> {
-    // Hold the lock until the batch is recorded: a retry may arrive on another connection.
+    // Hold the lock until the batch is recorded in the producer table. Otherwise a retry that arrives on another
+    // connection meanwhile would look new too, and the batch would be stored twice.
     let mut producers = partition.producers();
     let target = open_segment(log, partition, acks_all)?;
     let base_offset = target.base_offset;
@@ -259,8 +261,9 @@ fn append_idempotent<E: From<Blocked>>(
     let classified = if !is_foreign {
         producers.classify(&sequence)
     } else if batch.is_transactional() {
-        // `append` succeeds only if the coordinator confirms that the producer id is this sender's. The other user's
-        // sequence numbers must then not make the batch look like a duplicate.
+        // Another user wrote the last batch with this producer id. Treat this batch as new, because that user's
+        // sequence numbers could make it look like a duplicate. This is safe for a transactional batch: `append`
+        // succeeds only if the coordinator confirms that the producer id belongs to this sender.
         Ok(BatchStatus::New)
     } else {
         let text = format!("producer id {} is used by another user; create a new producer", sequence.producer_id);
@@ -270,8 +273,8 @@ fn append_idempotent<E: From<Blocked>>(
         Ok(BatchStatus::New) if is_behind && (is_foreign || !producers.knows(&sequence)) => return too_early(),
         Err(rejection) if is_behind && rejection.kind == ErrorKind::OutOfOrderSequence => return too_early(),
         Ok(status) => status,
-        // Another leader may have stored the missing batches. Sequence errors are fatal, so only a current leader may
-        // return one.
+        // If this node has been deposed, the batches that seem to be missing may be stored at its successor. A sequence
+        // error is fatal for the producer, so return one only if this node is certain that it still leads.
         Err(_) if !log.knows_high_watermark(partition) => return Err(Blocked::NotReady(NotReady::NoLease).into()),
         Err(rejection) => return Err(Blocked::Rejected(rejection).into()),
     };
@@ -281,7 +284,8 @@ fn append_idempotent<E: From<Blocked>>(
             Err(Blocked::Duplicate(offset).into())
         }
         BatchStatus::Duplicate(offset) => Ok(target.accepted(offset - base_offset, batch.count(), None)),
-        // The batch is committed if everything before the later batch is.
+        // The offset of the original batch is unknown, but it precedes the producer's batch at `offset`. Once all
+        // records below `offset` are committed, so is the original, and the retry can be reported as a duplicate.
         BatchStatus::DuplicateBefore(offset) if offset <= base_offset + target.segment.committed() => {
             Err(Blocked::Rejected(BrokerError::duplicate_batch()).into())
         }
@@ -322,7 +326,8 @@ fn open_segment(log: &Arc<Log>, partition: &Arc<Partition>, acks_all: bool) -> R
     let mirrored = last.mirrored;
     drop(chain);
     if mirrored != rules.is_mirror {
-        // The topic was promoted while this segment was being opened, and the reconciler has yet to stop it.
+        // The mirror was promoted while this segment was being opened, so the segment is still marked as mirrored. Such
+        // a segment may hold only copies. The reconciler has not rolled it over yet, so do that here.
         rollover::start(log, partition, &segment, None);
         return Err(Blocked::NotReady(NotReady::RollingOver));
     }
@@ -348,7 +353,8 @@ fn append_to(
     if segment.is_throttled(Role::Leader) {
         return Err(Blocked::BackPressure(BackPressure::Writeback));
     }
-    // A transaction must be able to end.
+    // Markers are exempt from the owner's storage limit. Otherwise an open transaction could never end, and would block
+    // `read_committed` consumers.
     if log.context.owners.is_any_full() && !matches!(payload, Payload::Batch { batch, .. } if batch.is_control()) {
         log.context.owners.check_storage(partition.config().owner.as_deref())?;
     }
@@ -365,7 +371,8 @@ fn append_to(
             // The wire format of a list equals the format of the records in a stored batch.
             segment.try_append_list(list.as_bytes(), list.len())
         }
-        // No setting of the topic may keep a transaction from ending.
+        // A marker skips the topic's rules for sizes and timestamps. If they rejected it, its transaction could never
+        // end.
         Payload::Batch { batch, .. } if batch.is_control() => segment.try_append_batch(batch, *base_offset),
         Payload::Batch { batch, .. } => {
             let now_ms = now_ms();

@@ -108,7 +108,8 @@ pub fn record_problem(rules: &AppendRules, record: &Contents, is_compressed: boo
 
 /// Rejects an append if fewer than `minimum` replicas can store it. The open `segment` has `replicas` of them.
 pub(super) fn check_available(log: &Log, segment: &Segment, replicas: u32, minimum: u32) -> Result<(), BrokerError> {
-    // A segment without a majority is sealed soon, so only a higher minimum justifies looking at the connections.
+    // The connections matter only if the minimum exceeds a majority. Otherwise the write quorum already guarantees the
+    // minimum, and a segment that cannot reach its write quorum is soon sealed by a recovery.
     let led = if minimum > replicas / 2 + 1 { log.led.get(segment.spec().uid) } else { None };
     let available = led.map_or(replicas, |(_, leading)| leading.connected_replicas());
     if available >= minimum {

@@ -19,9 +19,9 @@ use crate::log::partition::transactions::{TransactionNumber, Writes};
 
 /// Maximum number of open transactions per partition.
 const OPEN_MAX: usize = 10_000;
-/// The partitions of a cluster share this many index entries in their open segments.
+/// Total number of transaction index entries in the open segments of a cluster. Each partition gets an equal share.
 const ENTRIES_SHARED: usize = 1 << 20;
-/// The smallest share of a partition.
+/// Minimum share of a partition, however many partitions there are.
 const ENTRIES_MIN: usize = 256;
 /// Maximum number of index entries per segment.
 const ENTRIES_MAX: usize = 1 << 16;
@@ -29,7 +29,9 @@ const ENTRIES_MAX: usize = 1 << 16;
 /// The coordinator's confirmation that a partition is part of a producer's ongoing transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Verified {
-    /// Number of the segment that was open before the coordinator was asked. The confirmation holds only there.
+    /// Number of the segment that was open before the coordinator was asked. The confirmation is valid only in that
+    /// segment: after a rollover, the leader no longer remembers which transactions have ended, and could append the
+    /// batch after its transaction's marker.
     pub segment: u64,
     pub number: TransactionNumber,
 }
@@ -99,8 +101,10 @@ impl Log {
             return Err(Blocked::NotReady(NotReady::OtherSegment).into());
         }
         if target.rules.is_mirror && number.is_some() {
-            // The transaction has no records here, and its marker would take an offset of the source. Only a current
-            // leader can tell: its successor may have accepted records after a promotion.
+            // A mirror rejects transactional batches, so there is nothing to end, and a marker would use up an offset
+            // that belongs to a record of the source. Report success without one, but only if this node still leads.
+            // Otherwise the mirror may have been promoted, and the new leader may have accepted records of this
+            // transaction.
             if !self.knows_high_watermark(partition) {
                 return Err(Blocked::NotReady(NotReady::NoLease).into());
             }
@@ -139,14 +143,17 @@ pub(super) fn check_outside_transaction(
             Err(invalid_state(format!("producer {producer_id} must end its transaction before other writes")).into())
         }
         Err(TransactionBlocked::Append(blocked)) => Err(blocked),
-        // Another user could otherwise slip a batch in after each rollover. In open mode the check only catches a
-        // faulty client, which is not worth making plain writes depend on the indexes of earlier segments.
+        // The open transactions are not loaded yet, as can happen after each rollover. In secure mode, wait for them:
+        // otherwise another user could use that moment to write under the id of a producer with an open transaction. In
+        // open mode, the check only catches faulty clients. Skip it there, so that plain writes do not depend on
+        // loading the indexes of earlier segments.
         Err(_) if options.user.is_some() => Err(Blocked::NotReady(NotReady::UnknownTransactions)),
         _ => Ok(()),
     }
 }
 
-/// Locks the table of the target's segment.
+/// Locks the leader's table of the transactions in the target's segment. Fails if the table is not loaded, or if the
+/// partition has moved on to another segment.
 fn lock_writes<'a>(partition: &'a Partition, target: &Target) -> Result<MutexGuard<'a, Writes>, TransactionBlocked> {
     if !partition.is_transactional() {
         return Err(TransactionBlocked::Unprepared);
@@ -166,7 +173,8 @@ fn check_first_batch(writes: &Writes, producer: Producer, number: TransactionNum
         return Err(invalid_state(format!("the transaction of producer {id} ended before the batch was stored")));
     }
     match writes.open_epoch(id) {
-        // The coordinator has lost track of that transaction. The marker of this one would decide its records too.
+        // The producer id has an open transaction from another epoch, which the coordinator has lost track of. If this
+        // batch were accepted, its marker would also commit or abort the records of that older transaction.
         Some(epoch) if epoch != producer.epoch => {
             Err(invalid_state(format!("producer {id} has an orphaned transaction with epoch {epoch}; abort it")))
         }
@@ -193,7 +201,8 @@ fn invalid_state(text: String) -> BrokerError {
     BrokerError::new(ErrorKind::InvalidTransactionState, text)
 }
 
-/// Bounds the leader's table, and the index that every replica holds in memory until the segment is sealed.
+/// Rolls the segment over once its transaction index has used up its memory. This bounds both the leader's table and
+/// the index, which every replica holds in memory until the segment is sealed.
 fn roll_over_if_full(log: &Arc<Log>, partition: &Arc<Partition>, writes: &mut Writes, accepted: &Accepted) {
     if writes.entries() < ENTRIES_MIN {
         return;

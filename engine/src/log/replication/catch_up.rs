@@ -49,7 +49,8 @@ impl Sender {
         };
         let mut again = true;
         if raw.bytes.is_empty() {
-            // The next batch is being written; its completion wakes this task.
+            // The file has no batch at `from` yet, because the store is still writing it. When that write completes,
+            // `LedSegment::progressed` wakes this task, which then reads again.
             self.queue.waiting.lock().lagging.push_back(uid);
             return;
         } else if raw.base_index <= from {

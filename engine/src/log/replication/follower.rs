@@ -39,7 +39,8 @@ struct ReplicaSession<'a> {
     stream: u64,
     /// Segments that received batches in the current socket read.
     touched: Vec<SegmentUid>,
-    /// A segment that has had its share of the writeback backlog. The stream is not read until it may continue.
+    /// A segment that has used up its share of the writeback backlog. While this is set, the follower does not read
+    /// from the stream, so that the disk can catch up.
     throttled: Option<Segment>,
     /// Replicas whose suspect flag can be cleared, each with its leader's epoch.
     complete: Vec<(Segment, Epoch)>,
@@ -56,9 +57,10 @@ const FORGET_AT_MIN: usize = 256;
 struct Following {
     replica: LocalReplica,
     at: SegmentAt,
-    /// A `Position` was sent after a gap, and the leader has not resumed from it yet.
+    /// The follower has received a batch that starts past its local end, and has answered with a `Position`. Until the
+    /// leader resumes from there, further such batches are dropped without another `Position`.
     position_sent: bool,
-    /// Already in `touched`.
+    /// The segment is already listed in `ReplicaSession::touched`.
     touched: bool,
     registration: Registration,
 }
@@ -67,13 +69,14 @@ struct Following {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Registration {
     Done,
-    /// `fresh` means that the leader has just opened the segment.
+    /// Not persisted yet. `fresh` means that the leader has just opened the segment, so the empty replica is complete.
     Missing {
         fresh: bool,
     },
 }
 
-/// Serves a replication stream until the leader disconnects. `number` must increase with each accepted stream.
+/// Serves a replication stream until the leader disconnects. `number` must increase with each accepted stream. It lets
+/// a replica report to the leader's newest stream, even if an abandoned one opens the replica later.
 pub async fn serve(
     replicas: &Arc<LocalReplicas>,
     metadata: &Metadata,
@@ -96,7 +99,8 @@ pub async fn serve(
     let outbox = Arc::clone(&incoming.outbox);
     let mut input = ReceiveBuffer::new();
     let mut bytes_since_yield = 0;
-    // Set while reads complete no frame.
+    // The time of the first read that ended within the current frame. A frame that is still incomplete after
+    // `FRAME_TIMEOUT` ends the stream.
     let mut unfinished_since = None;
     loop {
         if bytes_since_yield >= READ_BYTES {
@@ -186,7 +190,8 @@ impl ReplicaSession<'_> {
             Ok::<_, StoreError>((replica, fresh))
         });
         let Ok(Ok((replica, fresh))) = opened.await else {
-            // The error has been logged and may be transient.
+            // The replica failed to open, which has been logged. The cause may be transient, so ask the leader to
+            // retry.
             return Message::Later { at }.encode(&mut self.out);
         };
         let fence_epoch = replica.segment.fence_epoch();
@@ -199,7 +204,8 @@ impl ReplicaSession<'_> {
             self.send_position(at, &replica.segment);
         }
         if self.replicas.store.health().write_error().is_some() {
-            // The reported position still counts, but the disk cannot accept more batches.
+            // This disk cannot accept more batches, so ask the leader to retry later. The position was reported first,
+            // so that the records that this replica already holds still count towards the quorum.
             return Message::Later { at }.encode(&mut self.out);
         }
         if self.following.len() >= self.forget_at {
@@ -245,8 +251,9 @@ impl ReplicaSession<'_> {
                     return Ok(());
                 }
                 Err(error @ BatchError::Bad(_)) => return Err(io::Error::other(error)),
-                // Retry only while the whole disk is blocked. A replica whose fsync failed stays failed, even if space
-                // returns.
+                // Ask the leader to retry only if the whole disk is blocked, because that can end. If only this replica
+                // has failed, for example in an fsync, it stays failed even when space returns, and the last arm
+                // rejects it.
                 Err(BatchError::Store(error))
                     if error.is_shortage() && self.replicas.store.health().write_error().is_some() =>
                 {
@@ -268,8 +275,9 @@ impl ReplicaSession<'_> {
         }
     }
 
-    /// Persists that this node holds the replica, which must precede any acknowledgement. All new segments of the
-    /// stream share one fsync.
+    /// Persists that this node holds the replica. This must precede any acknowledgement: otherwise a node that lost the
+    /// file in a power failure would report that it never had any records. All new segments of the stream share one
+    /// fsync.
     async fn register_replicas(&mut self, uid: SegmentUid) -> io::Result<()> {
         if self.following.get(&uid).is_none_or(|following| following.registration == Registration::Done) {
             return Ok(());
@@ -293,8 +301,10 @@ impl ReplicaSession<'_> {
         }
     }
 
-    /// Handles the leader's confirmation that a suspect replica is complete again. The token must come from this
-    /// incarnation.
+    /// Handles the leader's confirmation that a suspect replica is complete again.
+    ///
+    /// The token must be this incarnation's id. A confirmation that was meant for an earlier process does not cover the
+    /// records that the replica may have lost when that process ended.
     fn handle_clear_suspect(&mut self, at: SegmentAt, length: u64, token: u64) {
         let Some(following) = self.following.get(&at.uid).filter(|following| following.at == at) else { return };
         let segment = &following.replica.segment;
@@ -344,7 +354,8 @@ impl ReplicaSession<'_> {
 /// replica that is already open still accepts batches below the sealed end, which the store checks.
 fn is_over(state: &State, uid: SegmentUid) -> bool {
     let Some(partition) = state.partition_by_id(uid.partition_id) else {
-        // Ids are command numbers, so a larger id belongs to a partition that this node has not seen yet.
+        // A partition's id is the number of the command that created it. If this node has applied that command, the
+        // partition was deleted. Otherwise the partition is new, and this node's metadata is behind the leader's.
         return state.has_assigned(uid.partition_id);
     };
     if uid.number > partition.last().number {

@@ -1,9 +1,11 @@
 //! Tracks which nodes fail to respond to requests, and for how long.
 //!
-//! Two other checks send pings, and cannot use this record. `broker::unreachable` must omit an isolated node, which
-//! answers every request except a ping. The watchdog needs nodes that can store records, and a node with a full disk
-//! responds like any other. Conversely, a ping that is merely slow must not count here, because
-//! [`Liveness::long_unreachable`] allows a recovery to proceed without a node's records.
+//! Two other checks send their own pings, because this record does not answer their questions. `broker::unreachable`
+//! must leave isolated nodes out of the broker list, but such a node still answers other requests and so looks alive
+//! here. The watchdog looks for nodes that can store records, but a node with a full disk looks alive here too.
+//!
+//! Conversely, a ping that is merely slow must not be recorded here as a failure. [`Liveness::long_unreachable`] allows
+//! a recovery to proceed without a node's records, so a false entry could lose data.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -42,7 +44,8 @@ impl Liveness {
         }
         let span = failing.entry(node_id).or_insert(Span { first: now, last: now });
         if now - span.last >= LOST_AFTER / 2 {
-            // The node may have been reachable during such a long gap, so start over.
+            // No request was sent for a long time, and the node may have been reachable meanwhile. The two failures are
+            // therefore not evidence of one continuous outage, so start a new span.
             span.first = now;
         }
         span.last = now;

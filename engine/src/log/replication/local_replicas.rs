@@ -28,7 +28,8 @@ pub struct LocalReplicas {
     pub me: Replica,
     partitions: Arc<PartitionRegistry>,
     by_uid: Mutex<HashMap<SegmentUid, Arc<Entry>>>,
-    /// Replicas that failed to open, with the time of the first failure that may mean a loss.
+    /// Replicas that failed to open, each with the time since which it has been failing. The time is `None` if the last
+    /// error was a denied permission, which never counts towards `LOST_AFTER`.
     unreadable: Mutex<HashMap<SegmentUid, Option<Instant>>>,
     /// Time of the last attempt to salvage each unreadable replica.
     salvages: Mutex<HashMap<SegmentUid, Instant>>,
@@ -137,7 +138,8 @@ impl LocalReplicas {
                 by_uid.remove(&spec.uid);
             }
             drop(by_uid);
-            // Otherwise another caller has recorded the failure, or the segment has been removed.
+            // Only the caller that removed the entry records the failure. If the entry was gone, another caller has
+            // already recorded it, or the segment has been removed.
             if is_current {
                 let mut unreadable = self.unreadable.lock();
                 let since = unreadable.entry(spec.uid).or_insert_with(|| {
@@ -147,7 +149,8 @@ impl LocalReplicas {
                     );
                     None
                 });
-                // A lack of permission says nothing about the records, however long it lasts.
+                // A denied permission does not mean that the records are damaged. However long it lasts, it must not
+                // make the replica count as lost.
                 *since = (!error.is_permission_denied()).then(|| since.unwrap_or_else(Instant::now));
             }
         } else {
@@ -204,8 +207,10 @@ impl LocalReplicas {
         self.by_uid.lock().get(&uid)?.opened.get()?.clone().ok()
     }
 
-    /// Registers the handle of a segment that this node will lead, so that fences reach it. Returns false if a recovery
-    /// has already opened another handle, whose fence would not apply to this one.
+    /// Registers the handle of a segment that this node will lead, so that a later fence stops appends through it.
+    ///
+    /// Returns false if a recovery has already opened another handle for the segment. The caller must not lead it then:
+    /// a fence on the other handle would not stop appends through this one.
     pub fn insert(&self, segment: &Segment) -> bool {
         let replica = LocalReplica { segment: segment.clone(), reports: Arc::default() };
         let entry = Entry { opened: OnceLock::from(Ok(replica)) };
@@ -243,7 +248,8 @@ impl LocalReplicas {
 #[derive(Debug, Default)]
 pub struct Reports {
     to: Mutex<Option<Reported>>,
-    /// True once a consumer has read the replica. Set under the lock of `to`, so that no stream misses it.
+    /// True once a consumer has read the replica. It is set under the lock of `to`. Otherwise a stream could connect at
+    /// the same moment, and neither `connect` nor `note_consumer` would report the consumer to it.
     is_consumed: AtomicBool,
 }
 
@@ -255,8 +261,11 @@ struct Reported {
 }
 
 impl Reports {
-    /// Directs future progress reports to `outbox`, unless a newer stream is already connected. An abandoned stream can
-    /// get here late if it was still opening the replica. `stream` increases with each accepted stream.
+    /// Directs future progress reports to `outbox`, unless a newer stream is already connected. `stream` increases with
+    /// each accepted stream.
+    ///
+    /// A stream that the leader has abandoned can call this after its replacement, if it was still opening the replica.
+    /// Without the check, acknowledgements would then go to a connection that the leader no longer reads.
     pub fn connect(&self, at: SegmentAt, outbox: &Arc<Outbox>, stream: u64) {
         let mut to = self.to.lock();
         if to.as_ref().is_none_or(|to| to.at != at || to.stream <= stream) {
@@ -289,8 +298,10 @@ impl Observer for Reports {
     fn submitted(&self, _segment: &Segment, _batch: &Submitted) {}
 
     fn progressed(&self, segment: &Segment) {
-        // Read the local end before the fence epoch. Records stored before the fence are included in the fence
-        // response. Later records may come from the recovery, and the old leader must not count them.
+        // The old leader must not count records that a recovery has written, so read the local end before the fence
+        // epoch. If the replica is still unfenced afterwards, all of `stored` preceded the fence, and the recovery will
+        // see those records in the fence response. In the other order, a recovery could fence the replica and write to
+        // it between the two reads.
         let (stored, fence_epoch) = (segment.local_end(), segment.fence_epoch());
         if let Some(Reported { at, outbox, .. }) = &*self.to.lock()
             && fence_epoch <= at.epoch

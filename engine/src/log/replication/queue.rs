@@ -10,8 +10,10 @@
 //!
 //! With TLS the appending thread only wakes the sender task, so that it does not encrypt once per follower.
 //!
-//! A large batch is queued as a [loan](walrus_store::LentBatch) of its file range, and needs no memory. If the loan
-//! lapses, the follower catches up from that batch on. TLS cannot send from a file, so it gets buffered batches only.
+//! A large batch is queued as a [loan](walrus_store::LentBatch): a reference to its range of the segment file, which is
+//! sent with `sendfile` and needs no memory. The loan *lapses* if the file is truncated or closed before the batch is
+//! sent, or if the range leaves the page cache. The follower then catches up from that batch on. TLS cannot send from a
+//! file, so it gets buffered batches only.
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::io;
@@ -38,8 +40,9 @@ use super::send_buffer::Outgoing;
 const WAITING_BYTES_MAX: usize = 4 << 20;
 /// A queue may pin at most the write buffer memory divided by this number.
 const WAITING_SHARE: usize = 16;
-/// Bounds of the size of the queued lent batches. In between, the limit is what the connection has taken within
-/// [`RATE_WINDOW`], because on a slow link a long queue would delay the small batches and messages of all partitions.
+/// Lower and upper bound of the limit on queued lent batches. Between them, the limit is the number of lent bytes that
+/// left the queue within the last [`RATE_WINDOW`]. A slow link thus gets a short queue: a long one would delay the
+/// small batches and the messages of all other partitions.
 const LENT_BYTES_MIN: usize = 4 << 20;
 const LENT_BYTES_MAX: usize = 32 << 20;
 const RATE_WINDOW: Duration = Duration::from_millis(500);
@@ -61,9 +64,9 @@ pub struct ReplicaQueue {
     is_tls: AtomicBool,
     /// When the connection was lost, or `None` while connected.
     disconnected_since: Mutex<Option<Instant>>,
-    /// The segments in which the follower may lag. It outlasts the connection.
+    /// The segments in which the follower may lag. Unlike `waiting`, this list is kept when the connection is lost.
     pub(super) may_lag: Mutex<BTreeSet<SegmentUid>>,
-    /// The follower has long been behind in one of them.
+    /// The follower has been behind in one of those segments for at least `LATE_AFTER`.
     pub(super) is_late: AtomicBool,
     pub(super) wake: Notify,
 }
@@ -77,7 +80,7 @@ pub(super) struct Waiting {
     lent_bytes: usize,
     /// The lent bytes that have recently left `items`.
     taken: Taken,
-    /// The lent batches that were not sent, each with the index of its first record.
+    /// The lent batches that could not be sent because their loans had lapsed, each with the index of its first record.
     pub(super) lapsed: Vec<(SegmentAt, u64)>,
     /// The deadline for sending `items`.
     due: Option<Instant>,
@@ -205,7 +208,8 @@ impl ReplicaQueue {
         self.disconnected_since.lock().map(|since| since.elapsed())
     }
 
-    /// Returns true if the last connection, or a first one without TLS, can send lent batches.
+    /// Returns true if lent batches can be sent, which needs `sendfile` and a connection without TLS. While
+    /// disconnected, the answer is that for the last connection. Before the first one, it assumes no TLS.
     pub fn can_send_files(&self) -> bool {
         (CAN_SEND_FILES || cfg!(feature = "sim")) && !self.is_tls.load(Ordering::Relaxed)
     }
@@ -235,7 +239,8 @@ impl ReplicaQueue {
         let mut queue = self.waiting.lock();
         let (bytes, bytes_max) = match batch {
             Submitted::Buffered(_) => (queue.buffered_bytes, self.waiting_bytes_max),
-            // A connection with TLS may have begun during the write. The file's bytes would bypass its encryption.
+            // The store lent this batch because the follower had no TLS connection when the write began, but it may
+            // have one now. Sending the file's bytes directly would bypass the encryption.
             Submitted::Lent(_) if !self.can_send_files() => return false,
             Submitted::Lent(_) => {
                 (queue.lent_bytes, queue.taken.recently(Instant::now()).clamp(LENT_BYTES_MIN, LENT_BYTES_MAX))
@@ -298,7 +303,8 @@ impl ReplicaQueue {
         if self.is_tls.load(Ordering::Relaxed) {
             return self.wake();
         }
-        // If the lock is taken, its holder checks the deadline again after unlocking.
+        // If another thread is sending, leave the items to it. They are not forgotten, because that thread checks the
+        // deadline again after it unlocks.
         let Some(mut outgoing) = self.outgoing.try_lock() else { return };
         let sent_all = self.send_through(&mut outgoing).unwrap_or(false);
         drop(outgoing);

@@ -45,7 +45,9 @@ pub struct End {
 /// that quorum, so the longest response includes the record. If all replicas have responded and too few are intact, the
 /// longest is the best that remains, and the result reports a possible loss.
 ///
-/// The same overlap bounds the loss. No record was acknowledged at an index that as many replicas have never reached.
+/// The same overlap bounds the loss. If `replicas − write_quorum + 1` replicas are known never to have stored a record
+/// at some index, then no write quorum has stored one there. All acknowledged records are therefore below that index,
+/// which the result gives as `index_limit`.
 pub fn end(answers: &[Option<FenceResult>], write_quorum: usize) -> Option<End> {
     let needed =
         (answers.len() + 1).saturating_sub(write_quorum) - usize::from(injected_bugs::is_on(Bug::FewerWitnesses));

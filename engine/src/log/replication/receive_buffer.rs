@@ -1,8 +1,9 @@
 //! Reads a replication stream so that large frames are not moved in memory.
 //!
-//! A read that ends within a frame leaves its beginning at the end of the buffer, from where it must be moved to make
-//! space for the rest. A read therefore ends with a large frame, and the next one is only long enough to learn the
-//! length of what follows. Small frames are read many at a time.
+//! If a read ends within a frame, the start of that frame is left at the end of the buffer, and must be moved to make
+//! space for the rest. For a large frame, that copy is expensive. So the reads of a large frame stop exactly at its
+//! end, and the next read is short: just enough to learn the length of the next frame. Small frames are read many at a
+//! time.
 
 use std::io;
 
@@ -16,7 +17,8 @@ pub(super) const READ_BYTES: usize = 512 << 10;
 const LARGE_FRAME_BYTES: usize = 128 << 10;
 /// Number of bytes per socket read after a large frame. The few small messages between two large ones fit into it.
 const PROBE_BYTES: usize = 4 << 10;
-/// The most memory that the length of a frame can claim before its bytes arrive.
+/// Maximum memory that is reserved for a frame because of its length prefix alone. The buffer grows further only as the
+/// frame's bytes arrive.
 const RESERVE_BYTES_MAX: usize = 4 << 20;
 
 /// The received bytes of a stream that have not been decoded yet.

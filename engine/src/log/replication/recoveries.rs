@@ -8,8 +8,10 @@ use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_metadata::state::SegmentAt;
 
-/// The recoveries in progress. A second recovery in the same epoch could hear from different replicas and choose a
-/// different end. The old leader could then acknowledge records that the first recovery truncates.
+/// The recoveries in progress on this node.
+///
+/// A second recovery in the same epoch could hear from a longer replica than the first did, and write its extra records
+/// back to a quorum. The old leader could then acknowledge records that the first recovery's seal truncates.
 #[derive(Debug, Clone, Default)]
 pub struct Recoveries(Arc<Mutex<HashSet<SegmentAt>>>);
 

@@ -31,7 +31,8 @@ pub(super) struct Outgoing {
     sent: usize,
     /// Total number of unsent bytes.
     bytes: usize,
-    /// The file of a lent batch that is partly sent. If the store closed it meanwhile, the frame could not be finished.
+    /// Keeps the file of a partly sent lent batch open. Otherwise the store could close the file, and the rest of the
+    /// frame could not be sent.
     file: Option<Arc<File>>,
 }
 
@@ -40,7 +41,8 @@ enum Piece {
     Head([u8; APPEND_HEAD_BYTES]),
     Bytes(Bytes),
     Batch(Arc<Batch>),
-    /// A whole frame, so that it can be left out.
+    /// A lent batch with its frame header. They form one piece, so that the whole frame can be skipped if the loan
+    /// lapses before its first byte is sent.
     Lent(Arc<LentFrame>),
 }
 
@@ -144,7 +146,8 @@ impl Outgoing {
                     self.advance(frame.len());
                     on_lapse(frame.at, frame.batch.indices().start);
                 }
-                // Invariant 5: the follower would take the following frames for the rest of this one.
+                // Part of the frame is sent, and the rest is gone. The connection must be closed (invariant 5), or the
+                // follower would read the following frames as the rest of this one.
                 None => return Err(io::Error::other("a batch was truncated or evicted while it was being sent")),
             }
         }
@@ -192,8 +195,8 @@ impl Outgoing {
                 Piece::Batch(batch) => {
                     for bytes in batch.pieces() {
                         let skipped = add(bytes);
-                        // Omit slices that are already sent, or those of a large batch could use up the system call's
-                        // limit.
+                        // Omit the slices that are already sent. A system call takes a limited number of slices, and
+                        // the empty ones of a large batch could fill that limit, so that the call would send nothing.
                         if skipped < bytes.len() {
                             slices.push(IoSlice::new(&bytes[skipped..]));
                         }

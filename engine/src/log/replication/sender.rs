@@ -18,8 +18,8 @@ use super::messages::{Message, next_message};
 use super::queue::{Item, ReplicaQueue};
 use crate::shutdown::Shutdown;
 
-/// Delay before a high watermark is sent without a batch. It can be long, because it does not apply to a follower
-/// that has consumers.
+/// Delay before a high watermark is sent in a message of its own, if no batch has carried it by then. It can be long,
+/// because a follower that has consumers gets each high watermark at once instead.
 const COMMIT_DELAY: Duration = Duration::from_millis(50);
 /// Idle time after which the follower is pinged.
 pub const PING_AFTER: Duration = Duration::from_secs(2);
@@ -115,7 +115,8 @@ impl Sender {
             if self.queue.waiting.lock().commits.is_empty() {
                 commits_due = None;
             } else if *commits_due.get_or_insert_with(|| Instant::now() + COMMIT_DELAY) <= Instant::now() {
-                // Checked on every iteration, so that a busy stream cannot starve it.
+                // The deadline is checked on every iteration, and not only when its timer fires. On a busy stream,
+                // other branches of the `select!` below could keep winning over the timer.
                 self.send_commits();
                 commits_due = None;
             }

@@ -22,19 +22,23 @@ use crate::log::replication::queue::ReplicaQueue;
 /// A follower is late if it has not caught up for this long, like Kafka's `replica.lag.time.max.ms`.
 pub(super) const LATE_AFTER: Duration = Duration::from_secs(30);
 
-/// How long a follower has been behind. As in Kafka, it has caught up with an earlier time once it holds all that the
-/// leader had then. Under constant load, it may never hold everything.
+/// Measures how long a follower has been behind.
+///
+/// Under constant load, a healthy follower may never hold all records. As in Kafka, it therefore counts as caught up as
+/// of time T once it holds all records that the leader had at T.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Behind {
     caught_up_at: Instant,
-    /// The leader's end at a later time, and that time.
+    /// The leader's end at a time after `caught_up_at`, and that time. Once the follower reaches this end, that time
+    /// becomes the new `caught_up_at`.
     target: (u64, Instant),
 }
 
-/// Whether a segment is in the list of one follower.
+/// Whether a segment is in the `may_lag` list of one follower's queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Tracking {
-    /// The segment is not in [`LedSegments`], so nothing would remove it from the list.
+    /// The segment is not in [`LedSegments`] and must not be listed, because nothing would remove it from the list
+    /// again.
     Off,
     Listed,
     CaughtUp,
@@ -57,8 +61,9 @@ impl Queues {
 impl LedSegments {
     /// Determines which followers are late. Call it about once per second.
     ///
-    /// A node that is late in one segment is late in all, because they share its link and its disk. Otherwise every
-    /// rollover would start the time again.
+    /// A node that is late in one segment counts as late in all, because they share its network link and its disk. If
+    /// lateness were tracked per segment, every rollover would reset it, and a follower that is always behind might
+    /// never be reported.
     pub fn find_late_followers(&self, now: Instant) {
         let queues = self.queues.0.lock().clone();
         for (node_id, queue) in queues.into_iter().filter(|(_, queue)| queue.disconnected_for().is_none()) {
@@ -87,7 +92,8 @@ impl LedSegments {
                 }
             }
         }
-        // With real threads, the followers could advance between the two passes.
+        // Only the simulation compares the result with a full scan. With real threads, a follower could advance between
+        // the two, and the results would differ without a bug.
         #[cfg(feature = "sim")]
         for (segment, leading) in self.all() {
             let followers = leading.queues.iter().map(|queue| queue.node_id());
@@ -111,13 +117,15 @@ impl LedSegment {
         progress.followers.iter().zip(&self.queues).filter(lags).map(|(_, queue)| queue.node_id()).collect()
     }
 
-    /// Returns how long a follower that lacks records has not caught up, as far as the calls so far show.
+    /// Returns the time since the follower was last caught up. Progress is sampled only when this method is called, so
+    /// the time counts from the first call at the earliest.
     fn time_behind(&self, node_id: NodeId, now: Instant) -> Duration {
         let index = self.index_of(node_id).expect("a segment is listed only in the queues of its followers");
         let progress = &mut *self.progress.lock();
         let (follower, target) = (&mut progress.followers[index], (progress.submitted, now));
         follower.behind = match follower.behind {
-            // A replica that gets no batches lags anyway, and says nothing about the node's other ones.
+            // The leader sends no batches to this replica, so its delay says nothing about the node's speed and must
+            // not make the node late in other segments. The replica is reported as lagging in any case.
             _ if follower.state == FollowerState::Unavailable => None,
             Some(Behind { target: (end, at), .. }) if follower.stored >= end => {
                 Some(Behind { caught_up_at: at, target })
@@ -127,7 +135,7 @@ impl LedSegment {
         follower.behind.map_or(Duration::ZERO, |behind| now - behind.caught_up_at)
     }
 
-    /// Makes the next report check the follower at `index`.
+    /// Adds this segment to the `may_lag` list of the follower at `index`, so that the next report checks it.
     pub(super) fn may_lag(&self, index: usize, follower: &mut ReplicaProgress) {
         if follower.tracking == Tracking::CaughtUp {
             follower.tracking = Tracking::Listed;
@@ -156,7 +164,8 @@ impl LedSegment {
 }
 
 impl ReplicaProgress {
-    /// Returns true unless the follower is known to hold `count` records, and all from before it last connected.
+    /// Returns false only if the follower is available and has acknowledged both `count` records and all records that
+    /// were submitted before it last reported its position.
     fn lacks(&self, count: u64) -> bool {
         self.state == FollowerState::Unavailable || self.stored < count.max(self.complete_at)
     }

@@ -107,7 +107,7 @@ struct Progress {
     followers: Vec<ReplicaProgress>,
     /// A commit is being held back because the lease had expired.
     held: bool,
-    /// The committed count at which waiting records were first seen, and the time of that check.
+    /// The high watermark at which `waiting` first found uncommitted records, and the time of that call.
     stuck: Option<(u64, Instant)>,
 }
 
@@ -120,12 +120,13 @@ struct ReplicaProgress {
     state: FollowerState,
     /// The follower has not been sent the latest high watermark.
     commit_due: bool,
-    /// Consumers have read the follower's replica, so nothing that it is sent is delayed.
+    /// Consumers read from the follower's replica, so the leader sends it batches and high watermarks without delay.
     has_consumers: bool,
-    /// The token of a suspect follower, or 0. It is echoed once the follower holds every record that it could have
-    /// acknowledged before.
+    /// The token from the `Position` of a suspect follower, or 0. Once the follower has stored `complete_at` records,
+    /// the leader returns the token in a `ClearSuspect`.
     suspect_token: u64,
-    /// The value of `submitted` when the follower reported its position. It cannot have acknowledged more before that.
+    /// The value of `submitted` when the follower last reported its position. The follower cannot have acknowledged
+    /// more records before then, so once it holds this many, it has regained any that it lost.
     complete_at: u64,
     /// When the follower reported that its replica has failed.
     failed_since: Option<Instant>,
@@ -218,7 +219,8 @@ impl LedSegment {
         follower.complete_at = submitted;
         follower.failed_since = None;
         self.may_lag(index, follower);
-        // The follower may have lost records that it acknowledged earlier.
+        // The follower may have lost records that it acknowledged earlier, for example in a power failure. Those must
+        // no longer count towards a quorum.
         follower.stored = follower.stored.min(next);
         follower.state = if next == submitted { FollowerState::Live } else { FollowerState::CatchingUp };
         if follower.state == FollowerState::CatchingUp {
@@ -336,8 +338,11 @@ impl LedSegment {
         }
     }
 
-    /// Returns how long records have waited without commit progress, measured between calls to this method. Records
-    /// that are appended but not submitted count too, because a stalled write blocks further submissions.
+    /// Returns how long uncommitted records have waited without the high watermark advancing, or `None` if there are
+    /// none. The time counts from the first call that saw the current high watermark.
+    ///
+    /// Records that are appended but not yet submitted count as waiting too. A stalled local write blocks further
+    /// submissions, so the stall would otherwise go unnoticed.
     pub fn waiting(&self, segment: &Segment) -> Option<Duration> {
         let assigned = segment.next_index();
         let committed = segment.committed();
@@ -371,7 +376,7 @@ impl LedSegment {
     /// a quorum, and those with consumers. The others get it after a short batching delay.
     fn awaited(&self, progress: &Progress) -> u64 {
         let count = progress.followers.len();
-        // Break ties by partition id to spread the load.
+        // Break ties by partition id, so that different partitions prefer different followers and the load is spread.
         let first = self.at.uid.partition_id.spread_over(count);
         let rank = |index: usize| {
             let follower = &progress.followers[index];
@@ -420,7 +425,8 @@ impl LedSegment {
             if progress.held {
                 return;
             }
-            // In a closed segment, `submitted` decreases if a failed write is replaced by a shorter batch.
+            // Closed segments are exempt. There, a shorter batch from another replica may replace a failed write, which
+            // lowers `submitted` below what the followers have already acknowledged.
             debug_assert!(
                 high_watermark <= progress.submitted || !segment.is_open(),
                 "invariant 2: a quorum of segment {} acknowledged unsubmitted records",
@@ -432,7 +438,9 @@ impl LedSegment {
             for (index, queue) in self.queues.iter().enumerate() {
                 let follower = &mut progress.followers[index];
                 if follower.has_consumers && follower.state == FollowerState::Live {
-                    // These cannot pile up: each follows a batch, and a follower whose queue is full is no longer live.
+                    // The queue does not limit messages, but these cannot pile up: each one results from a batch that
+                    // was queued, and once the queue is too full for a batch, the follower stops being live and gets no
+                    // more of them.
                     queue.push_message(&Message::Commit { at: self.at, committed: high_watermark });
                 } else if follower.state != FollowerState::Unavailable
                     && !std::mem::replace(&mut follower.commit_due, true)
@@ -452,7 +460,8 @@ impl Observer for LedSegment {
     fn submitted(&self, segment: &Segment, batch: &Submitted) {
         let records = batch.indices();
         let mut progress = self.progress.lock();
-        // The batch starts earlier if it comes from another replica and replaces a failed write.
+        // A batch normally starts exactly at `submitted`. It starts earlier if it was copied from another replica to
+        // replace a local write that failed.
         assert!(records.start <= progress.submitted, "invariant 1: gap in the batches of segment {}", self.at.uid);
         progress.submitted = records.end;
         #[cfg(feature = "sim")]
@@ -476,10 +485,13 @@ impl Observer for LedSegment {
     }
 
     fn progressed(&self, segment: &Segment) {
-        // Read the local end before the fence epoch. `Reports::progressed` explains why.
+        // Read the local end before the fence epoch. In the other order, a recovery could fence the segment and write
+        // records in between, and this deposed leader would count them towards a commit. See also
+        // `Reports::progressed`.
         let stored = segment.local_end();
         let fence_epoch = segment.fence_epoch();
-        // The store also calls this when the segment fails, which a background fsync can do long after the last append.
+        // The store also calls this when the segment fails, which a background fsync can cause long after the last
+        // append. The watchdog skips idle partitions, so it must be notified in order to find the failure.
         self.activity.notify(Watcher::Commits);
         let mut progress = self.progress.lock();
         assert!(stored <= progress.submitted, "invariant 1: segment {} stored an unsubmitted batch", self.at.uid);
