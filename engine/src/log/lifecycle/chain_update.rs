@@ -73,8 +73,9 @@ pub(super) fn follow(
 
 /// Returns true if a segment left the chain because it was empty, in which case its successor has the same base offset.
 ///
-/// Otherwise it was trimmed or compacted, possibly with records whose producers are still waiting here: after a pause,
-/// a node can learn of the seal and the removal together.
+/// Otherwise retention or compaction removed it. Producers may still be waiting here for records in such a segment,
+/// because after a pause, a node can learn of the seal and the removal in the same pass. Those records may have been
+/// committed, so the producers must not get a response that says they were not stored.
 fn was_empty(info: &PartitionInfo, entry: &SegmentEntry) -> bool {
     let next = info.segments.partition_point(|segment| segment.number <= entry.number);
     next < info.segments.len() && info.segments[next].base_offset == entry.base_offset
@@ -128,7 +129,9 @@ fn follow_segment(
         } else if named && entry.segment.is_none() {
             entry.segment = Some(log.store.sealed(segment_spec(partition.id, &partition.config(), segment), count));
         }
-        // Spare a replica that repair is still fetching: it joins the replica set only once it is complete.
+        // Discard the local replica if the segment was just sealed without this node, or if the replica has moved away.
+        // A file that repair is still fetching matches neither case and must be kept: it is not attached to the chain,
+        // and joins the replica set only once it is complete.
         if !named && (fresh || entry.segment.is_some()) {
             unwanted.push(entry.uid(partition.id));
             entry.segment = None;
@@ -147,7 +150,8 @@ fn end(
 ) -> Option<Segment> {
     let uid = segment.uid(partition.id);
     let opened = log.replicas.remove(uid).map(|replica| replica.segment);
-    // There can be two handles: recovery reopens a failed replica while producers still wait on the first.
+    // End both handles if there are two. A recovery reopens a failed replica with a new handle, while producers still
+    // wait on the old one for their outcome.
     opened.iter().chain(&replica).for_each(|replica| replica.end_at(count));
     let replica = opened.or(replica);
     release(log, uid, count);

@@ -1,10 +1,12 @@
-//! The claim of a partition, which a compaction pass and the copy of a segment compete for.
+//! A partition's claim: the exclusive right to replace its sealed segments. Compaction passes compete for it with the
+//! nodes that copy a segment for a repair or a move.
 //!
-//! A [`Pin`] keeps compaction from replacing a file while this node copies it. If passes were more frequent than
-//! copies, every copy would otherwise be abandoned before its end.
+//! A copying node holds a [`Pin`], which takes the claim without writing any output. That keeps compaction from
+//! replacing the file during the copy. Otherwise, if passes came faster than a copy can finish, every copy would be
+//! abandoned.
 //!
-//! A pin takes the partition's claim and writes no output. Several nodes may copy from one partition at once. One of
-//! them then holds the claim, and the others take it when it is released.
+//! Several nodes may copy from one partition at once. One of them holds the claim, which protects them all, and another
+//! takes it when it is released.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +24,8 @@ use crate::log::partition::{ClaimUse, Partition};
 /// Interval between checks for the claims that failed passes and dropped pins have left.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(if cfg!(feature = "sim") { 100 } else { 1_000 });
 
-/// Protects one sealed segment until it is dropped. It takes effect in the background, and safety never depends on it.
+/// Keeps compaction from replacing one sealed segment, until it is dropped. A background task takes the claim, so the
+/// protection may begin late. That can only waste a copy: safety never depends on a pin.
 pub struct Pin {
     task: JoinHandle<()>,
     _claim: ClaimUse,
@@ -50,8 +53,9 @@ async fn keep(log: Arc<Log>, partition: Arc<Partition>, number: u64) {
             let compaction = &state.partition_by_id(partition.id)?.compaction;
             Some((compaction.steps, next_step(compaction, number, incarnation(&log))?))
         });
-        // A node whose disk has stalled loses its lease, and then its claims. If it took them back, its copy would
-        // stop compaction for as long as the stall lasts.
+        // Take the claim only with a valid lease. A node whose disk has stalled loses its lease, and the Raft leader
+        // then releases its claims. If the node took them back, its stalled copy would block compaction for as long as
+        // the stall lasts.
         if let Some((steps, step)) = due.filter(|_| log.context.lease.is_valid()) {
             // After a failure, the next iteration decides again.
             let _ = propose(&log, partition.id, steps, step).await;
@@ -67,8 +71,9 @@ fn next_step(compaction: &CompactionState, number: u64, holder: Incarnation) -> 
     if compaction.claim.is_none() {
         return Some(CompactionStep::Claim { holder });
     }
-    // A claim without an output may be another node's pin, and the two would keep ending each other's. A pass works
-    // from the oldest segment to the newest, so one that is beyond the segment may finish.
+    // Release an existing claim only if its pass is writing an output at or before this segment. A claim without an
+    // output may be another node's pin, and two pins would keep releasing each other. A pass works from the oldest
+    // segment to the newest, so one that is past this segment will not replace it and may finish.
     compaction.output().filter(|output| output.number <= number).map(|_| CompactionStep::Release)
 }
 
@@ -100,7 +105,8 @@ pub async fn run(log: Arc<Log>) {
     }
 }
 
-/// Proposes the step that follows the first `steps`. Fails if another step has come first.
+/// Proposes `step`, on the condition that the partition has had exactly `steps` steps so far. Fails if another step was
+/// applied first.
 pub async fn propose(
     log: &Log,
     partition_id: PartitionId,

@@ -25,7 +25,8 @@ use crate::log::tiering::copies;
 ///
 /// # Errors
 ///
-/// Fails if a copy has the record after all, if one does not tell, or if the segment has changed.
+/// Fails if a replica or the bucket has the record after all, if one of them cannot be asked, or if the segment has
+/// changed.
 pub async fn record(
     log: &Arc<Log>,
     partition: &Partition,

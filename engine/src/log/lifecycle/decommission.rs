@@ -41,7 +41,8 @@ pub async fn round(log: &Arc<Log>, complete: &HashSet<SegmentUid>, affected: &mu
     let departures = log.context.metadata.view(|state| plan(log, state, complete, affected));
     let (slots, short) = (Semaphore::new(CHECKS_MAX), Mutex::default());
     let checked = join_all(departures.into_iter().map(|departure| check(log, departure, &slots, &short))).await;
-    // Concurrent proposals share Raft entries. One commit after the other would keep repair waiting for up to a minute.
+    // Propose all changes concurrently, so that they share Raft entries. This runs within a round of repair, which
+    // would be held up for as long as a minute if each proposal waited for the previous commit.
     join_all(checked.into_iter().flatten().map(|departure| propose(log, departure))).await;
 }
 

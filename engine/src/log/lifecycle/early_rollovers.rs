@@ -1,7 +1,7 @@
 //! Limits the small segments that a low `segment.ms` or `max.compaction.lag.ms` makes in the topics of one user.
 //!
-//! Without it, one record per partition would add a segment to every node's metadata in every round. Postponing such
-//! a rollover delays no writer, only compaction.
+//! Without a limit, a user who writes one record to each partition could add a segment per partition to every node's
+//! metadata in every round of retention. Postponing such a rollover is cheap: it delays compaction, but no writer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,7 +38,8 @@ fn classify(log: &Log, partition: &Partition) -> Option<Early> {
     (is_small && now_ms().abs_diff(opened_at_ms) < AGE_MAX_MS).then_some(Early { opened_at_ms, owner })
 }
 
-/// Keeps what is not early, and the `per_owner` oldest segments of each owner, so that no partition starves.
+/// Returns all rollovers that are not early, and at most `per_owner` early ones for each owner. The oldest segments go
+/// first, so that every partition eventually gets its turn.
 fn select<T>(mut aged: Vec<(Option<Early>, T)>, per_owner: u64) -> Vec<T> {
     aged.sort_by(|(a, _), (b, _)| a.cmp(b));
     let mut counts: BTreeMap<String, u64> = BTreeMap::new();

@@ -38,7 +38,8 @@ pub async fn run(log: Arc<Log>) {
 
 /// Removes the open segments whose leaders report the local replica as caught up.
 async fn confirm(log: &Arc<Log>, mut open: Vec<SegmentAt>) {
-    // Checked before the leaders are asked: until a leader has reconnected, it reports on the previous process.
+    // Ask only about segments whose leader has connected to this process. Until it has, the leader's report describes
+    // the replica as it was before this node restarted, and could wrongly show it as caught up.
     open.retain(|at| log.replicas.get(at.uid).is_some_and(|replica| replica.reports.is_connected(*at)));
     let mut by_leader = BTreeMap::<NodeId, BTreeSet<SegmentUid>>::new();
     log.context.metadata.view(|state| {
@@ -47,7 +48,8 @@ async fn confirm(log: &Arc<Log>, mut open: Vec<SegmentAt>) {
         }
     });
     let requests = by_leader.into_iter().map(|(leader, segments)| async move {
-        // A lag report would be no evidence: it also omits a segment that the node has stopped leading.
+        // Ask for the led partitions, which name the open segment. A `LagReport` lists only lagging followers, so it
+        // looks the same whether this node has caught up or the other node has stopped leading the segment.
         for led in led_partitions(log, leader, segments.iter().map(|uid| uid.partition_id).collect()).await {
             if segments.contains(&led.uid) && !led.lagging.contains(&log.context.config.node_id) {
                 log.incomplete_segments.remove(led.uid);

@@ -118,7 +118,8 @@ pub async fn run(log: Arc<Log>) {
             });
             if pass.await.is_err() {
                 tracing::error!("failed to apply a metadata change");
-                // The next change of each partition must not build on this pass.
+                // The pass panicked, so any chain may be only partly updated. Forget the versions, so that the next
+                // change of a partition passes its whole chain instead of the difference from this pass.
                 seen.chains.values_mut().for_each(|version| *version = ChainVersion::default());
             }
         }
@@ -133,7 +134,8 @@ pub async fn run(log: Arc<Log>) {
 /// Returns the partitions that changed or disappeared since the last pass, and updates `seen`.
 fn changes(state: &State, seen: &mut Seen) -> Changes {
     let before = std::mem::replace(&mut seen.commands, state.commands);
-    // `changed` leaves out the changes that need no action here, such as the move of a cursor.
+    // The change log also lists changes that need no action here, such as the move of a cursor. `info.changed` advances
+    // only if the chain or the topic's settings have changed, so it filters those out.
     let has_changed = |info: &PartitionInfo| before == 0 || info.changed > before;
     let mut partitions = Vec::new();
     let mut gone = Vec::new();
@@ -175,8 +177,8 @@ fn reconcile(log: &Arc<Log>, owned: &Owned, changes: Changes) {
         unwanted.append(&mut chain_update::follow(log, &partition, &info, complete_from));
         follow_last(log, owned, &partition, info, &mut work);
     }
-    // Remove in one batch, because writers wait for the fsync, and remove first, because new segments may need the
-    // space.
+    // Remove the replicas of all partitions in one batch, because writers wait while the removal is fsynced. Do it
+    // before opening segments, because those may need the disk space.
     removal::discard(log, &unwanted);
     open_replicas(log, work.replicas);
     open(log, work.openings);
@@ -198,8 +200,9 @@ fn follow_last(log: &Arc<Log>, owned: &Owned, partition: &Arc<Partition>, info: 
     match last.phase {
         Phase::Open if mine => {
             if !is_led(partition, last.number) {
-                // Make writers wait. Otherwise one pipelined batch could be rejected and the next accepted, and
-                // librdkafka would consider both stored.
+                // Make writers wait until the segment is open, instead of redirecting them to the previous leader.
+                // Otherwise one of a producer's pipelined batches could be rejected and the next one accepted, and
+                // librdkafka would then consider both stored.
                 if matches!(partition.chain().writing, AppendState::Elsewhere(_)) {
                     set_writing(partition, AppendState::RollingOver);
                 }
@@ -326,7 +329,8 @@ fn queue_for(log: &Log, owned: &Owned, node_id: NodeId) -> Arc<ReplicaQueue> {
 
 /// Opens segments for appends, after persisting with a single fsync that this node holds their replicas.
 fn open(log: &Arc<Log>, openings: Vec<Opening>) {
-    // Register the handles before the fsync, so that a concurrent fence reaches the handle that accepts appends.
+    // Register the handles before the slow fsync. A fence request that arrives meanwhile then finds the handle that
+    // will accept appends, instead of opening a second one and fencing only that.
     let (openings, late): (Vec<Opening>, Vec<Opening>) =
         openings.into_iter().partition(|opening| log.replicas.insert(&opening.segment));
     if !late.is_empty() {
@@ -352,7 +356,8 @@ fn open(log: &Arc<Log>, openings: Vec<Opening>) {
         reconfigure::roll_over_if_outdated(log, &partition, &partition.config(), info.last());
         retention::rolled_over(log, &partition);
         if info.transactions.is_some() && try_last_stable_offset(&partition).is_none() {
-            // Without this, a leader that serves no transaction could not advance `stable_before` at its rollover.
+            // Load the open transactions now. A rollover advances `stable_before` only if they are loaded, and a leader
+            // that serves no transactional request would otherwise never load them.
             let (log, partition) = (Arc::clone(log), Arc::clone(&partition));
             tokio::spawn(async move { last_stable_offset(&log, &partition).await });
         }
@@ -361,7 +366,8 @@ fn open(log: &Arc<Log>, openings: Vec<Opening>) {
             rollover::start(log, &partition, &segment, None);
         }
     }
-    // Create these files now, so that the next append does not have to wait. The other segments may stay empty.
+    // Create the files of the busy partitions now, so that their next append does not have to wait for that. The other
+    // segments may stay empty, so their files are created on demand.
     exec::spawn_blocking(move || busy.iter().for_each(Segment::make_file_ahead));
 }
 

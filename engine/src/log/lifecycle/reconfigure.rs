@@ -20,7 +20,9 @@ use crate::log::partition::Partition;
 /// Gives the partition its topic's current settings.
 pub(super) fn apply(log: &Arc<Log>, partition: &Arc<Partition>, config: &TopicConfig, last: &SegmentInfo) {
     if *partition.config() != *config {
-        // Stop the segment first. A lowered `min.insync.replicas` admits writes that its commit quorum may not cover.
+        // Stop the segment before the new rules take effect. If the old `min.insync.replicas` exceeded the segment's
+        // replicas, its commit quorum ignores that minimum. A lowered minimum would then admit writes, and the segment
+        // could commit them on fewer replicas than the new minimum.
         roll_over_if_outdated(log, partition, config, last);
         partition.configure(config);
     }

@@ -61,13 +61,15 @@ fn has_aged(log: &Log, partition: &Partition, clock: &WallClock) -> bool {
     let is_empty = open.committed() == 0;
     let opened_at_ms = log.context.metadata.view(|state| {
         let info = state.partition_by_id(partition.id)?;
-        // Only a rollover moves the stable end, and a recovery leaves it behind. Without one, the last segments of a
-        // partition that stays idle would never be offloaded.
+        // Only segments below the stable end are offloaded. A rollover advances the stable end, but a recovery does
+        // not. If an idle partition's empty segment never rolled over, the segments that were sealed by recoveries
+        // would never be offloaded.
         let delays_offload =
             || config.tiering().is_some() && info.segments_below(info.stable_end()) + 1 < info.segments.len();
         (!is_empty || delays_offload()).then_some(info.last().opened_at_ms)
     });
-    // An opening time in the future comes from a wrong clock, and must not keep the segment open.
+    // Use the absolute difference: an opening time in the future comes from a wrong clock, and would otherwise keep the
+    // segment open until that time.
     opened_at_ms.zip(clock.trusted(limit)).is_some_and(|(opened_at_ms, now_ms)| now_ms.abs_diff(opened_at_ms) > limit)
 }
 
@@ -106,26 +108,32 @@ fn plan(log: &Log, partition: &Partition, clock: Option<&WallClock>) -> Option<P
     if !has_limit && partition.chain().log_start_offset == Offset(0) {
         return None;
     }
-    // This includes a leader whose disk is full, which needs retention most.
+    // `led_segment` also returns the segment of a leader whose disk is full and rejects appends. Retention must run
+    // there, because it frees space.
     let open = partition.led_segment()?;
     let open_bytes = open.size_bytes();
     let open_time_ms = Some(open.max_time_ms(open.committed()));
     // `None` unless the wall clock has been steady for long enough.
     let now_ms = config.effective_retention_ms().and_then(|limit| clock?.trusted(limit));
     let plan = log.context.metadata.view(|state| {
-        // After a pause, this node may still hold a segment that is already sealed. Its size would count twice.
+        // Stop if `open` is no longer the last segment, as can happen after a pause. It would be counted twice: once in
+        // `open_bytes`, and once among the sealed segments.
         let info = state.partition_by_id(partition.id).filter(|info| info.last().number == open.spec().uid.number)?;
         let TopicInfo { config, configured, .. } = state.topic_of(info);
-        // A mirror follows the log start offset of its source, whose consumers must find their records here.
+        // Retention by size and age does not apply to a mirror. Consumers that move over from the source must find
+        // their records here, so a mirror deletes only what its source has deleted.
         let applies = |_: &u64| !config.is_mirror();
         let by_size =
             config.effective_retention_bytes().filter(applies).and_then(|limit| too_large(info, limit, open_bytes));
         let timed = config.effective_retention_ms().filter(applies).zip(now_ms);
-        // A trim would take the evicted segments with it, and those may have later timestamps. They expire first.
+        // Do not trim by age while the partition has evicted segments. A trim deletes everything before its offset,
+        // including those, and their records may have later timestamps that have not expired. The offloader expires
+        // them first.
         let by_age = timed.filter(|_| info.evicted().is_none());
         let by_age = by_age.and_then(|(limit, now_ms)| too_old(info, limit, max_ahead_ms(config), now_ms));
         let upto = by_size.max(by_age).max(deleted(info));
-        // `configured` voids the trim if the retention settings change before it is applied.
+        // The command carries the version of the settings. If they change before it is applied, the metadata rejects
+        // it, so that no records are deleted under the old retention.
         let trim = upto.map(|upto| Command::Trim { partition_id: partition.id, upto, configured: Some(*configured) });
         let is_deleted = info.last().base_offset + open.committed() <= info.log_start_offset;
         Some((trim, timed.map_or(Age::Young, |(limit, now_ms)| age(info, limit, open_time_ms, now_ms)), is_deleted))
@@ -194,9 +202,10 @@ pub struct SegmentAge {
 
 /// Returns the age of each sealed segment. See [`SealTimes::of`] for `limit` and `now_ms`.
 ///
-/// As in Kafka, age follows from the timestamps of the records. The seal time is used instead if they are unknown, or
-/// if a leader's clock was wrong, because that clock dates text records. For the same reason, a timestamp counts as at
-/// most `max_ahead_ms` after the seal.
+/// As in Kafka, a segment's age counts from its newest record timestamp. The seal time is used instead if the
+/// timestamps are unknown. It is also used if a leader's clock was wrong, because text records get their timestamps
+/// from that clock. To limit the effect of a clock that was ahead, a timestamp counts as at most `max_ahead_ms` after
+/// the seal.
 pub fn ages(info: &PartitionInfo, limit: u64, max_ahead_ms: u64, now_ms: u64) -> impl Iterator<Item = SegmentAge> {
     let mut previous_ms = 0;
     info.segments.iter().zip(SealTimes::of(info, now_ms, limit).ended).map(move |(segment, (end_offset, sealed_ms))| {
@@ -208,7 +217,8 @@ pub fn ages(info: &PartitionInfo, limit: u64, max_ahead_ms: u64, now_ms: u64) ->
     })
 }
 
-/// Discards the bounds that stand for records without a timestamp, or for a batch that does not state its maximum.
+/// Returns a segment's maximum timestamp if it is a real time. Values below 1 stand for records without a timestamp,
+/// and `i64::MAX` for a batch that does not state its maximum.
 fn known_time(max_time_ms: Option<i64>) -> Option<u64> {
     max_time_ms.filter(|time_ms| (1..i64::MAX).contains(time_ms)).map(|time_ms| time_ms as u64)
 }
@@ -229,11 +239,12 @@ enum Age {
     Young,
     /// Past the retention time. The segment is rolled over if it has records.
     Old,
-    /// The opening time is implausible, so it cannot date the earlier segments either. A rollover provides a new time.
+    /// The segment's opening time is implausible, so neither its age nor that of the segments just before it is known.
+    /// The segment is rolled over, which records a new time.
     Unknown,
 }
 
-/// `max_time_ms` bounds the timestamps in the open segment.
+/// Returns the age of the open segment. `max_time_ms` is an upper bound of its timestamps.
 fn age(info: &PartitionInfo, limit: u64, max_time_ms: Option<i64>, now_ms: u64) -> Age {
     if !SealTimes::of(info, now_ms, limit).last_is_known {
         Age::Unknown

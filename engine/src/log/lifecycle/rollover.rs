@@ -5,7 +5,8 @@
 //! repeats the same proposal until the metadata shows the outcome. If the records do not commit in time, it requests a
 //! recovery instead. The [`crate::log::lifecycle::reconciler`] of the next leader opens the new segment.
 //!
-//! Writers wait for that proposal. A large segment therefore stays open past its limit while metadata writes are slow.
+//! Writers wait until that proposal is committed. To spare them a long wait, a large segment may stay open past its
+//! limit while metadata writes are slow.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,8 +46,9 @@ pub fn start_when_fast(log: &Arc<Log>, partition: &Arc<Partition>, segment: &Seg
     });
 }
 
-/// Probes with a command that changes nothing. It takes the path of the real one, so it meets the same slow disk,
-/// whether that is this node's or another's.
+/// Waits until a metadata write is fast, for at most `PROBES_MAX` attempts. The probe is a `SealAndOpen` without any
+/// segments. It changes nothing, but takes the same path through Raft as the real command, so it is slowed by the same
+/// disk, on whichever node that is.
 async fn wait_for_fast_metadata(log: &Log, segment: &Segment) {
     for _ in 0..PROBES_MAX {
         let began = Instant::now();
@@ -156,8 +158,9 @@ async fn close(log: &Log, partition: &Partition, segment: &Segment) -> Result<Cl
     let count = drain(log, segment).await.ok_or(at)?;
     #[cfg(feature = "sim")]
     segment.trace_step(walrus_common::sim::steps::Step::Close { count });
-    // Records delivered after this point would be delivered twice. A late caller must not freeze the cursors of the
-    // next segment.
+    // Stop the cursors before collecting their positions. A record that was delivered after the collection would be
+    // delivered again by the next leader. If the next segment is already open, this call is late and must leave the
+    // cursors running.
     partition.change(|chain| chain.cursors_here &= chain.last().number != at.uid.number);
     Ok(Closing {
         segment: at,
@@ -172,7 +175,9 @@ async fn close(log: &Log, partition: &Partition, segment: &Segment) -> Result<Cl
         max_time_ms: Some(segment.max_time_ms(count)),
         ahead_ms: None,
         holes: segment.holes(count),
-        // A transactional partition has this state since its leader opened the segment. Any other asks to become one.
+        // Sending a last stable offset makes the partition transactional, so send one only if this node has transaction
+        // state for it. A partition that is already transactional has had that state since this segment was opened. Any
+        // other has it only if a producer is waiting to use transactions.
         stable_before: partition.used_transactions().and_then(|_| try_last_stable_offset(partition)),
         incomplete: led.map_or_else(Vec::new, |(_, leading)| leading.short_of(segment, count)),
     })
@@ -183,7 +188,8 @@ async fn drain(log: &Log, segment: &Segment) -> Option<u64> {
     // The segment is closed, so this no longer grows.
     let assigned = segment.next_index();
     if !segment.has_other_replicas() {
-        // Records whose write failed were never acknowledged, and no other replica has them.
+        // This is the only replica, so the segment ends at its local end and needs no recovery. If a write failed, its
+        // records were never acknowledged and can be dropped.
         let _ = segment.wait_local_end(assigned).await;
         return Some(segment.local_end());
     }

@@ -1,7 +1,8 @@
 //! Lets a follower that has consumers learn from the leader that it is out of sync.
 //!
-//! It cannot tell by itself: the leader's high watermark takes the same slow link as the records, and arrives no sooner.
-//! It therefore asks for the report from which the ISR is derived, on another connection.
+//! A follower cannot detect its own lag by comparing its end with the leader's high watermark. The high watermark
+//! arrives on the same stream as the records, so on a slow link it is just as late. The follower therefore uses another
+//! connection to ask the leader for the report from which the ISR is derived.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

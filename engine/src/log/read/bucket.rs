@@ -41,7 +41,8 @@ pub(super) async fn read(
     let chunks = storage(log).map_err(SourceError::Rejected)?.chunks();
     let deadline = Instant::now() + READ_TIMEOUT;
     loop {
-        // Take this first. Otherwise the load could end between the lookup and the wait, and never wake this reader.
+        // Read the change counter before the lookup. Otherwise the load could finish between the lookup and the wait,
+        // and this reader would wait for a change that has already happened.
         let changes = partition.chain_changes();
         let Some(offset) = partition.chain().evicted_record(request.offset) else {
             // The records have just been deleted, which the local source reports.
@@ -92,14 +93,15 @@ async fn read_chunk(
         chunks.discard((partition.id, offsets.start));
         return Ok(None);
     }
-    // A search by time does not come back for the rest.
+    // Mark the whole chunk as read for an internal reader, such as a search by time. It will not come back for the
+    // rest, which would otherwise stay in the cache as unread.
     let next = if request.reader == Reader::Internal { offsets.end } else { records.next_offset };
     chunks.record_read((partition.id, offset), next);
     Ok(Some(records))
 }
 
-/// Copies records out of a chunk, so that a slow client's reply does not hold on to the cache's memory. Makes no
-/// progress if the first one is corrupt.
+/// Copies records out of a chunk, so that the response to a slow client does not keep the cache's memory in use. If the
+/// first record is corrupt, returns an empty read whose `next_offset` is still `offset`.
 fn copy_records(
     chunk: &Chunk,
     offset: Offset,
@@ -129,7 +131,8 @@ fn copy_records(
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Need {
     Now,
-    /// It is loaded only if there is memory to spare, and a failure is left for the reader to find.
+    /// The chunk is prefetched. It is loaded only if there is memory to spare. A failure is ignored, because the reader
+    /// loads the chunk again when it gets there.
     Later,
 }
 
@@ -163,7 +166,8 @@ async fn load(
         Need::Now => storage.chunks().reserve(bytes).await,
         Need::Later => storage.chunks().try_reserve(bytes),
     };
-    // Reserve first. Otherwise each repetition of a load could download the manifest and the index again.
+    // Reserve the memory before any download. A load that gets no memory is given up and repeated, and each repetition
+    // could otherwise download the manifest and the index again for nothing.
     let Some(mut memory) = reserve(wanted.bytes).await else { return Ok(None) };
     let _running = storage.chunks().running.acquire().await;
     let Wanted { offset, preceding_bytes, .. } = wanted;
@@ -174,7 +178,8 @@ async fn load(
     let Some(offloaded) = evicted else { return Ok(None) };
     let listing = storage.listing(partition.id, &offloaded).await?;
     let segment = holder(&listing, offset)?;
-    // Where the second chunk of a later segment begins is not known without its trailer.
+    // Collect the first chunks of the following segments for prefetching. Stop after a segment that has more than one
+    // chunk, because only its trailer, which is not loaded, shows where its second chunk begins.
     let later = &listing.segments_from(offset)[1..];
     let known = later.iter().take(CHUNKS_AHEAD).take_while(|segment| segment.data_end <= CHUNK_BYTES).count() + 1;
     let later = later.iter().take(known).map(|segment| (segment.base_offset, segment.data_end.min(CHUNK_BYTES)));
@@ -192,20 +197,23 @@ async fn load(
 
     let fitting = memory.split(permits_for(size) as usize);
     drop(memory);
-    // A single batch may exceed what was asked for.
+    // The chunk is larger than the reservation if a single batch exceeds the requested size. Reserve its full size
+    // then.
     let fitting = if fitting.is_some() { fitting } else { reserve(size).await };
     let Some(memory) = fitting else { return Ok(None) };
     let bytes = storage.folder().extent(partition.id, &segment, &extent).await?;
     storage.update_status(|status| status.downloaded_bytes += size);
-    // Without this check, a reader would drop the chunk and load it again without end.
+    // Verify the first batch here, so that corruption fails the load. Otherwise the reader would find it, drop the
+    // chunk and load it again, in an endless loop.
     extent
         .read(&bytes, from, 1, 1)
         .map_err(|defect| storage.folder().corrupt(partition.id, segment.name(), &defect))?;
     Ok(Some(Chunk { base_offset: segment.base_offset, extent, bytes, preceding_bytes, ahead, _memory: memory }))
 }
 
-/// Returns those of the `following` offsets and sizes to load ahead of a chunk of `size`. A reader that stops has then
-/// left no more unread than it has read or asked for.
+/// Chooses which of the `following` chunks, given as offsets and sizes, to prefetch after a chunk of `size` bytes. The
+/// loaded chunks together are limited to what the reader has read so far or has asked for, whichever is more. That
+/// bounds the downloads that are wasted if the reader stops.
 fn read_ahead(wanted: Wanted, size: u64, following: impl Iterator<Item = (Offset, u64)>) -> Vec<Wanted> {
     let mut unread_bytes = size;
     let ahead = following.take(CHUNKS_AHEAD).map_while(|(offset, bytes)| {
@@ -222,7 +230,7 @@ fn holder(listing: &Listing, offset: Offset) -> Result<SegmentObject, BucketErro
     first.copied().ok_or_else(|| BucketError::NotFound(format!("with offset {offset}")))
 }
 
-/// Returns the segments of a partition's manifest. Fails with a retriable error if the bucket does not tell in time.
+/// Returns the segments of a partition's manifest. Fails with a retriable error if the bucket does not respond in time.
 pub async fn listing(log: &Log, partition: &Partition, offloaded: &Offloaded) -> Result<Arc<Listing>, BrokerError> {
     Ok(timeout(READ_TIMEOUT, storage(log)?.listing(partition.id, offloaded)).await.map_err(|_| timed_out())??)
 }

@@ -13,7 +13,7 @@ pub(super) const BACKFILLS_MAX: usize = 2;
 /// charged only after the records arrive.
 const REMOTE_MAX: usize = 64;
 
-/// The semaphores are never closed.
+/// The limits on concurrent reads and decoders. The semaphores are never closed, so acquiring them cannot fail.
 pub struct ReadBudget {
     pub(in crate::log) decoders: Decoders,
     pub(super) local: Semaphore,

@@ -37,8 +37,9 @@ pub(super) async fn read(
     loop {
         let swaps = partition.swaps();
         let found = read_batches(log, partition, request).await;
-        // Compaction may have removed the markers of the records that were read, which would then appear to be open or
-        // take the outcome of a later transaction.
+        // Start over if compaction has replaced a segment meanwhile. The records may come from the old file and the
+        // indexes from the new one, which lacks their markers. The records would then appear to be in an open
+        // transaction, or take the outcome of the producer's next one.
         if partition.has_swapped_since(swaps) {
             continue;
         }
@@ -47,7 +48,8 @@ pub(super) async fn read(
         match (outcomes, request.format) {
             (None, _) => {}
             (Some(outcomes), RecordFormat::Kafka) => {
-                // A gap that was recorded during the read has moved its end.
+                // The read was limited to the stable records by their count. If a gap was recorded meanwhile, the read
+                // has skipped it, and may extend past the last stable offset. Make the consumer retry.
                 if last_stable_offset.is_none_or(|stable| records.next_offset > stable.min(outcomes.stable_end)) {
                     return Err(SourceError::Rejected(BrokerError::no_leader()));
                 }
@@ -60,7 +62,8 @@ pub(super) async fn read(
                 }
                 let values = exec::block_in_place(|| convert(&records, &outcomes, request, permit.decoder()));
                 if values.is_err() && permit.needs_upgrade() {
-                    // A read that waits for a decoder holds no records; it reads them again.
+                    // Free the records before waiting for a larger decoder, so that waiting reads use no memory. The
+                    // next iteration reads them again.
                     drop(records);
                     log.decoders().upgrade(&mut permit).await;
                     continue;
@@ -77,7 +80,7 @@ struct Batches {
     records: Records,
     /// `None` if there are no records.
     outcomes: Option<Outcomes>,
-    /// Present if the batches go to the reader.
+    /// Set only for a read in Kafka's format, whose batches are returned to the reader as they are.
     last_stable_offset: Option<Offset>,
 }
 
@@ -88,19 +91,23 @@ async fn read_batches(
 ) -> Result<Batches, SourceError> {
     let mut stable = None;
     let stored = match request.format {
-        // The limits apply to the values, and a batch may exceed them.
+        // Read whole batches without the request's record count and hard size limit. Those apply to the values that
+        // `convert` extracts, and the batch that holds them may be larger.
         RecordFormat::Plain => {
             ReadRequest { reader: request.reader, ..ReadRequest::batches(request.offset, u64::MAX, request.max_bytes) }
         }
-        // Batches that stay in their files cannot be cut afterwards, so the read itself must stop in time.
+        // The read itself must stop at the last stable offset. A zero-copy read leaves its batches in their files, so
+        // the result cannot be shortened afterwards.
         RecordFormat::Kafka => {
             let stable = *stable.insert(last_stable_offset(log, partition).await.map_err(SourceError::Rejected)?);
-            // The offsets of a gap must not count as records.
+            // If the offset is in a gap, start after the gap. Otherwise its offsets would count as stable records
+            // below, and the read could pass the last stable offset.
             let start = partition.skip_gap(request.offset);
             if let Some(start) = start.filter(|start| (stable..=partition.offsets().high_watermark).contains(start)) {
                 return Ok(Batches { records: Records::none(start), outcomes: None, last_stable_offset: Some(stable) });
             }
-            // No record is stable at an offset that is out of range, but the read must report that.
+            // Ask for at least one record. If the offset is out of range, the count of stable records can be 0, and a
+            // read of 0 records would return an empty result instead of the error.
             let stable_records = stable.since(start.unwrap_or(request.offset)).max(1);
             ReadRequest { max_records: request.max_records.min(stable_records), ..request }
         }
@@ -109,7 +116,9 @@ async fn read_batches(
     if records.count == 0 {
         return Ok(Batches { records, outcomes: None, last_stable_offset: stable });
     }
-    // Another node has skipped a gap, into a segment that this node does not know and so could not look up.
+    // The records are transactional, but this node's chain does not show that yet: another node served the read and
+    // skipped a gap, into a segment that this node has not learned of. Their outcomes cannot be looked up here, so make
+    // the reader retry.
     if !partition.is_transactional() {
         return Err(SourceError::Rejected(BrokerError::no_leader()));
     }

@@ -11,7 +11,8 @@ use crate::log::Log;
 use crate::log::partition::Partition;
 use crate::log::rpc::messages::{Limits, ReplicaResponse};
 
-/// Reads local records for a node whose chain has had `swaps`. Fails with the reason.
+/// Reads local records for another node. `swaps` is the number of compaction swaps in that node's chain, and the read
+/// fails unless this node has the same number. An error is the reason to send back.
 pub async fn serve_records(
     log: &Log,
     partition: &Arc<Partition>,
@@ -23,7 +24,8 @@ pub async fn serve_records(
     let request = ReadRequest { reply_bytes_max, format, ..ReadRequest::batches(offset, max_records, max_bytes) };
     let was_same_chain = !partition.has_swapped_since(swaps);
     let response = match replicas::read(log, partition, request).await {
-        // The other node would pair these records with the transaction indexes of other files.
+        // The two nodes have different files for this partition. The caller would look up the outcomes of these records
+        // in the transaction indexes of its own files, and could get wrong ones.
         _ if !was_same_chain || partition.has_swapped_since(swaps) => {
             return Err("compaction has replaced a segment".to_owned());
         }

@@ -70,7 +70,9 @@ impl Log {
         let last = partition.last_at();
         let result = read_isolated(self, partition, request).await;
         let denial = match &result {
-            // The other readers continue behind the offsets that an empty read has skipped.
+            // An empty read tells the reader that it has reached the end, which only some nodes may say. That does not
+            // apply if the read has skipped offsets and the reader will continue after them, which all readers but
+            // Kafka consumers do.
             Ok(ReadResult { records, .. }) => {
                 let is_last = records.next_offset == request.offset || request.reader.is_kafka_consumer();
                 (records.count == 0 && request.max_records > 0 && is_last).then_some(Answer::End)
@@ -109,20 +111,23 @@ impl Log {
         match (reader, answer) {
             // Committed records never change, so any node may return them, even one without a lease.
             (Reader::Internal, _) | (Reader::Client | Reader::Forwarded, Answer::Records) => true,
-            // Any other node, such as a restarted former leader, would report lower offsets than consumers have seen.
-            // One check before the read is enough, because this node's offsets only grow from then on.
+            // The response includes the high watermark, so only the leader may send it. Any other node, such as a
+            // former leader after a restart, could report lower offsets than consumers have already seen. One check
+            // before the read is enough, because this node's offsets only grow from then on.
             (Reader::KafkaConsumer, Answer::Records) => {
                 self.leader_offsets(partition).is_some() || self.awaits_recovery_as_leader(partition)
             }
-            // A follower's end is a lower bound of the leader's. That is enough to let a consumer wait there, but an
-            // offset past it may well exist, and a consumer that gets that error resets its position.
+            // A follower may return records, and may let a consumer wait at its end, which is never past the leader's.
+            // It must not report an offset as out of range, because the leader may have that offset, and the error
+            // makes a consumer reset its position.
             (Reader::NearbyConsumer, Answer::Records | Answer::End) => {
                 self.serves_as_follower(partition) || self.may_serve(partition, Reader::KafkaConsumer, answer)
             }
-            // This must follow the read. If it came first, the node could pause in between, lose the partition, and
-            // then deny records that its successor has acknowledged.
+            // This check must come after the read. If it came first, the node could pause in between, lose the
+            // partition, and then report that there are no more records although its successor has acknowledged some.
             (_, Answer::End) => self.knows_high_watermark(partition),
-            // A node that was deposed before the read may lead a later segment by now, in which the offset exists.
+            // Also require that the last segment is the same as before the read. Otherwise this node could have been
+            // deposed before the read and have become the leader of a later segment since, in which the offset exists.
             (_, Answer::OutOfRange(last)) => self.knows_high_watermark(partition) && partition.last_at() == last,
         }
     }
@@ -132,9 +137,9 @@ impl Log {
         self.may_serve(partition, reader, Answer::End)
     }
 
-    /// Returns true if this incarnation led the segment that is being recovered. A recovery lasts for as long as
-    /// replicas are missing or disks are full. If the leader stopped serving meanwhile, an outage of writes would also
-    /// keep consumers from the records that are committed.
+    /// Returns true if this incarnation was the leader of the segment that is being recovered. It keeps serving Kafka
+    /// consumers during the recovery, which lasts for as long as replicas are missing or disks are full. Otherwise
+    /// every such outage of writes would also keep consumers from reading the records that are already committed.
     fn awaits_recovery_as_leader(&self, partition: &Partition) -> bool {
         let ours = (partition.last_at().uid.number, self.context.metadata.incarnation_id());
         let is_ours = |info: &PartitionInfo| {
@@ -172,12 +177,14 @@ async fn read_isolated(
             Ok(records) => {
                 let offsets = partition.offsets();
                 let is_consumer = request.reader.is_kafka_consumer();
-                // Another node has read on into a segment that this one does not know. It may hold transactions.
+                // Another node served the read, and continued into a segment that this node has not learned of. That
+                // segment may hold transactions, which this node would not look up, so make the consumer retry.
                 if is_consumer && records.count > 0 && records.next_offset > offsets.high_watermark {
                     return Err(SourceError::not_leader());
                 }
                 let last_stable_offset = is_consumer.then(|| try_last_stable_offset(partition)).flatten();
-                // The first transaction may have begun during the read.
+                // Check again, because the partition may have become transactional during the read. If so, fall through
+                // to the read that looks up the outcomes.
                 if !needs_outcomes(partition, &request) {
                     return Ok(ReadResult { records, offsets, last_stable_offset, aborted: Vec::new() });
                 }
@@ -189,8 +196,9 @@ async fn read_isolated(
     Box::pin(committed::read(log, partition, request)).await
 }
 
-/// Returns true if a read must look up transactions whatever it finds. A read of values finds out from the batches'
-/// headers instead, which a read of batches may leave in their files.
+/// Returns true if the read must look up transactions no matter which records it finds. That is the case for a
+/// `read_committed` read of Kafka batches in a transactional partition, because the batches may stay in their files,
+/// where their headers are not inspected. A read of values sees each header, and looks up only transactional batches.
 fn needs_outcomes(partition: &Partition, request: &ReadRequest) -> bool {
     request.format == RecordFormat::Kafka
         && request.isolation == Isolation::ReadCommitted
@@ -208,7 +216,9 @@ async fn read_sources(
         return Ok(Records::none(request.offset));
     }
     let result = match replicas::read(log, partition, request).await {
-        // A forwarding node reads a sealed segment itself, unless it has to wait here for an open transaction in it.
+        // Fetch a sealed segment from another replica, unless the request was forwarded: the forwarding node can do
+        // that itself. The exception is a transactional partition, where that node may have to wait here, on the
+        // leader, for an open transaction in the segment.
         Err(SourceError::Elsewhere { sealed: Some(number), rejection })
             if request.reader != Reader::Forwarded || partition.is_transactional() =>
         {

@@ -22,8 +22,8 @@ use crate::log::rpc::messages::{Limits, ReplicaRequest, ReplicaResponse};
 /// Timeout for the first attempt to read from a remote replica. After it, the other replicas are tried first.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Reads a sealed segment from another node, or the file that has replaced it since. The records come from files of
-/// this node's chain.
+/// Reads the sealed segment `number` from another node. If compaction has replaced the segment since, reads the new
+/// file. The other node must have applied the same swaps as this one, so the records match this node's chain.
 pub(super) async fn read(
     log: &Arc<Log>,
     partition: &Partition,
@@ -91,7 +91,8 @@ async fn read_sealed(
                     }
                     return Ok(Some(Records { next_offset, count, chunks: vec![records.into()] }));
                 }
-                // Compaction has removed the records in between.
+                // The read is empty, but has advanced past offsets whose records compaction has removed. The reader
+                // continues after them.
                 Ok(Ok((ReplicaResponse::Records { next_offset, .. }, _)))
                     if request.format == RecordFormat::Plain && next_offset > request.offset =>
                 {
@@ -135,7 +136,9 @@ pub async fn summary_anywhere(
     let mut best = usable(partition.summary(uid).await);
     let index = *log.context.metadata.applied().borrow();
     let mut has_source = partition.segment(uid).is_some();
-    // A slow node is worth waiting for only if the records would have to come from such a node too.
+    // The first pass asks only responsive nodes, with a short timeout. The second waits for slow nodes, but only if no
+    // replica has been found. Otherwise the caller can read the records from that replica instead of waiting for a
+    // summary.
     for may_wait in [false, true] {
         for node_id in replicas_of(log, uid).into_iter().filter(|node_id| *node_id != log.context.config.node_id) {
             if best.end() == count || if may_wait { has_source } else { log.is_unresponsive(node_id) } {

@@ -3,7 +3,8 @@
 //! *Invariant* (`FollowerReads.tla`): a follower returns only records that it knows to be committed, reports a high
 //! watermark that is at most the leader's, and never calls an offset past its end out of range.
 //!
-//! The other conditions here only keep a consumer from waiting at a follower that gets no records.
+//! The other conditions in this module are not needed for safety. They keep a consumer from waiting at a follower that
+//! is not receiving records.
 
 use walrus_common::types::{NodeId, Offset};
 use walrus_metadata::state::{PartitionInfo, Phase, State};

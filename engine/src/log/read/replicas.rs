@@ -11,7 +11,8 @@ use crate::log::partition::Partition;
 /// Reads from this node's replicas, and has repair look at any that fails.
 pub(super) async fn read(log: &Log, partition: &Arc<Partition>, request: ReadRequest) -> Result<Records, SourceError> {
     let result = local::read(&log.reads, partition, request).await;
-    // Repair finds missing records by itself.
+    // Report only corruption and I/O errors. A replica that merely lacks records needs no report, because repair checks
+    // the length of every sealed replica by itself.
     if let Err(SourceError::Elsewhere { rejection, .. }) = &result
         && matches!(rejection.kind, ErrorKind::Corrupt | ErrorKind::Internal)
         && let Some((entry, offset)) = partition.chain().locate(request.offset)

@@ -20,7 +20,8 @@ pub struct ReadRequest {
     pub reply_bytes_max: usize,
     /// The format in which the records are returned.
     pub format: RecordFormat,
-    /// Applies to Kafka batches. Values cannot show an outcome, so they are always read committed.
+    /// Applies only to Kafka batches. Plain values carry no producer id by which a reader could drop aborted records,
+    /// so they are always read as `ReadCommitted`.
     pub isolation: Isolation,
     pub reader: Reader,
     /// Large batches that need no conversion may stay in their files.

@@ -115,13 +115,13 @@ type Rank = (i64, Reverse<Offset>);
 /// A range of offsets that remains to be examined.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Candidate {
-    /// No record in the range is better. Includes the start of the range.
+    /// An upper bound of the rank of any record in the range. Its offset is the start of the range.
     rank: Rank,
     end: Offset,
     kind: Kind,
 }
 
-/// What tells more about a range.
+/// What the search must load in order to narrow a range down.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
     Records,
@@ -210,7 +210,8 @@ impl<'a> Search<'a> {
         let mut permit = std::mem::take(&mut self.permit);
         let best = exec::block_in_place(|| self.best_in(&read, start, permit.decoder()));
         if permit.needs_upgrade() {
-            // A search that waits for a decoder holds no records; it reads them again.
+            // Free the records before waiting for a larger decoder, so that waiting searches use no memory. The
+            // candidate stays in the heap, so the caller reads them again.
             drop(read);
             self.log.decoders().upgrade(&mut permit).await;
             self.permit = permit;

@@ -78,16 +78,21 @@ impl PartitionVersion {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct LeadershipVersion {
     commands: u64,
-    /// For a [`Reader::NearbyConsumer`], the current second. No event tells a follower that its leader has gone silent.
+    /// For a [`Reader::NearbyConsumer`], the current time in seconds, so that the version changes once per second. A
+    /// follower gets no event when its leader stops responding, so its consumers must check again periodically.
     second: Option<u64>,
 }
 
 impl Log {
-    /// Returns `None` without a lease. While the result stays the same, this node leads every partition that it has led
-    /// since the first call. The chains cannot tell: they follow the metadata with a delay, and ignore the lease.
+    /// Returns `None` without a lease. As long as the result stays the same, this node still leads every partition that
+    /// it led at the first call.
+    ///
+    /// The chains cannot give this guarantee, because the reconciler updates them some time after the metadata changes,
+    /// and they do not reflect the lease.
     pub fn leadership_version(&self, reader: Reader) -> Option<LeadershipVersion> {
-        // Check the lease first, like `knows_high_watermark`. Otherwise a lease that was renewed after a pause could
-        // vouch for the metadata from before the pause.
+        // Check the lease before reading the metadata, like `knows_high_watermark`. In the other order, the node could
+        // pause in between and then get a new lease, and the outdated metadata from before the pause would pass as
+        // current.
         self.context.lease.is_valid().then(|| LeadershipVersion {
             commands: self.context.metadata.view(|state| state.commands),
             second: (reader == Reader::NearbyConsumer).then(|| clock::now_ms() / 1000),

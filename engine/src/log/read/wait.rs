@@ -15,7 +15,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Waits until a read at `offset` may return a record, or the partition has changed. Call it after an empty read.
 pub async fn wait_readable(log: &Arc<Log>, partition: &Arc<Partition>, offset: Offset, isolation: Isolation) {
-    // The rollover that makes a partition transactional ends the other wait.
+    // If the partition becomes transactional during `wait_past`, that takes a rollover, which ends the wait. The
+    // caller's next wait then takes the first branch.
     if isolation == Isolation::ReadCommitted && partition.is_transactional() {
         Box::pin(wait_stable_past(log, partition, offset)).await;
     } else {

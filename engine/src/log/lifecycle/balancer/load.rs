@@ -13,11 +13,12 @@ use crate::log::rpc::messages::LedPartition;
 const WINDOW_MS: u64 = 60_000;
 /// A partition becomes busy at this many bytes per second.
 const BUSY_FROM: u64 = 16 << 10;
-/// It becomes idle again below this rate. With a single threshold, a partition near it would be balanced by load and by
-/// number in turn.
+/// A busy partition becomes idle again below this rate. Busy partitions are balanced by load and idle ones by number,
+/// so with a single threshold, a partition near it would keep switching between the two.
 const IDLE_BELOW: u64 = BUSY_FROM / 4;
-/// An idle partition is forgotten after this time without a report. The first report only sets the starting point, so
-/// forgetting it at once would hide a load that comes in bursts.
+/// An idle partition is forgotten after this time without a report. A partition's first report only sets the starting
+/// offset and adds no load. If the partition were forgotten between bursts of writes, each burst would be such a first
+/// report, and its load would never show.
 const FORGET_AFTER: Duration = Duration::from_millis(10 * WINDOW_MS);
 
 /// The write rates of the partitions that were written recently.

@@ -112,8 +112,9 @@ impl Balancer {
             return;
         }
         let basis = log.context.metadata.view(|state| Basis::new(state, nodes, self.loads.busy()));
-        // A plan without a node must not count. `cluster rebalance` may already see that node, and would report success
-        // although it leads nothing.
+        // Count this round as a balanced check only if it considers every node. `cluster rebalance` waits for that
+        // count. If a node that has just joined were left out, the command would report success although that node
+        // leads nothing.
         let checks = u64::from(log.context.metadata.view(|state| leases.covers_all_nodes(state)));
         let count_check = || log.balance.update(|progress| progress.balanced_checks += checks);
         match &self.balanced {

@@ -13,7 +13,8 @@ use crate::config::Config;
 const INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// Longest pause between two plans, in intervals.
 const PAUSE_MAX: u32 = 128;
-/// Planning visits every partition, so a balanced cluster waits one interval for each multiple of this number.
+/// Planning visits every partition, so large clusters plan less often. After a plan that had nothing to do, the
+/// balancer pauses for one interval per this number of partitions.
 const PARTITIONS_PER_INTERVAL: usize = 10_000;
 
 /// Returns the interval between two checks of the cluster.

@@ -70,17 +70,22 @@ pub async fn load_before_deletion(log: &Arc<Log>, partition: &Arc<Partition>) ->
     }
 }
 
-/// Returns the batches that the producer state has of the producers that have written within `idle_max`, in order, once
-/// all of them are committed. Otherwise a failover could truncate the batches for which earlier ones were left out.
+/// Returns the batches in the producer state, ordered by offset, of the producers that have written within `idle_max`.
 /// Returns `None` unless this node leads the partition.
+///
+/// Waits until all of those batches are committed. The state lists only each producer's latest batches, and the caller
+/// discards the producer information of the earlier ones. If a failover then truncated the listed batches, a new leader
+/// could not deduplicate retries of the earlier ones.
 pub async fn committed_batches(
     log: &Arc<Log>,
     partition: &Arc<Partition>,
     idle_max: Duration,
 ) -> Result<Option<Vec<(Offset, ProducerSequence)>>, BrokerError> {
-    // The state must cover every segment that the claim has seen.
+    // The caller has just claimed the partition. Wait for the reconciler, so that the producer state covers every
+    // segment in the caller's snapshot of the metadata.
     log.wait_reconciled().await;
-    // Giving up during a rollover would starve a partition that rolls over as often as a claim can be committed.
+    // Wait for a rollover to finish instead of giving up. If a partition rolls over about as often as a claim can be
+    // committed, every attempt could meet a rollover, and the caller would never succeed.
     if tokio::time::timeout(log.context.scaled(COMMIT_TIMEOUT), partition.wait_writable()).await.is_err() {
         return Ok(None);
     }
@@ -117,7 +122,8 @@ async fn read_ahead_regularly(log: &Arc<Log>) {
     loop {
         tokio::time::sleep(Duration::from_millis(log.context.config.monitor_check_ms)).await;
         let changed = log.context.metadata.view(|state| state.partitions.changed_since(&mut seen, before.keys()));
-        // A change is reported only once, so the chains must already show it.
+        // `changed_since` reports each change only once. Wait until the reconciler has applied it to the chains, or the
+        // loop below could miss a new segment for good.
         log.wait_reconciled().await;
         for id in changed {
             let Some(partition) = log.partitions.by_id(id).filter(|partition| partition.segment_count() > 1) else {
@@ -155,7 +161,8 @@ async fn read_ahead(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<(), Br
         // Preload only from local replicas, because remote reads can be slow.
         let has_replicas =
             chain.segments.iter().rev().take_while(|entry| !is_old(entry)).all(|entry| entry.segment.is_some());
-        // Skip this during a local rollover: this node could accept batches before the replay ends.
+        // Preload only while another node leads. During a rollover on this node, the next segment could open here and
+        // accept batches before the replay ends.
         has_replicas && chain.opened().number == open.number && matches!(chain.route(), Route::Node(_))
     };
     if !may_lead {
@@ -169,7 +176,8 @@ async fn read_ahead(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<(), Br
 
 /// Returns true if the last batch before `end` comes from an idempotent producer, or is the marker of one.
 async fn ends_with_idempotent_batch(log: &Arc<Log>, partition: &Arc<Partition>, end: Offset) -> bool {
-    // The answer is not worth a read from another node.
+    // The result only decides whether to load the state early, which is not worth a read from another node. Without a
+    // local replica, return false.
     let is_local = || partition.chain().locate(end - 1).is_some_and(|(entry, _)| entry.segment.is_some());
     if end <= partition.offsets().log_start_offset || !is_local() {
         return false;
@@ -186,7 +194,8 @@ async fn read_sealed(log: &Arc<Log>, partition: &Arc<Partition>, end: Offset) ->
         resumed
     } else {
         let recent = first_recent_evicted(log, partition).await?.map_or(recent, |evicted| evicted.min(recent));
-        // If the start of the log is recent, the deleted records before it may be recent too.
+        // If the replay starts at the log start offset, the deleted records before it may include batches that
+        // producers still retry. Start at 0, so that the loop below records the deletion in the table.
         if recent <= partition.offsets().log_start_offset { Offset::default() } else { recent }
     };
     let written_at = write_times(log, partition, offset.max(partition.offsets().log_start_offset), end);
@@ -237,7 +246,8 @@ struct Stretch {
     end: Offset,
 }
 
-/// Returns the evicted batches from `offset` on, if the metadata lists them. No producer waits for the bucket then.
+/// Returns the evicted idempotent batches from `offset` on, if the metadata lists them. The replay then needs no read
+/// from the bucket, for which producers would have to wait.
 fn from_metadata(log: &Log, partition: &Partition, offset: Offset) -> Option<Stretch> {
     log.context.metadata.view(|state| {
         let info = state.partition_by_id(partition.id)?;
@@ -305,7 +315,8 @@ async fn from_records(
 /// Returns a function that estimates when the log reached an offset between `start` and `end`, by interpolating between
 /// the times at which their segments were opened. Record timestamps are not used, because clients choose them.
 ///
-/// Eviction is ordered by these times, so that loading old producers from the log does not evict active ones.
+/// The producer budget evicts the producers with the oldest times first. If replayed batches counted as written now,
+/// loading old producers from the log would evict the active ones.
 fn write_times(log: &Log, partition: &Partition, start: Offset, end: Offset) -> impl Fn(Offset) -> Instant + use<> {
     let (now, now_ms) = (Instant::now(), now_ms());
     let [start_ms, end_ms] = [start, end].map(|offset| {
@@ -340,8 +351,9 @@ fn first_recent(log: &Log, partition: &Partition) -> Option<Offset> {
 /// Returns the offset of the oldest evicted batch that a producer may still retry, or an earlier one. That needs the
 /// bucket only if the metadata does not list those batches.
 ///
-/// The window ends now, unlike that of [`first_recent`]. Otherwise it would not move on while the bucket is
-/// unreachable, and producers would wait for as long as that lasts.
+/// The retry window is measured back from now, unlike that of [`first_recent`]. If it were measured from the opening of
+/// the last segment, it would not advance while producers are blocked. With an unreachable bucket, they would then wait
+/// for the whole outage instead of at most one window.
 async fn first_recent_evicted(log: &Log, partition: &Partition) -> Result<Option<Offset>, BrokerError> {
     let since_ms = now_ms().saturating_sub(RETRY_WINDOW_MS);
     let recent = log.context.metadata.view(|state| {

@@ -171,8 +171,9 @@ impl State {
         are_enough || all_tried || injected_bugs::is_on(Bug::CopiedBeforeAllReplied)
     }
 
-    /// Returns true while sealing should wait for the remaining replicas. A replica that is left out of the sealed
-    /// segment is deleted and fetched again, so a short wait is cheaper.
+    /// Returns true while sealing should wait for the replicas that have not responded yet, for at most
+    /// `STRAGGLER_TIMEOUT`. The seal lists only replicas that have responded. Any other is deleted and then fetched
+    /// again by repair, which costs more than a short wait.
     fn waits_for_others(&mut self, end: End, tasks: &mut JoinSet<TaskResult>) -> bool {
         if self.tried.iter().all(|tried| *tried) {
             return false;
@@ -258,7 +259,8 @@ fn skip_dead_nodes(states: &mut HashMap<SegmentUid, State>, nodes: &[NodeId]) {
     }
     for state in states.values_mut().filter(|state| matches!(state.progress, Progress::Fencing)) {
         for (index, replica) in state.recovery.replicas.iter().enumerate() {
-            // The node may have come back, so require that this recovery has also failed to reach it.
+            // A node that was declared dead may have come back with its records. Give up on its replica only after this
+            // recovery has itself failed to reach it.
             if state.tried[index] && state.answers[index].is_none() && nodes.contains(&replica.node_id) {
                 state.answers[index] = Some(FenceResult::Unknown);
             }
@@ -278,7 +280,8 @@ fn record_responses(
     for uid in segments {
         let answer = answers.next();
         let Some((state, index)) = find(states, *uid, node_id) else { continue };
-        // A replica that is still being opened may be complete, so it does not count as tried.
+        // A replica that is still being opened does not count as tried. It may turn out to be complete, so the recovery
+        // should keep waiting for it before it writes records back to other nodes.
         state.tried[index] = answer != Some(Err(NOT_OPEN_YET));
         match answer {
             // The latest response replaces any earlier one from this node.
@@ -334,7 +337,8 @@ fn record_write_back(states: &mut HashMap<SegmentUid, State>, uid: SegmentUid, c
 fn decide(log: &Arc<Log>, states: &mut HashMap<SegmentUid, State>, tasks: &mut JoinSet<TaskResult>) {
     let unreachable = log.context.metadata.unreachable_nodes();
     for state in states.values_mut().filter(|state| matches!(state.progress, Progress::Fencing)) {
-        // This also waits for all replicas once a write-back has failed, which would hide the injected bug.
+        // `avoid_bad_sources` also makes the recovery wait for all replicas after a failed write-back. The injected bug
+        // consists of not waiting, so it must skip this wait too, or the simulation could not detect it.
         if !state.avoid_bad_sources(&unreachable) && !injected_bugs::is_on(Bug::CopiedBeforeAllReplied) {
             continue;
         }

@@ -1,8 +1,11 @@
 //! Keeps a recovery from depending on a replica that answers the fence, but whose records cannot be read.
 //!
-//! A half-broken leader usually has the longest log, and may still pass a small response. The write-back of its tail
-//! would then fail for as long as the fault lasts. Ignoring a response is as safe as never receiving it, so the other
-//! replicas decide the end whenever they are enough.
+//! A leader with a faulty disk or network usually has the longest replica, and may still manage to send the small fence
+//! response. The recovery would choose its length as the end, and then fail to copy its last records for as long as the
+//! fault lasts.
+//!
+//! Ignoring a response is safe, because the protocol must also work if that response is lost. So whenever the other
+//! replicas are enough to determine the end, the recovery uses only theirs.
 
 use std::collections::BTreeSet;
 
@@ -19,12 +22,14 @@ impl State {
         self.failed_sources = sources.map(|source| source.node_id).collect();
     }
 
-    /// Drops the responses of `unreachable` nodes and of failed sources, if a write-back would involve them and the
-    /// others prove where the segment ends. Returns false while a response that may prove it is outstanding.
+    /// If the segment needs a write-back, drops the responses of `unreachable` nodes and of the sources of a failed
+    /// write-back, provided that the remaining responses determine the end without a possible loss. Returns false if
+    /// the recovery should first wait for a replica that has not been tried yet.
     pub(super) fn avoid_bad_sources(&mut self, unreachable: &BTreeSet<NodeId>) -> bool {
         let write_quorum = self.recovery.write_quorum;
         let Some(longest) = end(&self.answers, write_quorum) else { return true };
-        // A recovery that nothing helps needs all responses, to seal the segment without a write quorum.
+        // Keep all responses if no write-back is needed. Also keep them if write-back has been failing for a long time:
+        // the last resort is to seal without a write quorum, and that needs a response from every replica.
         if self.closable.is_some() || self.has_failed_for_long() || close_at_once(self, longest).is_some() {
             return true;
         }
@@ -36,8 +41,9 @@ impl State {
         let has_tried_all = self.tried.iter().all(|tried| *tried);
         let has_quorum = |answers: &[Option<_>]| answers.iter().flatten().count() >= write_quorum;
         let mut others = without(&self.failed_sources);
-        // A dropped replica is no target either. If the write quorum needs it, the write-back would fail again, and two
-        // healthy replicas would take turns as the failed source.
+        // A replica whose response is dropped is not used as a target either. If no write quorum remains without the
+        // failed sources, keep them. Otherwise the next write-back would fail for lack of a target and blame its own
+        // source, and two healthy replicas would keep excluding each other.
         if has_tried_all && !has_quorum(&others) {
             others = without(&[]);
         }
@@ -46,7 +52,8 @@ impl State {
         }
         let has_targets = has_tried_all || has_quorum(&others);
         if has_targets && end(&others, write_quorum).is_some_and(|end| !end.possible_loss) {
-            // `asked` is cleared by a response. Without this, the dropped ones would be requested again at once.
+            // Mark the replicas that have responded as asked. Otherwise `ask` would see that the dropped ones have no
+            // response, and request it again at once.
             for (asked, answer) in self.asked.iter_mut().zip(&self.answers) {
                 *asked |= answer.is_some();
             }

@@ -60,7 +60,8 @@ fn targets(log: &Log, recovery: &Recovery, answers: &[Option<FenceResult>], end:
     let unreachable = log.context.metadata.unreachable_nodes();
     let others = log.context.metadata.view(|state| {
         let mut others: Vec<NodeId> = state.nodes.keys().copied().filter(|node_id| !in_set(node_id)).collect();
-        // Departing nodes come late: an operator may shut one down before the metadata lists its new replica.
+        // Try departing nodes after the others, and unreachable ones last. An operator may shut a departing node down
+        // before the seal shows that it has a new replica, which would then be lost.
         others.sort_by_key(|node_id| (unreachable.contains(node_id), state.leaving.contains(node_id)));
         others
     });

@@ -21,7 +21,8 @@ use crate::log::Log;
 /// Blocks.
 pub fn discard(log: &Log, uids: &[SegmentUid]) {
     for uid in uids.iter().filter(|uid| log.replicas.is_offered(**uid)) {
-        // A proposal with an unknown outcome can no longer take effect once the segment is gone.
+        // An offered replica is kept because a proposal to list it may still commit. Once the segment is gone, that
+        // proposal can have no effect, so the protection can end.
         if log.context.metadata.view(|state| state.segment(*uid).is_none()) {
             log.replicas.withdraw(*uid);
         }
@@ -38,7 +39,8 @@ pub fn discard(log: &Log, uids: &[SegmentUid]) {
     }
     let Some(caught_up) = log.context.metadata.caught_up() else { return };
     let me = &log.replicas.me;
-    // Check again: closing the replicas blocks, and repair may have proposed one meanwhile.
+    // Check the offers and the metadata again. Closing the replicas blocks, and meanwhile repair may have proposed to
+    // add one of them to its replica set.
     let is_unwanted = |state: &State, uid: SegmentUid| is_leftover(state, uid, me) && !log.replicas.is_offered(uid);
     let uids: Vec<SegmentUid> =
         log.context.metadata.view(|state| uids.iter().copied().filter(|uid| is_unwanted(state, *uid)).collect());

@@ -20,8 +20,8 @@ impl Limits {
         Limits { throttle: TokenBucket::background(bytes_per_second), slots: Semaphore::new(SLOTS) }
     }
 
-    /// Waits until a segment of this size may be transferred. A large segment takes all slots, so that its check for
-    /// free disk space is not invalidated by concurrent transfers.
+    /// Waits until a segment of this size may be transferred. A large segment takes all slots and so is transferred
+    /// alone. Otherwise concurrent transfers could use up the free disk space that it has checked for.
     pub(super) async fn admit(&self, segment_bytes: u64) -> Option<SemaphorePermit<'_>> {
         let slots = (1 + segment_bytes / FETCH_BYTES as u64).min(SLOTS as u64);
         // The semaphore is never closed.

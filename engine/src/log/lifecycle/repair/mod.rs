@@ -64,8 +64,9 @@ const JOBS_MAX: usize = 128;
 struct RepairState {
     /// Segments whose local replica has been verified as complete since startup.
     verified: HashSet<SegmentUid>,
-    /// When each segment was first seen under-replicated. The key is its number, which survives compaction. Otherwise
-    /// frequent passes would keep a later candidate from ever getting its turn.
+    /// When each segment was first seen under-replicated, which determines when it is this node's turn to adopt it. The
+    /// key is the segment's number, not its uid, because compaction changes the uid. Each pass would otherwise restart
+    /// the wait, and a node that is late in the order might never get its turn.
     lacking_since: HashMap<(PartitionId, u64), Instant>,
     /// Segments that another node adopted first, or that are gone. A partial replica may be left here.
     abandoned: Vec<SegmentUid>,
@@ -104,7 +105,7 @@ struct Job {
     /// The replicas that stay in the set: those whose disks still exist, except one that is being moved.
     surviving: Vec<Replica>,
     kind: Kind,
-    /// Set once a copy that compaction could overtake has begun.
+    /// Keeps compaction from replacing the segment during the copy. Set after the first fetch, if `needs_pin` is true.
     pin: OnceLock<Pin>,
 }
 
@@ -167,7 +168,8 @@ pub async fn run(log: Arc<Log>) {
 async fn round(log: &Arc<Log>, limits: &Arc<Limits>, memory: &mut RepairState) -> bool {
     repair_reported_corruption(log, limits, &mut memory.unreadable).await;
     let jobs = log.context.metadata.view(|state| plan(log, state, memory));
-    // The reconciler removes a replica that a seal has left out. That must not hit the one fetched in its place.
+    // If a segment was sealed without this node's replica, the reconciler deletes that replica. Wait until it has done
+    // so. Otherwise it could delete the file after a job has begun to fetch the segment into it.
     log.wait_reconciled().await;
     discard(log, std::mem::take(&mut memory.abandoned)).await;
     let is_full = jobs.len() >= JOBS_MAX;
@@ -307,11 +309,14 @@ async fn check(
     let is_known_to_lag =
         log.incomplete_segments.contains(uid) || job.info.incomplete.contains(&log.context.config.node_id);
     if !is_known_to_lag && segment.sealed_count().is_some_and(|count| segment.local_end() < count) {
-        // A quorum seals a segment, so a healthy follower may still be receiving it. That must not make it unready.
+        // A segment is sealed as soon as a quorum has its records, so a healthy follower may still be receiving the
+        // last batches. Wait briefly for them. Otherwise the replica would count as incomplete, and make this node
+        // unready.
         let _ = tokio::time::timeout(TRAILING_TIMEOUT, segment.finished()).await;
     }
     if segment.is_being_finished() {
-        // Until its fsync has succeeded, it may look complete and not be.
+        // Wait for the replica's final fsync. Until that has succeeded, the file may look complete although its records
+        // are not durable.
         segment.finished().await;
     }
     let slot = limits.admit(job.bytes()).await;
@@ -405,7 +410,8 @@ async fn adopt(log: &Arc<Log>, limits: &Limits, partition: &Arc<Partition>, job:
     // An earlier attempt may already have fetched part of it.
     let fetched_bytes = log.replicas.get(uid).map_or(0, |replica| replica.segment.size_bytes());
     let free_bytes = log.store.free_bytes();
-    // Skip the space check if no other replica exists: nothing can be fetched, and the local file may be the last.
+    // Skip the space check if no other replica exists. No replica can be copied then, and a file that is already on
+    // this disk may be the last copy, so it must be adopted even if space is short.
     if !job.surviving.is_empty()
         && (1..(2 * job.bytes() + HEADROOM_BYTES).saturating_sub(fetched_bytes)).contains(&free_bytes)
     {
@@ -431,7 +437,8 @@ async fn adopt(log: &Arc<Log>, limits: &Limits, partition: &Arc<Partition>, job:
     let is_first_offer = log.replicas.offer(uid);
     // After an error the protection stays, because the proposal may still commit.
     let outcome = log.context.metadata.propose(command).await.map_err(io::Error::other)?;
-    // So may an earlier one: once the replica has moved back, the replica set matches its `from` again.
+    // Keep the protection if the outcome of an earlier proposal is still unknown. That proposal may still take effect:
+    // if the replica set later returns to its `from`, its compare-and-set succeeds.
     if is_first_offer {
         log.replicas.withdraw(uid);
     }

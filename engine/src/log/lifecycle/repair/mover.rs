@@ -40,7 +40,8 @@ const RESERVE_DIVISOR: u64 = 4;
 /// A move is given up after this many errors, and left out of the plans for this many intervals.
 const ATTEMPTS_MAX: u32 = 3;
 const GIVEN_UP_INTERVALS: u32 = 120;
-/// Planning visits every segment, so it waits one more interval for each multiple of this number.
+/// Planning visits every segment, so large clusters plan less often: the mover pauses for one interval per this number
+/// of segments.
 const SEGMENTS_PER_INTERVAL: usize = 10_000;
 
 /// The state that is kept between rounds.
@@ -81,7 +82,8 @@ impl Mover {
         if self.batch.is_empty() {
             return false;
         }
-        // The reconciler removes a replica that has moved away. That must not hit one that is moving back.
+        // The reconciler deletes a replica that has moved away from this node. Wait until it has done so. Otherwise, if
+        // the same segment is moving back, it could delete the file that is being fetched.
         log.wait_reconciled().await;
         let (mut running, mut obsolete, until) = (JoinSet::new(), Vec::new(), Instant::now() + SLICE);
         for (moved, errors) in std::mem::take(&mut self.batch) {
@@ -145,7 +147,8 @@ impl Mover {
     /// Returns true if there are moves, all members have been running for long enough, and none is catching up.
     async fn check_cluster(&mut self, log: &Arc<Log>) -> bool {
         if self.limits.is_none() || self.queue.is_empty() && self.batch.is_empty() {
-            // An imbalance that passes by itself is not worth a move, so the next one waits again.
+            // There is nothing to move. Reset the timer, so that the next imbalance must last for the full delay too.
+            // One that disappears sooner is not worth a move.
             (self.stability, self.obstacle) = (Stability::default(), None);
             return false;
         }
@@ -153,7 +156,8 @@ impl Mover {
             .context
             .metadata
             .view(|state| state.nodes.iter().map(|(id, node)| (*id, node.incarnation_id)).collect());
-        // Repair must not keep waiting for the timeouts of a node that has failed.
+        // Do not ask the nodes that have failed recently. This runs between the rounds of repair, which would be
+        // delayed by their timeouts.
         let asked = nodes.keys().copied().filter(|node_id| !log.liveness.failed_recently(*node_id)).collect();
         let reports = brief_reports(log, asked, false).await;
         let running = all_running(nodes, &reports);
@@ -190,7 +194,7 @@ impl Mover {
             && let Some(index) = self.queue.iter().position(|next| 2 * (bytes + next.bytes) < room)
             && let Some(next) = self.queue.remove(index)
         {
-            // The plan may include a move that was about to finish.
+            // Skip a move that no longer applies. The plan may have been made just before that move finished.
             if log.context.metadata.view(|state| job(state, &next).is_some()) {
                 bytes += next.bytes;
                 self.batch.push((next, 0));

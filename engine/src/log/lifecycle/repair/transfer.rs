@@ -115,7 +115,8 @@ pub(super) async fn pull_next(
     let epoch = job.info.epoch.max(segment.fence_epoch());
     let segment = segment.clone();
     blocking(move || store(&segment, epoch, &bytes)).await?;
-    // Pin only a copy that makes progress. One that keeps failing, as on a full disk, would stop every pass.
+    // Pin the segment only after some bytes have been stored. A copy that fails every time, as on a full disk, would
+    // otherwise stop every compaction pass without ever finishing.
     if needs_pin(job) {
         job.pin.get_or_init(|| Pin::new(log, partition, job.info.number));
     }
@@ -125,8 +126,10 @@ pub(super) async fn pull_next(
 
 /// Returns true if compaction could keep the job from ever finishing.
 ///
-/// A listed replica receives the next output anyway. A file that compaction has not written is replaced only once, and
-/// new ones keep appearing, so their pins could starve compaction.
+/// That applies only to the adoption of a file that compaction has written, because every pass replaces such a file
+/// again. A node that is already in the replica set needs no pin, since it receives the next output. An original file
+/// is replaced only once, so at most one copy of it is wasted. Rollovers also keep creating original files, so pinning
+/// those could block compaction indefinitely.
 fn needs_pin(job: &Job) -> bool {
     job.kind == Kind::Adopt && job.info.rewrite != 0 && !injected_bugs::is_on(Bug::CompactionStarvesRepair)
 }
@@ -148,7 +151,7 @@ async fn fetch(log: &Arc<Log>, partition: &Partition, info: &SegmentInfo, from: 
     let spec = segment_spec(partition.id, &partition.config(), info).into();
     let mut sources: Vec<_> =
         info.replicas.iter().filter(|replica| replica.node_id != log.context.config.node_id).collect();
-    // Otherwise every fetch would wait for the timeout of an unreachable node.
+    // Try unresponsive nodes last. Otherwise every fetch could first wait for the timeout of an unreachable node.
     sources.sort_by_cached_key(|replica| log.is_unresponsive(replica.node_id));
     for replica in sources {
         let read = ReplicaRequest::Read { spec, from, max_bytes: FETCH_BYTES };
@@ -189,7 +192,8 @@ pub(super) async fn repair_reported_corruption(
         };
         tracing::info!(partition = %partition.name, segment = %uid, index, %error, "failed to repair corrupt records");
         if !info.is_sealed() && partition.led_segment().is_some_and(|led| led.spec().uid == uid) {
-            // Only a sealed segment can have a gap.
+            // The repair failed in the open segment. If no replica has the records, they must be recorded as a gap,
+            // which is possible only in a sealed segment. So seal it.
             rollover::start(log, &partition, &segment, None);
         } else if has_bad_sector && unreadable.entry(uid).or_insert_with(Instant::now).elapsed() >= LOST_AFTER {
             tracing::error!(partition = %partition.name, segment = %uid, "discarding the unreadable part of a replica");

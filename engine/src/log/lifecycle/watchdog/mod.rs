@@ -23,7 +23,8 @@ use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
 const INTERVAL: Duration = Duration::from_millis(50);
 /// A segment is rolled over if its records wait this long for a commit while the lease is valid.
 pub(super) const STUCK_AFTER: Duration = Duration::from_millis(1000);
-// Otherwise a rollover that is merely draining would be taken for a stuck segment.
+// The drain timeout must be shorter. Otherwise the watchdog would mistake a segment whose rollover is still waiting for
+// its last commits for a stuck one.
 const _: () = assert!(rollover::DRAIN_TIMEOUT.as_millis() < STUCK_AFTER.as_millis());
 /// [`STUCK_AFTER`] covers a batch of this size.
 const USUAL_BATCH_BYTES: u64 = 8 << 20;
@@ -50,8 +51,9 @@ pub async fn run(log: Arc<Log>) {
     tokio::join!(watch_commits(&log), watch_replica_sets(&log), watch_outages(&log));
 }
 
-/// Keeps calling the nodes that do not respond, because failed calls measure the length of an outage. Otherwise
-/// `decommission --lost` would wait for the full time even if the node has been down for hours.
+/// Keeps sending requests to the nodes that do not respond, because `Liveness` measures an outage by consecutive failed
+/// requests. Without these, the measurement might start only when an operator runs `decommission --lost`, which would
+/// then wait for `LOST_AFTER` even if the node has been down for hours.
 async fn watch_outages(log: &Arc<Log>) {
     let rounds = async {
         let nothing = Bytes::new();
@@ -61,7 +63,8 @@ async fn watch_outages(log: &Arc<Log>) {
             let mut calls = Vec::new();
             for node_id in nodes {
                 if log.is_unresponsive(node_id) {
-                    // An isolated node still has its records, but would not answer a ping.
+                    // Send `Quorum` instead of `Ping`. An isolated node does not answer pings, but it still has its
+                    // records and must not count as lost.
                     calls.push(call(log, node_id, ReplicaRequest::Quorum, &nothing));
                 }
             }
@@ -101,8 +104,9 @@ async fn watch_replica_sets(log: &Arc<Log>) {
     }
 }
 
-/// Returns the led segments that pass `test`, and keeps their partitions in `watched`. Any other segment can come to
-/// pass it only through an event of which `watcher` is notified.
+/// Returns the led segments that pass `test`, without scanning all of them. It checks only the partitions in `watched`
+/// and those for which `watcher` was notified, and leaves in `watched` those that passed. Every event that can make a
+/// segment pass `test` must therefore notify `watcher`.
 fn find_segments(
     log: &Log,
     watcher: Watcher,
@@ -113,7 +117,8 @@ fn find_segments(
     watched.extend(log.partitions.activities().take(watcher));
     let found: Vec<_> = watched.iter().flat_map(|id| log.led.of_partition(*id)).filter(passes).collect();
     *watched = found.iter().map(|(_, leading)| leading.at.uid.partition_id).collect();
-    // With more than one thread, a segment could be used during the check.
+    // Only the simulation compares the result with a full scan. With real threads, an append could change a segment
+    // between the two, and fail the assertion without a bug.
     if cfg!(feature = "sim") {
         for (_, leading) in log.led.all().into_iter().filter(passes) {
             let id = leading.at.uid.partition_id;
@@ -133,8 +138,9 @@ fn check_commits(log: &Arc<Log>, watched: &mut BTreeSet<PartitionId>) {
         if lease {
             leading.lease_renewed(&segment);
         }
-        // A failed segment takes back the indices of unwritten records, so it does not look stalled. Its waiting
-        // producers get their responses once it is sealed.
+        // Check for a failure separately. A failed segment takes back the indices of its unwritten records, so
+        // `waiting` does not see it as stalled. Its producers get their responses only once it is sealed, so start the
+        // rollover.
         if let Some(error) = segment.failure()
             && let Some(partition) = log.partitions.by_id(leading.at.uid.partition_id)
         {
@@ -144,7 +150,8 @@ fn check_commits(log: &Arc<Log>, watched: &mut BTreeSet<PartitionId>) {
             }
         }
         let Some(waiting) = leading.waiting(&segment) else { continue };
-        // The connection that should have started the write may have closed.
+        // The connection that appends records normally also starts their write. If it closed first, the records would
+        // wait indefinitely, so start the write here.
         segment.write_pending();
         if waiting >= STUCK_AFTER / 2 {
             leading.replicas.iter().for_each(|replica| log.context.peers.suspect(replica.node_id));
@@ -167,8 +174,9 @@ fn check_commits(log: &Arc<Log>, watched: &mut BTreeSet<PartitionId>) {
     }
 }
 
-/// Returns the extra time that followers get if the `uncommitted_bytes` may be one large batch. Such a batch shows no
-/// progress until all of it has arrived, so on a slow link each one would start a recovery.
+/// Returns the extra time that followers get if the `uncommitted_bytes` may be one large batch. A follower acknowledges
+/// a batch only once all of it has arrived. Without the extra time, every large batch on a slow link would look like a
+/// stall and start a recovery.
 fn transfer_time(batch_bytes_max: u64, uncommitted_bytes: u64) -> Duration {
     let large_bytes = batch_bytes_max.min(uncommitted_bytes).saturating_sub(USUAL_BATCH_BYTES);
     TRANSFER_TIME_PER_MIB * (large_bytes >> 20) as u32
@@ -235,7 +243,8 @@ impl ReplicaSetMonitor {
         let incarnation_ids: Vec<u64> =
             log.context.metadata.view(|state| state.nodes.values().map(|node| node.incarnation_id).collect());
         if incarnation_ids != self.incarnation_ids {
-            // A node has started, and its readiness may wait for a rollover.
+            // A node has started. It may not become ready until a rollover gives it a replica, so end the pause between
+            // rollovers.
             self.rolled_at.clear();
             self.incarnation_ids = incarnation_ids;
         }
@@ -253,7 +262,8 @@ impl ReplicaSetMonitor {
             let since = *self.under_replicated_since.entry(set.clone()).or_insert_with(Instant::now);
             let spare_for =
                 spares.iter().filter_map(|node_id| self.spare_since.get(node_id)).map(Instant::elapsed).max();
-            // Keep a departing node while none of the spare nodes is reachable.
+            // Roll over to drop a departing replica only if a spare node is reachable, or if there is no spare node to
+            // wait for.
             let may_go = leaving && (spares.is_empty() || spare_for.is_some());
             let may_grow = too_few && over(spare_for, SPARE_AFTER);
             if may_go || may_grow || (since.elapsed() >= REPLACE_AFTER && over(spare_for, REPLACE_AFTER)) {
@@ -267,7 +277,8 @@ impl ReplicaSetMonitor {
 
     /// Pings the spare nodes, and tracks since when each has been available.
     async fn probe(&mut self, log: &Arc<Log>, mut nodes: HashSet<NodeId>) {
-        // Each ping to a failed node would delay the replacement by its timeout.
+        // Do not ping the nodes that are known to be unreachable. The pings are sent one after another, so each timeout
+        // would delay the replacement.
         let unreachable = log.context.metadata.unreachable_nodes();
         nodes.retain(|node_id| !unreachable.contains(node_id));
         self.spare_since.retain(|node_id, _| nodes.contains(node_id));
@@ -331,7 +342,8 @@ fn assess(log: &Log, state: &State, set: &ReplicaSet, ids: &BTreeSet<PartitionId
         let led = ids.iter().find_map(|id| log.led.get(state.partitions[id].last().uid(*id)));
         led.is_some_and(|(_, leading)| leading.disconnected_for() >= Some(REPLACE_AFTER))
     };
-    // No other node can recover a single replica, so a leader with a blocked disk must hand it over itself.
+    // If the segment's only replica is on this node's blocked disk, no other node can recover the segment and take the
+    // partition over. This leader must therefore roll it over to a spare node itself.
     let is_stranded = existing.len() == 1 && log.store.health().write_error().is_some();
     let too_few = existing.len() < set.target;
     let lacks = !spares.is_empty() && (too_few || is_stranded || set.replicas.len() > 1 && away());

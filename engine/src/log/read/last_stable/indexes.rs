@@ -59,7 +59,7 @@ async fn add_records(
 ) -> Result<(), BrokerError> {
     let (mut offset, end) = (base_offset + from, base_offset + count);
     while offset < end {
-        // Lost or deleted records may have included markers.
+        // Record a gap in the index for any lost or deleted records, because they may have included markers.
         let next = partition.skip_gap(offset).unwrap_or_else(|| partition.offsets().log_start_offset);
         if next > offset {
             index.add_gap(offset - base_offset);
@@ -68,9 +68,11 @@ async fn add_records(
         }
         let request = ReadRequest::batches(offset, end - offset, READ_BYTES);
         let read = read_sources(log, partition, request).await.map_err(ReadError::from);
-        // Compaction does not replace evicted segments.
+        // Check that the segment's file is still in the chain. A segment that left the chain by eviction is still
+        // valid, because compaction never replaces evicted segments.
         if partition.chain().entry(uid).is_none() && !partition.is_evicted(offset) {
-            // The read may have returned the batches of another file.
+            // Compaction or retention has removed the file, so the read may have returned the batches of its
+            // replacement. They must not go into this file's index.
             return Err(BrokerError::not_ready("the records were just removed; try again"));
         }
         let read = match read {

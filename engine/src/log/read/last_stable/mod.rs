@@ -70,7 +70,8 @@ pub async fn settled_end(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<O
     }
 }
 
-/// The range of a walk that follows all transactions, but needs only the open ones.
+/// The range for a walk whose caller needs only the open transactions. It is empty and lies past all records, so the
+/// walk follows every open transaction, but skips those that begin and end within one segment.
 const ONLY_OPEN: Range<Offset> = Offset(u64::MAX)..Offset(u64::MAX);
 
 /// Finds the transactions that are open at the start of the last segment. The chain may change meanwhile, so the caller
@@ -101,12 +102,14 @@ async fn load_inherited(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<()
                 walk.open.clear();
                 offset = next;
             }
-            // Only records below `stable_before` are evicted, so that has moved on, and the caller starts again.
+            // Only records below `stable_before` are evicted, and this walk started at `stable_before`. That offset
+            // must therefore have advanced since, so return and let the caller start again from the new one.
             Part::Evicted => return Ok(()),
             Part::Open => break,
         }
     }
-    // The walk may have seen the records of a transaction, and then the file from which its marker was removed.
+    // Discard the result if compaction has replaced a segment meanwhile. The walk may have seen a transaction's records
+    // in an old file, and then a new file without its marker, so that the transaction would seem to be open.
     if !partition.has_swapped_since(swaps) {
         state.inherit(id, walk.open);
     }
@@ -131,7 +134,8 @@ pub async fn outcomes(
             match log.context.services.call(leader, &request).await {
                 Ok(Response::Outcomes(outcomes)) => Ok(outcomes),
                 response => {
-                    // The leader may have applied a swap first. The caller starts over once this node has applied it.
+                    // The leader refuses to answer if it has applied a compaction swap that this node has not. Catch up
+                    // with the metadata, so that the caller's next attempt uses the same files as the leader.
                     if response.is_ok() && log.context.lease.is_valid() {
                         log.catch_up().await?;
                     }
@@ -165,7 +169,8 @@ pub async fn outcomes_here(
             match part_at(partition.id, &chain, offset) {
                 Part::Sealed(segment) => Some(segment),
                 Part::Evicted => None,
-                // The caller has read records that are gone now, and their outcome is gone with them.
+                // The records that the caller has read were deleted or lost since, along with their index. Their
+                // outcome can no longer be determined, so the caller must read again.
                 Part::Gap { .. } if offset < stored_from(&chain) || offset == start => {
                     return Err(BrokerError::not_ready("the records were just removed; try again"));
                 }

@@ -37,7 +37,8 @@ pub(super) enum SourceError {
         /// The error to return if no other node is available.
         rejection: BrokerError,
     },
-    /// This node was the leader when it last knew, and the offset is past its high watermark.
+    /// The offset is past this node's high watermark, and the chain shows this node as the leader. The chain may be
+    /// outdated, so `Log::read` confirms the leadership before it reports the offset as out of range.
     PastEnd(BrokerError),
     /// A read of values starts at a batch of a transaction, whose outcome must be looked up.
     Transactional,
@@ -97,7 +98,8 @@ pub(super) async fn read(
         return read;
     }
     let lag_bytes = entry.segment.as_ref().map_or(0, |segment| segment.bytes_from(next_offset - entry.base_offset));
-    // Recovery and other nodes must never wait for consumers.
+    // Backfills share a small number of slots. Internal reads, such as those for other nodes, never count as backfills,
+    // so that they do not queue behind consumers.
     let is_backfill =
         request.reader != Reader::Internal && (entry.sealed_count.is_some() || lag_bytes > BACKFILL_LAG_BYTES);
     drop(entry);
@@ -126,7 +128,8 @@ pub(super) async fn read_on_pool(
         if read.is_ok() || !permit.needs_upgrade() {
             return read;
         }
-        // A read that waits for a decoder holds no records; it reads them again. The decoders limit it from here on.
+        // Free the read slots before waiting for a larger decoder, so that other reads can proceed. This read holds no
+        // records while it waits, and the number of decoders limits its next attempt.
         drop(slot.take());
         budget.decoders.upgrade(&mut permit).await;
     }
@@ -170,7 +173,8 @@ fn read_local(
     loop {
         let swaps = partition.swaps();
         let read = read_chain(partition, request, access, decoder);
-        // A file may have been deleted during the read, or its successor may span offsets that were read already.
+        // Start over if compaction has replaced a segment during the read. The old file may have been deleted under the
+        // read, or the merged file may have returned offsets that the read already had.
         if !partition.has_swapped_since(swaps) {
             return read;
         }
@@ -202,7 +206,8 @@ fn read_chain(
         }
         match read_segment(&entry, &mut read, request, access, decoder) {
             Ok(()) => {}
-            // The blocking read that follows gets further, or determines the cause.
+            // A read from the page cache fails whenever it would block. Return the error even if some records were
+            // read: the caller then does a blocking read, which gets further or finds the real cause.
             Err(error) if access == Access::Cached => return Err(error),
             Err(SourceError::Rejected(rejection)) if read.count == 0 => {
                 let Offsets { log_start_offset, readable_end, .. } = partition.offsets();
@@ -217,10 +222,12 @@ fn read_chain(
             Err(error) if read.count == 0 => return Err(error),
             Err(_) => break,
         }
-        // Do not read the same segment twice: each read returns at least one record, even past the limit.
+        // Continue only if this segment is sealed and was read to its end. A read of a segment always returns at least
+        // one record, so reading the same segment again would exceed the byte limit.
         let is_over =
             read.bytes() >= request.max_bytes || entry.sealed_count.is_none() || entry.end_offset() > read.next_offset;
-        // A read that has only skipped compacted offsets ends too, so that an error always concerns its first offset.
+        // Also stop if the read has only skipped compacted offsets so far. If it went on and failed in the next
+        // segment, the error would be attributed to the requested offset, and repair would examine the wrong segment.
         if read.count == 0 || is_over {
             break;
         }
@@ -254,7 +261,8 @@ fn read_segment(
     let copied = |batches: Vec<ReadBatch>| batches.into_iter().map(Into::into).collect();
     let batches = match access {
         Access::Cached => Ok(copied(segment.try_read(from, records_left, bytes_left).unwrap_or_default())),
-        // `Fetch` must see the headers in a compacted or mirrored segment, to omit the empty batches.
+        // Compacted and mirrored segments are always copied into memory. They can contain empty batches, which `Fetch`
+        // must leave out, and for that it needs the batch headers.
         Access::ZeroCopy if entry.rewrite == 0 && !entry.mirrored => {
             segment.read_zero_copy(from, records_left, bytes_left, request.format)
         }
@@ -297,8 +305,10 @@ fn locate(chain: &Chain, offset: Offset, reader: Reader) -> Result<(SegmentEntry
         let text = "the nodes that hold the records are unavailable; try again";
         return Err(redirect(entry, BrokerError::not_ready(text)));
     }
-    // A follower's replica of the open segment may end before records that are acknowledged. A consumer in its rack
-    // accepts that, unless the follower knows of such records: they are late, and may never come.
+    // Only the leader can normally say that there are no more records, because a follower's replica may end before
+    // records that are acknowledged. A consumer in the follower's rack may wait at the follower's end, but not if the
+    // follower knows of committed records that it lacks. Those are overdue and may never arrive, so the consumer is
+    // sent to the leader.
     let is_end_usable = || match chain.route() {
         Route::Here => true,
         Route::Node(_) => reader == Reader::NearbyConsumer && chain.offsets().high_watermark == end && offset == end,
