@@ -19,7 +19,7 @@ const SLOTS_MAX: usize = KEYS_MAX / 3 * 4;
 const ENTRY_MASK: u32 = (1 << 22) - 1;
 
 const _: () = assert!(KEYS_MAX <= ENTRY_MASK as usize && KEYS_MAX < SLOTS_MAX);
-// Each key is also in the sorted offsets.
+// Bounds the total memory. The extra 4 bytes per key are for its offset in `NewestOffsets`.
 const _: () = assert!(KEYS_MAX * (size_of::<Entry>() + 4) + SLOTS_MAX * 4 <= 68 << 20);
 
 /// The hash of a key. Its words are small so that an [`Entry`] has no padding.
@@ -34,7 +34,7 @@ impl Digest {
         Digest([low as u32, (low >> 32) as u32, high as u32, (high >> 32) as u32])
     }
 
-    /// Returns the bits that its slot repeats.
+    /// Returns the bits of the hash that are also stored in the key's slot. See `ENTRY_MASK`.
     fn tag(self) -> u32 {
         self.0[1] & !ENTRY_MASK
     }
@@ -132,7 +132,8 @@ impl KeyMap {
     }
 }
 
-/// The offsets in a [`KeyMap`], in order. They tell which of the mapped records remain, without a look at the records.
+/// The newest offset of each key in a [`KeyMap`], sorted. A mapped record survives compaction exactly if its offset is
+/// listed here, so the second phase can select records without decoding and hashing their keys again.
 pub(super) struct NewestOffsets {
     base: Offset,
     sorted: Vec<u32>,

@@ -44,7 +44,7 @@ pub(super) fn offsets_of(header: &Header) -> Range<Offset> {
 pub(super) struct Mapper {
     hasher: SipHasher13,
     keys: KeyMap,
-    /// Its end moves down to the first record for which the map has no capacity.
+    /// The offsets to map. If the map fills up, the end is lowered to the first record that did not fit.
     range: Range<Offset>,
     irregular: Option<Range<Offset>>,
     has_tombstones: bool,
@@ -99,8 +99,10 @@ impl Mapper {
         Ok(())
     }
 
-    /// Maps all keys of a batch, or none if it cannot be decoded: a record that no consumer can read must not replace
-    /// one that they can. Returns true if a key is null.
+    /// Maps all keys of a batch. Returns true if a key is null.
+    ///
+    /// If the batch cannot be decoded to its end, none of its keys is mapped. Otherwise a record that consumers cannot
+    /// read would supersede an older one that they can.
     fn add_keys(&mut self, header: &Header, batch: &[u8], permit: &mut DecoderPermit) -> io::Result<bool> {
         let (hasher, base_offset, mut has_null_keys) = (self.hasher, offsets_of(header).start, false);
         if header.visible_count() >= PENDING_MAX as u64 {

@@ -114,7 +114,8 @@ impl Cleaner {
         let mut clock = WallClock::default();
         let mut retries = Retries::new(interval);
         clock.observe(now_ms(), Instant::now());
-        // Retention rolls segments over at the same interval, and a partition has no leader meanwhile.
+        // Offset the checks by half an interval. Retention runs at the same interval and rolls segments over. A
+        // partition has no leader during a rollover, so checks that coincided with those could keep skipping it.
         tokio::time::sleep(interval / 2).await;
         let mut schedule = Schedule::new(Watcher::Compaction);
         let mut assumed_bytes = 0;
@@ -134,7 +135,8 @@ impl Cleaner {
                     retries.record(partition.id, self.compact(&partition, &clock).await);
                 }
             }
-            // A pass whose key map was full leaves work for the next one.
+            // Sleep only if no pass has completed. A pass that filled its key map has left dirty records, and the next
+            // one should start at once.
             if self.counts().passes == passes {
                 tokio::time::sleep(interval).await;
             }
@@ -183,7 +185,8 @@ impl Cleaner {
 }
 
 fn is_pass_due(info: &PartitionInfo, settings: &Compaction, settled_end: Offset, clock: &WallClock) -> bool {
-    // A cluster default can make a topic compacted although it has evicted segments. The metadata rejects such passes.
+    // A change of the cluster's default policy can make a topic compacted although it has evicted segments. The
+    // metadata would reject a pass over such a partition, so do not start one.
     info.compaction.claim.is_none()
         && info.evicted().is_none()
         && plan::plan(info, settings, settled_end, clock).is_some()

@@ -17,11 +17,13 @@ use crate::log::Log;
 use crate::log::rpc::call;
 use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
 
-/// Kafka batches share a batch of the store up to this size. A read loads and verifies whole batches of the store.
+/// Consecutive Kafka batches are packed into one batch of the store, up to this size. It is kept small because a read
+/// always loads and verifies whole batches of the store.
 const BATCH_BYTES: usize = if cfg!(feature = "sim") { 256 } else { 64 << 10 };
 /// The buffer is sent once it has this size.
 const SEND_BYTES: usize = 16 * BATCH_BYTES;
-/// How often a replica may respond that its fsync is still in progress, which takes it two seconds each time.
+/// Maximum number of `Sync` requests to one replica. The replica waits two seconds for its fsync before it responds
+/// that the fsync is still in progress.
 const SYNC_ATTEMPTS: usize = 60;
 
 /// A file that is being written to replace sealed segments. See [`super::swap::Claim::open_output`].
@@ -36,7 +38,7 @@ pub struct Output {
     kafka_bytes: u64,
     /// Size of the file without `buffer`.
     file_bytes: u64,
-    /// By index.
+    /// The ranges of the output that have no record, as indexes relative to `base_offset`.
     holes: Holes,
 }
 
@@ -137,7 +139,8 @@ pub(super) struct Replicas {
 impl Replicas {
     pub(super) fn new(log: &Arc<Log>, spec: SegmentSpec, replicas: &[Replica], quorum: usize) -> Self {
         let mut nodes: Vec<NodeId> = replicas.iter().map(|replica| replica.node_id).collect();
-        // Otherwise every file would wait for the timeout of an unreachable node.
+        // Leave out the unresponsive nodes if the others form a quorum. Otherwise every file would wait for their
+        // timeouts.
         let responds = |node_id: &NodeId| !log.is_unresponsive(*node_id);
         if nodes.iter().copied().filter(responds).count() >= quorum {
             nodes.retain(responds);

@@ -39,7 +39,8 @@ const PRODUCER_IDLE_MAX: Duration = Duration::from_hours(24);
 pub(super) async fn run(cleaner: &Cleaner, partition: &Arc<Partition>, clock: &WallClock) -> Result<bool, BrokerError> {
     let (log, began) = (&cleaner.log, Instant::now());
     let settled_end = last_stable::settled_end(log, partition).await?;
-    // An open transaction may hold the dirty segments back for a long time. Finding that out must not need a claim.
+    // Check again with the settled end before taking the claim. An open transaction may hold the dirty segments back
+    // for a long time, and each round would otherwise write a claim to the metadata only to find nothing to do.
     if !cleaner.is_due(partition, settled_end, clock) {
         return Ok(false);
     }
@@ -68,7 +69,8 @@ pub(super) async fn run(cleaner: &Cleaner, partition: &Arc<Partition>, clock: &W
     let output_bytes =
         if injected_bugs::is_on(Bug::IncompletePassRecorded) { replaced.unwrap_or(0) } else { replaced? };
 
-    // A clock that is behind must not shorten the life of the tombstones.
+    // The tombstones expire relative to this time. If this node's clock is behind, use the opening time of the last
+    // segment instead, so that they do not expire early.
     let at_ms = now_ms().max(pass.claim.info.last().opened_at_ms);
     let before = &pass.claim.info.compaction.cleaned;
     let cleaned = plan::cleaned_after(before, plan.expired_end, Cleaned { end, at_ms }, has_tombstones);
@@ -88,7 +90,9 @@ impl Pass<'_> {
     /// Fails unless a write quorum has fsynced the dirty records. Otherwise a power failure could erase a key's new
     /// value after its old one was removed.
     async fn confirm(&mut self, plan: &Plan) -> Result<(), BrokerError> {
-        // A loss anywhere before a transaction's marker would abort it, and the marker may be in any sealed segment.
+        // With transactions, confirm all sealed segments, not only the dirty ones. The marker of a dirty record may be
+        // in any of them. A loss anywhere before that marker would abort the transaction, after its records have
+        // already superseded older ones.
         let has_markers = self.claim.info.transactions.is_some();
         let last = plan::inputs_from(&self.claim.info, plan.dirty.end).last().filter(|_| has_markers);
         let end = last.map_or(plan.dirty.end, |last| last.offsets.end);
@@ -123,15 +127,17 @@ impl Pass<'_> {
         Ok(exec::block_in_place(|| mapper.finish()))
     }
 
-    /// Replaces the segments oldest first, so that a marker or a tombstone outlives the records that depend on it.
-    /// Returns the size of the outputs.
+    /// Replaces the segments, and returns the size of the outputs.
+    ///
+    /// The oldest goes first, because the pass can stop after any swap. In the other order, it could remove a marker
+    /// while the transaction's records remain, or a tombstone while an older value of its key remains.
     async fn replace_all(&mut self, mut inputs: Vec<Input>, mut rewriter: Rewriter) -> Result<u64, BrokerError> {
         if injected_bugs::is_on(Bug::SwappedNewestFirst) {
             inputs.reverse();
         }
         let (mut inputs, mut output_bytes) = (inputs.into_iter().peekable(), 0);
         while let Some(mut input) = inputs.next() {
-            // Retention may have overtaken the pass.
+            // Skip a segment whose records have all been deleted since the pass began.
             if self.undeleted(&input) == input.offsets.end {
                 continue;
             }
@@ -191,14 +197,16 @@ impl Pass<'_> {
         self.partition.offsets().log_start_offset.clamp(input.offsets.start, input.offsets.end)
     }
 
-    /// Returns `offset`, or the end of the gap that it is in. A later loss makes the claim void.
+    /// Returns `offset`, or the end of the gap that it is in. The gaps from the time of the claim are sufficient,
+    /// because any later loss invalidates the claim.
     fn after_gap(&self, offset: Offset) -> Offset {
         skip_gaps(offset, &self.claim.info.lost)
     }
 
     /// Returns the aborted transactions in a part of one segment.
     async fn aborted(&self, offsets: Range<Offset>) -> Result<AbortedSet, BrokerError> {
-        // Earlier passes have left no transactional batch.
+        // Below `cleaned_end`, earlier passes have removed the aborted records and cleared the transactional flag of
+        // the others, so there is nothing to look up.
         if offsets.is_empty() || offsets.end <= self.claim.info.compaction.cleaned_end {
             return Ok(AbortedSet::default());
         }

@@ -76,10 +76,12 @@ pub(super) fn plan(
         cleanable.fold((start, 0), |(_, bytes), input| (input.offsets.end, bytes + input.bytes));
     let total_bytes = info.segments.sealed_bytes() - dirty_bytes(info) + cleanable_bytes;
     let opened_at_ms = info.segments[index_at(info, start)].opened_at_ms;
-    // An opening time in the future comes from a wrong clock, and must not postpone the pass.
+    // Use the absolute difference: an opening time in the future comes from a wrong clock, and would otherwise postpone
+    // the pass until that time.
     let is_late = |lag_ms| clock.trusted(lag_ms).is_some_and(|now_ms| now_ms.abs_diff(opened_at_ms) >= lag_ms);
     let expired_end = match info.compaction.cleaned.as_slice() {
-        // Every mapped tombstone has expired, but the last pass may have kept one at its last offset.
+        // No pass is listed, so all tombstones below `start` have expired. One may still exist, because a pass keeps a
+        // tombstone that is at its last offset. This pass may remove it.
         [] => start,
         cleaned => expired_end(cleaned, settings.delete_retention_ms, clock),
     };
@@ -108,8 +110,9 @@ fn old_enough_end(info: &PartitionInfo, lag_ms: u64, clock: &WallClock) -> Offse
 
 /// Returns true if expired tombstones justify a pass: all have expired, or some did half the retention time ago.
 ///
-/// A pass rewrites the whole partition, and the tombstones that it maps cause another one. If each earlier pass caused
-/// its own, a burst of passes would repeat in every retention period for as long as keys are deleted.
+/// Waiting lets one pass remove the tombstones of several earlier ones. Each pass rewrites the whole partition, and the
+/// tombstones that it maps require another pass when they expire. If that pass started at once, a burst of passes would
+/// repeat in every retention period for as long as keys are being deleted.
 fn are_tombstones_due(info: &PartitionInfo, retention_ms: u64, clock: &WallClock) -> bool {
     let cleaned = &info.compaction.cleaned;
     let have_all_expired = cleaned.last().is_some_and(|last| last.end == expired_end(cleaned, retention_ms, clock));
@@ -131,13 +134,15 @@ pub(super) fn cleaned_after(
     pass: Cleaned,
     has_tombstones: bool,
 ) -> Vec<Cleaned> {
-    // A time in the future comes from a wrong clock, and would keep the tombstones forever.
+    // An earlier pass with a time after this one's had a wrong clock. Lower its time, or its tombstones might never
+    // expire.
     let redated = |earlier: &Cleaned| Cleaned { end: earlier.end, at_ms: earlier.at_ms.min(pass.at_ms) };
     let mut cleaned: Vec<Cleaned> = before.iter().filter(|earlier| earlier.end > expired_end).map(redated).collect();
     cleaned.extend(has_tombstones.then_some(pass));
     if cleaned.len() > CLEANED_MAX {
-        // The next entry takes over the tombstones of a removed one, which delays them. The oldest entry stays, so that
-        // frequent passes cannot delay them forever.
+        // The list is too long, so remove the entry whose neighbours are closest in time. Its tombstones then expire
+        // with the next entry, which is later. The oldest entry is never removed. Otherwise frequent passes could keep
+        // postponing the oldest tombstones forever.
         let delay_ms = |index: &usize| cleaned[index + 1].at_ms.saturating_sub(cleaned[index - 1].at_ms);
         let index = (1..CLEANED_MAX).min_by_key(delay_ms).expect("the list has more than two entries");
         cleaned.remove(index);

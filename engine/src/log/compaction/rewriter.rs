@@ -22,8 +22,9 @@ pub(super) struct Rewriter {
     mapped: Mapped,
     /// The tombstones below this offset have expired.
     expired_end: Offset,
-    /// The offset of the first batch that could not be decoded. A client may still read it, so the tombstones after it
-    /// do not expire: they may delete its keys.
+    /// The offset of the first batch that could not be decoded, and is therefore kept whole. The tombstones after it
+    /// never expire. A client may be able to decode the batch, and would see deleted keys return if their tombstones
+    /// were gone.
     pub(super) first_undecodable: Option<Offset>,
     /// The sorted offsets of the batches that the producer state lists.
     listed: Vec<Offset>,
@@ -40,8 +41,9 @@ impl Rewriter {
     /// Creates a rewriter for the inputs up to `end`.
     pub(super) fn new(mapped: Mapped, expired_end: Offset, listed: Vec<Offset>, end: Offset) -> Self {
         assert!(expired_end <= mapped.range.start, "only a tombstone that an earlier pass has mapped can expire");
-        // A tombstone at the last offset stays until a pass reaches further. `Fetch` would put a marker in its place,
-        // which kafka-go takes for a record, in a topic that may never have had a transaction.
+        // Keep a tombstone at the last offset until a later pass reaches further. Without it, the compacted records
+        // would end in a hole, which `Fetch` ends with a transaction marker. The kafka-go client mistakes that marker
+        // for a record, even in a topic that has never had a transaction.
         let expired_end = expired_end.min(Offset(end.0.saturating_sub(1)));
         let (first_undecodable, next, out, kept, thinner) = Default::default();
         Rewriter { mapped, expired_end, first_undecodable, listed, next, out, kept, thinner }
@@ -53,8 +55,8 @@ impl Rewriter {
         self.next = base_offset;
     }
 
-    /// Returns the first offset from `offset` on whose batch may leave anything behind. The caller need not read the
-    /// batches before that one.
+    /// Returns the first offset from `offset` on whose batch may contribute a record or a producer's header to the
+    /// output. All records before it are superseded or aborted, so the caller need not read them.
     pub(super) fn first_needed(&self, offset: Offset) -> Offset {
         let Mapped { range, newest, irregular, .. } = &self.mapped;
         if !range.contains(&offset) {

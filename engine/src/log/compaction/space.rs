@@ -27,8 +27,11 @@ pub(super) fn adapt(info: &PartitionInfo, settings: Compaction, available_bytes:
     if is_urgent { Compaction { min_dirty_ratio: 0.0, ..settings } } else { settings }
 }
 
-/// Maintains a lower bound of the available space that rarely changes, by which idle partitions are judged. Returns
-/// true if it has fallen, so that the writes to other partitions may have made an idle one urgent.
+/// Updates `assumed_bytes`, a lower bound of the available space, with which the schedule decides whether an idle
+/// partition may sleep. The bound is half of a measured value, so it rarely changes.
+///
+/// Returns true if the space has fallen below the bound. The caller must then wake all partitions, because writes to
+/// other partitions may have made the compaction of an idle one urgent.
 pub(super) fn update_assumption(assumed_bytes: &mut u64, available_bytes: u64) -> bool {
     let has_fallen = available_bytes < *assumed_bytes;
     if has_fallen || available_bytes / 2 > *assumed_bytes {
@@ -68,8 +71,8 @@ impl Cleaner {
         adapt(info, settings, self.available_bytes.load(Ordering::Relaxed))
     }
 
-    /// Returns true if the disk has space for an output of `bytes`. Otherwise the output is swapped in as it is, which
-    /// frees its inputs.
+    /// Returns true if the disk has enough space to let an output grow to `bytes` by merging another segment into it.
+    /// If not, the pass swaps the output in now, which frees the space of its inputs.
     pub(super) fn has_space_to_merge(&self, bytes: u64) -> bool {
         bytes <= self.log.store.available_bytes().saturating_add(self.log.store.reserve_bytes()) / 4
     }

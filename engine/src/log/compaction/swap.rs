@@ -74,7 +74,8 @@ impl Claim {
         claimed.ok_or_else(interrupted)
     }
 
-    /// Returns the number of steps so far, which no other claim of the partition shares.
+    /// Returns the partition's number of compaction steps as of this claim. No other claim of the partition has the
+    /// same number, so offloading uses it as the version of its objects.
     pub fn steps(&self) -> u64 {
         self.steps
     }
@@ -85,7 +86,8 @@ impl Claim {
         let mut end = self.info.segments[0].base_offset;
         for segment in self.info.segments.iter().take_while(|segment| segment.base_offset < upto) {
             let Phase::Sealed { count, .. } = segment.phase else { break };
-            // An earlier pass has confirmed its inputs and outputs.
+            // Skip the segments that an earlier pass has written or covered, because that pass has confirmed that they
+            // are fsynced.
             if segment.rewrite == 0 && segment.base_offset >= self.info.compaction.cleaned_end {
                 let spec = segment_spec(self.info.id, &self.config, segment);
                 if let Err(error) = Replicas::new(&self.log, spec, &segment.replicas, self.quorum).sync(count).await {
@@ -141,7 +143,8 @@ impl Claim {
         self.end_with(CompactionStep::Finish { cleaned_end, cleaned }).await
     }
 
-    /// Continues the count of steps after `version`, which must not be below [`Claim::steps`].
+    /// Advances the partition's count of steps to `version + 1`, so that new objects get a higher version than those
+    /// that are already in the bucket. `version` must not be below [`Claim::steps`].
     pub async fn overtake(&mut self, version: u64) -> Result<(), BrokerError> {
         self.step(CompactionStep::Overtake { version }).await?;
         self.steps = version + 1;

@@ -5,7 +5,8 @@
 //! `owner`. A node that finds a recent token which its cluster has not committed writes the object `conflict`. That
 //! stops both clusters, because neither can tell which one is the copy.
 //!
-//! The tokens also expose a wrong endpoint or an unmounted directory, where a write would succeed all the same.
+//! The tokens also expose a wrong endpoint or an unmounted directory. Writes would succeed there, but the cluster's
+//! earlier tokens are missing.
 
 use std::time::Duration;
 
@@ -39,7 +40,10 @@ pub(super) enum Verdict {
     Conflict,
 }
 
-/// `names` must have been listed before `tokens` were read. Otherwise this cluster's next token would look foreign.
+/// Compares the `names` in the folder `owner` with the `tokens` that this cluster has committed.
+///
+/// The caller must list `names` before it reads `tokens`. In the other order, this cluster could commit and write a new
+/// token in between, which would then look like the token of another cluster.
 pub(super) fn judge(names: &[String], tokens: OwnerTokens) -> Verdict {
     let listed: Vec<OwnerToken> = names.iter().filter_map(|name| parse(name)).collect();
     let is_listed = |token: Option<OwnerToken>| token.is_some_and(|token| listed.contains(&token));
@@ -71,7 +75,8 @@ fn parse(name: &str) -> Option<OwnerToken> {
 
 /// Returns true if this node may upload, evict and delete. Records the reason in the status if it may not.
 pub(super) async fn check(log: &Log, storage: &RemoteStorage) -> bool {
-    // The first token is written without any proof that this is the right store, so it is not enough.
+    // Require a previous token. While the cluster has only its first token, which may not be written yet, `judge`
+    // accepts a store without any token, and so cannot tell the right store from a wrong one.
     let found = inspect(log, storage).await;
     found.is_some_and(|found| found.tokens.previous.is_some() && storage.status().suitability == Some(true))
 }
@@ -113,7 +118,8 @@ async fn inspect(log: &Log, storage: &RemoteStorage) -> Option<Found> {
             {
                 return report(storage, problem, false);
             }
-            // Writing may be what fails, so only the current token shows that all is well.
+            // Clear the reported problem only if the current token is in the bucket. A successful listing is not
+            // enough, because the problem may be that writes fail.
             if has_current && storage.update_status(|status| status.problem.take()).is_some() {
                 storage.update_status(|status| status.has_conflict = false);
                 tracing::info!(%url, "remote storage is usable again");
@@ -197,7 +203,8 @@ pub(super) async fn renew(log: &Log, storage: &RemoteStorage) -> Result<bool, Br
         let written = folder.objects().put(&key_of(token), Bytes::new()).await;
         written.inspect_err(|error| _ = report(storage, unusable(storage, error), false))
     };
-    // A token must be in the bucket before the next one is committed, or the nodes could find neither of their two.
+    // Write the current token before committing the next one. The metadata keeps only two tokens. If neither of them
+    // were in the bucket, every node would conclude that it is using the wrong store.
     if let Some(current) = tokens.current.filter(|_| !has_current) {
         write(current).await?;
     }

@@ -28,7 +28,7 @@ pub async fn read(log: &Log, uid: SegmentUid, records: Range<u64>, max_bytes: us
 ///
 /// # Errors
 ///
-/// Fails with a retriable error if the bucket may have the record, but does not tell.
+/// Fails with a retriable error if the bucket may have the record, but cannot be read now.
 pub async fn next_intact(
     log: &Log,
     uid: SegmentUid,
@@ -36,13 +36,16 @@ pub async fn next_intact(
     from: u64,
 ) -> Result<Option<Boundary>, BrokerError> {
     if log.remote_storage().is_some() {
-        // Otherwise this node could miss the manifest that lists the segment.
+        // Catch up with the metadata first. Otherwise this node might not know the manifest that lists the segment, and
+        // would conclude that the bucket lacks the records.
         log.context.metadata.catch_up().await?;
     }
     let Some(offloaded) = manifest_of(log, uid).filter(|offloaded| base_offset + from < offloaded.end) else {
         return Ok(None);
     };
-    // A store without the bucket also reports each object as missing. It could be back in time for either check alone.
+    // Check that this is the cluster's bucket both before and after the search. A store that has temporarily lost the
+    // bucket reports every object as missing. With only one check, the bucket could be present for the check and absent
+    // for the search, and intact records would be declared lost.
     let storage = require_own_bucket(log).await?;
     let next = match object_of(log, storage, &offloaded, uid, from).await? {
         None => None,
@@ -56,7 +59,8 @@ pub async fn next_intact(
         }
     };
     require_own_bucket(log).await?;
-    // The sweeper may have deleted what an older manifest names.
+    // The result is valid only if the manifest is still the current one. Otherwise the sweeper may have deleted an
+    // object that this manifest names, while the new manifest lists another copy.
     if manifest_of(log, uid) == Some(offloaded) {
         Ok(next)
     } else {

@@ -29,11 +29,13 @@ pub const CHUNK_BYTES: u64 = if cfg!(feature = "sim") { 512 } else { 4 << 20 };
 const CHUNK_BYTES_MIN: u64 = CHUNK_BYTES / 16;
 /// Memory for all chunks. A single chunk that is larger takes all of it.
 pub(super) const BYTES_MAX: usize = if cfg!(feature = "sim") { 32 << 10 } else { 48 << 20 };
-/// The least that a chunk is charged. It also bounds their number, and so the cost of choosing one to drop.
+/// Minimum memory that is charged for a chunk. This also bounds the number of chunks, and so the cost of the scan that
+/// chooses one to drop.
 const OVERHEAD_BYTES: u64 = CHUNK_BYTES / 64;
-/// How long a chunk waits for its consumer's next read while others need the memory.
+/// A chunk with unread records is not dropped for this long after its last use, even if other loads need the memory.
 const PROTECTION: Duration = Duration::from_secs(1);
-/// How long it can be protected in all. Otherwise a consumer that repeats its reads could keep the memory for good.
+/// Maximum time after its load for which a chunk is protected. Otherwise a consumer that keeps reading the same records
+/// could hold the memory forever.
 const PROTECTION_MAX: Duration = Duration::from_secs(8);
 /// A failure, or a chunk that has been read, is dropped if no reader has asked for it in this time.
 const IDLE_MAX: Duration = Duration::from_secs(10);
@@ -41,8 +43,9 @@ const IDLE_MAX: Duration = Duration::from_secs(10);
 const READ_PER_DROPPED: u64 = 4;
 /// How long a load waits for memory.
 const MEMORY_TIMEOUT: Duration = Duration::from_millis(200);
-/// The cache has stalled if nothing was read for this long. It exceeds [`MEMORY_TIMEOUT`], so that a consumer which has just
-/// got its records does not displace its own chunks with the loads that its request has left behind.
+/// The cache has stalled if nothing was read for this long, and may then drop unread chunks. This must exceed
+/// [`MEMORY_TIMEOUT`]: a fetch can leave loads behind that still wait for memory, and those must time out before they
+/// could declare a stall and drop the chunks that the same consumer is about to read.
 const STALLED_AFTER: Duration = Duration::from_millis(300);
 /// Interval at which the first waiting load looks for chunks that are no longer protected.
 const MEMORY_CHECK: Duration = Duration::from_millis(5);
@@ -118,7 +121,7 @@ struct Contents {
     ready: BTreeMap<Key, Cached>,
     /// By the offset that was asked for. A load that has failed stays until a reader has seen its error.
     loads: BTreeMap<Key, Option<(BrokerError, Instant)>>,
-    /// Size of the unread records that may be dropped.
+    /// Number of unread bytes that may be dropped. It grows by one for every `READ_PER_DROPPED` bytes that are read.
     credit_bytes: u64,
     /// When unread records were last read, or dropped because of a stall.
     progressed_at: Option<Instant>,
@@ -204,7 +207,7 @@ impl Chunks {
         }
     }
 
-    /// Records that a reader does not need the records before `next` of the chunk with this record again.
+    /// Records that a reader has read the chunk that contains `key` up to the offset `next`.
     pub fn record_read(&self, key: Key, next: Offset) {
         let mut contents = self.contents.lock();
         let Some(cached) = contents.holder(key) else { return };
@@ -225,7 +228,7 @@ impl Chunks {
         self.contents.lock().ready.remove(&first);
     }
 
-    /// Drops what no reader has a use for. Call it periodically.
+    /// Drops the fully read chunks and the failed loads that have been idle for `IDLE_MAX`. Call it periodically.
     pub fn drop_idle(&self) {
         let mut contents = self.contents.lock();
         contents.ready.retain(|_, cached| cached.unread_bytes > 0 || cached.used.elapsed() < IDLE_MAX);
@@ -237,7 +240,8 @@ impl Chunks {
     pub async fn reserve(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
         let reserve = async {
             let _first = self.waiting.lock().await;
-            // The request that has started this load may be about to read other chunks, so this is no stall yet.
+            // The first attempt must not drop chunks because of a stall. The request that started this load may be
+            // about to read other cached chunks, which would show that they are not abandoned.
             let mut has_waited = false;
             loop {
                 if let Some(memory) = self.take_memory(bytes, has_waited) {

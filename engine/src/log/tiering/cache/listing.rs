@@ -42,19 +42,24 @@ impl Listing {
         let labels = folder.labels(id, names.iter().copied().filter(|name| !known.contains(name)).collect()).await?;
         let mut candidates: Vec<SegmentObject> = listed.into_iter().chain(labels.segments()).collect();
         let damaged = damaged_duplicates(folder, id, &candidates).await?;
-        // The lost manifest named no object of a later attempt, and an object replaces those of earlier attempts.
+        // Sort the candidates by preference. Objects that exist and are intact come first. Among those, prefer the ones
+        // that the lost manifest could have named, which excludes later attempts. Then prefer the newest attempt,
+        // because its object replaced those of earlier ones.
         candidates.sort_by_key(|object| {
             let is_missing = names.binary_search(&object.name()).is_err();
             let is_later = object.attempt.version > lost.attempt.version;
             (is_missing, damaged.contains(&object.name()), is_later, Reverse(object.attempt))
         });
         let mut segments = tile(candidates, lost.start..lost.end, lost.at_ms);
-        // Retention by size subtracts each segment from the manifest's total.
+        // Retention by size starts from the lost manifest's total size, and subtracts each segment that it deletes.
+        // Assign the bytes that no known segment accounts for to an unknown one, so that the sizes add up to that
+        // total.
         let known_bytes: u64 = segments.iter().map(|segment| segment.for_retention().bytes).sum();
         if let Some(unknown) = segments.iter_mut().find(|segment| segment.is_unknown()) {
             unknown.data_end += lost.bytes.saturating_sub(known_bytes);
         }
-        // A store without the bucket lists nothing, and may have it again at any moment.
+        // Do not cache the result of an empty listing. The store may have lost the whole bucket only temporarily, and
+        // the objects may be back at any moment.
         let expires_at = Instant::now() + if names.is_empty() { Duration::ZERO } else { REBUILT_AGE_MAX };
         Ok(Listing { attempt: lost.attempt, segments, unlabelled: labels.unlabelled, expires_at: Some(expires_at) })
     }
@@ -82,8 +87,8 @@ impl Listing {
     }
 }
 
-/// Verifies the objects of each file that was uploaded more than once, and returns the damaged ones. Choosing one of
-/// those would leave an intact copy to the sweeper.
+/// Verifies the objects of each file that was uploaded more than once, and returns the damaged ones. If the rebuilt
+/// list named a damaged upload, the sweeper would delete the intact one as unused.
 async fn damaged_duplicates(
     folder: &Folder,
     id: PartitionId,

@@ -192,7 +192,8 @@ impl RemoteStorage {
 }
 
 impl From<BucketError> for BrokerError {
-    /// No kind makes a consumer move on. `NotReady` would make a Kafka client look for another leader.
+    /// Chooses error kinds after which a consumer retries the same offset instead of skipping it. `NotReady` is
+    /// avoided, because it would make a Kafka client look for another leader, which uses the same bucket.
     fn from(error: BucketError) -> Self {
         let kind = match error {
             BucketError::Corrupt { .. } | BucketError::NotFound(_) => ErrorKind::Corrupt,

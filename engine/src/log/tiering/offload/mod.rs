@@ -83,7 +83,8 @@ async fn offload_periodically(log: &Arc<Log>, storage: &RemoteStorage) {
             storage.finish_repair(id, &damaged);
         }
         for id in log.failures.partitions(RequestKind::Offload) {
-            // During a rollover no pass is due, although the work remains.
+            // End the failure if no work is left. A partition that is rolling over counts as having work: `is_due` is
+            // false for it only because it has no leader at the moment.
             let has_work = |it: Arc<Partition>| pass::is_due(log, &it, &clock) || it.route() == Route::Wait;
             if !log.partitions.by_id(id).is_some_and(has_work) && !repairs.contains_key(&id) {
                 log.failures.end(id, &Attempt::Offload);
@@ -117,7 +118,8 @@ async fn run_pass<'a>(
     clock: &WallClock,
     damaged: Option<&BTreeSet<ObjectName>>,
 ) -> (&'a Partition, Option<bool>) {
-    // A round can take long, and each pass would wait for its own timeouts.
+    // Skip the pass if the bucket has become unusable since the round began. Otherwise each remaining pass of the round
+    // would wait for its own timeouts.
     if transfers.storage.status().problem.is_some() {
         return (partition, Some(false));
     }

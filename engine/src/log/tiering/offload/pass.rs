@@ -27,7 +27,8 @@ use crate::log::partition::producer_state::RETRY_WINDOW;
 use crate::log::read::bucket;
 use crate::log::tiering::cache::Listing;
 
-/// No partition takes this many steps. An object with a higher version was not written by Walrus.
+/// An upper bound of the versions of attempts. A version is a partition's number of compaction steps, which never gets
+/// this high, so an object with a higher one was not written by Walrus and is ignored.
 pub(super) const VERSION_MAX: u64 = 1 << 56;
 
 /// Returns true if this node leads the partition, and a pass would change it.
@@ -54,7 +55,8 @@ fn with_facts<R>(
     let open = partition.led_segment()?;
     let open_bytes = open.size_bytes();
     log.context.metadata.view(|state| {
-        // After a pause, this node may still hold a segment that is already sealed. Its size would count twice.
+        // Stop if `open` is no longer the last segment, as can happen after a pause. It would be counted twice: once in
+        // `open_bytes`, and once among the sealed segments.
         let info = state.partition_by_id(partition.id).filter(|info| info.last().number == open.spec().uid.number)?;
         let topic = state.topic_of(info);
         let recapture_ms = log.context.config.remote_delete_delay_ms;
@@ -95,7 +97,8 @@ pub(super) async fn run(
                 let evicted = listed.into_iter().take_while(|(offset, _)| offset < evict_before);
                 batches = Some(evicted.map(|(offset, sequence)| EvictedBatch::new(offset, sequence)).collect());
             }
-            // The next leader, or a later pass, evicts.
+            // The batches that producers may still retry could not be listed, so evict nothing in this pass. A later
+            // pass does, on this node or on the next leader.
             _ => *evict_before = Offset(0),
         }
     }
@@ -107,7 +110,8 @@ pub(super) async fn run(
     Pass::begin(transfers, claim, &names, batches).await?.run(plan, |_| true).await.map(|()| !is_idle)
 }
 
-/// Returns true if the metadata should list the batches that an eviction takes from the disks.
+/// Returns true if the eviction may include batches that producers still retry. The metadata should then list those
+/// batches, so that a new leader can deduplicate retries without reading the bucket.
 fn evicts_recent(claim: &Claim, evict_before: Offset) -> bool {
     let evicted = claim.info.segments_below(evict_before);
     let since_ms = now_ms().saturating_sub(RETRY_WINDOW.as_millis() as u64);
@@ -122,7 +126,7 @@ pub(super) async fn repair(
     clock: &WallClock,
     damaged: &BTreeSet<ObjectName>,
 ) -> Result<bool, BrokerError> {
-    // Retention must go on even if the rest keeps failing.
+    // Apply retention first, so that it still happens if the repair below keeps failing.
     let has_expired = expire(transfers, partition, clock).await?;
     let claim = Claim::begin(transfers.log, partition).await?;
     let is_tiered = claim.info.offloaded.is_some() || claim.config.tiering().is_some();
@@ -151,7 +155,8 @@ async fn expire(transfers: &Transfers<'_>, partition: &Partition, clock: &WallCl
     let Some(offloaded) = due.flatten() else { return Ok(false) };
     let manifest = transfers.storage.listing(partition.id, &offloaded).await?;
     let trim = with_facts(log, partition, clock, |facts| {
-        // The size of the partition comes from the current manifest, so the segments must too.
+        // Stop if the manifest has changed since it was loaded. `expired_end` subtracts these segments from the total
+        // size in the current manifest, so both must come from the same one.
         facts.info.evicted().filter(|current| **current == offloaded)?;
         let upto = facts.expired_end(manifest.segments.iter().map(SegmentObject::for_retention))?;
         Some(Command::Trim { partition_id: partition.id, upto, configured: Some(facts.configured) })
@@ -160,8 +165,8 @@ async fn expire(transfers: &Transfers<'_>, partition: &Partition, clock: &WallCl
     Ok(log.context.metadata.propose(trim).await? != Outcome::Stale)
 }
 
-/// Returns the offset before which a mirror would lose its evicted records if it were promoted now. If the bucket does
-/// not tell, all of them count.
+/// Returns the offset before which retention would delete a mirror's evicted records if it were promoted now. If the
+/// manifest cannot be read, assumes that all evicted records would be deleted.
 pub async fn expired_after_promotion(log: &Log, partition: &Partition) -> Option<Offset> {
     let clock = WallClock::steady_at(now_ms());
     let promoted = |facts: &Facts<'_>| TopicConfig { mirror: None, ..facts.config.clone() };
@@ -210,7 +215,9 @@ impl<'a> Pass<'a> {
             Some(offloaded) => Some(self.transfers.storage.listing(info.id, offloaded).await?),
             None => None,
         };
-        // A rebuilt list may name an object that the sweeper is about to delete, so no eviction may rely on it.
+        // If the list was rebuilt, upload the segments that are still on disk again. A rebuilt list may name an object
+        // that the sweeper is about to delete, and evicting a segment on the strength of that object would lose its
+        // records.
         let is_uploaded_again = listing.as_ref().is_some_and(|listing| listing.is_rebuilt()) && plan != Plan::Restate;
         let mut segments = listing.map_or_else(Vec::new, |listing| listing.segments.clone());
         segments.retain(|segment| {
@@ -220,7 +227,8 @@ impl<'a> Pass<'a> {
                 if is_uploaded_again { end.min(first_local) } else { end },
             ) > 0
         });
-        // A manifest without these records would leave their object to the sweeper, if it turns up again.
+        // Fail if the rebuilt list has records without a known object. A new manifest would not name that object, so if
+        // an operator put it back later, the sweeper would delete it as unused.
         if let Some(unknown) = segments.iter().find(|segment| segment.is_unknown()) {
             let missing = self.transfers.storage.folder().missing(info.id, unknown);
             return Err(BrokerError::new(ErrorKind::Corrupt, format!("the manifest is lost, and {missing}")));

@@ -8,8 +8,8 @@ use walrus_metadata::state::{OldestSegment, PartitionInfo, Phase, SegmentInfo, T
 use crate::log::lifecycle::retention;
 use crate::log::partition::producer_state::RETRY_WINDOW;
 
-/// A pass ends at the segment with which it has uploaded this much, and likewise for eviction. A failure then costs
-/// little, and one partition does not hold up the others for long.
+/// A pass stops uploading after the segment with which it reaches this size, and the same limit applies to eviction. A
+/// failed pass then wastes little work, and one partition does not hold up the others for long.
 const PASS_BYTES_MAX: u64 = 1 << 30;
 const PASS_SEGMENTS_MAX: usize = if cfg!(feature = "sim") { 3 } else { 256 };
 
@@ -71,7 +71,9 @@ impl Facts<'_> {
             if at_ms.is_some_and(|at_ms| self.clock.now_ms().saturating_sub(at_ms) < self.recapture_ms) {
                 return None;
             }
-            // A compacted segment lacks the values that later ones supersede, so a part of the chain would lack keys.
+            // Compaction has replaced files, so the manifest must cover all sealed segments. A compacted segment lacks
+            // the values that later segments supersede. If the manifest listed it without those, a restore would lack
+            // their keys.
             required_end = info.last().base_offset;
         }
         let end = required_end.max(limited_end(info, offloaded_end, info.stable_end()));
@@ -80,7 +82,8 @@ impl Facts<'_> {
             tiering.local_retention_bytes.and_then(|limit| retention::too_large(info, limit, self.open_bytes));
         let by_age = tiering.local_retention_ms.and_then(|limit| {
             let now_ms = self.clock.trusted(limit)?;
-            // Old timestamps must not evict the batches that producers may still retry.
+            // Besides its age by timestamps, require a minimum time since the segment was sealed. Otherwise records
+            // with old timestamps would be evicted at once, while their producers may still retry them.
             let kept_ms = limit.min(RETRY_WINDOW.as_millis() as u64);
             let ages = retention::ages(info, limit, retention::max_ahead_ms(self.config), now_ms);
             let old = ages.take_while(|age| {

@@ -1,7 +1,7 @@
 //! `CLUSTER repair`: verifies one object at an operator's request.
 //!
-//! Only this makes a gap of evicted records. A store can say that an object is missing and return it later, and an
-//! operator may have an earlier version of it, so no node gives one up by itself.
+//! This is the only code that records evicted records as lost. No node does that by itself, because a store can report
+//! an object as missing and return it later, and because an operator may be able to restore an earlier version of it.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -101,7 +101,8 @@ async fn find_damage(
         (object.base_offset + records.start).max(info.first_offset())..object.base_offset + records.end
     };
     let lost: Vec<_> = surveyed.iter().flat_map(|lost| outside_gaps(offsets(&lost.records), &info.lost)).collect();
-    // An operator has accepted this damage before.
+    // If the object has damaged batches, but all their records are already deleted or in a gap, there is nothing new to
+    // report.
     let is_known = lost.is_empty() && !surveyed.is_empty();
     let of_batches = || (!lost.is_empty()).then(|| folder.corrupt(info.id, object.name(), &"checksum mismatch"));
     Ok((of_description.or_else(of_batches).filter(|_| !is_known), lost))
@@ -134,7 +135,8 @@ async fn give_up(
     lost: &[Range<Offset>],
 ) -> Result<(), BrokerError> {
     let metadata = &log.context.metadata;
-    // The store may have lacked the whole bucket during the survey, or the sweeper may have deleted a replaced object.
+    // Confirm that the damage is real before recording a loss. The objects would also have looked missing if the store
+    // had lost the whole bucket during the survey, or if the partition had changed and the sweeper had deleted them.
     let storage = require_own_bucket(log).await?;
     let changed = || BrokerError::not_ready("the partition has changed meanwhile; try again");
     if current(log, partition)?.first_offset() != info.first_offset() {

@@ -6,9 +6,9 @@
 //!
 //! The sweeper also [audits](audit) each folder that it lists, and all of them when it starts.
 //!
-//! *Invariant:* an object is deleted only if its attempt can no longer succeed, and the manifest that was current then
-//! names neither it nor an earlier upload of its segment. A later manifest, also one that is rebuilt, names no such
-//! object unless the newer ones are damaged.
+//! *Invariant:* an object is deleted only if, at the time of the observation, the attempt that wrote it had ended, and
+//! the current manifest named neither it nor an earlier upload of its segment. No later manifest names such an object.
+//! That includes a rebuilt manifest, unless the newer uploads of the segment are damaged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -72,11 +72,13 @@ pub(super) async fn run(log: &Log, storage: &RemoteStorage) {
     let delay = Duration::from_millis(log.context.config.remote_delete_delay_ms);
     loop {
         let mut sweeper = Sweeper::default();
-        // The first sweep deletes nothing, but its token exposes a copy of the cluster as soon as that has started.
+        // Sweep at once. The first sweep deletes nothing, but it writes a new token. If this cluster is a copy of
+        // another, that token reveals the conflict right after the start.
         let mut next = Instant::now();
         while is_leader() {
             if sweeper.has_audited_all && storage.status().has_conflict {
-                // The other cluster has written to the folders.
+                // Start over after a conflict. The other cluster may have written to the folders, so the earlier
+                // observations and audits are no longer valid.
                 (sweeper, next) = (Sweeper::default(), Instant::now());
             }
             if Instant::now() >= next {
@@ -102,7 +104,8 @@ impl Sweeper {
             }
             self.due.remove(&id);
             match delete_unused(log, storage, id, &observed).await {
-                // A deleted partition has no folder left, unless a late upload has created it again.
+                // Do not remember a deleted partition as clean. Its folder is gone now, and if a late upload creates it
+                // again, the next sweep must delete that object too.
                 Ok(()) if observed.ended_below == u64::MAX => {}
                 Ok(()) => _ = self.clean.insert(id, observed),
                 Err(error) => {
@@ -117,8 +120,9 @@ impl Sweeper {
         let ids = storage.folder().partitions().await?;
         let observed: BTreeMap<PartitionId, Observed> =
             log.context.metadata.view(|state| ids.iter().filter_map(|id| Some((*id, observe(state, *id)?))).collect());
-        // The token must follow the observation. A copy that was taken before the observation may still need what this
-        // cluster is about to delete, and such a copy does not know the token.
+        // Renew the token after the observation. A copy of the cluster that was taken before the observation may still
+        // need the objects that the next sweep deletes. Such a copy cannot know the new token, so it finds the token
+        // foreign and reports a conflict, which stops the deletion.
         if !cluster_token::renew(log, storage).await? {
             return Ok(false);
         }
@@ -133,9 +137,9 @@ impl Sweeper {
     }
 }
 
-/// Lists a partition's objects and compares them with its observed manifest. Has the partition repaired if that manifest is
-/// lost, if an object of a segment on disk is, or if the newest objects are of another history. Reports a missing
-/// evicted segment as a failed read.
+/// Lists a partition's objects and compares them with its observed manifest. Requests a repair if the manifest is lost,
+/// if the object of a segment that is still on disk is missing, or if the folder has newer objects that this cluster
+/// did not install. Reports a missing evicted segment as a failed read.
 ///
 /// Returns the objects that the manifest has no use for.
 async fn audit(
@@ -148,7 +152,8 @@ async fn audit(
     let current = log.context.metadata.view(|state| state.partition_by_id(id).cloned());
     let mut segments = Vec::new();
     if let Some(offloaded) = &observed.manifest {
-        // Not from the cache: if this manifest is damaged, the next one is built from the other objects.
+        // Read the manifest from the bucket, not from the cache, in order to notice damage. If it is damaged, the audit
+        // must fail, so that nothing is deleted: its replacement is rebuilt from the other objects in the folder.
         let read = storage.read_manifest(id, offloaded).await.inspect_err(|error| {
             if error.is_damage() && current.as_ref().is_some_and(|info| info.offloaded.as_deref() == Some(offloaded)) {
                 storage.report_lost_manifest(id, error);
@@ -163,7 +168,8 @@ async fn audit(
         }
         missing.iter().for_each(|segment| report_missing(log, storage, &info, segment));
     }
-    // Another upload of a missing segment may be its only copy. A later upload is the one that a rebuilt list names.
+    // Keep two kinds of objects that the manifest does not name. If a listed object is missing, another upload of its
+    // segment may be the only copy. And an upload that is later than the listed one is what a rebuilt list may name.
     let is_spare = |name: &ObjectName| {
         let ObjectName::Segment(attempt, number) = *name else { return false };
         let listed = segments.binary_search_by_key(&number, |segment| segment.number).map(|index| &segments[index]);
@@ -218,8 +224,9 @@ async fn delete_unused(
         name.attempt().version < observed.ended_below || injected_bugs::is_on(Bug::SweepIgnoresAttempts)
     };
     unused.retain(|name| has_ended(name) && !used.contains(name));
-    // Manifests go first, oldest first. A restore takes the newest one, and would otherwise find deleted segments in
-    // it, or find a state that is older than the deletion.
+    // Delete the manifests before the segments, and the oldest manifest first, because a restore uses the newest one
+    // that it finds. If segments went first, that manifest could name deleted objects. If newer manifests went first,
+    // the restore could find an outdated state of the partition.
     let (manifests, segments) = unused.split_at(unused.partition_point(|name| matches!(name, ObjectName::Manifest(_))));
     for (names, at_once) in [(manifests, 1), (segments, REQUESTS_MAX)] {
         let keys: Vec<String> = names.iter().map(|name| folder.key(id, *name)).collect();

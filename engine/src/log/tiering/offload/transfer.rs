@@ -136,7 +136,8 @@ struct Parts<'a> {
 }
 
 struct Part {
-    /// A copy of what was read. Holding the reads themselves would leave a part's worth of memory with each thread.
+    /// A pooled copy of the bytes that were read. The reads are allocated on many threads, so keeping their own buffers
+    /// until the upload would leave a part's worth of memory in the allocator's arena of each thread.
     buffer: pool::Buffer,
     bytes: usize,
     memory: OwnedSemaphorePermit,
@@ -177,7 +178,8 @@ impl Parts<'_> {
             None => self.upload.insert(self.transfers.storage.folder().objects().begin_upload(self.key).await?),
         };
         let response = upload.put_part(bytes);
-        // A task of its own frees the memory even while this one waits for memory.
+        // Wait for the response in a separate task, which releases the part's memory when it arrives. This task may be
+        // blocked waiting for memory for the next part, and could then never release any itself.
         self.in_flight.spawn(async move {
             let _memory = memory;
             response.await
