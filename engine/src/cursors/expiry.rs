@@ -40,7 +40,8 @@ async fn check_periodically(log: &Arc<Log>) {
         tokio::time::sleep(Duration::from_millis(log.context().config.monitor_check_ms)).await;
         clock.observe(now_ms(), Instant::now());
         let due = schedule.due(log, now_ms(), |partition, at_ms| has_work(log, partition, at_ms));
-        // Distrust a clock that has just jumped: it could stay wrong for both checks that expire a group.
+        // Expire nothing while the clock has recently jumped. Requiring two consecutive checks is not enough by itself,
+        // because a wrong clock could last for both.
         let now_ms = clock.trusted(retention_ms).filter(|_| retention_ms > 0);
         let mut still_unused = HashSet::new();
         for partition in due {

@@ -136,7 +136,8 @@ async fn take_turn(
     let (mut reading, mut read) = (None, None);
     loop {
         let mut position = cursor.position.lock().await;
-        // Check again after a read: an empty result is only valid if no other node had taken over by then.
+        // This check runs again after each read. An empty read means that there are no more records only if this node
+        // still owns the cursors afterwards. Otherwise a new leader may have appended some.
         if !owns(node, partition, cursors) {
             return Err(CursorError::NotHere);
         }
@@ -167,7 +168,8 @@ async fn take_turn(
             };
             position.at.offset = found.first_offset();
             if found.count == 0 {
-                // The move is kept, so that the skipped offsets are not read again and do not count as lag.
+                // The read has only skipped aborted or compacted records. Commit the new position anyway, so that those
+                // offsets are not read again and do not count as lag.
                 node.committer.record_move(partition, &mut position);
                 if Instant::now() >= deadline {
                     let text = "the cursor is still skipping aborted or compacted records; try again";
@@ -196,11 +198,13 @@ async fn read_ahead(
         let request = ReadRequest { reply_bytes_max, format: RecordFormat::Plain, ..batches };
         return match node.log.read(partition, request).await {
             Ok(ReadResult { records, .. }) => {
-                // A cursor crosses a gap only once a record follows it.
+                // Skipping only a gap does not count as progress. The cursor stays before a gap until there is a record
+                // after it.
                 let has_skipped = || records.next_offset > partition.skip_gap(offset).unwrap_or(offset);
                 Ok((records.count > 0 || has_skipped()).then_some(records))
             }
-            // The caller tries again, also if this node has become the leader since the read.
+            // Make the caller route the request again. For `NotReady`, do so even if this node has become the leader
+            // since the read, because a second attempt can then succeed here.
             Err(ReadError::NotHere(rejection)) if rejection.kind == ErrorKind::NotReady || !partition.is_led_here() => {
                 Err(CursorError::NotHere)
             }
@@ -318,7 +322,8 @@ fn deliver(
 ) -> Result<Turn, CursorError> {
     let bytes = position.ahead.next_bytes();
     if bytes > reply_bytes_max {
-        // The caller reads the record again after reserving memory. Do not hold it uncharged until then.
+        // Drop the buffer. It may not be charged to the memory budget yet, and must not stay in memory while the caller
+        // waits to reserve memory for the response. The record is read again afterwards.
         position.ahead = ReadAhead::default();
         return Err(CursorError::TooLarge { bytes });
     }

@@ -60,7 +60,8 @@ impl NodeCursors {
             return Err(BrokerError::new(ErrorKind::Overloaded, text));
         }
         let cursor = cursors.get(&self.log.context().metadata, partition.id, group)?;
-        // If the request fails before it moves the cursor, only expiry removes it from memory.
+        // Notify the expiry task of the new cursor. If the request fails before it moves the cursor, the cursor is
+        // never committed, and only that task removes it from memory.
         partition.activity().notify(Watcher::CursorExpiry);
         Ok(cursor)
     }

@@ -22,7 +22,8 @@ pub struct Balance {
 pub struct Progress {
     /// Number of open segments that this node has rolled over on request.
     pub handovers: u64,
-    /// Number of plans for all nodes that had nothing to do. `walrus-cli cluster rebalance` waits for the next one.
+    /// Number of balancing rounds that considered all nodes and found nothing to move. `walrus-cli cluster rebalance`
+    /// waits until this number increases.
     pub balanced_checks: u64,
     /// Size of the sealed segments that have moved to this node.
     pub moved_bytes: u64,
@@ -47,7 +48,8 @@ impl Balance {
         change(&mut self.progress.lock());
     }
 
-    /// Has this node carry out handovers, and waits for that. Returns false if it is busy with others or declines.
+    /// Asks this node's balancer task to carry out the handovers, and waits until it has. Returns false if another
+    /// request is already queued, or if the node is shutting down or has no lease.
     pub async fn request(&self, handovers: Vec<Handover>) -> bool {
         let (confirm, confirmed) = oneshot::channel();
         self.sender.try_send((handovers, confirm)).is_ok() && confirmed.await.is_ok()

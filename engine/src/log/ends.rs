@@ -25,7 +25,8 @@ pub struct Ends {
 pub struct End<'a> {
     info: &'a PartitionInfo,
     pub high_watermark: Offset,
-    /// False if neither the leader nor a local replica has told the end, which may then be far too low.
+    /// False if the leader has not reported and this node has no replica of the open segment. `high_watermark` is then
+    /// only that segment's base offset, which may be far too low.
     pub is_known: bool,
     /// The holes of the sealed segments and of the open one.
     pub holes: Holes,
@@ -63,7 +64,8 @@ impl Ends {
 
     /// Combines reports that the caller already has.
     pub fn from_reports(log: &Log, mut reports: Vec<LedPartition>) -> Self {
-        // A deposed leader may still report. The report on the newest segment comes last and replaces it.
+        // A deposed leader may report on the same partition as its successor. Sort by segment, so that the report on
+        // the newest segment is inserted into the map last and wins.
         reports.sort_by_key(|report| report.uid);
         let reports = reports.into_iter().map(|report| (report.uid.partition_id, report)).collect();
         Ends { reports, local: Arc::clone(&log.partitions) }
@@ -78,7 +80,8 @@ impl Ends {
     pub fn get<'a>(&self, info: &'a PartitionInfo) -> End<'a> {
         let last = info.last();
         let report = self.report(info.id);
-        // The holes of a segment that has been sealed since its report are in the metadata by now.
+        // Ignore a report on a segment that has been sealed since. The metadata already has that segment's end and its
+        // holes, which would otherwise be counted twice.
         let open = match report.filter(|report| report.uid.number >= last.number) {
             Some(report) if report.uid.number == last.number => Some((report.high_watermark, report.holes.clone())),
             Some(report) => Some((report.high_watermark, Holes::NONE)),

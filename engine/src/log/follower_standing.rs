@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 use walrus_common::types::PartitionId;
 
-/// Number of bad reports in a row after which consumers are sent back. Every rollover and reconnect may cause one.
+/// Number of consecutive reports of a lag after which this follower sends its consumers back to the leader. One is not
+/// enough, because every rollover and reconnect may cause one.
 const BAD_REPORTS: u32 = 2;
 
 /// For each partition that consumers read here as a follower: the number of bad reports in a row.
@@ -13,7 +14,8 @@ const BAD_REPORTS: u32 = 2;
 pub struct FollowerStanding(Mutex<BTreeMap<PartitionId, u32>>);
 
 impl FollowerStanding {
-    /// Returns false if the leader does not count this node as in sync, or does not answer. Makes the next round ask.
+    /// Returns false if the leader has repeatedly reported this node as lagging, or has not answered. Also registers
+    /// the partition, so that the next round of `ask_leaders` asks about it.
     pub(super) fn is_in_sync(&self, partition_id: PartitionId) -> bool {
         *self.0.lock().entry(partition_id).or_default() < BAD_REPORTS
     }
@@ -22,7 +24,8 @@ impl FollowerStanding {
         self.0.lock().keys().copied().collect()
     }
 
-    /// Forgets a partition after a good report. A bad one is asked about again, even if its consumers have left.
+    /// Records the leader's report on a partition. A good report removes the partition until a consumer reads it again.
+    /// After a bad one, the partition stays and is asked about again, even if its consumers have left.
     pub(super) fn record(&self, partition_id: PartitionId, lags: bool) {
         let mut counts = self.0.lock();
         if lags {

@@ -85,7 +85,8 @@ pub fn own_leaders(log: &Log, state: &State) -> BTreeSet<NodeId> {
     nodes
 }
 
-/// Returns reports in which this node's is real, and the others know of no lag.
+/// For the simulation: returns this node's real report, together with a made-up report without any lag for every other
+/// node.
 #[cfg(feature = "sim")]
 pub fn local_states(log: &Log) -> ReplicaStates {
     let healthy = |incarnation_id| Arc::new(ReplicaLagReport { incarnation_id, ..ReplicaLagReport::default() });
@@ -207,7 +208,8 @@ impl ReplicaStates {
     /// Returns whether a node lacks data in a partition, by its own report or by the leader's.
     pub fn lags(&self, state: &State, partition: &PartitionInfo, node_id: NodeId) -> bool {
         let reported = self.nodes.get(&node_id).is_some_and(|own| own.lagging.contains(&partition.id));
-        // The leader also reports the replica on a replaced disk, which this node is not expected to catch up with.
+        // If this node's disk was replaced, the replica set still lists the old disk, and the leader reports that
+        // replica as lagging. The node is not expected to catch up with it, so that does not count.
         let is_replica =
             || partition.last().replicas.iter().any(|replica| replica.node_id == node_id && state.exists(replica));
         reported || (self.lags_in_open_segment(partition, node_id) && is_replica())
@@ -219,7 +221,8 @@ impl ReplicaStates {
     }
 }
 
-/// Returns what `find` yields for the partitions. If there is a set of `candidates`, it yields nothing for any other.
+/// Applies `find` to the `candidates`, or to all partitions if that is `None`, and returns the results. The caller
+/// guarantees that `find` returns `None` for every partition that is not a candidate.
 fn select<'a, T>(
     state: &'a State,
     candidates: Option<BTreeSet<PartitionId>>,

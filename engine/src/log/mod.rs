@@ -166,7 +166,8 @@ impl Log {
     pub fn unreadable_replicas(&self) -> Vec<SegmentUid> {
         let mut unreadable = self.replicas.unreadable();
         if !unreadable.is_empty() {
-            // Nothing opens a replica again that is gone, or that is sealed and complete, so its failure would stay.
+            // A failure is cleared only when the replica is opened or removed. No task opens a replica again once it
+            // has left this node, or is sealed and complete. Filter those out, or they would be reported forever.
             self.context.metadata.view(|state| {
                 let lagging = self.incomplete_segments.lagging_partitions(state, &self.replicas.me);
                 unreadable.retain(|uid| {
@@ -220,8 +221,10 @@ impl Log {
 
     /// Stores what a leader replicates over `stream`, until it closes. `number` orders the connections of one leader.
     pub async fn follow(&self, stream: Stream, number: u64) -> io::Result<()> {
-        // This incarnation has dropped the fence entries of segments that it no longer stores. Current metadata shows
-        // those segments as ended, but the metadata loaded at start-up may not, so wait until it has caught up once.
+        // Wait until this process has caught up with the metadata once. The node drops the fence entry of a segment
+        // when it deletes its replica, and from then on only the metadata shows that the segment has ended. The
+        // metadata loaded at start-up may be older than that, and would let a deposed leader open the segment here
+        // again.
         self.context.metadata.was_ready().await;
         follower::serve(&self.replicas, &self.context.metadata, stream, number).await
     }
@@ -247,14 +250,18 @@ impl Log {
 
     /// Returns true if this node is still the leader, so that no other node can have appended past its high watermark.
     ///
-    /// Call this *after* reading the high watermark. A lease is renewed only after the metadata that came with it is
-    /// applied, so even after a pause, a valid lease means that the metadata shows who owns the segment.
+    /// Call this *after* reading the high watermark. In the other order, the node could pause after the check, lose the
+    /// partition, and then report a high watermark that its successor has already passed.
+    ///
+    /// The check is reliable even after a pause: a lease is renewed only after the metadata that came with it is
+    /// applied, so with a valid lease the local metadata shows who leads the segment.
     pub fn knows_high_watermark(&self, partition: &Partition) -> bool {
         let (at, incarnation_id) = (partition.last_at(), self.context.metadata.incarnation_id());
         let is_ours = |state: &State| {
             state.partition_by_id(at.uid.partition_id).is_some_and(|info| {
                 let last = info.last();
-                // During a recovery, another node may open the next segment at any moment.
+                // A segment in recovery does not count, even if the metadata still names this node as its leader:
+                // another node may open the next segment at any moment.
                 last.phase == Phase::Open
                     && (last.number, last.epoch, last.leader_incarnation) == (at.uid.number, at.epoch, incarnation_id)
             })

@@ -41,7 +41,8 @@ pub struct Marker {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MarkerRequest {
-    /// The only segment that may take the marker. A delayed request could otherwise end a later transaction.
+    /// The only segment in which the marker may be appended. A leader remembers which transactions have ended only for
+    /// its open segment, so in a later one, a delayed request could end the producer's next transaction.
     pub segment: SegmentAt,
     pub marker: Marker,
 }
@@ -106,7 +107,8 @@ pub struct Transactions {
     verifier: OnceLock<Weak<dyn Verifier>>,
     offset_markers: OnceLock<Weak<dyn OffsetMarkers>>,
     pub(super) indexes: IndexCache,
-    /// Keeps a partition with many producers from rolling over constantly where the shares are small.
+    /// Index entries that a partition can borrow beyond its share. In a cluster with many partitions the shares are
+    /// small, and a partition with many producers would otherwise roll over constantly.
     pub(super) spare_entries: Arc<Budget>,
     /// The transactional partitions that this node leads. Lock order: the metadata first.
     pub(super) led: Mutex<PartitionIndex>,

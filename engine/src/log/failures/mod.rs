@@ -5,8 +5,8 @@
 //!                       └────────────── it works again ◀───────────┘
 //! ```
 //!
-//! Only errors come here, so a request that succeeds costs nothing. For the same reason no success is seen here, and
-//! [`recheck`] finds out when a failure has ended.
+//! Requests report only their errors to this module, so a request that succeeds costs nothing. As a result, the module
+//! does not see when requests work again. [`recheck`] finds that out by repeating them.
 //!
 //! *Invariant:* a failure is reported for as long as its request would fail on this node, even after its client has
 //! given up.
@@ -43,8 +43,8 @@ pub enum Attempt {
         reads_committed: bool,
     },
     Write {
-        /// If another append is committed, the failure has ended. `None` if that proves nothing, because the cause
-        /// concerns only some producers.
+        /// The high watermark at the time of the failure. If it advances, appends work again. `None` if the cause
+        /// affects only some producers, because a commit of other producers' records then proves nothing.
         high_watermark: Option<Offset>,
     },
     Offload,
@@ -64,7 +64,7 @@ impl Attempt {
     }
 }
 
-/// The last part is a share group.
+/// Identifies a failure by its kind, its partition and, for a delivery of dead letters, its share group.
 type Key = (RequestKind, PartitionId, Option<String>);
 
 struct Failure {
@@ -135,11 +135,13 @@ impl Failures {
                 }
                 return;
             }
-            // Records were committed in between, so these are two short failures, such as two rollovers.
+            // The high watermark has advanced since the recorded failure, so that one has ended. This is a new failure,
+            // as with two rollovers in a row, and it replaces the old one.
             Some(failure @ Failure { attempt: Attempt::Write { high_watermark: Some(_) }, .. }) => {
                 failure.log_end(&key);
             }
-            // The first one stays. Otherwise two consumers that are stuck at different offsets would hide each other.
+            // Keep the recorded attempt. If the new one replaced it, two consumers that are stuck at different offsets
+            // would keep resetting each other's timer, and neither would be reported.
             Some(_) => return,
             None if is_full => return,
             None => {}

@@ -1,7 +1,7 @@
 //! Tries the failed reads and writes again, to learn whether they still fail, and finds the writes that hang.
 //!
-//! A client may give up after its first error, and a success is not recorded. Offloads and deliveries need no check,
-//! because the broker repeats them itself.
+//! The broker cannot rely on clients for this: a client may give up after its first error, and successful requests are
+//! not recorded. Offloads and deliveries need no check, because the broker retries them itself.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,8 @@ use crate::log::Log;
 use crate::log::partition::activity::Watcher;
 use crate::log::read::{Isolation, ReadRequest};
 
-/// The time between two checks of a failure is a quarter of its age, within these limits. A check may download a chunk.
+/// The time between two checks of a failure is a quarter of its age, within these limits. Old failures are checked less
+/// often because a check can be expensive: a read may download a chunk from the bucket.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const INTERVAL_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of checks at once. Each may wait for the timeout of a node or of the bucket.
@@ -40,8 +41,10 @@ pub async fn run(log: Arc<Log>) {
     }
 }
 
-/// Records a failure for each partition whose records wait for a commit and make no progress. A write to a stalled
-/// disk returns no error, and a single node has no successor whose takeover would show the stall.
+/// Records a failure for each partition whose uncommitted records have made no progress for a whole round.
+///
+/// Nothing else would report this. A write to a stalled disk hangs without returning an error, and in a cluster of one
+/// node, no other node takes the partition over.
 async fn watch_commits(log: &Log) {
     // The high watermarks of the partitions that had uncommitted records in the last round.
     let mut pending = BTreeMap::<PartitionId, Offset>::new();
@@ -66,7 +69,8 @@ async fn watch_commits(log: &Log) {
     }
 }
 
-/// Repeats an attempt without any effect. If it fails, its own error path records that.
+/// Repeats a failed read, or the checks of a failed append, and discards the result. If the attempt fails again, the
+/// read or append path records that as it would for a client.
 async fn check(log: &Arc<Log>, id: PartitionId, attempt: Attempt) {
     let Some(partition) = log.partitions.by_id(id) else { return log.failures.end(id, &attempt) };
     match attempt {
@@ -97,8 +101,8 @@ impl Failures {
         due.collect()
     }
 
-    /// Ends a failure unless its check or a client has just met it. One success is not enough: a check does not write,
-    /// and so cannot see a disk that fails each append.
+    /// Ends a failure if neither a check nor a client has run into it for `LASTING`. One successful check is not
+    /// enough, because a check writes nothing and so also passes on a disk that fails every append.
     pub(super) fn end_if_quiet(&self, id: PartitionId, attempt: &Attempt) {
         self.end_if(id, attempt, |failure| {
             failure.last_at.elapsed() >= LASTING && !injected_bugs::is_on(Bug::FailureNeverEnds)

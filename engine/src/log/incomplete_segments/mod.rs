@@ -101,8 +101,9 @@ impl IncompleteSegments {
         self.followed.lock().group(state, leader).keys().copied().collect()
     }
 
-    /// Drops, up to the first one that is still due in each partition, the segments that are gone or no longer concern
-    /// this node. Returns the open segments that remain, or `None` if the backlog is empty.
+    /// Removes the segments that were deleted or no longer concern this node from the front of each partition's
+    /// backlog, stopping at the first one that is still due. Returns the open segments that remain in the backlog, or
+    /// `None` if the backlog is empty.
     pub(super) fn prune(&self, state: &State, me: &Replica) -> Option<Vec<SegmentAt>> {
         let mut backlog = self.backlog.lock();
         let mut open = Vec::new();
@@ -144,8 +145,11 @@ fn concerns(state: &State, partition: &PartitionInfo, info: &SegmentInfo, me: &R
         || (!state.leaving.contains(&me.node_id) && has_too_few(state, partition, info, &state.leaving))
 }
 
-/// Returns whether the segment is missing a replica that no other node can provide. The replicas of a node that is
-/// being decommissioned count here, or a planned decommission would make all remaining nodes unready at once.
+/// Returns whether the segment lacks a replica that only this node can provide, because the topic needs a replica on
+/// every node.
+///
+/// Replicas on a node that is being decommissioned still count as present here. Otherwise starting a planned
+/// decommission would make all remaining nodes unready at once.
 fn is_required(state: &State, partition: &PartitionInfo, info: &SegmentInfo, me: &Replica) -> bool {
     state.members() <= state.topic_of(partition).config.replicas as usize
         && !state.leaving.contains(&me.node_id)

@@ -3,10 +3,12 @@
 //! Each partition has one bit per task. The thread that sets a bit also adds the partition to that task's list, so an
 //! append to a busy partition costs one atomic load.
 //!
-//! **Invariant:** a task either sees an event, or gets its partition again. The event is recorded *after* it has
-//! happened, and [`Activities::take`] clears the bit *before* the task looks. In the opposite order, the last append to
-//! a partition could find the bit still set after the task has looked, and would never be noticed. The lock of the
-//! segment or cursor, which both sides take, orders the accesses to the bit.
+//! **Invariant:** no event is missed: a task either sees its effect during the current visit, or gets the partition
+//! again from its next `take`. For that, an event is recorded *after* it has happened, and [`Activities::take`] clears
+//! the bit *before* the task inspects the partition. If the task cleared the bit afterwards, an append between the
+//! inspection and the clearing would find the bit still set, and would not list the partition again.
+//!
+//! The bit needs no memory ordering of its own, because both sides also take the lock of the segment or cursor.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -87,7 +89,8 @@ impl Activity {
         self.record(watcher.bit());
     }
 
-    /// Removes a deleted partition from the lists for good. A single node never takes the list of [`Watcher::Load`].
+    /// Removes a deleted partition from all lists, and sets all its bits so that it is never listed again. Otherwise it
+    /// could stay in a list forever: in a cluster of one node, no task takes the list of [`Watcher::Load`].
     pub(super) fn close(&self) {
         let mut lists = self.all.0.lock();
         self.listed.store(u8::MAX, Ordering::Relaxed);

@@ -175,7 +175,8 @@ impl Chain {
 
     pub fn offsets(&self) -> Offsets {
         let last = self.last();
-        // Both only grow, so in this order the readable end cannot be past the high watermark.
+        // Read the readable end first. Both values only grow, so the high watermark that is read afterwards cannot be
+        // below it.
         let readable_end = last.end_offset();
         let committed = last.segment.as_ref().map_or(0, Segment::committed);
         let sealed_end = self.end_before(self.segments.len() - 1).unwrap_or_default();

@@ -2,9 +2,10 @@
 //!
 //! A chain can have 100,000 segments, so a check covers its ends and the segments that the caller names.
 //!
-//! Two rules may be expected here, but do not hold. An open partition can lack the replica of its last segment: a
-//! deposed leader adds its successor's segment before it stops appends. And the log start offset can be past the high
-//! watermark that a follower knows.
+//! Two plausible rules are deliberately not checked, because they do not hold. First, a partition in
+//! `AppendState::Open` can lack a replica of its last segment: on a deposed leader, the reconciler adds the successor's
+//! segment to the chain before it stops appends. Second, on a follower, the log start offset can be past the high
+//! watermark that the follower knows.
 
 use walrus_common::types::{Epoch, Offset, PartitionId};
 

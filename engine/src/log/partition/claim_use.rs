@@ -5,11 +5,12 @@ use std::sync::atomic::Ordering;
 
 use super::Partition;
 
-/// Keeps this node from releasing the claim of a partition as abandoned.
+/// Marks a partition's claim as in use on this node. The node periodically releases its claims that have no such guard,
+/// because a failed pass or a dropped pin has left them behind.
 pub struct ClaimUse(Arc<Partition>);
 
 impl ClaimUse {
-    /// Also returns true if no other pass or pin on this node uses the claim.
+    /// Returns a new guard, and true if no other pass or pin on this node uses the claim.
     pub fn begin(partition: &Arc<Partition>) -> (Self, bool) {
         (ClaimUse(Arc::clone(partition)), partition.claim_uses.fetch_add(1, Ordering::AcqRel) == 0)
     }

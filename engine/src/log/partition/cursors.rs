@@ -65,7 +65,9 @@ impl Position {
             return;
         }
         if is_new {
-            // A deletion raised the generation for new groups. This group is in use, so it keeps its offset.
+            // The metadata has no cursor for this group, so `known` is the default for new groups, whose generation
+            // rises whenever a group is deleted. This cursor was not reset, so it takes the new generation and keeps
+            // its offset.
             self.at.generation = known.generation;
         } else {
             *self = Position::at(known);

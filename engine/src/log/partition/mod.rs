@@ -305,7 +305,8 @@ impl Partition {
     /// Returns the summary of the local replica of a segment. It is empty if there is no readable replica.
     pub async fn summary(&self, uid: SegmentUid) -> Summary {
         let Some(segment) = self.segment(uid) else { return Summary::default() };
-        // Reading the records reports any lasting problem.
+        // Ignore errors. Without a summary, the caller reads the records instead, and that read reports any lasting
+        // problem.
         exec::spawn_blocking(move || segment.summary()).await.ok().and_then(Result::ok).unwrap_or_default()
     }
 

@@ -74,7 +74,8 @@ impl ProducerBudget {
         }
         partitions.iter().for_each(|partition| partition.producers().evict(&cutoffs));
         if charged >= RELEASE_PRODUCERS_MIN {
-            // The allocator has an arena per thread, and each would otherwise grow to the size of all tables.
+            // Return the freed memory to the operating system. The allocator has one arena per thread, and each arena
+            // keeps what was freed in it, so over time each could grow to the size of all tables.
             release_free_pages();
         }
         // Producers added during the scan may be counted twice, but are never missed.

@@ -4,17 +4,20 @@
 //! ([`crate::log::lifecycle::producer_replay`]), and so does a leader whose records were truncated by a recovery. A
 //! returning leader continues from where it stopped. `tla/Producers.tla` specifies the protocol.
 //!
-//! *Invariant:* a producer that sends its batches in order never gets a sequence error. A table can miss batches that
-//! were deleted before it read them, and producers that were [evicted](super::producer_budget). It therefore accepts
-//! any sequence number from an unknown producer and any later one after a deletion, and it reports a retry of a batch
-//! that was deleted as a duplicate if it knows a later batch of that producer.
+//! *Invariant:* a producer that sends its batches in order never gets a sequence error. A table can be incomplete: it
+//! lacks the batches that were deleted before it read them, and the producers that were
+//! [evicted](super::producer_budget). It therefore accepts any sequence number from an unknown producer, and any later
+//! sequence number after a deletion. If a producer retries a deleted batch and the table has a later batch of that
+//! producer, it reports a duplicate.
 //!
-//! The exception is a producer that is evicted between two batches in flight and then retries the first. It cannot be
-//! distinguished from a new producer whose first batch was never stored, so success would acknowledge a lost batch.
+//! There is one exception. If a producer is evicted between two batches in flight and then retries the first, it gets a
+//! sequence error. The table cannot distinguish it from a new producer whose first batch was never stored, and
+//! reporting a duplicate to that producer would acknowledge a batch that is not in the log.
 //!
-//! Every reader of a topic can see its producer ids. A user who wrote under another's id would take that producer's
-//! next sequence number, whose batch would then be acknowledged as a duplicate. The leader therefore remembers who
-//! wrote each producer's last batch. The log does not record that, so a new leader learns it from the next batch.
+//! Every reader of a topic can see its producer ids. A malicious user could write a batch with another producer's id
+//! and next sequence number. The real producer's next batch would then be acknowledged as a duplicate, and never be
+//! stored. To prevent that, the leader remembers which user wrote each producer's last batch. The log does not record
+//! users, so a new leader learns this only from the producer's next batch.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -43,7 +46,8 @@ pub struct Producers {
     current: Option<u64>,
     /// The offset after the last idempotent batch.
     end: Offset,
-    /// A tree of boxes, because its memory follows the number of entries in both directions.
+    /// A B-tree of boxed entries, because its memory shrinks when producers are evicted. A hash map would keep its
+    /// capacity.
     by_id: BTreeMap<i64, Box<Producer>>,
     /// The table is being read from the log, and has skipped deleted records.
     skipped_deleted: bool,
@@ -57,7 +61,7 @@ struct Producer {
     len: u8,
     /// Records were lost or deleted after the last batch, and may include batches of this producer.
     may_skip: bool,
-    /// The batches before the first one were stored, but deleted, and may still be retried.
+    /// The producer's batches before `batches[0]` were stored and then deleted. A retry of one of them is a duplicate.
     is_truncated: bool,
     /// When its last batch was written; an estimate if the batch was read from the log.
     used: Instant,
@@ -82,7 +86,8 @@ impl Producer {
     }
 
     fn push(&mut self, batch: StoredBatch) {
-        // A leader that had missed a batch stores its retry again. The producer then continues from that batch.
+        // The new batch can repeat earlier sequence numbers, if a leader that did not know the original stored its
+        // retry. The producer continues from the retry, so drop the remembered batches that do not precede it.
         while self.batches().last().is_some_and(|last| !precedes(last.last, batch.first)) {
             self.len -= 1;
         }
@@ -225,7 +230,8 @@ impl Producers {
     /// missing sequence numbers.
     pub fn record_loss(&mut self) {
         self.by_id.values_mut().for_each(|producer| producer.may_skip = true);
-        // A lost batch must not be reported as a duplicate.
+        // Unlike deleted batches, lost ones did not stay in the log. Clear the flag, or a retry of a lost batch would
+        // be acknowledged as a duplicate.
         self.skipped_deleted = false;
     }
 
@@ -277,8 +283,9 @@ impl Partition {
         let mut producers = self.producers();
         let chain = self.chain();
         let next = (0..chain.segments.len()).map(|index| chain.opened_at(index)).find(|next| producers.reaches(*next));
-        // Compaction may have removed the later batches of a producer that the table knows. It starts at the oldest
-        // segment, so the others are unchanged if this one is.
+        // Resume only at a segment that compaction has not rewritten. Otherwise it may have removed later batches of a
+        // producer that the table knows, and the table would keep an outdated sequence number. Checking this segment is
+        // enough: compaction works from the oldest segment on, so the later ones are unchanged too.
         let original = |next: &Opened| SegmentUid { partition_id: self.id, number: next.number };
         let next = next.filter(|next| chain.entry(original(next)).is_some());
         drop(chain);

@@ -9,7 +9,8 @@
 //! so [`Writes`] needs to remember only that segment.
 //!
 //! *Invariant:* a batch joins a transaction only if the coordinator has confirmed, for this segment, that its producer
-//! id belongs to the transactional id of its request. ACLs protect transactional ids, whereas producer ids are public.
+//! id belongs to the transactional id of its request. Otherwise a user could add records to another user's transaction:
+//! ACLs protect only transactional ids, and every reader of a topic can see the producer ids.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -76,7 +77,9 @@ pub struct Writes {
 #[derive(PartialEq, Eq)]
 struct Open {
     epoch: i16,
-    /// Unknown until the transaction has a batch in this segment, because batches do not carry it.
+    /// The transactional id for which the coordinator has verified this transaction. `None` for a transaction that was
+    /// inherited from an earlier segment and has no batch in this one yet, because stored batches do not include the
+    /// id.
     transactional_id: Option<NameHash>,
 }
 
@@ -202,7 +205,8 @@ impl Chain {
 
 impl Partition {
     /// Returns true if the partition may hold transactional batches. Call this *after* reading the records or the high
-    /// watermark that the answer is for.
+    /// watermark in question. In the other order, the partition could become transactional in between, and the caller
+    /// would treat transactional records as ordinary ones.
     pub fn is_transactional(&self) -> bool {
         self.chain().transactions.is_some()
     }

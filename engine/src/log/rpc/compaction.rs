@@ -15,8 +15,9 @@ use super::messages::ReplicaResponse;
 use super::store_batches;
 use crate::log::Log;
 
-/// An output must leave as many bytes free as it has beyond the store's reserve, within these bounds. A large one thus
-/// stops before producers find the disk full, and one that fits in the reserve can free a disk that is full.
+/// Bounds of the disk space that an output must leave free. Within them, that space equals the amount by which the
+/// output exceeds the store's reserve. A large output thus fails before it fills the disk for producers. An output that
+/// fits in the reserve needs only the minimum, so compaction can still free space on a full disk.
 const HEADROOM_BYTES: RangeInclusive<u64> = 1 << 20..=256 << 20;
 /// How long a request waits for an fsync before it tells the caller to ask again.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -28,7 +29,8 @@ pub(super) fn write(log: &Log, spec: SegmentSpec, batches: &Bytes) -> Result<Rep
     let unreserved_bytes = output_bytes.saturating_sub(reserve_bytes);
     let headroom_bytes = unreserved_bytes.clamp(*HEADROOM_BYTES.start(), *HEADROOM_BYTES.end());
     let is_full = log.store.total_bytes().is_some() && log.store.free_bytes() < headroom_bytes + batches.len() as u64;
-    // A disk that is full for producers still has its reserve.
+    // Ignore `DiskFull`. The store reports it to producers while its reserve is still free, and compaction may use the
+    // reserve.
     let write_error = log.store.health().write_error().filter(|error| !matches!(error, StoreError::DiskFull));
     if let Some(error) = write_error.or(is_full.then_some(StoreError::DiskFull)) {
         return Err(error.into());
@@ -65,7 +67,8 @@ async fn make_durable(log: &Arc<Log>, spec: SegmentSpec, count: u64) -> Result<b
         return Ok(false);
     }
     let store = log.store.clone();
-    // Writing the footer only logs a failure to fsync the directory.
+    // Sync the store as well. When the store finishes a file, it only logs a failure to fsync the directory, so a
+    // complete replica does not prove that its directory entry is durable.
     blocking(move || Ok(segment.is_complete()? && store.sync(&[]).map(|()| true)?)).await
 }
 
@@ -78,7 +81,8 @@ fn open_output(log: &Log, spec: SegmentSpec) -> Result<Segment, StoreError> {
     }
     let opened = log.replicas.open(spec);
     if !is_output() {
-        // The reconciler may have looked for the handle before it existed.
+        // The output was abandoned while the handle was being opened. The reconciler may have looked for the handle
+        // before it existed, so remove it here. Otherwise it would never be closed.
         log.replicas.remove(spec.uid);
         return Err(StoreError::Closed);
     }

@@ -1,4 +1,5 @@
-//! The requests and responses of recovery, repair and remote reads. Both nodes must run the same version.
+//! The requests and responses of recovery, repair and remote reads. Any change to their format needs a new feature
+//! level, because the two nodes may run different versions.
 
 use std::collections::BTreeSet;
 
@@ -232,7 +233,7 @@ pub enum ReplicaResponse {
     Failed { reason: String },
 }
 
-/// The wire form of an [`FenceResult`].
+/// The wire form of a [`FenceResult`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum FenceReply {

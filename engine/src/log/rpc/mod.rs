@@ -89,7 +89,8 @@ pub fn declared_dead(log: &Log) -> Vec<NodeId> {
 pub async fn serve(log: &Arc<Log>, stream: Stream) -> io::Result<()> {
     let respond = |call, batches| async move {
         if matches!(call, ReplicaRequest::Ping | ReplicaRequest::Lag) && log.context.lease.is_isolated() {
-            // This node rejects clients. Without a reply, the caller leaves it out of the brokers that it lists.
+            // An isolated node rejects clients, so it does not reply to these two requests. The caller then leaves it
+            // out of the brokers that it lists to clients.
             return None;
         }
         Some(answer(log, call, &batches).await)
@@ -131,7 +132,8 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
             let is_done = log.balance.request(handovers).await;
             return if is_done { (ReplicaResponse::Pong, Bytes::new()) } else { failed("cannot roll over now") };
         }
-        // Current metadata identifies upcoming segments. The fence is valid even if catching up times out.
+        // Try to catch up with the metadata first. `fence` needs current metadata in order to withdraw the entries of
+        // the segments' successors. The fence itself is valid even if catching up times out.
         ReplicaRequest::Fence { ref segments } => {
             let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.context.metadata.was_ready()).await;
             let _ = tokio::time::timeout(OPEN_TIMEOUT, open_replicas(log, segments)).await;
@@ -150,7 +152,8 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
         | ReplicaRequest::Lag
         | ReplicaRequest::Led { .. }
         | ReplicaRequest::Quorum => Ok((ReplicaResponse::Pong, Bytes::new())),
-        // The caller is looking for a node that can store records. The Raft leader picks none without a lease.
+        // The caller is looking for a node that can store a new replica. The Raft leader places none on a node without
+        // a lease, so such a node must not report success.
         ReplicaRequest::Ping if !log.context.lease.is_valid() => Err(BatchError::from(StoreError::Closed)),
         ReplicaRequest::Ping => log
             .store
@@ -232,7 +235,8 @@ async fn open_replicas(log: &Arc<Log>, segments: &[(Spec, String)]) {
     }
     let log = Arc::clone(log);
     let opened = exec::spawn_blocking(move || {
-        // The caller keeps retrying, and one thread is enough.
+        // If another thread is already opening replicas, leave the work to it. The recoverer keeps repeating its
+        // request, and each repetition would otherwise occupy another thread.
         let Ok(_alone) = log.replicas.opener.try_lock() else { return };
         for spec in unopened {
             if !log.context.metadata.view(|state| is_closed(state, spec.uid)) {
@@ -254,7 +258,8 @@ fn fence(log: &Log, segments: &[(Spec, String)]) -> Result<Vec<Result<FenceReply
     /// Marks the answers that are filled in once the store has fenced the replicas.
     const PENDING: Epoch = Epoch::MAX;
     let disk_id = log.local_replica().disk_id.clone();
-    // Obtain the proof first, so that it covers the metadata reads below.
+    // Obtain the proof of having caught up before reading the metadata below. In the other order, the node could catch
+    // up in between, and the proof would be applied to decisions that were made on outdated metadata.
     let caught_up = log.context.metadata.caught_up();
     let mut answers: Vec<Result<FenceReply, Epoch>> = Vec::with_capacity(segments.len());
     let mut to_fence: Vec<(Segment, Epoch)> = Vec::new();
@@ -266,7 +271,8 @@ fn fence(log: &Log, segments: &[(Spec, String)]) -> Result<Vec<Result<FenceReply
             // The caller acts on outdated metadata.
             answers.push(Err(Epoch::NONE));
         } else if is_unopened(log, spec.uid) {
-            // An unreadable replica may never open, so the recovery should not wait for it.
+            // `NOT_OPEN_YET` makes the recovery wait for this replica. An unreadable replica may never open, so report
+            // it as a plain failure instead.
             answers.push(Err(if log.replicas.is_unreadable(spec.uid) { Epoch::NONE } else { NOT_OPEN_YET }));
         } else {
             match log.replicas.open_in_chain(spec) {
@@ -340,7 +346,8 @@ fn find(log: &Log, spec: SegmentSpec) -> Result<Segment, StoreError> {
         let is_listed = || state.segment(spec.uid).is_some_and(|segment| log.replicas.is_named(&segment.replicas));
         is_closed(state, spec.uid).then(is_listed)
     });
-    // The replica is gone. A handle that outlived its file would pass for complete if the replica moved back.
+    // The segment is sealed, and this node is not in its replica set, so do not open a handle. The handle would outlive
+    // the deleted file, and if the replica later moved back here, it would be mistaken for a complete replica.
     if is_listed_if_sealed == Some(false) {
         return Err(StoreError::Closed);
     }

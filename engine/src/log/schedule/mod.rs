@@ -4,8 +4,9 @@
 //! A partition that this node leads is *awake*, and is checked in every round, until the task has no work for it. It
 //! then sleeps until its metadata changes, it [is used](super::partition::activity), or its deadline comes.
 //!
-//! Tasks do not compute deadlines, which would repeat their rules in another form. The schedule asks a task whether it
-//! would have work at some later time, and halves the distance until the answer is no.
+//! Tasks do not compute their own deadlines, because that would duplicate each of their rules. Instead, the schedule
+//! asks the task whether it would have work at the time of the next hourly wake-up, and halves the distance to that
+//! time until the answer is no. That time is the deadline.
 //!
 //! **Invariant:** the task has no work for a sleeping partition. The simulation checks that in every round.
 
@@ -21,7 +22,8 @@ use super::Log;
 use super::partition::Partition;
 use super::partition::activity::Watcher;
 
-/// All partitions wake up at this interval, which bounds the harm of a missed event. Later deadlines are not stored.
+/// All partitions wake up at this interval, so a missed event delays a partition's work by at most this long. Deadlines
+/// after the next such wake-up need not be stored.
 const SWEEP_INTERVAL_MS: u64 = 3_600_000;
 /// Maximum number of rounds between the attempts for a partition whose passes keep failing.
 const RETRY_ROUNDS_MAX: u32 = 32;
@@ -30,8 +32,9 @@ const RETRY_ROUNDS_MAX: u32 = 32;
 pub struct Schedule {
     watcher: Watcher,
     seen: PartitionsVersion,
-    /// The awake partitions, each with the metadata index that the reconciler must reach before it may sleep.
-    /// Otherwise the task could judge it by its old settings, and nothing would wake it for the new ones.
+    /// The awake partitions, each with the metadata index that the reconciler must reach before the partition may
+    /// sleep. Until then, the `Partition` may still have its old settings. The task could find no work under those, and
+    /// no further event would wake the partition once the new ones are applied.
     awake: BTreeMap<PartitionId, u64>,
     deadlines: BTreeMap<PartitionId, u64>,
     by_deadline: BTreeSet<(u64, PartitionId)>,
@@ -63,7 +66,8 @@ impl Schedule {
     /// `has_work` returns whether the task would act on an unchanged partition at the given time. If that is false for
     /// two times, it must be false between them.
     pub fn due(&mut self, log: &Log, now_ms: u64, has_work: impl Fn(&Partition, u64) -> bool) -> Vec<Arc<Partition>> {
-        // Nothing is known about the times before the last round, to which the clock may have been set back.
+        // Wake all partitions if the periodic wake-up is due, or if the clock was set back. The deadlines only show
+        // that there is no work from the last round on, and say nothing about earlier times.
         if !(self.last_round_ms..self.next_sweep_ms).contains(&now_ms) {
             self.next_sweep_ms = now_ms + SWEEP_INTERVAL_MS;
             self.wake_all();
@@ -89,7 +93,8 @@ impl Schedule {
                 }
             }
         }
-        // With more than one thread, a partition could be used during the check.
+        // Only the simulation checks the invariant. With real threads, an append during the check could give a sleeping
+        // partition work, and fail the assertion without a bug.
         if cfg!(feature = "sim") {
             for partition in log.partitions.all().iter().filter(|partition| !self.awake.contains_key(&partition.id)) {
                 let is_missed = log.leader_offsets(partition).is_some() && has_work(partition, now_ms);

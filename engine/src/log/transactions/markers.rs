@@ -33,8 +33,12 @@ pub enum MarkerTarget {
     Deleted,
 }
 
-/// Returns where a partition's marker must go. Call this *before* checking that the marker is still due: the segment
-/// then cannot be later than the first one in which the producer's next transaction writes.
+/// Returns the leader and the segment to which a partition's marker must go.
+///
+/// Call this *before* checking that the marker is still due. If it is still due afterwards, the producer's next
+/// transaction had not begun when the segment was chosen, so that transaction writes only to this segment or later
+/// ones. In the other order, the marker could go to a segment after the next transaction's first batch, and end that
+/// transaction.
 pub fn marker_target(log: &Log, partition_id: PartitionId) -> MarkerTarget {
     log.context.metadata.view(|state| match state.partition_by_id(partition_id).map(PartitionInfo::last) {
         Some(last) if last.phase == Phase::Open => {
@@ -47,7 +51,7 @@ pub fn marker_target(log: &Log, partition_id: PartitionId) -> MarkerTarget {
 }
 
 /// Sends at most [`MARKERS_MAX`] markers to a node, which may be this one. Returns for each whether it is committed.
-/// The others may or may not have been written, and must be sent again from [`marker_target`] on.
+/// The others may or may not have been written. To retry one, the caller must first call [`marker_target`] again.
 pub async fn write_markers(log: &Arc<Log>, node_id: NodeId, requests: Vec<MarkerRequest>) -> Vec<bool> {
     let count = requests.len();
     assert!(count <= MARKERS_MAX, "the caller splits its markers");

@@ -80,7 +80,9 @@ pub async fn verify_writes(
         let is_verified = writes.follow(&partition.chain(), state) && writes.is_verified(producer, id);
         (!is_verified).then(|| (partition.id, writes.segment()))
     });
-    // The segments are read before the coordinator is asked.
+    // Read the segment numbers before asking the coordinator. If a marker overtakes the confirmation, it then lands in
+    // this segment or a later one, and in both cases the leader rejects the batch. With a number that was read
+    // afterwards, the marker could be in an earlier segment, which the leader no longer remembers.
     let segments: BTreeMap<PartitionId, u64> = unverified.collect();
     if segments.is_empty() {
         return Ok(Vec::new());

@@ -58,7 +58,7 @@ async fn roll_over(log: &Arc<Log>, id: PartitionId) {
     let Some(partition) = log.partitions.by_id(id).filter(|it| it.is_transactional() && it.is_led_here()) else {
         return;
     };
-    // The caller continues either way, and meets the cause of a failure itself.
+    // Ignore errors. The caller continues in any case, and its own append runs into any lasting problem.
     let _ = make_transactional(log, &[&partition]).await;
     let _ = prepare(log, &[partition]).await;
 }
