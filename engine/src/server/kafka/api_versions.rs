@@ -30,7 +30,8 @@ pub(super) fn describe(
         min_version: *served.versions.start(),
         max_version: *served.versions.end(),
     };
-    // Other clients guess Kafka's version from the list, and need not cope with keys that Kafka does not have.
+    // List Walrus's own APIs only for `walrus-cli`. Other clients guess the Kafka version from this list, and may not
+    // cope with keys that Kafka does not have.
     let is_listed = |served: &&Served| !served.api.is_extension() || client_id == Some("walrus-cli");
     let api_keys = SERVED.iter().filter(is_listed).map(describe).collect();
     ApiVersionsResponse { error_code, api_keys, ..features::describe(node) }

@@ -1,10 +1,10 @@
 //! The table of the Kafka APIs. A new API needs its messages, a [handler](super::handler) and one row here.
 //!
 //! A row has the API's key, its versions, the [`Requirement`](super::authorize::Requirement) that a client must meet,
-//! and the handler. A version is listed only if Walrus has its semantics. Some clients ignore the minimum version, so
-//! none is dropped merely for its age.
+//! and the handler. A version is listed only if Walrus implements its semantics. Old versions stay supported, because
+//! some clients use them regardless of the minimum that the broker announces.
 //!
-//! Six rows have no handler, because they need the state of the connection, which serves them itself.
+//! Six rows have no handler. Those APIs need the state of the connection, so the connection serves them itself.
 
 use std::ops::RangeInclusive;
 
@@ -107,14 +107,14 @@ apis! {
     DeleteTopics = 20, versions 0..=6, flexible from 4, needs PerResource => topics::delete_topics;
     DeleteRecords = 21, versions 0..=2, flexible from 2, needs PerResource => partitions::delete_records;
     InitProducerId = 22, versions 0..=5, flexible from 2, needs PerResource => init_producer_id::init_producer_id;
-    /// franz-go ignores the epochs in `Metadata` unless it has seen this API.
+    /// franz-go ignores the leader epochs in `Metadata` unless the broker lists this API.
     OffsetForLeaderEpoch = 23, versions 2..=4, flexible from 4,
         needs PerResource => offset_for_leader_epoch::offset_for_leader_epoch;
-    /// Later versions are for brokers.
+    /// Later versions are only sent between Kafka brokers.
     AddPartitionsToTxn = 24, versions 0..=3, flexible from 3, needs PerResource => transactions::add_partitions_to_txn;
     AddOffsetsToTxn = 25, versions 0..=4, flexible from 3, needs PerResource => transactions::add_offsets_to_txn;
     EndTxn = 26, versions 0..=5, flexible from 3, needs PerResource => transactions::end_txn;
-    /// Only for aborts by an operator.
+    /// Supported only so that an operator can abort a transaction.
     WriteTxnMarkers = 27, versions 1..=1, flexible from 1, needs OnCluster(Alter) => producers::write_txn_markers;
     TxnOffsetCommit = 28, versions 0..=5, flexible from 3, needs PerResource => offsets::txn_offset_commit;
     DescribeAcls = 29, versions 0..=3, flexible from 2, needs OnSecureCluster(Describe) => acls::describe_acls;

@@ -113,7 +113,8 @@ impl<'a> Guarded<'a> {
 /// A [`Guarded`] name that outlives its request.
 #[derive(PartialEq, Eq)]
 pub(super) struct OwnedGuarded {
-    /// Computed once, because a name can have 32 KiB, and is part of the key of each of its partitions.
+    /// The hash of the name, computed once. A name can have 32 KiB, and would otherwise be hashed again for each of the
+    /// topic's partitions, whose keys in a hash table include it.
     hash: u64,
     name: Box<str>,
 }
@@ -132,7 +133,7 @@ impl OwnedGuarded {
 
 impl From<Guarded<'_>> for OwnedGuarded {
     fn from(name: Guarded<'_>) -> Self {
-        // This needs no secret key, because the table hashes the result again with its own.
+        // This hash can use a fixed key, because the hash table hashes the result again with its own random key.
         OwnedGuarded { hash: BuildHasherDefault::<DefaultHasher>::default().hash_one(name.0), name: name.0.into() }
     }
 }

@@ -31,7 +31,8 @@ use crate::server::connection::{Channel, Close, End, Event, PendingResponses, cl
 use crate::server::gate;
 use crate::server::input::Input;
 
-/// How long librdkafka may take to end a transaction after it has added offsets, before its connection is closed.
+/// How long a librdkafka producer may stay silent after `AddOffsetsToTxn` before its connection is closed. See
+/// `watch_for_stalled_producer` for the reason.
 const ADDED_OFFSETS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns true if the first frame, which may be incomplete, is a request of this API.
@@ -66,7 +67,8 @@ pub(in crate::server) struct Connection {
     stage: Stage,
 }
 
-/// How far a connection has come after `ApiVersions` and the login. It decides how an isolated node ends it.
+/// How far a connection has progressed, not counting `ApiVersions` and the login. An isolated node closes an
+/// established connection in order and resets any other, for the reasons given in the `gate` module.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
     New,
@@ -205,7 +207,8 @@ impl Connection {
                     dispatching.await?;
                 }
             }
-            // This covers the encoding of the response, and the requests whose responses announce no pause.
+            // Charge the time that has not been charged yet: that of encoding the response, and that of requests whose
+            // response has no `throttle_time_ms`.
             self.channel.charge_time();
             self.channel.wait_for_capacity().await?;
         }
@@ -238,7 +241,8 @@ impl Connection {
                     format!("invalid request size of {bytes_announced} bytes; --request-memory-bytes allows {most}");
                 Close::Rejected(BrokerError::new(ErrorKind::BadRequest, text))
             })?;
-        // Checked as soon as the API key has arrived, so that such a request takes no memory.
+        // Requests other than `Produce` have a lower size limit. Check it as soon as the API key has arrived, so that
+        // an oversized request is rejected before it is read into memory.
         let has_key = bytes.len() >= PREFIX_BYTES + size_of::<Api>();
         let config = &self.channel.broker.context.config;
         let is_copy = starts_with(bytes, Api::AppendToMirror);
@@ -263,15 +267,17 @@ impl Connection {
         if has_lease { Ok(()) } else { Err(Close::Isolated) }
     }
 
-    /// Closes the connection of a librdkafka producer that falls silent between `AddOffsetsToTxn` and `EndTxn`.
+    /// Sets a short timeout that closes the connection of a librdkafka producer if it falls silent between
+    /// `AddOffsetsToTxn` and `EndTxn`.
     ///
-    /// librdkafka 2.16 caches a group's coordinator, even once `Metadata` has omitted that node. It then holds back its
-    /// `TxnOffsetCommit`, beyond any timeout, until one of its connections opens or closes. A producer that is merely
-    /// slow reconnects and continues its transaction. It is recognized by its version of `AddOffsetsToTxn`.
+    /// This works around a stall in librdkafka 2.16, which keeps a group's coordinator cached even after `Metadata` has
+    /// stopped listing that node. It then holds back its `TxnOffsetCommit`, regardless of any timeout, until one of its
+    /// connections opens or closes. Closing this connection ends the stall. A producer that is merely slow reconnects
+    /// and continues its transaction. librdkafka is recognized by its use of version 0 of `AddOffsetsToTxn`.
     fn watch_for_stalled_producer(&mut self, header: Header) {
         match (header.api, header.version) {
             (Api::AddOffsetsToTxn, 0) => self.channel.next_request_timeout = Some(ADDED_OFFSETS_TIMEOUT),
-            // librdkafka adds partitions and logs in again in the background, also while it is stalled.
+            // librdkafka sends these in the background even while it is stalled, so they must not cancel the timeout.
             (Api::AddPartitionsToTxn | Api::SaslHandshake | Api::SaslAuthenticate, _) => {}
             _ => self.channel.next_request_timeout = None,
         }

@@ -195,7 +195,8 @@ impl From<&GroupError> for Code {
                 Code::CoordinatorNotAvailable
             }
             GroupError::EmptyName => Code::InvalidGroupId,
-            // Kafka's `GROUP_ID_NOT_FOUND` is fatal to a consumer. Here, a group without offsets goes with its last member.
+            // A group without offsets is removed when its last member leaves, so a member can find that its group is
+            // gone. `UNKNOWN_MEMBER_ID` makes it rejoin, whereas `GROUP_ID_NOT_FOUND` is fatal to a consumer.
             GroupError::UnknownMember | GroupError::UnknownGroupOfMember => Code::UnknownMemberId,
             GroupError::IllegalGeneration => Code::IllegalGeneration,
             GroupError::Rebalancing => Code::RebalanceInProgress,
@@ -206,7 +207,8 @@ impl From<&GroupError> for Code {
             GroupError::UnknownGroup | GroupError::NotConsumerGroup | GroupError::NotShareGroup => {
                 Code::GroupIdNotFound
             }
-            // Clients retry after this error without a limit, and without looking for another coordinator.
+            // The consumer has to wait until the members that use the other protocol have left. This code makes clients
+            // retry without a limit, and without looking for another coordinator.
             GroupError::OtherProtocol => Code::CoordinatorLoadInProgress,
             GroupError::FencedMemberEpoch => Code::FencedMemberEpoch,
             GroupError::StaleMemberEpoch => Code::StaleMemberEpoch,

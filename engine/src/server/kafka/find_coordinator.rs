@@ -24,7 +24,8 @@ pub async fn find_coordinator<'a>(
     let is_batched = context.version >= 4;
     let RequestContext { broker, session, port: listener, .. } = context;
     let mut coordinators = Vec::new();
-    // The outcome of creating the internal topic, which only a client with access to some key may trigger.
+    // The outcome of creating the coordinators' internal topic. That is attempted once per request, and only after a
+    // key has passed the permission check, so that an unauthorized client cannot cause it.
     let mut usable: Option<Result<(), Code>> = None;
     for key in if is_batched { coordinator_keys } else { vec![key] } {
         let allowed = match key_type {

@@ -1,9 +1,9 @@
 //! How long a request waits for a partition to get a leader.
 //!
-//! Replies are sent in order, so a wait for one partition delays all others on the connection. That is acceptable for a
-//! rollover, which normally takes milliseconds and would otherwise surface as an error at each new segment. It is not
-//! for a recovery, which may last until a dead node returns: such a partition fails at once with
-//! `NOT_LEADER_OR_FOLLOWER`, unless it is the only one.
+//! Replies are sent in order, so a wait for one partition delays all others on the connection. A request does wait for
+//! a rollover, which normally takes milliseconds; clients would otherwise see an error at each new segment. A recovery,
+//! however, may last until a dead node returns. A partition in recovery therefore fails at once with
+//! `NOT_LEADER_OR_FOLLOWER`, unless there is no other partition that the wait could delay.
 
 use std::time::Duration;
 
@@ -30,7 +30,8 @@ impl LeaderWait {
     }
 }
 
-/// The partitions that a connection has produced to. Some clients send one request per partition.
+/// Whether a connection has produced to one partition or to several. Some clients send one request per partition, so a
+/// single request does not show whether a wait would delay other partitions.
 #[derive(Default)]
 pub(super) enum ProducedPartitions {
     #[default]

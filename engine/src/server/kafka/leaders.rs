@@ -1,8 +1,8 @@
 //! What clients learn about a partition's leader: its epoch, and the hints in `Produce` and `Fetch` responses
 //! (KIP-951).
 //!
-//! Clients use an epoch only to order what they hear about a leader, and ignore whatever has a lower one than they
-//! know.
+//! Clients use the epoch only to order the information that they get about a leader: they ignore any that has a lower
+//! epoch than they already know.
 //!
 //! **Invariants:** a partition's epoch never falls, even if its topic is re-created, and each epoch has one leader. A
 //! client that can receive a hint also gets the epoch in `Metadata`; franz-go would otherwise ignore all `Metadata`
@@ -27,7 +27,8 @@ pub(super) const NO_EPOCH: i32 = -1;
 /// Added to every epoch, so that those from a Kafka cluster are older. A Java consumer that resumes from an offset with
 /// a newer epoch ignores `Metadata` until the partition has reached that epoch.
 const EPOCH_BASE: u64 = 1_000_000;
-/// Limits the delay of a connection's other partitions while Raft has no leader.
+/// Timeout for catching up with the metadata. While Raft has no leader, catching up cannot finish, and the wait delays
+/// the connection's other partitions.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Returns the epoch of the leader of a partition's last segment.
@@ -40,21 +41,25 @@ pub(super) fn current_epoch(node: &Context, id: PartitionId) -> Option<i32> {
     node.metadata.view(|state| state.partition_by_id(id).map(leader_epoch))
 }
 
-/// A partition's id is the number of metadata commands at its creation, and each new epoch takes a command. With the id
-/// added, a re-created topic therefore continues above the deleted one, whose leaders librdkafka would otherwise keep.
+/// Converts a partition's internal epoch to the leader epoch that Kafka clients see.
 ///
-/// Saturates, because clients accept `Metadata` with an equal epoch. They then ignore only the hints.
+/// The partition's id is added so that a re-created topic continues with higher epochs than the deleted one. librdkafka
+/// would otherwise keep the leaders of the deleted topic. This works because the id is the number of metadata commands
+/// before the partition's creation, and each new epoch takes one command.
+///
+/// The result saturates at `i32::MAX`. Clients still accept `Metadata` with an unchanged epoch, so from then on they
+/// ignore only the hints.
 fn encode(id: PartitionId, epoch: Epoch) -> i32 {
     i32::try_from(EPOCH_BASE.saturating_add(id.0).saturating_add(epoch.0)).unwrap_or(i32::MAX)
 }
 
 /// Applies the latest metadata, before a request is rejected because another node leads its partition.
 ///
-/// The previous leader often learns of a handover first, and the client that it redirects can arrive before this node
-/// has. A second rejection would make the client back off.
+/// The previous leader often learns of a handover first. A client that it redirects can therefore arrive before this
+/// node knows that it is the new leader. Rejecting that client a second time would make it back off.
 pub(super) async fn catch_up(log: &Log) {
     if log.context().lease.is_valid() {
-        // After a failure the request is rejected, and the client retries.
+        // If catching up fails or times out, the caller rejects the request, and the client retries.
         let _ = timeout(CATCH_UP_TIMEOUT, log.catch_up()).await;
     }
 }

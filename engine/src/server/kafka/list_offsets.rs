@@ -120,7 +120,8 @@ async fn find(
         }
         _ => {}
     }
-    // The search ends at the high watermark, which only the leader knows.
+    // Called only for its error, which rejects the request unless this node is the leader. The search must cover
+    // everything up to the high watermark, and only the leader knows that.
     end(broker, partition, Isolation::ReadUncommitted, deadline).await?;
     let search = async {
         match time_ms {
@@ -159,7 +160,8 @@ async fn find_tiered(
     })
 }
 
-/// Returns the position of a consumer that has read all that it may.
+/// Returns the offset up to which a consumer with this isolation level may read. Waits until the deadline if this node
+/// is about to lead the partition, or if it has no leader yet.
 pub(super) async fn end(
     broker: &Broker,
     partition: &Arc<Partition>,

@@ -6,9 +6,9 @@ use crate::error::BrokerError;
 use crate::log::Log;
 use crate::log::partition::Partition;
 
-/// Like [`Log::partition`], but catches up with the cluster at most once. That covers every topic that was created
-/// before the request was sent, and thousands of unknown names would otherwise each cost a round trip to the Raft
-/// leader.
+/// Like [`Log::partition`], but catches up with the cluster's metadata at most once per request. Once is enough to see
+/// every topic that was created before the request was sent. Otherwise each of thousands of unknown names would cost a
+/// round trip to the Raft leader.
 #[derive(Default)]
 pub(super) struct Lookup {
     caught_up: Option<Result<(), BrokerError>>,

@@ -57,8 +57,9 @@ pub async fn metadata(context: &RequestContext<'_>, request: MetadataRequest<'_>
     let mut unreachable = broker.unusable_nodes(listener);
     let mut topics = describe_all(broker, session, wanted, request.allow_auto_topic_creation, &mut unreachable).await;
     if version < TOPIC_ID_VERSION {
-        // Such a client is too old for hints. If its address came to name another cluster, it would also lack the
-        // topic ids to notice that, and take the lower epochs for stale.
+        // Omit the leader epochs. A client this old cannot use leader hints, so it does not need them, and they could
+        // do harm: if its bootstrap address came to point at another cluster, it would have no topic ids to notice
+        // that, and would ignore that cluster's lower epochs as stale.
         topics.iter_mut().flat_map(|topic| &mut topic.partitions).for_each(|it| it.leader_epoch = NO_EPOCH);
     }
     if request.include_topic_authorized_operations {
@@ -149,7 +150,7 @@ async fn describe_all(
             Wanted::Name(name) => found
                 .and_then(|topic| topic.ok_or(Code::UnknownTopicOrPartition))
                 .unwrap_or_else(|code| MetadataResponseTopic { name: Some(name.echo().to_owned()), ..failed(code) }),
-            // The name may belong to a newer topic by now.
+            // The topic may have been deleted and re-created since its name was looked up, so compare the id again.
             Wanted::Id(topic_id) => found
                 .and_then(|topic| topic.filter(|it| it.topic_id == topic_id).ok_or(Code::UnknownTopicId))
                 .unwrap_or_else(|code| MetadataResponseTopic { topic_id, ..failed(code) }),
@@ -236,8 +237,9 @@ pub(super) fn describe(
             let replicas = replicas_of(state, info);
             let in_sync = states.in_sync(state, info).into_iter().filter(|id| !unreachable.contains(id));
             let offline = replicas.iter().copied().filter(|id| unreachable.contains(id));
-            // The leader and its epoch come from one state: a client that got the new epoch with the old leader would
-            // ignore the hint. During a recovery this is the last leader, which redirects the client afterwards.
+            // Read the leader and its epoch from the same metadata state. A client that got the new epoch with the old
+            // leader would ignore the hint that names the new leader. During a recovery this reports the previous
+            // leader, which redirects the client once there is a new one.
             let leader = info.last().leader;
             let has_leader = leader != NodeId::NONE && !unreachable.contains(&leader);
             MetadataResponsePartition {

@@ -82,7 +82,8 @@ async fn respond(broker: &Broker, name: Result<&str, ApiError>) -> MirrorRespons
     }
 }
 
-/// Needs Alter besides Write, because copies bypass the topic's rules.
+/// Appends copied batches to a mirror. The client needs Alter as well as Write on the topic, because copied batches
+/// bypass the topic's rules for records.
 pub async fn append(
     context: &RequestContext<'_>,
     request: AppendToMirrorRequest<'_>,
@@ -157,7 +158,9 @@ impl Appender<'_> {
         let partition =
             timeout_at(self.deadline, log.partition(&name)).await.map_err(|_| BrokerError::no_leader())??;
         if mirrors::check_source(&partition.config(), topic, self.source).is_err() {
-            // The error is final, so it must not be about a deleted topic whose name the mirror has taken.
+            // The client does not retry this error, so confirm it with up-to-date metadata. This node's copy may still
+            // show a deleted topic whose name the mirror has since taken. In that case, return an error that the client
+            // retries.
             let current = timeout_at(self.deadline, mirrors::find(self.broker, topic)).await;
             mirrors::check_source(&current.map_err(|_| BrokerError::no_leader())??.config, topic, self.source)?;
             return Err(BrokerError::no_leader());

@@ -49,7 +49,8 @@ use crate::log::read::Isolation;
 
 /// Returns the broker's name for a Kafka topic and partition index, or `None` if no such partition can exist.
 fn internal_name(topic: &str, index: i32) -> Option<String> {
-    // A name that no topic can have must not be copied and hashed for each of a request's partitions.
+    // Reject an overlong name before building the partition's name. Otherwise a name of up to 32 KiB would be copied
+    // and hashed once for each of the request's partitions.
     let number = u32::try_from(index)
         .ok()
         .filter(|_| topic.len() <= walrus_client::protocol::MAX_NAME_BYTES && !topic.contains('/'))?;

@@ -1,7 +1,8 @@
 //! `OffsetForLeaderEpoch` (KIP-320): tells a consumer where the log may differ from what it read in an earlier epoch.
 //!
-//! Offsets are never reused, so it differs nowhere, and every epoch ends at the end of the log. A lower answer, or
-//! Kafka's "undefined" for an epoch that the log lacks, would make the consumer report a truncation and move back.
+//! Walrus never reuses an offset, so the log cannot differ from what a consumer has read. The end offset of every epoch
+//! is therefore reported as the end of the log. A lower offset, or Kafka's "undefined" for an epoch that the log lacks,
+//! would make the consumer report a truncation and move back.
 
 use super::errors::Code;
 use super::handler::RequestContext;
@@ -50,11 +51,13 @@ async fn end_of_epoch(
     let name = internal_name(topic, wanted.partition).ok_or(Code::UnknownTopicOrPartition)?;
     let partition = lookup.partition(&broker.log, &name).await.map_err(|rejection| Code::from(rejection.kind))?;
     if current_epoch(&broker.context, partition.id).is_some_and(|known| known < wanted.current_leader_epoch) {
-        // This node may be the new leader. librdkafka would wait 500 ms after an error.
+        // The client knows a newer epoch than this node, which may be the new leader without knowing it yet. Catch up
+        // instead of returning an error, after which librdkafka would wait 500 ms.
         let _ = lookup.catch_up(&broker.log).await;
     }
-    // Only the leader knows the end. It is not the end of the records: the consumer may have read some that were lost
-    // since, and its position is then in the gap before the high watermark.
+    // `end` fails unless this node is the leader, which alone knows the high watermark. Its result, the end of the
+    // records, is not used: a consumer that has read records that were lost since has a position in the gap between
+    // that end and the high watermark, and must not be moved back.
     end(broker, &partition, Isolation::ReadUncommitted, deadline).await?;
     let end_offset = partition.offsets().high_watermark.0 as i64;
     let current = current_epoch(&broker.context, partition.id).unwrap_or(i32::MAX);

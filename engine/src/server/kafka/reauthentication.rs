@@ -17,7 +17,8 @@ use crate::error::{BrokerError, ErrorKind};
 use crate::server::connection::Close;
 use crate::server::login::{Attempt, Lifetime};
 
-/// Without this limit, a client could keep a SCRAM challenge and answer it long after the password has changed.
+/// Timeout for a login, from its handshake on. Without it, a client could keep a SCRAM challenge and answer it long
+/// after the password has changed.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A login that has passed its handshake.
@@ -31,7 +32,7 @@ impl Connection {
     #[inline]
     pub(super) fn check_lifetime(&self, api: Api) -> Result<(), Close> {
         let Some(lifetime) = &self.channel.lifetime else { return Ok(()) };
-        // After a redirect, SASL requests are discarded.
+        // Once a redirect has been signalled, the connection discards SASL requests, so they cannot renew the session.
         let renews = matches!(api, Api::SaslHandshake | Api::SaslAuthenticate)
             && lifetime.is_renewable()
             && self.redirect != Redirect::Signalled;
@@ -95,7 +96,8 @@ impl Connection {
     }
 
     fn fail_login(&mut self, header: Header, rejection: BrokerError) -> Close {
-        // Clients retry after a closed connection, but may give up after this response.
+        // Send an error response only if the failure is final, because clients may give up after it. For a transient
+        // failure, just close the connection, which makes them retry.
         if rejection.kind == ErrorKind::Unauthenticated {
             self.respond(header, &sasl::failure(Code::SaslAuthenticationFailed, &rejection.text));
         }

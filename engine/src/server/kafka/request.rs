@@ -36,7 +36,8 @@ impl Header {
         out.extend_from_slice(&[0; PREFIX_BYTES]);
         let mut writer = Writer::new(out, self.wire_version, self.encoding);
         self.correlation_id.encode(&mut writer);
-        // A client reads the header of `ApiVersions` before it knows the version of the response.
+        // The response header of `ApiVersions` never has tagged fields, because a client has to parse it before it
+        // knows which version the response has.
         if self.api != Api::Versions {
             writer.end(&[]);
         }
@@ -62,8 +63,9 @@ impl Header {
     }
 }
 
-/// Returns the client id in a frame that may be incomplete, or `None` if it has not arrived. A null id is empty, and
-/// one that is too long for any quota to name is cut after the first excess byte.
+/// Returns the client id in a frame that may be incomplete, or `None` if the id has not arrived yet. A null id is
+/// returned as empty. An id that is longer than a quota can name is truncated to one byte more than that limit, so that
+/// it still matches no such quota.
 pub(super) fn peek_client_id(frame: &[u8]) -> Option<&[u8]> {
     // The API key, the version and the correlation id come first.
     let (length, rest) = frame.get(PREFIX_BYTES + 8..)?.split_first_chunk()?;
@@ -85,7 +87,7 @@ impl<'a> Request<'a> {
         let (key, version, correlation_id): (i16, i16, i32) = (body.read()?, body.read()?, body.read()?);
         let (api, wire_version, encoding) = match Api::find(key, version) {
             Some((api, encoding)) => (api, version, encoding),
-            // Every version of `ApiVersions` gets a response.
+            // `ApiVersions` gets a response even in an unsupported version, so that the client learns which to use.
             None if key == Api::Versions as i16 => (Api::Versions, 0, Encoding::Plain),
             None => {
                 let text = format!("unsupported request: API key {key}, version {version}");

@@ -14,7 +14,8 @@ use crate::config::Config;
 use crate::error::{BrokerError, ErrorKind};
 use crate::server::connection::Close;
 
-/// Requests up to this size are always allowed. Those of `admin` and of open mode need no reservation.
+/// Requests up to this size are always allowed. They need no memory reservation either if they come from the `admin`
+/// user, or in open mode.
 const SMALL_BYTES: usize = 1 << 20;
 /// Memory that a large request reserves for each of its bytes: for the copy, and for what is parsed from it.
 const MEMORY_PER_BYTE: usize = 2;
@@ -36,20 +37,24 @@ pub(super) fn copy_bytes_max(config: &Config) -> usize {
     config.batch_bytes_max() + SMALL_BYTES
 }
 
-/// Returns the maximum number of array elements in a request of `bytes`. Only a request that is large enough to list a
-/// partition index for each gets more than usual, because an element takes far more memory than its encoding.
+/// Returns the maximum number of array elements in a request of `bytes`. A decoded element takes far more memory than
+/// its encoding, so the default limit is raised only for large requests: to one element per four bytes, the size of a
+/// partition index, and to no more than the cluster's partitions can need.
 pub(super) fn elements_max(config: &Config, bytes: usize) -> usize {
     let for_partitions = config.max_partitions.saturating_mul(ELEMENTS_PER_PARTITION);
     ELEMENTS_ALLOWED.max(for_partitions.min(bytes / size_of::<i32>()))
 }
 
-/// Returns true if the reservation for a request of `bytes` covers so many array elements that it takes long to handle.
+/// Returns true if a request of `bytes` has more than about `MANY_ELEMENTS` array elements, and so takes long to
+/// handle. The number is inferred from the size of the request's reservation.
 pub(super) fn has_many_elements(memory: &Reservation, bytes: usize) -> bool {
     memory.amount() > MEMORY_PER_BYTE * bytes + MEMORY_PER_ELEMENT * MANY_ELEMENTS
 }
 
-/// Returns the queue of an API whose response can be far larger than [`MEMORY_PER_ELEMENT`] allows for, and whose
-/// handler may wait while it builds it. Each of a user's connections could otherwise hold one.
+/// Returns the queue that limits how many requests of this API a user may have in progress, if there is one.
+///
+/// The responses of these APIs can be far larger than [`MEMORY_PER_ELEMENT`] allows for, and their handlers may wait
+/// while they build them. Without the limit, each of a user's connections could hold such a response.
 pub(super) fn queue_of(api: Api) -> Option<Queue> {
     match api {
         Api::OffsetFetch
@@ -78,17 +83,19 @@ impl Connection {
         let needed = if requests.user().is_none() {
             if bytes > SMALL_BYTES { MEMORY_PER_BYTE * bytes } else { 0 }
         } else if bytes * (MEMORY_PER_BYTE + MEMORY_PER_ELEMENT) <= UNRESERVED_BYTES {
-            // Each element takes at least one byte, so there is no need to count them.
+            // The request fits in the unreserved amount even if every byte is an element, so skip the counting.
             0
         } else {
-            // The request is decoded twice, because its arrays must not stay in memory during the wait.
+            // Decode the request just to count its elements, and again when it is handled. Keeping the decoded arrays
+            // would use memory during the wait, before it is reserved.
             let elements = apis::count_elements(request)?;
             (MEMORY_PER_BYTE * bytes + MEMORY_PER_ELEMENT * elements).saturating_sub(UNRESERVED_BYTES)
         };
         if needed == 0 {
             return Ok(None);
         }
-        // Every valid request must be possible.
+        // Cap the reservation at half of the budget, the most that one user may hold. A valid request could otherwise
+        // need more than it can ever get.
         let needed = needed.min(requests.limit() / 2);
         let reserving = self.channel.retry_for_memory(|shares| shares.requests.try_reserve_message(needed).ok_or(()));
         Box::pin(reserving).await?.map(Some).map_err(|()| {
@@ -97,8 +104,9 @@ impl Connection {
         })
     }
 
-    /// Waits for up to the request timeout while the user has many unread responses. If the next one were large, it
-    /// might not fit, and the connection would be closed.
+    /// Waits for up to the request timeout while the user's clients leave many responses unread. If another large
+    /// response were built now, it might not fit in the budget for unread responses, and its connection would be
+    /// closed.
     pub(super) async fn wait_for_readers(&mut self) -> Result<(), Close> {
         if has_few_unread(&self.channel.memory).is_err() {
             // Afterwards the request is served anyway, because most responses are small.

@@ -93,7 +93,7 @@ async fn handshake(client: &mut PendingClient<'_>, request: Request<'_>) -> Opti
     }
 }
 
-/// Returns the response to a handshake, and the mechanism or the reason for the operator.
+/// Returns the response to a handshake, together with the chosen mechanism or, if there is none, the reason to log.
 pub(super) fn choose(
     port: &Port,
     version: i16,
@@ -132,7 +132,7 @@ fn encode(client: &PendingClient<'_>, header: Header, response: &dyn Encode) -> 
 }
 
 pub(super) fn success(auth_bytes: &[u8], lifetime: Option<Duration>) -> SaslAuthenticateResponse<'_> {
-    // To the client, 0 means that the session has no end.
+    // A lifetime of 0 tells the client that the session never expires, so round a real one up to at least 1 ms.
     let session_lifetime_ms = lifetime.map_or(0, |lifetime| lifetime.as_millis().max(1) as i64);
     SaslAuthenticateResponse { auth_bytes, session_lifetime_ms, ..Default::default() }
 }

@@ -1,4 +1,5 @@
-//! The APIs of the transaction coordinator. They are never forwarded, because `EndTxn` depends on its connection.
+//! The APIs of the transaction coordinator. They are never forwarded to another node, because the coordinator has to
+//! know on which client connection an `EndTxn` has arrived in order to recognize a delayed one.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -204,7 +205,9 @@ async fn end(
         Version::One
     };
     match coordinator.end(id, end, version, context.connection).await {
-        // After an error, a client would retry on the same connection.
+        // This request may have been delayed on an abandoned connection, and could then end the producer's next
+        // transaction. Close the connection, so that a live client retries on a new one. After an error code, it would
+        // retry on this one.
         Err(TransactionError::OldConnection) => {
             let text = "EndTxn arrived on a connection that is older than the transaction; it may be delayed";
             Err(Close::Rejected(BrokerError::new(ErrorKind::BadRequest, text)))
@@ -273,7 +276,8 @@ pub async fn list_transactions<'a>(
     let now_ms = now_ms();
     let select = |id: &str, record: &Record| {
         let (transaction_state, producer_id) = (state_name(record.phase), record.writer().id);
-        // As in Kafka, the time counts on after the transaction has ended. Clients filter by state too.
+        // As in Kafka, the duration keeps growing after the transaction has ended. Clients that want only running
+        // transactions also filter by state.
         let running_ms = now_ms.saturating_sub(record.started_ms) as i64;
         let is_listed = (states.is_empty() || states.contains(transaction_state))
             && (producer_ids.is_empty() || producer_ids.contains(&producer_id))
@@ -283,7 +287,8 @@ pub async fn list_transactions<'a>(
     };
     let listing = async {
         let mut listed = Vec::new();
-        // A partition without a leader fails the request: Flink aborts only the transactions in the list.
+        // Include the partitions that have no leader, so that they fail the request. A partial list would be harmful:
+        // Flink aborts only the transactions that are listed, and would leave the others open.
         for coordinator in broker.transactions.all().iter().filter(|it| !matches!(it.route(), Route::Node(_))) {
             listed.extend(coordinator.list(&select).await?);
         }

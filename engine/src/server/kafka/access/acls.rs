@@ -79,7 +79,7 @@ pub async fn delete_acls<'a>(
             matches_left = matches_left.checked_sub(acls.len()).ok_or_else(|| (Code::PolicyViolation, text()))?;
             Ok(acls)
         }));
-        // Each filter visits all ACLs.
+        // Each filter scans all ACLs, so yield between filters to let other connections run.
         tokio::task::yield_now().await;
     }
     let entries = selections.iter().flatten().flatten().map(|acl| Ok(vec![Change::DeleteAcl(Acl::clone(acl))]));

@@ -1,7 +1,8 @@
 //! The APIs of delegation tokens (KIP-48), which Walrus does not have.
 //!
-//! They answer as a Kafka broker does by default, when it has no `delegation.token.secret.key`. Such a broker lists
-//! them too, and tools that guess a broker's version take one without them for Kafka 1.0.
+//! They return the same error as a Kafka broker without `delegation.token.secret.key`, which is Kafka's default. Such a
+//! broker still lists them in `ApiVersions`. Walrus does too, because tools that guess a broker's version from that
+//! list would otherwise take it for Kafka 1.0.
 
 use crate::server::kafka::errors::Code;
 use crate::server::kafka::handler::RequestContext;

@@ -1,8 +1,10 @@
 //! The APIs that manage ACLs, quotas and users. [`super::authorize`] checks the permission before a handler runs.
 //!
 //! Any node serves them. A description includes every change that was acknowledged before the request, and the node has
-//! applied a change before it responds. In open mode nothing would be enforced, so every change is rejected.
-//! The lists of users and quotas are then empty, as in a new Kafka cluster, because admin tools load them unasked.
+//! applied a change before it responds.
+//!
+//! In open mode nothing would be enforced, so every change is rejected. Requests that list users or quotas still
+//! succeed with an empty list, as in a new Kafka cluster, because admin tools send them automatically.
 
 pub(super) mod acls;
 pub(super) mod delegation_tokens;
@@ -39,7 +41,8 @@ async fn current_access<'a>(context: &'a RequestContext<'_>) -> Result<&'a Acces
 
 /// Applies and audits the changes of the valid entries. Returns one result for each entry.
 async fn apply(context: &RequestContext<'_>, entries: Vec<Entry>) -> Result<Vec<Result<(), ApiError>>, Close> {
-    // A task of its own, so that a change is audited even if the connection ends, as when a user deletes itself.
+    // Run the change in a separate task. The handler is dropped if its connection closes, for example when a user
+    // deletes itself, and the change would then take effect without a line in the audit log.
     let task = tokio::spawn(change_access(Arc::clone(&context.broker), context.session.clone(), entries));
     task.await.map_err(|_| Close::Io)
 }
@@ -55,7 +58,7 @@ async fn change_access(broker: Arc<Broker>, session: Session, entries: Vec<Entry
         }
         match outcomes.as_mut().map_err(|rejection| api_error(rejection))?.next().expect("one for each change") {
             Ok(()) => audit::changed(&session, action, subject),
-            // Another request has deleted it meanwhile.
+            // Another request has deleted the ACL in the meantime, which counts as success.
             Err(ChangeError::NotFound(_)) if matches!(change, Change::DeleteAcl(_)) => {}
             Err(error @ ChangeError::NotFound(_)) => return Err((Code::ResourceNotFound, error.to_string())),
             Err(error @ ChangeError::Full { .. }) => return Err((Code::PolicyViolation, error.to_string())),
@@ -63,7 +66,8 @@ async fn change_access(broker: Arc<Broker>, session: Session, entries: Vec<Entry
         }
         Ok(())
     };
-    // Every change must take its outcome, even after another one of its entry has failed.
+    // `conclude` takes one outcome from the list for each change. Collect all results of an entry before looking for an
+    // error: stopping at the first one would match the later changes with the wrong outcomes.
     entries
         .into_iter()
         .map(|entry| entry?.iter().map(&mut conclude).collect::<Vec<_>>().into_iter().collect())

@@ -69,7 +69,8 @@ fn alteration_response<'a>(
     AlterClientQuotasResponse { entries: entries.collect(), ..Default::default() }
 }
 
-/// Returns the quotas that match a filter. A strict one also excludes entities with further parts.
+/// Returns the quotas that match a filter. A strict filter also excludes entities that have a part (user, client id or
+/// address) that the filter does not mention.
 fn select<'a>(
     quotas: &'a Quotas,
     filter: &DescribeClientQuotasRequest<'_>,

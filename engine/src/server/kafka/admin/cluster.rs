@@ -24,7 +24,7 @@ const BROKERS: i8 = 1;
 /// Kafka's name for its metadata log, which clients send in `DescribeQuorum`.
 const METADATA_TOPIC: &str = "__cluster_metadata";
 
-/// An unreachable node counts as fenced.
+/// Lists the brokers and the controller. A node that is unreachable is reported as a fenced broker.
 pub async fn describe_cluster(
     context: &RequestContext<'_>,
     request: DescribeClusterRequest,

@@ -85,7 +85,7 @@ pub async fn describe_configs<'a>(
                 if matches!(described, Ok(Described::Node)) { broker.context.config.listing.settings() } else { &[] };
             let mut configs: Vec<_> =
                 entries.chain(own.iter().map(|it| describe_own(it, include_documentation))).collect();
-            // No keys stand for all of them.
+            // A null or empty list of keys requests all settings.
             if let Some(keys) = resource.configuration_keys.as_ref().filter(|keys| !keys.is_empty()) {
                 configs.retain(|config| keys.contains(&&*config.name));
             }
@@ -194,7 +194,8 @@ async fn alter_one(
         }
         return done.map_err(|rejection| api_error(&rejection));
     }
-    // One broker has no dynamic configs to delete. `kafka-reassign-partitions.sh --verify` does so to remove throttles.
+    // A single broker has no dynamic configs, so deleting some succeeds and does nothing. An error would break
+    // `kafka-reassign-partitions.sh --verify`, which deletes the replication throttles of each broker.
     if resource_type == NODE && !replaces && changes.iter().all(|change| change.operation == Operation::Delete) {
         return Ok(());
     }
@@ -213,7 +214,8 @@ async fn alter_one(
     }
     let name = resource_name.topic(session, AlterConfigs)?;
     if changes.iter().any(|change| change.name == OWNER) {
-        // The same permission as for quotas. Otherwise a user could evade its own, or use up another's.
+        // Changing a topic's owner needs the same permission as changing quotas. Otherwise a user could evade its own
+        // limits, or use up another user's, by assigning its topics to that user.
         session.require(AlterConfigs, Resource::Cluster).map_err(|rejection| api_error(&rejection))?;
     }
     if replaces {
@@ -254,7 +256,8 @@ fn describe(entry: Entry, with_synonyms: bool, with_documentation: bool) -> Desc
     }
 }
 
-/// Describes one of the node's flags. Its source takes the place of the documentation.
+/// Describes one of the node's own settings. The documentation field says where the value comes from, such as the
+/// command line or a file.
 fn describe_own(setting: &Listed, with_documentation: bool) -> DescribeConfigsResourceResult<'_> {
     DescribeConfigsResourceResult {
         name: format!("{NODE_SETTING_PREFIX}{}", setting.name()).into(),

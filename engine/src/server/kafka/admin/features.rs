@@ -27,7 +27,8 @@ const UPGRADE_TYPES: RangeInclusive<i8> = UPGRADE..=3;
 /// Returns the feature fields of an `ApiVersions` response.
 pub(in crate::server::kafka) fn describe(node: &Context) -> ApiVersionsResponse<'static> {
     let supported = node.config.levels;
-    // A node that has just joined has not applied the level yet, but it would not have been admitted at a lower one.
+    // A node that has just joined has not applied the cluster's level yet. Report at least its own minimum, because it
+    // could not have joined a cluster with a lower level.
     let level = node.metadata.level().max(supported.min).0 as i16;
     let (min_version, max_version) = (supported.min.0 as i16, supported.max.0 as i16);
     let finalized = |name, level| FinalizedFeatureKey { name, max_version_level: level, min_version_level: level };
@@ -39,7 +40,7 @@ pub(in crate::server::kafka) fn describe(node: &Context) -> ApiVersionsResponse<
     }
     ApiVersionsResponse {
         supported_features,
-        // Clients trust the response with the highest epoch, and the level only rises.
+        // Clients trust the response with the highest epoch. The level never falls, so it can serve as the epoch.
         finalized_features_epoch: level.into(),
         finalized_features,
         ..Default::default()
@@ -80,7 +81,8 @@ async fn update(
     if updates.iter().any(|update| !UPGRADE_TYPES.contains(&update.upgrade_type)) {
         return Err(invalid("the upgrade type is unknown"));
     }
-    // Level 0 disables a feature, and all unknown ones are disabled already.
+    // Ignore updates that change nothing: those that set a fixed feature to its only version, and those that set an
+    // unknown feature to 0, which means disabled.
     let version_of = |feature| FIXED.into_iter().find(|(name, _)| *name == feature).map_or(0, |(_, version)| version);
     let mut changes =
         updates.iter().filter(|it| it.feature == FEATURE || it.max_version_level != version_of(it.feature));

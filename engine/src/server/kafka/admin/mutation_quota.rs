@@ -1,6 +1,7 @@
 //! Rejects the topics of a request whose client is over its `controller_mutation_rate` (KIP-599).
 //!
-//! The client retries them after `throttle_time_ms`. Versions that do not know the error wait for their turn instead.
+//! The client retries them after `throttle_time_ms`. Older request versions have no error code for this, so their
+//! changes are delayed until the quota allows them.
 
 use crate::access::quotas::Buckets;
 use crate::server::kafka::errors::{ApiError, Code};
@@ -11,9 +12,9 @@ pub(super) const CREATE_TOPICS_VERSION: i16 = 6;
 pub(super) const DELETE_TOPICS_VERSION: i16 = 5;
 pub(super) const CREATE_PARTITIONS_VERSION: i16 = 3;
 
-/// The rejections of one request.
+/// Checks the topics of one request against the quota, and remembers the throttle time for the response.
 pub(super) struct MutationQuota<'a> {
-    /// `None` if nothing may be rejected.
+    /// `None` if no topic may be rejected, because the request only validates or its version lacks the error code.
     buckets: Option<&'a Buckets>,
     throttle_time_ms: i32,
 }
@@ -24,7 +25,7 @@ impl<'a> MutationQuota<'a> {
         MutationQuota { buckets: may_reject.then_some(&context.broker.buckets), throttle_time_ms: 0 }
     }
 
-    /// Makes one topic's change, unless it would have to wait.
+    /// Runs the change for one topic. If the client is over its quota, fails with `THROTTLING_QUOTA_EXCEEDED` instead.
     pub(super) async fn run<T>(&mut self, change: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
         let Some(debt) = self.buckets.and_then(Buckets::mutation_debt) else { return change.await };
         self.throttle_time_ms = i32::try_from(debt.as_millis() + 1).unwrap_or(i32::MAX);
@@ -32,7 +33,7 @@ impl<'a> MutationQuota<'a> {
         Err((Code::ThrottlingQuotaExceeded, text))
     }
 
-    /// Returns when the client may retry, or 0 if nothing was rejected.
+    /// Returns the milliseconds after which the client may retry, or 0 if nothing was rejected.
     pub(super) fn throttle_time_ms(&self) -> i32 {
         self.throttle_time_ms
     }

@@ -55,7 +55,8 @@ pub async fn delete_records<'a>(
     DeleteRecordsResponse { topics, ..Default::default() }
 }
 
-/// Replica lists must have the length of the replication factor. The cluster chooses the nodes.
+/// Adds partitions to topics. If the request has replica lists, each must be as long as the topic's replication factor.
+/// The lists are only validated, because the cluster places replicas itself.
 pub async fn create_partitions<'a>(
     context: &RequestContext<'_>,
     request: CreatePartitionsRequest<'a>,
@@ -119,7 +120,8 @@ impl Reject<DescribeLogDirsResponse> for DescribeLogDirsRequest<'_> {
     }
 }
 
-/// A node has one directory, so a replica is either in the requested one already, or that directory does not exist.
+/// Moves nothing, because a node has only one data directory. The request succeeds for a partition if it names that
+/// directory, and otherwise fails with `LOG_DIR_NOT_FOUND`.
 pub async fn alter_replica_log_dirs<'a>(
     context: &RequestContext<'_>,
     request: AlterReplicaLogDirsRequest<'a>,

@@ -18,7 +18,8 @@ use crate::server::kafka::messages::transactions::{
     WritableTxnMarkerTopicResult, WriteTxnMarkersRequest, WriteTxnMarkersResponse,
 };
 
-/// A response lists no further partitions once it has this many producers. A request may repeat a partition.
+/// Once a response lists this many producers, the remaining partitions get an error. The limit is needed because a
+/// request can name the same partition any number of times.
 const PRODUCERS_MAX: usize = 200_000;
 /// An error counts as this many producers, because its message can take as much memory.
 const PRODUCERS_PER_ERROR: usize = 8;

@@ -75,7 +75,7 @@ pub async fn elect_leaders<'a>(
     ElectLeadersResponse { replica_election_results, ..Default::default() }
 }
 
-/// The assignments of a topic succeed or fail together.
+/// Reassigns partitions. The assignments of one topic succeed or fail together.
 pub async fn alter_reassignments<'a>(
     context: &RequestContext<'_>,
     request: AlterPartitionReassignmentsRequest<'a>,
@@ -91,7 +91,7 @@ pub async fn alter_reassignments<'a>(
             let (error_code, error_message) = match replicas {
                 _ if !exists => (Code::UnknownTopicOrPartition, None),
                 Some(_) => (error_code, error_message.clone()),
-                // Null cancels a reassignment.
+                // A null replica list asks to cancel a reassignment, but none is ever in progress.
                 None => (Code::NoReassignmentInProgress, None),
             };
             ReassignablePartitionResponse { partition_index, error_code, error_message }
@@ -163,7 +163,7 @@ async fn alter(
     let mut assignments = Vec::with_capacity(topic.partitions.len());
     for partition in &topic.partitions {
         let Some(replicas) = &partition.replicas else { continue };
-        // Negative numbers become values that no partition or node has.
+        // The casts turn negative numbers into huge ones that match no partition or node, so they are rejected.
         let replicas = replicas.iter().map(|id| NodeId(*id as u64)).collect();
         assignments.push(Assignment { index: partition.partition_index as u32, replicas });
     }

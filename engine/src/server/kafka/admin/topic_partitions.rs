@@ -28,7 +28,7 @@ struct Page<'a> {
 }
 
 impl Page<'_> {
-    /// Adds what fits of a topic with `count` partitions. Returns false if the page is complete.
+    /// Adds as many of a topic's `count` partitions as fit on the page. Returns false if some did not fit.
     fn add(&mut self, name: &str, count: usize) -> bool {
         let start = if name == self.from.0 { self.from.1.min(count) } else { 0 };
         let end = count.min(start + self.partitions_left);
@@ -110,7 +110,8 @@ async fn select<'a>(context: &RequestContext<'_>, request: DescribeTopicPartitio
     page
 }
 
-/// The lists of eligible leaders stay empty, because a recovery can make any node the leader.
+/// Converts a partition from its form in `Metadata`. The lists of eligible leader replicas stay empty, because a
+/// recovery can make any node the leader.
 fn convert(partition: MetadataResponsePartition) -> DescribeTopicPartitionsResponsePartition {
     DescribeTopicPartitionsResponsePartition {
         error_code: partition.error_code,

@@ -26,8 +26,8 @@ use crate::server::kafka::repeated::Repeated;
 use crate::server::kafka::topic_ids::{find_topic, topic_id};
 use crate::server::kafka::wire::Uuid;
 
-/// Maximum number of topics that one request validates. Each takes kilobytes of the response, and unlike for real
-/// topics, the limit on partitions does not bound their number.
+/// Maximum number of topics in a request with `validate_only`. Each topic takes kilobytes of the response. The
+/// cluster's limit on partitions bounds how many topics a request can create, but not how many it can validate.
 const VALIDATED_MAX: usize = 10_000;
 
 impl CreatableTopic<'_> {
@@ -74,7 +74,8 @@ impl CreatableTopic<'_> {
     /// Rejects more `replicas` than the cluster has nodes, because the client would rely on copies that do not exist.
     /// `--dev` accepts them, so that tests can use the settings of production.
     async fn check_replicas(&self, broker: &Broker, name: &str, replicas: u32) -> Result<(), ApiError> {
-        // Applications create their topics at every start, and tolerate only `TOPIC_ALREADY_EXISTS`.
+        // Skip these errors if the topic exists, so that the client gets `TOPIC_ALREADY_EXISTS` instead. Applications
+        // create their topics at every start, and that is the only error that they tolerate.
         let exists = || broker.log.partitions().get(name).is_some();
         let lists: Vec<&[i32]> = self.assignments.iter().map(|list| &list.broker_ids[..]).collect();
         check_nodes(broker, &lists).await.or_else(|error| if exists() { Ok(()) } else { Err(error) })?;
@@ -193,7 +194,7 @@ pub(super) async fn check_nodes(broker: &Broker, lists: &[&[i32]]) -> Result<(),
     }
     let unknown = || {
         let mut ids = lists.iter().copied().flatten();
-        // Negative numbers become values that no node has.
+        // The cast turns a negative id into a huge one that matches no node.
         broker.context.metadata.view(|state| ids.find(|id| !state.nodes.contains_key(&NodeId(**id as u64))))
     };
     if broker.context.config.dev || unknown().is_none() {
@@ -213,7 +214,8 @@ pub(in crate::server::kafka) fn check_name(name: &str) -> Result<(), ApiError> {
 }
 
 async fn delete(broker: &Arc<Broker>, session: &Session, name: Guarded<'_>) -> Result<(), ApiError> {
-    // As in Kafka, a client that may describe a topic learns that it does not exist.
+    // As in Kafka, a client that may describe the topic but not delete it gets `UNKNOWN_TOPIC_OR_PARTITION` for a topic
+    // that does not exist, instead of an authorization error.
     let resource = Resource::Topic(name.echo());
     if session.allows(Operation::Describe, resource) && !session.allows(Operation::Delete, resource) {
         let name = name.topic(session, Operation::Describe)?;

@@ -66,14 +66,16 @@ pub(super) struct Entry {
     pub(super) index: i32,
     /// Entries are read in ascending order of rank. No two have the same.
     pub(super) rank: u64,
-    /// The request has named this partition before. Such an entry lasts for one request, and registers no wait: the
-    /// first entry's wait covers it, and a segment searches its list of waits at each registration.
+    /// True if the request has already named this partition. Such an entry lasts for one request. It registers no wait,
+    /// because the first entry's wait already wakes the fetch, and each registration has to search the segment's list
+    /// of waits.
     pub(super) is_duplicate: bool,
     position: Position,
     watch: Option<Watch>,
-    /// The result of a read at `position` that found no record, at the version of `watch`.
+    /// The offsets from the last read, if it was at `position` and found no record. They remain valid for as long as
+    /// the version in `watch` is current.
     idle: Option<PartitionOffsets>,
-    /// What the session's client was last told, unless that was an error.
+    /// The offsets in the last response that included this partition, or `None` if it had an error or a referral.
     reported: Option<PartitionOffsets>,
     /// Counts the bytes that the last read has not returned, if the request has a `min_bytes` above 1.
     pub(super) unread: Option<Box<Unread>>,
@@ -120,7 +122,8 @@ impl Entry {
         self.unread = None;
     }
 
-    /// Makes `waits` return `slot` after the next change of the partition. Call this before looking at the partition.
+    /// Makes `waits` return `slot` after the next change of the partition. Call this before reading the partition.
+    /// Otherwise a change between the read and this call would go unnoticed.
     pub(super) fn watch(&mut self, partition: &Arc<Partition>, slot: Slot, waits: &Waits) {
         let is_watched =
             |watch: &Watch| Arc::ptr_eq(watch.version.partition(), partition) && watch.version.is_current();
@@ -138,18 +141,21 @@ impl Entry {
         self.idle = None;
     }
 
-    /// Keeps the result of a read that followed [`Entry::watch`], if it can be reused. Without `had_capacity`, the read
-    /// has neither looked for records nor checked the offset.
+    /// Records the result of a read that followed [`Entry::watch`]. If the read has reached the end without finding a
+    /// record, the entry becomes idle, and later fetches reuse its offsets. That requires `had_capacity`: a read for a
+    /// full response neither looks for records nor checks the fetch offset.
     pub(super) fn record_read(&mut self, found: &PartitionData, had_capacity: bool) {
         let is_at_end =
             found.code == Code::None && found.records.is_empty() && !found.is_truncated(self.position.isolation);
-        // Loading the transaction indexes yields the last stable offset without changing the version.
+        // Do not reuse a result whose last stable offset is unknown. It becomes known when the transaction indexes are
+        // loaded, which does not change the partition's version, so the entry would keep reporting −1.
         let is_complete = had_capacity && found.offsets.last_stable_offset >= 0;
         self.idle = (is_at_end && is_complete).then_some(found.offsets);
         self.unread = None;
     }
 
-    /// Notes an answer. Returns true if an incremental response must include it, by the rules of KIP-227.
+    /// Records what the client is about to receive for this partition. Returns true if an incremental response must
+    /// include it, which by KIP-227 is the case for records, an error, a referral or changed offsets.
     pub(super) fn report(&mut self, found: &PartitionData) -> bool {
         let offsets = found.is_served().then_some(found.offsets);
         let before = std::mem::replace(&mut self.reported, offsets);
@@ -164,7 +170,8 @@ impl Entry {
     /// Ends a request in which the entry was read.
     pub(super) fn finish(&mut self) {
         if self.idle.is_none() {
-            // The count starts behind the records of the response, but the client may ask for them again.
+            // Discard the count of unread bytes. It starts after the records in this response, so it would be too low
+            // if the client fetched those records again.
             self.unread = None;
         }
     }

@@ -23,7 +23,8 @@ pub(super) struct Finder<'a> {
     session: Session,
     has_topic_ids: bool,
     lookup: Lookup,
-    /// The last topic and its name, so that a run of its partitions needs one check and audits one denial.
+    /// The most recent topic and the result of its lookup. Consecutive partitions of one topic therefore share one
+    /// permission check, and a denial is audited only once.
     last: Option<(Arc<Topic>, TopicName)>,
 }
 
@@ -54,8 +55,9 @@ impl<'a> Finder<'a> {
         let name = internal_name(&topic?, entry.index).ok_or(Code::UnknownTopicOrPartition)?;
         let found = self.lookup.partition(&self.broker.log, &name).await;
         if self.has_topic_ids {
-            // The name may belong to an earlier or a later topic. Ids only rise, so the partitions of an earlier one
-            // have lower ids, and there is no later one as long as this one exists.
+            // The partition was looked up by name, but the topic may have been deleted and re-created, so check that it
+            // belongs to the topic id in the request. Partition ids only increase, so a partition of an earlier topic
+            // has an id below `first`. A later topic can exist only once the requested one has been deleted.
             let first = first_partition_id(entry.topic.id);
             let is_earlier = found.as_ref().is_ok_and(|partition| partition.id < first);
             if is_earlier || self.broker.context.metadata.view(|state| state.partition_by_id(first).is_none()) {

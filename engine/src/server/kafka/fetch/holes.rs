@@ -8,9 +8,10 @@
 //! *Invariant:* a response has no empty batch. If it leads to the end of the partition, the last offset holds a record
 //! or a marker.
 //!
-//! Clients mishandle empty batches in various ways, and librdkafka's position moves only over records and markers.
-//! Every client gets past a marker, because a partition with transactions ends with one in Kafka too. This is the only
-//! place that ensures it, so a writer may leave a hole anywhere. See `docs/decisions/043-holes.md`.
+//! Clients mishandle empty batches in various ways, and librdkafka advances its position only over records and
+//! transaction markers. Every client can get past a marker, because in Kafka too, a partition with transactions ends
+//! with one. This module alone establishes the invariant, so the code that writes the log may leave a hole anywhere.
+//! See `docs/decisions/043-holes.md`.
 
 use std::sync::Arc;
 
@@ -63,7 +64,8 @@ pub(super) async fn read_past_holes(
     if last == LastOffset::Filled || request.max_records == 0 {
         return found;
     }
-    // A marker is the last resort, because kafka-go passes markers on to the application.
+    // First try to skip the hole by reading on until there is a record. A marker is the last resort, because kafka-go
+    // passes markers on to the application.
     let mut offset = request.offset;
     for _ in 0..SKIPS_MAX {
         let has_skipped = |next: &Offset| *next > offset && found.records.is_empty();
@@ -75,8 +77,9 @@ pub(super) async fn read_past_holes(
     }
     let Some(end) = found.reached(request.isolation).filter(|end| *end > request.offset) else { return found };
     let last_offset = end - 1;
-    // Without records, the consumer needs a marker even before the end. It would otherwise read the same hole again,
-    // and in the bucket, the hole and the record behind it may never be loaded at the same time.
+    // A response without records needs a marker even before the end of the partition. Otherwise the consumer would
+    // fetch the same hole again. With tiered storage it might never get further, because the hole and the next record
+    // may never be loaded from the bucket at the same time.
     let needs_marker = found.records.is_empty()
         || found.is_at_end(request.isolation)
             && match last {
@@ -85,8 +88,9 @@ pub(super) async fn read_past_holes(
                 LastOffset::Unknown => Box::pin(is_hole(broker, partition, last_offset)).await,
             };
     if needs_marker {
-        // The consumer has passed all these records. Sarama counts such a batch as one offset, which would take it
-        // past the marker, and the marker would then take it past the next record.
+        // If the hole is at the fetch offset itself, the batch in the response has only records that the consumer has
+        // already passed, so send the marker alone. Sarama would advance by one offset for such a batch and by another
+        // for the marker, and so skip the next record.
         if last_offset == request.offset {
             found.records.clear();
         }
@@ -97,7 +101,8 @@ pub(super) async fn read_past_holes(
 
 /// Returns true if there is no record at `offset`. Returns false if the read fails.
 async fn is_hole(broker: &Broker, partition: &Arc<Partition>, offset: Offset) -> bool {
-    // A read of values decompresses within the node's limits. With room for none, it fails instead of copying one.
+    // Ask for plain values, so that the log decompresses the batch within the node's memory limits. With
+    // `reply_bytes_max: 0`, the read fails if it finds a record, instead of copying it.
     let request = ReadRequest {
         format: RecordFormat::Plain,
         reply_bytes_max: 0,
@@ -108,7 +113,8 @@ async fn is_hole(broker: &Broker, partition: &Arc<Partition>, offset: Offset) ->
 }
 
 impl PartitionData {
-    /// Returns the offset behind the read, unless it has failed. A gap can take the read past the consumer's end.
+    /// Returns the offset at which the next read would start, or `None` if this one has failed. It is capped at the end
+    /// that the consumer may read, because skipping a gap can take a read beyond that.
     fn reached(&self, isolation: Isolation) -> Option<Offset> {
         let end = u64::try_from(self.offsets.end(isolation)).ok()?;
         self.next.as_ref().map(|(_, next)| Offset(end).min(*next))
@@ -123,7 +129,8 @@ impl PartitionData {
         let mut last = LastOffset::Hole;
         let mut has_empty = false;
         for chunk in &self.records {
-            // The reader copies compacted and mirrored segments, so a batch that is still in its file is complete.
+            // Only chunks in memory need to be inspected. Reads from compacted and mirrored segments are always copied
+            // into memory, so a chunk that is still a range of a file has no holes.
             last = LastOffset::Filled;
             for (header, _) in chunk.in_memory().into_iter().flat_map(|bytes| kafka::batches(bytes)) {
                 self.holes += header.span().saturating_sub(header.visible_count());

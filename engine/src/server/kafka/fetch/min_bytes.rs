@@ -17,7 +17,8 @@ use crate::log::partition::transactions::try_last_stable_offset;
 use crate::log::partition::{LastSegment, Offsets, Partition, Route};
 use crate::log::read::{Isolation, Reader};
 
-/// Pause after an append that was not enough. Each check visits all partitions that have changed during the request.
+/// Pause after an append that has not brought the total up to `fetch.min.bytes`. It limits how often the total is
+/// computed, which visits every partition that has changed during the request.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Counts the bytes from an offset in the open segment of a partition that this node serves.
@@ -40,14 +41,16 @@ impl Unread {
         let LastSegment { opened, replica, .. } = partition.last_segment();
         let is_in_last = (opened.base_offset.max(log_start_offset)..=readable_end).contains(&offset);
         let segment = replica.filter(|_| is_in_last)?;
-        // In this order, a concurrent write is counted twice rather than missed.
+        // Read `written_bytes` first. A write between the two calls is then counted twice, which only ends the wait
+        // early. In the other order it would be missed, and the fetch could keep waiting although it has enough bytes.
         let initial_written_bytes = segment.written_bytes();
         let initial_bytes = segment.bytes_from(offset - opened.base_offset);
         Some(Unread { partition, offset, max_bytes, segment, initial_bytes, initial_written_bytes })
     }
 
-    /// Returns the unread bytes. Returns `None` if waiting longer is pointless: the partition's space is full, the
-    /// records were deleted, or the segment or the leader has changed.
+    /// Returns the unread bytes, or `None` if the fetch should stop waiting and read. That is the case if the bytes
+    /// fill the partition's space in the response, the records at `offset` have been deleted, the segment has rolled
+    /// over, this node no longer serves the partition, or a last stable offset is needed but unknown.
     fn measure(&self, isolation: Isolation, reader: Reader) -> Option<usize> {
         let Offsets { log_start_offset, readable_end: mut end, .. } = self.partition.offsets();
         if self.offset < log_start_offset {
@@ -84,8 +87,12 @@ impl Fetch<'_> {
         }
     }
 
-    /// Waits until the partitions have `bytes` unread bytes in total, or waiting longer is pointless. Also returns at
-    /// the deadline, when the broker stops, and when this node has no lease.
+    /// Waits until the partitions have `bytes` unread bytes in total.
+    ///
+    /// The wait ends early at the deadline, when the broker stops, and when this node has no lease. It also ends as
+    /// soon as one partition needs a read: its bytes fill its space in the response, its fetch offset is not in the
+    /// open segment, its records have been deleted, this node no longer serves it, its lookup fails, or its last stable
+    /// offset is needed but unknown.
     pub(super) async fn wait_for_bytes(&mut self, bytes: usize) {
         while self.lacks(bytes).await {
             self.state.wait(self.broker, self.deadline).await;

@@ -50,8 +50,8 @@ use crate::server::reply_memory::ReplyMemory;
 
 /// How long a fetch waits for a partition without a leader. A rollover usually finishes within this time.
 const ROLLOVER_TIMEOUT: Duration = Duration::from_millis(200);
-/// While reply memory is scarce, a reply of this size takes no further partitions: a slow client would only release
-/// them.
+/// While reply memory is scarce, a response that has reached this size gets no records from further partitions. If the
+/// client were slow, those records would only be released from memory and read again.
 const SCARCE_REPLY_BYTES: usize = 512 << 10;
 /// From this version on, a request has topic ids instead of names.
 const TOPIC_ID_VERSION: i16 = 13;
@@ -140,7 +140,7 @@ impl<'a> Fetch<'a> {
         let config = &broker.context.config;
         let mut max_bytes = request.max_bytes.max(0) as usize;
         if let Some(rate) = channel.meter.rate(QuotaKind::Consume) {
-            // A response of one second's worth keeps the pauses short.
+            // Limit the response to what the quota allows per second, so that the pause after it is short.
             max_bytes = max_bytes.min(rate.get() as usize);
         }
         let wait_ms = config.max_fetch_wait_ms.min(request.max_wait_ms.max(0) as u64);
@@ -161,7 +161,7 @@ impl<'a> Fetch<'a> {
         }
     }
 
-    /// Reads and waits until the response is due. Every entry that the result lacks is idle.
+    /// Reads and waits until the response is due. Returns the entries that were read; all others are idle.
     async fn run(&mut self, channel: &mut Channel<PendingProduces>) -> Result<Found, Close> {
         let counts_bytes = self.min_bytes > 1;
         let mut missing_bytes = self.min_bytes;
@@ -196,7 +196,9 @@ impl<'a> Fetch<'a> {
                 self.memory = ReplyMemory::default();
                 missing_bytes = self.min_bytes - bytes;
                 if bytes > 0 {
-                    // No record is read a third time, even if a rollover ends the wait early.
+                    // The records that were just dropped will be read again after the wait. Respond after that second
+                    // read even if it falls short, for example because a rollover has ended the wait early. Otherwise
+                    // the same records could be read over and over.
                     self.min_bytes = 1;
                 }
                 let since = Instant::now();
@@ -216,7 +218,8 @@ impl<'a> Fetch<'a> {
     }
 
     fn may_wait(&self) -> bool {
-        // A closing Java consumer sends a fetch without partitions and waits for the response.
+        // Answer a fetch without partitions at once. A Java consumer sends one when it closes, and waits for the
+        // response.
         !self.state.is_empty() && Instant::now() < self.deadline && !self.broker.context.shutdown.is_stopping()
     }
 
@@ -228,7 +231,8 @@ impl<'a> Fetch<'a> {
     /// Reads the changed partitions in order until the size limit is reached. The first batch is returned even if it
     /// exceeds the limit. Without `has_capacity`, only offsets and errors are returned.
     ///
-    /// The memory grows with each read, so that requests that wait for their next partition stay within the budget.
+    /// The memory reservation grows after each partition's read. Otherwise a request that waits for its next partition
+    /// would hold records that do not count against the budget.
     async fn read_changed(&mut self, mut has_capacity: bool) -> Found {
         self.collect_changes();
         let broker = self.broker;
@@ -242,7 +246,8 @@ impl<'a> Fetch<'a> {
                 continue;
             }
             let mut found = self.read_entry(slot, has_capacity.then_some(bytes_left), leader_wait).await;
-            // A client that cannot receive more than it asked for would repeat the same fetch forever.
+            // Only the first partition with records may exceed the client's size limit. A client that cannot receive
+            // more than it asked for would otherwise fail, and repeat the same fetch forever.
             let exceeds = bytes > 0 && bytes + found.bytes() > self.max_bytes;
             if !found.records.is_empty() && (exceeds || self.memory.grow(&self.replies, bytes + found.bytes()).is_err())
             {
@@ -275,7 +280,8 @@ impl<'a> Fetch<'a> {
         self.state.watch(slot, &partition);
         let position = self.state.entry(slot).position();
         let follower = self.distant.and_then(|client| client.follower(&self.broker.log, &partition, position.offset));
-        // librdkafka drops any records that come with the name of a follower.
+        // Read no records if the client is referred to a follower, because librdkafka drops records that come with a
+        // preferred read replica.
         let capacity = capacity.filter(|_| follower.is_none());
         let mut found =
             read(self.broker, &partition, position, capacity, leader_wait, self.zero_copy, self.reader).await;

@@ -18,8 +18,9 @@ use crate::server::kafka::leader_wait::LeaderWait;
 use crate::server::kafka::messages::records::{AbortedTransaction, FetchPartition, LeaderIdAndEpoch};
 use crate::server::stored_reply::Source;
 
-/// How much longer than for a rollover a follower waits to catch up with a consumer. Sending the consumer back to the
-/// leader is no faster: librdkafka pauses the partition for half a second on each way.
+/// How long a follower waits to catch up with a consumer's offset, in addition to the wait for a rollover. Sending the
+/// consumer back to the leader would be no faster, because librdkafka pauses the partition for half a second when it
+/// switches to the leader, and again when it switches back.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// What a client wants from a partition.
@@ -66,7 +67,8 @@ pub(super) struct PartitionData {
     pub(super) holes: u64,
     /// The last of `records` is a marker that stands for a hole, and is not in the log.
     pub(super) has_added_marker: bool,
-    /// How to read the other `records` again.
+    /// The read that returned `records`, except for an added marker. It is repeated if the records have to be released
+    /// from memory before they are sent.
     pub(super) source: Option<Source>,
     /// The partition and the offset behind `records`. `None` unless a read has succeeded.
     pub(super) next: Option<(Arc<Partition>, Offset)>,
@@ -99,7 +101,8 @@ impl PartitionData {
     fn read(partition: Arc<Partition>, request: ReadRequest, result: ReadResult) -> Self {
         let ReadRequest { offset, max_bytes, .. } = request;
         let ReadResult { records: read, offsets, last_stable_offset: stable, aborted } = result;
-        // Not the readable end: a response with records from a follower's replica may already have passed that.
+        // Start from the high watermark, not from the readable end of this node, which can trail it. A response with
+        // records from a follower's replica may already have passed the readable end.
         let end = offsets.end_of_records(offsets.high_watermark);
         // The client may have read records that were lost since. Never report a high watermark below its position.
         let high_watermark = end.max(if read.count > 0 { read.next_offset } else { offset });
@@ -133,7 +136,8 @@ impl PartitionData {
         }
     }
 
-    /// Returns false for an error or a referral. The client must learn of those at once, and each time.
+    /// Returns false for an error or a referral to a follower. Either one ends the fetch's wait at once, and is
+    /// included in an incremental response even if the previous response had it too.
     pub(super) fn is_served(&self) -> bool {
         self.code == Code::None && self.preferred_follower.is_none()
     }

@@ -12,7 +12,8 @@ use super::state::Found;
 use crate::log::Log;
 use crate::log::partition::Partition;
 
-/// Maximum number of partitions that a connection remembers, in about 128 KiB. It starts over when there are more.
+/// Maximum number of partitions for which a connection remembers its last referral, which takes about 128 KiB. The
+/// table is cleared when it is full.
 const REMEMBERED_MAX: usize = 7000;
 
 /// The offset at which a connection was last referred, by partition. It outlasts the fetch session, which a consumer

@@ -46,7 +46,8 @@ pub(super) fn keep_news(state: &mut FetchState, found: &mut Found) {
     let mut read = std::mem::take(found).into_iter().peekable();
     for slot in state.changed() {
         let entry = state.entry_mut(slot);
-        // An entry that became idle earlier in this request may have new offsets, although the last pass skipped it.
+        // An entry that became idle earlier in this request was skipped by the last round of reads. Its offsets may
+        // still differ from those that the client has, so check it too.
         let answer = read.next_if(|(read, _)| *read == slot);
         let answer = answer.map_or_else(|| PartitionData::idle(entry.idle_offsets()), |(_, answer)| answer);
         if entry.report(&answer) {

@@ -1,8 +1,8 @@
 //! Fetch sessions (KIP-227): a request lists only the partitions that the client has changed, and its response only
-//! those that have news.
+//! those with records, an error or changed offsets.
 //!
-//! A session is a name for the connection's [`FetchState`]. So a connection has at most one, no other connection can
-//! use it, and it ends with the connection or with the next full request.
+//! A session is only an id and an epoch for the connection's [`FetchState`]. A connection therefore has at most one, no
+//! other connection can use it, and it ends with the connection or with the next full request.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ const FINAL_EPOCH: i32 = -1;
 pub(in crate::server::kafka) struct KeptFetch {
     pub(super) state: FetchState,
     session: Option<FetchSession>,
-    /// False if the state exceeds the budget.
+    /// True if the state's memory is reserved from the budget. Otherwise the state is dropped after the request.
     is_charged: bool,
 }
 
@@ -40,7 +40,7 @@ struct FetchSession {
 pub(super) enum Scope {
     /// Those of the request, which have these slots.
     Full(Vec<Slot>),
-    /// Those of the session that have news.
+    /// The session's partitions that have records, an error or changed offsets.
     Incremental,
 }
 
@@ -60,7 +60,8 @@ impl KeptFetch {
         if matches!(request.session_epoch, INITIAL_EPOCH | FINAL_EPOCH) {
             let listed = self.state.replace(request);
             self.is_charged = self.state.reserve(budget);
-            // A later request could not say which of two entries for one partition it means.
+            // A request that names a partition twice gets no session, because an incremental request could not say
+            // which of the two entries it means.
             let is_possible = self.is_charged && !self.state.is_empty() && !self.state.has_duplicates();
             let id = (request.session_epoch == INITIAL_EPOCH && is_possible).then(new_session_id).flatten();
             self.session = id.map(|id| FetchSession { id, epoch: 1, has_topic_ids });
@@ -94,13 +95,15 @@ impl KeptFetch {
             *self = KeptFetch::default();
             return;
         }
-        // The client of a session cannot rotate its partitions, so the first ones would fill every response.
+        // Move the partitions that have returned records to the back. A client with a session cannot change the order
+        // itself, so the first partitions could otherwise fill every response and starve the others.
         served.into_iter().for_each(|slot| self.state.move_to_back(slot));
         self.state.finish();
     }
 }
 
-/// Draws an id. With a counter, a client behind a proxy that shares connections could continue another's session.
+/// Returns a random session id. With sequential ids, a client behind a proxy that shares connections could continue
+/// another client's session.
 fn new_session_id() -> Option<i32> {
     random::random_u64().ok().map(|random| ((random >> 33) as i32).max(1))
 }

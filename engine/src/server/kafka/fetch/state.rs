@@ -3,8 +3,9 @@
 //! *Invariant:* during a request, every entry outside [`FetchState::changed`] is idle: a read at some moment since the
 //! request arrived would have returned its kept offsets and no record.
 //!
-//! That does not rely on wake-ups. A producer can get its acknowledgement before the consumers' waits are woken, so
-//! each request compares the versions of all its partitions once. The waits only end a long poll.
+//! The invariant does not rely on wake-ups. A producer can get its acknowledgement before the consumers' waits are
+//! woken, and a fetch that arrives in between must still return the new records. Each request therefore compares the
+//! versions of all its partitions once. The waits serve only to end a long poll.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -79,7 +80,8 @@ impl FetchState {
             for wanted in &sent.partitions {
                 let position = Position::new(wanted, isolation);
                 let index = wanted.partition;
-                // Clients keep their order or rotate it, so the next slot usually saves the lookup.
+                // Clients list their partitions in the same order each time, or rotate that order. Try the slot after
+                // the previous one first, which usually saves the hash lookup.
                 let guess = listed.last().map_or(0, |slot| slot + 1);
                 let is_wanted = |entry: &Entry| {
                     entry.index == index && entry.topic.id == sent.topic_id && entry.topic.name.get() == sent.topic
@@ -247,11 +249,13 @@ impl FetchState {
         if self.has_duplicates() {
             self.remove_if(|entry| entry.is_duplicate);
         }
-        // Free the cancelled waits. The next request finds the changes that are dropped here by their versions.
+        // Remove the cancelled waits. This also discards wake-ups, which is safe because the next request compares the
+        // versions of all partitions.
         while self.waits.try_next().is_some() {}
     }
 
-    /// Charges the state to `budget`. Returns false if it does not fit, and must not outlast the request.
+    /// Reserves the state's memory from `budget`. Returns false if it does not fit; the caller must then drop the state
+    /// at the end of the request.
     pub(super) fn reserve(&mut self, budget: &Arc<Budget>) -> bool {
         // Free slots count too, because the tables do not shrink.
         let bytes = self.slots.len() * ENTRY_BYTES + self.name_bytes;

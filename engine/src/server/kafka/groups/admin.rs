@@ -61,7 +61,8 @@ pub async fn describe_groups<'a>(
             Err(error) => Err(error),
         };
         let mut group = describe(name.echo(), found, context.version);
-        // As before version 6, this includes a missing group. `walrus-cli` asks before it creates one.
+        // Report the authorized operations for a group that does not exist too, as versions before 6 do. `walrus-cli`
+        // asks for them before it creates a group.
         if include_authorized_operations && matches!(group.error_code, Code::None | Code::GroupIdNotFound) {
             group.authorized_operations = context.session.authorized_operations(Resource::Group(group.group_id));
         }
@@ -75,7 +76,7 @@ pub async fn delete_groups<'a>(
     request: DeleteGroupsRequest<'a>,
 ) -> DeleteGroupsResponse<'a> {
     let DeleteGroupsRequest { mut groups_names } = request;
-    // A second attempt would report that the group was not found.
+    // Remove repeated names. The second deletion of a group would report that it was not found.
     let mut seen = HashSet::new();
     groups_names.retain(|name| seen.insert(*name));
     let mut results = Vec::with_capacity(groups_names.len());
@@ -106,7 +107,8 @@ fn describe(group_id: &str, found: Result<Description, GroupError>, version: i16
         }
         Err(error) => return DescribedGroup { error_code: Code::from(&error), ..dead },
     };
-    // The protocol, the subscriptions and the assignments of a rebalancing classic group may not belong together.
+    // While a classic group rebalances, its protocol, subscriptions and assignments may be inconsistent with each
+    // other, so they are omitted until it is stable.
     let is_shown = group.group_type != GroupType::Classic || group.state == "Stable";
     let members = group.members.into_iter().map(|member| DescribedGroupMember {
         member_id: member.id,
@@ -117,7 +119,8 @@ fn describe(group_id: &str, found: Result<Description, GroupError>, version: i16
         member_assignment: if is_shown { member.partitions } else { Vec::new() },
     });
     DescribedGroup {
-        // The response has no other field for this. Clients ignore a message that comes without an error code.
+        // The response has no field for consumers that wait to join with the other protocol, so the error message
+        // reports them. That is harmless, because clients ignore a message without an error code.
         error_message: group.waiting.map(|protocol| match protocol {
             GroupType::Classic => "consumers with group.protocol=classic are waiting until all members have stopped",
             _ => "consumers with group.protocol=consumer are waiting until all members have stopped",

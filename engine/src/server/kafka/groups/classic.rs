@@ -71,7 +71,7 @@ pub async fn sync_group<'a>(context: &RequestContext<'_>, request: SyncGroupRequ
         }
         Err(error) => Err(error),
     };
-    // After a success, the coordinator has checked that this is the group's protocol.
+    // Echo the request's protocol on success, because the coordinator has then checked that it is the group's.
     let (protocol_type, protocol_name) = if synced.is_ok() { protocol } else { (None, None) };
     SyncGroupResponse {
         error_code: code(&synced),

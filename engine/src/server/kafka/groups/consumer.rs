@@ -43,7 +43,8 @@ pub async fn consumer_group_heartbeat(
     let reply = match replying.await {
         Ok(reply) => reply,
         Err(GroupError::OldConnection) => {
-            // After an error, a client would retry on the same connection.
+            // This heartbeat may have been delayed on a connection that the member has since replaced. Close the
+            // connection, so that a live client retries on a new one. After an error code, it would retry on this one.
             let text = "ConsumerGroupHeartbeat arrived on an old connection; it may be delayed";
             return Err(Close::Rejected(BrokerError::new(ErrorKind::BadRequest, text)));
         }
@@ -75,7 +76,7 @@ pub fn subscribed_topics(
 ) -> Result<Option<BTreeSet<String>>, ApiError> {
     let Some(names) = names else { return Ok(None) };
     let checked = names.iter().map(|name| name.topic(session, Operation::Describe).map(str::to_owned));
-    // A name that no topic can have must not keep the member from its other topics.
+    // Drop names that no topic can have. Failing the heartbeat would cut the member off from its other topics.
     checked.filter(|name| !matches!(name, Err((Code::UnknownTopicOrPartition, _)))).collect::<Result<_, _>>().map(Some)
 }
 
@@ -183,8 +184,8 @@ fn describe_consumers(
     })
 }
 
-/// Converts sorted partitions, and omits deleted topics. Fails if the client may not describe one of the others,
-/// because it would take the rest for the whole assignment. The error does not name that topic.
+/// Converts sorted partitions, and omits deleted topics. Fails if the client may not describe one of the topics,
+/// because it would mistake a filtered list for the whole assignment. The error does not name that topic.
 pub fn describe_assignment<'a>(
     context: &RequestContext<'_>,
     partitions: impl IntoIterator<Item = &'a PartitionRef>,

@@ -143,7 +143,8 @@ fn check_offset(
     if metadata.len() > METADATA_BYTES_MAX {
         return Err(Code::OffsetMetadataTooLarge);
     }
-    // A Java consumer that resumed from an epoch in the future would ignore `Metadata` until the partition reached it.
+    // Store the leader epoch only if the partition has reached it. A Java consumer that resumed from a higher epoch
+    // would ignore `Metadata` until the partition had caught up with that epoch.
     let is_past =
         leader_epoch >= 0 && current_epoch(&context.broker.context, id).is_some_and(|now| leader_epoch <= now);
     Ok((id, Committed { offset, leader_epoch: is_past.then_some(leader_epoch), metadata: metadata.into() }))
@@ -163,7 +164,7 @@ pub async fn offset_fetch<'a>(
     let mut seen = HashSet::new();
     for group in groups {
         if seen.insert(group.group_id) {
-            // Tools send neither a member id nor an epoch.
+            // Consumers send their member id and epoch, which are checked. Admin tools send neither.
             let member = group.member_id.filter(|_| group.member_epoch >= 0).map(|id| (id, group.member_epoch));
             response.groups.push(offsets_of(context, group.group_id, member, group.topics, require_stable).await);
         }
@@ -207,7 +208,8 @@ async fn offsets_of<'a>(
         (topic.name.echo().into(), topic.partition_indexes, allowed)
     };
     let requested: Vec<(Cow<'a, str>, Vec<i32>, _)> = match requested {
-        // Only version 1 has no field for the error of a whole group.
+        // An error of the whole group is returned without partitions. Version 1 has no field for such an error, so it
+        // gets the error in each partition.
         _ if error_code != Code::None && context.version > 1 => Vec::new(),
         Some(topics) => topics.into_iter().map(check).collect(),
         None => partitions_in(context, found.keys().chain(&unstable))

@@ -84,7 +84,7 @@ message! {
         leader_epoch: i32 = -1,
         replica_nodes: Vec<i32>,
         isr_nodes: Vec<i32>,
-        /// Never null, although the schema allows that: the Java client fails on it.
+        /// Never null. The schema allows null here, but the Java client fails on it.
         eligible_leader_replicas: Vec<i32>,
         last_known_elr: Vec<i32>,
         offline_replicas: Vec<i32>,

@@ -31,10 +31,11 @@ type Waited = Result<Option<Code>, Close>;
 /// Admits a batch above `--max-frame-bytes` if its topic has a limit of its own that allows it.
 #[cold]
 fn check_large_batch(log: &Log, partition: &str, bytes: usize) -> Result<(), Code> {
-    // The topic may be new. Clients retry after this error, but not after `MESSAGE_TOO_LARGE`.
+    // The topic may be so new that this node does not know it yet. Report it as unknown, because clients retry after
+    // that error, but not after `MESSAGE_TOO_LARGE`.
     let partition = log.partitions().get(partition).ok_or(Code::UnknownTopicOrPartition)?;
     let limit = partition.append_rules().max_batch_bytes.unwrap_or(0) as usize;
-    // The node that accepted the setting may have more memory than this one.
+    // Also apply this node's own limit. The topic's setting was validated by another node, which may have more memory.
     if bytes <= limit.min(log.context().config.batch_bytes_max()) { Ok(()) } else { Err(Code::MessageTooLarge) }
 }
 
@@ -97,7 +98,8 @@ impl Connection {
         Ok(partition)
     }
 
-    /// Validates a compressed batch, and charges that work at once, because the request may never complete.
+    /// Validates a compressed batch. Charges the decompression to the client's quota at once, because the request may
+    /// end before it reaches the usual charge.
     async fn validate_compressed(&mut self, batch: &mut RecordBatch<'_>) -> Result<(), BadBatch> {
         let validated = self.validator.validate(self.channel.broker.log.decoders(), batch).await;
         self.channel.charge_decompression(self.validator.cost(batch.total_bytes()));
@@ -177,7 +179,8 @@ impl Connection {
         }
     }
 
-    /// Asks the coordinator whether the partition is part of the transaction, unless it has just denied that.
+    /// Asks the coordinator whether the partition is part of the transaction. If the coordinator has already denied
+    /// that during this request, returns the error for the client instead.
     async fn wait_for_verification(
         &mut self,
         transaction: &mut Transaction<'_>,
@@ -186,7 +189,8 @@ impl Connection {
     ) -> Waited {
         let log = Arc::clone(&self.channel.broker.log);
         Ok(match transaction.result(&partition, producer) {
-            // A later leader may have stored the batch, and only it could recognize the duplicate.
+            // This node may no longer be the leader. A newer leader may already have stored the batch, and only that
+            // leader could recognize the duplicate, so send the client there instead of failing the batch.
             Some(Err(_)) if !log.knows_high_watermark(&partition) => Some(Code::NotLeaderOrFollower),
             Some(Err(code)) => Some(code),
             _ if self.is_past_leader_deadline() => Some(Code::NotLeaderOrFollower),
@@ -199,15 +203,18 @@ impl Connection {
 
     async fn wait_for_rollover(&mut self, partition: &Partition) -> Waited {
         let broker = &self.channel.broker;
-        // See `leader_wait`. A waiting request also holds its buffer, which other clients may need.
+        // Do not wait for a recovery if that would delay others (see `leader_wait`): either this connection's other
+        // partitions, or clients that need the memory of the read buffer that this request holds.
         let delays_others =
             matches!(self.produced_to, ProducedPartitions::Several) || self.channel.memory.buffers.is_scarce();
         if delays_others && broker.log.is_recovering(partition) {
             return Ok(Some(Code::NotLeaderOrFollower));
         }
-        // Wait in short steps, because a rollover that cannot finish turns into a recovery.
+        // Wait only briefly and let the caller retry, so that the check above runs again. A rollover that cannot finish
+        // turns into a recovery.
         let _ = self.channel.send_while(Box::pin(timeout(RETRY_INTERVAL, partition.wait_writable()))).await?;
-        // This node has only just learned who leads the next segment, so catching up would merely delay the hint.
+        // If another node leads the next segment, this node has only just learned that, so its metadata is current.
+        // Catching up again would only delay the response that redirects the client.
         self.has_caught_up |= matches!(partition.route(), Route::Node(_));
         Ok(None)
     }

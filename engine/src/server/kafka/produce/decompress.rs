@@ -6,11 +6,11 @@ use walrus_common::records::kafka::{BadBatch, Contents, RecordBatch};
 
 use crate::memory::decompression::{DecoderPermit, Decoders};
 
-/// Maximum size of a batch that is validated on the connection's own thread, compressed and decompressed. That takes
-/// a millisecond or two; for a typical batch, changing threads would cost more than the validation.
+/// Maximum size of a batch that is validated inline, before and after decompression. That takes a millisecond or two.
+/// Larger batches use `block_in_place`, which for a typical batch would cost more than the validation itself.
 const INLINE_INPUT_BYTES: usize = 64 << 10;
 const INLINE_OUTPUT_BYTES: usize = 512 << 10;
-/// A compressed batch counts as at least its decompressed size divided by this.
+/// For the quota, a compressed batch counts as at least its decompressed size divided by this.
 const COMPRESSION_RATIO_MAX: usize = 100;
 
 /// The validation state of one connection.
@@ -23,8 +23,9 @@ pub(in crate::server) struct Validator {
 }
 
 impl Validator {
-    /// Returns the bytes that the last batch costs beyond its size, even if it was invalid. With them, a byte rate also
-    /// bounds the CPU time.
+    /// Returns the bytes to charge to the quota for the last batch in addition to its size, even if it was invalid.
+    /// Without this charge, a client could stay within its byte rate and still use much CPU time, by sending small
+    /// batches that decompress to a huge size.
     pub(in crate::server) fn cost(&self, batch_bytes: usize) -> usize {
         (self.output_bytes / COMPRESSION_RATIO_MAX).saturating_sub(batch_bytes)
     }
@@ -46,7 +47,8 @@ impl Validator {
         batch: &mut RecordBatch<'_>,
         mut visit: impl FnMut(i32, &Contents),
     ) -> Result<(), BadBatch> {
-        // One read from the socket may hold thousands of batches.
+        // Yield once enough has been decompressed inline. One read from the socket may hold thousands of batches, which
+        // together would block the thread for a long time.
         if self.inline_bytes >= INLINE_OUTPUT_BYTES {
             self.inline_bytes = 0;
             tokio::task::yield_now().await;

@@ -33,7 +33,8 @@ pub(in crate::server::kafka) enum Redirect {
     /// No batch has been forwarded.
     #[default]
     NotNeeded,
-    /// The first batch was forwarded during the current read, which precedes the requests that piled up meanwhile.
+    /// The first batch was forwarded while the current read from the socket was handled. The requests that piled up in
+    /// the meantime arrive with the next read, so the size of this one says nothing about the backlog.
     Needed,
     /// A batch has been forwarded. The previous read from the socket had `backlog_bytes` of requests.
     Due { backlog_bytes: usize },
@@ -44,8 +45,9 @@ pub(in crate::server::kafka) enum Redirect {
 impl Redirect {
     /// Records that a read of `bytes` has been handled. Returns true if the client must be signalled now.
     ///
-    /// Requests pile up while a partition moves, and the client's next connection could overtake them. The signal
-    /// therefore waits for as long as the reads get smaller.
+    /// Requests pile up on the connection while a partition moves. If the client reconnected before they were handled,
+    /// batches on its new connection could overtake them. The signal is therefore delayed for as long as each read is
+    /// smaller than the one before, which shows that the backlog is still shrinking.
     fn record_read(&mut self, bytes: usize) -> bool {
         *self = match *self {
             Redirect::NotNeeded | Redirect::Signalled => return false,
@@ -68,7 +70,8 @@ impl Connection {
     ) -> Result<PartitionAppend, Close> {
         let broker = Arc::clone(&self.channel.broker);
         let limit = broker.context.config.request_timeout();
-        // Only the leader's own connections keep the batches of an idempotent producer in order.
+        // Do not forward the batch of an idempotent producer. The guards that keep its batches in order work only on a
+        // direct connection to the leader.
         let may_forward = kafka::Header::read(batch).is_some_and(|header| header.sequence.is_none());
         let name = internal_name(topic, index).filter(|_| may_forward);
         while let Some(partition) = name.as_ref().and_then(|name| broker.log.partitions().get(name)) {

@@ -55,7 +55,7 @@ const REQUESTS_MAX: usize = 1024;
 #[derive(Default)]
 pub(in crate::server) struct PendingProduces {
     queue: VecDeque<Reply>,
-    /// The sum over `queue`, at most [`UNRESERVED_BYTES`].
+    /// The sum of `unreserved_bytes` over `queue`. It is at most [`UNRESERVED_BYTES`].
     unreserved_bytes: usize,
     /// When an accepted batch last failed. Idempotent batches are rejected for [`FAILURE_WINDOW`] afterwards, so that
     /// they cannot overtake its retry.
@@ -151,7 +151,7 @@ impl Connection {
         if self.channel.pending_responses.unreserved_bytes + needed > UNRESERVED_BYTES {
             memory = self.channel.memory.replies.try_reserve(needed);
             if memory.is_none() {
-                // The arrays must not stay in memory during the wait.
+                // Drop the decoded request during the wait, because no reservation covers its arrays yet.
                 drop(sent);
                 memory = Box::pin(self.wait_for_reply_memory(needed)).await?;
                 sent = request.decode()?;
@@ -236,7 +236,8 @@ impl Connection {
             unreserved_bytes,
         });
         if has_record_errors {
-            // Their memory is not reserved, so only one response with them may be queued.
+            // The memory of record errors is not reserved from any budget. Wait until this response has left the queue,
+            // so that a connection holds at most one such response.
             self.channel.drain().await?;
             self.channel.pending_responses.restart_failure_window();
         }
@@ -253,7 +254,8 @@ impl Connection {
         let mut errors_left = RECORD_ERRORS_MAX;
         let mut partitions = partitions.iter_mut();
         for topic in topics {
-            // These codes are only given once the client's permission for the name has been checked.
+            // Using the unchecked name is safe here: a partition gets one of the codes below only after the client's
+            // permission for its topic has been checked.
             let name = topic.name.echo();
             for (sent, append) in topic.partition_data.iter().zip(&mut partitions) {
                 if append.code == Code::NotLeaderOrFollower {
@@ -274,8 +276,9 @@ impl Connection {
         hints.into_endpoints()
     }
 
-    /// Waits until a [`Reply`] of `bytes` may be queued. A small one waits only for those before it, so that a user's
-    /// slow consumers cannot stop its producers.
+    /// Waits until a [`Reply`] of `bytes` may be queued. A small reply waits only for the connection's earlier replies,
+    /// and needs no reservation. Otherwise a user's slow consumers could use up its reply memory and block its
+    /// producers.
     async fn wait_for_reply_memory(&mut self, bytes: usize) -> Result<Option<Reservation>, Close> {
         self.channel.drain().await?;
         let mut memory = ReplyMemory::default();
@@ -294,14 +297,16 @@ impl Connection {
 }
 
 impl PendingProduces {
-    /// Restarts the window in which batches sent behind a failed one are rejected. Called after a wait during which
-    /// such batches stayed unread.
+    /// Restarts the window in which idempotent batches are rejected after a failed one. Call it after any wait during
+    /// which the connection did not read. The window could otherwise expire while the batches that were sent behind the
+    /// failed one are still unread, and they would overtake its retry.
     pub(super) fn restart_failure_window(&mut self) {
         self.failed_at = self.failed_at.map(|_| Instant::now());
     }
 
     fn push(&mut self, reply: Reply) {
-        // Start replicating all partitions at once. They are awaited one by one, which would serialize the round trips.
+        // Start replicating all partitions now. `poll_responses` awaits them one by one, so each partition's round trip
+        // would otherwise begin only after the previous one had ended.
         for (_, accepted) in reply.partitions.iter().filter_map(|partition| partition.accepted.as_ref()) {
             if accepted.segment.has_other_replicas() {
                 accepted.segment.start_writing();

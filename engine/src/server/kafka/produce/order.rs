@@ -23,7 +23,8 @@ use walrus_common::records::kafka::ProducerSequence;
 
 use crate::server::kafka::errors::Code;
 
-/// Requests that arrive this soon after a leader wait expired were sent before the client could have seen the error.
+/// How long after an expired wait for a leader further requests fail without waiting. Requests that arrive this soon
+/// were sent before the client could have seen the error, so they must not overtake its retry.
 const EXPIRY_WINDOW: Duration = Duration::from_millis(500);
 /// How long idempotent batches are rejected after an accepted batch has failed. It is short because some clients retry
 /// only three times, 100 ms apart.

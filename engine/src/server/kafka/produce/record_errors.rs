@@ -36,7 +36,8 @@ impl Connection {
         let mut errors = Vec::new();
         let visit = |batch_index: i32, record: &Contents| {
             if batch_index == 0 {
-                // The validation starts again if it needs a larger decoder.
+                // The validation restarts at the first record if it needs a larger decoder. Discard the errors of the
+                // earlier attempt, which would otherwise be listed twice.
                 errors.clear();
             }
             let problem = if code == Code::InvalidTimestamp {

@@ -1,9 +1,10 @@
 //! Verifies the transactional batches of a `Produce` with their coordinator.
 //!
-//! The connection reads no further request meanwhile, so its batches stay in order, while the responses to earlier
-//! requests are still sent. Only the first batch of a transaction in each segment waits.
+//! The connection reads no further request during a verification, so its batches stay in order. It still sends the
+//! responses to earlier requests. Only a transaction's first batch in each segment needs a verification.
 //!
-//! In transaction version 2, the verification adds the partitions. Those of one request share a call and a commit.
+//! In transaction version 2 (KIP-890), the verification also adds the partitions to the transaction. All partitions of
+//! one request share one call to the coordinator, and one commit there.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,13 +42,15 @@ impl<'a> Transaction<'a> {
         self.id_hash
     }
 
-    /// Returns the latest result for a partition. A duplicate batch is acknowledged even if that is an error.
+    /// Returns the latest result of verifying a partition. An error does not always fail the batch: a duplicate of a
+    /// stored batch is still acknowledged.
     pub(super) fn result(&self, partition: &Partition, producer: Producer) -> Option<Result<Verified, Code>> {
         self.results.get(&(partition.id, producer)).copied()
     }
 
-    /// Verifies all batches of the request at once, each given with its topic and partition index. The append verifies
-    /// those that this skips, or whose segment rolls over.
+    /// Verifies the batches of a request with one call, each given with its topic and partition index. It skips
+    /// partitions that are not open for appends, and batches of another producer than the first. Those are verified one
+    /// by one when they are appended, as is a batch whose segment rolls over in the meantime.
     pub(super) async fn verify_all(&mut self, log: &Arc<Log>, batches: Vec<(&str, i32, &[u8])>) {
         let (mut first_producer, mut partitions) = (None, Vec::new());
         for (topic, index, batch) in batches {

@@ -5,7 +5,8 @@ use walrus_common::types::Offset;
 use crate::coordinators::groups::share::{Ack, AckType};
 use crate::server::kafka::messages::share::AcknowledgementBatch;
 
-/// Converts Kafka's batches, each of which has one type or one for each offset. Renewals need `may_renew`.
+/// Converts Kafka's acknowledgement batches to ranges of offsets. A batch has either one type for all its offsets, or
+/// one type for each. The type Renew is rejected unless `may_renew` is set.
 pub(super) fn parse(batches: &[AcknowledgementBatch], may_renew: bool) -> Result<Vec<Ack>, &'static str> {
     let mut acks: Vec<Ack> = Vec::new();
     let mut previous = -1;
@@ -22,7 +23,7 @@ pub(super) fn parse(batches: &[AcknowledgementBatch], may_renew: bool) -> Result
         };
         for (first, code) in (*first_offset as u64..).map(Offset).zip(acknowledge_types) {
             let kind = match code {
-                // With 0, the client says that the offset has no record.
+                // Type 0 is Kafka's Gap, with which the client says that the offset has no record.
                 0 | 1 => AckType::Accept,
                 2 => AckType::Release,
                 3 => AckType::Reject,

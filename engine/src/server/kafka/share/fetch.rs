@@ -1,7 +1,7 @@
 //! `ShareFetch` and `ShareAcknowledge`.
 //!
-//! Both acquire modes behave alike: `MaxRecords` always holds. A response never waits for `MinBytes`, because the locks
-//! of the records that it has are already running.
+//! Both acquire modes behave alike: a response never has more than `MaxRecords`. It also never waits for `MinBytes`,
+//! because the locks of the records that it already has would be running out during the wait.
 
 use std::collections::{BTreeMap, btree_map};
 use std::sync::Arc;
@@ -30,8 +30,8 @@ use crate::server::kafka::wire::{Records, Uuid};
 use crate::server::reply_memory::{ReplyMemory, SMALL_BYTES};
 
 const NO_LEADER: ShareLeader = ShareLeader { leader_id: -1, leader_epoch: -1 };
-/// Maximum wait of a client whose partition has moved. Its acknowledgements queue behind the fetch, and it is
-/// redirected only after those.
+/// Maximum time that a fetch waits for records once one of its partitions has moved to another leader. The client is
+/// redirected only after it has acknowledged its records, and those acknowledgements queue behind this fetch.
 const MOVED_WAIT_MAX: Duration = Duration::from_millis(50);
 
 /// What a request may acquire.
@@ -65,9 +65,10 @@ impl Connection {
         let epoch = sent.share_session_epoch;
         let Channel { broker, session, meter, .. } = &self.channel;
         let wait_ms = broker.context.config.max_fetch_wait_ms.min(sent.max_wait_ms.max(0) as u64);
-        // A response of one second's worth keeps the pauses short.
+        // Limit the response to what the quota allows per second, so that the pause after it is short.
         let rate = meter.rate(QuotaKind::Consume).map_or(usize::MAX, |rate| rate.get() as usize);
-        // A slow client keeps the memory of its response, so it must not get the rest of the budget.
+        // While reply memory is scarce, keep the response small. Its memory stays reserved until the client has read
+        // it, so a slow client could otherwise hold the rest of the budget.
         let spare = if self.channel.memory.replies.is_scarce() { SMALL_BYTES } else { usize::MAX };
         let limits = Limits {
             max_records: if epoch == CLOSE_EPOCH || sent.is_renew_ack { 0 } else { sent.max_records.max(0) as u64 },
@@ -205,7 +206,8 @@ async fn acquire(
     let mut memory = ReplyMemory::default();
     let mut has_caught_up = false;
     while let Some(mut exchange) = channel.send_while(Box::pin(kept.exchange(items, max_records, max_bytes))).await? {
-        // A step can take long, and the permission may have been revoked meanwhile. The next request gets that error.
+        // The exchange with the coordinator can take long, and the permission may have been revoked meanwhile. The
+        // records are then given back, and the client gets the authorization error with its next request.
         channel.session.refresh();
         let has_gone = exchange.is_late && has_peer_closed(channel.stream.socket());
         let may_send = !has_gone && kept.is_allowed(&channel.session, &exchange);
@@ -236,7 +238,8 @@ async fn acquire(
         {
             break;
         }
-        // Records for a client that has gone would use up a delivery.
+        // Before acquiring again, check that the client is still connected and its ACLs are unchanged. Records that are
+        // acquired for a client that has gone would use up one of their delivery attempts.
         channel.session.refresh();
         if channel.session.version() != acl_version || has_peer_closed(channel.stream.socket()) {
             break;

@@ -52,7 +52,8 @@ fn check_heartbeat(
         address: context.client_address,
         rack_id: sent.rack_id.map(str::to_owned),
         owner: session.owner().map(str::to_owned),
-        // The memory that is charged for a topic covers only a valid name.
+        // Drop invalid names. The coordinator charges memory for a subscribed topic as if its name were valid, so an
+        // overlong one would take more than was charged.
         topics: topics.into_iter().filter(|topic| valid_name(topic.as_bytes())).collect(),
         is_text: false,
     });

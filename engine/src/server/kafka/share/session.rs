@@ -30,8 +30,9 @@ use crate::server::kafka::wire::Uuid;
 /// The session epochs that open and close a session.
 pub(super) const OPEN_EPOCH: i32 = 0;
 pub(super) const CLOSE_EPOCH: i32 = -1;
-/// How long a former leader keeps a move from a client that still holds records of the partition. Once they know of
-/// it, franz-go and librdkafka drop their acknowledgements, because Kafka would have dropped the locks.
+/// Maximum time for which a former leader delays redirecting a client that still holds records of the partition. The
+/// delay lets the client acknowledge them. Once franz-go and librdkafka learn of the new leader, they discard their
+/// pending acknowledgements, because in Kafka the locks would have been lost.
 const REDIRECT_DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// A topic id and a partition index.
@@ -106,7 +107,7 @@ pub(in crate::server::kafka) struct KeptSession {
     pub(super) session: ShareSession,
     next_epoch: i32,
     fetched: BTreeMap<Key, Fetched>,
-    /// The duration that the coordinator last reported.
+    /// The lock duration that the coordinator last reported.
     pub(super) lock_ms: i32,
     memory: Option<Reservation>,
 }
@@ -123,7 +124,7 @@ impl KeptSession {
         let member = member.filter(|it| !it.is_empty()).ok_or_else(|| invalid("the member id must not be empty"))?;
         let is_same = |kept: &Self| kept.session.group() == group && kept.session.member() == member;
         if epoch == OPEN_EPOCH {
-            // A member that starts over after an error keeps its locks.
+            // If the same member opens a session again, as it does after an error, it keeps its locks.
             let earlier = kept.take().filter(|it| is_same(it)).map(|it| it.session);
             let session = earlier.unwrap_or_else(|| ShareSession::new(broker, group, member, RecordFormat::Kafka));
             *kept = Some(Box::new(KeptSession {
@@ -193,7 +194,8 @@ impl KeptSession {
         let wanted = wanted.collect();
         let exchanged = self.session.exchange(wanted, max_records, max_bytes).await;
         for item in items.values_mut() {
-            // An error of the whole request would make the client drop its session, and all its acknowledgements.
+            // Report the failure for each acknowledged partition. An error of the whole request would make the client
+            // drop its session, and with it all its acknowledgements.
             if std::mem::take(&mut item.has_acks)
                 && item.ack_result.is_ok()
                 && let Err(error) = &exchanged
@@ -236,7 +238,8 @@ impl Fetched {
         match (self.moved, error) {
             (Some(since), _) if !has_locks || since.elapsed() >= REDIRECT_DELAY_MAX => Code::NotLeaderOrFollower,
             _ if route == Route::Deleted => Code::UnknownTopicId,
-            // These come from a rollover or a deletion during the read, which the next step gets past.
+            // These errors mean that the segment rolled over or records were deleted during the read. The next fetch
+            // gets past that, so the client does not need to know.
             (_, None | Some(ErrorKind::NotReady | ErrorKind::OffsetOutOfRange { .. })) => Code::None,
             (_, Some(kind)) => code_of(kind),
         }
@@ -248,7 +251,8 @@ pub(super) async fn resolve(broker: &Broker, session: &Session, items: &mut Item
     let mut lookup = Lookup::default();
     let mut last: Option<(Uuid, Result<Arc<Partition>, Code>)> = None;
     for (&(topic_id, index), item) in items {
-        // The partitions of a topic need one check, and audit one denial.
+        // Reuse the lookup for consecutive partitions of one topic, so that they share one permission check and a
+        // denial is audited only once.
         let first = match last.take().filter(|(id, _)| *id == topic_id) {
             Some((_, first)) => first,
             None => match find_topic(broker, &mut lookup, topic_id).await {
@@ -279,7 +283,8 @@ async fn find_partition(
 ) -> Result<Arc<Partition>, Code> {
     let name = internal_name(&first.name, index).ok_or(Code::UnknownTopicOrPartition)?;
     let partition = lookup.partition(&broker.log, &name).await.map_err(|rejection| code_of(rejection.kind))?;
-    // The name may have passed to another topic during the lookup.
+    // The topic may have been deleted and re-created during the lookup by name, so check that the partition belongs to
+    // the same topic as `first`.
     let is_same_topic = partition.id >= first.id && !broker.context.metadata.view(|state| state.is_deleted(first.id));
     if is_same_topic { Ok(partition) } else { Err(Code::UnknownTopicId) }
 }

@@ -13,11 +13,13 @@ use walrus_common::types::NodeId;
 pub(super) use self::message::message;
 use super::errors::Code;
 
-/// Maximum length of a string in bytes. The compact encoding could express more, but a string from one client, such as
-/// a group name, may be sent to another in the plain encoding.
+/// Maximum length of a string in bytes, which is the most that the plain encoding can express. It applies to the
+/// compact encoding too, because a string from one client, such as a group name, may have to be sent to another client
+/// in the plain encoding.
 const STRING_BYTES_MAX: usize = i16::MAX as usize;
-/// Number of elements that all arrays of a request may have, unless [`Reader::allow_elements`] raises it. An element
-/// may take one byte in the request, but a hundred in the memory of the response.
+/// Maximum total number of elements in the arrays of a request, unless [`Reader::allow_elements`] raises it. The size
+/// limit of a request is not enough, because an element may take one byte there, but a hundred bytes of memory in the
+/// response.
 pub(super) const ELEMENTS_ALLOWED: usize = 1 << 18;
 
 /// Returns a node id as Kafka encodes it. Node ids are below 65536, so they fit.
