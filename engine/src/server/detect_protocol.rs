@@ -52,14 +52,17 @@ pub(super) fn classify(first: &[u8], kafka_bytes_max: usize) -> Option<Protocol>
         return Some(if is_typed { Protocol::Lines } else { Protocol::Text });
     }
     match first.get(PREFIX_BYTES)? {
-        // 0xff begins no text, but a negative API key. A Kafka client would take a text error for a huge response.
+        // The fifth byte is the high byte of a Kafka API key, which is 0 for every valid key. No text request begins
+        // with 0xff either, but a negative API key does. Treat that as Kafka too, because a Kafka client would misread
+        // a text error as the length of a huge response.
         0 | 0xff => Some(Protocol::Kafka),
         _ => Some(Protocol::Text),
     }
 }
 
-/// Returns true if these bytes begin a TLS `ClientHello`. Its header can pass for the length of a text frame, but no
-/// verb has the message type as its second letter.
+/// Returns true if these bytes begin a TLS `ClientHello`. The first four bytes alone could also be the length of a text
+/// frame. The sixth tells them apart: it is the handshake type 1 in TLS, and the second letter of the verb in a text
+/// request.
 pub(super) fn is_tls(first: &[u8]) -> bool {
     matches!(first, [0x16, 3, 0..=4, _, _, 1, ..])
 }

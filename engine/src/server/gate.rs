@@ -11,13 +11,17 @@
 //! ```
 //! Requests in flight, such as long polls, end when the node becomes isolated.
 //!
-//! Kafka connections are closed because clients refresh their metadata over a connection that they already have. An
-//! error code would keep them at this node, while every client tries another broker after a connection failure.
+//! An isolated node closes its Kafka connections instead of returning an error code. After an error, a client would
+//! refresh its metadata over a connection that it already has, and so stay with this node. After a connection failure,
+//! every client tries another broker.
 //!
-//! A new connection gets a TCP reset after a successful `ApiVersions`: clients take an orderly close before the first
-//! response for a TLS or SASL mismatch (franz-go then fails its buffered records) or for a very old broker. An
-//! established one gets an orderly close, which TCP retransmits. A reset is sent only once, and the fault that isolates
-//! the node may drop it. The client would then wait for its whole request timeout, long after the fault has ended.
+//! A new connection gets a successful `ApiVersions` response and then a TCP reset. After an orderly close before the
+//! first response, clients assume a TLS or SASL mismatch (franz-go then fails its buffered records) or a very old
+//! broker.
+//!
+//! An established connection gets an orderly close, which TCP retransmits until it arrives. A reset is sent only once,
+//! so the network fault that isolates the node could drop it. The client would then wait for its whole request timeout,
+//! long after the fault has ended.
 //!
 //! These requests do not wait at the gate:
 //! - Writes. The partition leader checks its own lease, so stale metadata can misroute a write but not acknowledge it.

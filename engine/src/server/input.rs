@@ -7,10 +7,12 @@
 //! A connection holds a buffer only while it has unhandled data. An idle connection uses no buffer, and a partial frame
 //! uses memory in proportion to the bytes received.
 //!
-//! Invariant: buffers of frames that are still arriving grow only within half of the budget. Beyond that a frame stays
-//! in the kernel's receive buffer until it is complete, so slow senders cannot take the memory that other requests
-//! need. A connection's first request grows only within a quarter, which leaves the other quarter to known clients.
-//! The frames of a user grow within half of that user's share instead.
+//! Invariant: the buffer of a frame that is still arriving grows only while at most half of the budget is in use. After
+//! that, the rest of the frame stays in the kernel's receive buffer until the frame is complete, so slow senders cannot
+//! take the memory that other requests need.
+//!
+//! For a connection's first request the limit is a quarter of the budget, so that new connections leave the second
+//! quarter to established ones. For a connection that belongs to a user, the limit is half of that user's share.
 
 use std::io;
 
@@ -44,7 +46,7 @@ pub struct Input {
     end: usize,
     /// True if the last read emptied the socket, so that the next one can report `WouldBlock` without a system call.
     socket_drained: bool,
-    /// The buffer was taken for one frame, and is released after it.
+    /// True if the buffer was sized for a single frame. It is then released as soon as that frame has been handled.
     is_for_one_frame: bool,
     /// Holds the unhandled bytes while there is no buffer: a partial frame, or a few requests behind one that waits.
     stash: Vec<u8>,
@@ -86,7 +88,8 @@ impl Input {
 
     /// Reads from the socket once. `missing` is the number of bytes that the partial frame still needs.
     ///
-    /// If `may_pause` is set, it reads so little that the buffer can be released at the start of every frame.
+    /// Set `may_pause` if a quota can pause the connection. The read is then kept so small that the bytes after any
+    /// complete request fit in the stash, so the connection can release its buffer before it pauses.
     pub fn fill(
         &mut self,
         stream: &Stream,
@@ -144,8 +147,8 @@ impl Input {
 
     /// Ensures that there is a buffer with free space at its end. Returns false if the budget does not allow it.
     ///
-    /// The buffer of a large frame grows as the frame arrives, so a declared length alone reserves no memory. The
-    /// exception is an overdraft buffer.
+    /// The buffer of a large frame grows as the frame arrives, so a client cannot reserve memory merely by declaring a
+    /// large length. The exception is an overdraft buffer, which is allocated for the whole frame at once.
     fn ensure_capacity(&mut self, stream: &Stream, buffers: &ReadBuffers, missing: usize) -> bool {
         if self.start == self.end && self.is_for_one_frame {
             // The frame has been handled, and other connections may be waiting for this memory.
@@ -161,8 +164,10 @@ impl Input {
             if (is_small || buffers.has_spare(bytes + kept_free)) && self.move_to(buffers.try_take(bytes), false) {
                 return true;
             }
-            // These buffers end with the frame, so that the next one does not begin there. If all connections wait in
-            // the middle of a frame that the kernel cannot hold, one of them continues beyond the budget.
+            // The buffer cannot grow gradually. If the kernel has the whole rest of the frame, take a buffer for it.
+            // Otherwise try an overdraft buffer, which may exceed the budget: without one, all connections could wait
+            // forever in the middle of frames that the kernel cannot hold. Both kinds end exactly where the frame does,
+            // so that no part of the next frame is read into them and keeps them in use.
             let bytes = rest + missing.max(wanted);
             let complete = stream.has_received(missing).then(|| buffers.try_take_exact(bytes)).flatten();
             let buffer = complete.or_else(|| if is_small { None } else { buffers.try_take_overdraft(bytes) });

@@ -65,7 +65,8 @@ pub struct Listener {
 /// Accepts connections until shutdown, then gives them `DRAIN_TIMEOUT` to send their pending replies.
 pub async fn run(listeners: Vec<Listener>, status: Arc<Status>, login_runtime: Handle) {
     let broker = status.broker();
-    // One place per listener, because each holds one while it waits for a connection.
+    // The channel needs one place per listener, because each acceptor reserves a place before it waits for a
+    // connection.
     let (accepted, mut incoming) = mpsc::channel(listeners.len());
     let ports = Port::of_all(&listeners, &status, &login_runtime).into_iter().zip(listeners);
     let mut acceptors: JoinSet<()> =
@@ -76,8 +77,9 @@ pub async fn run(listeners: Vec<Listener>, status: Arc<Status>, login_runtime: H
     loop {
         tokio::select! {
             Some((socket, slot, port)) = incoming.recv() => {
-                // Tasks start in any order. If each took its own number, an abandoned connection could seem newer than
-                // its replacement, and a commit that was delayed on it would end the producer's next transaction.
+                // Number the connection here, in the order of arrival, because tasks start in any order. If each task
+                // took its own number, an abandoned connection could seem newer than its replacement, and an `EndTxn`
+                // that was delayed on it would end the producer's next transaction.
                 let number = broker.context.connections.accept();
                 connections.spawn(serve(socket, number, slot, port));
             }

@@ -18,9 +18,10 @@ const FULL_BYTES: usize = 256 << 10;
 const BLOCKED_BYTES: usize = 64 << 10;
 /// The same limit while the client is not reading and no reservation could be made.
 const UNCOUNTED_BYTES: usize = 16 << 10;
-/// Bytes of records that stay in the output when the rest is withdrawn.
+/// Bytes of records that stay in the output when `withdraw_records` drops the rest. Sending them shows when the client
+/// reads again, and keeps its timeout running until then.
 const KEPT_RECORD_BYTES: usize = 4 << 10;
-/// A client that has accepted this much is reading, however slowly.
+/// A blocked client counts as reading again once it has accepted this many bytes, which restarts its timeout.
 const PROGRESS_BYTES_MIN: usize = 64 << 10;
 /// Maximum buffer capacity that an idle connection keeps.
 const KEPT_IDLE_BYTES_MAX: usize = 256;
@@ -43,7 +44,8 @@ pub struct Output {
     accepted_bytes: usize,
     /// The reservation for a large reply, or for small replies that the client is not reading.
     memory: Option<Reservation>,
-    /// The reservation for a large response that had none when the socket blocked.
+    /// The reservation from the budget for unread responses. It is made when the socket blocks on a large response that
+    /// `memory` does not cover.
     unread: Option<Reservation>,
     /// When the socket blocked. Cleared once the client has accepted [`PROGRESS_BYTES_MIN`] or all of the output.
     blocked_since: Option<Instant>,
@@ -140,7 +142,8 @@ impl Output {
         if self.records[self.next_record..].iter().all(|piece| piece.in_memory().is_some()) {
             return self.poll_send_all(stream, cx, shares);
         }
-        // Each range is a system call of its own, and would otherwise end with a partial packet.
+        // Cork the socket while sending. Each file range needs its own system call, and each call would otherwise end
+        // with a partly filled packet.
         set_cork(stream.socket(), true)?;
         let sent = self.poll_send_all(stream, cx, shares);
         set_cork(stream.socket(), false)?;
@@ -159,7 +162,8 @@ impl Output {
                 if self.is_accepted() { stream.try_flush().map(|()| 0) } else { self.try_send(stream, &mut open) };
             self.is_unflushed = stream.has_unsent();
             match sent {
-                // The flush is complete, or the loan of a file range has lapsed.
+                // Either the TLS flush is complete, or a file range can no longer be sent because its loan has lapsed.
+                // In the second case, drop the remaining records; the caller reads them again.
                 Ok(0) if self.unsent_bytes() == 0 => self.next_record = self.records.len(),
                 Ok(bytes) => {
                     self.sent_bytes += bytes as u64;
@@ -191,19 +195,20 @@ impl Output {
         // A user can have thousands of connections, so each may keep only a little without a reservation.
         let unreserved_max = if shares.unread.user().is_some() { 2 * UNCOUNTED_BYTES } else { FULL_BYTES };
         if self.start > unsent.max(unreserved_max) {
-            // A client that never quite catches up would otherwise keep all that it has read in this buffer.
+            // Drop the part of the buffer that has been sent. The buffer is normally cleared when it is empty, so it
+            // would grow without limit for a client that keeps reading but never quite catches up.
             self.small = self.small[self.start..].to_vec();
             self.start = 0;
         }
         let is_large = unsent >= UNCOUNTED_BYTES || !self.records.is_empty();
         if self.memory.is_none() && unsent <= FULL_BYTES && (is_large || self.is_unflushed) {
-            // Without a reservation the connection stops reading requests earlier.
+            // The reservation is optional. Without it, `is_full` makes the connection stop reading requests earlier.
             let bytes = unsent.max(BLOCKED_BYTES);
             if shares.replies.has_spare(bytes) {
                 self.memory = shares.replies.try_reserve(bytes);
             }
         }
-        // A response of any size must be possible.
+        // Cap the reservation at half of the budget, so that even the largest response can get one.
         let bytes = unsent.min(shares.unread.limit() / 2);
         let is_covered = self.memory.iter().chain(&self.unread).any(|memory| memory.amount() >= bytes);
         if unsent > unreserved_max && !is_covered {

@@ -4,8 +4,9 @@
 //! few milliseconds. A blocked reply releases its records, which are still in the log, and reads them again one part at
 //! a time when the client has made progress. Any number of slow clients therefore leaves memory for the others.
 //!
-//! Records that are still in their files count against the budget too. If their loan lapses before they are sent, they
-//! are released in the same way. The second read always copies.
+//! Records that are to be sent directly from their files count against the budget too. If the store's loan of such a
+//! file range lapses before it is sent, the records are released in the same way. The second read always copies them
+//! into memory.
 //!
 //! The reply's length has been sent by then, so the second read must return the same bytes. If it does not, because the
 //! records were deleted or compacted in the meantime, the connection is closed.
@@ -26,7 +27,8 @@ use crate::broker::Broker;
 use crate::budget::Reservation;
 use crate::log::read::ReadRequest;
 
-/// How long a blocked reply keeps each MiB while memory is scarce. It is several times what reading again costs.
+/// How long a blocked reply may keep its records while memory is scarce, per MiB of its size. This is several times as
+/// long as it takes to read them again.
 const GRACE_PER_MIB: Duration = Duration::from_millis(5);
 /// How long a blocked Kafka reply keeps its records while memory is not scarce. A text reply keeps them until the frame
 /// timeout, because the record of a `GET` cannot be requested again if the second read fails.
@@ -52,7 +54,8 @@ pub(super) struct Part {
     skip: usize,
     /// `None` if the part cannot be read again.
     source: Option<Source>,
-    /// Identifies consecutive bytes of the part, each with their number. Set when the part is first released.
+    /// The length and fingerprint of each consecutive piece of the part, with which `reload` checks that it has read
+    /// the same bytes. Set when the part is first released.
     fingerprints: Vec<(usize, Fingerprint)>,
 }
 
@@ -132,7 +135,8 @@ impl Part {
         let reply_bytes_max = self.bytes.max(2 * broker.context.config.batch_bytes_max());
         let partition = broker.log.partitions().get(partition)?;
         let mut all = Vec::with_capacity(self.bytes);
-        // The same read may end earlier now: where it ends depends on the segment's index and on the replica.
+        // Several reads may be needed. Where a read ends depends on the segment's index and on the replica that serves
+        // it, so the same request may now return fewer records than it did.
         while all.len() < self.bytes && count > 0 {
             let request = ReadRequest { reply_bytes_max, format, ..ReadRequest::batches(offset, count, max_bytes) };
             let read = broker.fetch(&partition, request).await.ok()?;
@@ -140,12 +144,12 @@ impl Part {
                 return None;
             }
             (offset, count) = (read.next_offset, count.saturating_sub(read.count));
-            // Records that were appended since may follow.
+            // The read may also return records that were appended since, so cut it off at the original length.
             let mut add = |bytes: &[u8]| all.extend_from_slice(&bytes[..bytes.len().min(self.bytes - all.len())]);
             for chunk in read.buffers() {
                 match format {
                     RecordFormat::Plain => add(chunk),
-                    // `Fetch` has omitted the empty batches.
+                    // The original response omitted the empty batches, so omit them here too.
                     RecordFormat::Kafka => {
                         kafka::batches(chunk)
                             .filter(|(header, _)| !header.is_empty())
@@ -186,7 +190,8 @@ impl<O: PendingResponses> Channel<O> {
             }
             advance(&mut parts, self.output.take_accepted());
             parts.iter_mut().for_each(Part::release);
-            // The few bytes that stay in the output show when the client reads again, and keep its deadline running.
+            // Send the few bytes that `withdraw_records` has left in the output before reading anything again. That
+            // waits until the client reads, and disconnects it if it times out.
             self.drain_and_send().await?;
             advance(&mut parts, self.output.take_accepted());
             if parts.is_empty() {
@@ -212,7 +217,8 @@ impl<O: PendingResponses> Channel<O> {
             {
                 return Ok(true);
             }
-            // A reply that is still here fits in half of the budget, so it can be checked less often.
+            // Check less often the longer the reply has been blocked. That is safe, because a reply that is still kept
+            // after the grace period fits in half of the budget.
             interval = grace.max(blocked.min(BLOCKED_TIMEOUT) / 8);
         }
     }

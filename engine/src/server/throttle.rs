@@ -27,7 +27,8 @@ impl<O: PendingResponses> Channel<O> {
         self.meter.charge(&self.broker.buckets, kind, bytes)
     }
 
-    /// Charges the cost of decompression to the byte rate, or its time if the client has a quota on that.
+    /// Charges a decompression to the client's quotas. If the client has a quota on request time, the time is charged.
+    /// Otherwise `bytes` are charged to its produce rate.
     pub(super) fn charge_decompression(&mut self, bytes: usize) {
         if self.meter.is_timed() {
             self.charge_time();
@@ -45,12 +46,14 @@ impl<O: PendingResponses> Channel<O> {
 
     /// Sends replies until the pause is over, the quota changes or the broker shuts down.
     ///
-    /// Fails after a frame timeout if the client has closed the connection, and drops its waiting requests: handling
-    /// them would let it evade the quota. A shorter pause is served, as the client may have closed only its output.
+    /// Once per frame timeout, it checks whether the client has closed the connection, and fails if so. The requests
+    /// that the client has left are then dropped, because handling them would let it evade the quota. A shorter pause
+    /// skips the check, because the client may have closed only its sending side and still expect its replies.
     pub(super) async fn pause(&mut self, kind: QuotaKind, input: &mut Input) -> Result<(), Close> {
         input.release_memory();
         if input.holds_memory() {
-            // The input was read before the quota was set. It is still charged, which makes a later pause longer.
+            // The buffer holds too much input to be released, because it was read before the quota was set. Skip the
+            // pause, which must not hold memory. The input is still charged, which makes a later pause longer.
             return Ok(());
         }
         let interval = Duration::from_millis(self.broker.context.config.frame_timeout_ms);
@@ -76,8 +79,8 @@ impl<O: PendingResponses> Channel<O> {
         }
         self.restart_timeouts();
         match &self.lifetime {
-            // Only a read is paused after its session was checked. Without a second check, it could return records
-            // that were written hours after the session's end.
+            // A read is the only request that is paused after the session's expiry was checked, so check it again.
+            // Otherwise the read could return records that were written hours after the session had ended.
             Some(lifetime) if kind == QuotaKind::Consume => lifetime.check().map_err(Close::Rejected),
             _ => Ok(()),
         }

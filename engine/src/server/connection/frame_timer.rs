@@ -1,7 +1,9 @@
 //! The time limits for a frame that has begun to arrive.
 //!
-//! The frame timeout always applies. While the request memory is overdrawn, a large frame must also keep arriving.
-//! Other large requests are waiting then, and each stalled client in turn would hold the memory for a whole timeout.
+//! There are two limits. The frame timeout always applies. The second applies only while the request memory is
+//! overdrawn, that is, while a frame is being read into an overdraft buffer: a large frame must then also keep arriving
+//! at a minimum rate. Other large requests are waiting for memory at that point, and without this limit, one stalled
+//! client after another could block them for a whole frame timeout each.
 
 use std::time::Duration;
 
@@ -9,8 +11,8 @@ use tokio::time::Instant;
 
 /// The frame timeout restarts after this many bytes, so that a large frame can arrive over a slow link.
 const STRIDE_BYTES: usize = 4 << 20;
-/// A client has stalled if it sends less than this within a tenth of the frame timeout. Every socket's receive buffer
-/// holds this much, so a client can also send it while the broker does not read.
+/// A client counts as stalled if it sends less than this within a tenth of the frame timeout. The amount fits in every
+/// socket's receive buffer, so a healthy client can send it even while the broker is not reading.
 const STEP_BYTES: usize = 32 << 10;
 
 /// A moment, and the size of the partial frame at that moment.
@@ -28,7 +30,7 @@ pub(super) struct FrameTimer {
 }
 
 impl FrameTimer {
-    /// Starts timing a frame of which `bytes` had arrived `at` that time.
+    /// Starts timing a frame. `bytes` is the part of the frame that had arrived by the time `at`.
     pub(super) fn start(at: Instant, bytes: usize) -> Self {
         FrameTimer { stride: Mark { at, bytes }, step: Mark { at, bytes } }
     }
@@ -51,7 +53,8 @@ impl FrameTimer {
         self.stride.at + frame_timeout
     }
 
-    /// Returns how many more bytes the client should have sent by now, given that `bytes` have been read.
+    /// Returns how many bytes the client still has to send to meet the minimum rate, or `None` if they are not due yet.
+    /// `bytes` is the part of the frame that has been read so far.
     pub(super) fn overdue_bytes(&self, frame_timeout: Duration, bytes: usize) -> Option<usize> {
         (self.step.at.elapsed() >= frame_timeout / 10).then(|| (self.step.bytes + STEP_BYTES).saturating_sub(bytes))
     }

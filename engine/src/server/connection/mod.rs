@@ -36,10 +36,12 @@ use crate::log::partition::Partition;
 
 /// Delay before retrying when a memory budget is exhausted.
 const MEMORY_PAUSE: Duration = Duration::from_millis(10);
-/// The same delay for a connection's first request, so that a crowd of new connections costs little CPU time.
-/// The connections of a user take turns instead.
+/// The longest delay between such retries for the first request of a connection that has no user. It is longer, so that
+/// many new connections that wait for memory cost little CPU time. A user's connections do not need it, because only a
+/// limited number of them may retry at a time.
 const FIRST_REQUEST_PAUSE: Duration = Duration::from_millis(200);
-/// A connection lets other tasks run after it has read this many bytes. A fast client's socket is never empty.
+/// A connection yields to other tasks after it has read this many bytes. A fast client's socket always has data, so the
+/// task would otherwise never have to wait, and would keep its thread.
 const YIELD_BYTES: usize = 256 << 10;
 /// How long a closing connection waits for the client to read its last replies.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -104,7 +106,7 @@ pub(super) trait PendingResponses: Default {
 pub(super) struct Channel<O> {
     pub(super) stream: Stream,
     _seat: Seat,
-    /// `None` if the session has no end.
+    /// The time limit of the client's login, or `None` if the login never expires.
     pub(super) lifetime: Option<Box<Lifetime>>,
     /// The listener that accepted the connection.
     pub(super) port: Arc<Port>,
@@ -127,9 +129,11 @@ pub(super) struct Channel<O> {
     serving: bool,
     /// If true, the client may leave a reply unread until the idle timeout, as long as reply memory is not scarce.
     pub(super) allows_slow_reader: bool,
-    /// Replaces `--idle-timeout-ms` as the time that the client has for its next request, if it is shorter.
+    /// If set, the client must send its next request within this time, or within `--idle-timeout-ms` if that is
+    /// shorter.
     pub(super) next_request_timeout: Option<Duration>,
-    /// Extends the idle timeout of a member of a share group, whose records are released when its connection closes.
+    /// The longest duration of the share group locks that this client has taken. It is added to the idle timeout,
+    /// because closing the connection would release records that the client may still be processing.
     pub(super) longest_lock: Duration,
     timer: Pin<Box<Sleep>>,
 }
@@ -172,7 +176,8 @@ impl<O: PendingResponses> Channel<O> {
         self.lifetime.as_deref().filter(|lifetime| lifetime.is_renewable())
     }
 
-    /// Returns true if records can be sent from their files. TLS has to encrypt them first.
+    /// Returns true if records can be sent directly from their segment files with `sendfile`. That is not possible with
+    /// TLS, which has to encrypt them in memory.
     pub(super) fn can_send_files(&self) -> bool {
         CAN_SEND_FILES && !self.stream.is_tls()
     }
@@ -207,8 +212,9 @@ impl<O: PendingResponses> Channel<O> {
                     return Ok(Event::Idle);
                 }
                 Filled::NoMemory => {
-                    // A first request keeps its deadline, or unauthenticated clients could hold their connections
-                    // indefinitely.
+                    // The wait for memory is not the client's fault, so it normally restarts the frame timeout. The
+                    // first request is an exception, because unauthenticated clients could otherwise hold their
+                    // connections for as long as memory is short.
                     let is_first = self.input.is_at_first_request();
                     if !is_first {
                         self.reset_frame_timer();
@@ -234,7 +240,8 @@ impl<O: PendingResponses> Channel<O> {
         }
         *read_first = false;
         if !self.may_read() {
-            // This must precede the timeout check in `poll_replies`.
+            // Restart the frame timeout before `poll_replies` checks it. Otherwise the client could time out in the
+            // middle of a frame only because the broker has stopped reading.
             self.reset_frame_timer();
         }
         self.poll_replies(cx)?;
@@ -276,7 +283,8 @@ impl<O: PendingResponses> Channel<O> {
 
     /// Encodes the replies of completed requests, sends as much as the socket accepts and checks the timeouts.
     fn poll_replies(&mut self, cx: &mut Context<'_>) -> Result<(), Close> {
-        // The result is irrelevant: either way, all possible replies are written and the task will be woken.
+        // It does not matter whether replies are still pending. The call has encoded all that are ready, and has
+        // registered the task to be woken for the others.
         let _ = self.pending_responses.poll_responses(cx, &self.broker, &mut self.output.small);
         if let Poll::Ready(sent) = self.output.poll_send(&self.stream, cx, &self.memory) {
             sent?;
@@ -363,7 +371,8 @@ impl<O: PendingResponses> Channel<O> {
         memory: &mut ReplyMemory,
         bytes: usize,
     ) -> Result<Result<(), BrokerError>, Close> {
-        // A request that waits for memory must not hold any that others wait for.
+        // Release the current reservation first. Otherwise several requests could each hold part of the budget while
+        // they wait for the parts that the others hold.
         *memory = ReplyMemory::default();
         self.retry_for_memory(|shares| memory.grow(&shares.replies, bytes)).await
     }
@@ -413,9 +422,11 @@ impl<O: PendingResponses> Channel<O> {
     pub(super) async fn end(&mut self, end: End) -> Result<(), Close> {
         self.drain_and_send().await?;
         match end {
-            // An idle client has already read its replies, so there is nothing to wait for.
+            // On shutdown, wait for a recently active client to read its last replies. A client that has been idle has
+            // already read them.
             End::Stop if self.last_request.elapsed() < LINGER_TIMEOUT => close_gracefully(&mut self.stream).await,
-            // TLS libraries report an end without `close_notify` as an error. The socket is closed either way.
+            // Send TLS's `close_notify`, because clients' TLS libraries report a close without it as an error. The
+            // result is ignored, because the socket is closed either way.
             _ if self.stream.is_tls() => drop(tokio::time::timeout(LINGER_TIMEOUT, self.stream.shutdown()).await),
             End::Stop | End::Client => {}
         }
@@ -442,7 +453,8 @@ impl<O: PendingResponses> Channel<O> {
 pub(super) async fn close_gracefully(stream: &mut Stream) {
     let mut scratch = vec![0; 4096];
     let read_out = async {
-        // With TLS this waits for the client too, if it has stopped reading.
+        // With TLS, `shutdown` writes to the socket, and blocks if the client has stopped reading. It must therefore be
+        // inside the timeout too.
         if stream.shutdown().await.is_ok() {
             while stream.read(&mut scratch).await.is_ok_and(|bytes| bytes > 0) {}
         }

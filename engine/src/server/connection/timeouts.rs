@@ -18,7 +18,9 @@ impl<O: PendingResponses> Channel<O> {
         let Some(deadline) = self.deadline() else { return Ok(()) };
         let may_stall = self.awaits_large_frame();
         let next_check = || if may_stall { deadline.min(Instant::now() + STALL_CHECK_INTERVAL) } else { deadline };
-        // Resetting the timer for every later deadline would be costly, so it is moved forward only when it fires.
+        // Every request moves the deadline to a later time, and resetting the timer each time would be costly. The
+        // timer is therefore reset here only for an earlier deadline. If it fires too early, the loop below sets it
+        // again.
         if next_check() < self.timer.deadline() {
             self.timer.as_mut().reset(next_check());
         }
@@ -41,7 +43,8 @@ impl<O: PendingResponses> Channel<O> {
         !self.serving && self.frame.is_some() && self.input.needs_buffer(self.missing)
     }
 
-    /// Returns true if the client must give way to others. Bytes that wait in the kernel count as sent.
+    /// Returns true if the request memory is overdrawn and the client is sending its frame too slowly, so that it must
+    /// be disconnected to free the memory. Bytes that wait in the kernel's receive buffer count as sent.
     fn has_stalled(&self) -> bool {
         let timeout = Duration::from_millis(self.broker.context.config.frame_timeout_ms);
         let overdue = self.frame.and_then(|frame| frame.overdue_bytes(timeout, self.input.bytes().len()));

@@ -1,8 +1,9 @@
 //! Ends a session when its token or certificate expires, or after `--max-session-ms`, unless the client logs in again
 //! on the same connection (KIP-368).
 //!
-//! No request starts on an ended session, other than that login. No timer closes the connection, because an idle Java
-//! client logs in again only before its next request.
+//! Once a session has ended, the only request that it may start is that login. The expiry is checked when a request
+//! arrives, not by a timer. An idle Java client logs in again only just before its next request, so a timer would close
+//! its connection needlessly.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -23,8 +24,9 @@ const RENEWAL_INTERVAL: Duration = Duration::from_millis(250);
 /// Ten years. Clients convert the lifetime to nanoseconds, which must not overflow.
 const LIFETIME_MS_MAX: u64 = 10 * 365 * 86_400_000;
 
-/// Returns how long a session that begins now lasts, or `None` if it has no end. The length is zero if the proof has
-/// expired since it was checked, as a certificate can between the handshake and the first request.
+/// Returns how long a session that begins now lasts, or `None` if it has no end. The length is zero if the token or
+/// certificate has expired since it was checked, which can happen to a certificate between the TLS handshake and the
+/// first request.
 fn length_of(port: &Port, principal: &Principal) -> Option<Duration> {
     let left_ms = principal.expires_at_ms().map(|end| end.saturating_sub(clock::now_ms()));
     let limit_ms = port.broker.context.config.max_session_ms.filter(|_| port.auth == Auth::Sasl);
@@ -65,7 +67,7 @@ impl Lifetime {
         self.length
     }
 
-    /// Returns what checks this client's next login.
+    /// Returns the `Logins` that verifies this client's credentials when it logs in again.
     pub fn logins(&self) -> Logins {
         self.port.broker.security.as_ref().expect("sessions end only in secure mode").logins.for_client(self.host)
     }
@@ -84,8 +86,9 @@ impl Lifetime {
         Err(self.reject(text))
     }
 
-    /// Returns the lifetime that follows another login, whose last message arrived at `received`. After an error the
-    /// caller must close the connection. Only `Unauthenticated` is final.
+    /// Returns the new lifetime after the client has logged in again. `checked` is the result of verifying its
+    /// credentials, and `received` is when its last message arrived. After an error the caller must close the
+    /// connection. The client may retry after any error except `Unauthenticated`.
     pub async fn renew(self, checked: Result<Principal, LoginError>, received: Instant) -> Result<Self, BrokerError> {
         let principal = match checked {
             Ok(principal) if principal == self.principal => principal,
@@ -99,7 +102,7 @@ impl Lifetime {
         Ok(Lifetime { began_at: Instant::now(), length, ..self })
     }
 
-    /// Tells the operator why the session does not continue, and returns the error for the client.
+    /// Writes the reason why the session cannot continue to the audit log, and returns the error for the client.
     #[cold]
     pub fn reject(&self, text: &'static str) -> BrokerError {
         audit::login_failed(Some(self.principal.name()), self.host, text);

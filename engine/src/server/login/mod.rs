@@ -1,5 +1,6 @@
-//! The login phase, which turns an accepted socket into an [`Admitted`] client. Until then it is a [`PendingClient`],
-//! which holds an evictable slot and a small buffer, and does not count against `--max-connections`.
+//! The login phase, which turns an accepted socket into an [`Admitted`] client. Until then the client is a
+//! [`PendingClient`]. It does not count against `--max-connections`, and holds only a small buffer and a login slot,
+//! which a newer connection can take from it when the port is full.
 //!
 //! ```text
 //!              │ on the login thread, within 10 s │ on the request threads
@@ -65,12 +66,12 @@ enum Identity {
 /// Runs the login phase. Returns `None` if the connection has ended in it.
 pub(super) async fn admit(socket: TcpStream, slot: LoginSlot, port: Arc<Port>) -> Option<Admitted> {
     let host = socket.peer_addr().ok()?.ip().to_canonical();
-    // A failure only adds latency.
+    // The error is ignored, because the connection still works without `TCP_NODELAY`, only with more latency.
     let _ = socket.set_nodelay(true);
     let Some(thread) = &port.thread else {
         return admit_without_password(PendingClient::new(socket.into(), host, &port), None, slot).await;
     };
-    // A set, because dropping it ends the task.
+    // Unlike a `JoinHandle`, a `JoinSet` aborts its task when it is dropped, so the login ends with this future.
     let mut task = JoinSet::new();
     task.spawn_on(identify(net::detach(socket).ok()?, host, slot, Arc::clone(&port)), thread);
     let (stream, identity, slot) = task.join_next().await?.ok()??;
@@ -124,7 +125,8 @@ async fn identify(
     Some((stream.detach().ok()?, identity, slot))
 }
 
-/// Waits for the client's turn and does the TLS handshake, if any. Returns the principal unless the client must log in.
+/// Waits until the port's rate limit allows another login, and does the TLS handshake if the listener uses TLS. Returns
+/// the stream and the client's principal, which is `None` if the client still has to log in.
 async fn secure(
     socket: TcpStream,
     host: IpAddr,
@@ -134,7 +136,8 @@ async fn secure(
 ) -> Option<(Stream, Option<Principal>)> {
     let anonymous = (port.auth == Auth::Anonymous).then(|| port.anonymous());
     if !port.is_plaintext || anonymous.is_none() {
-        // Health checks connect and close without a word, which is worth neither a turn nor a log line.
+        // A TCP health check closes the connection without sending anything. Wait for the first byte, so that such a
+        // connection neither queues for a handshake nor logs a failure.
         net::peek_byte(&socket).await?;
         slot.wait_for_turn(|| net::has_peer_closed(&socket)).await?;
     }

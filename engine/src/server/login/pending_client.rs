@@ -26,7 +26,8 @@ use crate::server::{kafka, text};
 const BUFFER_BYTES: usize = 16 << 10;
 /// Maximum size of one read. The buffer grows only as bytes arrive.
 const READ_BYTES: usize = 4 << 10;
-/// Maximum number of requests before the login, which needs five. It bounds the CPU time of a connection.
+/// Maximum number of requests that a client may send until it has logged in. A login needs at most five. The limit
+/// bounds the CPU time that an unauthenticated connection can use.
 const REQUESTS_MAX: usize = 32;
 
 /// A client that has not been admitted. A method that returns `None` has ended the connection.
@@ -36,7 +37,7 @@ pub struct PendingClient<'a> {
     pub(super) stream: Stream,
     /// The unhandled input.
     pub(super) bytes: Vec<u8>,
-    /// When the first byte arrived, or until then when the wait for it began.
+    /// When the first byte of `bytes` arrived. While there is none, it is when the wait for it began.
     pub(super) since: Instant,
     requests: usize,
 }
@@ -51,7 +52,8 @@ pub struct Attempt {
 impl Attempt {
     pub fn begin(port: &Port) -> Self {
         let metadata = &port.broker.context.metadata;
-        // In this order, or the node could catch up between the two.
+        // Check `caught_up` before taking the snapshot. In the other order, the node could catch up in between, and an
+        // outdated snapshot would count as current.
         let is_current = metadata.caught_up().is_some();
         let access = Arc::clone(&metadata.access().borrow());
         Attempt { access, is_current }
@@ -71,7 +73,8 @@ impl<'a> PendingClient<'a> {
     async fn read(&mut self) -> Option<()> {
         loop {
             if self.stream.is_tls() {
-                // A few bytes can take long to decrypt, and `readable` does not yield while the client keeps sending.
+                // Yield before each read. Even a few bytes can take long to decrypt, and `readable` never yields while
+                // the client keeps sending, so one client could otherwise occupy the thread.
                 tokio::task::yield_now().await;
             }
             self.stream.readable().await.ok()?;
@@ -126,8 +129,8 @@ impl<'a> PendingClient<'a> {
         }
     }
 
-    /// Reads until the first request is complete, has filled the buffer or has failed. The normal connection reports
-    /// such a failure, as it does for any later request.
+    /// Reads until the first request is complete, fills the buffer, or fails by being too large, timing out or ending
+    /// early. Such a failure is not reported here. The admitted connection reports it, as for any later request.
     pub(super) async fn wait_for_first_request(&mut self) -> Option<Protocol> {
         let protocol = self.detect().await?;
         let frame_bytes_max = self.port.broker.context.config.max_frame_bytes;
@@ -168,7 +171,8 @@ impl<'a> PendingClient<'a> {
         None
     }
 
-    /// Tells the operator why the client cannot log in. `reason` must not quote the client, which may send a password.
+    /// Writes the reason why the client cannot log in to the audit log. `reason` must not quote the client's input,
+    /// which may contain a password.
     pub fn log_failure(&self, reason: impl Display) {
         audit::login_failed(None, self.host, reason);
     }
@@ -177,14 +181,16 @@ impl<'a> PendingClient<'a> {
     pub async fn demand_login<T>(&mut self, protocol: Protocol) -> Option<T> {
         self.log_failure("the client sent a request without logging in; configure it with SASL, a user and a password");
         if protocol == Protocol::Kafka {
-            // As in Kafka. Clients take an orderly close at this point for a SASL mismatch, and say so.
+            // Close without a response, as Kafka does. Clients interpret an orderly close at this point as a SASL
+            // mismatch, and report that to their user.
             return self.close_with(&[]).await;
         }
         let rejection = BrokerError::new(ErrorKind::Unauthenticated, "log in first, with AUTH <user> <password>");
         self.reject(protocol, &rejection).await
     }
 
-    /// Ends the connection. Kafka has no response for this, and a reset makes its clients try another node.
+    /// Ends the connection with an error. A text client receives the error. The Kafka protocol has no response for it,
+    /// so a Kafka client gets a TCP reset, which makes it try another node.
     pub async fn reject<T>(&mut self, protocol: Protocol, rejection: &BrokerError) -> Option<T> {
         if protocol == Protocol::Kafka {
             reset_on_close(self.stream.socket());
@@ -203,7 +209,8 @@ impl<'a> PendingClient<'a> {
         received: Instant,
     ) -> Result<Admission, BrokerError> {
         let user = checked.as_ref().map_or_else(|error| error.user.as_deref(), |principal| Some(principal.name()));
-        // Right and wrong passwords get the same answer, because either verdict could be out of date.
+        // Until this node has caught up, its users may be out of date, so it could accept an old password or reject a
+        // new one. Return the same retriable error whether or not the password has matched.
         if !attempt.is_current && user != Some(Principal::ADMIN) {
             return Err(not_caught_up(user, self.host));
         }

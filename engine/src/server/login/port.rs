@@ -1,7 +1,8 @@
 //! What the connections of one listener share: its rules for logins, and the limits on pending clients.
 //!
-//! Three things keep pending clients from slowing down those that have logged in. Slots bound their number, the pace
-//! bounds how often they may try, and the [`LoginThread`] keeps their handshakes out of the request threads' queues.
+//! Three things keep pending clients from slowing down those that have logged in. Each needs a login slot, which bounds
+//! their number. A rate limit, called the pace, bounds how often they may attempt a login. And the [`LoginThread`] runs
+//! their handshakes, so that those do not delay the threads that serve requests.
 
 use std::io;
 use std::net::IpAddr;
@@ -22,9 +23,9 @@ use crate::error::{BrokerError, ErrorKind};
 use crate::server::Listener;
 use crate::status::Status;
 
-/// Maximum number of pending clients of all listeners in secure mode. It bounds what strangers can leave in the
-/// kernel's socket buffers. A client gets the buffers for TLS and the login only with its turn, so the pace bounds
-/// those.
+/// Maximum number of pending clients of all listeners in secure mode. It bounds the data that unauthenticated clients
+/// can leave in the kernel's socket buffers. The broker's own buffers for TLS and the login are allocated only once the
+/// rate limit lets a client proceed, so that limit bounds them.
 const PENDING_MAX: usize = 4096;
 
 /// The thread that runs the TLS handshakes and logins of the client, admin and peer ports. Dropping it ends them.
@@ -43,7 +44,7 @@ impl LoginThread {
 
 impl Drop for LoginThread {
     fn drop(&mut self) {
-        // A task must not wait for a runtime to end.
+        // A plain drop would block until the runtime has stopped, which Tokio does not allow inside a task.
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
         }
@@ -79,7 +80,8 @@ pub struct Seat {
 }
 
 impl Seat {
-    /// Holds on to the connection's slot, because slots stand for all descriptors of clients.
+    /// Keeps the connection's login slot for as long as the connection lives, and exempts it from eviction. The slots
+    /// account for the file descriptors of all clients, not only of the pending ones.
     pub(super) fn keep(&mut self, slot: LoginSlot) {
         slot.protect();
         self.slot = Some(slot);
@@ -92,8 +94,9 @@ impl Port {
         let broker = status.broker();
         let thread = broker.security.is_some().then_some(login_runtime);
         let spare = fd_limit::for_client_strangers(fd_limit::limit());
-        // Pending clients also use the free connections. A full port closes new ones, so the spare descriptors alone
-        // would turn away most of a crowd that connects at once, as after a restart.
+        // There is a slot for each allowed connection, plus some for the spare file descriptors, so pending clients can
+        // also use the slots of connections that are not open. A port without a free slot closes new connections. With
+        // the spare descriptors alone, it would turn away most clients when many connect at once, as after a restart.
         let slots = LoginSlots::new(broker.connections.limit().saturating_add(spare.min(SLOTS)));
         let slots = if thread.is_some() { slots.with_pending_max(PENDING_MAX) } else { slots };
         let rates = Arc::<ConnectionRates>::default();

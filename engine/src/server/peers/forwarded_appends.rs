@@ -47,7 +47,8 @@ pub(super) async fn serve(broker: &Arc<Broker>, sender: &Sender, mut stream: Str
         let Some((kind, mut body)) = frame else { return Ok(()) };
         let was_large = body.len() > KEPT_BYTES;
         let index = body.try_get_u64_le().map_err(io::Error::other)?;
-        // After a timeout, proceed with the current metadata. Safety depends only on the epoch check.
+        // Apply the metadata that the sender had seen, so that both agree on the partition's leader. After a timeout,
+        // proceed with the current metadata. That is safe, because an append checks the epoch regardless.
         let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, broker.log.wait_applied(index)).await;
         let mut reply = vec![0; PREFIX_BYTES];
         reply.put_u8(kind);
@@ -116,8 +117,9 @@ async fn store(broker: &Arc<Broker>, sender: &Sender, mut body: &[u8], reply: &m
     Some(())
 }
 
-/// Returns the Kafka batch of a group, or `None` if it is malformed or has a producer id. The sender has validated it,
-/// but the topic's rules need what the validation finds out about its records.
+/// Returns the Kafka batch of a group, or `None` if it is malformed or has a producer id. The sender has already
+/// validated the batch. It is validated again because that also collects the facts about its records that the topic's
+/// rules are checked against.
 async fn batch_of<'a>(broker: &Broker, group: &ForwardedGroup<'a>) -> Option<RecordBatch<'a>> {
     let [bytes] = group.records[..] else { return None };
     let mut batch = RecordBatch::parse(bytes).ok().filter(|batch| batch.sequence.is_none())?;
@@ -182,7 +184,8 @@ async fn wait_for_commit(broker: &Arc<Broker>, group: Appended) -> WriteOutcome 
         let outcome = part.outcome(&broker.log, &partition).await;
         written.stored += outcome.stored as u32;
         if let Some(rejection) = outcome.rejection {
-            // This error does not apply to records in a later segment, whose outcome is therefore unknown.
+            // If the group continues in a later segment, this error does not apply to those records, and they may have
+            // been stored. Report the outcome as unknown in that case.
             let is_last = accepted.len() == 0;
             written.rest = Remainder::Rejected(if is_last { rejection } else { BrokerError::append_outcome_unknown() });
             break;

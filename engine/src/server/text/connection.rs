@@ -136,7 +136,8 @@ impl Connection {
                     self.channel.missing = missing;
                     input.consume(consumed);
                     if consumed > 0 && self.channel.meter.is_limited() {
-                        // Any pause must begin now, while the partial frame is still small.
+                        // Go round once more, so that a quota pause begins now. The partial frame is still small enough
+                        // for the stash, so the connection can release its read buffer during the pause.
                         continue;
                     }
                     return Ok(any);

@@ -31,7 +31,8 @@ impl Connection {
             let complete = rest[..length].strip_suffix(b"\n");
             let line = complete.unwrap_or(rest);
             let line = line.strip_suffix(b"\r").unwrap_or(line);
-            // The connection must end here: the rest of the line could pass for a request, or hide an HTTP version.
+            // Close the connection rather than skip the line. The rest of it could otherwise be executed as a request,
+            // and an overlong HTTP request line would escape the check in `reject`.
             if line.len() > bytes_max {
                 let text = format!("a line is longer than {bytes_max} bytes; send larger requests as frames");
                 return (consumed, Next::BadFrame(BrokerError::new(ErrorKind::FrameTooLarge, text)));
@@ -98,11 +99,12 @@ impl Connection {
     }
 }
 
-/// Decides whether the connection survives a line that is not a request.
+/// Returns the error for a line that is not a valid request. The error closes the connection if the line looks like
+/// HTTP.
 ///
-/// Any web page can make a browser send an HTTP request to this port, with requests of ours as its body. The request
-/// line comes first and never parses, because a topic cannot begin with `/`, so closing here keeps the body from
-/// running.
+/// Any web page can make a browser send an HTTP request to this port, with text protocol requests as its body. The HTTP
+/// request line comes first and never parses, because a topic name cannot begin with `/`. Closing the connection at
+/// that line keeps the body from being executed.
 fn reject(line: &[u8], error: &RequestError) -> Next<'static> {
     let bad_request = |text: &str| BrokerError::new(ErrorKind::BadRequest, text.to_owned());
     let is_request_line = line.rsplit(|&byte| byte == b' ').next().is_some_and(|word| word.starts_with(b"HTTP/"));

@@ -182,8 +182,8 @@ impl Batch {
         }
     }
 
-    /// Starts replicating all parts at once. They are awaited one by one, which would otherwise serialize the round
-    /// trips.
+    /// Starts replicating all parts now. `poll_complete` awaits them one by one, so each part's round trip would
+    /// otherwise begin only after the previous one had ended.
     fn start_replication(&self) {
         for (_, accepted) in self.parts.iter().filter_map(|part| part.accepted.as_ref()) {
             if accepted.segment.has_other_replicas() {

@@ -118,7 +118,8 @@ impl PutBatch {
             return Some(chosen);
         }
         let picked = partitions.pick(name, self.turn).filter(|_| !is_internal(name))?;
-        // Remember the choice even if there is only one partition, because more may be added.
+        // Remember the choice even if the topic has only one partition. If more are added, the connection must stay
+        // with this one to keep its records in order.
         if !name.contains('/') {
             if self.chosen.len() >= CACHED_TOPICS_MAX {
                 self.chosen.clear();
@@ -240,7 +241,7 @@ impl PutBatch {
     }
 
     fn find(&mut self, partitions: &PartitionRegistry, name: &str) -> usize {
-        // Producers tend to stay with one topic.
+        // Try the previous record's topic first, because producers tend to stay with one topic.
         if self.cached.get(self.last).is_some_and(|cached| &*cached.name == name && cached.partition.is_some()) {
             return self.last;
         }

@@ -32,7 +32,8 @@ use crate::server::reply_memory::ReplyMemory;
 
 /// Maximum number of share groups in which a connection is a member.
 const GROUPS_MAX: usize = 16;
-/// Interval at which a waiting `TAKE` checks that its client is still there, whose other locks would otherwise stay.
+/// Interval at which a waiting `TAKE` checks that its client is still connected. Otherwise the records that a
+/// disconnected client holds from earlier requests would stay locked until the wait ends.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 enum Failure {
@@ -130,7 +131,8 @@ impl Connection {
     }
 
     async fn take(&mut self, worker: &mut TextWorker, take: Take<'_>) -> Result<(), Failure> {
-        // A reply of one second's worth keeps the pause short, during which the client's other locks are running.
+        // Limit the reply to what the quota allows per second. That keeps the following pause short, which matters
+        // because the client's locks keep running out during it.
         let rate = self.channel.meter.rate(QuotaKind::Consume).map_or(u64::MAX, NonZeroU64::get);
         let max_bytes = fetch_bytes(&self.channel.broker, Some(rate.min(DEFAULT_FETCH_BYTES)));
         let leader_deadline = Instant::now() + self.channel.broker.context.config.request_timeout();
@@ -143,7 +145,9 @@ impl Connection {
             let bytes = exchange.bytes() + count * DELIVERY_OVERHEAD_BYTES;
             if count == 0 {
                 memory = ReplyMemory::default();
-                // An empty reply tells a worker that the queue is drained, so it needs the word of every leader.
+                // An empty reply tells a worker that the queue is drained, so send one only if that is certain. If it
+                // is not, for example because a partition has no leader, keep trying for at least the request timeout,
+                // and then fail.
                 let is_inconclusive = take.max_records > 0 && (exchange.is_inconclusive || !exchange.is_member);
                 let deadline = if is_inconclusive { take.deadline.max(leader_deadline) } else { take.deadline };
                 if take.max_records == 0 || !self.wait_for_records(worker, Take { deadline, ..take }).await? {
@@ -174,7 +178,8 @@ impl Connection {
 
     /// Returns true if another attempt is due, and false if the time is up or the client has gone.
     async fn wait_for_records(&mut self, worker: &TextWorker, take: Take<'_>) -> Result<bool, Failure> {
-        // One wait spans all checks, so that the connection keeps its place among the waiting workers.
+        // Keep polling the same future across the checks. A new wait after each check would lose the connection's place
+        // among the waiting workers.
         let mut waiting = pin!(worker.session().wait(take.max_records, take.deadline));
         loop {
             let woken = self.channel.send_while(pin!(timeout(CHECK_INTERVAL, &mut waiting))).await?;

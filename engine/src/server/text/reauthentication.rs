@@ -8,7 +8,7 @@ use crate::server::connection::Close;
 use crate::server::login::{Attempt, Credentials};
 
 impl Connection {
-    /// Returns the login in a request, if the session has an end that it can postpone.
+    /// Parses a request as a login. Returns `None` if it is not one, or if this connection's session cannot be renewed.
     pub(super) fn parse_login<'a>(&self, request: &'a [u8]) -> Option<Next<'a>> {
         self.channel.renewable_lifetime().and_then(|_| Credentials::parse(request)).map(Next::Login)
     }

@@ -51,8 +51,8 @@ async fn dispatch_gated(
     }
 }
 
-/// Waits for the lease. Fails if this node is isolated, or if the node that a `LEAVE` names has changed meanwhile: a
-/// repeated request must not remove the node's successor.
+/// Waits for the lease. Fails if this node is isolated. A `LEAVE` also fails if the node that it names has left or
+/// joined during the wait, because a repeated request could otherwise remove a new node with the same id.
 async fn wait_at_gate(broker: &Broker, request: Request<'_>) -> Result<(), BrokerError> {
     let generation = || if let Request::Leave { node_id, .. } = request { broker.generation(node_id) } else { None };
     let on_arrival = generation();
@@ -138,7 +138,8 @@ async fn dispatch(
         }
         Request::Metrics => return Ok(BrokerResponse::json(&Box::pin(status.metrics_for(session)).await)),
         Request::Topics => {
-            // Straight to text, because a tree of values for 100,000 rows would take hundreds of megabytes.
+            // Serialize the rows directly, because a `serde_json::Value` for 100,000 rows would take hundreds of
+            // megabytes.
             let json = serde_json::to_vec(&Box::pin(status.partitions(session)).await).unwrap_or_default();
             return Ok(BrokerResponse::Json(json.into()));
         }
@@ -177,7 +178,8 @@ async fn dispatch(
         }
     };
     if let BrokerRequest::Seek { topic, .. } | BrokerRequest::DeleteGroup { topic, .. } = broker_request {
-        // The leader proposes these, but only this node knows the client.
+        // Apply the client's quota on metadata changes here. The partition's leader proposes the change, but it may be
+        // another node, which does not know the client.
         broker.admit_mutations_of(topic).await;
     }
     broker.handle_with_report(broker_request, context, report).await
@@ -248,8 +250,9 @@ impl Connection {
             _ => (0, false),
         };
         let announced_bytes = (announced_bytes as usize).min(self.channel.broker.context.config.max_frame_bytes);
-        // Reserving ahead lets another node send a full reply. It is optional, because the request may have to wait for
-        // a leader; a request that waits for data reserves nothing.
+        // Reserve the memory in advance if it is spare, so that another node that serves the read can send a full reply
+        // at the first attempt. Only spare memory is used, because the request may hold it while it waits for a leader.
+        // A request that waits for new records reserves nothing.
         if !waits && self.channel.memory.replies.has_spare(announced_bytes) {
             let _ = memory.grow(&self.channel.memory.replies, announced_bytes);
         }
