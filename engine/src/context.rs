@@ -43,7 +43,8 @@ impl Context {
         }
     }
 
-    /// Returns a timeout for other nodes, extended by the current [backoff](walrus_peer::backoff).
+    /// Returns the timeout for a request to another node, multiplied by the current [backoff](walrus_peer::backoff)
+    /// factor, which grows while the cluster is overloaded.
     pub fn scaled(&self, timeout: Duration) -> Duration {
         self.peers.backoff().scale(timeout)
     }

@@ -63,7 +63,8 @@ pub enum ErrorKind {
     /// The producer's transaction does not allow the request, which had no effect. Nodes never send this to each other.
     #[serde(skip)]
     InvalidTransactionState,
-    /// The member does not hold an acknowledged record. Nothing has changed. Nodes never send this to each other.
+    /// The share group member has acknowledged a record that it does not hold. The request had no effect. Nodes never
+    /// send this to each other.
     #[serde(skip)]
     InvalidRecordState,
     /// The topic's cleanup policy does not allow the request, which had no effect. Nodes never send this to each other.
@@ -106,7 +107,8 @@ impl BrokerError {
     }
 
     pub fn unknown_topic(name: &str) -> Self {
-        // A client can send a name of any length, and a response may repeat this text for each partition.
+        // Truncate the name. A client can send one of any length, and a response may repeat this text for each
+        // partition.
         BrokerError::new(ErrorKind::UnknownTopic, format!("there is no topic {name:.260}"))
     }
 

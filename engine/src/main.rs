@@ -21,7 +21,7 @@ fn main() -> ExitCode {
     if arguments.subcommand().is_some() {
         return Tool::from_arg_matches(&arguments).unwrap_or_else(|error| error.exit()).run();
     }
-    // Not logged, because the log level is one of the settings.
+    // Print warnings directly. Logging has not started yet, because the log level is one of the settings.
     let warn = |warning| drop(writeln!(std::io::stderr(), "walrus: warning: {warning}"));
     let config = match config::load(&arguments, std::env::vars_os(), warn) {
         Ok(config) => config,
@@ -40,7 +40,7 @@ fn main() -> ExitCode {
         if let Err(error) = config.open_schema_registry() {
             return invalid(&error);
         }
-        // The exit code is the verdict, even if the reader has closed the pipe.
+        // Ignore a write error, such as a closed pipe. The exit code alone says whether the configuration is valid.
         let _ = write!(std::io::stdout(), "{}", config.listing);
         return ExitCode::SUCCESS;
     }

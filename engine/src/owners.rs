@@ -1,4 +1,4 @@
-//! Tells the parts of a node what a user's topics hold, and which quotas it has.
+//! Reports how much each user's topics hold, and which quotas the user has.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
@@ -14,7 +14,7 @@ use crate::error::{BrokerError, ErrorKind};
 /// A view of the local metadata by owner. Do not call it from within [`Metadata::view`].
 pub struct Owners {
     metadata: Metadata,
-    /// Locked after the metadata.
+    /// Lock order: take this lock only while holding the metadata's, never the other way round.
     index: Mutex<OwnerIndex>,
     /// The users whose topics have reached `max_storage_bytes`.
     full: RwLock<BTreeSet<String>>,
@@ -42,7 +42,7 @@ impl Owners {
         self.metadata.view(|state| self.index.lock().update(state).clone())
     }
 
-    /// Compares the stored bytes with the quotas, for [`Owners::check_storage`].
+    /// Recomputes which users have reached their storage quota. [`Owners::check_storage`] uses the result.
     pub fn update_storage(&self) {
         let full: BTreeSet<String> = self.metadata.view(|state| {
             let mut index = self.index.lock();

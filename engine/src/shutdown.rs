@@ -28,7 +28,7 @@ impl Default for Shutdown {
 }
 
 impl Shutdown {
-    /// Makes this node hand over every partition that it leads or is assigned from now on.
+    /// Makes this node hand over every partition that it leads, including any that it is assigned later.
     pub fn stop_leading(&self) {
         self.stage.send_replace(Stage::Leading);
     }

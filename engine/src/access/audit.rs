@@ -1,8 +1,8 @@
 //! The audit log: logins, denials and changes, as `tracing` events with the target `audit`.
 //!
-//! Text that comes from a client is logged with `Debug`, which escapes it, so that it cannot forge a line. Clients can
-//! fail far faster than a log can be written, so failures are limited. The limits and the counters belong to the
-//! process, as the log does.
+//! Text that comes from a client is logged with `Debug`, which escapes it, so that the client cannot forge a line.
+//! Clients can fail far faster than a log can be written, so only a limited number of failures is logged. The limits
+//! and the counters are global, because all nodes in a process share one log.
 
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -21,8 +21,8 @@ use crate::error::{BrokerError, ErrorKind};
 const TEXT_CHARS_MAX: usize = 255;
 /// The same for a description that contains such text. The longest valid ACL fits.
 const DESCRIPTION_CHARS_MAX: usize = 2200;
-/// The period of a [`LineLimit`]. Each of the two kinds of failure has its own, so that unauthenticated clients cannot
-/// hide the denials of a user.
+/// The period of a [`LineLimit`]. Failed logins and denials have separate limits, so that unauthenticated clients
+/// cannot use up the lines and hide the denials of a user.
 const WINDOW: Duration = Duration::from_secs(1);
 
 static LOGINS: AtomicU64 = AtomicU64::new(0);
@@ -67,7 +67,8 @@ impl Failures {
         }
     }
 
-    /// Counts a failure. Returns false if it must not be logged; a report of its number then follows.
+    /// Counts a failure. Returns false if it exceeds the limit and must not be logged. The number of omitted failures
+    /// is then logged after one `WINDOW`.
     fn count(&'static self, user: Option<&str>, host: IpAddr) -> bool {
         let (mut state, now) = (self.state.lock(), Instant::now());
         state.total += 1;
@@ -113,7 +114,7 @@ pub fn login(principal: &Principal, host: IpAddr, mechanism: &str) {
 /// Records a failed login or TLS handshake. `user` is the name that the client claimed, if it got that far. `reason`
 /// tells the operator what to do, and must not contain a secret.
 pub fn login_failed(user: Option<&str>, host: IpAddr, reason: impl Display) {
-    // A client can claim any name, so only its address counts.
+    // Apply the limit by address only. The name is unverified, so a client could evade a limit by name.
     if !FAILED_LOGINS.count(None, host) {
         return;
     }

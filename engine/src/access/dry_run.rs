@@ -1,7 +1,7 @@
-//! Logs what the ACLs would deny `ANONYMOUS` if this node were not half open.
+//! Logs what the ACLs would deny `ANONYMOUS` if this node were not running with `--migrate-security`.
 //!
-//! Until the operator has added ACLs, that is every request. Each permission is therefore logged once per minute, so
-//! that a busy producer does not hide the rare requests of another application.
+//! Until the operator has added ACLs, they would deny every request. Each permission is therefore logged once per
+//! minute, so that a busy producer does not hide the rare requests of another application.
 
 use super::{Operation, Resource, Session};
 use crate::logging::OncePerMinute;

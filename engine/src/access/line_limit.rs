@@ -1,4 +1,5 @@
-//! Shares the lines of the audit log, so that the failures of one user or address cannot hide those of another.
+//! Limits how many failures the audit log records per period. The limits apply per user and address, so that the
+//! failures of one cannot hide those of another.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,9 +10,9 @@ use walrus_security::login_slots::source_of;
 const PER_ADDRESS: usize = 50;
 /// Lines for one user at all addresses.
 const PER_USER: usize = 100;
-/// Beyond this many lines, only the first one of each user and address is logged.
+/// Once this many lines have been logged in total, only the first line of each pair of user and address is logged.
 const REPEATS_MAX: usize = 200;
-/// Lines in total, which also bounds the table.
+/// Maximum number of lines in total. It also bounds the size of the table that counts them.
 const LINES_MAX: usize = 1000;
 
 /// The lines that were logged in one period.

@@ -44,7 +44,8 @@ struct Login {
 
 impl Login {
     fn load_rules(&mut self) -> Rules {
-        // The first caller compiles the ACLs, which must not happen under the lock that the Raft thread needs.
+        // Clone the snapshot to release the channel's lock first. The first call of `rules` compiles the ACLs, and
+        // holding the lock meanwhile would block the Raft thread when it publishes a change.
         let access = Arc::clone(&self.access.borrow_and_update());
         self.version = access.version;
         access.rules(&self.principal, self.host)

@@ -1,11 +1,13 @@
 //! Accepts the admin port's connections, and keeps unauthenticated clients from blocking the port.
 //!
-//! A new connection has one of the port's [`LoginSlots`], which it can lose to a newer one and which expires. A health
-//! check or a failed login is answered from that slot and ends the connection. The first request that may read the
-//! cluster's data exchanges the slot for a seat, and only a connection with a seat is kept alive.
+//! A new connection gets one of the port's [`LoginSlots`]. A slot expires, and a newer connection can take it. A health
+//! check or a failed login is answered while the connection has only that slot, and the connection is then closed. With
+//! its first request that is allowed to read the cluster's data, the connection exchanges the slot for a seat, one of a
+//! fixed number of places for authorized clients. Only a connection with a seat is kept alive.
 //!
-//! In secure mode the port is paced, and its connections run on the login thread. A half-open node also takes
-//! plain HTTP, so that health checks and monitoring can be moved at leisure.
+//! In secure mode, TLS handshakes are rate limited, and the connections run on the login thread. A node with
+//! `--migrate-security` also accepts plain HTTP, so that health checks and monitoring can be switched to HTTPS at any
+//! time during the migration.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -33,7 +35,7 @@ use crate::broker::Security;
 use crate::budget::{Budget, Reservation};
 use crate::config::Config;
 
-/// Maximum number of connections with a seat. The requests of further ones wait for as long as their slot lasts.
+/// Maximum number of connections with a seat. Further connections wait for one until they lose their login slot.
 const SEATS: usize = 64;
 /// Delay before a connection asks for a seat again.
 const SEAT_PAUSE: Duration = Duration::from_millis(50);
@@ -129,19 +131,22 @@ async fn supervise(
     let _ = tokio::time::timeout(CONNECTION_TIMEOUT, served).await;
 }
 
-/// Errors need no handling: hyper has responded to a bad request, or the client is gone.
+/// Serves HTTP on one connection. Errors need no handling: either hyper has already responded to a bad request, or the
+/// client is gone.
 async fn serve(stream: Stream, client: &Client, admin: Option<&Arc<Admin>>) -> Option<()> {
     let handler = service_fn(move |request| async move { Ok::<_, Infallible>(respond(request, client, admin).await) });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_BYTES_MAX);
-    // Otherwise a client could cancel the delay and the audit of a wrong password by closing its connection.
+    // Keep handling a request after the client has closed its side. Otherwise a client could skip the delay and the
+    // audit of a wrong password by closing its connection.
     http.half_close(true);
     http.serve_connection(TokioIo::new(stream), handler).await.ok()
 }
 
 async fn secure(socket: TcpStream, host: IpAddr, slot: &LoginSlot, https: Option<&Https>) -> Option<Stream> {
     let Some(https) = https else { return Some(socket.into()) };
-    // Health checks connect and close without a word, which is worth neither a turn nor a log line.
+    // A TCP health check closes the connection without sending anything. Wait for the first byte, so that such a
+    // connection neither queues for a TLS handshake nor logs a failure.
     let first = net::peek_byte(&socket).await?;
     if first != HANDSHAKE_BYTE && https.is_optional {
         return Some(socket.into());

@@ -85,8 +85,8 @@ async fn reject(error: &LoginError, host: IpAddr, received: Instant) -> Failure 
     )
 }
 
-/// Returns the user and the password. A token counts as the password of the empty name, which is also how it is entered
-/// in a browser's dialog.
+/// Returns the user and the password from the `Authorization` header. A bearer token is returned as the password of an
+/// empty user name, which is also how a person enters a token in a browser's login dialog.
 fn credentials(headers: &HeaderMap) -> Option<(String, Password)> {
     let (scheme, encoded) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     if scheme.eq_ignore_ascii_case("bearer") {

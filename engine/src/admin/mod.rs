@@ -93,7 +93,8 @@ struct Admin {
     tokens: AuditedTokens,
     /// True if only this machine can connect.
     is_loopback: bool,
-    /// Builds the responses, which may take long and would delay logins.
+    /// The runtime on which responses are built. That can take long, and would delay logins if it ran on the login
+    /// thread with the rest of the connection.
     request_runtime: Handle,
 }
 
@@ -113,7 +114,8 @@ impl Admin {
                 async {
                     let (session, route) = self.authorize(request, client).await?;
                     client.take_seat(session.owner()).await;
-                    // A set, because dropping it ends the task.
+                    // Unlike a `JoinHandle`, a `JoinSet` aborts its task when it is dropped, so the work ends with the
+                    // request.
                     let (this, mut task) = (Arc::clone(self), JoinSet::new());
                     let user_turns = session.owner().map(|user| self.broker.turns.get(user, Turns::default));
                     let responding = async move { this.respond(route, &session).await };
@@ -137,10 +139,11 @@ impl Admin {
             None => (StatusCode::OK, "ready\n".to_owned()),
             Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")),
         };
-        // Failing for these would take nodes that serve everything else out of service, and hide them from the remedy.
+        // These problems are only warnings. Failing the check would take a node out of service although it serves
+        // everything else, and would make it unreachable for the command that fixes the problem.
         let damage = (self.broker.transactions.damaged() > 0).then(|| format!("warning: this node {DAMAGE_NOTICE}\n"));
         let tiering = self.status.tiering_metrics().problem.map(|problem| {
-            // In secure mode, the answer goes to clients that have not logged in, and the problem names the bucket.
+            // In secure mode, omit the details. They name the bucket, and `/readyz` needs no login.
             let is_public = self.broker.security.is_none();
             let problem = if is_public { problem.as_str() } else { "`walrus-cli cluster status` gives the reason" };
             format!("warning: this node {TIERING_NOTICE}: {problem}\n")
@@ -160,7 +163,8 @@ impl Admin {
         let route = Route::parse(request.uri())?;
         if !client.is_tls && self.needs_own_name(&route) && !names_this_machine(request) {
             if matches!(route, Route::Metrics) {
-                // Prometheus may use any name for this machine, so it still gets the series without topics and groups.
+                // Prometheus may scrape this machine under any host name, so do not reject the request. Serve only the
+                // series that name no topic or group.
                 return Ok((Session::without_permissions(), route));
             }
             let reason = "this path is not served under this host name; use localhost or the IP address, and make a \
@@ -190,7 +194,8 @@ impl Admin {
     /// Returns the session of a request over plain HTTP, whose credentials are never looked at.
     fn without_login(&self) -> Result<Session, Failure> {
         let metadata = &self.broker.context.metadata;
-        // Until it has caught up, a half-open node may not know that the cluster has become secure.
+        // Plain HTTP is allowed in open mode, and while the cluster is still half open. The node must have caught up to
+        // rely on the latter, because the cluster may have become secure while it was down.
         if self.broker.security.is_none()
             || (metadata.caught_up().is_some() && metadata.access().borrow().is_half_open())
         {
@@ -200,11 +205,13 @@ impl Admin {
         Err(Failure(StatusCode::SERVICE_UNAVAILABLE, reason.to_owned()))
     }
 
-    /// Returns true if, without logins, the route must be guarded against DNS rebinding: a web page can point its own
-    /// host name at any address that the browser reaches.
+    /// Returns true if a request without a login may use this route only under `localhost` or an IP address. That
+    /// prevents DNS rebinding, in which a web page points its own host name at this node in order to read from it
+    /// through the visitor's browser.
     fn needs_own_name(&self, route: &Route) -> bool {
         match route {
-            // A container listens on 0.0.0.0 even if its port is published on loopback.
+            // Records are protected whatever the listen address is, because a node in a container listens on 0.0.0.0
+            // even if its port is published only on loopback.
             Route::Records { .. } | Route::Record { .. } | Route::Search { .. } => true,
             _ => self.is_loopback,
         }
@@ -244,7 +251,7 @@ fn shows_group(session: &Session, group: &str) -> bool {
 
 /// Returns true if the request's host is `localhost` or an IP address, neither of which another site can take over.
 fn names_this_machine(request: &Request<Incoming>) -> bool {
-    // Browsers always name a host.
+    // Browsers always send `Host`, so a request without it cannot be a DNS rebinding attack.
     let Some(host) = request.headers().get(header::HOST) else { return true };
     Authority::try_from(host.as_bytes()).is_ok_and(|authority| {
         let host = authority.host();

@@ -107,8 +107,8 @@ pub(super) struct Search {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Cursor {
     pub partition: u32,
-    /// The offsets that remain, once the partition has been started. The end is fixed then. Otherwise a fast producer
-    /// could keep the search from ever reaching the next partition.
+    /// The offsets that remain to be searched, or `None` if the search of this partition has not begun. The end is
+    /// fixed when it begins. Otherwise a fast producer could keep the search from ever reaching the next partition.
     pub offsets: Option<Range<Offset>>,
 }
 

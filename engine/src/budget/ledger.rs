@@ -1,4 +1,4 @@
-//! What each user holds of one coordinator's state.
+//! Tracks how much of one coordinator's state each user owns.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
@@ -6,15 +6,17 @@ use std::sync::Arc;
 
 use super::{Budget, Reservation};
 
-/// Each internal partition has a limit of its own, so each needs its own sums. They also count in a budget of the node,
-/// which quotas and metrics read, until the ledger is dropped. State without an owner is not recorded.
+/// The bytes and items of each user in one partition of an internal topic.
+///
+/// Each such partition has its own memory limit, so each needs its own ledger. Until the ledger is dropped, its sums
+/// also count in a node-wide budget, which the quotas and metrics read. State without an owner is not recorded.
 pub struct Ledger {
     node: Arc<Budget>,
     by_owner: BTreeMap<String, Reservation>,
 }
 
 impl Default for Ledger {
-    /// Creates a ledger that counts nowhere else.
+    /// Creates a ledger that is not connected to a node-wide budget.
     fn default() -> Self {
         Ledger::new(Arc::new(Budget::new(0)))
     }

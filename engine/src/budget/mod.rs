@@ -1,7 +1,7 @@
 //! Limits that all clients of a node share, and how much of each a user holds.
 //!
-//! *Invariant:* a request of one user cannot take the rest of a budget; see [`may_grow`]. `admin`, the clients of open
-//! mode and the node's own work have no user here, and only the limit applies to them.
+//! *Invariant:* one user's requests cannot take all that is left of a budget; see [`may_grow`]. The `admin` user, the
+//! clients of open mode and the node's own work count as having no user, so only the total limit applies to them.
 
 mod ledger;
 #[cfg(test)]
@@ -18,7 +18,7 @@ pub use walrus_security::fair_share::may_grow;
 
 pub use self::ledger::Ledger;
 
-/// One value for each name, such as a user's, for as long as something refers to it.
+/// A table with one shared value per name, such as a user name. A value is dropped with its last `Arc`.
 pub struct WeakTable<T>(Mutex<Table<T>>);
 
 struct Table<T> {
@@ -120,14 +120,15 @@ impl Budget {
     /// for a partition leader must pass this test, so that the other half stays available to requests that make
     /// progress.
     ///
-    /// For a user it must fit in half of its share instead. Otherwise one user who holds its whole share would leave
-    /// nothing spare for the others.
+    /// For a user's share, the test is whether the user would hold at most half of what it may hold. With the test
+    /// above, one user who holds its whole share, which is half of the budget, would leave nothing spare for the
+    /// others.
     pub fn has_spare(&self, amount: usize) -> bool {
         let used = self.used() + amount;
         if self.user.is_none() {
             return used <= self.limit() / 2;
         }
-        // A share is half of the sum of what the user holds and what is free.
+        // A user may hold half of the sum of what it holds and what is free. Half of that is a quarter of the sum.
         let held = self.held() + amount;
         held <= (held + self.limit().saturating_sub(used)) / 4
     }
@@ -146,8 +147,8 @@ impl Budget {
         self.reserve_if(amount, |held, free| self.allows(held, amount, free))
     }
 
-    /// Like [`Budget::try_reserve`], but a user who holds nothing needs only the free memory. The largest message takes
-    /// about half of its budget, and would otherwise fit only on an idle node.
+    /// Like [`Budget::try_reserve`], but a user who holds nothing may take any amount that is free. The largest message
+    /// takes about half of the budget, so under the usual rule it would fit only on an idle node.
     pub fn try_reserve_message(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
         self.reserve_if(bytes, |held, free| held == 0 || self.allows(held, bytes, free))
     }
@@ -158,9 +159,11 @@ impl Budget {
             let free = self.limit().saturating_sub(used);
             (amount <= free && allows(held, free)).then_some(used + amount)
         };
-        // A request that keeps retrying must not raise `held` below, which would fail the user's smaller ones.
+        // Check once before changing anything. Otherwise a large request that keeps failing would briefly raise `held`
+        // at each retry, which could make the same user's smaller requests fail.
         grow(self.held(), self.used())?;
-        // The user is charged first. Otherwise two of its threads could each take what it may have only once.
+        // Add to the user's sum before the total. Otherwise two threads of one user could both pass the check with the
+        // same `held`, and together exceed the user's share.
         let held = if self.user.is_some() { self.held.fetch_add(amount, Relaxed) } else { 0 };
         if self.total.used.fetch_update(Relaxed, Relaxed, |used| grow(held, used)).is_ok() {
             return Some(Reservation { budget: Arc::clone(self), amount, items: 0 });

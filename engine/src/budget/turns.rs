@@ -1,9 +1,11 @@
 //! Keeps one user from filling the queues for reads, decoders and the console.
 //!
-//! Those are held briefly and granted in order, so the danger is a long queue: a user with 10,000 connections would put
-//! 10,000 jobs ahead of everyone else's. A job therefore first waits for one of its user's turns.
+//! These resources are held briefly and granted in order of arrival, so the danger is a long queue: a user with 10,000
+//! connections would put 10,000 jobs ahead of everyone else's. Each user therefore has a semaphore per queue, whose
+//! permits are called turns. A job needs one of its user's turns before it may join the queue.
 //!
-//! The turns belong to the connection's task, so that the read path does not have to know who is reading.
+//! The turns are stored in a task-local variable of the connection's task, so that the read path does not have to know
+//! who is reading.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -29,9 +31,10 @@ pub enum Queue {
     /// Pauses between attempts to reserve memory. Without turns, 10,000 waiting connections would make a million
     /// attempts per second.
     MemoryRetries,
-    /// Requests that may wait while they hold a response of megabytes, whose size the request does not tell.
+    /// Requests such as `DescribeGroups`, which may wait while they hold a response of megabytes. Their memory cannot
+    /// be reserved in advance, because the size of the response does not follow from the request.
     Descriptions,
-    /// The same for `CreateTopics`, which may also wait for a quota.
+    /// The same for `CreateTopics`. It has a separate queue, because it may also wait for a quota.
     Creations,
     /// See [`on_one_thread`].
     Threads,
@@ -41,7 +44,8 @@ pub enum Queue {
 pub struct Turns([Arc<Semaphore>; 9]);
 
 impl Default for Turns {
-    /// Allows half of the node's reads. It allows all small decoders, because fewer would leave cores idle.
+    /// Creates the turns in the order of `Queue`. A user may have half of the node's concurrent reads. It may use all
+    /// small decoders, because a lower limit would leave cores idle.
     fn default() -> Self {
         Turns([32, 32, 8, 2, 1, 64, 4, 4, 1].map(|turns| Arc::new(Semaphore::new(turns))))
     }
@@ -60,8 +64,9 @@ pub async fn take(queue: Queue) -> Option<OwnedSemaphorePermit> {
     turns.acquire_owned().await.ok()
 }
 
-/// Runs `work`, whose polls may take long, such that all such work of the current user occupies one thread at most.
-/// A few large requests could otherwise stop all of the runtime's threads. `work` holds no turn while it waits.
+/// Runs `work`, whose polls may take long, and allows only one such poll at a time for the current user. A few large
+/// requests could otherwise occupy all of the runtime's threads. The turn is held only during a poll, not while `work`
+/// waits.
 pub async fn on_one_thread<F: Future + Unpin>(mut work: F) -> F::Output {
     loop {
         let turn = take(Queue::Threads).await;
@@ -69,7 +74,8 @@ pub async fn on_one_thread<F: Future + Unpin>(mut work: F) -> F::Output {
             return output;
         }
         drop(turn);
-        // `work` has registered the task's waker.
+        // Suspend until the task is woken, and then poll again. No waker has to be registered here, because `work` has
+        // done so when it returned `Pending`.
         let mut is_woken = false;
         poll_fn(|_| if std::mem::replace(&mut is_woken, true) { Poll::Ready(()) } else { Poll::Pending }).await;
     }

@@ -124,8 +124,8 @@ impl Config {
 
     /// Returns the admin port to try if `--admin-port` is not set, where 0 is any free port.
     ///
-    /// Only the customary client ports have a counterpart. For an arbitrary one, the counterpart could be the client
-    /// or peer port of a node that starts later on this machine.
+    /// The default is the client port minus 1000, but only for the customary client ports from 9000 to 9999. For an
+    /// arbitrary client port, the result could be the client or peer port of a node that starts later on this machine.
     pub fn default_admin_port(&self) -> u16 {
         match self.client_listeners()[0].port {
             port @ 9000..=9999 => port - 1000,

@@ -59,7 +59,8 @@ pub(super) fn read<'a>(
         if let [(one, _), (other, _), ..] = &found[..] {
             return Err(LoadError(format!("{one} and {other} are the same setting; remove one of them")));
         }
-        // A variable that the flag declares itself, such as `RUST_LOG`, is shared with other programs and ranks lower.
+        // A flag can declare a variable of its own, such as `RUST_LOG`. Other programs read that too, so it is used
+        // only if the `WALRUS_*` variable is not set.
         let shared = || variables.remove_entry(setting.arg.get_env()?.to_str()?);
         if let Some((name, value)) = found.pop().or_else(shared) {
             let values = match setting.kind {
@@ -80,7 +81,8 @@ pub(super) fn read<'a>(
     Ok(assignments)
 }
 
-/// Splits at white space, because the items of some lists contain commas.
+/// Splits a list at white space, and at the setting's own delimiter if it has one. Commas do not separate items in
+/// general, because the items of some lists contain them.
 fn split_list(text: &str, delimiter: Option<char>) -> Vec<OsString> {
     let items = text.split(|letter: char| letter.is_whitespace() || Some(letter) == delimiter);
     items.filter(|item| !item.is_empty()).map(OsString::from).collect()

@@ -17,8 +17,9 @@ use super::{Config, ConfigError, DEV_DEFAULTS, Listed, Listing, command, environ
 
 /// The port that Kafka's clients and tutorials assume.
 const KAFKA_PORT: u16 = 9092;
-/// The settings that keep [`KAFKA_PORT`] closed. An operator who chooses ports may have given it to another node, and
-/// one who chooses a host may have a firewall that covers only the client port.
+/// If any of these settings is given, the node does not also listen on [`KAFKA_PORT`]. An operator who chooses ports
+/// may have assigned that one to another node, and one who chooses a host may have a firewall that covers only the
+/// client port.
 const PORT_SETTINGS: [&str; 5] = ["client-host", "client-port", "listener", "raft-port", "admin-port"];
 
 /// An invalid configuration. The message names the flag, the variable, or the file and line.
@@ -90,10 +91,10 @@ fn excluding<'a, 'b>(assignments: &'b [Assignment<'a>], setting: &Setting) -> Op
     assignments.iter().find(|other| other.is_active() && setting.conflicts.contains(&other.setting.name))
 }
 
-/// Adds the assignments of one source to those of the stronger sources.
+/// Adds the assignments of one source to `merged`, which holds those of the sources with higher precedence.
 ///
-/// Two settings that exclude each other are an error within a source. Across sources the stronger one wins, as it does
-/// for a single setting: `--listener` replaces the `client-port` of a file.
+/// Two settings that exclude each other are an error within a source. Across sources, the one with higher precedence
+/// wins, as it does for a single setting: `--listener` replaces the `client-port` of a file.
 fn merge<'a>(
     merged: &mut Vec<Assignment<'a>>,
     source: Vec<Assignment<'a>>,

@@ -18,7 +18,8 @@ impl Config {
         let defaults =
             self.topic_defaults.iter().filter(|it| matches!(&*it.name, "max.message.bytes" | "message.max.bytes"));
         let batch_bytes: usize = defaults.filter_map(|it| it.value.parse().ok()).max().unwrap_or(0);
-        // Larger values are rejected later, with a better message than the memory settings would get.
+        // Cap both sizes at the largest frame. A larger value is rejected later by its own check, whose message is
+        // clearer than an error about the memory settings that it would need.
         let batch_bytes = batch_bytes.min(CLIENT_FRAME_BYTES_MAX);
         let frame_bytes = self.max_frame_bytes.min(CLIENT_FRAME_BYTES_MAX);
         let needs = [

@@ -109,7 +109,7 @@ pub(super) fn parse_bytes(text: &str) -> Option<u64> {
 }
 
 pub(super) fn parse_millis(text: &str) -> Option<u64> {
-    // To humantime, `5M` means five months.
+    // Reject `M`. The user probably means minutes, but humantime reads `5M` as five months.
     let time = humantime::parse_duration(text).ok().filter(|_| !text.contains('M'))?;
     time.as_millis().try_into().ok().filter(|_| time.subsec_nanos().is_multiple_of(1_000_000))
 }
@@ -160,7 +160,8 @@ pub(super) struct Assignment<'a> {
 }
 
 impl Assignment<'_> {
-    /// Returns false for an empty list and for a switch that is off. Those override a value, but exclude nothing.
+    /// Returns false for an empty list and for a switch that is off. Such an assignment still overrides the same
+    /// setting from another source, but it does not conflict with other settings.
     pub fn is_active(&self) -> bool {
         self.values.first().is_some_and(|value| self.setting.kind != Kind::Switch || value == "true")
     }

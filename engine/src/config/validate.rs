@@ -26,7 +26,8 @@ pub(super) fn require(holds: bool, flag: &'static str, problem: &str) -> Result<
 
 /// Returns true if a URL has a user or a password before its host.
 fn has_login(url: &str) -> bool {
-    // A secret key may contain slashes, so the host cannot be told from the path.
+    // Look for `@` anywhere after the scheme. A secret key may contain slashes, so the first slash does not reliably
+    // end the host part.
     url.split_once("://").is_some_and(|(scheme, rest)| scheme != "file" && rest.contains('@'))
 }
 
@@ -99,7 +100,8 @@ impl Config {
         let is_name = |rack: &String| (1..=255).contains(&rack.len());
         require(self.rack.as_ref().is_none_or(is_name), "--rack", "must have 1 to 255 bytes")?;
         require(self.balance_delay_ms >= 100, "--balance-delay-ms", "must be at least 100")?;
-        // Repair waits for the pause after each fetch of 1 MiB.
+        // Balancing pauses after each fetch of 1 MiB to keep to this rate, and repair runs in the same task. A very low
+        // rate would therefore hold up repair.
         let is_too_slow = (1..1_000_000).contains(&self.balance_bytes_per_second);
         require(!is_too_slow, "--balance-bytes-per-second", "must be 0 or at least 1000000")?;
         require(self.max_connections >= 1, "--max-connections", "must be at least 1")?;
@@ -132,7 +134,8 @@ impl Config {
         require(self.frame_timeout_ms >= 1, "--frame-timeout-ms", "must be at least 1")
     }
 
-    /// Clients can read the settings, and neither of these URLs would use a login.
+    /// Rejects credentials in the URLs of `--remote-storage` and `--oauth-issuer`. They would not be used, and clients
+    /// could read them with `DescribeConfigs`.
     fn reject_credentials(&self) -> Result<(), ConfigError> {
         require(
             !self.remote_storage.as_deref().is_some_and(has_login),

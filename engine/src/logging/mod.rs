@@ -18,7 +18,8 @@ use tracing_subscriber::EnvFilter;
 
 pub(crate) use self::once_per_minute::OncePerMinute;
 
-/// Maximum size of the lines that wait, which is about 5,000 of them. As much again may be in the writer's hands.
+/// Maximum size of the queued lines, which is enough for about 5,000. The writer thread may hold the same amount again
+/// while it writes.
 const QUEUE_BYTES_MAX: usize = 1 << 20;
 /// How long an exiting process or a panicking thread waits for its last lines.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -31,7 +32,8 @@ pub fn start(filter: &str) -> io::Result<()> {
     std::thread::Builder::new().name("walrus-stderr".into()).spawn(|| {
         let mut reported = 0;
         loop {
-            // While the output rejects lines, the warning would be dropped too, and cause the next one.
+            // Report dropped lines only after a successful write. While stderr rejects lines, the warning would be
+            // dropped too, which would cause another warning, and so on forever.
             if STDERR.write_next(&mut io::stderr()) && dropped_lines() > reported {
                 let lines = dropped_lines() - reported;
                 reported += lines;
@@ -43,7 +45,8 @@ pub fn start(filter: &str) -> io::Result<()> {
     // The Avro library warns of each oddity in a schema and quotes it, so any producer could flood the log.
     let filter = EnvFilter::new(filter).add_directive("apache_avro=off".parse().expect("the directive is valid"));
     tracing_subscriber::fmt().with_env_filter(filter).with_ansi(colours).with_writer(|| &STDERR).init();
-    // The default hook locks stderr, so it would block for as long as the writer does.
+    // Replace the default panic hook. It locks stderr, so a panicking thread would block for as long as the writer
+    // thread is stuck.
     std::panic::set_hook(Box::new(|panic| {
         let thread = std::thread::current();
         let backtrace = Some(Backtrace::capture()).filter(|trace| trace.status() == BacktraceStatus::Captured);
@@ -106,7 +109,8 @@ impl Queue {
         state.is_writing = true;
         drop(state);
         let mut is_accepted = false;
-        // One write per line, because a pipe keeps only small writes apart from those of other processes.
+        // Write each line separately. Only small writes to a pipe are atomic, so a large one could be interleaved with
+        // the output of other processes.
         for line in lines.split_inclusive(|byte| *byte == b'\n') {
             is_accepted = output.write_all(line).is_ok();
             self.dropped.fetch_add(u64::from(!is_accepted), Ordering::Relaxed);
@@ -123,7 +127,7 @@ impl Queue {
     }
 }
 
-/// The formatter writes each event with one call.
+/// The formatter writes each event with one call, so an event is queued or dropped as a whole.
 impl Write for &Queue {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.push(line);

@@ -4,9 +4,9 @@
 //! than [`BUDGET_BYTES`] on a node.
 //!
 //! A job starts with an empty permit, which is enough for uncompressed batches, and [upgrades](Decoders::upgrade) it
-//! each time the decoder fails: first to one of the small decoders, then to the large one. Small decoders give up
-//! early, so that expensive batches queue only behind each other. A job holds one permit at a time and never waits for
-//! a client while it does.
+//! each time the decoder fails: first to one of the small decoders, then to the large one. A small decoder fails as
+//! soon as a batch exceeds its limits. Expensive batches therefore queue for the large decoder, and do not delay
+//! ordinary ones. A job holds one permit at a time, and never waits for a client while it does.
 
 use std::sync::Arc;
 
@@ -68,7 +68,8 @@ pub struct DecoderPermit {
     /// Where a small decoder is returned to.
     idle: Option<Arc<Mutex<Vec<Decoder>>>>,
     turn: Option<OwnedSemaphorePermit>,
-    /// Declared last, so that it is released after the decoder's memory.
+    /// Declared last, so that it is dropped after `decoder`. Otherwise the next job could allocate its decoder before
+    /// this one's memory is freed, and exceed the budget.
     slot: Option<OwnedSemaphorePermit>,
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-/// Ordered maps keep it deterministic in the simulation.
+/// The cache uses ordered maps instead of hash maps, so that it is deterministic in the simulation.
 pub struct Lru<K, V> {
     /// Each value with its weight, and the value of `uses` when it was last used.
     values: BTreeMap<K, (V, usize, u64)>,

@@ -56,8 +56,8 @@ impl ReadBuffers {
         self.pool.overdraft_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns true while the user has a buffer of [`ReadBuffers::try_take_overdraft`]. Without a user, returns true
-    /// while anyone has the node's.
+    /// Returns true while this share's user holds a buffer from [`ReadBuffers::try_take_overdraft`]. Without a user,
+    /// returns true while any connection holds the node's overdraft buffer.
     pub fn is_overdrawn(&self) -> bool {
         if self.budget.user().is_some() { self.budget.items() > 0 } else { self.overdraft_bytes() > 0 }
     }
@@ -88,13 +88,15 @@ impl ReadBuffers {
         Some(Buffer { bytes, pool: Arc::clone(&self.pool), reservation, _overdraft: None })
     }
 
-    /// Returns a buffer of `bytes` (above 0) beyond the spare memory, or `None` if another such buffer is in the way.
+    /// Returns an overdraft buffer of `bytes` (above 0), which is granted even if no memory is spare. Returns `None` if
+    /// the overdraft buffer that it would need is already in use.
     ///
     /// This prevents a deadlock: connections with partial frames release their memory only when the frame is complete,
     /// and the rest of the budget may be too small for any of them.
     ///
-    /// The node has one such buffer outside the budget. A slow sender could keep it from everyone else, so each user
-    /// takes its own from the rest of its share, and needs the node's only for a frame that does not fit there.
+    /// The node has one overdraft buffer, which is outside the budget. A slow sender could hold it and block all other
+    /// users. Each user may therefore take one overdraft buffer from the rest of its own share, and needs the node's
+    /// only for a frame that does not fit there.
     pub fn try_take_overdraft(&self, bytes: usize) -> Option<Buffer> {
         if self.is_overdrawn() {
             return None;
@@ -114,7 +116,8 @@ pub struct Buffer {
     pool: Arc<Pool>,
     /// `None` for the node's overdraft.
     reservation: Option<Reservation>,
-    /// Counts an overdraft as an item of its user. Boxed, because every connection has room for a buffer.
+    /// Marks the user as overdrawn while this buffer exists, by counting as one item in its share. It is boxed to keep
+    /// `Buffer` small, because every connection has a field for one.
     _overdraft: Option<Box<Reservation>>,
 }
 

@@ -9,7 +9,8 @@ use walrus_security::tls::{Expiry, Tls};
 
 use crate::broker::Broker;
 
-/// The files are polled, which also notices the symbolic links that Kubernetes swaps.
+/// Interval at which the files are checked for changes. Polling also notices when Kubernetes updates them by swapping a
+/// symbolic link.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// How long before a certificate expires the warnings begin.
 const WARNING_PERIOD: Duration = Duration::from_hours(14 * 24);

@@ -20,7 +20,7 @@ use super::Node;
 const PREFIX: &str = "walrus-dev-";
 const LOCK: &str = "walrus-dev.lock";
 const DATA: &str = "data";
-/// A thread of the node may create a file while the directory is being removed, which fails that attempt.
+/// Number of attempts to remove the directory. An attempt fails if one of the node's threads creates a file meanwhile.
 const REMOVE_ATTEMPTS: usize = 10;
 
 /// A temporary directory that is removed on drop, or by a later process if this one is killed.
@@ -44,7 +44,8 @@ impl TemporaryData {
     fn create_in(parent: &Path) -> io::Result<Self> {
         let dir =
             tempfile::Builder::new().prefix(PREFIX).permissions(Permissions::from_mode(0o700)).tempdir_in(parent)?;
-        // The file gets its name once it is locked. Otherwise another process could take the directory for abandoned.
+        // Lock the file before giving it its final name. Otherwise another process could find it unlocked, and remove
+        // the directory as abandoned.
         let lock = tempfile::NamedTempFile::new_in(&dir)?;
         lock.as_file().lock()?;
         let lock = lock.persist(dir.path().join(LOCK))?;

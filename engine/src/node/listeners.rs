@@ -32,8 +32,9 @@ pub(super) async fn bind(config: &Config) -> Result<Vec<Listener>, NodeError> {
     Ok(listeners)
 }
 
-/// Opens another `port` for `listener`, if it is free. Its clients receive the listener's usual addresses. Under a name
-/// of its own, the nodes that join later would lack that listener, and appear offline to those clients.
+/// Opens another `port` for `listener`, if it is free. The port shares the listener's name, so its clients receive that
+/// listener's usual addresses. If it had its own name, nodes that join later would have no listener of that name, and
+/// would appear offline to these clients.
 async fn bind_alias(listener: &Listener, port: u16) -> Option<Listener> {
     let bound = SocketAddr::new(listener.bound.ip(), port);
     match net::bind(&bound.to_string()).await {

@@ -82,7 +82,8 @@ pub enum NodeError {
     /// The metadata cannot be opened, or Raft has failed.
     #[error(transparent)]
     Metadata(#[from] MetadataError),
-    /// A single node has a segment that its metadata has never created, so it would use that segment's offsets again.
+    /// A single node's store has a segment that its metadata does not know. Starting would assign that segment's
+    /// offsets a second time.
     #[error(
         "{log} is older than segment {0}, so it has been restored or has lost its end. Put back the right file, or run \
          `walrus force-new-cluster`, which keeps the newer segments aside and skips their offsets",
@@ -163,7 +164,8 @@ impl Node {
         let listeners = listeners::bind(&config).await?;
         let addresses: Vec<SocketAddr> = listeners.iter().map(|listener| listener.bound).collect();
         let peer_listener = bind_peers(&config).await?;
-        // Last, because its default gives way to the other ports.
+        // Bind the admin port last. Its default port falls back to a free one if it is taken, so it must not take a
+        // port that another listener needs.
         let registry = config.open_schema_registry()?;
         let admin = listeners::bind_admin(&config).await?;
         let tls = admin::Https::of(security.as_ref(), &config);
@@ -352,14 +354,16 @@ impl Node {
             // The new Raft leader may have assigned segments to this node before it learned of the shutdown.
             self.leave().await;
         }
-        // Kafka's clients drop their acknowledgements with the connection, so their work would be done twice.
+        // Give share consumers time to acknowledge their records before the connections close. Kafka's clients discard
+        // pending acknowledgements with the connection, so those records would be processed twice.
         self.broker.settle_share_sessions().await;
         self.broker.context.shutdown.stop();
         for task in self.tasks {
             // A panic has already been reported, and the remaining tasks must still be stopped.
             let _ = task.await;
         }
-        // The locks of the closed connections would otherwise stop their queues until they expire.
+        // Wait until the closed connections have released their share group locks. Otherwise those records could not be
+        // delivered again until the locks expire.
         self.broker.settle_share_sessions().await;
         commit_moved(&self.broker.cursors).await;
         self.broker.context.shutdown.stop_all();
@@ -381,7 +385,8 @@ pub fn open_bucket(config: &Config) -> Result<Option<Bucket>, ConfigError> {
     opened.map_err(|error| ConfigError { flag: "--remote-storage", problem: error.to_string() })
 }
 
-/// Points out a default that differs from Kafka's, and that fills the disk. `flags` are this node's defaults.
+/// Logs a notice if no default retention is configured. Unlike in Kafka, topics then keep their records forever, which
+/// can fill the disk. `flags` are the topic defaults from this node's settings.
 fn log_unlimited_retention(broker: &Broker, flags: &SettingValues) {
     let is_chosen =
         |values: &SettingValues| ["retention.ms", "retention.bytes"].iter().any(|it| values.contains_key(*it));
@@ -507,7 +512,8 @@ async fn initialize_or_abort(broker: Arc<Broker>, local: SocketAddr) -> Result<(
 async fn initialize(broker: &Arc<Broker>) -> Result<(), NodeError> {
     let caught_up = broker.context.metadata.ready().await;
     broker.log.wait_reconciled().await;
-    // A single node must not delete records under the retention of its last run. `defaults::run` reports a failure.
+    // Publish this node's topic defaults before retention starts. Otherwise a single node could delete records under
+    // the defaults of its previous run. An error is ignored here, because `defaults::run` reports it.
     let _ = defaults::announce(broker, &defaults::from_flags(&broker.context.config)?).await;
     let alone = broker.context.metadata.view(|state| state.nodes.len() <= 1);
     if alone {

@@ -107,7 +107,8 @@ impl Probe {
         let metadata = &broker.context.metadata;
         let raft = metadata.raft_metrics();
         let group = &raft.membership_config;
-        // The state and the metrics are published separately, so either may be ahead.
+        // The metadata state and the Raft metrics are published separately, so either may be ahead. Compare the voters
+        // with the members only if both reflect the same log entry.
         let is_comparable = *group.log_id() <= raft.last_applied
             && raft.last_applied?.index == *metadata.applied().borrow()
             && self.members() > 0;
@@ -173,8 +174,8 @@ impl Probe {
         })
     }
 
-    /// Describes the first tiered partition that has a record on the disks, unless it is compacted and the bucket has
-    /// its files, or whose manifest is outdated.
+    /// Describes the first tiered partition on which tiering has work left: a record is not offloaded, a segment is not
+    /// evicted (compacted topics keep theirs), the manifest is outdated, or the objects exceed `retention.bytes`.
     pub fn pending_offload(&self) -> Option<String> {
         self.first_pending(|log, state, info| {
             let topic = state.topic_of(info);

@@ -41,7 +41,8 @@ pub fn run(mut config: Config) -> Result<(), Box<dyn Error>> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(cores * WORKERS_PER_CORE).enable_all().build()?;
     let ended = runtime.block_on(run_until_signal(config));
-    // All replies have been sent. A task that still waits for the stopped store would never finish.
+    // Do not wait indefinitely for the remaining tasks. All replies have been sent, and a task that still waits for the
+    // stopped store would never finish.
     runtime.shutdown_timeout(BLOCKING_SHUTDOWN_TIMEOUT);
     Ok(ended?)
 }
@@ -73,7 +74,8 @@ async fn run_until_signal(config: Config) -> Result<(), NodeError> {
             _ = term.recv() => None,
             _ = interrupt.recv() => None,
             error = node.failed() => Some(error),
-            // A graceful stop would wait for the missing task, while an exit lets other nodes take over at once.
+            // Exit without a graceful stop, which could wait for work of the task that has panicked. After an exit, the
+            // other nodes can take over at once.
             () = node.supervisor.panicked() => return Err(NodeError::Panicked),
             never = systemd::report(&node.broker) => match never {},
         };
@@ -82,7 +84,7 @@ async fn run_until_signal(config: Config) -> Result<(), NodeError> {
         if !restarts {
             systemd::stopping();
         }
-        // A graceful stop waits for clients and for the disk, which is pointless if the data is deleted next.
+        // `--dev` skips the graceful stop, which waits for clients and for the disk, because its data is deleted next.
         if !config.dev {
             tracing::info!("stopping");
             node.stop().await;

@@ -15,7 +15,7 @@ pub(super) struct Supervisor {
     panicked: Arc<SetOnce<()>>,
 }
 
-/// Reports a panic if it is dropped by one.
+/// Records a panic if it is dropped while its task unwinds.
 struct Guard(Arc<SetOnce<()>>);
 
 impl Supervisor {
@@ -23,8 +23,8 @@ impl Supervisor {
         self.spawn_boxed(Box::pin(task))
     }
 
-    /// Takes a box, because the wrapper would hold a large future twice. It is not generic, so that Tokio's code for a
-    /// task is compiled only once.
+    /// Takes a boxed future, because the `async` block below would otherwise need space for a large future twice. It is
+    /// not generic, so that Tokio's code for a task is compiled only once.
     fn spawn_boxed(&self, task: BoxFuture<'static, ()>) -> JoinHandle<()> {
         let panicked = Arc::clone(&self.panicked);
         tokio::spawn(async move {

@@ -122,7 +122,8 @@ fn config_in(dir: &Path) -> Config {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // Otherwise the metadata thread briefly outlives the node, and a restart may reuse its directory.
+        // Stop the metadata thread now. It would otherwise outlive the node briefly, and could still be using the
+        // directory when a test restarts the node in it.
         self.broker().context.metadata.shutdown();
     }
 }

@@ -19,13 +19,14 @@ use crate::access::Session;
 const BURST: Duration = Duration::from_secs(1);
 /// The same for metadata changes. It is Kafka's `controller.quota.window.num`.
 const MUTATION_BURST: Duration = Duration::from_secs(11);
-/// Metadata changes per second of a user without a quota. Kafka Streams makes one per repartition partition in 30 s.
+/// Metadata changes per second that a user without a quota may make. For comparison, Kafka Streams makes one change
+/// every 30 s for each partition of its repartition topics.
 const DEFAULT_MUTATION_RATE: u64 = 100;
 /// Lets a new deployment or a mirror create 10,000 partitions without a delay.
 const DEFAULT_MUTATION_BURST: Duration = Duration::from_secs(100);
 /// One percent of a second.
 const PERCENT_NS: u64 = 10_000_000;
-/// The number of a user's buckets of one kind from which further client ids share one.
+/// Once a user has this many buckets of one kind, all its further client ids share a single bucket.
 const CLIENT_IDS_MAX: usize = 1000;
 
 /// The token buckets of one node. A token is a byte, a nanosecond, or a thousandth of a metadata change.
@@ -78,9 +79,11 @@ impl Buckets {
         let principal = session.principal()?;
         let mut table = self.table.lock();
         let buckets = table.of_user(principal.name(), kind, now);
-        // Read under the lock, so that a connection with an older rate cannot replace the bucket of a newer one.
+        // Read the quota while the table is locked. Otherwise a connection that had read the old rate could replace a
+        // bucket that another connection has just created for the new rate.
         let Some((rate, matched)) = session.quota(client_id, kind) else {
-            // Otherwise the debt would return if the same quota were set again.
+            // There is no quota, so remove any buckets of an earlier one. Otherwise their debt would apply again if the
+            // same quota were set later.
             for key in [Key::User, Key::ClientId(client_id.to_owned()), Key::Overflow] {
                 buckets.0.remove(&key);
             }
@@ -113,7 +116,8 @@ impl UserBuckets {
         let own = Key::ClientId(client_id.to_owned());
         match matched {
             ClientMatch::Any => Key::User,
-            // The ids that a quota names are exempt. They have rates of their own, and only an operator can add one.
+            // The limit applies only to client ids that match the default quota. An id that a quota names always gets
+            // its own bucket, because it has its own rate, and only an operator can add such ids.
             ClientMatch::Default if self.0.len() >= CLIENT_IDS_MAX && !self.0.contains_key(&own) => {
                 self.prune(now);
                 if self.0.len() < CLIENT_IDS_MAX { own } else { Key::Overflow }
@@ -122,7 +126,7 @@ impl UserBuckets {
         }
     }
 
-    /// Returns the bucket with this key. A new rate replaces it, which forgives the debt.
+    /// Returns the bucket with this key. If the rate has changed, it is replaced by a new bucket without debt.
     fn get(&mut self, key: Key, tokens_per_second: u64, burst: Duration, now: Instant) -> Arc<TokenBucket> {
         let new = || Arc::new(TokenBucket::new(tokens_per_second, burst, now));
         let bucket = self.0.entry(key).or_insert_with(new);

@@ -1,6 +1,7 @@
 //! The client whose connection the current task serves, and the time that the task has run.
 //!
-//! It is task-local, so that a handler is charged without passing anything down. Work that a handler spawns is not.
+//! Both are task-local, so that any code that a handler calls can charge the client without being passed a reference to
+//! it. Tasks that a handler spawns do not inherit them, so their work is not charged.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -44,7 +45,8 @@ fn with<T>(action: impl FnOnce(&mut Client) -> T) -> Option<T> {
     CLIENT.try_with(|client| client.as_ref().map(|client| action(&mut client.borrow_mut()))).ok().flatten()
 }
 
-/// Runs a connection on the account of its client. The time in its polls includes `block_in_place`, but no waits.
+/// Runs a connection's future with its client as the current one, and measures the time spent polling it. That time
+/// includes `block_in_place`, but not the time in which the future is pending.
 pub fn metered<F: Future>(session: Session, mut connection: Pin<&mut F>) -> impl Future<Output = F::Output> {
     let is_secure = session.principal().is_some();
     let client = Client { session, id: Vec::new(), running_since: None, busy: Duration::ZERO };
@@ -57,7 +59,7 @@ pub fn metered<F: Future>(session: Session, mut connection: Pin<&mut F>) -> impl
     CLIENT.scope(is_secure.then(|| Box::new(RefCell::new(client))), timed)
 }
 
-/// Returns `None` in open mode and in background tasks. The session's rules may be out of date.
+/// Returns the current client's session, or `None` in open mode and in background tasks. Its rules may be out of date.
 pub(super) fn session() -> Option<Session> {
     with(|client| client.session.clone())
 }
@@ -66,7 +68,7 @@ pub(super) fn client_id() -> String {
     with(|client| String::from_utf8_lossy(&client.id).into_owned()).unwrap_or_default()
 }
 
-/// Returns true if the id differs from that of the previous request.
+/// Sets the current client id. Returns true if it differs from that of the previous request.
 pub(super) fn set_client_id(id: &[u8]) -> bool {
     with(|client| (client.id != id).then(|| id.clone_into(&mut client.id))).flatten().is_some()
 }

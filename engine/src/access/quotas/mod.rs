@@ -1,9 +1,11 @@
 //! Charges a connection's bytes and time to its client's quotas, and says how long the connection must pause.
 //!
-//! A request is charged once it has been carried out, which may put the user's bucket in debt. The connection's next
-//! request of that kind waits until that debt is paid. A new connection starts with the user's debt, so reconnecting
-//! gains nothing. A byte rate holds back no other requests, so that an administrator who is over it can still
-//! change it.
+//! A request is charged once it has been carried out, which may put the user's token bucket in debt. The connection's
+//! next request of that kind waits until the bucket has refilled to zero. A new connection starts with the user's debt,
+//! so reconnecting gains nothing.
+//!
+//! A produce or consume quota delays only requests of its own kind. An administrator who is over such a quota can
+//! therefore still send the request that changes it.
 
 mod buckets;
 mod current;
@@ -47,7 +49,7 @@ impl Meter {
         meter
     }
 
-    /// Loads the quotas again if the session has seen a change. A new rate forgives the debt.
+    /// Reloads the quotas if the session has seen a change. A changed rate starts without debt.
     #[inline]
     pub fn refresh(&mut self, session: &Session, buckets: &Buckets) {
         if self.version != session.version() {
@@ -105,7 +107,8 @@ impl Meter {
         let Some(limit) = &mut self.limits[kind as usize] else { return 0 };
         let now = Instant::now();
         let pause = limit.bucket.charge(tokens as u64, now);
-        // A request can be charged in several steps, whose pauses overlap.
+        // A request can be charged in several steps, whose pauses overlap. Record only the time by which this step
+        // extends the pause, so that the metric counts none of it twice.
         buckets.record_delay(kind, (now + pause).saturating_duration_since(limit.resume_at.max(now)));
         limit.resume_at = now + pause;
         i32::try_from(pause.as_millis()).unwrap_or(i32::MAX)

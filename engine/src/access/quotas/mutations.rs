@@ -1,7 +1,8 @@
 //! Limits how fast the current task's client changes the metadata (KIP-599).
 //!
-//! One request can hold thousands of changes, so each change waits, instead of the next request. It waits only for the
-//! debt of earlier changes. Otherwise a topic with more partitions than the burst could never be created in time.
+//! One request can hold thousands of changes, so the delay applies to each change, not to the next request. A change
+//! waits only for the debt of earlier changes, not for its own cost. Otherwise a request for a topic with more
+//! partitions than the burst allows could never finish before its timeout.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,12 +16,13 @@ use crate::context::Context;
 const KIND: QuotaKind = QuotaKind::Mutations;
 
 impl Buckets {
-    /// Charges `count` changes to the client, and waits for their turn. Background tasks never wait.
+    /// Charges `count` changes to the client, and waits until the debt of its earlier changes is paid. Background tasks
+    /// never wait.
     ///
     /// The caller must hold no lock or permit, because other users would then wait for this one's quota.
     pub async fn admit_mutations(&self, context: &Context, count: u32) {
         let Some(mut session) = current::session() else { return };
-        // Boxed, because the futures of all text connections would otherwise have room for it.
+        // Boxed, because this future would otherwise add to the size of every text connection's future.
         Box::pin(async move {
             let client_id = current::client_id();
             let mut charged = None;

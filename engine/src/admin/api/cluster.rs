@@ -119,7 +119,7 @@ impl Api {
             "at_ms": snapshot.at_ms,
             "version": env!("CARGO_PKG_VERSION"),
             "feature_level": context.metadata.level(),
-            // Scripts may still read it. It was true only at feature level 1.
+            // Always false. The field is kept because scripts may still read it; it was true only at feature level 1.
             "needs_upgrade": false,
             "not_ready": not_ready,
             "health": health,

@@ -18,7 +18,8 @@ use crate::admin::{shows_group, shows_topic};
 use crate::status::groups::{Group, GroupList};
 use crate::status::peers::{Member, Request, Response};
 
-/// Minimum time for which the groups are cached. Their number is independent of the number of partitions.
+/// Minimum time for which the list of groups is cached. The general cache time grows with the number of partitions, but
+/// a cluster with few partitions can still have many groups.
 const AGE_MIN: Duration = Duration::from_millis(1500);
 /// Number of topics that a group's row names.
 const TOPICS_MAX: usize = 5;
@@ -71,7 +72,8 @@ impl Api {
             let reason = if all.is_complete { "it may have been deleted" } else { "not all coordinators responded" };
             return Err(Failure::not_found(format!("no group `{name}` was found; {reason}")));
         };
-        // A group's members are not cached, and their assignments can take tens of megabytes.
+        // Limit how many group pages are built at once. The members are fetched for each request, and their assignments
+        // can take tens of megabytes.
         let _permit = self.reads.acquire().await;
         if group.kind() == GroupKind::Share {
             return self.share_group(session, group, &all.ends, page).await;

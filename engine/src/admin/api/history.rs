@@ -46,7 +46,8 @@ impl Api {
 }
 
 /// Returns the 99th percentile of the sum of histograms, or `None` if they are empty. Like Prometheus, it interpolates
-/// within a bucket, and returns the highest bound for the bucket that has none.
+/// within a bucket. If the percentile is in the last bucket, which has no upper bound, it returns the highest finite
+/// bound.
 fn p99_seconds<'a>(histograms: impl Iterator<Item = &'a [u64]>) -> Option<f64> {
     let bounds = HistogramSnapshot::BOUNDS_SECONDS;
     let mut counts = vec![0.0; bounds.len() + 1];

@@ -87,7 +87,8 @@ impl Api {
         let mut before = BTreeSet::new();
         loop {
             tokio::time::sleep(WATCH_INTERVAL).await;
-            // Without a lease, the check reports no node.
+            // Without a lease, `unreachable_nodes` returns an empty set, which would look as if every node had come
+            // back. Use its result only if this node had a lease both before and after the call.
             let had_lease = context.lease.is_valid();
             let now = self.broker.context.metadata.unreachable_nodes();
             if !had_lease || !context.lease.is_valid() {

@@ -70,7 +70,7 @@ impl Api {
             })
         });
         row["lock_list"] = locks.collect();
-        // The row comes from a cache, and would not match the tables.
+        // Overwrite these fields with current values. The row comes from a cache, and might not match the tables.
         row["lag"] = group.partitions.iter().filter_map(|it| it.lag).sum::<u64>().into();
         row["members"] = group.members.len().into();
         row["state"] = group.state.into();

@@ -27,7 +27,8 @@ pub(super) fn counts(out: &mut Scrape, broker: &Broker) {
 /// Adds the lag and size of each group.
 pub(super) fn lags(out: &mut Scrape, consumers: &[GroupRow]) {
     let gauge = |row: &GroupRow, value| (labels(&row.group, &row.topic), ConstGauge::new(value));
-    // A lag that lacks a partition would fall just when its consumers are stuck.
+    // Omit a lag that is missing some of its partitions. The sum would drop just when the consumers of those partitions
+    // are stuck.
     let lags = consumers.iter().filter(|row| !row.partial).map(|row| gauge(row, row.lag));
     out.series("walrus_group_lag", "Records that a group has not read yet, or a share group has not finished", lags);
     out.series("walrus_group_members", "Members of a group", consumers.iter().map(|row| gauge(row, row.members)));
@@ -74,7 +75,7 @@ pub(super) fn share_groups(out: &mut Scrape, broker: &Broker, session: &Session)
         let shown = group.topics().filter(|(topic, _)| shows_topic(session, topic));
         rows.extend(shown.map(|(topic, partitions)| ShareTopic::of(&group.group, topic, partitions)));
     }
-    // The limit must not hide a group from the alert on its dead letters.
+    // Sort the groups with dead records first, so that the limit cannot hide one from the alert on dead letters.
     rows.sort_by_key(|row| Reverse((row.unfinished.dead, row.unfinished.available + row.unfinished.locked)));
     rows.truncate(SHARE_TOPICS_MAX);
     let unfinished = rows.iter().flat_map(|row| {

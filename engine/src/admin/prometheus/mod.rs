@@ -104,7 +104,7 @@ impl Scrape {
         self.add(name, help, Series(rows.collect()));
     }
 
-    /// Registers a metric. The encoder restores the `_total` of a counter.
+    /// Registers a metric. The suffix `_total` is removed, because the encoder adds it to every counter.
     fn add(&mut self, name: &str, help: &str, metric: impl Metric) {
         self.0.register(name.trim_end_matches("_total"), help, metric);
     }
@@ -148,7 +148,8 @@ fn render(status: &Status, session: &Session, cluster: &Scraped, lags: Vec<Group
 
 fn problem_counts(out: &mut Scrape, cluster: &ClusterReport) {
     let found = problems(cluster);
-    // Only a client can find that a node does not answer it, and a scrape asks for no other node's report.
+    // Omit the two kinds that mean that a node does not answer. A scrape never detects them: one is found only by a
+    // client, and the other only by asking the other nodes for their reports, which a scrape does not do.
     let kinds =
         ProblemKind::ALL.iter().filter(|it| !matches!(it, ProblemKind::NodeUnreachable | ProblemKind::NodeSilent));
     let rows = kinds.map(|kind| {

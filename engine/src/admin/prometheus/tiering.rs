@@ -1,4 +1,5 @@
-//! The metrics of tiered storage. A node without a bucket has them too, so that the alerts notice a missing flag.
+//! The metrics of tiered storage. A node without a bucket exports them too, so that an alert can fire if topics are
+//! tiered but the node lacks `--remote-storage`.
 
 use walrus_client::protocol::metrics::TieringMetrics;
 

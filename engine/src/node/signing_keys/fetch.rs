@@ -53,7 +53,8 @@ async fn discover(url: &Uri, settings: &OauthIssuer) -> Result<Uri, String> {
     if document["issuer"].as_str() != Some(settings.rules.issuer.as_str()) {
         return Err(format!("{url} names the issuer {}; give exactly that URL to --oauth-issuer", document["issuer"]));
     }
-    // The same scheme, so that a remote provider cannot direct the node to a plaintext service on its own machine.
+    // Require the same scheme as the discovery URL. Plain HTTP is allowed for loopback addresses, so a remote provider
+    // could otherwise direct the node to a service on the node's own machine.
     let found = document["jwks_uri"].as_str().map(parse_provider_url).transpose()?;
     let found = found.filter(|found| found.scheme() == url.scheme());
     found.ok_or_else(|| format!("{url} has no jwks_uri with the same scheme; add jwks= to --oauth-issuer"))
@@ -68,7 +69,7 @@ async fn get(url: &Uri, settings: &OauthIssuer) -> Result<Value, String> {
 
 async fn exchange(url: &Uri, settings: &OauthIssuer) -> Result<Value, Failure> {
     let target = url.query().map_or_else(|| url.path().to_owned(), |query| format!("{}?{query}", url.path()));
-    // Kubernetes answers `Accept: application/json` with 406.
+    // Accept any content type, because Kubernetes answers `Accept: application/json` with 406.
     let mut request = Request::get(target)
         .header(header::HOST, url.authority().map_or("", Authority::as_str))
         .header(header::ACCEPT, "*/*")
@@ -81,7 +82,7 @@ async fn exchange(url: &Uri, settings: &OauthIssuer) -> Result<Value, Failure> {
     let request = request.body(Empty::<Bytes>::new())?;
     let stream = connect(url, settings).await?;
     let (mut sender, connection) = http1::handshake::<_, Empty<Bytes>>(TokioIo::new(stream)).await?;
-    // A set, because dropping it ends the task.
+    // Unlike a `JoinHandle`, a `JoinSet` aborts its task when it is dropped, so the connection ends with this call.
     let mut driver = JoinSet::new();
     driver.spawn(connection);
     let response = sender.send_request(request).await?;

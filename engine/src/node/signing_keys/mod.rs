@@ -19,17 +19,19 @@ use walrus_security::token::{Issuer, KeySet};
 use crate::broker::Broker;
 use crate::config::{KeySource, OauthIssuer};
 
-/// How long a key that the provider has withdrawn may still be accepted.
+/// Interval between regular fetches. A key that the provider has withdrawn may still be accepted for this long.
 const REFRESH_INTERVAL: Duration = Duration::from_mins(5);
-/// Minimum time between two fetches. It is shorter than a login's wait for a new key, so that forged tokens cannot
-/// use up the fetch that a rotated key needs.
+/// Minimum time between two fetches. A token with an unknown key triggers a fetch, and its login waits for that. The
+/// pause is shorter than that wait, so even if a forged token has just caused a fetch, a login with a newly rotated key
+/// still gets the next one in time.
 const FETCH_PAUSE: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
 /// The contents of `oauth-NAME.json`. It is only a cache: a node ignores a file that it cannot use.
 #[derive(Serialize, Deserialize)]
 struct Saved {
-    /// Keeps the keys of a former provider from being trusted for a new one of the same name.
+    /// The issuer and the location of its keys. If the operator points the same name at another provider, this no
+    /// longer matches, and the saved keys are not trusted.
     origin: String,
     fetched_at_ms: u64,
     document: Value,
@@ -80,12 +82,13 @@ async fn watch(settings: &OauthIssuer, issuer: &Issuer, path: PathBuf) {
             tracing::info!(issuer = name, ?keys, "fetched an issuer's keys");
         }
         issuer.install(keys, fetched_at_ms, Some(requested_at));
-        // Unauthenticated clients can cause a fetch, but must not cause an fsync.
+        // Save only if the keys have changed or the saved copy is old. Unauthenticated clients can trigger fetches, and
+        // must not be able to cause an fsync with each one.
         if same_since_ms.is_none_or(|ms| Duration::from_millis(fetched_at_ms.abs_diff(ms)) >= REFRESH_INTERVAL) {
             save(&path, saved.insert(Saved { origin: origin(settings), fetched_at_ms, document })).await;
         }
         sleep(FETCH_PAUSE).await;
-        // Either outcome calls for a fetch.
+        // Fetch again when a token names an unknown key, or at the latest after the refresh interval.
         let _ = timeout(REFRESH_INTERVAL, issuer.key_missed()).await;
     }
 }

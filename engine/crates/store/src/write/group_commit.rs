@@ -183,13 +183,15 @@ impl Queue {
     }
 }
 
-/// Size at which the appending thread writes a batch itself. Smaller batches are left to grow.
+/// Size at which the appending thread writes a batch itself. Smaller batches stay pending, so that further appends can
+/// join them.
 pub(crate) const WRITE_HERE_BYTES_MIN: usize = 256 * 1024;
 /// A page-cache write that sleeps and takes longer than this was throttled by the kernel.
 const SLOW_WRITE: Duration = Duration::from_millis(5);
 /// How long writes are left to the store's threads after a throttled write.
 const SLOW_TIME: Duration = Duration::from_millis(200);
-/// How long to check whether writes sleep, after one was slow. The check costs extra system calls.
+/// After a slow write, later writes are checked for kernel throttling for this long. The check finds out whether the
+/// thread has slept, which costs extra system calls, so it is not made for every write.
 const SUSPICIOUS_TIME: Duration = Duration::from_secs(1);
 
 /// A batch that is ready to be written, with its file and position.
@@ -242,7 +244,8 @@ impl Write {
         shared.health.synced_writes.time(write)
     }
 
-    /// Writes the batch without an fsync. The journal keeps a synced one durable until the segment is fsynced.
+    /// Writes the batch without an fsync. If the batch needs synced durability, its copy in the journal provides that
+    /// until the segment's file is fsynced.
     pub(crate) fn run_unsynced(&self) -> io::Result<()> {
         let disk = &self.segment.shared.disk;
         disk.write(&self.file, self.position, &mut self.io_slices(), false)
@@ -254,7 +257,8 @@ impl Write {
 pub(crate) enum Caller {
     /// One of the store's threads, or another that may wait for the device.
     MayBlock,
-    /// A thread that may also serve clients. It leaves the batch to the store's threads unless the file is ready.
+    /// A thread that may also serve clients, and so must not wait for the device. If the file is not ready for the
+    /// write yet, it leaves the batch to the store's threads.
     Request,
 }
 
@@ -348,9 +352,10 @@ pub(crate) fn write_up_to(segment: &Arc<Inner>, index: u64) {
 #[derive(Debug)]
 pub(crate) struct SlowWrites {
     start: Instant,
-    /// When writes stop counting as throttled, in milliseconds since `start`.
+    /// After a throttled write, only the store's threads write until this time, in milliseconds since `start`.
     until_ms: AtomicU64,
-    /// When to stop checking whether writes sleep, in milliseconds since `start`.
+    /// After a slow write, later writes are checked for kernel throttling until this time, in milliseconds since
+    /// `start`.
     suspicious_until_ms: AtomicU64,
     /// Overrides the measurement.
     #[cfg(test)]
@@ -376,7 +381,7 @@ impl SlowWrites {
         // The simulation must not depend on real time.
         if !cfg!(feature = "sim") && began.elapsed() > SLOW_WRITE {
             self.extend(&self.suspicious_until_ms, SUSPICIOUS_TIME);
-            // A thread that was merely preempted did not sleep.
+            // A write is also slow if its thread was preempted. Count it as throttled only if the thread has slept.
             if slept.is_some_and(|slept| disk::times_slept() > slept) {
                 self.extend(&self.until_ms, SLOW_TIME);
             }
@@ -418,7 +423,8 @@ pub(crate) fn complete(write: Write, mut result: io::Result<()>) {
         result = result.and_then(|()| reuse::advance_mark(&*write.segment.shared.disk, &write.file, write.end()));
     }
     let Write { segment, batch, file, io_guard, .. } = write;
-    // Once the write has ended, the file may be deleted, and closing it last would free its blocks on this thread.
+    // Drop this handle before `end_write`, after which the segment may be deleted. If this were the last handle of a
+    // deleted file, closing it would free the file's blocks on this thread.
     drop((file, io_guard));
     let bytes = batch.total_bytes() as u64;
     let records = batch.base_index..batch.end_index();
@@ -426,7 +432,8 @@ pub(crate) fn complete(write: Write, mut result: io::Result<()>) {
     drop(batch);
     let more = segment.end_write(bytes, records, result);
     if more && raw {
-        // No local thread waits for replicated batches, so a writer thread must be woken.
+        // A raw batch is one that a follower has received from its leader. No local thread waits for such a batch and
+        // writes it, so a writer thread must be woken.
         segment.shared.queue.push(segment.clone());
     } else if more {
         segment.hand_over();

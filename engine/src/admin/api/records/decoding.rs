@@ -14,8 +14,9 @@ use walrus_schemas::{Framed, Part, Registry, Schema, SchemaId};
 
 use crate::access::{Operation, Resource, Session};
 
-/// How long a request waits for the registry, and how long it decodes. Together they are well below its timeout, so
-/// that a slow registry leaves records undecoded, and does not hide them.
+/// How long a request may wait for the registry, and how long it may spend decoding. Together they are well below the
+/// request's timeout. With a slow registry, the page therefore shows its records undecoded instead of timing out
+/// without them.
 const LOADING_TIME: Duration = Duration::from_secs(2);
 const DECODING_TIME: Duration = Duration::from_secs(1);
 /// The memory for decoding one key or value.
@@ -45,7 +46,7 @@ impl Decoded {
 /// A schema that must be loaded before a record can be decoded.
 pub(super) struct Missing(SchemaId);
 
-/// Clones share the request's time.
+/// The decoding state of one request. Clones share its time limits for loading and decoding.
 #[derive(Clone)]
 pub(super) struct Decoding {
     registry: Option<Registry>,
@@ -69,15 +70,17 @@ impl Decoding {
         self.registry.is_some()
     }
 
-    /// Afterwards [`Decoding::decode`] does not miss the schema, unless the cache has dropped it again.
+    /// Loads a missing schema, or gives up at the request's deadline. Afterwards [`Decoding::decode`] no longer reports
+    /// that schema as missing, unless the cache has dropped it again.
     pub(super) async fn load(&self, Missing(id): Missing) {
         let registry = self.registry.as_ref().expect("only a registry can miss a schema");
         let deadline = *self.spent.lock().loading_deadline.get_or_insert_with(|| Instant::now() + LOADING_TIME);
-        // The cache has the outcome.
+        // The result is not needed here, because the registry caches both the schema and an error.
         let _ = timeout_at(deadline, registry.load(id)).await;
     }
 
-    /// Returns the key and the value, as far as they name a schema. Never waits for the registry.
+    /// Decodes a record's key and value. Each is `None` if it names no schema. Never waits for the registry: it fails
+    /// with `Missing` if a schema has to be loaded first.
     pub(super) fn decode(&self, record: &ClippedRecord) -> Result<[Option<Decoded>; 2], Missing> {
         Ok([self.field(record, Part::Key)?, self.field(record, Part::Value)?])
     }
@@ -101,7 +104,7 @@ impl Decoding {
     }
 
     fn json(&self, schema: &Schema, framed: &Framed<'_>) -> Result<String, String> {
-        // This comes first, because even the error about an invalid schema can quote it.
+        // Check the permission first, because even the error message about an invalid schema can quote the schema.
         if !self.may_see(framed.id(), schema) {
             return Err(format!("schema {} has no subject of a topic that you may read", framed.id()));
         }
@@ -115,7 +118,8 @@ impl Decoding {
     }
 
     fn may_see(&self, id: SchemaId, schema: &Schema) -> bool {
-        // `TOPIC-key`, `TOPIC-value` or `TOPIC-NAMESPACE.RECORD`. Any other subject stands for a topic of its own name.
+        // A subject belongs to `TOPIC` if it has the form `TOPIC-key`, `TOPIC-value` or `TOPIC-NAMESPACE.RECORD`. Any
+        // other subject is treated as the name of a topic.
         let is_suffix = |suffix: &str| matches!(suffix, "key" | "value") || suffix.contains('.');
         let is_readable = |subject: &String| {
             let topic = subject

@@ -96,8 +96,8 @@ impl Api {
         let is_tail = matches!(start, Start::Tail(_));
         let source = |&(index, from): &(u32, Offset)| {
             let mut source = self.source(&snapshot, topic, index, from)?;
-            // During a rollover or a failover no leader reports the end, and this node may know only an earlier one.
-            // A tail that moved back to it would repeat records.
+            // During a rollover or a failover, no leader reports the partition's end, and this node may know only an
+            // earlier one. Do not move a live tail back to that end, because it would show records again.
             if is_tail && snapshot.replicas.ends.report(source.partition.id).is_none() {
                 source.from = source.from.max(from);
             }
@@ -167,7 +167,8 @@ impl Api {
             let info = state.partition(topic, index)?;
             let average = match info.segments.iter().nth_back(1).map(|segment| &segment.phase) {
                 Some(Phase::Sealed { count, bytes, .. }) => bytes / count.max(&1),
-                // Otherwise a page of large evicted records would be planned as if they had one byte each.
+                // Without a sealed segment on disk, estimate the size from the evicted records. Otherwise a page of
+                // large evicted records would be planned as if they had one byte each.
                 _ => info.evicted().map_or(0, |all| all.bytes / info.stored_offsets(all.start, all.end).max(1)),
             };
             // The snapshot may be seconds old, and a local replica then knows of newer records.
@@ -219,7 +220,9 @@ impl Api {
         self.read_all(session, sources, Plan { is_backward: true, time_ms: None, records_max, bytes, limits: PREVIEW })
             .await;
         let rows = merge(sources, true);
-        // Counting the offsets that were read would include the markers of transactions.
+        // Count the records that were left out: the offsets before the range that was read, without gaps, plus the
+        // messages that did not fit on the page. Within that range, count messages rather than offsets, which would
+        // include transaction markers.
         let left_out = |Source { stored, to, gaps, messages, .. }: &Source| {
             let lost = gaps.iter().map(|gap| gap.next.min(*to).since(gap.from.max(stored.start)));
             to.since(stored.start).saturating_sub(lost.sum()) + messages.len() as u64

@@ -25,7 +25,8 @@ const READ_BYTES: usize = 256 << 10;
 pub(super) const DECODED_BYTES_MAX: u64 = 32 << 20;
 /// Maximum number of bytes that are shown of a field that is not text.
 const BINARY_BYTES_MAX: usize = 16 << 10;
-/// With a registry, no further record of a read is decoded after this time. Bytes say little about that work.
+/// With a schema registry, no further record of a read is decoded after this time. A limit in bytes is not enough,
+/// because the cost of decoding with a schema depends little on a record's size.
 const READ_DECODING_TIME: Duration = Duration::from_millis(250);
 
 /// Selects records, and turns them into messages.
@@ -41,11 +42,12 @@ pub(super) struct Viewer {
 
 impl Viewer {
     pub(super) fn for_page(decoding: Decoding, limits: ClipLimits) -> Self {
-        // A header may hold the id of a schema.
+        // Keep the headers even if the page does not show them, because a header may hold the id of a schema.
         Viewer::new(decoding, Filter::default(), limits, ClipLimits { headers: DETAIL.headers, ..limits })
     }
 
-    /// Without a registry it ignores ids in headers, so that a record that does not match needs no allocation.
+    /// Creates the viewer for a search. Without a registry it keeps no headers, and so does not show schema ids from
+    /// them. A record that does not match then needs no allocation.
     pub(super) fn for_search(decoding: Decoding, filter: Filter) -> Self {
         Viewer::new(decoding, filter, PREVIEW, PREVIEW)
     }
@@ -210,17 +212,19 @@ pub(super) async fn scan(
         let mut missing = None;
         let (messages, next) =
             exec::block_in_place(|| decode(&read, range, count, viewer, permit.decoder(), &mut missing));
-        // A reader that waits for a decoder or for the registry holds no records; it reads them again.
+        // Drop the records before waiting for a decoder or for the registry, so that a waiting request holds no memory
+        // for them. They are read again afterwards.
         drop(read);
         if permit.needs_upgrade() {
             broker.log.decoders().upgrade(&mut permit).await;
             continue;
         }
         let Some(missing) = missing else { return Ok((messages, next)) };
-        // Produce requests need the decoders too.
+        // Release the decoder before waiting for the registry, because produce requests need the decoders too.
         permit = DecoderPermit::default();
         viewer.decoding.load(missing).await;
-        // The callers take a read without progress for the end of the partition.
+        // Return only after some progress, and otherwise read again. The callers would mistake a read without progress
+        // for the end of the partition.
         if next > range.start {
             return Ok((messages, next));
         }
