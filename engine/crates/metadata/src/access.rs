@@ -20,8 +20,8 @@ impl Metadata {
     }
 
     /// Validates and applies changes in order, and returns one result for each once [`Metadata::access`] shows them on
-    /// this node. Fails with `HalfOpen` if a change sets credentials too early. After another error, some may have been
-    /// applied.
+    /// this node. Fails with `HalfOpen` if a change sets credentials while the cluster is still migrating to secure
+    /// mode. After any other error, some changes may have been applied.
     pub async fn change_access(&self, changes: &[Change]) -> Result<Vec<Result<(), ChangeError>>, MetadataError> {
         if changes.iter().any(|change| matches!(change, Change::SetCredentials { .. })) && self.is_half_open() {
             return Err(MetadataError::HalfOpen);

@@ -54,12 +54,12 @@ use crate::raft::{RaftNode, fast_election, overload, snapshots};
 use crate::state::{NodeInfo, SecurityMode};
 use crate::{MetadataError, identity, offline, security, seeds};
 
-/// Raft heartbeat interval. It is shorter if the election timeout is below eight times as much.
+/// Raft heartbeat interval. It is capped at an eighth of the election timeout.
 const HEARTBEAT_MS: u64 = 75;
 /// How long a node with an empty directory and no `--join` waits to be contacted by a former cluster. Members retry an
 /// unreachable node about every 100 ms.
 const FOUNDING_PAUSE: Duration = Duration::from_millis(400);
-/// The same in secure mode, where that contact and its confirmation each need a TLS handshake.
+/// Replaces `FOUNDING_PAUSE` in secure mode, where the contact and its confirmation each need a TLS handshake.
 const FOUNDING_PAUSE_TLS: Duration = Duration::from_secs(2);
 /// How long the stopping Raft thread waits for the peer port to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -87,7 +87,8 @@ impl Timeouts {
         self.election / 2
     }
 
-    /// Returns how long a candidate waits for that to pass, with a margin for clock drift and tick granularity.
+    /// Returns how long a candidate waits for the leader stickiness to pass, with a margin for clock drift and tick
+    /// granularity.
     pub(crate) fn stickiness_wait(self) -> Duration {
         self.leader_stickiness() + Duration::from_millis(20)
     }
@@ -125,7 +126,7 @@ pub struct Setup {
     pub client_address: String,
     /// See [`NodeInfo::listeners`].
     pub client_listeners: BTreeMap<String, String>,
-    /// Addresses of the seeds, which may include this node. With `join`, they found no cluster.
+    /// Addresses of the seeds, which may include this node. If `join` is set too, this node never founds a cluster.
     pub seeds: Vec<String>,
     /// The feature levels that this node supports: [`Levels::SUPPORTED`] except in tests.
     pub levels: Levels,
@@ -189,7 +190,8 @@ impl Files {
                 _ => {}
             }
         }
-        // The snapshot comes first, because it tells whether this release can decode the log.
+        // Open the snapshot first. Its feature level shows whether this release can decode the log, which gives a
+        // clearer error than a failure to decode it.
         let machine = StateMachine::open(&snapshot_path, setup.levels)?;
         let log = RaftLog::open(&log_path)?;
         file::write_stamp(&log_path, setup.stamp.now)?;
@@ -279,7 +281,8 @@ async fn start(mut setup: Setup, files: Files, accepting: &mut JoinSet<()>) -> R
     let _ = files.machine.belongs_to(&identity.member().cluster_id);
     let is_founder = matches!(identity.origin, Origin::Founding | Origin::Founder);
     let (raft_node, queue) = start_raft(&setup, files, identity, peers, info).await?;
-    // Raft has applied the committed entries of its log by now, and no request has been served yet.
+    // Check the mode here. Raft has applied the committed entries of its log, so the state shows whether secure mode is
+    // final, and no request has been served yet.
     raft_node.check_security_mode()?;
     spawn_tasks(&raft_node, queue, incoming, configured);
     Ok(Started { raft_node, listener, foreign, is_founder })
@@ -392,7 +395,9 @@ async fn start_raft(
 }
 
 fn raft_config(timeouts: Timeouts) -> openraft::Config {
-    // openraft waits for the upper bound, which is the leader stickiness, plus a random time between the bounds.
+    // openraft starts an election after `election_timeout_max`, which is also its leader stickiness, plus a random time
+    // between the two bounds. With the bounds below, that adds up to between three quarters of `timeouts.election` and
+    // all of it.
     let stickiness_ms = timeouts.leader_stickiness().as_millis() as u64;
     openraft::Config {
         cluster_name: "walrus".into(),
@@ -473,7 +478,8 @@ async fn serve(setup: Setup, files: Files, started: oneshot::Sender<StartResult>
     let level = Arc::clone(&files.machine.view().level);
     let mut accepting = JoinSet::new();
     let result = tokio::select! {
-        // Raft fails to start if its log raises the level too far.
+        // Raft fails to start if its log raises the feature level beyond what this release supports. Report that cause
+        // instead of Raft's error.
         result = start(setup, files, &mut accepting) => result.map_err(|error| level.refusal().map_or(error, MetadataError::from)),
         error = level.refused() => Err(error.into()),
         _ = &mut stop => Err(MetadataError::Stopped),
@@ -488,6 +494,7 @@ async fn serve(setup: Setup, files: Files, started: oneshot::Sender<StartResult>
             tracing::warn!(%error, "failed to shut down Raft cleanly");
         }
     }
-    // The other runtime may be blocked by the caller that waits for this thread. The port then closes later.
+    // The listener's task runs on the listener runtime, which the caller may be blocking while it waits for this
+    // thread. Use a timeout to avoid that deadlock. The port then closes later.
     let _ = timeout(CLOSE_TIMEOUT, accepting.shutdown()).await;
 }

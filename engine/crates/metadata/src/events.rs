@@ -20,7 +20,8 @@ pub const EVENTS_MAX: usize = 1000;
 const SUBJECTS_MAX: usize = 8;
 /// Equal changes within this time become one event, so that one failover of many partitions does not fill the log.
 const MERGE_MS: u64 = 30_000;
-/// Number of recent events into which a change of a partition may be merged. Those of one failover are interleaved.
+/// Number of recent events that are searched for one to merge a partition's change into. One failover causes several
+/// kinds of change in turn, so the matching event is often not the last one.
 const MERGE_DEPTH: usize = 16;
 
 /// What happened.
@@ -101,7 +102,8 @@ pub struct Event {
 /// A topic, or one of its partitions.
 pub type Subject = (String, Option<u32>);
 
-/// A change that takes place if the item of a command with this index is applied.
+/// A change that a command may make: the index of the command's item that causes it, the change, and its subject. It is
+/// recorded only if that item is applied.
 type Expected = (usize, Change, Option<Subject>);
 
 /// The last [`EVENTS_MAX`] events.
@@ -126,7 +128,8 @@ impl Events {
             Some((_, Some(_))) => MERGE_DEPTH,
         };
         let mut list = self.list.lock();
-        // A node's event separates the failovers before it from those after it.
+        // Do not merge past an event without subjects, such as a node's restart. The failovers before and after it have
+        // different causes, and should be listed separately.
         let mut recent = list.iter_mut().rev().take(depth).take_while(|event| !event.subjects.is_empty());
         let same = recent.find(|event| (event.change, event.replayed) == (change, replayed));
         if let Some(event) = same.filter(|event| at_ms.abs_diff(event.at_ms) < MERGE_MS) {

@@ -155,7 +155,8 @@ impl Metadata {
     }
 
     /// Registers the index up to which the reconciler has brought the local partitions up to date. After a lease has
-    /// expired, the next one takes effect only when this index has caught up too.
+    /// expired, the next one takes effect only when this index has caught up too. Otherwise the node could resume
+    /// serving partitions that it lost while it had no lease.
     pub fn track_reconciler(&self, index: watch::Receiver<u64>) {
         self.raft_node.holder.track_reconciler(index);
     }

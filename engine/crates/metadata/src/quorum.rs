@@ -30,7 +30,8 @@ pub struct RaftMetrics {
     /// A voter that asks for pre-votes counts as a candidate without a leader.
     pub state: ServerState,
     pub current_leader: Option<RaftId>,
-    /// By the Raft clock, which runs slowly during a backoff.
+    /// Time since a quorum last acknowledged this leader. It is measured by the Raft clock, which runs slowly during a
+    /// backoff.
     pub millis_since_quorum_ack: Option<u64>,
     pub membership_config: Arc<StoredMembership>,
     /// On the leader: the last entry that each member is known to hold.
@@ -66,7 +67,7 @@ impl RaftMetrics {
     }
 }
 
-/// The Raft leader's view of the group. An end is the index after the last entry.
+/// The Raft leader's view of the group. In the field names, "end" means the index after the last entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct QuorumStatus {

@@ -70,7 +70,7 @@ pub(crate) enum Reply {
     ReadIndex(Result<u64, Rejection>),
     Lease(Result<Grant, Rejection>),
     Join(Result<Joined, Rejection>),
-    /// The reply to a `Join` from a node that does not support the cluster's feature level, which is this one.
+    /// The reply to a `Join` from a node that does not support the cluster's feature level. It carries that level.
     UnsupportedLevel(Level),
     Elect,
     Probe(String),

@@ -20,14 +20,16 @@ pub(crate) async fn report(raft_node: Arc<RaftNode>) {
             .view
             .read(|state| state.is_current(by.node_id, by.incarnation_id) && state.security.of(by.node_id) != mode);
         if is_due {
-            // The state shows whether it has worked.
+            // The result can be ignored. The loop checks the state, and proposes again if the report has not taken
+            // effect.
             let _ = raft_node.propose(Command::ReportSecurity { by, mode }).await;
             tokio::time::sleep(RETRY).await;
         } else if applied.changed().await.is_err() {
             return;
         }
     }
-    // A half-open node is about to stop, but handing over its partitions takes seconds.
+    // Secure mode is final, so stop using plaintext with other nodes now. A half-open node is about to stop anyway, but
+    // handing over its partitions takes seconds.
     raft_node.peers.set_half_open(false);
 }
 

@@ -12,8 +12,8 @@
 //! 3. A node that is not a seed joins only a cluster that two seeds belong to. Otherwise the founder and such nodes
 //!    could form a majority that no other seed knows of, and the founder could then lose its disk.
 //!
-//! If all seeds have lost their disks and no other member reaches them, nothing tells them from a first start. The
-//! seeds should therefore be a majority of the nodes.
+//! If all seeds have lost their disks and no other member reaches them, they cannot distinguish that from a first
+//! start, and may found a second cluster. The seeds should therefore be a majority of the nodes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -64,7 +64,8 @@ pub(crate) async fn join(
         let caller = foreign.borrow().as_ref().map(|claim| claim.member.clone());
         let (candidates, mut reason) = match (decide(&answers), caller) {
             (Decision::Join, _) => (members, String::new()),
-            // The cluster has outlived the disks of all its seeds.
+            // No reachable seed belongs to a cluster, but a member of one has contacted this node. That cluster has
+            // survived the loss of the seeds' disks, so rejoin it instead of founding another.
             (_, Some(caller)) if members.is_empty() => (vec![caller], String::new()),
             (Decision::Wait(reason), _) => (Vec::new(), reason.to_owned()),
             (Decision::Found, _) => {

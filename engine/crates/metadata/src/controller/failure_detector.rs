@@ -46,7 +46,8 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
         let pause = last_check.elapsed().saturating_sub(CHECK_INTERVAL);
         let factor = raft_node.peers.backoff().factor();
         if pause > raft_node.timeouts.tolerated_pause() * factor {
-            // This process granted nothing during its pause, so expired leases prove nothing about the other nodes.
+            // This process granted no leases while it was paused, so a lease may have expired although its node is
+            // healthy. Give the nodes time to renew before treating them as failed.
             let grace = pause.min(raft_node.timeouts.lease * factor);
             raft_node.granter.postpone_expiry(raft_node.clock.now().plus(grace));
         }
@@ -66,7 +67,8 @@ async fn check(raft_node: &RaftNode, detector: &mut Detector) {
     let full: BTreeSet<NodeId> = granter.full().into_iter().filter(|node_id| live.contains_key(node_id)).collect();
     let nodes = Nodes { lost: lost.clone(), live, full };
     let Actions { seals, releases, full_leaders } = raft_node.view.read(|state| detector.actions(state, nodes));
-    // A node with a full disk may serve its partitions' high watermarks while it has a lease, so let that expire first.
+    // A leader with a full disk may serve its partitions' high watermarks for as long as it has a lease, so its
+    // segments cannot be fenced yet. Stop renewing the lease. A later pass seals the segments once it has expired.
     granter.withhold(full_leaders);
     if seals.is_empty() {
         if !releases.is_empty() {
@@ -78,7 +80,8 @@ async fn check(raft_node: &RaftNode, detector: &mut Detector) {
     let (segments, recoverers): (Vec<_>, Vec<_>) = seals.into_iter().unzip();
     let listed = Vec::from_iter(&lost);
     tracing::info!(lost = ?listed, segments = segments.len(), "sealing the segments of failed or restarted nodes");
-    // There is no await between checking the leases and this call, so no grant can intervene.
+    // Stop granting leases to these nodes while their segments are being fenced. There must be no await between
+    // checking the leases and this call, or a node could get a new lease and keep serving a segment that it has lost.
     granter.set_reassigning(&lost, true);
     let command = Command::BeginSeal { segments, recoverers };
     let written = timeout(Duration::from_secs(1), write(raft_node, Some(term), vec![command])).await;
@@ -110,7 +113,7 @@ struct Nodes {
 /// Tracks the partitions that need an action. It visits all partitions only when the state of a node changes.
 #[derive(Default)]
 struct Detector {
-    /// What `affected` is based on.
+    /// The state of the nodes for which `affected` was computed. When it changes, `affected` is rebuilt.
     nodes: Nodes,
     affected: PartitionIndex<Needs>,
 }

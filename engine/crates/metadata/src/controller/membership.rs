@@ -79,8 +79,9 @@ pub(crate) async fn ask_to_join(
 /// Exchanges addresses with the nodes at `addresses` until this node has a lease. Every address in the metadata may
 /// have changed since the last start.
 ///
-/// If that takes long, it also contacts the other members, one per round, and those that they know. This node cannot
-/// depose a leader that was elected in its absence, so that leader would otherwise never learn its new address.
+/// If that takes long, it also contacts the other members, one per round, and those that they know. A leader that was
+/// elected in this node's absence knows only its old address, and pre-votes keep this node from deposing that leader.
+/// Unless this node finds the leader, the two would never connect.
 pub(crate) async fn introduce(raft_node: Arc<RaftNode>, addresses: Vec<String>) {
     let began = Instant::now();
     // The addresses of the current pass, of which the first `contacted` are done.
@@ -96,7 +97,7 @@ pub(crate) async fn introduce(raft_node: Arc<RaftNode>, addresses: Vec<String>) 
             contacted += 1;
             let mut found = raft_node.ask_for_addresses(member).await.unwrap_or_default();
             found.retain(|address| !members.contains(address));
-            // They are more recent than the rest, so they come next.
+            // Addresses from a running member are more recent than those in the local metadata, so try them next.
             members.splice(contacted..contacted, found);
         }
         sleep(RETRY).await;
@@ -178,11 +179,12 @@ impl RaftNode {
 
     /// Registers a node with an empty directory under its next generation.
     pub(crate) async fn admit_node(&self, node_id: NodeId, info: NodeInfo) -> Result<Reply, Rejection> {
-        // Choose the generation before verifying that this incarnation is still waiting to join. A delayed request,
-        // arriving after this or another incarnation was admitted, then changes nothing.
+        // Choose the generation before verifying that this incarnation is still waiting to join. If this or another
+        // incarnation is admitted in the meantime, the chosen generation is taken and the command changes nothing. In
+        // the opposite order, a delayed request could register yet another generation and replace the admitted node.
         self.read_index.catch_up().await.map_err(|_| Rejection::NotLeader)?;
         if self.view.read(|state| state.nodes.is_empty()) {
-            // The founder registers first, because that sets the cluster's feature level.
+            // The node that founded the cluster must register first, because its registration sets the feature level.
             return Err(Rejection::NotRegistered);
         }
         let generation = self.view.read(|state| {

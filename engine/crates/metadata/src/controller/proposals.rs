@@ -1,5 +1,5 @@
-//! The path of a command into the Raft log. Any node forwards it to the Raft leader, which queues it, completes it, and
-//! batches it with others into one entry.
+//! The path of a command into the Raft log. Any node forwards it to the Raft leader, which queues it, fills in what
+//! only the leader knows (such as placements), and batches it with others into one entry.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -99,7 +99,8 @@ impl RaftNode {
         }
         let leader = self.leader().filter(|leader| *leader != self.node_id).ok_or(Rejection::NotLeader)?;
         let asked = timeout_at(deadline, self.call(leader, Request::Propose(command.clone())));
-        // Callers retry seal commands until the state shows them, so there is no need to wait for a deposed leader.
+        // Callers repeat a seal command until the metadata shows its effect. They therefore do not need its outcome,
+        // and can stop waiting for a reply as soon as the Raft leader is replaced.
         let is_repeated = matches!(command, Command::SealAndOpen { .. } | Command::BeginSeal { .. });
         let response = tokio::select! {
             response = asked => response,
@@ -172,7 +173,8 @@ struct PendingEntry {
 }
 
 impl PendingEntry {
-    /// Completes a command and adds it to the entry, or rejects it.
+    /// Fills in a command and reserves its new partitions, then adds it to the entry. Responds with a rejection if
+    /// either step fails.
     fn add(&mut self, raft_node: &RaftNode, mut queued: Proposal) {
         if queued.reply.is_closed() {
             return;
@@ -262,7 +264,7 @@ pub(crate) async fn write(
 type Written = Result<ClientWriteResponse<TypeConfig>, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>;
 
 /// Submits an entry and waits for the result. Returns `None` if this node loses leadership and no result arrives in
-/// time: that takes the next leader's entries, which may never arrive.
+/// time. A deposed leader learns the result only from the next leader's entries, which may never reach it.
 async fn written(raft_node: &RaftNode, batch: Batch) -> Option<Written> {
     let mut metrics = raft_node.raft.server_metrics();
     let write = raft_node.raft.client_write(batch);

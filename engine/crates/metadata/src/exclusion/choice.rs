@@ -1,22 +1,24 @@
 //! Chooses the nodes to exclude, as a pure function of the failing links.
 //!
-//! Every failing link must lose one of its ends, so this is a minimum vertex cover. The greedy algorithm is tried from
-//! every starting point, which finds the best cover if it has at most two nodes besides the dead ones.
+//! At least one end of every failing link must be excluded, so the best choice is a minimum vertex cover. The greedy
+//! algorithm is run once from each node, which finds the best cover if it has at most two nodes besides the dead ones.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use walrus_common::types::NodeId;
 
-/// The first node cannot use the second.
+/// A failing link: the first node's probes of the second one fail.
 pub(super) type Link = (NodeId, NodeId);
 
-/// Returns the fewest nodes without which no link fails, or none if no such set `is_allowed`.
+/// Returns the smallest set of nodes that includes an end of every failing link. Returns an empty set if no such set
+/// satisfies `is_allowed`.
 ///
-/// The `dead` nodes cost nothing. Otherwise the two nodes that report a dead rack of three would be the cheaper choice.
+/// Every candidate set includes the `dead` nodes, because excluding them loses nothing. Otherwise, if two healthy nodes
+/// reported a dead rack of three, the smallest set would be the two healthy ones.
 ///
-/// Nothing tells which end of a single failing link is broken. The Raft `leader` then stays, which spares an election.
-/// Otherwise the node that could not be reached goes.
+/// A single failing link does not show which of its ends is broken. In such a tie the Raft `leader` is kept, which
+/// avoids an election. If neither end is the leader, the node that could not be reached is excluded.
 pub(super) fn choose(
     links: &BTreeSet<Link>,
     dead: &BTreeSet<NodeId>,

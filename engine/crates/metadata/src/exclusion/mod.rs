@@ -11,8 +11,8 @@
 //!     └─▶ probes that node and the voters ── report ──▶      ├─▶ ignores their Raft messages
 //!            (`probes.rs`)                                   └─▶ as the leader, grants them no lease
 //! ```
-//! An excluded node is then treated like a dead one, except that it still stores records as a follower. A cluster
-//! without trouble sends nothing. Safety does not depend on any of this, which only drops messages.
+//! An excluded node is then treated like a dead one, except that it still stores records as a follower. A healthy
+//! cluster sends no probes or reports. Safety does not depend on any of this, which only drops messages.
 //!
 //! **Invariant:** a voter excludes nodes only if its own last probes have reached a majority of the voters without
 //! them. A fault that affects all links alike therefore excludes no node.
@@ -34,12 +34,12 @@ use crate::state::{Incarnation, State};
 
 /// A link is failing after this many failed probes in a row. A pause of either process can fail one.
 const FAILED_PROBES: u32 = 2;
-/// How often a node looks for a reason to probe, and a voter chooses again.
+/// How often a node checks whether it should probe, and how often a voter recomputes the excluded nodes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What this node knows about the links between the nodes. Lock order: the metadata first.
+/// What this node knows about the links between the nodes. A caller that also locks the metadata must lock that first.
 pub(crate) struct Links {
-    /// How long a report counts.
+    /// How long a report from another node stays valid.
     report_lifetime: Duration,
     inner: Mutex<Inner>,
 }
@@ -72,18 +72,21 @@ impl Links {
         self.inner.lock().excluded.contains_key(&node_id)
     }
 
-    /// Like [`Links::excludes`], for a node that has just sent a request.
+    /// Like [`Links::excludes`], for a node that has just sent a request. The request shows that an excluded node is
+    /// running, which is recorded and logged once.
     pub(crate) fn refuses(&self, from: Incarnation) -> bool {
         let mut inner = self.inner.lock();
         let Some(excluded) = inner.excluded.get_mut(&from.node_id) else { return false };
-        // A node that was stopped is excluded until it has registered again, but its network is not to blame.
+        // A node that has restarted stays excluded until its new incarnation has registered. Its links failed because
+        // it was down, so warn about the network only if the request comes from the excluded incarnation itself.
         if excluded.incarnation_id == from.incarnation_id && !std::mem::replace(&mut excluded.is_running, true) {
             tracing::warn!(node = %from.node_id, "excluding a node whose links to other nodes fail; check the network");
         }
         true
     }
 
-    /// Returns the excluded nodes that are known to run. The links of a dead one fail too.
+    /// Returns the excluded nodes that are known to be running. Dead nodes are excluded too, because their links fail,
+    /// but are not returned.
     pub(crate) fn half_broken(&self) -> Vec<NodeId> {
         self.inner.lock().excluded.iter().filter(|(_, it)| it.is_running).map(|(node_id, _)| *node_id).collect()
     }
@@ -101,14 +104,16 @@ impl Links {
 
     /// Chooses the nodes to exclude. Only a voter excludes any.
     fn choose(&self, state: &State, me: NodeId, voters: &BTreeSet<NodeId>, leader: Option<NodeId>) {
-        // A restarted node starts with a clean record.
+        // Ignore the reports by and about earlier incarnations, so that old failures do not count against a restarted
+        // node.
         let is_current = |node: &Incarnation| state.is_current(node.node_id, node.incarnation_id);
         let inner = &mut *self.inner.lock();
         inner.reports.retain(|from, (_, at)| is_current(from) && at.elapsed() < self.report_lifetime);
         let own = inner.failing().map(|to| (me, to));
         let reported =
             inner.reports.iter().flat_map(|(from, (failing, _))| failing.iter().map(|to| (from.node_id, *to)));
-        // Until this voter has probed a node, it cannot tell whether that node is dead or its reporter is broken.
+        // Ignore a report about a node until this voter has probed that node itself. Before that, it cannot tell
+        // whether the node is dead or the reporter's network is broken.
         let is_known = |to: &Incarnation| is_current(to) && (to.node_id == me || inner.failures.contains_key(to));
         let links: Vec<_> = own.chain(reported).filter(|(_, to)| is_known(to) && voters.contains(&me)).collect();
         let is_dead = |node: &Incarnation| {

@@ -19,23 +19,25 @@ use crate::raft::types::node_of;
 use crate::rpc::{Reply, Request};
 use crate::state::{Incarnation, NodeInfo};
 
-/// More than a jumbo frame.
+/// Size of a probe. It exceeds a jumbo frame, so a probe fails on a path that drops full-size packets.
 const PROBE_BYTES: usize = 10 << 10;
 /// Timeout for each of a probe's two steps, and for a report.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// The pause after a round of probes that leaves no doubt.
+/// The pause after a round of probes, unless a link has just begun to fail. Such a link is probed again without it.
 const ROUND_INTERVAL: Duration = Duration::from_millis(800);
-/// It outlasts the slowest round and a slow report, or a node would be admitted again between two reports.
+/// How long a voter keeps a report. This must exceed the slowest round of probes plus a slow delivery. Otherwise a
+/// report could expire before the next one arrives, and an excluded node would be admitted again in between.
 pub(crate) const REPORT_LIFETIME: Duration = Duration::from_secs(5);
 
-/// Runs a round of probes whenever there is a reason.
+/// Runs rounds of probes while this node has no lease, suspects a link, or has a report to withdraw.
 pub(crate) async fn run(raft_node: Arc<RaftNode>) {
     let links = &raft_node.links;
     let mut has_complained = false;
     loop {
         sleep(CHECK_INTERVAL).await;
         let suspects = links.in_doubt(raft_node.peers.take_suspects());
-        // A node that asks for no lease has nothing that could be taken from it, so a dead one causes no probes.
+        // A node that has stopped asking for leases is already treated as dead, so excluding it would change nothing.
+        // Do not probe if such nodes are the only suspects.
         let silent = links.without_reporters(raft_node.view.read(|state| raft_node.liveness.silent(state)));
         let has_trouble = || !raft_node.holder.lease().is_valid();
         if !may_probe(&raft_node) || !has_trouble() && !has_complained && suspects.is_subset(&silent) {
@@ -43,8 +45,8 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
             continue;
         }
 
-        // With the voters in the same round, a node whose own network is broken reports them all at once. Otherwise the
-        // first node that it names would be taken for the broken one.
+        // Probe the voters together with the suspects, so that a node whose own network is broken reports all of them
+        // at once. If it reported only one node at first, the voters could exclude that healthy node instead.
         let voters: BTreeSet<NodeId> = raft_node.voters().into_iter().map(node_of).collect();
         let targets: Vec<(Incarnation, String)> = raft_node.view.read(|state| {
             let others = suspects.union(&voters).filter(|node_id| **node_id != raft_node.node_id);
@@ -58,7 +60,7 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
         let (failing, is_in_doubt) = links.record_round(targets.into_iter().map(|(node, _)| node).zip(passed));
 
         let complains = has_trouble() || failing.iter().any(|node| !silent.contains(&node.node_id));
-        // One more report withdraws the last complaint.
+        // When the trouble has ended, send one more report, which replaces the previous one on each voter.
         if std::mem::replace(&mut has_complained, complains) || complains {
             for voter in voters.into_iter().filter(|voter| *voter != raft_node.node_id) {
                 tokio::spawn(report(Arc::clone(&raft_node), voter, failing.clone()));
@@ -70,14 +72,16 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
     }
 }
 
-/// A stalled node has stopped renewing its lease by itself, and its reports would make that look like a network fault.
+/// Returns true if the feature level allows probes and this node is not stalled. A stalled node deliberately stops
+/// renewing its lease, and its reports would make that look like a network fault.
 fn may_probe(raft_node: &RaftNode) -> bool {
     !raft_node.holder.self_check().is_stalled()
 }
 
 /// Returns true if the node at `address` can be used.
 async fn probe(raft_node: &RaftNode, node_id: NodeId, address: &str) -> bool {
-    // A node behind a narrow link raises the backoff of those that wait for it, and must not pass for that reason.
+    // Use the full backoff only if this node is itself starved. A peer behind a slow link also raises the backoff of
+    // the nodes that wait for it, and the longer timeout would then let that peer pass the probe.
     let backoff = raft_node.peers.backoff();
     let time =
         if raft_node.holder.self_check().is_starved() { backoff.scale(TIMEOUT) } else { backoff.for_lease(TIMEOUT) };
@@ -90,7 +94,8 @@ async fn probe(raft_node: &RaftNode, node_id: NodeId, address: &str) -> bool {
 
 async fn report(raft_node: Arc<RaftNode>, voter: NodeId, failing: Vec<Incarnation>) {
     let reply = timeout(raft_node.peers.backoff().scale(TIMEOUT), raft_node.call(voter, Request::Links { failing }));
-    // One voter's opinion does not exclude a node, and that voter may be the broken one.
+    // Consider this node excluded only if it has also lost its lease. A single voter cannot exclude a node, and the
+    // voter that says so may be the broken one.
     if matches!(reply.await, Ok(Ok(Reply::Links { is_excluded: true }))) && !raft_node.holder.lease().is_valid() {
         if !raft_node.links.is_excluded() {
             tracing::error!(%voter, "this node is excluded, because its links to other nodes fail; check the network");
@@ -109,15 +114,16 @@ impl Links {
         suspects
     }
 
-    /// Removes the nodes that run although they ask for no lease, such as a Raft leader that the others ignore.
+    /// Removes from `silent` the nodes that have sent a report. They are running although they ask this node for no
+    /// lease, as is the case for a Raft leader that the others ignore.
     pub(super) fn without_reporters(&self, mut silent: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let inner = self.inner.lock();
         silent.retain(|node_id| inner.reports.keys().all(|from| from.node_id != *node_id));
         silent
     }
 
-    /// Records which nodes have passed a probe, and forgets all others. Returns the nodes that this one cannot use, and
-    /// whether the next round could add one.
+    /// Records the result of each probe in a round, and forgets the nodes that were not probed. Returns the nodes that
+    /// this one cannot use, and whether any other node has failed a probe but not yet often enough to count as failing.
     pub(super) fn record_round(
         &self,
         round: impl IntoIterator<Item = (Incarnation, bool)>,

@@ -37,13 +37,13 @@ use crate::state::{Holdings, NodeInfo, Remains, State};
 const IDENTITY: &str = "cluster.json";
 const LOG: &str = "log";
 const SNAPSHOT: &str = "snapshot";
-/// The folder whose files have replaced those in the metadata directory.
+/// The folder that holds the files of a committed replacement until they are moved into the metadata directory.
 const COMMITTED: &str = "next";
 
 /// The contents of a metadata directory. The caller holds the lock of the data directory.
 pub struct StoppedMetadata {
-    /// The result of all entries in the Raft log. The last ones may not be known to be committed, but the majority may
-    /// have acted on them.
+    /// The state after applying all entries in the Raft log. This includes the last ones, which this node may not know
+    /// to be committed, because a majority may have committed and acted on them.
     pub state: State,
     /// Term of the last entry.
     pub last_term: u64,
@@ -108,7 +108,8 @@ impl StoppedMetadata {
         if is_registered && level < supported.min { Err(UnsupportedLevel { level, supported }) } else { Ok(()) }
     }
 
-    /// Returns the first of a single node's segments that no entry of its Raft log has created.
+    /// Returns the first of `segments` that is newer than the metadata, so that no entry of the Raft log has created
+    /// it. Always returns `None` in a cluster of several nodes.
     pub fn first_unknown(&self, segments: impl IntoIterator<Item = SegmentUid>) -> Option<SegmentUid> {
         segments.into_iter().find(|uid| self.state.nodes.len() <= 1 && self.state.is_older_than(*uid))
     }
@@ -139,7 +140,7 @@ impl StoppedMetadata {
             level: Arc::new(LevelTracker::new(Levels::SUPPORTED)),
             tls,
         };
-        // Five times the usual timeouts, because a busy member must not pass for a stopped one.
+        // Use five times the usual timeouts, so that a busy member is not mistaken for a stopped one.
         let backoff = Backoff::new(5 * DEFAULT_LENGTH);
         let peers = Peers::new(Arc::new(local), Arc::new(|_| NodeRecord::default()), backoff);
         for node_id in self.other_members() {
@@ -185,7 +186,8 @@ impl StoppedMetadata {
         ignore_missing(fs::remove_dir_all(&staged)).and_then(|()| fs::create_dir(&staged)).map_err(failed)?;
         let identity = self.identity.successor(cluster_id);
         let cluster_id = identity.member().cluster_id;
-        // The log starts purged, so that nodes that join receive the snapshot. All survivors derive the same log id.
+        // The new log starts out purged up to `first`, so a node that joins receives the snapshot instead of entries.
+        // Every surviving node computes `first` from the same state, so their logs match.
         let voter = voters::first_membership(&self.state).voter_ids().min().expect("this node stays");
         let first = LogId::new(LeaderId { term: 1, node_id: voter }, self.last_index + 1);
         write_first_snapshot(&staged.join(SNAPSHOT), first, &cluster_id, self.state).map_err(failed)?;

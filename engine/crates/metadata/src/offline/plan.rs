@@ -1,10 +1,12 @@
 //! The plan of a forced recovery that keeps several nodes: the id and the first snapshot of their new cluster.
 //!
-//! One survivor writes it to a file, and every survivor replaces its metadata with it. Their votes and logs belong to
-//! the old cluster id, so they can keep their Raft ids.
+//! One survivor writes it to a file, and every survivor replaces its metadata with it. A node that loses its vote and
+//! log normally needs a new Raft id. The survivors can keep theirs, because the discarded votes and logs belong to the
+//! old cluster id.
 //!
 //! *Invariant* (`RecoveryComplete` in `tla/Membership.tla`): no node adopts a plan that was made from an older log than
-//! its own. It may have deleted or moved replicas because of the entries that the plan lacks.
+//! its own. Such a node may have deleted or moved replicas because of entries that the plan lacks, and the plan would
+//! still list those replicas.
 
 use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
@@ -114,8 +116,8 @@ impl StoppedMetadata {
         })
     }
 
-    /// Checks that this node may adopt the plan. It may do so even if the new cluster has stopped it, because it was
-    /// started too early.
+    /// Checks that this node may adopt the plan. A node that was started before adopting it is stopped by the new
+    /// cluster and marked as superseded. It may still adopt the plan, so this clears the mark.
     pub fn accept(&mut self, plan: &RecoveryPlan, disk_id: &str) -> Result<(), PlanError> {
         let node_id = self.node_id();
         let listed = plan.state.nodes.get(&node_id).filter(|_| !plan.state.declared_dead.contains(&node_id));

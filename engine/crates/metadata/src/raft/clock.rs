@@ -17,12 +17,14 @@ use tokio::runtime::{self, Handle};
 use tokio::time::Instant;
 use walrus_peer::backoff::Backoff;
 
-/// The longest time between two readings that counts in full. The owner must read the clock more often than this.
+/// The most that the clock advances between two readings. A longer gap is treated as a pause of the process, so the
+/// owner must read the clock more often than this.
 pub(super) const STEP_MAX: Duration = Duration::from_millis(200);
 
 thread_local! {
-    /// openraft reads the time without any context, so the clock is found by the runtime. In the simulation, the
-    /// runtimes of all nodes share one thread.
+    /// The clock of each Tokio runtime on this thread. openraft passes no context when it reads the time, so the clock
+    /// is looked up by the current runtime. One clock per thread would not do, because all simulated nodes share a
+    /// thread.
     static CLOCKS: RefCell<Vec<(runtime::Id, Weak<RaftClock>)>> = RefCell::default();
 }
 
@@ -56,11 +58,13 @@ impl RaftClock {
         CLOCKS.with_borrow(|clocks| clocks.iter().find(|(id, _)| *id == runtime)?.1.upgrade())
     }
 
-    /// Returns the time. Call this only on the Raft thread, or a pause of that thread would count in full.
+    /// Advances the clock and returns the time. Call this only on the Raft thread. Readings from another thread would
+    /// keep the clock running while the Raft thread is paused.
     pub(super) fn now(&self) -> RaftInstant {
         let (mut last, now) = (self.last.lock(), Instant::now());
         let step = now.saturating_duration_since(last.taken_at).min(STEP_MAX) / self.backoff.factor();
-        // No two readings are equal. A `ReadIndex` round would otherwise count a heartbeat that was sent before it.
+        // Advance by at least 1 ns, so that no two readings are equal. A `ReadIndex` round could otherwise mistake a
+        // heartbeat that was sent just before it began for one of its own.
         *last = Reading { taken_at: now, time: last.time + step.max(Duration::from_nanos(1)) };
         last.time
     }

@@ -32,7 +32,8 @@ pub(crate) fn pack(json: Vec<u8>) -> Vec<u8> {
     packed
 }
 
-/// Serializes and compresses a value that may take many megabytes, without leaving that memory with the allocator.
+/// Serializes and compresses a value that may take many megabytes. It uses transient buffers, so that the allocator
+/// does not retain that memory afterwards.
 pub(crate) fn pack_large(value: &impl Serialize) -> io::Result<Vec<u8>> {
     let mut json = transient_buffer(0);
     json.clear();

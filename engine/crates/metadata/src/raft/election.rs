@@ -16,7 +16,7 @@ use super::types::{LeaderId, RaftId, node_of};
 /// Timeout for the successor's election, in addition to the leader stickiness.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What this node adds to openraft's view of who leads.
+/// The election state that this node tracks in addition to openraft's.
 #[derive(Default)]
 pub(crate) struct Election {
     /// True if this node has stopped acting as leader, even if Raft still reports it as one.
@@ -55,17 +55,18 @@ impl Election {
         self.stopping.load(Ordering::Acquire)
     }
 
-    /// Records a vote for another node, unless the previous vote went to the same one. While there is no quorum, one
-    /// candidate asks several times per second. That is no sign of overload, and longer timeouts would only delay the
-    /// next failover.
+    /// Records that this node has voted for another one, so that frequent elections raise the backoff. Repeated votes
+    /// for the same candidate are ignored: while there is no quorum, one candidate asks several times per second. That
+    /// is no sign of overload, and longer timeouts would only delay the next failover.
     pub(super) fn record_vote(&self, candidate: LeaderId, backoff: &Backoff) {
         if self.last_candidate.lock().replace(candidate.node_id) != Some(candidate.node_id) {
             self.record_term(candidate.term, backoff);
         }
     }
 
-    /// Records that another node leads in `term`, or got this node's vote. Other candidacies do not count, because a
-    /// node that is cut off from the leader has them all the time.
+    /// Records that another node leads in `term` or got this node's vote, and reports a new term to the backoff as an
+    /// election. Other candidacies are not reported, because a node that is cut off from the leader campaigns
+    /// continuously even if the cluster is not overloaded.
     pub(super) fn record_term(&self, term: u64, backoff: &Backoff) {
         let known = self.term_heard.fetch_max(term, Ordering::Relaxed);
         if known != 0 && term > known {
@@ -98,7 +99,8 @@ impl RaftNode {
         self.election.transferring.store(false, Ordering::Release);
     }
 
-    /// Stays to vote.
+    /// Waits until another node is the leader, or the timeout passes. This node must keep running until then, because
+    /// the successor may need its vote.
     async fn wait_for_successor(&self) {
         let other = |leader: Option<RaftId>| leader.is_some_and(|leader| leader != self.raft_id());
         let mut metrics = self.raft.server_metrics();
@@ -131,8 +133,9 @@ impl RaftNode {
         }
     }
 
-    /// The heartbeats stay off because another leader may hand over to this node, which would then keep the voters from
-    /// electing one that works.
+    /// Turns this node's heartbeats and election timer off, or on again. Another leader may transfer leadership to this
+    /// node while it is passive. If it then sent heartbeats, the voters would never time out and elect a leader that
+    /// works.
     fn set_passive(&self, is_passive: bool) {
         self.raft.runtime_config().heartbeat(!is_passive);
         self.log.election_timer().set_stopped(is_passive);

@@ -13,8 +13,8 @@ use tokio::time::{Instant, timeout_at};
 
 use super::types::Raft;
 
-/// The fsyncs that follow a node's own vote, plus one as a margin. Other disks are assumed to be as slow as the local
-/// one.
+/// Number of fsyncs that an election needs after a node's own vote, plus one as a margin. The other nodes' disks are
+/// assumed to be as slow as the local one.
 const FSYNCS: u32 = 4;
 /// Upper bound on the delay, so that one stalled write does not postpone elections for long.
 const TIME_MAX: Duration = Duration::from_secs(1);

@@ -49,7 +49,8 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
             continue;
         }
         tracing::info!(leader = %node_of(leader), "the Raft leader's process is gone; starting an election");
-        // The stickiness lasts longer on a voter whose Raft clock has run slowly. A rejected pre-vote changes nothing.
+        // Keep trying, because a voter whose Raft clock has run slowly keeps rejecting candidates for longer. Repeating
+        // is harmless, since a rejected pre-vote changes nothing.
         while is_still_leader() && Instant::now() < timeout_ends {
             raft_node.start_election().await;
             sleep(STAGGER * candidates.len() as u32).await;

@@ -4,10 +4,11 @@
 //! follower with a slow disk could outgrow its log file. It therefore accepts only the entries that fit and reports a
 //! partial success, and the leader resumes from there.
 //!
-//! **Invariant:** no follower keeps the leader from purging its log, or one full disk or slow link would stop the
-//! cluster. openraft purges no entry that it has yet to send on a stream that works, however slowly. So the leader fails
-//! the request ([`crate::raft::network`]) if the response shows no progress, or if its own log is half full with such
-//! entries. It then purges, and the follower catches up from a snapshot.
+//! **Invariant:** no follower keeps the leader from purging its log. Otherwise one full disk or slow link would fill
+//! the leader's log and stop the cluster. openraft does not purge entries that it has yet to send to a follower,
+//! however slow, until a request to that follower fails. So the leader fails the request ([`crate::raft::network`]) if
+//! the response shows no progress, or if its own log is half full with unsent entries. It then purges, and the follower
+//! catches up from a snapshot.
 
 use openraft::raft::AppendEntriesRequest;
 
@@ -23,7 +24,7 @@ pub(crate) async fn append(
 ) -> Result<Appended, RaftFailure> {
     let (last, count) = (request.last_log_id(), log.count_that_fit(&request.entries));
     if count < request.entries.len() {
-        // Only a snapshot and a purge free space.
+        // Space is freed only by taking a snapshot and purging the log, so wake the task that does both.
         log.wake_snapshots();
         request.entries.truncate(count);
     }

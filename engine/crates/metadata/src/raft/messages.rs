@@ -1,5 +1,6 @@
-//! The Raft messages whose format is part of a [feature level](walrus_common::level), but no longer openraft's own.
-//! They have the JSON of openraft 0.9, which Walrus 0.3.0 sends.
+//! The Raft messages for which Walrus defines the wire format itself. The format is part of a [feature
+//! level](walrus_common::level), so it must not change with openraft's types. It is the JSON of openraft 0.9, which
+//! Walrus 0.3.0 sends.
 
 use openraft::raft::{AppendError, AppendResult, VoteRequest};
 use serde::{Deserialize, Serialize};
@@ -16,13 +17,15 @@ pub(crate) enum RaftFailure {
 }
 
 impl RaftFailure {
-    /// Stands for any error of the local Raft, each of which is permanent. The node logs the cause as it exits.
+    /// Converts any error of the local Raft to `Stopped`, because all of them are permanent. The cause is dropped here,
+    /// since the node logs it as it exits.
     pub(super) fn stopped(_: impl std::error::Error) -> Self {
         RaftFailure::Fatal(Fatal::Stopped)
     }
 }
 
-/// The other variants of 0.9 do not decode, which has the same effect.
+/// A fatal error of the peer's Raft. openraft 0.9 has more variants. A reply with one of them fails to decode, which
+/// fails the request just as this variant does.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Fatal {
     Stopped,
@@ -46,7 +49,7 @@ pub(crate) struct ChunkId {
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Appended {
     Success,
-    /// It has accepted the entries up to this one. See [`super::flow_control`].
+    /// The follower has accepted only the entries up to this one. See [`super::flow_control`].
     PartialSuccess(Option<LogId>),
     Conflict,
     HigherVote(Vote),
@@ -63,7 +66,8 @@ impl Appended {
         }
     }
 
-    /// Decodes the response to the entries after `previous`, up to `last`. Returns `None` if it is impossible.
+    /// Decodes the response to the entries after `previous`, up to `last`. Returns `None` if the response cannot belong
+    /// to such a request, for example because it accepts an entry outside that range.
     pub(super) fn result(self, previous: Option<LogId>, last: Option<LogId>) -> Option<AppendResult<TypeConfig>> {
         Some(match self {
             Appended::Success => Ok(last),
@@ -108,8 +112,9 @@ pub(crate) struct SnapshotHeader {
 }
 
 impl SnapshotHeader {
-    /// Two snapshots that end at the same entry hold the same state, but not always in the same bytes. `nonce` must
-    /// differ if the bytes do.
+    /// Builds the header, whose id consists of the last index and `nonce`. Two snapshots that end at the same entry
+    /// hold the same state, but not always in the same bytes. `nonce` must differ if the bytes do, or a receiver could
+    /// join chunks of both.
     pub(super) fn new(meta: SnapshotMeta, nonce: u64) -> Self {
         let SnapshotMeta { last_log_id, last_membership } = meta;
         let snapshot_id = format!("{}-{nonce}", last_log_id.map_or(0, |id| id.index));

@@ -107,7 +107,7 @@ impl RaftNode {
     /// Completes once a node other than `leader` is the leader and the grace period for late replies has passed.
     pub(crate) async fn replaced(&self, leader: NodeId) {
         let other = |now: Option<RaftId>| now.is_some_and(|now| node_of(now) != leader);
-        // An error means that Raft has stopped, and the callers with it.
+        // The wait fails only if Raft has stopped. The callers are then stopping too, so the error can be ignored.
         let mut metrics = self.raft.server_metrics();
         let _ = metrics.wait_until(|metrics| other(metrics.current_leader)).await;
         sleep(LATE_REPLY_GRACE).await;
@@ -115,7 +115,8 @@ impl RaftNode {
 
     /// Waits until the entry at `index` is applied locally.
     pub(crate) async fn wait_applied(&self, index: u64) {
-        // An error means that the state machine is gone, and the callers with it.
+        // The wait fails only if the state machine is gone. The callers are then stopping too, so the error can be
+        // ignored.
         let _ = self.view.index().wait_for(|applied| *applied >= index).await;
     }
 }

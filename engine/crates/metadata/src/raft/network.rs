@@ -29,7 +29,7 @@ use crate::{Timeouts, rpc};
 /// Timeout for a reply. A lost connection fails a request immediately, so this matters only for slow nodes. A vote is
 /// fsynced before it is sent, which may take almost a second before the disk counts as stalled.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
-/// The same for a chunk of a snapshot.
+/// Timeout for the reply to a chunk of a snapshot.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum time between two heartbeats to a learner. openraft sends one to every member for each `ReadIndex` round,
 /// although only the voters' replies count. A learner has no election timer that would need them more often.
@@ -80,7 +80,8 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 pub(crate) struct RaftClient {
     target: RaftId,
     network: Network,
-    /// Set if it sends only heartbeats: the earliest time for the next one if the target is a learner.
+    /// The earliest time for the next heartbeat if the target is a learner. `None` unless this client sends only
+    /// heartbeats.
     learner_heartbeat_at: Option<Instant>,
 }
 
@@ -101,7 +102,8 @@ impl RaftClient {
             Err(elapsed) => Err(NetworkError::new(&elapsed).into()),
             Ok(Err(error @ CallError::NotSent(_))) => Err(Unreachable::new(&error).into()),
             Ok(Err(error @ CallError::Lost)) => Err(NetworkError::new(&error).into()),
-            // Most likely the node has rejoined under another Raft id, and the target no longer exists.
+            // The node has refused the request. Most likely it has rejoined under another Raft id, so the target no
+            // longer exists.
             Ok(Ok(reply)) => unpack(reply).ok_or_else(|| Unreachable::from_string("the request was refused").into()),
         }
     }
@@ -123,7 +125,8 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
             sleep_until(*at).await;
             *at = Instant::now() + LEARNER_HEARTBEAT_INTERVAL;
         }
-        // Only an error makes openraft release the entries in flight. See `flow_control`.
+        // Fail the request if this follower keeps a half-full log from being purged. openraft does not purge the
+        // entries in flight until their request fails. See `flow_control`.
         let Network { log, view, .. } = &self.network;
         if request.entries.first().is_some_and(|first| log.is_held_back_by(first.log_id.index, view.snapshot_index())) {
             return Err(Unreachable::from_string("the follower is too slow, and gets a snapshot").into());
@@ -151,7 +154,8 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
                 let response =
                     self.ask(Request::Snapshot { target: self.target, piece }, CHUNK_TIMEOUT, unpack).await?;
                 if response.vote != vote {
-                    // openraft takes any response without a higher vote for a complete transfer.
+                    // openraft treats any response without a higher vote as a completed transfer, so any other mismatch
+                    // must be returned as an error.
                     let refused = Unreachable::from_string("the snapshot was refused").into();
                     return if response.vote > vote { Ok(response) } else { Err(refused) };
                 }

@@ -26,7 +26,8 @@ pub(crate) async fn watch_pauses(raft_node: Arc<RaftNode>) {
         if pause > tolerated || backoff.factor() == 1 {
             raft_node.holder.self_check().set_starved(pause > tolerated);
         }
-        // The slow clock delays the heartbeats too, and a follower that is not overloaded would take this node for dead.
+        // A backoff slows the Raft clock, and with it openraft's heartbeats. Send extra ones, or a follower whose clock
+        // runs at normal speed would time out and start an election.
         if backoff.factor() > 1 && raft_node.leads() {
             // Fails only if Raft has stopped.
             let _ = raft_node.raft.trigger().heartbeat().await;

@@ -117,19 +117,23 @@ async fn ask_leader(raft_node: &RaftNode) -> u64 {
     }
 }
 
-/// Returns the read index if a round succeeds in time. The first success of a leadership lets it grant leases.
+/// Runs a `ReadIndex` round and returns the read index if it succeeds in time. The first successful round of a term
+/// also allows this node to start granting leases.
 async fn confirm_leadership(raft_node: &Arc<RaftNode>) -> Result<u64, Rejection> {
     if !raft_node.leads() {
-        // A round acts as a heartbeat, which would delay a leadership transfer.
+        // Do not start a round after resigning. Its messages act as heartbeats, which would delay the successor's
+        // election.
         return Err(Rejection::NotLeader);
     }
-    // Read the term first, so that the round confirms this leadership or a later one.
+    // Read the term before the round. If it were read afterwards, this node could have been re-elected in between, and
+    // the new term would count as confirmed by a round that ran in the old one.
     let term = raft_node.granter.term();
     let round = tokio::spawn(round(Arc::clone(raft_node)));
     let Ok(Ok(Some(index))) = timeout(raft_node.peers.backoff().scale(ROUND_TIMEOUT), round).await else {
         return Err(Rejection::NotLeader);
     };
-    // The round has waited until the inherited entries were applied, so the lease limit is known.
+    // The round has waited until the entries of earlier leaders were applied, so the state now has the limit on the
+    // length of the leases that they may have granted.
     if let Some(term) = term {
         let factor = raft_node.peers.backoff().factor();
         if raft_node.granter.confirm(term, raft_node.view.read(State::lease_limit)) && factor > 1 {
@@ -140,16 +144,19 @@ async fn confirm_leadership(raft_node: &Arc<RaftNode>) -> Result<u64, Rejection>
     Ok(index)
 }
 
-/// Runs one round and returns the read index. It continues after its timeout, because a late success shows that the
-/// quorum is slow rather than lost. No lease is granted meanwhile, so nothing else would start a backoff.
+/// Runs one round and returns the read index. The round continues after its caller has timed out, because a late
+/// success shows that the quorum is slow rather than lost, and raises the backoff. Slow lease grants cannot raise it
+/// instead, because no lease is granted while rounds time out.
 async fn round(raft_node: Arc<RaftNode>) -> Option<u64> {
     let began = Instant::now();
     let backoff = raft_node.peers.backoff();
     let time = ROUNDS_AWAITED * backoff.scale(ROUND_TIMEOUT);
-    // An acknowledgement of an earlier heartbeat must not count. That would be a lease, with an assumption on clocks.
+    // Require acknowledgements of heartbeats that are sent after this point. Counting earlier ones would amount to a
+    // leader lease, which is safe only under an assumption about clock drift.
     let fresh_quorum = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(time);
     let index = timeout(time, raft_node.raft.ensure_linearizable(fresh_quorum)).await.ok()?.ok()?.index();
-    // Beyond the stickiness, openraft refuses proposals.
+    // openraft refuses proposals once a quorum takes longer than the leader stickiness to respond, so a round that slow
+    // must raise the backoff too.
     let tolerated = (raft_node.timeouts.lease / 2).min(raft_node.timeouts.leader_stickiness());
     backoff.record_delay(began.elapsed(), tolerated);
     Some(index)

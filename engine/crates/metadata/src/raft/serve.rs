@@ -56,7 +56,8 @@ impl RaftNode {
             {
                 Reply::Bad("the request is for another Raft id".into())
             }
-            // Its heartbeats would keep this node from electing a leader that works, and it must not be elected again.
+            // Ignore an excluded node. If it is the leader, its heartbeats would keep this node from electing one that
+            // works. If it is a candidate, it must not get this node's vote.
             Request::Append { .. } | Request::Vote { .. } | Request::PreVote { .. }
                 if !injected_bugs::is_on(Bug::ExcludedLeaderFollowed) && self.links.refuses(sender) =>
             {
@@ -98,7 +99,8 @@ impl RaftNode {
                 self.start_election().await;
                 Reply::Elect
             }
-            // It must not count towards the majority that lets a voter exclude another node.
+            // A stalled node fails probes on purpose. Otherwise a voter would count it towards the working majority
+            // that must remain when the voter excludes another node.
             Request::Probe(_) if self.holder.self_check().is_stalled() => Reply::Bad("this node is stalled".into()),
             Request::Probe(text) => Reply::Probe(text),
             Request::Links { failing } => Reply::Links { is_excluded: self.links.record_report(sender, failing) },
@@ -113,7 +115,8 @@ impl RaftNode {
         let vote = chunk.vote;
         match self.incoming_snapshot.add(chunk).map_err(RaftFailure::Snapshot)? {
             Some(snapshot) => self.raft.install_full_snapshot(vote, snapshot).await.map_err(RaftFailure::stopped),
-            // Raft checks the vote when the snapshot is complete. A deposed leader learns of that from its heartbeats.
+            // Echo the sender's vote, because Raft checks it only when the snapshot is complete. A leader that was
+            // deposed during the transfer finds out from the responses to its heartbeats.
             None => Ok(SnapshotResponse::new(vote)),
         }
     }

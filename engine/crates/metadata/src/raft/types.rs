@@ -29,7 +29,7 @@ pub(crate) type LeaderId = alias::LeaderIdOf<TypeConfig>;
 pub(crate) type LogId = alias::LogIdOf<TypeConfig>;
 pub(crate) type Metrics = openraft::RaftMetrics<TypeConfig>;
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
-/// Its data is the body of a [snapshot file](super::state_machine).
+/// A snapshot, whose data is the body of a [snapshot file](super::state_machine).
 pub(crate) type Snapshot = alias::SnapshotOf<TypeConfig, Vec<u8>>;
 pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
 pub(crate) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
@@ -52,7 +52,8 @@ pub fn node_of(raft_id: RaftId) -> NodeId {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Batch {
-    /// If set and different from the entry's term, every command is stale.
+    /// The term in which the commands were decided, if they are valid only in that term. If the entry is appended in
+    /// another term, no command is applied and each has the outcome `Stale`.
     pub term: Option<u64>,
     pub commands: Vec<Command>,
 }

@@ -23,8 +23,8 @@ pub(crate) type LeaderCounts = BTreeMap<NodeId, usize>;
 ///
 /// - `full` are the nodes whose disks cannot accept records.
 /// - `turn` is any changing number. It rotates the choice among nodes that lead equally many partitions.
-/// - `led` is shared by the commands of one entry. Hundreds of segments may roll over at once, and they must not all go
-///   to the node that currently leads the fewest.
+/// - `led` counts the partitions that each node leads, including the placements of earlier commands in the same entry.
+///   Hundreds of segments may roll over at once, and they must not all go to the node that currently leads the fewest.
 ///
 /// Fails with [`Rejection::NotLeader`] if the command names a partition whose creation this node has not applied yet,
 /// which can happen just after it was elected.
@@ -125,7 +125,7 @@ fn another_leader(led: &mut LeaderCounts, leaders: &BTreeSet<NodeId>, leader: No
     let count = |node_id: &NodeId| led.get(node_id).copied().unwrap_or_default();
     let others = leaders.range((Excluded(leader), Unbounded)).chain(leaders.range(..leader)).copied();
     let Some(next) = others.min_by_key(count) else { return next_leader(leaders, leader) };
-    // Saturating, because the same request may arrive twice.
+    // The count may already be 0, because a retried request can move the same partition off `leader` twice.
     led.entry(leader).and_modify(|led| *led = led.saturating_sub(1));
     *led.entry(next).or_default() += 1;
     Some(next)
@@ -135,7 +135,8 @@ fn another_leader(led: &mut LeaderCounts, leaders: &BTreeSet<NodeId>, leader: No
 fn partition_of(state: &State, at: SegmentAt) -> Result<Option<&PartitionInfo>, Rejection> {
     match state.partition_by_id(at.uid.partition_id) {
         Some(partition) => Ok(Some(partition)),
-        // A partition's id is the number of the command that creates it, so that command is not applied here yet.
+        // A partition's id is the number of the command that creates it. This node has not applied that command yet, so
+        // the partition is new rather than deleted. `NotLeader` makes the proposer retry.
         None if !state.has_assigned(at.uid.partition_id) => Err(Rejection::NotLeader),
         None => Ok(None),
     }
@@ -189,10 +190,11 @@ pub(crate) fn next_replicas(state: &State, leases: &Leases, replication_factor: 
     placer.place(leader).map(|placement| placement.replicas).unwrap_or_default()
 }
 
-/// Places the segments of one replication factor. A command may have a thousand, so they share the ring.
+/// Places the segments of one replication factor. One command may place a thousand segments, so the candidates and the
+/// ring are computed once for all of them.
 struct Placer<'a> {
     state: &'a State,
-    /// The two results of [`candidates`].
+    /// The nodes that may hold a new segment. `leaders` are those among them that may lead it. See [`candidates`].
     live: LiveNodes,
     leaders: BTreeSet<NodeId>,
     ring: Ring,

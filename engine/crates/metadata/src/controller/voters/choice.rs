@@ -65,7 +65,8 @@ pub(super) fn choose(members: &[Member<'_>], seats: usize, leader: RaftId) -> Ch
     let voters: BTreeSet<RaftId> = members.iter().filter(|it| it.is_voter).map(|it| it.id).collect();
     let mut best = rank(members, seats, leader, voters.len() > seats);
     let has_quorum = |set: &[&Member<'_>]| 2 * set.iter().filter(|it| it.is_live).count() > set.len();
-    // A removable voter waits for a replacement if the others could not survive the loss of a disk without it.
+    // Keep the current voters if the new set has no live majority, or is too small to survive the loss of a disk. In
+    // the second case, a removable voter keeps its seat until another node can replace it.
     if !has_quorum(&best) || best.len() < TOLERANT_MIN.min(seats).min(voters.len()) {
         return Choice::Keep;
     }
@@ -100,7 +101,7 @@ fn rank<'a>(members: &'a [Member<'a>], seats: usize, leader: RaftId, has_surplus
             (is_dispensable, it.standing, it.id != leader, in_rack, !it.is_voter, !it.is_live, it.id)
         };
         let Some(next) = remaining.iter().copied().min_by_key(key) else { break };
-        // The new Raft id of a node that has rejoined takes the seat of its old one.
+        // A node that has rejoined is a member under both its old and its new Raft id. Give it at most one seat.
         remaining.retain(|it| node_of(it.id) != node_of(next.id));
         if let Some(rack) = next.rack {
             *per_rack.entry(rack).or_default() += 1;

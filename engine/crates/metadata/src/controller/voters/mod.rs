@@ -1,7 +1,8 @@
 //! Changes the Raft membership to match the registered nodes (`tla/Membership.tla`).
 //!
 //! Every registered node is a member of the Raft group. [`choice`] decides which of them vote, and the others are
-//! learners. Code that needs the current voters asks Raft, because those follow the choice only step by step.
+//! learners. Code that needs the current voters must ask Raft, because it takes several membership changes to reach the
+//! chosen set.
 
 mod choice;
 
@@ -30,9 +31,11 @@ const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 const LAG_MAX: u64 = 100;
 /// Timeout for a membership change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay before repeating a leadership transfer, during which no leases are granted.
+/// Delay before repeating a leadership transfer. No leases are granted during a transfer, so it must not be retried
+/// continuously.
 const TRANSFER_RETRY: Duration = Duration::from_secs(5);
-/// A voter is replaced after this long without a lease. The simulation's faults last only seconds.
+/// A voter is replaced after this long without a lease. The simulation uses a shorter time, because its faults last
+/// only seconds and would otherwise never cause a replacement.
 const FAILED_AFTER: Duration = Duration::from_secs(if cfg!(feature = "sim") { 1 } else { 60 });
 
 type Group = Membership<RaftId, BasicNode>;
@@ -139,7 +142,8 @@ async fn take(raft_node: &RaftNode, step: Step) {
 fn next_step(raft_node: &RaftNode) -> Option<Step> {
     let metrics = raft_node.raft.metrics().borrow_watched().clone();
     if !is_applied(&metrics) {
-        // The state may not list the newest members yet, which would then look as if they had left.
+        // Wait until the latest membership is applied. Until then the state may not list the newest members, and `plan`
+        // would treat them as nodes that have left.
         return None;
     }
     let now = raft_node.clock.now();

@@ -66,7 +66,8 @@ impl RaftLog {
         let mut is_intact = false;
         let file = LogFile::open(path, |kind, body| log.replay(kind, body).inspect_err(|_| is_intact = true));
         let file = file.map_err(|error| match error {
-            // The checksum has matched, so the bytes are what some release wrote.
+            // `replay` has rejected a record whose checksum matched. The file is therefore not corrupt, but was written
+            // by a release whose format this one cannot decode.
             MetadataError::Corrupt { path, reason } if is_intact => MetadataError::Undecodable { path, reason },
             error => error,
         })?;

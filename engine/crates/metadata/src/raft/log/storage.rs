@@ -110,7 +110,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         Ok(())
     }
 
-    /// The purge reaches the file with the next append or vote.
+    /// Purges the entries in memory. The purge is queued, and is written to the file with the next append or vote.
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         let body = encode(&log_id)?;
         let mut log = self.log();

@@ -80,7 +80,8 @@ impl Writer {
     /// Blocks until there is a waiter, then takes all queued operations. Returns `None` on shutdown.
     fn next_group(&self) -> Option<(Operations, Vec<Waiter>)> {
         let mut log = self.shared.log.lock();
-        // Operations without a waiter go out with the next write. A restart does not need them.
+        // Truncations, purges and commit indexes have no waiter. It is safe to lose them in a crash, so they stay
+        // queued until an append or a vote needs a write.
         while log.waiting.is_empty() {
             if log.stopping {
                 return None;

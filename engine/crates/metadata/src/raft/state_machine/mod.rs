@@ -118,7 +118,8 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let (meta, state) = {
             let applied = self.view.applied();
-            // The state then includes only part of an entry. See `apply_batch`.
+            // Refuse to build a snapshot if the state has reached an unsupported level. `apply_batch` has then stopped
+            // in the middle of an entry, so the state matches no log index.
             self.view.level.check_reached(applied.state.level).map_err(io::Error::other)?;
             let meta = SnapshotMeta { last_log_id: applied.last, last_membership: applied.membership.clone() };
             (meta, applied.state.clone())

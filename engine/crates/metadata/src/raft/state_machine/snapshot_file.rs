@@ -105,7 +105,7 @@ pub(super) fn read_snapshot(
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((None, None)),
         Err(error) => return Err(MetadataError::io("read", path, error)),
     };
-    // The caller checks whether the log is complete without a snapshot.
+    // Treat an empty file as no snapshot. The caller fails if the log has been purged and therefore needs one.
     if bytes.is_empty() {
         return Ok((None, None));
     }

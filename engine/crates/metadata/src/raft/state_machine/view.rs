@@ -121,7 +121,8 @@ impl View {
         self.access.subscribe()
     }
 
-    /// Makes the access rules those of a half-open node, until secure mode is final.
+    /// Makes this node half open, as `--migrate-security` requests: it publishes the relaxed access rules for a
+    /// migration until secure mode is final.
     pub(crate) fn allow_half_open(&self) {
         self.allows_half_open.store(true, Ordering::Relaxed);
         self.read(|state| self.publish_access(state));
@@ -145,18 +146,21 @@ impl View {
         self.snapshot_failed.load(Ordering::Acquire)
     }
 
-    /// Returns true if no durable snapshot has the current feature level. An older release can read the level from any
-    /// snapshot, whereas it may fail to decode the log.
+    /// Returns true if the feature level has risen, or secure mode has become final, since the last durable snapshot.
     ///
-    /// The same goes for a final secure mode. The commit index is saved only with the next entry, so the node of an
-    /// idle cluster could otherwise restart in open mode without applying that.
+    /// A new level needs a snapshot so that an older release refuses to start with a clear error. It can read the level
+    /// from any snapshot, whereas it may fail to decode the log.
+    ///
+    /// A final secure mode needs one because the commit index is saved only with the next entry. In an idle cluster, a
+    /// node could otherwise restart without applying that change, and run in open mode.
     pub(crate) fn needs_snapshot(&self) -> bool {
         self.snapshot_index() < self.raised_index.load(Ordering::Acquire)
     }
 
     /// Waits until a durable snapshot covers more than `index`.
     pub(crate) async fn wait_snapshot(&self, index: u64) {
-        // An error means that the state machine is gone, and the callers with it.
+        // The wait fails only if the state machine is gone. The callers are then stopping too, so the error can be
+        // ignored.
         let _ = self.snapshot_index.subscribe().wait_for(|held| *held > index).await;
     }
 

@@ -178,8 +178,8 @@ impl LogFile {
 
     /// Switches to the other half and writes `operations`, which must encode the entire log. Grows the file if needed.
     ///
-    /// Calls `progress` after each step. All nodes reach a checkpoint at about the same time, and without progress a
-    /// large one would make their disks count as stalled together.
+    /// Calls `progress` after each step. Otherwise the stall detector would take a large checkpoint for a stalled disk.
+    /// That would hit all nodes at once, because they reach a checkpoint at about the same time.
     pub(crate) fn checkpoint(&mut self, operations: &Operations, progress: &dyn Fn()) -> io::Result<()> {
         let record = encode(operations, self.checkpoint + 1, 0);
         // Keep half of the space free, or the next checkpoint would be due immediately.
