@@ -13,7 +13,7 @@ use crate::budget::{Budget, Reservation, may_grow};
 use crate::config::Config;
 use crate::memory::ReadBuffers;
 
-/// Connections that only `admin` may take, so that it can always undo what users have done.
+/// Number of connections that are reserved for `admin`, so that it can still connect when users have taken all others.
 const ADMIN_CONNECTIONS: usize = 16;
 
 /// The memory of all connections, or one user's share of it. The budgets are separate, so that clients that wait or do
@@ -68,7 +68,8 @@ impl Broker {
             Some(owner) => self.context.owners.quota(Some(owner), QuotaKind::Connections),
             None => Some(NonZeroU64::MAX),
         };
-        // Even an exempt `ANONYMOUS` must leave the connections that are kept for `admin`.
+        // Only `admin` may use the reserved connections. Every other principal is counted under its name, even
+        // `ANONYMOUS` when it is exempt from quotas.
         let user = principal.filter(|principal| !principal.is_admin()).map(Principal::name);
         reserve_connection(&self.connections.share(user), quota)
     }

@@ -15,7 +15,8 @@ use crate::error::BrokerError;
 use crate::log::partition::{Partition, Route};
 use crate::log::read::{Isolation, ReadError, ReadRequest, Reader, Records, wait_readable};
 
-/// How long a fetch without a wait may skip offsets that have no visible record before it responds without one.
+/// How long a fetch may keep skipping offsets that have no visible record before it responds without one. A fetch with
+/// a longer wait may skip until that wait ends.
 const SKIP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What the metrics need to know about a fetch. The connection records them, because it may repeat or discard a read.
@@ -68,16 +69,17 @@ impl Broker {
                         return Err(BrokerError::unknown_topic(&partition.name));
                     }
                 }
-                // A forwarding node has reserved `reply_bytes_max` before it sent the request. A client's connection
-                // reserves memory after the read, and can repeat the fetch if necessary.
+                // Only a forwarded fetch is limited here, because the forwarding node has reserved just
+                // `reply_bytes_max` for the response. A client's connection reserves memory after the read, and can
+                // repeat the fetch if necessary.
                 Ok(records) if is_forwarded && records.bytes() > reply_bytes_max => {
                     return Ok(BrokerResponse::TooLarge { bytes: records.bytes() });
                 }
                 Ok(records) => return Ok(BrokerResponse::Records(records)),
                 Err(ReadError::TooLarge { bytes }) => return Ok(BrokerResponse::TooLarge { bytes }),
                 Err(ReadError::Rejected(rejection)) => return Err(rejection),
-                // A leader that only lacks its lease waits below. `NotLeader` would make the sender reconnect each
-                // time.
+                // Respond with `NotLeader` only if the partition is not routed here. A leader that merely lacks its
+                // lease waits in the next arm, because `NotLeader` would make the sender reconnect for every retry.
                 Err(ReadError::NotHere(_)) if is_forwarded && partition.route() != Route::Here => {
                     return Ok(BrokerResponse::NotLeader);
                 }
@@ -136,7 +138,8 @@ impl Broker {
         format: RecordFormat,
         deadline: Instant,
     ) {
-        // At the high watermark, the next record may be outside any transaction.
+        // A plain read that found nothing below the high watermark is held back by an open transaction, so wait for
+        // that to end. At the high watermark, wait for any new record, because it may be outside a transaction.
         let is_held_back = format == RecordFormat::Plain && offset < partition.offsets().readable_end;
         let isolation = if is_held_back { Isolation::ReadCommitted } else { Isolation::ReadUncommitted };
         tokio::select! {

@@ -10,8 +10,8 @@ use crate::error::{BrokerError, ErrorKind};
 impl Broker {
     /// Raises the cluster's level, and returns the previous and the new one.
     ///
-    /// The default is the highest level that *any* node supports. An incomplete rolling upgrade is then reported as an
-    /// error, whichever node is asked.
+    /// The default is the highest level that *any* node supports. If a rolling upgrade is incomplete, the request
+    /// therefore fails and names the nodes that lack support, even if it is sent to one of those nodes.
     pub async fn raise_level(&self, level: Option<Level>) -> Result<Value, BrokerError> {
         let metadata = &self.context.metadata;
         metadata.catch_up().await?;

@@ -23,7 +23,9 @@ impl Broker {
         verify_object(&self.log, &partition, Offset(offset), accepts_loss).await
     }
 
-    /// Handles `CLUSTER accept-loss`. Returns the names of the partitions. A loss that happens meanwhile stays open.
+    /// Handles `CLUSTER accept-loss`. Returns the names of the affected partitions. A loss that occurs during the
+    /// request is not accepted, because the command includes the number of losses that each partition had when it was
+    /// read.
     pub async fn accept_losses(&self) -> Result<Vec<String>, BrokerError> {
         let metadata = &self.context.metadata;
         metadata.catch_up().await?;

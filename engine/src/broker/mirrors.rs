@@ -48,8 +48,9 @@ pub async fn create(
     if config.is_mirror() { Ok(false) } else { Err(promoted(name)) }
 }
 
-/// Makes a mirror of `source` an ordinary topic, unless it is one already. Once this returns `Ok`, no node accepts a
-/// copy. The acknowledged ones are already fsynced, and the leaders seal their segments before the next write.
+/// Makes a mirror of `source` an ordinary topic, unless it is one already. Once this returns `Ok`, no node accepts
+/// further mirrored records. Those that were acknowledged are already fsynced, and the leaders seal their segments
+/// before the next write.
 ///
 /// `ends` is empty, or has the offset up to which the client has copied each partition. The first promotion stores it.
 pub async fn promote(broker: &Arc<Broker>, name: &str, source: &str, ends: Vec<Offset>) -> Result<(), BrokerError> {

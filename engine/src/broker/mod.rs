@@ -97,7 +97,7 @@ pub struct Broker {
     /// The open client connections. The limit is `--max-connections`, or less if the file descriptor limit requires it.
     pub connections: Arc<Budget>,
     pub memory: ConnectionMemory,
-    /// Each user's turns at reading and decompressing.
+    /// The semaphores that limit how much expensive work, such as reads and decompression, each user runs at a time.
     pub turns: WeakTable<Turns>,
     /// What each user has used of its quotas.
     pub buckets: Buckets,
@@ -283,8 +283,9 @@ impl Broker {
         context: RequestContext,
     ) -> Result<BrokerResponse, BrokerError> {
         let deadline = context.leader_deadline.unwrap_or_else(|| self.default_deadline());
-        // The leader may wait for its lease and then for the cursor to be stored. Allow for both, because the group
-        // never sees the record of a response that arrives too late.
+        // For `Next`, the leader may wait for its lease and then for the cursor to be stored, each up to the request
+        // timeout. Allow for both. If this node gave up earlier, the cursor could advance past a record that the client
+        // never receives.
         let wait = match request {
             BrokerRequest::Next { .. } => 2 * self.context.config.request_timeout(),
             _ => Duration::ZERO,

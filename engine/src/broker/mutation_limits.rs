@@ -16,8 +16,9 @@ impl Broker {
         self.buckets.admit_mutations(&self.context, count).await;
     }
 
-    /// Waits until the client may create `count` partitions. Fails first if their owner has no room for them, because
-    /// each attempt would otherwise add to the debt, and the client would time out instead of seeing the error.
+    /// Waits until the client may create `count` partitions. Checks the partition limits first, because every attempt
+    /// is charged to the client's rate of metadata changes. A client that retried a hopeless request would be throttled
+    /// more and more, and would time out instead of seeing the error.
     pub(super) async fn admit_partitions(&self, owner: Option<&str>, count: u32) -> Result<(), BrokerError> {
         if owner.is_some() {
             self.partition_limit.check(&self.log, owner, count).await?;

@@ -15,8 +15,8 @@ const NAME_BYTES_MAX: usize = 1024;
 /// Minimum time between two comparisons with the quotas, each of which visits all owners.
 const STORAGE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Like [`settings::alter`], but also accepts [`OWNER`]. That is no ordinary setting: tools that copy or replace all
-/// settings of a topic must neither see nor reset it. The new owner's limits are not checked.
+/// Like [`settings::alter`], but also accepts [`OWNER`]. The owner is kept apart from the ordinary settings, so that
+/// tools that copy or replace all settings of a topic neither see nor reset it. The new owner's limits are not checked.
 pub(super) fn alter(
     broker: &Broker,
     mut config: TopicConfig,

@@ -1,7 +1,8 @@
 //! Enforces `--max-partitions` and each user's share of it. Every node holds all partitions' metadata in memory.
 //!
-//! The node that receives a request checks it against its metadata and its own requests in flight, which also serves
-//! requests that only validate. The Raft leader catches requests that race through different nodes.
+//! The limit is checked twice. The node that receives a request checks it against its metadata and its own requests in
+//! flight. That is the only check for a request that merely validates. The Raft leader checks again, because requests
+//! through different nodes could each pass the first check and exceed the limit together.
 
 use std::sync::Arc;
 
@@ -51,7 +52,8 @@ impl PartitionLimit {
         if self.check_locally(log.context(), owner, count as usize).is_ok() {
             return Ok(());
         }
-        // A topic may just have been deleted through another node.
+        // The local metadata may still count a topic that was just deleted through another node, so catch up before
+        // rejecting the request.
         log.catch_up().await?;
         self.check_locally(log.context(), owner, count as usize)
     }

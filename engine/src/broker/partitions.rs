@@ -65,7 +65,8 @@ impl Broker {
                     let name = format!("{}/{number}", request.topic());
                     match Box::pin(self.handle(request.with_topic(&name), context)).await {
                         Ok(_) => is_done = true,
-                        // A group may have read only some of them.
+                        // A group has a cursor only in the partitions that it has read. Fail only if it has none at
+                        // all.
                         Err(rejection)
                             if matches!(request, BrokerRequest::DeleteGroup { .. })
                                 && rejection.kind == ErrorKind::BadRequest =>

@@ -1,9 +1,10 @@
 //! Handles an operator's request to move partitions to other nodes, or to change a topic's replication factor.
 //!
-//! A reassignment is a rollover that names the next leader, like those of the balancer. It copies no data and pins
-//! nothing: the cluster may move the partition again. Followers are always chosen by placement. Kafka has no request
-//! for a new replication factor, so tools name arbitrary followers to get one, and only their number counts. A request
-//! for other followers without a new factor is rejected, because the next rollover would undo it.
+//! A reassignment is a rollover that names the next leader, like those of the balancer. It copies no data, and the
+//! cluster may move the partition again later. The followers are always chosen by placement. Kafka has no request that
+//! changes the replication factor, so tools do that by listing more or fewer replicas. Such a request sets the factor
+//! and the leaders, and the listed followers are ignored. A request that only asks for different followers is rejected,
+//! because the next rollover would undo it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +17,8 @@ use super::topics::{propose_and_apply, reject_internal};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::lifecycle::balancer;
 
-/// How often the handovers are requested. One has no effect if its segment has just rolled over for another reason.
+/// Number of times that the handovers are requested. A handover names a segment, and has no effect if that segment has
+/// just rolled over for another reason.
 const ATTEMPTS: usize = 3;
 
 /// The requested replicas of a partition's open segment, starting with the leader.
@@ -124,7 +126,9 @@ fn validate(
             let text = "it is down or leaving, or too few other nodes are running";
             return Err(invalid(format!("node {leader} cannot lead partition {index}: {text}")));
         }
-        // A retry finds the new factor stored, but its partitions may not have rolled over yet.
+        // Compare the size of the open segment's replica set too. A retried request finds the new factor already
+        // stored, but its partitions may not have rolled over yet. It must not be rejected for the followers that it
+        // lists.
         let keeps_size = !is_resized && partition.last().replicas.len() == expected.len();
         if keeps_size && !assignment.matches(&expected) {
             let lists = state.nodes.keys().map(|leader| expected_replicas(state, unreachable, replicas, *leader));

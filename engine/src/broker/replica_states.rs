@@ -1,4 +1,4 @@
-//! Caches the nodes' reports on their replicas, so that many clients cause one request to each node that they need.
+//! Caches the nodes' reports on their replicas, so that concurrent clients share one request to each node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -76,8 +76,9 @@ impl Broker {
 
     /// Returns the lag reports that determine the ISR in these topics. They may be a second old.
     ///
-    /// Adds the nodes that did not respond to `unreachable`. Otherwise clients would be sent to a killed leader for a
-    /// whole lease, and be deep in their reconnect backoff when its successor is ready.
+    /// Adds the nodes that did not respond to `unreachable`. Otherwise clients would be sent to a killed leader until
+    /// its lease expires. By then their reconnect backoff would have grown, and they would be slow to find the
+    /// successor.
     pub async fn recent_replica_lag(&self, topics: &[&str], unreachable: &mut BTreeSet<NodeId>) -> ReplicaStates {
         let nodes = |state: &State| {
             // `collect` would buffer and sort all the duplicates.
@@ -106,7 +107,8 @@ impl Broker {
     async fn lag_reports(&self, max_age: Duration, nodes: impl Fn(&State) -> BTreeSet<NodeId>) -> Vec<(NodeId, Reply)> {
         let mut handled = self.skipped_nodes();
         let mut reports = Vec::new();
-        // A rollover during the requests may add a replica on another node, which would appear to be out of sync.
+        // Repeat until no node is missing. A rollover during the requests may add a replica on a node that was not
+        // asked, and without a report that replica would appear to be out of sync.
         loop {
             let missing: Vec<NodeId> = self.context.metadata.view(|state| {
                 let is_known = |id: &NodeId| state.nodes.contains_key(id) || *id == self.context.config.node_id;
@@ -124,7 +126,8 @@ impl Broker {
         }
     }
 
-    /// Returns the nodes that are not worth asking. Without a lease, all others are probably unreachable.
+    /// Returns the nodes that should not be asked for a report because they are unreachable. If this node has no lease,
+    /// it is probably cut off itself, so all other nodes are skipped.
     fn skipped_nodes(&self) -> BTreeSet<NodeId> {
         if self.context.lease.is_valid() {
             return self.context.metadata.unreachable_nodes();

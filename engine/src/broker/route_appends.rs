@@ -228,7 +228,8 @@ impl PartitionWrite<'_> {
                 self.look_up(broker, session).await;
                 continue;
             };
-            // The leader checks this too, but it would reject the records behind an oversized one along with it.
+            // Check the record sizes here, so that only an oversized record is rejected. The leader checks them too,
+            // but it would also reject all the records that follow it.
             let rules = partition.append_rules();
             match rules::admit_records(&rules, self.rest, self.take) {
                 Ok(admitted) => self.admitted = admitted.len(),

@@ -43,7 +43,8 @@ pub async fn register_for(
     }
     session.require_create(topic.name())?;
     if let Err(rejection) = broker.check_segment_limits(session, settings) {
-        // Applications register their topics at every start, including those that an administrator has created.
+        // The client may not create a topic with such small segments. Succeed anyway if it exists with these settings:
+        // applications register their topics at every start, including those that an administrator has created.
         broker.log.catch_up().await?;
         return broker.log.partitions().get(name).ok_or(rejection).and_then(|_| check_settings(broker, name, settings));
     }
@@ -130,7 +131,8 @@ pub async fn create(
             broker.partition_limit.check(&broker.log, config.owner.as_deref(), config.partitions).await?;
         }
     } else if !propose_creation(broker, name, config.clone()).await? {
-        // Rarely this request's own proposal has arrived twice. Like a retry in Kafka, it then finds that the topic exists.
+        // Usually another request has created the topic. In rare cases this request's own proposal has arrived twice.
+        // The client then gets the same error as after a retry in Kafka.
         return Err(exists());
     }
     Ok(config)
@@ -285,7 +287,8 @@ pub async fn configure(
     if validate_only {
         return Ok(());
     }
-    // MirrorMaker and operators repeat unchanged settings periodically. A retry after a timeout must still wait below.
+    // Skip the proposal if nothing changes, because MirrorMaker and operators repeat the same settings periodically.
+    // Still wait below: this may be the retry of a request that timed out before all leaders had applied the settings.
     if config != current {
         broker.admit_mutations(cost_of_settings(&current, &config)).await;
         tracing::info!(topic = name, settings = ?config.overrides, "changing topic settings at a client's request");
@@ -392,9 +395,9 @@ async fn wait_until_all_applied(broker: &Arc<Broker>, nodes: BTreeSet<NodeId>) -
     waits.join_all().await.into_iter().flatten().collect()
 }
 
-/// Waits until `node_id` has applied everything that this node has applied, or its current lease has expired. A new
-/// lease is just as good, because it counts only once the node has applied the log up to the grant. Returns true if the
-/// node confirmed.
+/// Waits until `node_id` has applied everything that this node has applied, or its current lease has expired. Waiting
+/// for the current lease is enough, because a later one takes effect only once the node has applied the log up to its
+/// grant, which includes the change. Returns true if the node confirmed.
 async fn wait_until_applied(broker: &Arc<Broker>, node_id: NodeId) -> bool {
     if node_id == broker.context.config.node_id {
         return true;
@@ -413,8 +416,8 @@ async fn wait_until_applied(broker: &Arc<Broker>, node_id: NodeId) -> bool {
     }
 }
 
-/// Resolves the target of a client's write that the local registry did not yield. The topic may have just been created
-/// on another node; otherwise `--auto-create` creates it with the defaults. Internal topics are rejected.
+/// Resolves the topic of a client's write when this node does not know it. The topic may have just been created through
+/// another node. If it does not exist, `--auto-create` creates it with the defaults. Internal topics are rejected.
 pub async fn find_or_create(broker: &Broker, session: &Session, name: &str) -> Result<(), BrokerError> {
     reject_internal(name)?;
     match broker.log.partition(name).await {

@@ -34,7 +34,7 @@ impl Verdict {
 
 /// What a scrape knows about the cluster.
 pub struct Scraped {
-    /// It has no other node's own report.
+    /// The cluster report, in which only this node's entry has a node report.
     pub report: ClusterReport,
     /// Number of partitions in which this node lacks records.
     pub lagging_partitions: u64,
@@ -75,7 +75,8 @@ impl Status {
         self.broker.replica_lag(|state| state.nodes.keys().copied().chain([me]).collect()).await
     }
 
-    /// `otherwise` is the contact with a node that is up and has no report.
+    /// Builds the cluster report from the nodes' responses. A node that has reported on its replicas but is missing
+    /// from `reports` gets the contact status `otherwise`.
     fn combine(
         &self,
         had_lease: bool,
@@ -87,7 +88,8 @@ impl Status {
         let voters = context.metadata.raft_metrics().membership_config.voter_ids().map(node_of).collect();
         let excluded = context.metadata.excluded_nodes();
         let half_open = context.metadata.is_half_open();
-        // Without a lease, no other node was asked.
+        // A node without a lease does not ask the others about their replicas, so the report is stale if the lease was
+        // missing before or after the requests.
         let stale = !had_lease || !context.lease.is_valid();
         context.metadata.view(|state| {
             let nodes = state.nodes.iter().map(|(&node_id, node)| {

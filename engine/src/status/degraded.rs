@@ -7,8 +7,8 @@ use walrus_metadata::state::{PartitionIndex, PartitionInfo, Phase, State};
 use crate::broker::partition_state::under_replicated_segments;
 use crate::log::in_sync::ReplicaStates;
 
-/// The partitions that, according to the metadata, lack a leader or replicas, or have lost data. Lock order: the
-/// metadata first.
+/// The partitions that, according to the metadata, lack a leader or replicas, or have lost data. A caller that also
+/// locks the metadata must lock that first.
 #[derive(Default)]
 pub(super) struct DegradedPartitions(Mutex<PartitionIndex>);
 

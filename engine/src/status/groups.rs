@@ -96,11 +96,12 @@ pub struct GroupList {
     pub groups: Vec<Group>,
     /// False if a coordinator did not report its groups.
     pub is_complete: bool,
-    /// The ends that the lags rest on, so that a group's lag equals the sum over its partitions.
+    /// The partition ends from which the lags were computed. Use them for any per-partition figures, so that those add
+    /// up to the group's lag.
     pub ends: Ends,
 }
 
-/// Whether a lag is also needed as a time, which costs a read for each position that is new.
+/// Whether lags are also needed as times. That costs one read for each position whose timestamp is not cached.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Ages {
     Wanted,
@@ -180,7 +181,8 @@ impl Status {
         for coordinator in self.broker.groups.here() {
             listed.push(coordinator.list().await.ok());
         }
-        // After the listing, which has loaded them.
+        // Read the offsets in memory only now, because the listing above makes each coordinator replay its log if
+        // needed.
         let mut known: HashMap<_, _> = self.known_groups().map(|summary| (summary.name.clone(), summary)).collect();
         let mut summarize = |(name, group): (String, Description)| {
             let known = known.remove(&name).unwrap_or_default();
@@ -225,7 +227,7 @@ impl Status {
             groups.iter_mut().flat_map(|group| &mut group.rows).for_each(|row| row.lag_ms = None);
             return ends;
         }
-        // If not all ages can be found at once, those of the largest lags matter most.
+        // `ages_ms` limits the number of reads per call and drops the last positions, so put the largest lags first.
         behind.sort_by_key(|(_, lag)| Reverse(lag.records));
         let found = self.ages_ms(behind.iter().map(|(_, lag)| lag.oldest)).await;
         for (number, ConsumerLag { topic, index, oldest, .. }) in behind {

@@ -34,7 +34,8 @@ pub type Position = (PartitionId, Offset);
 #[serde(deny_unknown_fields)]
 pub struct Timestamp {
     position: Position,
-    /// The partition's number of compaction swaps before the read. The next swap may remove the record.
+    /// The partition's number of compaction swaps before the read. It is part of the cache key, because the next swap
+    /// may remove the record.
     swaps: u64,
     time_ms: i64,
 }

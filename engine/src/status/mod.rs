@@ -1,4 +1,4 @@
-//! Collects the state of the cluster, once for all that show it: the text protocol, the console and the metrics.
+//! Collects the state of the cluster for the text protocol, the console and the metrics, which all share this code.
 //!
 //! | Question | Answer |
 //! |---|---|
@@ -8,7 +8,8 @@
 //! | How far behind is a group? | [`groups`], in records; [`lag_ages`], as a time |
 //! | What do all partitions add up to? | [`snapshot`] |
 //!
-//! Only [`snapshot`] and [`partitions`] visit every partition. A scrape costs what the groups' partitions cost.
+//! Only [`snapshot`] and [`partitions`] visit every partition. The cost of a metrics scrape grows with the number of
+//! partitions that groups read, not with the total.
 
 pub mod cluster;
 mod degraded;
@@ -38,7 +39,7 @@ use crate::log::transactions::unstable;
 
 /// Maximum number of partitions that are visited while the metadata lock is held.
 pub const LOCKED_PARTITIONS_MAX: usize = 256;
-/// Time between two looks at the open transactions.
+/// Time between two checks for stalled transactions.
 const TRANSACTIONS_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A node's view of the cluster, with the indexes and caches that keep it cheap.
@@ -67,7 +68,8 @@ impl Status {
 
     /// Observes what changes over time, until the broker stops.
     pub async fn run(self: Arc<Self>) {
-        // A stall is timed from the first look at it. Without these, an operator's first look would find none.
+        // `unstable` times a stalled transaction from the first call that sees it. Without these periodic calls, an
+        // operator's first request would start that timer and show no stall.
         let watching = async {
             loop {
                 tokio::time::sleep(TRANSACTIONS_INTERVAL).await;

@@ -168,11 +168,12 @@ pub async fn readiness_problem(broker: &Broker) -> Option<String> {
         let lagging = states.lagging_partitions(state, broker.context.config.node_id);
         let count = lagging.len();
         let first = lagging.first()?.name();
-        // In secure mode, the answer goes to clients that have not logged in.
+        // Do not name a partition in secure mode, because `/readyz` is served to clients that have not logged in.
         let example = if broker.security.is_some() { String::new() } else { format!(", including `{first}`") };
         Some(format!("the node serves requests, but lacks records of {count} partition(s){example}"))
     });
-    // Checked again: without a lease, no leader was asked.
+    // Check again, because the lease may have expired in the meantime. No leader is asked without a lease, so the node
+    // would wrongly appear to have caught up.
     catching_up.or_else(|| not_ready(broker).map(str::to_owned))
 }
 

@@ -38,7 +38,8 @@ impl Status {
     /// Handles `TOPICS`: returns the rows, sorted by name. Omits the topics and groups that `session` may not describe.
     pub async fn partitions(&self, session: &Session) -> Vec<PartitionRow> {
         let replicas = self.broker.replicas().await;
-        // An operator needs the names to read from a survivor, so a node without a lease still lists them.
+        // A node without a lease still lists the partitions, marked as stale. After the loss of a majority, an operator
+        // needs their names to read from a surviving node.
         let stale = !self.broker.context.lease.is_valid();
         let mut rows = Vec::new();
         self.visit_partitions(|state, info| rows.push(row(&replicas, state, info)));

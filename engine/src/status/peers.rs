@@ -27,7 +27,8 @@ const TIMEOUT: Duration = Duration::from_millis(500);
 const GROUPS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of members in a response.
 pub const MEMBERS_MAX: usize = 1000;
-/// Maximum number of assigned partitions in a response. The group's leader chooses them, so they may be made up.
+/// Maximum number of assigned partitions in a response. The assignment comes from a client, the group's leader, so it
+/// may list any number of partitions that do not exist.
 const ASSIGNED_MAX: usize = 100_000;
 /// Maximum length of a topic's name in an assignment.
 const TOPIC_BYTES_MAX: usize = 255;
@@ -52,10 +53,11 @@ pub enum Request {
 pub enum Response {
     Node(Box<NodeReport>),
     History(Vec<Sample>),
-    /// `None` if a coordinator is loading its groups or has just moved.
+    /// The groups of each coordinator on the node. An entry is `None` if that coordinator is loading its groups or has
+    /// just moved.
     Groups(Vec<Option<Vec<GroupSummary>>>),
     Members(Vec<Member>),
-    /// It lacks the positions at which no record was found in time.
+    /// The timestamps that were found. Positions at which no record was found in time are omitted.
     Timestamps(Vec<Timestamp>),
 }
 

@@ -16,7 +16,8 @@ use crate::log::tiering::offload::pending_segments;
 const NO_BUCKET: &str = "the cluster has tiered topics, but the node has no bucket, so it neither offloads their \
                          records nor reads the evicted ones; restart it with the same --remote-storage as the others";
 
-/// The partitions that are tiered or have records in the bucket. Lock order: the metadata first.
+/// The partitions that are tiered or have records in the bucket. A caller that also locks the metadata must lock that
+/// first.
 #[derive(Default)]
 pub(super) struct TieredPartitions(Mutex<Totals>);
 

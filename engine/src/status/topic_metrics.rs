@@ -40,7 +40,8 @@ pub fn topic_metrics(log: &Log) -> (Vec<(String, TopicMetrics)>, u64) {
             topic.bytes_out += partition.consumed.bytes();
         }
         for info in state.partitions.values().filter(|info| info.last().leader == log.context().config.node_id) {
-            // Look the segment up by number, because the chain may still end with one that is now sealed.
+            // Look up the open segment by its number. The local partition may lag behind the metadata and still end
+            // with a segment that is now sealed, whose bytes would then be counted twice.
             let open =
                 log.partitions().by_id(info.id).and_then(|partition| partition.segment(info.last().uid(info.id)));
             let topic = topics.entry(&info.topic).or_default();

@@ -101,8 +101,8 @@ impl Forwards {
         let mut request = Vec::with_capacity(PREFIX_BYTES + body_bytes);
         put_prefix(&mut request, body_bytes);
         request.put_u8(kind);
-        // Send the index that Raft has applied. The index that all partitions have reached may be lower than the one
-        // that this request is based on.
+        // Send the index that Raft has applied, not the one that all local partitions have caught up with. The latter
+        // may be older than the metadata that routed this request, so the receiver would not catch up far enough.
         request.put_u64_le(*self.metadata.applied().borrow());
         parts.iter().for_each(|part| request.put_slice(part));
         request

@@ -33,7 +33,8 @@ fn alter(
     changes: &[Change<'_>],
     node: &Config,
 ) -> Result<SettingValues, BrokerError> {
-    // The two names of one setting must count as a repetition.
+    // A setting has a topic name and a broker name. Map both to the topic name, so that a request that uses both is
+    // rejected as changing the setting twice.
     let rename = |change: &Change<'_>| find(change.name).map(|setting| setting.name);
     let changes: Vec<_> = changes.iter().map(|it| Change { name: rename(it).unwrap_or(it.name), ..*it }).collect();
     apply_each(&changes, |change| {
@@ -84,12 +85,13 @@ pub async fn configure(
         tracing::info!(?values, "changing the defaults of topic settings at a client's request");
         topics::propose_and_apply(broker, Command::SetDefaults { version: current.version(), values }).await?;
     }
-    // A retry after a timeout changes nothing, but must still wait.
+    // Wait even if nothing has changed. This may be the retry of a request that stored the values and then timed out
+    // before all leaders had applied them.
     topics::wait_until_in_effect(broker, None).await
 }
 
-/// Makes one attempt to report this node's `flags` to the cluster, unless it knows them. The error says why they are
-/// not in effect.
+/// Reports this node's `--topic-default` values to the cluster, unless the metadata already has them. Makes one
+/// attempt. Returns `Ok` once `flags` are in effect, and otherwise the reason why they are not.
 pub async fn announce(broker: &Broker, flags: &SettingValues) -> Result<(), String> {
     let metadata = &broker.context.metadata;
     let node_id = broker.context.config.node_id;

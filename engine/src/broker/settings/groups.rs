@@ -45,7 +45,7 @@ static SETTINGS: &[Setting] = &[
     of_group(Key::COPIES_RECORD, Kind::Boolean, "Whether a dead letter has the record's key, value and headers."),
 ];
 
-/// Returns the settings that were made on a group. One that is no share group has none.
+/// Returns the settings that were explicitly set on a group. The result is empty if it is not a share group.
 pub async fn load(broker: &Arc<Broker>, group: &str) -> Result<StoredSettings, BrokerError> {
     let request = Configure { group: group.to_owned(), ..Configure::default() };
     broker.configure_share_group(request).await.map_err(|error| explain(&error))
@@ -93,7 +93,7 @@ pub async fn configure(
     })?;
     if let Some(topic) = values.get(Key::DEAD_LETTER_TOPIC.name).and_then(Option::as_ref).filter(|it| !it.is_empty()) {
         session.require(Operation::Write, Resource::Topic(topic))?;
-        // The topic may just have been enabled through another node.
+        // Catch up first, because the topic may just have been enabled for dead letters through another node.
         broker.log.catch_up().await?;
         check_dead_letter_topic(broker, topic).await?;
     }

@@ -110,7 +110,8 @@ impl Defaults<'_> {
         let mut config = topics::config_of(self.node, TopicSettings { replicas, ..settings });
         config.inherit(&self.cluster.inheritable());
         if settings.durability == Some(Durability::PageCache) && config.flush {
-            // The topic's own choice overrides the defaults that would make it synced.
+            // The topic explicitly asks for page-cache durability, but has inherited `flush.*` defaults that would make
+            // it synced. Override those defaults.
             config.set("flush.messages", Some(UNLIMITED));
             config.set("flush.ms", Some(UNLIMITED));
         }
@@ -153,7 +154,8 @@ pub fn alter(
     })?;
     check_lags(&config.overrides)?;
     config.inherit(&defaults.cluster.inheritable());
-    // A conflict that a change of the cluster's defaults has caused must not block the topic's other changes.
+    // Reject only new conflicts. A change of the cluster's defaults can leave a topic with a conflict, which would
+    // otherwise block all unrelated changes to that topic.
     match tiering::conflicts(&config).into_iter().find(|it| !known_conflicts.contains(it)) {
         Some(conflict) => Err(BrokerError::new(ErrorKind::InvalidConfig, conflict)),
         None => Ok(config),
@@ -177,7 +179,8 @@ fn apply_each(
     Ok(())
 }
 
-/// Tools reset the settings of whichever Kafka version they know, so that is never an error.
+/// Rejects a change to an unknown or unsupported setting, unless it restores the default. Tools reset every setting of
+/// the Kafka version that they know, so a reset must not fail.
 fn reject_unless_reset(change: &Change<'_>, reason: &str) -> Result<(), String> {
     if change.operation == Operation::Delete { Ok(()) } else { Err(reason.into()) }
 }
@@ -191,7 +194,8 @@ fn check_lags(values: &SettingValues) -> Result<(), BrokerError> {
     Ok(())
 }
 
-/// Returns the name of a change for an error message. A client may send any text as the name.
+/// Returns the name of a changed setting for an error message. It is shortened and escaped, because a client may send
+/// any text as the name.
 fn name_of(change: &Change<'_>) -> String {
     change.name.chars().take(64).flat_map(char::escape_debug).collect()
 }
@@ -283,7 +287,7 @@ pub fn describe_broker(defaults: &Defaults<'_>) -> Vec<Entry> {
         Entry { synonyms: vec![value.clone()], value, kind, is_read_only: true, documentation: "" }
     };
     let int = Kind::Int(0, i32::MAX);
-    // Kafka has no value for unlimited retention.
+    // 0 means that offsets never expire. Kafka has no such value, so report the largest one.
     let retention_ms = if node.group_retention_ms == 0 { u64::MAX } else { node.group_retention_ms };
     let retention_minutes = i32::try_from(retention_ms.div_ceil(60_000)).unwrap_or(i32::MAX);
     let mut entries = vec![

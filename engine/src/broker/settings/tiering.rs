@@ -8,13 +8,14 @@ use crate::broker::Broker;
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::tiering::why_unsuitable;
 
-/// The local limit that stands for the total one.
+/// The value of a `local.retention.*` setting that makes it equal to the corresponding `retention.*` setting.
 const SAME_AS_TOTAL: i64 = -2;
 
-/// Returns the reasons why a topic's settings cannot be followed, each with its remedy.
+/// Returns the conflicts between a topic's settings, each with its remedy.
 ///
-/// Only the topic's own values can conflict. An inherited local limit applies where it can, so that one default suits
-/// compacted topics and those with a short retention too.
+/// Only values that are set on the topic itself can conflict. An inherited local limit is ignored where it does not
+/// apply. Otherwise a cluster-wide default would be invalid for compacted topics and for those with a shorter
+/// retention.
 pub(super) fn conflicts(config: &TopicConfig) -> Vec<String> {
     let mut found = Vec::new();
     if !config.has_remote_storage() {

@@ -1,4 +1,5 @@
-//! The coordinator's task that gets dead records copied to their group's dead-letter topic.
+//! The coordinator's task that has dead records copied to their group's dead-letter topic. A record is *dead* if a
+//! member has rejected it or it has used up its deliveries. Its copy is called a *dead letter*.
 //!
 //! *Invariant:* a record is finished only after its dead letter is committed. A letter may be written twice, but is
 //! never dropped: a record whose copy fails stays dead, and is tried again.
@@ -30,7 +31,8 @@ pub(super) const COPIES_MAX: usize = 8;
 
 struct Copies {
     all: Semaphore,
-    /// One at a time. Otherwise a group whose dead-letter topic has no leader would hold all permits while it waits.
+    /// Limits each group to one copy at a time. Otherwise a group whose dead-letter topic has no leader would hold all
+    /// permits of `all` while it waits.
     by_group: WeakTable<Semaphore>,
 }
 
@@ -46,7 +48,8 @@ pub async fn run(broker: Arc<Broker>) {
             () = broker.context.shutdown.stopping() => return,
             Some(key) = jobs.next() => drop(running.remove(&key)),
             () = broker.groups.dead_records_added() => {}
-            // A replay announces its dead records before its state can be seen.
+            // Poll as well. A replay sends its notification before it installs the new state, so the check that the
+            // notification triggers may find no dead records yet.
             () = sleep(RETRY_DELAY) => {}
         }
         for key in broker.groups.partitions_with_dead_records() {
@@ -100,7 +103,8 @@ async fn copy_all(
         first_error = first_error.or(error);
         if end <= from {
             if first_error.is_none() {
-                // The rest waits for a transaction. The next job would otherwise ask again at once.
+                // The remaining records are behind an open transaction. Pause, or the next job for this partition would
+                // retry them at once in a busy loop.
                 sleep(TRANSACTION_POLL_INTERVAL).await;
             }
             break;

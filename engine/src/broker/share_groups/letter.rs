@@ -1,7 +1,8 @@
 //! Writes dead letters (KIP-1191). The leader of the records does that, because only it knows which are aborted.
 //!
-//! *Invariant:* only a committed record gets a letter, whatever the group's isolation level. A letter is a plain record,
-//! so the readers of its topic, and after a redrive those of the source, could not tell that it was aborted.
+//! *Invariant:* only a committed record gets a letter, whatever the group's isolation level. A letter is written
+//! outside any transaction, so a letter for an aborted record would look committed to the readers of the dead-letter
+//! topic. If it were later copied back to the source topic, it would look committed there too.
 
 use std::io;
 use std::ops::Range;
@@ -30,7 +31,7 @@ use crate::log::partition::Partition;
 /// The size of the records that one copy reads, and of the batch that it writes. One larger record is copied alone.
 const COPY_BYTES: usize = 1 << 20;
 
-/// The result of copying the first of some dead records.
+/// The result of one copy, which may cover only the first of the requested dead records.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(in crate::broker) struct Copied {
@@ -98,7 +99,8 @@ async fn find_target(broker: &Broker, source: &Partition, dead: &DeadRecords) ->
     let name = dead.settings.get(Key::DEAD_LETTER_TOPIC);
     let (topic, index) = split_partition(&source.name);
     if let Some(author) = dead.settings.author.as_ref().filter(|_| broker.security.is_some()) {
-        // Otherwise a user who may only configure a group could have its records copied to a topic that it can read.
+        // Check the permissions of the user who named the dead-letter topic. Otherwise a user who may only configure
+        // the group could have records that it may not read copied to a topic that it may read.
         let session = Session::new(&broker.context.metadata, (&author.principal).into(), author.host);
         session.require(Operation::Read, Resource::Topic(topic))?;
         session.require(Operation::Write, Resource::Topic(name))?;
@@ -123,8 +125,9 @@ struct Letters<'a> {
 }
 
 impl Letters<'_> {
-    /// Adds the letters for the `wanted` records of a batch. Returns false if one must wait for the next copy. A second
-    /// call for the same batch continues where the first has failed.
+    /// Adds the letters for the `wanted` records of a batch. Returns false if the batch of letters is full, so that a
+    /// record must wait for the next copy. If decoding fails, the call can be repeated with a larger decoder, and then
+    /// skips the records that it has already handled.
     fn add_batch(
         &mut self,
         header: &Header,
@@ -169,7 +172,8 @@ impl Letters<'_> {
             ("__dlq.errors.group", &self.dead.group),
             ("__dlq.errors.delivery.count", &run.deliveries.to_string()),
             ("__dlq.errors.message", message),
-            // The letter has a new timestamp, because retention might otherwise delete it at once.
+            // Keep the original timestamp in a header. The letter itself gets the current time, because retention could
+            // delete a letter with an old timestamp at once.
             ("__dlq.errors.timestamp", &record.time_ms.to_string()),
         ];
         let original = record.headers.iter().map(|(name, value)| (&name[..], value.as_deref()));

@@ -1,4 +1,5 @@
-//! A node's part in share groups: it serves the clients, and leaves all decisions to the group's coordinator.
+//! A node's part in share groups: it serves the clients, and leaves all decisions to the group's coordinator. Each
+//! request to the coordinator is a *step*, which carries a client's acknowledgements and asks for new locks.
 //!
 //! ```text
 //! client ──▶ session ──▶ one step: acknowledgements and bounds ──▶ coordinator (through peers)
@@ -51,15 +52,17 @@ use crate::log::ends::Ends;
 
 /// Maximum heartbeat interval of a member that lacks partitions because their leaders have not answered.
 const UNSTARTED_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a stopping node waits for its share sessions. Their partitions may be at their limit of locks meanwhile.
+/// How long a stopping node waits for its share sessions to give up their locks. The wait is short, because those locks
+/// count against their partitions' limits and may keep other members from getting records.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What the share sessions of a node have in common.
 pub(super) struct ShareGroups {
     steps: Arc<Batcher<Steps>>,
-    /// By share partition.
+    /// The waiting fetches, keyed by partition id and group.
     waiters: WeakTable<Waiters>,
-    /// Has a receiver for each Kafka session that holds records, and for each task that returns or releases some.
+    /// Lets a stopping node wait until no receiver is left. Each Kafka session that holds records has one, and so does
+    /// each task that is returning or releasing locks.
     unsettled: watch::Sender<()>,
     /// The node is about to stop, so its Kafka sessions acquire no further records.
     is_settling: AtomicBool,
@@ -88,7 +91,8 @@ impl Broker {
     pub async fn share_heartbeat(&self, request: &ShareHeartbeat) -> Result<HeartbeatReply, GroupError> {
         let coordinator = self.groups.of(&request.group)?;
         if request.member.is_some() {
-            // Otherwise a topic that was just created would count as newer than the subscription.
+            // Catch up before recording a subscription. Otherwise a topic that was just created would count as newer
+            // than the subscription, and would be read from its beginning whatever `share.auto.offset.reset` says.
             self.log.catch_up().await.map_err(|_| GroupError::NoCoordinator)?;
         }
         let (reply, unstarted) = coordinator.share_heartbeat(request).await?;
@@ -103,7 +107,8 @@ impl Broker {
         Ok(reply)
     }
 
-    /// Omits the partitions whose leaders do not answer.
+    /// Returns the offset at which the group starts in each unstarted partition. Omits the partitions whose leaders do
+    /// not answer.
     async fn start_offsets(&self, unstarted: Unstarted) -> BTreeMap<PartitionId, Offset> {
         let Unstarted { from_beginning, others, start, reads_committed } = unstarted;
         let since_ms = match start {

@@ -33,7 +33,7 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(30);
 #[serde(deny_unknown_fields)]
 pub(in crate::broker) enum Request {
     Steps(Vec<Step>),
-    /// For a client of the text protocol, which does not connect to the coordinator.
+    /// A heartbeat that a node sends on behalf of a text client, which does not connect to the coordinator itself.
     Heartbeat(ShareHeartbeat),
     Configure(Configure),
     Describe(String),
@@ -103,7 +103,8 @@ pub(super) async fn may_retry(broker: &Broker, deadline: Instant) -> bool {
     Instant::now() < deadline && !broker.context.lease.is_isolated() && !broker.context.shutdown.is_stopping()
 }
 
-/// Sends a step once. After `None`, it may have been applied, or may still be.
+/// Sends a step to the group's coordinator once. Returns `None` if there is no reply, in which case the step may have
+/// been applied, or may still be.
 pub(super) async fn send_step(broker: &Broker, step: &Step, deadline: Instant) -> Option<StepReply> {
     let partition = broker.groups.partition_of(&step.group).ok()?;
     let sending = async {

@@ -26,13 +26,14 @@ use crate::log::read::{Isolation, ReadError, ReadRequest, ReadResult, Reader};
 use crate::log::rpc::transactions::Outcomes;
 use crate::memory::decompression::DecoderPermit;
 
-/// How far a read looks for the next record if none of the locked offsets has one.
+/// Number of bytes that a read scans for the next record if none of the locked offsets has one.
 const LOOK_AHEAD_BYTES: usize = 256 << 10;
 
 /// The records of one partition.
 #[derive(Debug, Default)]
 pub struct Found {
-    /// Kafka batches, which may have further records, or lists of exactly the acquired values.
+    /// The record data. In Kafka format, each chunk is a batch, which may also contain records that were not acquired.
+    /// In plain format, the chunks are lists of exactly the acquired values.
     pub chunks: Vec<Bytes>,
     /// The size of `chunks`.
     pub bytes: usize,
@@ -110,7 +111,9 @@ pub(super) async fn read(
     }
     let Found { bytes, end, error, skipped, .. } = &reading.found;
     if format == RecordFormat::Kafka && *bytes == 0 && error.is_none() && !skipped.is_empty() {
-        // Otherwise each batch of a long aborted transaction would take two commits. An error concerns the next step.
+        // None of the locked offsets had a record, so look ahead for more offsets to skip. Otherwise each batch of a
+        // long aborted transaction would take two commits: one to lock it and one to skip it. An error is ignored here,
+        // because it concerns offsets that only the next step will lock.
         let batches = ReadRequest::batches(*end, u64::MAX, LOOK_AHEAD_BYTES);
         let _ =
             Box::pin(reading.read_batches(ReadRequest { isolation, reader: Reader::KafkaConsumer, ..batches })).await;
@@ -122,7 +125,7 @@ struct Reading<'a> {
     broker: &'a Broker,
     partition: &'a Arc<Partition>,
     locked: &'a [Acquired],
-    /// 0 once a chunk has not fitted.
+    /// Remaining space in the response. It is set to 0 once a chunk has not fitted, which ends the read.
     bytes_left: usize,
     found: Found,
 }
@@ -133,7 +136,8 @@ impl Reading<'_> {
         let records = self.broker.fetch(self.partition, ReadRequest { reply_bytes_max, ..request }).await?;
         self.found.end = request.offset;
         self.skip_to(records.first_offset());
-        // Behind skipped offsets, the values may go beyond the locked ones. The next read then starts at the first.
+        // Use the values only if the read began at the requested offset. After skipping offsets, it may have returned
+        // records beyond the locked ones. The next read then starts at the first record, with the right count.
         if records.first_offset() == request.offset && self.fits(records.bytes()) {
             self.acquire_to(records.next_offset);
             records.buffers().for_each(|values| self.push(values.clone()));
@@ -159,7 +163,8 @@ impl Reading<'_> {
             if header.visible_count() == 0 || is_aborted && !injected_bugs::is_on(Bug::AbortedRecordAcquired) {
                 self.skip_to(base + header.span());
             } else if base < earlier_end || !self.add_batch(&header, batch).await.map_err(undecodable)? {
-                // Compaction may have replaced batches since the last read, and a response's must not overlap.
+                // Stop if the batch is not needed or does not fit, or if it overlaps the previous read. An overlap is
+                // possible if compaction has rewritten the batches in between, and must not appear in a response.
                 break;
             }
         }
@@ -172,7 +177,9 @@ impl Reading<'_> {
         let end = base + header.span();
         let locked = self.locked;
         let wanted = count(within(locked, self.found.end..end));
-        // To compress a batch again for each poll would cost the broker far more than to send it.
+        // Thin the batch, that is, remove the records that were not acquired, if they are at least half of it. A
+        // compressed batch is always sent whole, because recompressing it for each poll would cost far more than
+        // sending it.
         let should_thin = !header.is_compressed() && wanted <= header.span() / 2;
         let expected_bytes =
             if should_thin { batch.len() * wanted as usize / header.span() as usize } else { batch.len() };
@@ -217,7 +224,7 @@ impl Reading<'_> {
         self.found.end = self.found.end.max(end);
     }
 
-    /// Advances over offsets that have none.
+    /// Advances over offsets that have no record, and records them as skipped.
     fn skip_to(&mut self, end: Offset) {
         if end > self.found.end {
             let adjacent = self.found.skipped.pop_if(|last| last.end == self.found.end);

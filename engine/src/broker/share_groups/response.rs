@@ -1,8 +1,9 @@
 //! Turns the locks of a step into records for the client, before the locks can expire.
 //!
 //! A lock that expires counts as a delivery, and a read can take any time, for example from a bucket that hangs. The
-//! reads of a step therefore have a deadline, at which the remaining locks are returned. The slow read goes on without
-//! them, and the next step uses its result if it locks the same records again.
+//! reads of a step therefore have a deadline, at which the remaining locks are *returned*: they are undone without
+//! counting a delivery. The slow read goes on without them, and the next step uses its result if it locks the same
+//! records again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,9 +21,11 @@ use crate::coordinators::groups::share::{AckError, Acquired, PartitionStep, Step
 use crate::error::ErrorKind;
 use crate::log::partition::Partition;
 
-/// The reads of a step may use this part of its locks. The rest is for the worker, or for their return.
+/// The reads of a step may take the lock duration divided by this. The rest of the time is left for the worker to
+/// process the records, or for the node to return the locks.
 const READ_SHARE_OF_LOCK: u32 = 4;
-/// The limit for long locks. A node that dies while it holds them costs their records a delivery.
+/// Upper bound on the time for the reads of a step, however long the locks last. If the node died while it held the
+/// locks, they would expire and count as a delivery although no client has seen the records.
 const READ_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// What a client gets from one partition.
@@ -41,7 +44,7 @@ pub struct Exchange {
     pub lock_duration: Duration,
     /// A result without records does not show that there are none, for example because a partition has no leader.
     pub is_inconclusive: bool,
-    /// It has taken so long that the client may have given up.
+    /// The exchange has taken so long that the client may have given up.
     pub is_late: bool,
     /// In the order of the step.
     pub outcomes: Vec<Outcome>,
@@ -90,7 +93,8 @@ impl ReadAhead {
 /// The result of reading what a step has locked.
 pub(super) struct Response {
     pub(super) exchange: Exchange,
-    /// The partitions with locks that the client does not get.
+    /// The partitions in which some locked offsets are not sent to the client. A further step must return or skip those
+    /// offsets.
     pub(super) corrections: Vec<(PartitionId, PartitionStep)>,
     pub(super) slow_read: Option<SlowRead>,
 }
@@ -125,7 +129,9 @@ impl Response {
                     }
                 }
             }
-            // A client that cannot receive more than it asked for would use up the deliveries of these records.
+            // Drop the records if they exceed the space that is left and the response already has others. A client that
+            // cannot receive more than it asked for would fail on every such response, and use up the deliveries of
+            // these records.
             if bytes > 0 && found.bytes > bytes_left {
                 found = Found::default();
             }

@@ -1,4 +1,7 @@
-//! A share session: what one connection does for one member, in either protocol.
+//! A share session: the state of one member on one connection, in the Kafka or the text protocol.
+//!
+//! A lock can end without an acknowledgement in two ways. *Releasing* it counts as a delivery. *Returning* it does not,
+//! and is done by a further step, which is called a *correction*.
 //!
 //! *Invariant:* the records of a lock go to the client at most once, and only a lock whose records were never sent is
 //! returned. A delivery count is therefore never too low. It is too high only if a response is lost, or if the node
@@ -28,13 +31,15 @@ use crate::coordinators::groups::share::{Ack, Bounds, PartitionStep, Step, StepR
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::{Partition, Route};
 
-/// A response takes no further batch at this size. Its memory is reserved only after the read.
+/// A response takes no further batch once it has reached this size. The limit is needed because the memory for a
+/// response is reserved only after its records have been read.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// How long an exchange may skip offsets that have no record before it returns without one.
 const SKIP_TIMEOUT: Duration = Duration::from_millis(500);
 /// Pause after a failed read. Each attempt takes two commits, one to lock the records and one to return them.
 const FAILED_READ_DELAY: Duration = Duration::from_millis(250);
-/// How often a member that gets no records because of a last delivery asks again.
+/// How often a member polls while the coordinator withholds records from it, because it holds a record on its last
+/// delivery or is about to get one.
 const WITHHELD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// An exchange that takes longer [is late](Exchange::is_late).
 const LATE_AFTER: Duration = Duration::from_millis(250);
@@ -47,7 +52,7 @@ pub struct Wanted {
     pub acquires: bool,
 }
 
-/// Releases its locks when it is dropped.
+/// One member's session on one connection. Dropping it releases its locks.
 pub struct ShareSession {
     broker: Arc<Broker>,
     group: String,
@@ -69,7 +74,8 @@ pub struct ShareSession {
     unsettled: Option<watch::Receiver<()>>,
     /// Has a receiver for each task that returns locks.
     corrections: watch::Sender<()>,
-    /// The partition that was first in the last response. The next one starts behind it, so that none starves.
+    /// The first partition that had records in the last response. The next response starts with the partition after it,
+    /// so that no partition starves.
     last_served: PartitionId,
     /// Limits a step to about what fits in a response, so that few locks have to be returned.
     records_max: u64,
@@ -157,12 +163,14 @@ impl ShareSession {
             let is_partial = !corrections.is_empty();
             self.records_max = next_records_max(self.records_max, records, exchange.bytes(), max_bytes, is_partial);
             let correction = is_partial.then(|| self.correct(self.token.request, corrections, false));
-            // The correction takes a commit of its own, which records need not wait for.
+            // If there are records, respond at once. The correction needs a commit of its own, and continues in the
+            // background.
             let Some(correction) = correction.filter(|_| exchange.bytes() == 0) else { return Ok(exchange) };
             let has_ack_error = exchange.outcomes.iter().any(|it| it.ack_error.is_some());
             if let Some(slow_read) = slow_read.filter(|_| !has_ack_error) {
                 let error = &mut exchange.outcomes[slow_read.index].found.error;
-                // Other sessions may take the records during each read, so the attempts need a limit.
+                // Wait for the slow read, and then try to lock its records again. Another session may take them during
+                // each read, so limit the total time, or this loop could repeat forever.
                 let may_continue = began.elapsed() < self.broker.context.config.request_timeout();
                 let read = tokio::select! {
                     biased;
@@ -181,7 +189,8 @@ impl ShareSession {
                 continue;
             }
             if exchange.outcomes.iter().any(|outcome| outcome.found.error.is_some()) {
-                // The same records are available again, so the caller's next wait would end at once.
+                // The read has failed and its locks were returned, so the same records are available again. Pause, or
+                // the caller's next wait would end at once and it would retry in a busy loop.
                 sleep(FAILED_READ_DELAY).await;
                 return Ok(exchange);
             }
@@ -251,7 +260,9 @@ impl ShareSession {
         let deadline = retry_deadline(&self.broker);
         let first = self.token.request + 1;
         loop {
-            // With the same token, a late return of an earlier attempt would unlock records that have been sent.
+            // Each attempt gets a new token, and returns the locks of the earlier attempts. If attempts shared a token,
+            // a delayed return that was meant for an earlier one would unlock records that a later one has sent to the
+            // client.
             self.token.request += 1;
             step.token = self.token;
             step.returned = first..self.token.request;
@@ -278,7 +289,8 @@ impl ShareSession {
     /// Notes where the session holds records, and what its next wait is for.
     fn record_reply(&mut self, step: &Step, observed: &[Observed], reply: &StepReply) {
         let replies = step.partitions.iter().zip(&reply.partitions);
-        // The records that wake the partitions' waiters are not for a member that has passed them over.
+        // Records are available, but the coordinator has given this member none. Poll instead of joining the waiters,
+        // where this session would use up wake-ups that are meant for members that can take the records.
         let is_withheld = reply.partitions.iter().all(|it| it.acquired.is_empty())
             && replies.clone().any(|((_, asked), reply)| asked.acquires && reply.available > 0);
         self.poll_interval = if is_withheld && reply.is_member { WITHHELD_POLL_INTERVAL } else { POLL_INTERVAL };
@@ -286,7 +298,8 @@ impl ShareSession {
             let acquiring = step.partitions.iter().zip(observed).filter(|((_, asked), _)| asked.acquires);
             self.awaited.extend(acquiring.map(|((id, _), before)| (*id, before.route)));
         }
-        // A text session acquires from any node's partitions, so waiting for it would only delay a stop.
+        // Only a Kafka session delays the node's stop. A text session acquires from the partitions of all nodes, so
+        // waiting for it would gain nothing.
         if self.format == RecordFormat::Kafka {
             for ((id, _), reply) in replies {
                 let _ = if reply.has_locks { self.locked.insert(*id) } else { self.locked.remove(id) };
@@ -297,8 +310,8 @@ impl ShareSession {
         }
     }
 
-    /// Starts a task that returns the locks of the requests from `first` on, and reports whether it has succeeded.
-    /// Otherwise they expire.
+    /// Starts a task that returns the locks of the requests from `first` on. With `closes`, it also releases the
+    /// session's other locks. The task yields true if it succeeds. If it fails, the locks expire.
     fn correct(&self, first: u64, partitions: Vec<(PartitionId, PartitionStep)>, closes: bool) -> JoinHandle<bool> {
         let waiters: Vec<_> = partitions.iter().map(|(id, _)| Arc::clone(&self.partitions[id])).collect();
         let token = Token { request: self.token.request + 1, ..self.token };
@@ -311,7 +324,8 @@ impl ShareSession {
         tokio::spawn(async move {
             let _running = (unsettled, correcting);
             if closes {
-                // A release that overtook the return of unsent records would count them as delivered.
+                // Wait for the corrections in flight. If the release overtook one of them, it would count a delivery
+                // for records that were never sent.
                 corrections.closed().await;
             }
             let observed = add_bounds(&broker, &mut step, &waiters, format).await;
@@ -321,7 +335,8 @@ impl ShareSession {
                     record(&waiters, &observed, &reply);
                     return true;
                 }
-                // Unlike a client's request, this goes on while the node stops.
+                // Do not use `may_retry`, which gives up when the node is stopping. The locks must be returned even
+                // then.
                 sleep(RETRY_INTERVAL).await;
                 if Instant::now() >= deadline || broker.context.lease.is_isolated() {
                     return false;
@@ -345,7 +360,8 @@ impl ShareSession {
 
 impl Drop for ShareSession {
     fn drop(&mut self) {
-        // An isolated node has ended the connection itself. A Kafka client may acknowledge on another node.
+        // Keep the locks of a Kafka session if this node is isolated. The node has then closed the connection itself,
+        // and the client may still acknowledge its records through another node.
         let may_continue = self.format == RecordFormat::Kafka && self.broker.context.lease.is_isolated();
         if !may_continue && tokio::runtime::Handle::try_current().is_ok() {
             self.release();
@@ -353,11 +369,12 @@ impl Drop for ShareSession {
     }
 }
 
-/// Returns the limit for the step after a response with this many `records` and `bytes`, which `is_partial` if it lacks
-/// some of the locked offsets.
+/// Returns the maximum number of records for the next step, given the `records` and `bytes` of the last response.
+/// `is_partial` says that this response lacked some of the locked offsets.
 ///
-/// A batch that is sent whole may have further records, so the mean size can be far too high. The limit therefore falls
-/// only if records have not fitted, and otherwise always rises.
+/// A batch that is sent whole may contain records that were not acquired, so `bytes / records` can be far above the
+/// real record size. A limit that followed that estimate could shrink without need. It therefore falls only if records
+/// have not fitted, and otherwise always rises.
 fn next_records_max(current: u64, records: u64, bytes: usize, max_bytes: usize, is_partial: bool) -> u64 {
     let fitting = records * max_bytes as u64 / bytes.max(1) as u64;
     if is_partial && bytes > max_bytes / 2 {

@@ -43,16 +43,17 @@ impl Exchange {
     }
 }
 
-/// One connection's membership in one group. It leaves, and releases its records, when it is dropped.
+/// One connection's membership in one group. Dropping it leaves the group and releases its records.
 pub struct TextWorker {
     broker: Arc<Broker>,
     session: ShareSession,
-    /// What the coordinator was last told.
+    /// The member's details, as last sent to the coordinator.
     member: ShareMember,
-    /// The newest partition of each topic at its last heartbeat.
+    /// For each subscribed topic, its newest partition at the time of the last heartbeat. A newer partition triggers
+    /// another heartbeat, so that the coordinator starts it.
     announced: BTreeMap<String, PartitionId>,
     next_heartbeat: Instant,
-    /// Covers the session.
+    /// The memory that is reserved for the session.
     memory: Reservation,
 }
 
@@ -89,7 +90,8 @@ impl TextWorker {
 
     /// Locks and reads records of a topic, or of one partition if `name` has an index. It does not wait for new ones.
     pub async fn take(&mut self, name: &str, max_records: u64, max_bytes: usize) -> Result<Exchange, BrokerError> {
-        // Each acknowledgement appends a record to `__consumer_offsets`, so its worker would never finish.
+        // Each acknowledgement appends a record to `__consumer_offsets`, so a worker that consumed that topic would
+        // generate its own input forever.
         if is_internal(name) {
             let text = format!("{name} is an internal topic and cannot be a queue; read it without a share group");
             return Err(BrokerError::new(ErrorKind::BadRequest, text));
@@ -115,7 +117,8 @@ impl TextWorker {
     /// Applies all acknowledgements for one partition, or none. They must be ascending, and must not overlap.
     pub async fn acknowledge(&mut self, name: &str, acks: Vec<Ack>) -> Result<(), BrokerError> {
         let partition = self.broker.log.partition(name).await?;
-        // A worker that has not joined holds nothing, but its client may be repeating an accept after a reconnect.
+        // Do not reject a worker merely because it has not joined. It holds no locks, but its client may be repeating
+        // an accept after a reconnect, which succeeds if the record is already finished.
         if !self.has_joined() && !self.broker.may_have_share_groups().await.map_err(|error| explain(&error))? {
             return Err(BrokerError::new(ErrorKind::InvalidRecordState, "there is no such share group; TAKE first"));
         }
@@ -180,7 +183,7 @@ impl Drop for TextWorker {
             let broker = Arc::clone(&self.broker);
             let group = self.session.group().to_owned();
             let request = self.heartbeat(LEAVE_EPOCH, None);
-            // After a failure, the member's session times out.
+            // The result is ignored. If the request fails, the member is evicted when its session times out.
             runtime.spawn(async move { ask_coordinator(&broker, &group, &request).await });
         }
     }

@@ -1,8 +1,9 @@
 //! Wakes only as many waiting fetches of a share partition as are likely to get records.
 //!
-//! The node estimates how many records the coordinator has for them, from its replies and from the appends since. The
-//! fetches queue, and the first takes its part of that estimate. An estimate that is too high costs a step that writes
-//! nothing. One that is too low, for example after a release on another node, lasts until the next poll.
+//! The node estimates how many records are available, from the coordinator's replies and from the appends since the
+//! last one. The fetches wait in a queue, and each one that is woken subtracts its maximum from the estimate. If the
+//! estimate is too high, a fetch sends a step that locks nothing and needs no write. If it is too low, for example
+//! after a release on another node, the records wait until the next poll.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,7 @@ use crate::log::read::PartitionVersion;
 
 /// How often the first waiting fetch asks the coordinator while nothing changes on this node.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The same for a partition with another leader, whose appends this node may not see.
+/// The poll interval for a partition that another node leads. It is shorter, because this node may not see the appends.
 const REMOTE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// What this node knew before a step.
@@ -40,7 +41,9 @@ struct Estimate {
 
 impl Estimate {
     fn record(&mut self, before: Observed, reply: &PartitionReply, now: Instant) {
-        // Replies can overtake each other, and an older one must not hide a release.
+        // Replies can overtake each other. If another reply has reported available records since this step was sent,
+        // this one may be older, so it must not lower the estimate. Otherwise released records would wait for the next
+        // poll.
         let kept = if before.raises == self.raises { 0 } else { self.records };
         self.records = reply.available.max(kept);
         self.raises += u64::from(reply.available > 0);
@@ -49,7 +52,8 @@ impl Estimate {
         self.next_poll = now + reply.next_timeout.map_or(interval, |timeout| timeout.min(interval));
     }
 
-    /// Takes up to `max_records`, or the turn to poll. Otherwise returns the time of the next poll.
+    /// Succeeds if the caller should send a step, because records are expected or a poll is due, and subtracts
+    /// `max_records` from the estimate. Otherwise returns the time of the next poll.
     fn claim(&mut self, end: Offset, max_records: u64, now: Instant) -> Result<(), Instant> {
         self.records += end.since(self.end);
         self.end = end;
@@ -66,7 +70,7 @@ impl Estimate {
 pub(super) struct Waiters {
     pub(super) partition: Arc<Partition>,
     estimate: Mutex<Estimate>,
-    /// The first fetch holds it. Tokio's mutex is fair, so the others follow in order.
+    /// Held by the fetch at the head of the queue. Tokio's mutex is fair, so the others follow in order.
     first: AsyncMutex<()>,
     changed: Notify,
 }
@@ -78,7 +82,8 @@ impl Waiters {
         Waiters { partition, estimate, first: AsyncMutex::default(), changed: Notify::new() }
     }
 
-    /// Call it before the bounds of a step are read. Otherwise an append in between would wake no fetch.
+    /// Records the partition's state before a step. Call it before reading the step's bounds. Otherwise an append
+    /// between the two would be counted as seen although the step did not cover it, and would wake no fetch.
     pub(super) fn observe(&self) -> Observed {
         let end = self.partition.offsets().high_watermark;
         Observed { route: self.partition.route(), end, raises: self.estimate.lock().raises }
