@@ -63,7 +63,8 @@ impl<C: Call> Batcher<C> {
         }
     }
 
-    /// Takes the next batch. If there is none, the calling task no longer counts as a caller.
+    /// Takes the next batch, skipping the requests whose receivers have given up. If there is none, decrements
+    /// `callers`, and the calling task must exit.
     #[allow(clippy::type_complexity, reason = "it is the queue, unzipped")]
     fn take(&self, node_id: NodeId) -> Option<(Vec<C::Request>, Vec<oneshot::Sender<C::Response>>)> {
         let mut queues = self.queues.lock();

@@ -45,7 +45,8 @@ impl InternalTopic {
             partitions: Some(self.partitions),
             replicas: Some(REPLICAS),
             rotation: Some(Rotation::Balance),
-            // Temporary data needs no fsync, and the first synced write would create the journal of 64 MiB.
+            // Skip the fsyncs in development mode. Its data is temporary, and the first synced write would create the
+            // 64 MiB journal.
             durability: Some(if context.config.dev { Durability::PageCache } else { Durability::Synced }),
             segment_bytes: Some(SEGMENT_BYTES),
             ..TopicSettings::default()
@@ -67,8 +68,8 @@ impl InternalTopic {
         (0..self.partitions).map(move |index| log.partitions().get(&partition_name(self.name, index)))
     }
 
-    /// Returns one partition's share of a memory budget. With a share each, the budget still holds when one node takes
-    /// over the partitions of the others.
+    /// Returns one partition's share of a memory budget. Each partition is limited to its share, so that a node stays
+    /// within the budget even if it takes over all partitions.
     pub(super) fn share_of(self, bytes: usize) -> usize {
         bytes / self.partitions as usize
     }

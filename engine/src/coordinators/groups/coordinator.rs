@@ -216,7 +216,8 @@ impl Coordinator {
                 (_, Err(_)) => Err(GroupError::UnknownGroup),
                 (has_pending, Ok(group)) if has_pending || !group.has_no_members() => Err(GroupError::NotEmpty),
                 (_, Ok(group)) => {
-                    // Clients that read the topic track each offset by its own key.
+                    // Write a tombstone for each offset too. Clients that read `__consumer_offsets` track each offset
+                    // by its own key, and would not drop it because of the group's tombstone.
                     let mut events = tombstones(name, group.offsets.keys());
                     events.push(Event::Deleted { group: name.to_owned() });
                     Ok((events, ()))
@@ -254,7 +255,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Returns the events of a group's maintenance. A group that loses its last offset is deleted by the next one.
+    /// Returns the events of a group's maintenance. If they delete the group's last offset, the group itself is deleted
+    /// in the next pass.
     fn clean_up(&self, state: &mut State, name: &str, cutoff_ms: u64, now: Instant) -> Vec<Event> {
         let Some(group) = state.groups.get_mut(name) else { return Vec::new() };
         group.classic.tick(now);
@@ -295,7 +297,8 @@ impl Coordinator {
                 self.state.confirm(last).await?;
                 return found;
             }
-            // Otherwise a later request of the same member has replaced this one.
+            // If there is neither a response nor anything to wait for, a later request of the same member has replaced
+            // this one.
             let (mut changed, next_deadline) = wait.ok_or(GroupError::Rebalancing)?;
             tokio::select! {
                 _ = changed.changed() => {}

@@ -21,7 +21,8 @@ impl Coordinator {
             let deleted = group.offsets.iter().filter(|(_, offset)| known.is_deleted(offset.partition_id));
             obsolete.extend(deleted.map(|(partition, _)| partition));
         });
-        // A tombstone would also delete the pending offsets.
+        // Keep an offset while a transaction has a pending one for the same partition, because the tombstone would
+        // delete the pending offset too.
         obsolete.retain(|partition| !pending.has(name, partition));
         obsolete
     }

@@ -44,7 +44,8 @@ pub(super) struct Group {
 }
 
 impl Group {
-    /// Switches to the consumer protocol. Only a replay finds classic members here: their departure was not logged.
+    /// Switches to the consumer protocol, and drops any classic members. Only a replay can find such members here: they
+    /// had left before the switch, but the log did not record their departure.
     pub(super) fn make_consumer(&mut self) -> &mut ConsumerGroup {
         if self.consumer.is_none() {
             self.classic.clear();
@@ -148,7 +149,8 @@ impl Group {
         now: Instant,
     ) -> Result<(), GroupError> {
         if self.share.is_some() {
-            // These are Kafka's errors. A classic consumer does not expect the other one.
+            // Return the same errors as Kafka. They differ by protocol, because a classic consumer does not expect
+            // `NotConsumerGroup`.
             let is_classic = protocol == GroupType::Classic;
             return Err(if is_classic { GroupError::NoCommonProtocol } else { GroupError::NotConsumerGroup });
         }
@@ -156,7 +158,8 @@ impl Group {
             self.waiting.take_if(|waiting| waiting.protocol == protocol);
             return Ok(());
         }
-        // Another kind of application has the same group id by mistake. Waiting would hide that forever.
+        // If either side is not a consumer, two kinds of application share a group id by mistake. Return a fatal error,
+        // because with a retriable one the client would wait forever and the mistake would go unnoticed.
         if protocol_type != CONSUMER_PROTOCOL_TYPE {
             return Err(GroupError::NoCommonProtocol);
         }

@@ -77,9 +77,9 @@ fn leaving_member<'a>(
     }
 }
 
-/// Checks that a group whose members hold `held` bytes of the budget may take `growth` more. It must leave at least as
-/// much free as it then holds. Otherwise one runaway application would keep the consumers of all others from joining.
-/// The same applies to the user whose share `budget` is.
+/// Checks that a group whose members hold `held` bytes of the budget may take `growth` more. Afterwards, at least as
+/// much must be free as the group holds. Otherwise one runaway application would keep the consumers of all others from
+/// joining. If `budget` is a user's share, the same rule limits that user.
 fn check_capacity(budget: &Budget, held: usize, growth: usize) -> Result<(), GroupError> {
     let free = budget.limit().saturating_sub(budget.used() + growth);
     let fits = growth == 0 || held + growth <= free.min(GROUP_MEMBERS_BYTES_MAX) && budget.fits(growth);
@@ -138,7 +138,8 @@ pub enum GroupError {
     UnreleasedInstanceId,
     /// The regular expression of a subscription is invalid, for this reason.
     InvalidPattern(String),
-    /// A heartbeat may have been delayed on a connection that the member has abandoned.
+    /// The request may be a delayed one from a connection that the member has abandoned. The caller of a heartbeat must
+    /// close the connection, so that a live client retries on a new one.
     OldConnection,
     /// No ACL allows the client's request on this group.
     Forbidden,
@@ -251,7 +252,8 @@ impl Coordinators {
         loop {
             tokio::time::sleep(Duration::from_millis(self.context.config.monitor_check_ms)).await;
             clock.observe(now_ms(), Instant::now());
-            // Nothing expires by a clock that has just jumped.
+            // Expire nothing while the wall clock has recently jumped. A jump forwards would make recent offsets look
+            // old.
             let trusted_ms = clock.trusted(retention_ms).filter(|_| retention_ms > 0);
             let cutoff_ms = trusted_ms.map_or(0, |now_ms| now_ms.saturating_sub(retention_ms));
             // Includes the partitions that other nodes lead: their coordinators release the state they still hold.

@@ -122,8 +122,9 @@ impl Coordinator {
 
     /// Handles `OffsetFetch`: returns a group's committed offsets by partition id.
     ///
-    /// An offset that members may resume from has no leader epoch. Their records have none, so franz-go and librdkafka
-    /// before 2.3 would take each new position for older than the committed one, and never commit it.
+    /// The leader epoch is omitted from an offset that a member may resume from. The records that the member then
+    /// fetches have no leader epoch. franz-go and librdkafka before 2.3 treat a position without an epoch as older than
+    /// a committed one that has an epoch, so they would never commit again.
     pub async fn offsets(&self, name: &str) -> Result<HashMap<PartitionId, Committed>, GroupError> {
         let offsets = |state: &State| {
             let Some(group) = state.groups.get(name) else { return HashMap::new() };

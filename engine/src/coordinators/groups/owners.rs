@@ -32,8 +32,8 @@ impl Coordinator {
     }
 }
 
-/// Gives a group that `events` change to `user`, unless it has an owner. Adds the event that stores the owner,
-/// if the log lacks it.
+/// Makes `user` the owner of the group, unless it has one or `events` is empty. Returns `events`, preceded by the event
+/// that stores the owner if the log lacks it.
 pub(super) fn with_owner(state: &mut State, name: &str, user: Option<&str>, mut events: Vec<Event>) -> Vec<Event> {
     if events.is_empty() {
         return events;
@@ -66,7 +66,8 @@ impl Coordinators {
                     let now = Instant::now();
                     state.groups.values_mut().for_each(|group| group.evict_users(&deleted, now));
                 });
-                // This stores the evictions and expires no offset. After an error, the periodic pass does it.
+                // Store the evictions now. A cutoff of 0 expires no offsets. If this fails, the periodic maintenance
+                // stores them.
                 let _ = coordinator.maintain(0).await;
             }
         }

@@ -1,12 +1,14 @@
-//! Offsets that a transaction has committed, until its marker decides their fate.
+//! Pending offsets: those that were committed inside a transaction, and take effect only if its marker says commit.
 //!
 //! Each partition of a group has a list of pending offsets in write order, and the later write wins: a plain commit
 //! clears the list, and committing an entry removes those before it. A marker has no record of its own. It is stored as
 //! the ordinary offsets and the shortened lists that result from it, in one batch.
 //!
-//! *Invariant:* every pending offset is followed by the marker of its transaction. The transaction coordinator sends
-//! that marker after it has verified the write, so a write is appended only if neither the marker nor a new segment
-//! has arrived since the verification began. An entry names its transaction, so a late marker cannot end another one.
+//! *Invariant:* every pending offset is followed by the marker of its transaction. Otherwise it would stay pending
+//! forever. Each write is first verified with the transaction coordinator, which will then send a marker, but that
+//! marker can overtake the write. A write is therefore rejected if its marker has arrived since the verification began.
+//! It is also rejected if a new segment has begun, because another leader may have received the marker. An entry names
+//! its transaction, so a late marker cannot end another one.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -107,7 +109,8 @@ impl PendingOffsets {
                 let Some(position) = list.iter().position(ends) else { continue };
                 let mut rest = list.clone();
                 let entry = rest.remove(position);
-                // An entry of an earlier transaction remains only if the transaction coordinator lost its state.
+                // Drop an entry of an earlier transaction, even if this marker commits. Such an entry remains only if
+                // the transaction coordinator has lost its state, so its outcome is unknown.
                 if marker.decision == Decision::Commit && entry.number == marker.number {
                     let offset = Some(entry.offset).filter(|offset| offset.committed.offset >= 0);
                     events.push(Event::Offset { group: group.clone(), partition: partition.clone(), offset });
@@ -172,7 +175,8 @@ impl Coordinator {
             }))?;
         self.state
             .change(|state, now| {
-                // Another leader may have received the marker.
+                // The segment has changed since the verification began, so another node may have led in between and
+                // received the marker. The offsets would then stay pending forever.
                 if self.partition.last_at() != segment {
                     return Err(GroupError::NotCoordinator);
                 }
@@ -219,8 +223,9 @@ impl Coordinator {
         Ok(found.into_iter().collect())
     }
 
-    /// Returns the partitions in which a group has pending offsets. Call it before [`Coordinator::offsets`], or a
-    /// marker between the two calls would make an old offset look stable.
+    /// Returns the partitions in which a group has pending offsets. Call it before [`Coordinator::offsets`]. In the
+    /// opposite order, a transaction could commit between the two calls, and the offset that it has replaced would be
+    /// reported as stable.
     pub async fn unstable_partitions(&self, name: &str) -> Result<HashSet<PartitionId>, GroupError> {
         let read = self.state.read(|state, _| {
             let entries = state.pending.0.get(name).into_iter().flat_map(BTreeMap::values).flatten();

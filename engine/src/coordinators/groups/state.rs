@@ -40,13 +40,15 @@ pub(super) struct State {
     pub(super) share_resources: Resources,
 }
 
-/// What a checkpoint appends in one piece. All partitions of a share group together might not fit in a batch.
+/// The unit that a checkpoint appends in one batch. Each share partition has its own key, because all partitions of a
+/// share group together might not fit in a batch.
 pub(super) enum Key {
     Group(String),
     SharePartition(Arc<str>, PartitionId),
 }
 
-/// Each record repeats the group's name. Charging for it limits the size of an append to that of the budget.
+/// Returns the memory charged for an offset. That includes the group's name, because each record in the log repeats it.
+/// Otherwise a commit with a long name could cause an append that is far larger than the budget.
 pub(super) fn offset_bytes(group: &str, partition: &TopicPartition, offset: Option<&StoredOffset>) -> usize {
     offset.map_or(0, |offset| OFFSET_BYTES + group.len() + partition.topic.len() + offset.committed.metadata.len())
 }
@@ -169,7 +171,7 @@ impl State {
         events
     }
 
-    /// Fails for a share group.
+    /// Fails if the name belongs to a share group, which cannot have committed offsets.
     pub(super) fn check_takes_offsets(&self, name: &str) -> Result<(), GroupError> {
         if self.share(name).is_some() { Err(GroupError::NotConsumerGroup) } else { Ok(()) }
     }
@@ -268,7 +270,8 @@ impl StateMachine for State {
             }
             Event::Deleted { group } => {
                 self.share_resources.forget_group(&group);
-                // A replay that has skipped corrupt events may have missed the end of a transaction.
+                // A deleted group normally has no pending offsets. Some can remain if a replay has skipped the corrupt
+                // event that ended their transaction.
                 self.pending.remove_group(&group, &mut self.bytes);
                 if let Some(removed) = self.groups.remove(&group) {
                     self.bytes -= group_bytes(&group, &removed);

@@ -31,7 +31,8 @@ impl<S: StateMachine> StateLog<S> {
 
     /// Appends each entry's current state, and then trims the log before `upto`.
     async fn checkpoint(self: Arc<Self>, upto: Offset) {
-        // A large state fills a segment by itself, and that rollover must not start another checkpoint.
+        // Run one checkpoint at a time. Rewriting a large state can fill a segment, and that rollover would otherwise
+        // start another checkpoint.
         let Ok(_checkpointing) = self.checkpointing.try_lock() else { return };
         // After a failure, a later rollover tries again.
         if self.rewrite().await.is_ok() {

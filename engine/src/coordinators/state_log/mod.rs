@@ -113,13 +113,15 @@ impl<S: StateMachine> StateLog<S> {
     pub async fn confirm(&self, last: LastAppend) -> Result<(), NotLeader> {
         self.wait_committed(&last).await?;
         self.still_leads()?;
-        // A leader that hands over keeps its lease, and may learn of its successor long after that has begun to write.
-        // Its metadata would still name it, and it would answer from state that is out of date.
+        // If a rollover is in progress, wait for its result. A leader that hands over keeps its lease, and may learn of
+        // its successor long after the successor has begun to write. Until then its metadata still names it as the
+        // leader, so it would answer from outdated state.
         if self.partition.route() == Route::Wait {
             self.wait_writable().await?;
         }
         self.log.leader_offsets(&self.partition).ok_or(NotLeader)?;
-        // Leadership may have left and returned.
+        // Leadership may have moved away and back since the read, and another node may have changed the state in
+        // between. Check that the state still comes from the same replay and is valid for the open segment.
         let open = self.partition.last_segment().opened;
         let is_same =
             |replayed: &Replayed<S>| replayed.first_segment == last.first_segment && replayed.is_valid_for(open);
@@ -128,8 +130,8 @@ impl<S: StateMachine> StateLog<S> {
 
     /// Appends and applies the events that `step` returns, and waits until they are committed.
     ///
-    /// A blocked append runs `step` again, but only until the request timeout. After that the client retries, and the
-    /// original request could be stored after the retry.
+    /// If the append is blocked, `step` runs again, but only until the request timeout. By then the client may have
+    /// sent a retry, and the original request must not be stored after it.
     pub async fn change<R>(
         self: &Arc<Self>,
         step: impl Fn(&mut S, Instant) -> Result<(Vec<S::Event>, R), S::Error>,
@@ -153,7 +155,8 @@ impl<S: StateMachine> StateLog<S> {
         if has_appended {
             self.wait_committed(&last).await?;
         } else {
-            // No commit of its own shows that the result rests on current state.
+            // Nothing was appended, so no commit proves that this node is still the leader. Confirm that separately, or
+            // the result could come from outdated state.
             self.confirm(last).await?;
         }
         Ok(result)
@@ -203,7 +206,8 @@ impl<S: StateMachine> StateLog<S> {
         }
         let encoded = kafka::from_entries(events.iter().map(S::encode), now_ms());
         let batch = RecordBatch::parse(&encoded).expect("the batch was just encoded");
-        // In any other segment, the events could follow changes that the state lacks.
+        // Append only to the segment for which the state is valid. In a later segment, the events could follow another
+        // leader's changes, which this state lacks.
         let accepted = self.log.append_in_segment(&self.partition, replayed.segment, batch)?;
         let (first, end) = (accepted.first_offset(), accepted.first_offset() + accepted.count);
         if first != replayed.end {
@@ -245,7 +249,8 @@ impl<S: StateMachine> StateLog<S> {
     async fn wait_committed(&self, last: &LastAppend) -> Result<(), NotLeader> {
         let Some(last) = &last.append else { return Ok(()) };
         if last.outcome(&self.log, &self.partition).await.rejection.is_some() {
-            // The append may or may not be in the log.
+            // The append may or may not be in the log, but its events are already applied. Drop the state, so that the
+            // next request replays the log.
             *self.replayed.lock() = None;
             return Err(NotLeader);
         }

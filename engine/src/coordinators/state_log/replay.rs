@@ -101,7 +101,8 @@ impl<S: StateMachine> StateLog<S> {
         let partition = &self.partition.name;
         while offset < end {
             let request = ReadRequest::batches(offset, u64::MAX, READ_BYTES);
-            // Repair restores corrupt events or records a gap, and a later attempt gets past them.
+            // If the read fails on corrupt events, give up for now. Repair either restores them or records a gap, and a
+            // later replay then succeeds.
             let read = self.log.read(&self.partition, request).await.map_err(|_| NotLeader)?.records;
             // A read skips a gap at its start, and ends at the next one.
             let first = read.first_offset();
@@ -142,8 +143,9 @@ impl<S: StateMachine> StateLog<S> {
             live_bytes,
             unchecked_steps: 0,
         });
-        // A checkpoint normally follows a rollover, but with frequent leader changes no segment ever fills up. It also
-        // converts the records of earlier versions, which clients cannot read.
+        // A checkpoint normally follows a rollover, but with frequent leader changes no segment ever fills up, so check
+        // here too. A checkpoint also rewrites the records of earlier versions, which clients cannot read, in the
+        // current format.
         if has_legacy || self.is_checkpoint_due(replayed) {
             self.start_checkpoint(replayed, open.base_offset);
         }

@@ -34,8 +34,8 @@ pub trait StateMachine: Send + 'static {
     fn events_of(&mut self, key: &Self::Key, now: Instant) -> Vec<Self::Event>;
     /// Tells the state that a replay has skipped these offsets, because their records are lost, corrupt or unknown.
     fn skip(&mut self, _offsets: Range<Offset>) {}
-    /// Returns true if the state must not be used because of skipped offsets. The log is then not checkpointed, which
-    /// would erase the evidence.
+    /// Returns true if the state must not be used because of skipped offsets. The log is then not checkpointed, because
+    /// trimming it would remove the gap, and the next replay would accept the incomplete state.
     fn is_damaged(&self) -> bool {
         false
     }

@@ -1,7 +1,7 @@
 //! What a coordinator does by itself: it writes markers, aborts transactions that time out, and deletes idle ids.
 //!
-//! No request sends markers. A decided record causes that when it is applied, so it makes no difference whether the
-//! client has disconnected since, or whether the record comes from the previous coordinator.
+//! Request handlers never send markers. Applying a decided record wakes a background task, which sends them. They are
+//! therefore sent even if the client has disconnected, or if the record was written by the previous coordinator.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,7 +51,8 @@ impl Coordinator {
 
     async fn end_transactions(self: &Arc<Self>) {
         let mut completing = JoinSet::new();
-        // It is observed on followers too, so that it is usually trusted by the time this node takes over.
+        // Observe the wall clock even while this node is a follower. The clock is trusted only after it has run for a
+        // while without a jump, and this way it usually is by the time this node takes over.
         let mut clock = WallClock::default();
         loop {
             clock.observe(now_ms(), Instant::now());
@@ -113,7 +114,8 @@ impl Coordinator {
                 Ok(Some(failed)) if failed.is_empty() => break,
                 Ok(Some(failed)) => remaining = failed,
                 Ok(None) => return,
-                // The next replay finds the decision again.
+                // The state was dropped, so end this task. The next replay finds the decided record and starts a new
+                // one.
                 Err(_) if self.state.peek(|_| ()).is_none() => return self.has_work.notify_one(),
                 Err(_) => {}
             }
@@ -148,8 +150,10 @@ impl Coordinator {
                 MarkerTarget::Deleted => {}
             }
         }
-        // This check must follow the choice of the segments. It proves that the producer's next transaction can only be
-        // in those segments, where the leaders recognize a late marker, or in later ones, which reject it.
+        // Check that the transaction is still decided, and do so after choosing the segments. The producer's next
+        // transaction had then not begun when they were chosen, so its records can only be in those segments or later
+        // ones. A late marker cannot end it in either: a leader recognizes the marker as old within the same segment,
+        // and rejects it in a later one.
         let (is_current, last) = self.state.read(|state, _| Ok(state.has(id, decided))).await?;
         if !is_current {
             return Ok(None);
@@ -163,7 +167,8 @@ impl Coordinator {
             let partitions: Vec<_> = requests.iter().map(|request| request.segment.uid.partition_id).collect();
             sent.extend(partitions.into_iter().zip(self.shared.markers.submit(node_id, requests)));
         }
-        // There is no message to share, so these need not queue behind the markers of other transactions.
+        // Write the local markers directly. Batching only saves network messages, so they need not queue behind the
+        // markers of other transactions.
         for requests in local.chunks(MARKERS_MAX) {
             let committed = write_markers(log, me, requests.to_vec()).await;
             let rejected = requests.iter().zip(committed).filter(|(_, is_committed)| !is_committed);
@@ -182,7 +187,7 @@ impl Coordinator {
         loop {
             tokio::time::sleep(Duration::from_millis(self.shared.context.config.monitor_check_ms)).await;
             clock.observe(now_ms(), Instant::now());
-            // Nothing expires by a clock that has just jumped.
+            // Expire nothing while the wall clock has recently jumped. A jump forwards would make active ids look idle.
             let now_ms = clock.trusted(RETENTION_MS_MIN);
             // After any other error, either another node has taken over or the next pass retries.
             if self.partition.is_led_here() && self.clean_up(now_ms).await == Err(TransactionError::NoCoordinator) {

@@ -157,7 +157,8 @@ impl Coordinator {
         let step = |state: &mut State| {
             let known = state.get(id)?;
             let Some(decided) = known.record.end(end, version)? else { return Ok(None) };
-            // In version 2, a delayed request has an old epoch.
+            // In version 1, a delayed `EndTxn` could end the producer's next transaction, so only recent connections
+            // may send one. Version 2 needs no such check, because a delayed request has an old epoch.
             let may_be_delayed = version == Version::One && !known.connections.contains(connection);
             if may_be_delayed && !injected_bugs::is_on(Bug::DelayedEndAccepted) {
                 return Err(TransactionError::OldConnection);
@@ -199,13 +200,15 @@ impl Coordinator {
         let mut found = self.state.read(look_up).await?;
         let ((verified, _), _) = &found;
         if *adds && verified.contains(&Err(VerifyError::NotInTransaction)) {
-            // `EndTxn` has already waited for the previous markers. If they are stuck, another wait would hold up the
-            // other producers in the leader's call, so the client retries instead.
+            // Pass a deadline that has already passed, so as not to wait for the previous transaction's markers.
+            // `EndTxn` has already waited for them. If they are stuck, another wait would delay the other producers
+            // whose verifications share the partition leader's call, so the client retries instead.
             self.add_by(id, *producer, partitions, Adder::Write, Instant::now()).await?;
             found = self.state.read(look_up).await?;
         }
         let ((verified, is_committed), last) = found;
-        // Usually the write need not wait for the fsyncs of other transactions.
+        // If this id's record is known to be committed, which is the usual case, do not wait for the log's latest
+        // append. The write would otherwise wait for the fsyncs of unrelated transactions.
         self.state.confirm(if is_committed { last.already_committed() } else { last }).await?;
         Ok(verified)
     }
@@ -259,7 +262,8 @@ impl Coordinator {
         }
     }
 
-    /// Returns true if a participant has lost records since it was added. Fails if a recovery may yet find that.
+    /// Returns true if a participant has lost records since it was added. Fails with `Recovering` if that is not known
+    /// yet, because a participant is being recovered or is missing from this node's metadata.
     fn has_lost_records(&self, participants: &Participants) -> Result<bool, TransactionError> {
         self.shared.context.metadata.view(|metadata| {
             for (id, losses) in participants {

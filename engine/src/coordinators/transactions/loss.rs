@@ -17,9 +17,9 @@ use crate::log::transactions::{
 };
 
 impl Coordinators {
-    /// Makes the coordinators on all nodes resume whose logs have lost records, and returns the names of their
-    /// partitions. Then drops the orphaned offsets. Fails with `NotReady` if a coordinator cannot be reached; the
-    /// others resume anyway, and the call may be repeated.
+    /// Resumes every coordinator in the cluster whose log has lost records, and returns the names of their partitions.
+    /// Then drops the orphaned offsets. Fails with `NotReady` if a coordinator cannot be reached; the others resume
+    /// anyway, and the call may be repeated.
     pub async fn accept_loss(&self) -> Result<Vec<String>, BrokerError> {
         self.shared.log.catch_up().await?;
         if self.all().is_empty() {
@@ -50,9 +50,10 @@ impl Coordinators {
         let log = &self.shared.log;
         let partitions: Vec<PartitionId> =
             self.shared.context.metadata.view(|state| state.partitions_of(GROUPS.name).map(|info| info.id).collect());
-        // The offsets are listed first. Each of their transactions has begun by then, so one that is not unfinished
-        // afterwards is either lost or has all its markers, and another marker changes nothing. In the opposite order,
-        // a transaction that began in between would lose its offsets.
+        // List the pending offsets before the unfinished transactions. Every listed offset then belongs to a
+        // transaction that had already begun. If that transaction is missing from the second list, it is either lost or
+        // has all its markers, in which case another marker changes nothing. In the opposite order, a transaction that
+        // began between the two lists would look lost, and its offsets would be dropped.
         let mut pending = Vec::new();
         for partition_id in partitions {
             let MarkerTarget::Leader(node_id, segment) = marker_target(log, partition_id) else { return None };
@@ -67,7 +68,7 @@ impl Coordinators {
         for (node_id, segment, mut orphans) in pending {
             orphans.retain(|transaction| !unfinished.contains(transaction));
             let abort = |&(id, number): &TransactionKey| {
-                // Groups ignore the epoch.
+                // The group coordinator ignores a marker's epoch, so any value will do.
                 let marker = Marker { producer: Producer { id, epoch: 0 }, number, decision: Decision::Abort };
                 MarkerRequest { segment, marker }
             };

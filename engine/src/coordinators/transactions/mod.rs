@@ -179,7 +179,8 @@ impl Coordinators {
             let _coordinators: JoinSet<()> = self.all().iter().cloned().map(Coordinator::run).collect();
             loop {
                 tokio::time::sleep(Duration::from_millis(self.shared.context.config.monitor_check_ms)).await;
-                // A stall must be timed from its start, also if no client reads the metrics.
+                // `unstable` times a stalled transaction from the first call that sees it. Call it periodically, so
+                // that the time is right even if no client reads the metrics.
                 unstable(&self.shared.log);
             }
         };
@@ -190,7 +191,8 @@ impl Coordinators {
     }
 
     async fn verify_here(&self, request: &Verification) -> Verified {
-        // Waiting for a leader would delay the other requests of the batch.
+        // Fail at once unless this node is the coordinator. Waiting for a leader would delay the other requests of the
+        // batch.
         let verified = match self.of(&request.transactional_id) {
             Ok(coordinator) if coordinator.route() == Route::Here => coordinator.verify(request).await,
             _ => Err(TransactionError::NotCoordinator),

@@ -64,7 +64,8 @@ impl ClassicGroup {
             held += member.memory.amount();
         }
         let growth = bytes.saturating_sub(held);
-        // The leader decides whose members grow, so each of their users must have room for all of it.
+        // The leader's assignment may put all of the growth on any member, so check that the user of every member has
+        // room for all of it.
         let shares = self.members.iter().map(|(_, member)| member.memory.budget());
         shares.chain([budget]).try_for_each(|share| check_capacity(share, self.members.bytes(), growth))
     }
@@ -89,7 +90,8 @@ impl ClassicGroup {
             protocol_type: self.protocol_type.clone(),
             protocol: self.protocol.clone(),
             leader: self.leader.clone(),
-            // Rewriting an empty group must not postpone the expiry of its offsets.
+            // An empty group keeps its old time. Its offsets expire relative to that time, so each checkpoint would
+            // otherwise postpone their expiry.
             time_ms: if self.is_occupied { now_ms() } else { self.assigned_ms },
             members: self.members.iter().map(member).collect(),
         }
@@ -100,18 +102,20 @@ impl ClassicGroup {
         matches!(self.phase, Phase::Stable | Phase::Empty).then(|| self.assignment(None))
     }
 
-    /// Returns what a checkpoint stores for a group that is rebalancing: no members, as of now. Without it, the next
-    /// coordinator would take the group for long abandoned and expire its offsets before the members return.
+    /// Returns what a checkpoint stores for a group that is rebalancing: an assignment without members, with the
+    /// current time. Without it, the next coordinator would conclude that the group has long been empty, and expire its
+    /// offsets before the members rejoin.
     pub(crate) fn placeholder(&self) -> Assignment {
         let (generation, protocol_type) = (self.generation, self.protocol_type.clone());
         Assignment { generation, protocol_type, time_ms: now_ms(), ..Assignment::default() }
     }
 
-    /// Applies an assignment from the log. The sessions of members that were unknown here start now. Those that
-    /// have not joined here are charged to `budget`.
+    /// Applies an assignment from the log. A member that this coordinator did not know starts its session now. A member
+    /// that has not joined at this coordinator is charged to `budget`, because the log does not record its user.
     pub(crate) fn assign(&mut self, assignment: Assignment, budget: &Arc<Budget>, now: Instant) {
         if assignment.members.is_empty() && matches!(self.phase, Phase::Joining { .. } | Phase::Syncing) {
-            // A placeholder is meant only for the next coordinator.
+            // This is the placeholder that a checkpoint writes during a rebalance. It is meant for the next
+            // coordinator, and applying it here would drop the members that are rejoining.
             return;
         }
         self.complete_pending(now);
@@ -123,7 +127,8 @@ impl ClassicGroup {
         {
             let known = before.remove(&id);
             let seen = known.as_ref().map_or(now, |known| known.seen);
-            // The leader's `SyncGroup` only counts once its assignment is in the log.
+            // Clear the leader's `SyncGroup` deadline only now that its assignment is in the log. The followers clear
+            // their own when they send the request.
             let sync_by = known.as_ref().and_then(|known| known.sync_by).filter(|_| id != leader);
             let joined_here = known.filter(|known| known.has_joined_here);
             let has_joined_here = joined_here.is_some();

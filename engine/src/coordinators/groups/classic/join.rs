@@ -91,7 +91,8 @@ impl ClassicGroup {
         match (same_instance, request.member_id.as_str()) {
             (Some(before), "") => {
                 // A static member has restarted: the new instance replaces and fences the old one. It also inherits the
-                // leader role, because the leader must watch for new partitions.
+                // leader role. Otherwise no running member would be the leader, which has to watch for new partitions
+                // and trigger a rebalance.
                 let id = new_id();
                 if let Some(member) = self.members.remove(&before) {
                     self.members.insert(id.clone(), member);
@@ -128,13 +129,15 @@ impl ClassicGroup {
             return None;
         }
         if before == Some(self.generation) {
-            // The state was reloaded from the log, which does not record pending joins.
+            // The member no longer waits, but the generation has not advanced. The state must have been reloaded from
+            // the log, which does not record pending joins, so make the member join again.
             return Some(Err(GroupError::NotCoordinator));
         }
-        // The next rebalance may already have started. `SyncGroup` reports that, because some clients cannot handle the
-        // error in a `JoinGroup` response.
+        // Respond normally even if the next rebalance has already started. The member finds out from its `SyncGroup`
+        // request, because some clients cannot handle that error in a `JoinGroup` response.
         let all = || self.members.iter().map(|(id, m)| (id.clone(), m.instance_id.clone(), m.metadata(&self.protocol)));
-        // The assignment of a restarted leader is ignored, but it needs the members to know which topics to watch.
+        // The leader gets the list of members even if it has merely restarted and its assignment will be ignored. It
+        // needs their subscriptions to know which topics to watch.
         let is_leader = member_id == self.leader;
         Some(Ok(Joined {
             generation: self.generation,

@@ -101,7 +101,8 @@ impl Members {
             }
         }
         self.member_bytes -= member.memory.amount();
-        // A group outlives its members, and is not charged for their memory.
+        // Shrink the indexes. The group outlives its members, and their memory is no longer charged once they have
+        // left.
         self.by_instance.shrink_to(2 * self.by_instance.len());
         self.supporters.shrink_to(2 * self.supporters.len());
         Some(*member)

@@ -7,8 +7,8 @@
 //!                             └────────────────────────────────────┴────────────────────────────────────────┘
 //! ```
 //! This module never waits and has no timers. Each request first calls [`ClassicGroup::tick`] to apply elapsed
-//! deadlines. Only a change of phase visits all members, and a pending request is woken only by what concerns its
-//! member.
+//! deadlines. To keep large groups cheap, only a change of phase visits all members, and each pending request has its
+//! own waker.
 //!
 //! *Invariant:* heartbeats alone cannot prolong a rebalance. A member has the rebalance timeout to send `JoinGroup`,
 //! and the same time again to send `SyncGroup`. Only a static member may miss the first deadline, and the group does

@@ -34,7 +34,8 @@ impl ClassicGroup {
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         let deadlines = self.members.deadlines();
         match self.phase {
-            // An eviction ends the join phase only if it removes the last member that has not rejoined.
+            // Use the latest deadline, not the earliest. An eviction ends the join phase only if it removes the last
+            // member that has not rejoined.
             Phase::Joining { not_before, until } => {
                 Some(deadlines.map_or(not_before, |(_, latest)| latest.clamp(not_before, until)))
             }
@@ -125,7 +126,8 @@ impl ClassicGroup {
             && let Some(waiter) =
                 self.members.iter().find_map(|(_, member)| member.waiter.as_ref().filter(|waiter| !waiter.is_closed()))
         {
-            // The pending requests sleep until the previous deadline. One of them is enough to end the phase in time.
+            // The phase now ends earlier, but the pending requests still sleep until the old deadline. Wake one of
+            // them. It then sleeps until the new deadline, and its `tick` ends the phase for all.
             waiter.send_replace(());
         }
         self.tick(now);

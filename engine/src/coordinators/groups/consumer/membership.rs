@@ -57,7 +57,9 @@ impl ConsumerGroup {
             next.revoking.clear();
         }
         if known.is_some_and(|known| !known.session.has_confirmed) {
-            // If a topic is deleted before the member has looked up its id, librdkafka sees no change to acknowledge.
+            // Do not wait for the revocation of a deleted topic's partitions if the member never confirmed owning them.
+            // If the topic was deleted before librdkafka resolved its id, the client sees no change and never
+            // acknowledges it.
             next.revoking.retain(|(topic, _), _| !topics.is_deleted(*topic));
         }
         let replaces = known_id.as_ref().filter(|known_id| *known_id != id);
@@ -78,8 +80,8 @@ impl ConsumerGroup {
         Ok(events)
     }
 
-    /// Checks that a heartbeat is current. Returns the id of the member that it continues, or `None` for a new member.
-    /// The successor of a static member continues a member with another id.
+    /// Checks that a heartbeat is current. Returns the id of the existing member whose state it takes on, or `None` for
+    /// a new member. That id differs from the request's if a static member has restarted under a new member id.
     fn identify(&self, request: &Heartbeat) -> Result<Option<&String>, GroupError> {
         let same_instance = request.instance_id.as_ref().and_then(|instance_id| self.by_instance.get(instance_id));
         let found = self.members.get_key_value(&request.member_id);
@@ -159,7 +161,7 @@ impl ConsumerGroup {
         events
     }
 
-    /// Returns the event that makes the targets outdated.
+    /// Returns the event that raises the group epoch, so that the targets are computed again.
     pub(super) fn next_epoch(&self, name: &str) -> Event {
         let epochs = GroupEpochs { epoch: self.epochs.epoch.saturating_add(1), time_ms: now_ms(), ..self.epochs };
         Event::Epochs { group: name.to_owned(), epochs }

@@ -102,7 +102,9 @@ struct Session {
     revoke_by: Option<Instant>,
     /// The newest connection that has carried a heartbeat of the member.
     connection: ConnectionNumber,
-    /// An older connection than this may hold a heartbeat from before the member's time at another coordinator.
+    /// Only a heartbeat on this connection or a newer one may release partitions. An older connection may deliver a
+    /// delayed heartbeat from before the group last moved to another coordinator, which could release a partition that
+    /// the member has since been assigned again.
     first_trusted: ConnectionNumber,
     /// The connection on which the current assignment was sent.
     sent_on: Option<ConnectionNumber>,
@@ -110,7 +112,8 @@ struct Session {
     epoch_implies_assignment: bool,
     /// The member has reported that it owns all of its assigned partitions.
     has_confirmed: bool,
-    /// Who sent the last heartbeat. `None` until this coordinator has received one.
+    /// The identity that sent the last heartbeat, whose ACLs apply to the member's pattern. `None` until this
+    /// coordinator has received a heartbeat.
     identity: Option<Identity>,
 }
 
@@ -243,7 +246,7 @@ impl ConsumerGroup {
     }
 
     /// Returns true if the group has members, or has been empty since before `cutoff_ms`. The epochs change when a
-    /// member leaves, so they date an empty group.
+    /// member leaves, so their time shows since when a group has been empty.
     pub(super) fn is_settled(&self, cutoff_ms: u64) -> bool {
         !self.members.is_empty() || self.epochs.time_ms < cutoff_ms
     }

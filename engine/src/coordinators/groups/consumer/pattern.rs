@@ -133,7 +133,8 @@ impl Matches {
 /// Compiles a pattern that must match a whole name.
 fn compile(pattern: &str) -> Result<Regex, GroupError> {
     let build = |pattern: &str| RegexBuilder::new(pattern).size_limit(COMPILED_BYTES_MAX).build();
-    // Unless it is checked alone, a pattern such as `a)|(b` would pair its parentheses with ours.
+    // Compile the pattern alone first. An invalid one such as `a)|(b` would otherwise pair its parentheses with those
+    // added here, and escape the anchors.
     let anchored = build(pattern).and_then(|_| build(&format!(r"\A(?:{pattern})\z")));
     anchored.map_err(|error| GroupError::InvalidPattern(error.to_string()))
 }

@@ -47,7 +47,8 @@ impl ConsumerGroup {
         }
         let targeted: usize = self.members.values().map(|member| member.stored.target.len()).sum();
         let growth = (partitions.count as usize).saturating_sub(targeted) * PARTITION_BYTES;
-        // The partitions may go to the members of any user.
+        // The assignor may give the new partitions to any member, so the user of every member needs room for all of
+        // them.
         let mut shares = self.members.values().map(|member| member.memory.budget()).chain([&shared.memory]);
         let checked = shares.try_for_each(|share| check_capacity(share, self.bytes(), growth));
         if let Err(error) = checked {
@@ -97,7 +98,8 @@ impl ConsumerGroup {
             && member.assigned.keys().eq(&member.target)
     }
 
-    /// Returns the member of a heartbeat that was admitted. Another request may have intervened since.
+    /// Returns the member of a heartbeat that was admitted. Fails if another request has removed the member since, or
+    /// if a heartbeat has arrived on a newer connection.
     fn admitted(&self, request: &Heartbeat) -> Result<&Member, GroupError> {
         let member = self.members.get(&request.member_id).filter(|member| member.stored.epoch != AWAY_EPOCH);
         let member = member.ok_or(GroupError::UnknownMember)?;
@@ -107,8 +109,9 @@ impl ConsumerGroup {
     /// Returns the event that moves a member one step towards its target, if it can take one.
     pub(super) fn reconcile(&self, name: &str, request: &Heartbeat) -> Result<Option<Event>, GroupError> {
         let Member { stored, session, .. } = self.admitted(request)?;
-        // A member that may have missed its assignment gets that again first. Clients acknowledge only changes, so they
-        // would never acknowledge the revocation of a partition that they have not heard of.
+        // Do not change the assignment until the member is known to have received the current one. Clients acknowledge
+        // only changes. A member that missed the response that gave it a partition would never acknowledge that
+        // partition's revocation, and would be evicted.
         let knows_assignment = request.owned.as_ref().is_some_and(|owned| stored.assigned.keys().eq(owned))
             || request.epoch == stored.epoch
                 && (session.epoch_implies_assignment || session.sent_on == Some(request.connection));
@@ -138,10 +141,11 @@ impl ConsumerGroup {
         now: Instant,
     ) -> Result<HeartbeatReply, GroupError> {
         let Member { stored, session, .. } = self.admitted(request)?;
-        // A client repeats all fields after an error.
+        // A client sends all fields again after an error. It may then have missed a response, so resend the assignment.
         let is_full = request.epoch == JOIN_EPOCH || request.rebalance_ms.is_some() && request.owned.is_some();
         let must_send = is_full || session.sent_on != Some(request.connection);
-        // Members tend to start together, so one change of the targets announces the next.
+        // Keep the short interval for a while after the targets have changed. Members tend to start together, so
+        // another change is likely to follow.
         let is_changing = self.is_assigning() || self.assigned_at.is_some_and(|at| now < at + HEARTBEAT_INTERVAL);
         let interval =
             if is_changing || !self.is_reconciled(stored) { RECONCILING_INTERVAL } else { HEARTBEAT_INTERVAL };

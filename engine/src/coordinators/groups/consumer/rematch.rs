@@ -21,18 +21,21 @@ use crate::coordinators::groups::{Coordinator, GroupError};
 /// Time until the patterns are matched again after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// How far a group's patterns have been matched. It is only in memory, so the next coordinator matches them again.
+/// The topics and ACLs with which a group's patterns are up to date. This is only in memory, so the next coordinator
+/// matches the patterns again.
 #[derive(Default)]
 pub(super) struct Matching {
     /// What the patterns of all members were matched against. `None` if that is unknown or differs between them.
     version: Option<MatchVersion>,
-    /// Held by the heartbeat that is matching. The results of two searches could be stored in the wrong order.
+    /// Held by the heartbeat that is running a search. With two concurrent searches, the older result could be stored
+    /// last and overwrite the newer one.
     running: Arc<AsyncMutex<()>>,
     retry_at: Option<Instant>,
 }
 
 impl Matching {
-    /// Records that one member has matched a pattern by itself.
+    /// Records that one member's pattern was matched separately, when it joined or changed its pattern. If that search
+    /// saw other topics or ACLs than the group's last one, all patterns must be matched again.
     pub(super) fn include(&mut self, matches: &Matches) {
         self.version.take_if(|version| *version != matches.version);
     }
@@ -49,12 +52,14 @@ impl Coordinator {
         });
         let Some((search, _running)) = due.await? else { return Ok(()) };
         let matches = search.run(&self.context.metadata);
-        // The step without events records the version. An earlier one cannot, because its append may fail.
+        // Repeat this step until it returns no events, which is when it records the version as matched. A step with
+        // events must not do that: its append may fail, and the matches would then count as stored.
         let step = |state: &mut State, now| {
             let (group, shared) = state.consumer_mut(name)?;
             let matches = matches.as_ref().map_err(GroupError::clone);
             let events = matches.and_then(|matches| group.rematch(name, matches, (shared, self as &dyn Topics)));
-            // The members keep their topics. The error would be fatal for the one whose heartbeat this happens to be.
+            // On failure, the members keep their current topics and the search is retried later. The error is not
+            // returned, because it would be fatal for the member whose heartbeat happens to run the search.
             let events = events.unwrap_or_else(|error| {
                 tracing::warn!(group = ?name, ?error, "failed to update the topics of regular expressions");
                 group.matching.retry_at = Some(now + RETRY_DELAY);
@@ -103,7 +108,8 @@ impl ConsumerGroup {
     ) -> Result<Vec<Event>, GroupError> {
         let mut changes = Vec::new();
         let mut is_complete = true;
-        // Most members have the same change, and one copy for each could take many times the group's memory.
+        // Members with equal subscriptions share one copy. Most of them get the same change, and a copy for each could
+        // take many times the group's memory.
         let mut copies = BTreeSet::<Arc<Subscription>>::new();
         for (id, member) in self.members.iter().filter(|(_, member)| !member.stored.subscription.pattern.is_empty()) {
             let subscription = &member.stored.subscription;

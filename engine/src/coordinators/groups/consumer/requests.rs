@@ -15,8 +15,9 @@ use crate::coordinators::groups::records::{Assignor, Event, PartitionRef};
 use crate::coordinators::groups::state::State;
 use crate::coordinators::groups::{CONSUMER_PROTOCOL_TYPE, Coordinator, GroupError, GroupType};
 
-/// How long the coordinator holds back [`GroupError::OtherProtocol`], because a joining Java consumer retries at once.
-/// It is below the shortest usual heartbeat interval, which is also librdkafka's timeout for a heartbeat.
+/// How long the coordinator delays a [`GroupError::OtherProtocol`] response. A joining Java consumer retries at once,
+/// and would otherwise do so in a busy loop. The delay must stay below the shortest usual heartbeat interval, which
+/// librdkafka uses as its timeout for a heartbeat.
 const OTHER_PROTOCOL_DELAY: Duration = Duration::from_millis(400);
 
 /// A `ConsumerGroupHeartbeat` request. A field that is `None` has not changed since the last one.
@@ -57,8 +58,9 @@ pub struct HeartbeatReply {
 impl Coordinator {
     /// Handles `ConsumerGroupHeartbeat`. After [`GroupError::OldConnection`], the caller must close the connection.
     ///
-    /// Each step commits its events before the next one runs, and the response follows a step without events. It
-    /// therefore rests on committed state, even if the heartbeat has changed nothing.
+    /// Each step commits its events before the next one runs, and the response follows a step without events. That last
+    /// step waits for all earlier appends, so the response reflects only committed state, even if the heartbeat has
+    /// changed nothing.
     pub async fn consumer_heartbeat(&self, name: &str, request: &Heartbeat) -> Result<HeartbeatReply, GroupError> {
         let matches = self.match_new_pattern(name, request).await?;
         let is_new = loop {
@@ -99,7 +101,8 @@ impl Coordinator {
         }
     }
 
-    /// Makes the member's next response repeat its assignment. An error has replaced one that may have carried it.
+    /// Makes the member's next response repeat its assignment. Call it when a heartbeat fails, because the assignment
+    /// may already be marked as sent although the client receives only the error.
     fn forget_response(&self, name: &str, id: &str) {
         self.state.peek(|state| {
             let group = state.groups.get_mut(name).and_then(|group| group.consumer.as_mut());
@@ -138,8 +141,9 @@ impl Coordinator {
 }
 
 impl ConsumerGroup {
-    /// Checks that a member may commit offsets for these partitions. A commit can cross the heartbeat that raises the
-    /// epoch, so an older epoch is valid for the partitions that the member has held ever since.
+    /// Checks that a member may commit offsets for these partitions. A commit may still be in flight when a heartbeat
+    /// raises the member's epoch. An older epoch is therefore accepted for the partitions that the member has held
+    /// continuously since that epoch.
     pub(crate) fn check_commit(
         &self,
         id: &str,
@@ -217,7 +221,8 @@ impl State {
         let (group, shared) = self.consumer_mut(name)?;
         match topics.map(|topics| group.retarget(name, (shared, topics), now)) {
             Some(Ok(events)) if !events.is_empty() => return Ok((events, None)),
-            // The other members carry on with their old targets.
+            // There is no memory for new targets. Only a new member gets the error. The existing members continue with
+            // their old targets.
             Some(Err(error)) if is_new => return Err(error),
             _ => {}
         }

@@ -77,7 +77,7 @@ impl TopicPartition {
 /// A committed offset as the coordinator keeps it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct StoredOffset {
-    /// The offset does not apply to a later partition with the same name.
+    /// The id of the partition, so that the offset does not apply to a later partition with the same name.
     pub(super) partition_id: PartitionId,
     pub(super) committed: Committed,
     /// When it was committed, in milliseconds since the Unix epoch by the coordinator's clock.

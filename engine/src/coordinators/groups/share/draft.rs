@@ -20,7 +20,8 @@ use super::settings::Settings;
 use super::step::{Ack, AckError, AckType, Acquired, Token};
 
 const ALL_OFFSETS: Range<Offset> = Offset(0)..Offset(u64::MAX);
-/// The latest start of a lock after it was taken. It normally starts earlier, with its commit.
+/// A new lock's `since` is set this far in the future, so that the lock cannot expire while it is being committed.
+/// `SharePartition::start_locks` normally resets it to the time of the commit.
 const START_DELAY_MAX: Duration = Duration::from_mins(1);
 
 /// What is left of a step's limits, across its partitions.
@@ -58,7 +59,8 @@ impl<'a> Draft<'a> {
         let Draft { now, settings, .. } = *self;
         self.update(from..ALL_OFFSETS.end, is_returned, |run| {
             let deliveries = run.deliveries - 1;
-            // The backoff was over when the lock was taken.
+            // Backdate `since`, so that the record is available at once. Its backoff had already passed when the lock
+            // was taken.
             let since = now.checked_sub(settings.backoff_after(deliveries)).unwrap_or(now);
             Some(Run { state: RecordState::Available, deliveries, since, ..run })
         });
@@ -82,7 +84,8 @@ impl<'a> Draft<'a> {
 
     /// Applies all acknowledgements or none. Those of finished offsets have no effect.
     ///
-    /// If the step `is_retry`, its first attempt may have released or rejected the records already.
+    /// If the step `is_retry`, its first attempt may already have released or rejected the records. Releasing or
+    /// rejecting a record that the member no longer holds is then not an error.
     pub(super) fn acknowledge(&mut self, member: MemberHash, acks: &[Ack], is_retry: bool) -> Result<(), AckError> {
         let is_held = |run: &Run| matches!(run.state, RecordState::Locked(holder, _) if holder == member);
         for Ack { offsets, kind } in acks {
@@ -109,7 +112,8 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// Releases the locks of a session. Those of its member's next session stay, even if this request was delayed.
+    /// Releases the locks of a session. Locks are selected by session rather than by member, so that a delayed request
+    /// cannot release those of the member's next session.
     pub(super) fn close(&mut self, session: u64) {
         if injected_bugs::is_on(Bug::CloseIgnoresToken) {
             self.set_state(ALL_OFFSETS, |run| matches!(run.state, RecordState::Locked(..)), RecordState::Available);
@@ -121,7 +125,8 @@ impl<'a> Draft<'a> {
         self.runs.iter().any(|run| is_locked_by(run, session))
     }
 
-    /// Ends the records that have had their last delivery. Without a dead-letter topic, discards the dead ones.
+    /// Marks the available records that have used up their deliveries as dead. If the group has no dead-letter topic,
+    /// also finishes all dead records.
     pub(super) fn retire(&mut self) {
         let limit = self.settings.deliveries_max;
         let is_exhausted = |run: &Run| run.state == RecordState::Available && run.deliveries >= limit;

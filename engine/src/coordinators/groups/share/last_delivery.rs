@@ -1,4 +1,5 @@
-//! Keeps a record's last delivery apart from all other records of its member.
+//! Keeps a record's last delivery apart from all other records of its member. The *last delivery* is the one that
+//! reaches `share.delivery.count.limit`, so that the record is dead if it fails.
 //!
 //! A record that crashes its worker fails everything that the worker holds, from any partition and any node. If one of
 //! those were on its last delivery too, a healthy record would be given up.
@@ -14,7 +15,8 @@ use super::partition::{MemberHash, RecordState, Run};
 
 /// How long a member gets no other records, so that it can take a last delivery.
 const TURN_DURATION: Duration = Duration::from_secs(1);
-/// Time from a turn that was not used to the next. The members may need new records to finish those that they hold.
+/// Time from the start of an unused turn to the next turn. The gap is needed because a member may need new records
+/// before it finishes those that it holds, and would stall if it were always denied them.
 const TURN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The numbers of locked runs in all partitions of a group, by member and delivery count.
@@ -44,8 +46,9 @@ impl Holdings {
     }
 }
 
-/// Lets one member at a time run out of records. A client that fetches from several nodes always holds some while there
-/// is a backlog, so the last deliveries would otherwise wait until the backlog ends, and fill their partition's limit.
+/// Withholds new records from one member at a time, so that it ends up holding none and can take a last delivery. A
+/// client that fetches from several nodes always holds some records while there is a backlog. Without turns, last
+/// deliveries would wait until the backlog ends, and meanwhile fill their partition's limit of unfinished records.
 #[derive(Debug, Default)]
 pub(super) struct Turn(Option<(MemberHash, Instant)>);
 

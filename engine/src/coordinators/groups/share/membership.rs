@@ -1,5 +1,5 @@
-//! The members of a share group. Locks keep them apart, so nothing is revoked, and an assignment need not be stored:
-//! it follows from the members and the share partitions.
+//! The members of a share group. Locks keep two members from getting the same record, so partitions never have to be
+//! revoked. Assignments are not stored either, but computed from the members and the share partitions.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -15,8 +15,8 @@ use super::{ShareEvent, ShareGroup, Step, TOPIC_BYTES, Token};
 use crate::budget::{Budget, Reservation};
 use crate::coordinators::groups::{GroupError, HeartbeatReply, JOIN_EPOCH, MEMBER_BYTES, PartitionRef, check_capacity};
 
-/// Up to this product of a topic's subscribers and partitions, each subscriber gets all partitions. Every fetch costs
-/// time for each partition of its member.
+/// Each subscriber of a topic gets all its partitions, as long as subscribers times partitions does not exceed this.
+/// Beyond that they are spread over the subscribers, because a fetch takes time for each partition of its member.
 const PAIRS_MAX: usize = 4096;
 /// Maximum length of [`Member::fences`].
 const FENCES_MAX: usize = 8;
@@ -31,7 +31,8 @@ pub struct ShareMember {
     /// The user who is charged for the member.
     pub owner: Option<String>,
     pub topics: BTreeSet<String>,
-    /// The member is a connection of the text protocol. It chooses its partitions, so no assignment can count on it.
+    /// The member is a connection of the text protocol. It chooses its own partitions, so it is left out when the
+    /// partitions are spread over the other members.
     pub is_text: bool,
 }
 
@@ -75,7 +76,8 @@ pub(super) struct Member {
     stored: ShareMember,
     /// The time of the last heartbeat, or `None` once the member's user has been deleted.
     heard: Option<Instant>,
-    /// For the latest share sessions that have given up on a request: the first request that is still current.
+    /// One fence for each of the latest share sessions that have closed or returned locks. A request of that session
+    /// with a lower number than its fence is outdated.
     fences: Vec<Token>,
     memory: Reservation,
 }
@@ -96,7 +98,8 @@ impl ShareGroup {
     }
 
     pub(super) fn set_member(&mut self, id: String, stored: ShareMember, budget: &Arc<Budget>, now: Instant) {
-        // A checkpoint repeats the event, and must not keep a dead member in the group.
+        // Keep the time of an existing member's last heartbeat. A checkpoint repeats this event, which would otherwise
+        // renew the session of a dead member.
         let (heard, fences) = self.members.remove(&id).map_or((Some(now), Vec::new()), |it| (it.heard, it.fences));
         let memory = budget.share(stored.owner.as_deref()).force_reserve_item(stored.bytes(&id));
         self.members.insert(id, Member { stored, heard, fences, memory });
@@ -123,7 +126,8 @@ impl ShareGroup {
         let Some(Member { fences, .. }) = self.members.get_mut(&step.member) else { return true };
         let Token { session, request } = step.token;
         if fences.iter().any(|fence| fence.session == session && request < fence.request) {
-            // A correction runs beside the session's later steps, and is harmless at any time.
+            // Admit an outdated step if it neither acquires nor acknowledges. Such a step only returns or skips
+            // offsets. It runs concurrently with the session's later steps, and is harmless in any order.
             return step.partitions.iter().all(|(_, asked)| !asked.acquires && asked.acks.is_empty());
         }
         if step.closes || !step.returned.is_empty() {
@@ -201,7 +205,8 @@ impl ShareGroup {
             }
         }
         reply.epoch = self.epoch;
-        // A client repeats its subscription after an error, when it may have missed a response.
+        // Send the assignment if the epoch has changed or the request has a subscription. A client repeats its
+        // subscription after an error, when it may have missed a response.
         if request.epoch != self.epoch || request.member.is_some() {
             reply.assignment = Some(self.assignment(&request.member_id, metadata));
         }

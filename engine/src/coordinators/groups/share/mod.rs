@@ -90,8 +90,9 @@ pub(super) struct ShareGroup {
     stored_settings: StoredSettings,
     settings: Settings,
     members: BTreeMap<String, Member>,
-    /// The highest partition id in the cluster when the group first subscribed to each topic. A later partition is read
-    /// from its beginning; otherwise the records that precede the next heartbeat would be skipped.
+    /// The highest partition id in the cluster when the group first subscribed to each topic. A partition with a higher
+    /// id was created later, and is read from its beginning. If it started at `latest`, the records written between its
+    /// creation and the next heartbeat would be skipped.
     topics: BTreeMap<String, PartitionId>,
     partitions: BTreeMap<PartitionId, SharePartition>,
     /// Counts the locks in `partitions`.
@@ -99,7 +100,7 @@ pub(super) struct ShareGroup {
     turn: Turn,
     /// The sum of [`SharePartition::bytes`].
     partition_bytes: usize,
-    /// Covers [`ShareGroup::bytes`]. `None` until the first event.
+    /// The reservation for [`ShareGroup::bytes`]. `None` until the first event.
     memory: Option<Reservation>,
 }
 
@@ -144,7 +145,8 @@ impl ShareGroup {
 
     /// Records that a replay has missed an event, which may have been one of this group.
     pub(super) fn miss_event(&mut self) {
-        // The missed event may have been the only one of a partition, which must not start at `latest` again.
+        // The missed event may have been the only one of some partition, which then looks unstarted. Starting it at
+        // `latest` again would skip records, so make every unstarted partition start from its beginning.
         self.topics.values_mut().for_each(|newest| *newest = PartitionId(0));
         self.partitions.values_mut().for_each(SharePartition::miss_change);
     }
@@ -153,8 +155,9 @@ impl ShareGroup {
         GROUP_BYTES + TOPIC_BYTES * self.topics.len() + self.partition_bytes
     }
 
-    /// Returns by how much the group may grow. It must leave as much free as it then holds, and so must its owner,
-    /// whose share `budget` is. Otherwise one stalled queue would slow down all others.
+    /// Returns the number of bytes by which the group may grow. `budget` is its owner's share. Afterwards, at least as
+    /// much must be free as the group holds, and as much as its owner holds. Otherwise one stalled queue could use up
+    /// the budget and slow down all others.
     fn spare_bytes(&self, budget: &Budget) -> usize {
         budget.limit().saturating_sub(budget.used() + self.bytes().max(budget.held())) / 2
     }
@@ -190,8 +193,9 @@ impl ShareGroup {
         events
     }
 
-    /// Returns the oldest subscriptions beyond [`IDLE_SUBSCRIPTIONS_MAX`]. The others outlast their members, or a topic
-    /// that is created while the workers are down would be read from its end.
+    /// Returns the oldest idle subscriptions beyond [`IDLE_SUBSCRIPTIONS_MAX`]. A subscription is idle if its topic
+    /// does not exist and no member has it. The newer ones are kept, because a topic that is created while the workers
+    /// are down would otherwise be read from its end.
     fn excess_subscriptions(&self, metadata: &Metadata) -> impl Iterator<Item = &str> {
         let is_idle = |topic: &str| !metadata.topics.contains_key(topic) && !self.has_subscriber(topic);
         let mut idle: Vec<_> = self.topics.iter().filter(|(topic, _)| is_idle(topic)).collect();
@@ -199,7 +203,8 @@ impl ShareGroup {
         idle.into_iter().skip(IDLE_SUBSCRIPTIONS_MAX).map(|(topic, _)| topic.as_str())
     }
 
-    /// Adds the event that makes the members' assignments outdated, if there are other events.
+    /// Appends an event that raises the group epoch, unless `events` is empty. The members then get their assignments
+    /// again.
     fn with_next_epoch(&self, mut events: Vec<ShareEvent>) -> Vec<ShareEvent> {
         if !events.is_empty() {
             // As in Kafka, a group starts at 1, so its first change gives 2.

@@ -21,7 +21,8 @@ use walrus_common::types::Offset;
 use super::last_delivery::Holdings;
 use super::step::Token;
 
-/// Memory charged for an unfinished record. Each may become a run of its own, and splitting a run must not fail.
+/// Memory charged for an unfinished record. It covers a whole `Run`, because an acknowledgement can split a run into
+/// single records and must not fail for lack of memory.
 pub(super) const RECORD_BYTES: usize = 80;
 /// Memory charged for a share partition, not counting its records.
 const PARTITION_BYTES: usize = 320;
@@ -30,12 +31,13 @@ pub(super) const RESERVED_RECORDS: u64 = 10;
 
 const _: () = assert!(size_of::<Run>() <= RECORD_BYTES);
 
-/// Stands for a member id, which can be long, in a lock.
+/// The hash of a member id. Locks store this instead of the id, which can be long.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct MemberHash(u64);
 
 impl MemberHash {
-    /// It needs no secret key: a client that may use the group can send any member id anyway.
+    /// Hashes a member id. No secret key is needed: a client could impersonate a member by forging a collision, but any
+    /// client that may use the group can already send that member's id.
     pub(super) fn of(id: &str) -> Self {
         MemberHash(SipHasher13::new().hash(id.as_bytes()))
     }
@@ -81,12 +83,12 @@ impl Run {
     }
 }
 
-/// Numbers of records, since this node became the coordinator.
+/// The number of records with each outcome since this node became the coordinator.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Outcomes {
     pub accepted: u64,
-    /// By an acknowledgement, or by the end of a share session.
+    /// Released by an acknowledgement, or by the end of a share session.
     pub released: u64,
     pub rejected: u64,
     pub expired: u64,
@@ -153,7 +155,8 @@ pub(super) struct SharePartition {
     runs: Vec<Run>,
     /// Number of offsets in `runs`.
     unfinished: u64,
-    /// The state follows from a snapshot and every patch since. Otherwise the log may have a later change.
+    /// True if the state was built from a snapshot and every patch since. If false, a replay may have missed a change,
+    /// so the next change must be stored as a snapshot.
     is_complete: bool,
     outcomes: Outcomes,
 }
@@ -222,7 +225,9 @@ impl SharePartition {
                 self.is_complete = true;
             }
             Some(_) if !self.is_complete => {
-                // The missed change may have added a run, whose records this patch would make count as finished.
+                // An earlier change was missed, and may have added runs. Applying this patch without them would make
+                // their records count as finished. Fall back to the start offset instead, which redelivers records but
+                // loses none.
                 self.clear(holdings);
                 self.next = change.start;
                 return;
@@ -254,14 +259,15 @@ impl SharePartition {
         self.unfinished = 0;
     }
 
-    /// Records that a replay may have missed a change. The state is old but consistent, so it stays unless a patch
-    /// follows.
+    /// Records that a replay may have missed a change. The state is then old but consistent, so it is kept. It is
+    /// discarded only if a patch follows, which may build on the missed change.
     pub(super) fn miss_change(&mut self) {
         self.is_complete = false;
     }
 
-    /// Starts the locks that a step has taken, now that its node learns of them. If they ran during a slow commit, they
-    /// could expire, and count as deliveries, before the node can either send or return their records.
+    /// Starts the timers of the locks that a step has taken, now that the step is committed. If the timers ran during a
+    /// slow commit, the locks could expire and count as deliveries before the node can either send or return their
+    /// records.
     pub(super) fn start_locks(&mut self, token: Token, now: Instant) {
         let is_of_step = |run: &&mut Run| matches!(run.state, RecordState::Locked(_, taken) if taken == token);
         self.runs.iter_mut().filter(is_of_step).for_each(|run| run.since = now);

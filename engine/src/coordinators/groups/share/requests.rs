@@ -41,13 +41,15 @@ pub struct DeadRecords {
     pub group: String,
     pub partition_id: PartitionId,
     pub settings: StoredSettings,
-    /// Always true, because a letter would turn an aborted record into a committed one. Release 0.3.0 reads it.
+    /// Always true, because a letter would turn an aborted record into a committed one. The field is still sent because
+    /// release 0.3.0 reads it.
     pub reads_committed: bool,
     /// Ascending, and not empty.
     pub runs: Vec<(Acquired, Cause)>,
 }
 
-/// Starts the locks of a step when it is dropped: after the commit, or when the node stops waiting for it.
+/// A guard that starts the timers of a step's locks when it is dropped: after the commit, or when the node stops
+/// waiting for it.
 struct NewLocks<'a> {
     coordinator: &'a Coordinator,
     step: &'a Step,
@@ -86,8 +88,9 @@ impl Coordinator {
         self.read_share(name, |group, _| self.context.metadata.view(|metadata| group.respond(request, metadata))).await
     }
 
-    /// Stores the start offsets of the partitions that have none yet. They are assigned only afterwards; otherwise a
-    /// restart could move a start at `latest` past records that a member has been waiting for.
+    /// Stores the start offsets of the partitions that have none yet. A partition is assigned only once its start
+    /// offset is stored. Otherwise a restarted coordinator would resolve `latest` again, and skip the records that were
+    /// written while a member was already waiting for them.
     pub async fn start_partitions(&self, name: &str, starts: &BTreeMap<PartitionId, Offset>) -> Result<(), GroupError> {
         let started = self.state.change(|state, _| {
             let group = state.share(name).ok_or(GroupError::UnknownMember)?;
@@ -270,7 +273,8 @@ impl Configure {
             };
         }
         let parsed = Settings::of(&settings);
-        // A user who decides that the records are copied must be allowed to read them, too.
+        // Record the user who last changed where or whether records are copied. Each copy is checked against that
+        // user's permissions, so that a user cannot have records copied that it may not read.
         if [Key::DEAD_LETTER_TOPIC, Key::COPIES_RECORD]
             .iter()
             .any(|key| self.values.iter().any(|(name, _)| name == key.name))

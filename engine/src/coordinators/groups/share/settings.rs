@@ -32,7 +32,7 @@ impl Key {
     pub const COPIES_RECORD: Key = Key { name: "errors.deadletterqueue.copy.record.enable", default: "true" };
 }
 
-/// The client that named the dead-letter topic. Each copy needs its permissions.
+/// The client that last changed the dead-letter settings. Each copy is checked against its permissions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Author {

@@ -62,7 +62,8 @@ impl Bounds {
     }
 }
 
-/// The coordinator applies a step with one commit.
+/// A request from a node to a share group's coordinator, on behalf of one share session. The coordinator applies it
+/// with one commit.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Step {
@@ -70,7 +71,8 @@ pub struct Step {
     pub member: String,
     pub token: Token,
     /// Earlier requests of the session whose records, from [`PartitionStep::sent_end`] on, never went to the client.
-    /// They are unlocked, and their deliveries do not count. Those requests may have applied the same acknowledgements.
+    /// The coordinator unlocks those records and does not count their deliveries. If this step is a retry, the earlier
+    /// requests may already have applied its acknowledgements.
     pub returned: Range<u64>,
     /// The session has ended, so its remaining locks are released.
     pub closes: bool,

@@ -126,8 +126,9 @@ fn holds(holdings: &Holdings, settled: &[Settled<'_>], member: MemberHash, deliv
     }
 }
 
-/// Returns a record that is due for its last delivery. Unless the member `has_turn`, only the first partition that has
-/// any record counts. Nodes rotate the order, so a last delivery that cannot be read does not starve the others.
+/// Returns a record that is due for its last delivery. Unless the member `has_turn`, only the first partition with
+/// available records is considered. Nodes rotate the order of the partitions, so a last delivery that cannot be read is
+/// not chosen in every step, which would starve the other partitions.
 fn due_last_delivery(settled: &[Settled<'_>], has_turn: bool, growth: u64) -> Option<(PartitionId, Offset)> {
     let acquiring = settled.iter().filter(|it| it.acquires).filter_map(|it| Some((it, it.draft.as_ref()?)));
     let with_records = acquiring.filter(|(it, draft)| draft.available(it.end, growth) > 0);

@@ -63,7 +63,8 @@ pub enum Version {
 #[serde(deny_unknown_fields)]
 pub struct Record {
     pub producer: Producer,
-    /// The earlier identity of the same instance, which has not learned the current one and may ask for it.
+    /// The previous identity of the same producer instance. The instance may not have learned the current one, because
+    /// a response was lost or its transaction was aborted by force, and may use this one to ask for it.
     pub previous: Option<Producer>,
     pub timeout_ms: u32,
     /// The number of the latest transaction. The first is 1.
@@ -85,7 +86,8 @@ pub struct Record {
 }
 
 impl Record {
-    /// Returns the record of a new transactional id. Flink finds its leftovers by counting on the epoch being 0.
+    /// Returns the record of a new transactional id. The epoch must start at 0: Flink finds the transactions that an
+    /// earlier run left behind by initializing ids until one returns epoch 0, which shows that it was unused.
     pub(super) fn new(producer_id: i64, timeout_ms: u32, now_ms: u64) -> Self {
         Record {
             producer: Producer { id: producer_id, epoch: 0 },
@@ -112,8 +114,9 @@ impl Record {
         spare_id: i64,
         now_ms: u64,
     ) -> Result<Record, TransactionError> {
-        // A Java producer that has just learned of version 2 calls this after its `EndTxn`. Flink's recovering producer
-        // is always in that position, and repeats its commit if it fails again.
+        // Accept the identity that sent the last `EndTxn`, even if that request has raised the epoch. A Java producer
+        // that has just learned of transaction version 2 calls `InitProducerId` with it, which Flink's recovering
+        // producer always does. Keep `ended` in that case, because Flink repeats its commit if it fails again.
         let ended = self.ended.filter(|end| Some(end.producer) == claimed);
         let is_behind = ended.is_some_and(|end| end.producer != self.producer);
         let is_retry = is_behind || claimed.is_some() && claimed == self.previous;
@@ -143,7 +146,8 @@ impl Record {
             Phase::Decided(_) => Err(TransactionError::Concurrent),
             Phase::Ongoing if added.keys().all(|id| self.participants.contains_key(id)) => Ok(None),
             Phase::Ongoing => {
-                // A participant keeps its first count of losses.
+                // A participant that is added again keeps its first count of losses. A newer count would hide a loss
+                // that happened during the transaction.
                 let participants = added.iter().chain(&self.participants).map(|(id, losses)| (*id, *losses)).collect();
                 Ok(Some(Record { participants, owner: self.owner.clone(), ..*self }))
             }
@@ -164,15 +168,16 @@ impl Record {
     /// Decides `EndTxn`. Returns `None` if it repeats the last decision.
     pub(super) fn end(&self, end: End, version: Version) -> Result<Option<Record>, TransactionError> {
         let End { producer, decision } = end;
-        // The versions need not match: Flink repeats in version 1 a commit that it has made in version 2.
+        // Recognize a repetition of the last `EndTxn` after the epoch has risen. Its transaction version may differ:
+        // Flink repeats in version 1 a commit that it has made in version 2.
         if let Some(last) = self.ended.filter(|last| last.producer == producer && producer != self.producer) {
             return if last.decision == decision { Ok(None) } else { Err(TransactionError::InvalidState) };
         }
         let ended =
             |producer, phase| Some(Record { producer, phase, previous: None, ended: Some(end), ..self.clone() });
-        // A forced abort raises the epoch only because the producer does not know of it. Once the producer has aborted
-        // too, it may continue. In version 1 it gets its epoch back, because the response cannot carry a new one, and a
-        // client may not ask for it.
+        // The producer aborts a transaction that was already aborted by force. That abort raised the epoch only to stop
+        // a producer that did not know of it, so the producer may now continue. In version 1 it gets its old epoch
+        // back, because the response cannot carry a new one and the client might never ask for it.
         if decision == Decision::Abort && self.previous == Some(producer) {
             match (self.phase, version) {
                 (Phase::Decided(_), _) => return Err(TransactionError::Concurrent),
@@ -197,8 +202,9 @@ impl Record {
             (Phase::Ongoing, _) => Ok(ended(successor, Phase::Decided(decision))),
             (Phase::Decided(_), _) => Err(TransactionError::Concurrent),
             (_, Decision::Abort) if injected_bugs::is_on(Bug::EmptyAbortKeepsEpoch) => Ok(None),
-            // An abort may have overtaken the transaction's first write, which would join the next transaction under
-            // the same epoch. A commit repeats one in version 1. Either way, the client restarts its sequence numbers.
+            // No transaction is ongoing, but the epoch must still rise. An abort may have overtaken the transaction's
+            // first write, which would join the next transaction if the epoch stayed. A commit here repeats one that
+            // was made in version 1. In both cases the client restarts its sequence numbers, which needs a new epoch.
             (_, Decision::Abort) | (Phase::Completed(Decision::Commit), _) => Ok(ended(successor, self.phase)),
             _ => Err(TransactionError::InvalidState),
         }

@@ -49,7 +49,8 @@ impl StateMachine for State {
         match event {
             Event::Set(id, None) => drop(self.remove(&id)),
             Event::Set(id, Some(record)) => match self.by_id.get_mut(&id) {
-                // A checkpoint must not send the markers again.
+                // A checkpoint repeats the current record. Keep the existing entry, because `set` would schedule a
+                // decided transaction's markers again.
                 Some(known) if known.record == record => known.is_unrecorded = false,
                 _ => _ = self.set(id, record, now),
             },
@@ -74,7 +75,8 @@ impl StateMachine for State {
 
     fn events_of(&mut self, key: &String, _: Instant) -> Vec<Event> {
         let event = if key == LOSS_KEY {
-            // A gap can outlive the segments before it.
+            // Carry the accepted losses over. A gap may remain in the log after the checkpoint has trimmed it, and the
+            // next replay would otherwise treat that gap as a new loss.
             (!self.accepted.is_empty()).then(|| Event::LossAccepted(self.accepted.clone()))
         } else {
             self.by_id.get(key).map(|known| Event::Set(key.to_owned(), Some(known.record.clone())))

@@ -47,6 +47,8 @@ pub(super) enum Adder {
 ///
 /// `EndTxn` does not say which transaction it means, so one that was delayed could end the next. A client retries only
 /// on a new connection, so a delayed request is on a connection that is older than the next transaction's requests.
+/// `EndTxn` is therefore accepted only on the connection that last added a participant, or on one that was opened after
+/// that.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Connections {
     pub(super) adder: Adder,
@@ -98,7 +100,7 @@ pub(super) struct State {
 }
 
 fn bytes_of(id: &str, record: &Record) -> usize {
-    // The deadlines have another copy of the id.
+    // The id counts twice, because `deadlines` holds a second copy of it.
     ID_BYTES + 2 * id.len() + PARTICIPANT_BYTES * record.participants.len()
 }
 
@@ -140,7 +142,8 @@ impl State {
         self.by_id.get_mut(id).ok_or(TransactionError::UnknownProducer)
     }
 
-    /// Fails if the budget has no room for this record. New ids leave some for the transactions of existing ones.
+    /// Fails if the budget has no room for this record. New ids may fill only seven eighths of it, so that existing ids
+    /// can still add participants.
     pub(super) fn check_capacity(&self, id: &str, record: &Record) -> Result<(), TransactionError> {
         let known = self.by_id.get(id).map(|known| bytes_of(id, &known.record));
         let limit = if known.is_some() { self.bytes_max } else { self.bytes_max / 8 * 7 };
@@ -180,13 +183,16 @@ impl State {
         }
     }
 
-    /// Makes the timeouts of inherited transactions count from their start. Returns true if some still wait for the
-    /// wall clock to be trusted, so that the caller must call this again soon.
+    /// Corrects the deadlines of inherited transactions, so that their timeouts count from their start rather than from
+    /// the replay. Returns true if some still wait for the wall clock to be trusted, so that the caller must call this
+    /// again soon.
     ///
-    /// A clock that has just jumped, or is yet to be set after a boot, could abort transactions that have hardly begun.
-    /// Until it is trusted, a transaction has its whole timeout from the replay on, and it never gets more.
+    /// The correction uses the wall clock. One that has just jumped, or is yet to be set after a boot, could abort
+    /// transactions that have hardly begun. Until the clock is trusted, a transaction has its whole timeout from the
+    /// replay on. The correction only ever shortens that.
     pub(super) fn backdate(&mut self, clock: &WallClock, now: Instant) -> bool {
-        // A shorter timeout is trusted sooner.
+        // `inherited` is sorted by timeout, and the clock is trusted sooner for a shorter timeout, so stop at the first
+        // entry for which it is not.
         while let Some(now_ms) = self.inherited.first().and_then(|(timeout_ms, _)| clock.trusted((*timeout_ms).into()))
         {
             let (timeout_ms, id) = self.inherited.pop_first().expect("the set has a first entry");
@@ -216,7 +222,8 @@ impl State {
     pub(super) fn clean_up(&self, now_ms: Option<u64>, count: usize) -> Vec<Event> {
         let idle_ms = |record: &Record| now_ms.map_or(0, |now_ms| now_ms.saturating_sub(record.used_ms));
         let mut excess = self.bytes.saturating_sub(self.bytes_max / 4 * 3);
-        // An owner runs short at three quarters of its share, long before the whole budget does.
+        // Ids also expire early if their owner is short of memory, which can happen long before the whole budget is. An
+        // owner may hold half of what it holds plus what is free, and counts as short above three quarters of that.
         let free = self.bytes_max.saturating_sub(self.bytes);
         let excess_of = |record: &Record| {
             let held = record.owner.as_deref().map_or(0, |owner| self.owners.held(owner));
@@ -226,8 +233,9 @@ impl State {
         let retention_ms =
             |record: &Record| if is_short || excess_of(record) > 0 { RETENTION_MS_MIN } else { RETENTION_MS };
         let records = self.by_id.iter().map(|(id, known)| (id, &known.record));
-        // The idle time counts from the start of the last transaction, and Flink repeats its commit after an outage. If
-        // the id were gone by then, Flink could not tell that the commit had succeeded.
+        // Keep an id for at least twice its transaction timeout. The idle time counts from the start of the last
+        // transaction, which may have run for a whole timeout, and Flink repeats its commit after an outage. If the id
+        // were gone by then, Flink could not tell that the commit had succeeded.
         let is_old = |record: &Record| idle_ms(record) > retention_ms(record).max(2 * u64::from(record.timeout_ms));
         let mut old: Vec<_> = records.filter(|(_, record)| record.is_idle() && is_old(record)).collect();
         old.sort_by_key(|(_, record)| record.used_ms);
@@ -240,7 +248,8 @@ impl State {
             is_expired
         });
         let unrecorded = self.by_id.iter().filter(|(_, known)| known.is_unrecorded);
-        // The deletions come last, because an id can be in both lists.
+        // The deletions come last. An id can be in both lists, and recording its completion after its deletion would
+        // create it again.
         let completions = unrecorded.map(|(id, known)| Event::Set(id.clone(), Some(known.record.clone())));
         completions.chain(expired.map(|(id, _)| Event::Set(id.clone(), None))).take(count).collect()
     }
@@ -274,7 +283,8 @@ impl State {
         let deadline = (record.phase == Phase::Ongoing)
             .then(|| running.unwrap_or(now + Duration::from_millis(record.timeout_ms.into())));
         if let Some(deadline) = deadline {
-            // A transaction begins with a request that adds a participant.
+            // Every transaction begins with a request that adds a participant. If this coordinator has handled none for
+            // the id, the transaction began under an earlier coordinator.
             let is_inherited = if running.is_some() { was_inherited } else { connections.adder == Adder::Inherited };
             if is_inherited {
                 self.inherited.insert((record.timeout_ms, id.clone()));

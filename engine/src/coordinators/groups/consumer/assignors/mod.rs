@@ -1,4 +1,5 @@
-//! Computes target assignments. These are pure functions, and their results depend only on their arguments' order.
+//! Computes target assignments. These are pure functions: the same members in the same order always get the same
+//! targets.
 //!
 //! *Invariant:* each partition of a subscribed topic goes to exactly one member, which subscribes to that topic.
 
@@ -15,7 +16,8 @@ use crate::coordinators::groups::records::{Assignor, PartitionRef};
 /// Maximum number of partitions that [`balance`] examines. Only large groups whose members have different subscriptions
 /// reach it. They get a valid but less even assignment, and do not block their coordinator.
 const BALANCE_STEPS_MAX: usize = 5_000_000;
-/// [`balance`] remembers a failed search through more partitions than this. The threshold bounds its memory.
+/// [`balance`] remembers that a donor has no partition for a receiver only if the donor has more partitions than this.
+/// Remembering the cheap searches too would take memory for every pair of members.
 const LONG_SEARCH: usize = 32;
 
 /// A member as the assignors see it.
@@ -76,7 +78,7 @@ fn uniform(
         let is_valid = |(topic, index): &PartitionRef| member.topics.contains(topic) && *index < counts[topic];
         targets.push(member.previous.iter().copied().filter(|it| is_valid(it) && kept.insert(*it)).collect());
     }
-    // The topics that leave the least choice go first.
+    // Assign the topics with the fewest subscribers first, so that the other topics can even out the load afterwards.
     topics.sort_by_key(|topic| topic.subscribers.len());
     for Topic { id, count, subscribers } in topics {
         let mut by_load: BinaryHeap<_> = subscribers.into_iter().map(|it| Reverse((targets[it].len(), it))).collect();
@@ -92,14 +94,16 @@ fn uniform(
 
 /// Moves partitions until no member has one that a member with at least two fewer could take.
 fn balance(members: &[Subscriber<'_>], targets: &mut [Vec<PartitionRef>]) {
-    // A member gives from the end of its list. In this order, it gives some of each topic rather than all of one.
+    // A donor gives away partitions from the end of its list. Sorting by index first makes it give some partitions of
+    // each topic rather than all of one.
     for target in targets.iter_mut() {
         target.sort_unstable_by_key(|(topic, index)| (*index, *topic));
     }
     let mut by_load: BTreeSet<(usize, usize)> = targets.iter().map(Vec::len).zip(0..).collect();
     let (mut steps, mut has_moved) = (0, true);
     while std::mem::take(&mut has_moved) {
-        // Searching a large donor again for each of its moves would use up the steps.
+        // `failed` has the pairs of a donor and a receiver for which no partition was found. Repeating those searches
+        // for each move of a large donor would use up `BALANCE_STEPS_MAX`.
         let (mut donors, mut failed) = (by_load.clone(), BTreeSet::new());
         while let Some((load, donor)) = donors.pop_last() {
             if steps > BALANCE_STEPS_MAX {
