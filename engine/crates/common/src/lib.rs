@@ -1,6 +1,7 @@
 //! Types, record formats and platform abstractions that all Walrus crates share.
 
 pub mod address;
+pub mod collections;
 pub mod counts;
 pub mod golden;
 pub mod histogram;
