@@ -1,7 +1,7 @@
 //! Limits how many failures the audit log records per period. The limits apply per user and address, so that the
 //! failures of one cannot hide those of another.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::net::IpAddr;
 
 use walrus_security::login_slots::source_of;
@@ -19,12 +19,12 @@ const LINES_MAX: usize = 1000;
 pub(super) struct LineLimit {
     total: usize,
     /// The empty name stands for clients that have not logged in.
-    by_user: BTreeMap<String, BTreeMap<IpAddr, usize>>,
+    by_user: HashMap<String, HashMap<IpAddr, usize>>,
 }
 
 impl LineLimit {
     pub(super) const fn new() -> Self {
-        LineLimit { total: 0, by_user: BTreeMap::new() }
+        LineLimit { total: 0, by_user: HashMap::new() }
     }
 
     /// Counts a line and returns true, or returns false if it must be left out.

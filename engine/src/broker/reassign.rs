@@ -6,8 +6,9 @@
 //! and the leaders, and the listed followers are ignored. A request that only asks for different followers is rejected,
 //! because the next rollover would undo it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashSet};
 
+use walrus_common::collections::SmallMap;
 use walrus_common::types::{NodeId, SegmentUid};
 use walrus_metadata::balance::{Handover, expected_replicas};
 use walrus_metadata::state::{Command, ConfigChange, PartitionInfo, SegmentAt, State, TopicConfig};
@@ -103,7 +104,7 @@ fn validate(
         let text = format!("{count} replicas need as many nodes, but the cluster has {}; list fewer", state.members());
         return Err(invalid(text));
     }
-    let mut indices = BTreeSet::new();
+    let mut indices = HashSet::new();
     let mut planned = Vec::new();
     for assignment @ Assignment { index, .. } in assignments {
         let partition =
@@ -156,8 +157,8 @@ fn validate(
 }
 
 /// Returns the handovers for the assignments that are not in effect, by current leader.
-fn handovers(state: &State, topic: &str, assignments: &[Assignment]) -> BTreeMap<NodeId, Vec<Handover>> {
-    let mut by_leader: BTreeMap<NodeId, Vec<Handover>> = BTreeMap::new();
+fn handovers(state: &State, topic: &str, assignments: &[Assignment]) -> SmallMap<NodeId, Vec<Handover>> {
+    let mut by_leader: SmallMap<NodeId, Vec<Handover>> = SmallMap::new();
     for assignment in assignments {
         if let Some(partition) = state.partition(topic, assignment.index).filter(|it| !assignment.is_in_effect(it)) {
             let last = partition.last();

@@ -1,12 +1,13 @@
 //! Caches the nodes' reports on their replicas, so that concurrent clients share one request to each node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use walrus_common::collections::SmallMap;
 use walrus_common::types::NodeId;
 use walrus_metadata::state::State;
 
@@ -32,7 +33,7 @@ pub struct Replicas {
 pub(super) struct Cache {
     full: Cached<Arc<Replicas>>,
     /// Each node has its own lock, so that a slow one delays only the callers that need it.
-    replica_lag: Mutex<BTreeMap<NodeId, Arc<Cached<Reply>>>>,
+    replica_lag: Mutex<SmallMap<NodeId, Arc<Cached<Reply>>>>,
 }
 
 /// A response, and when it was requested.
@@ -137,7 +138,7 @@ impl Broker {
     }
 }
 
-fn responses(replies: Vec<(NodeId, Reply)>) -> BTreeMap<NodeId, Arc<ReplicaLagReport>> {
+fn responses(replies: Vec<(NodeId, Reply)>) -> SmallMap<NodeId, Arc<ReplicaLagReport>> {
     replies.into_iter().filter_map(|(node_id, report)| Some((node_id, report?))).collect()
 }
 
@@ -167,7 +168,8 @@ mod tests {
         let broker = nodes[0].broker();
         let settings = TopicSettings { replicas: Some(1), ..TopicSettings::default() };
         eventually("the topic is created", || runtime.block_on(topics::register(broker, "t", settings)).ok());
-        let asked = || std::mem::take(&mut *broker.replica_states.replica_lag.lock()).into_keys().collect::<Vec<_>>();
+        let asked =
+            || std::mem::take(&mut *broker.replica_states.replica_lag.lock()).keys().copied().collect::<Vec<_>>();
         eventually("only the replica is asked", || {
             runtime.block_on(broker.recent_replica_lag(&["t"], &mut BTreeSet::new()));
             asked() == [broker.context.metadata.view(|state| state.named("t").last().leader)]

@@ -6,12 +6,12 @@
 //! Records that a node rejects because it is no longer the leader are retried at the next leader. Records that got no
 //! response are never retried, because they may have been stored.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+use walrus_common::collections::SmallMap;
 use walrus_common::types::{NodeId, Offset};
 use walrus_metadata::state::SegmentAt;
 use walrus_store::SplitPolicy;
@@ -109,7 +109,7 @@ impl<'a> AppendRouter<'a> {
     /// The caller has checked that `session` may write them; it is needed here only to create a missing topic.
     pub async fn store(&mut self, broker: &Arc<Broker>, session: &Session) {
         loop {
-            let mut by_node: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
+            let mut by_node: SmallMap<NodeId, Vec<usize>> = SmallMap::new();
             let mut waiting = false;
             for (index, group) in self.groups.iter_mut().enumerate() {
                 match group.step(broker, session).await {
@@ -134,7 +134,7 @@ impl<'a> AppendRouter<'a> {
     }
 
     /// Forwards each node's groups concurrently. Returns true if some records must be retried.
-    async fn send(&mut self, broker: &Arc<Broker>, by_node: BTreeMap<NodeId, Vec<usize>>) -> bool {
+    async fn send(&mut self, broker: &Arc<Broker>, by_node: SmallMap<NodeId, Vec<usize>>) -> bool {
         let mut tasks = JoinSet::new();
         let mut unanswered: Vec<usize> = by_node.values().flatten().copied().collect();
         for (node_id, indices) in by_node {

@@ -6,6 +6,7 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use toml::de::{DeTable, DeValue};
+use walrus_common::collections::SortCold;
 
 use super::LoadError;
 use super::command::{CHECK_CONFIG, CONFIG};
@@ -29,7 +30,7 @@ pub(super) fn read<'a>(settings: &'a [Setting], path: &Path) -> Result<Vec<Assig
         LoadError(format!("{source}: invalid TOML: {}; {hint}", error.message()))
     })?;
     let mut entries: Vec<_> = table.get_ref().iter().collect();
-    entries.sort_by_key(|(key, _)| key.span().start);
+    entries.sort_cold_by_key(|(key, _)| key.span().start);
     let mut assignments: Vec<Assignment<'a>> = Vec::new();
     for (key, value) in entries {
         let (source, key, value) = (source_at(key.span().start), key.get_ref().as_ref(), value.get_ref());

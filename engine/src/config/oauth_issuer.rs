@@ -1,11 +1,11 @@
 //! The syntax of `--oauth-issuer`.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 
 use hyper::Uri;
+use walrus_common::collections::SmallMap;
 use walrus_security::check_user_name;
 use walrus_security::token::TokenRules;
 
@@ -58,7 +58,7 @@ impl FromStr for OauthIssuer {
         if !(1..=64).contains(&name.len()) || !name.bytes().all(is_plain) {
             return Err("the name must be 1 to 64 of the characters A-Z a-z 0-9 _ -".into());
         }
-        let mut options = BTreeMap::new();
+        let mut options = SmallMap::new();
         for part in parts {
             let option = part.split_once('=').filter(|(key, _)| OPTIONS.contains(key));
             let (key, value) =

@@ -1,11 +1,12 @@
 //! Combines the concurrent requests for a node into few calls. A request waits only while the node has the maximum
 //! number of calls in flight, never for a timer.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use walrus_common::collections::SmallMap;
 use walrus_common::types::NodeId;
 use walrus_peer::service::Purpose;
 
@@ -33,7 +34,7 @@ struct Queue<C: Call> {
 /// One queue of requests per node.
 pub struct Batcher<C: Call> {
     call: C,
-    queues: Mutex<BTreeMap<NodeId, Queue<C>>>,
+    queues: Mutex<SmallMap<NodeId, Queue<C>>>,
 }
 
 impl<C: Call> Batcher<C> {

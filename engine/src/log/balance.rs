@@ -1,9 +1,8 @@
 //! The state that the [balancer](super::lifecycle::balancer) shares with the rest of the node.
 
-use std::collections::BTreeMap;
-
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, mpsc, oneshot};
+use walrus_common::collections::SmallMap;
 use walrus_common::types::{DiskUsage, NodeId};
 use walrus_metadata::balance::Handover;
 
@@ -28,7 +27,7 @@ pub struct Progress {
     /// Size of the sealed segments that have moved to this node.
     pub moved_bytes: u64,
     /// The disks of all nodes, as of this node's last plan.
-    pub disks: BTreeMap<NodeId, DiskUsage>,
+    pub disks: SmallMap<NodeId, DiskUsage>,
 }
 
 impl Default for Balance {

@@ -2,10 +2,11 @@
 //!
 //! Only a partition's leader knows its end: to a node without a replica, the open segment looks empty.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use walrus_common::collections::{SmallMap, SortCold};
 use walrus_common::counts::{Holes, records_between};
 use walrus_common::types::{NodeId, Offset, PartitionId};
 use walrus_metadata::state::PartitionInfo;
@@ -47,7 +48,7 @@ impl End<'_> {
 impl Ends {
     /// Asks each leader of these partitions once. The cost does not depend on the cluster's other partitions.
     pub async fn of(log: &Arc<Log>, partitions: impl IntoIterator<Item = PartitionId>) -> Self {
-        let mut by_leader = BTreeMap::<NodeId, Vec<PartitionId>>::new();
+        let mut by_leader = SmallMap::<NodeId, Vec<PartitionId>>::new();
         log.context.metadata.view(|state| {
             for info in partitions.into_iter().filter_map(|id| state.partition_by_id(id)) {
                 by_leader.entry(info.last().leader).or_default().push(info.id);
@@ -66,7 +67,7 @@ impl Ends {
     pub fn from_reports(log: &Log, mut reports: Vec<LedPartition>) -> Self {
         // A deposed leader may report on the same partition as its successor. Sort by segment, so that the report on
         // the newest segment is inserted into the map last and wins.
-        reports.sort_by_key(|report| report.uid);
+        reports.sort_cold_by_key(|report| report.uid);
         let reports = reports.into_iter().map(|report| (report.uid.partition_id, report)).collect();
         Ends { reports, local: Arc::clone(&log.partitions) }
     }

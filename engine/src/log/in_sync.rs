@@ -7,13 +7,14 @@
 //! **Invariant:** the ISR of a partition is never larger than the number of healthy replicas of any of its segments,
 //! sealed or open. It lists only replicas of the open segment, and may omit a leader that lacks sealed segments.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::task::JoinSet;
 use walrus_client::protocol::status::Condition;
+use walrus_common::collections::SmallMap;
 use walrus_common::types::{NodeId, PartitionId, SegmentUid};
 use walrus_metadata::state::{PartitionInfo, Phase, Replica, SegmentInfo, State};
 
@@ -27,7 +28,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The combined reports of the nodes that responded.
 #[derive(Debug, Default)]
 pub struct ReplicaStates {
-    nodes: BTreeMap<NodeId, Arc<ReplicaLagReport>>,
+    nodes: SmallMap<NodeId, Arc<ReplicaLagReport>>,
 }
 
 /// Returns the reports of those `nodes` that respond within `timeout`.
@@ -36,7 +37,7 @@ pub async fn reports(
     nodes: BTreeSet<NodeId>,
     request: &ReplicaRequest,
     timeout: Duration,
-) -> BTreeMap<NodeId, ReplicaReport> {
+) -> SmallMap<NodeId, ReplicaReport> {
     let mut requests = JoinSet::new();
     for node_id in nodes {
         let log = Arc::clone(log);
@@ -90,7 +91,7 @@ pub fn own_leaders(log: &Log, state: &State) -> BTreeSet<NodeId> {
 #[cfg(feature = "sim")]
 pub fn local_states(log: &Log) -> ReplicaStates {
     let healthy = |incarnation_id| Arc::new(ReplicaLagReport { incarnation_id, ..ReplicaLagReport::default() });
-    let mut nodes: BTreeMap<_, _> = log
+    let mut nodes: SmallMap<_, _> = log
         .context
         .metadata
         .view(|state| state.nodes.iter().map(|(id, node)| (*id, healthy(node.incarnation_id))).collect());
@@ -100,7 +101,7 @@ pub fn local_states(log: &Log) -> ReplicaStates {
 
 impl ReplicaStates {
     /// Combines reports that have no offsets.
-    pub fn from_lag_reports(nodes: BTreeMap<NodeId, Arc<ReplicaLagReport>>) -> Self {
+    pub fn from_lag_reports(nodes: SmallMap<NodeId, Arc<ReplicaLagReport>>) -> Self {
         ReplicaStates { nodes }
     }
 
@@ -110,10 +111,10 @@ impl ReplicaStates {
         nodes.retain(|node_id| !skipped.contains(node_id));
         nodes.insert(log.context.config.node_id);
         let reports = reports(log, nodes, &ReplicaRequest::Report, log.context.scaled(REPORT_TIMEOUT)).await;
-        (Self::new(&reports), reports.into_values().flat_map(|report| report.led).collect())
+        (Self::new(&reports), reports.into_iter().flat_map(|(_, report)| report.led).collect())
     }
 
-    fn new(reports: &BTreeMap<NodeId, ReplicaReport>) -> Self {
+    fn new(reports: &SmallMap<NodeId, ReplicaReport>) -> Self {
         ReplicaStates { nodes: reports.iter().map(|(node_id, report)| (*node_id, Arc::new(report.into()))).collect() }
     }
 
@@ -243,7 +244,7 @@ mod tests {
     use crate::log::incomplete_segments::tests::{INCARNATION_ID, cluster};
 
     /// Returns the ISR of `t` after `change` has edited the reports of a healthy cluster.
-    fn in_sync(state: &State, change: impl FnOnce(&mut BTreeMap<NodeId, ReplicaReport>)) -> Vec<u64> {
+    fn in_sync(state: &State, change: impl FnOnce(&mut SmallMap<NodeId, ReplicaReport>)) -> Vec<u64> {
         let healthy =
             |node_id: &NodeId| (*node_id, ReplicaReport { incarnation_id: INCARNATION_ID, ..ReplicaReport::default() });
         let mut reports = state.nodes.keys().map(healthy).collect();

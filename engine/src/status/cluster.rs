@@ -1,9 +1,8 @@
 //! Collects the [`ClusterReport`], without visiting the healthy partitions.
 
-use std::collections::BTreeMap;
-
 use serde::Serialize;
 use walrus_client::protocol::status::{ClusterReport, Contact, Member, NodeReport, Problem, problems};
+use walrus_common::collections::{CollectOrdered, SmallMap};
 use walrus_common::types::NodeId;
 use walrus_metadata::node_of;
 
@@ -63,7 +62,7 @@ impl Status {
         let (context, me) = (&self.broker.context, self.broker.context.config.node_id);
         let had_lease = context.lease.is_valid();
         let states = self.replica_lag().await;
-        let own = BTreeMap::from([(me, Box::new(self.node_report()))]);
+        let own = [(me, Box::new(self.node_report()))].collect_ordered();
         Scraped {
             report: self.combine(had_lease, &states, own, &Contact::NotAsked),
             lagging_partitions: context.metadata.view(|state| states.lagging_partitions(state, me).len() as u64),
@@ -81,7 +80,7 @@ impl Status {
         &self,
         had_lease: bool,
         states: &ReplicaStates,
-        mut reports: BTreeMap<NodeId, Box<NodeReport>>,
+        mut reports: SmallMap<NodeId, Box<NodeReport>>,
         otherwise: &Contact,
     ) -> ClusterReport {
         let context = &self.broker.context;

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use serde::{Deserialize, Serialize};
 use walrus_client::protocol::status::{GroupKind, GroupRow};
+use walrus_common::collections::SortCold;
 use walrus_common::platform::exec;
 use walrus_common::types::{NodeId, Offset, PartitionId, split_partition};
 use walrus_metadata::state::PartitionInfo;
@@ -122,7 +123,7 @@ impl Status {
         self.measure(&mut groups, ages).await;
         let mut rows: Vec<GroupRow> = groups.into_iter().flat_map(|group| group.rows).collect();
         if rows.len() > METRICS_ROWS_MAX {
-            rows.sort_by_key(|row| Reverse(row.lag));
+            rows.sort_cold_by_key(|row| Reverse(row.lag));
             rows.truncate(METRICS_ROWS_MAX);
         }
         rows.retain(|row| shows(session, row));
@@ -143,7 +144,7 @@ impl Status {
                 groups.extend(list.into_iter().map(|summary| Group::new(summary, Some(node))));
             }
         }
-        groups.sort_by(|a, b| (&a.summary.name, a.kind()).cmp(&(&b.summary.name, b.kind())));
+        groups.sort_cold_by(|a, b| (&a.summary.name, a.kind()).cmp(&(&b.summary.name, b.kind())));
         let ends = self.measure(&mut groups, Ages::Wanted).await;
         GroupList { groups, is_complete: coordinators >= leaders.len(), ends }
     }
@@ -228,7 +229,7 @@ impl Status {
             return ends;
         }
         // `ages_ms` limits the number of reads per call and drops the last positions, so put the largest lags first.
-        behind.sort_by_key(|(_, lag)| Reverse(lag.records));
+        behind.sort_cold_by_key(|(_, lag)| Reverse(lag.records));
         let found = self.ages_ms(behind.iter().map(|(_, lag)| lag.oldest)).await;
         for (number, ConsumerLag { topic, index, oldest, .. }) in behind {
             let Some(&age_ms) = found.get(&oldest) else { continue };

@@ -3,13 +3,14 @@
 //! The partition's leader reads the record and returns only its timestamp. A group that does not move costs one read,
 //! because the timestamps are cached by offset.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
+use walrus_common::collections::SmallMap;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::types::{NodeId, Offset, PartitionId};
 use walrus_metadata::state::State;
@@ -52,10 +53,10 @@ impl Default for Timestamps {
 impl Status {
     /// Returns the age of the first record at or after each position, in milliseconds. Leaves out the positions that
     /// are beyond the limits of one call, which are the last ones.
-    pub(super) async fn ages_ms(&self, positions: impl Iterator<Item = Position>) -> BTreeMap<Position, u64> {
+    pub(super) async fn ages_ms(&self, positions: impl Iterator<Item = Position>) -> HashMap<Position, u64> {
         let metadata = &self.broker.context.metadata;
-        let (mut found, mut seen) = (BTreeMap::new(), BTreeSet::new());
-        let mut missing = BTreeMap::<NodeId, Vec<Position>>::new();
+        let (mut found, mut seen) = (HashMap::new(), HashSet::new());
+        let mut missing = SmallMap::<NodeId, Vec<Position>>::new();
         for position in positions.filter(|position| seen.insert(*position)) {
             let locate =
                 |state: &State| state.partition_by_id(position.0).map(|it| (it.last().leader, it.compaction.swaps));
@@ -69,7 +70,7 @@ impl Status {
         }
         let requests =
             missing.into_iter().map(|(leader, positions)| self.ask([leader], Request::Timestamps(positions)));
-        for response in join_all(requests).await.into_iter().flat_map(BTreeMap::into_values) {
+        for (_, response) in join_all(requests).await.into_iter().flatten() {
             let Response::Timestamps(timestamps) = response else { continue };
             let mut cache = self.timestamps.0.lock();
             for Timestamp { position, swaps, time_ms } in timestamps {

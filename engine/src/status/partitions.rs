@@ -1,6 +1,7 @@
 //! Builds the [`PartitionRow`], for `TOPICS` and for the console.
 
 use walrus_client::protocol::status::PartitionRow;
+use walrus_common::collections::SortCold;
 use walrus_metadata::state::{PartitionInfo, State};
 
 use super::Status;
@@ -44,7 +45,7 @@ impl Status {
         let mut rows = Vec::new();
         self.visit_partitions(|state, info| rows.push(row(&replicas, state, info)));
         rows.retain(|row| session.allows(Operation::Describe, topic_of(&row.name)));
-        rows.sort_by(|a, b| a.name.cmp(&b.name));
+        rows.sort_cold_by(|a, b| a.name.cmp(&b.name));
         for row in &mut rows {
             row.cursors.retain(|group, _| session.allows(Operation::Describe, Resource::Group(group)));
             row.leader_node.take_if(|_| stale);

@@ -2,7 +2,6 @@
 //!
 //! Records and the state of replicas need no message here, because the broker already exchanges them.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -11,6 +10,7 @@ use bytes::{Buf, Bytes};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use walrus_client::protocol::status::NodeReport;
+use walrus_common::collections::SmallMap;
 use walrus_common::types::NodeId;
 use walrus_peer::service::{self, Purpose, Service};
 use walrus_security::Stream;
@@ -83,7 +83,7 @@ impl Service for Request {
 
 impl Status {
     /// Returns the responses of those `nodes` that may be asked and respond in time.
-    pub async fn ask(&self, nodes: impl IntoIterator<Item = NodeId>, request: Request) -> BTreeMap<NodeId, Response> {
+    pub async fn ask(&self, nodes: impl IntoIterator<Item = NodeId>, request: Request) -> SmallMap<NodeId, Response> {
         let (context, request) = (&self.broker.context, &request);
         let (me, unreachable) = (context.config.node_id, context.metadata.unreachable_nodes());
         let asked =

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use walrus_client::protocol::status::{ClusterReport, Condition, Contact, Member};
+use walrus_common::collections::SmallMap;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::exec;
 use walrus_common::types::{NodeId, Offset, split_partition};
@@ -20,7 +21,7 @@ pub struct Snapshot {
     pub replicas: Arc<Replicas>,
     /// The topics and indices of the partitions that the nodes name as failing.
     failing: BTreeMap<String, Vec<u32>>,
-    pub nodes: BTreeMap<NodeId, NodeTotals>,
+    pub nodes: SmallMap<NodeId, NodeTotals>,
     pub topics: BTreeMap<String, TopicTotals>,
 }
 

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use walrus_common::collections::SortCold;
 use walrus_metadata::state::segment_spec::record_bytes;
 use walrus_store::Segment;
 
@@ -52,7 +53,7 @@ pub fn topic_metrics(log: &Log) -> (Vec<(String, TopicMetrics)>, u64) {
         let mut topics = Vec::from_iter(topics);
         let omitted = topics.len().saturating_sub(TOPICS_MAX);
         if omitted > 0 {
-            topics.sort_by_key(|(_, topic)| {
+            topics.sort_cold_by_key(|(_, topic)| {
                 Reverse(topic.bytes_in + topic.bytes_out + topic.size_bytes + topic.remote_bytes)
             });
             topics.truncate(TOPICS_MAX);

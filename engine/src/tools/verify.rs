@@ -1,6 +1,6 @@
 //! `walrus verify`: checks every checksum of a data directory, and compares its segments with its metadata.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::io::{self, Write};
 use std::ops::Range;
 use std::path::Path;
@@ -27,7 +27,7 @@ pub(super) fn run(out: &mut impl Write, dir: &Path, json: bool) -> Result<Outcom
         findings.push(Finding::damage(&dir.join("metadata/log"), format!("the file is older than segment {uid}")));
     }
     let mut problems: Vec<Problem> = findings.into_iter().map(|finding| Problem::new(finding, None)).collect();
-    let mut scans = BTreeMap::new();
+    let mut scans = HashMap::new();
     for uid in uids {
         let path = store.segment_path(uid);
         let scan = match store.open_segment(&path).and_then(|file| file.scan(|_, _, _| Ok(()))) {
@@ -119,7 +119,7 @@ fn short_replicas(
     store: &StoppedStore,
     state: &State,
     local: &Replica,
-    scans: &BTreeMap<SegmentUid, SegmentScan>,
+    scans: &HashMap<SegmentUid, SegmentScan>,
 ) -> Vec<Problem> {
     let mut problems = Vec::new();
     // The check of the control files reports an error.

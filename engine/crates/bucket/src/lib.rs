@@ -22,6 +22,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use walrus_common::collections::SortCold;
 use walrus_common::types::PartitionId;
 use walrus_metadata::state::Attempt;
 use walrus_store::sealed::{Extent, Trailer};
@@ -188,7 +189,7 @@ impl Folder {
     pub async fn partitions(&self) -> Result<Vec<PartitionId>, BucketError> {
         let names = self.objects().list(&self.cluster_id).await?;
         let mut ids: Vec<_> = names.iter().filter_map(|name| keys::parse_hex(name).map(PartitionId)).collect();
-        ids.sort_unstable();
+        ids.sort_cold();
         Ok(ids)
     }
 
@@ -197,7 +198,7 @@ impl Folder {
     pub async fn list(&self, partition_id: PartitionId) -> Result<Vec<ObjectName>, BucketError> {
         let names = self.objects().list(&self.partition_folder(partition_id)).await?;
         let mut names: Vec<_> = names.iter().filter_map(|name| ObjectName::parse(name)).collect();
-        names.sort_unstable();
+        names.sort_cold();
         Ok(names)
     }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use serde::Serialize;
 use serde_json::{Value, json};
 use walrus_client::protocol::status::{GroupKind, GroupRow};
+use walrus_common::collections::SortCold;
 use walrus_common::platform::exec;
 use walrus_common::types::Offset;
 
@@ -52,7 +53,7 @@ impl Api {
         let mut groups: Vec<&Group> =
             all.groups.iter().filter(matches).filter(|group| shows_group(session, &group.summary.name)).collect();
         if list.largest_first {
-            groups.sort_by_cached_key(|group| Reverse(visible_rows(group, session).map(|row| row.lag).sum::<u64>()));
+            groups.sort_cold_by_key(|group| Reverse(visible_rows(group, session).map(|row| row.lag).sum::<u64>()));
         }
         let mut page = page_of(&groups, list.page, |group| group_row(group, session));
         page["is_complete"] = all.is_complete.into();

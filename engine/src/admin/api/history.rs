@@ -24,7 +24,7 @@ impl Api {
         let to_ms = now_ms().saturating_sub(SAMPLED_WITHIN_MS) / INTERVAL_MS * INTERVAL_MS;
         let from_ms = to_ms.saturating_sub(INTERVAL_MS * (SAMPLES_MAX as u64 - 2));
         let mut by_time = BTreeMap::<u64, Vec<Sample>>::new();
-        for response in self.status.ask(self.status.members(), Request::History).await.into_values() {
+        for (_, response) in self.status.ask(self.status.members(), Request::History).await {
             let Response::History(samples) = response else { continue };
             samples.into_iter().for_each(|sample| by_time.entry(sample.at_ms).or_default().push(sample));
         }

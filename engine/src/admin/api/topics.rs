@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use serde::Serialize;
 use serde_json::{Value, json};
 use walrus_client::protocol::status::Condition;
+use walrus_common::collections::SortCold;
 use walrus_common::types::NodeId;
 use walrus_metadata::state::segment_spec::record_bytes;
 use walrus_metadata::state::{PartitionInfo, Phase, SegmentInfo, State, TopicConfig};
@@ -31,7 +32,7 @@ impl Api {
         let mut topics: Vec<_> =
             snapshot.topics.iter().filter(|(name, _)| is_shown(name) && shows_topic(session, name)).collect();
         if list.largest_first {
-            topics.sort_by_key(|(_, totals)| Reverse(totals.bytes));
+            topics.sort_cold_by_key(|(_, totals)| Reverse(totals.bytes));
         }
         self.broker
             .context

@@ -6,6 +6,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use walrus_client::protocol::share_group::Unfinished;
 use walrus_client::protocol::status::GroupRow;
+use walrus_common::collections::SortCold;
 
 use super::{Labels, Scrape};
 use crate::access::Session;
@@ -76,7 +77,7 @@ pub(super) fn share_groups(out: &mut Scrape, broker: &Broker, session: &Session)
         rows.extend(shown.map(|(topic, partitions)| ShareTopic::of(&group.group, topic, partitions)));
     }
     // Sort the groups with dead records first, so that the limit cannot hide one from the alert on dead letters.
-    rows.sort_by_key(|row| Reverse((row.unfinished.dead, row.unfinished.available + row.unfinished.locked)));
+    rows.sort_cold_by_key(|row| Reverse((row.unfinished.dead, row.unfinished.available + row.unfinished.locked)));
     rows.truncate(SHARE_TOPICS_MAX);
     let unfinished = rows.iter().flat_map(|row| {
         let Unfinished { available, locked, dead } = row.unfinished;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use walrus_common::collections::SmallMap;
 use walrus_common::types::{NodeId, PartitionId};
 
 use super::peers::{Request, Response};
@@ -44,7 +45,7 @@ pub(super) async fn from_leaders(
     ids: Vec<PartitionId>,
     since_ms: Option<i64>,
 ) -> BTreeMap<PartitionId, Bounds> {
-    let mut by_leader: BTreeMap<NodeId, Vec<PartitionId>> = BTreeMap::new();
+    let mut by_leader: SmallMap<NodeId, Vec<PartitionId>> = SmallMap::new();
     for id in &ids {
         if let Some(Route::Node(node_id)) = broker.log.partitions().by_id(*id).map(|partition| partition.route()) {
             by_leader.entry(node_id).or_default().push(*id);

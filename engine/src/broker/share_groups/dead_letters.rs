@@ -4,7 +4,7 @@
 //! *Invariant:* a record is finished only after its dead letter is committed. A letter may be written twice, but is
 //! never dropped: a record whose copy fails stays dead, and is tried again.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ struct Copies {
 /// Runs until the broker stops.
 pub async fn run(broker: Arc<Broker>) {
     let copies = Copies { all: Semaphore::new(COPIES_MAX), by_group: WeakTable::default() };
-    let mut running = BTreeSet::new();
+    let mut running = HashSet::new();
     // Each share partition has a job of its own, so that one unusable topic does not hold up the other groups.
     let mut jobs = FuturesUnordered::new();
     loop {

@@ -24,7 +24,7 @@ mod records;
 pub mod share;
 mod state;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,6 +32,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use walrus_common::collections::{CollectOrdered, SmallMap};
 use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::random::random_u64;
 use walrus_common::types::PartitionId;
@@ -211,9 +212,10 @@ impl Coordinators {
     }
 
     /// Returns the number of groups that this node coordinates, by type and state.
-    pub fn group_counts(&self) -> BTreeMap<(GroupType, &'static str), u64> {
+    pub fn group_counts(&self) -> SmallMap<(GroupType, &'static str), u64> {
         // These series exist even without groups, so that a dashboard shows 0 rather than nothing.
-        let mut counts = BTreeMap::from([GroupType::Classic, GroupType::Consumer].map(|it| ((it, "Stable"), 0)));
+        let mut counts: SmallMap<_, _> =
+            [GroupType::Classic, GroupType::Consumer].map(|it| ((it, "Stable"), 0)).collect_ordered();
         for coordinator in self.here() {
             coordinator.state.peek(|state| {
                 state.groups.values().for_each(|group| *counts.entry(group.type_and_state()).or_default() += 1);

@@ -82,7 +82,7 @@ impl PendingOffsets {
             assert!(group_exists(group) && !lists.is_empty(), "{group} has a stray entry");
             for (partition, list) in lists {
                 // A marker ends only one entry of a list, so a second one of the same producer would stay forever.
-                let producers: BTreeSet<i64> = list.iter().map(|entry| entry.producer_id).collect();
+                let producers: HashSet<i64> = list.iter().map(|entry| entry.producer_id).collect();
                 assert!(!list.is_empty() && producers.len() == list.len(), "{group} has {list:?}");
                 bytes += list_bytes(group, partition, list);
             }

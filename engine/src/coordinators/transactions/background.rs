@@ -3,13 +3,13 @@
 //! Request handlers never send markers. Applying a decided record wakes a background task, which sends them. They are
 //! therefore sent even if the client has disconnected, or if the record was written by the previous coordinator.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+use walrus_common::collections::SmallMap;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::types::{NodeId, PartitionId};
 use walrus_common::wall_clock::WallClock;
@@ -140,7 +140,7 @@ impl Coordinator {
         partitions: &[PartitionId],
     ) -> Result<Option<Vec<PartitionId>>, TransactionError> {
         let marker = decided.marker().expect("the transaction is decided");
-        let (mut by_node, mut failed) = (BTreeMap::<NodeId, Vec<MarkerRequest>>::new(), Vec::new());
+        let (mut by_node, mut failed) = (SmallMap::<NodeId, Vec<MarkerRequest>>::new(), Vec::new());
         for partition in partitions {
             match marker_target(&self.shared.log, *partition) {
                 MarkerTarget::Leader(node_id, segment) => {

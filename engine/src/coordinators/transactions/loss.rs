@@ -3,7 +3,7 @@
 //! A group's pending offset is *orphaned* if no marker will end it: the transaction coordinator has forgotten the
 //! transaction, or the group's log has lost the marker. Consumers that require stable offsets would wait forever.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 
 use walrus_common::types::{NodeId, PartitionId};
 
@@ -60,7 +60,7 @@ impl Coordinators {
             let response = self.ask(node_id, Request::PendingOffsets { partition_id }).await?;
             pending.push((node_id, segment, response.into_transactions()?));
         }
-        let mut unfinished = BTreeSet::new();
+        let mut unfinished = HashSet::new();
         for (partition, coordinator) in (0..).zip(self.all()) {
             let response = self.ask(self.node_of(coordinator), Request::Unfinished { partition }).await?;
             unfinished.extend(response.into_transactions()?);

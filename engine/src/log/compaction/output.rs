@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::task::JoinSet;
+use walrus_common::collections::SortCold;
 use walrus_common::counts::Holes;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::records::{RecordFormat, kafka};
@@ -183,7 +184,7 @@ impl Replicas {
                 Err(_) => {}
             }
         }
-        self.nodes.sort_unstable();
+        self.nodes.sort_cold();
         if self.nodes.len() < self.quorum {
             let text = format!("failed to store segment {} on {} replicas; {cause}", self.spec.uid, self.quorum);
             return Err(BrokerError::new(ErrorKind::NotEnoughReplicas, text));

@@ -21,6 +21,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use walrus_client::protocol::status::{FailingRequest, RequestKind};
+use walrus_common::collections::SmallMap;
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::records::RecordFormat;
 use walrus_common::types::{Offset, PartitionId};
@@ -113,7 +114,7 @@ impl Failure {
 #[derive(Default)]
 pub struct Failures(Mutex<ByKind>);
 
-type ByKind = BTreeMap<RequestKind, BTreeMap<Key, Failure>>;
+type ByKind = SmallMap<RequestKind, BTreeMap<Key, Failure>>;
 
 impl Failures {
     /// Records that an attempt has failed for a reason that is not its client's fault.

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use walrus_common::collections::SortCold;
 use walrus_common::platform::clock::now_ms;
 use walrus_metadata::state::TopicConfig;
 
@@ -41,7 +42,7 @@ fn classify(log: &Log, partition: &Partition) -> Option<Early> {
 /// Returns all rollovers that are not early, and at most `per_owner` early ones for each owner. The oldest segments go
 /// first, so that every partition eventually gets its turn.
 fn select<T>(mut aged: Vec<(Option<Early>, T)>, per_owner: u64) -> Vec<T> {
-    aged.sort_by(|(a, _), (b, _)| a.cmp(b));
+    aged.sort_cold_by(|(a, _), (b, _)| a.cmp(b));
     let mut counts: BTreeMap<String, u64> = BTreeMap::new();
     let mut has_turn = |early: Early| {
         let count = counts.entry(early.owner).or_default();

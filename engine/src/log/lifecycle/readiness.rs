@@ -1,10 +1,11 @@
 //! Updates the [backlog](crate::log::catch_up) from the reports of partition leaders, until this node is ready.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use walrus_common::collections::SmallMap;
 use walrus_common::types::{NodeId, SegmentUid};
 use walrus_metadata::state::SegmentAt;
 
@@ -41,7 +42,7 @@ async fn confirm(log: &Arc<Log>, mut open: Vec<SegmentAt>) {
     // Ask only about segments whose leader has connected to this process. Until it has, the leader's report describes
     // the replica as it was before this node restarted, and could wrongly show it as caught up.
     open.retain(|at| log.replicas.get(at.uid).is_some_and(|replica| replica.reports.is_connected(*at)));
-    let mut by_leader = BTreeMap::<NodeId, BTreeSet<SegmentUid>>::new();
+    let mut by_leader = SmallMap::<NodeId, BTreeSet<SegmentUid>>::new();
     log.context.metadata.view(|state| {
         for (uid, info) in open.iter().filter_map(|at| Some((at.uid, state.segment(at.uid)?))) {
             by_leader.entry(info.leader).or_default().insert(uid);

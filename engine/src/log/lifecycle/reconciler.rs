@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use walrus_common::collections::SortCold;
 use walrus_common::platform::exec;
 use walrus_common::types::{NodeId, PartitionId, SegmentUid};
 use walrus_metadata::state::segment_spec::segment_spec;
@@ -274,7 +275,7 @@ fn replica_to_open(log: &Log, partition: &Partition, segment: &SegmentInfo) -> O
 /// Opens replicas on several threads. After a restart there can be thousands, and each file must be scanned.
 fn open_replicas(log: &Arc<Log>, mut replicas: Vec<SegmentSpec>) {
     // Open small files first, so that most partitions do not wait for the large ones.
-    replicas.sort_by_cached_key(|spec| Reverse(log.store.file_bytes(spec.uid)));
+    replicas.sort_cold_by_key(|spec| Reverse(log.store.file_bytes(spec.uid)));
     let threads = replicas.len().min(OPENERS);
     let replicas = Arc::new(Mutex::new(replicas));
     for _ in 0..threads {

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use walrus_common::collections::SortCold;
 use walrus_common::platform::allocator::release_free_pages;
 
 use super::producer_state::{PRODUCER_BYTES, RETRY_WINDOW};
@@ -87,7 +88,7 @@ impl ProducerBudget {
 
 /// Returns how many producers a user may keep, so that users who have `counts` keep at most `total` together.
 fn kept_per_user(mut counts: Vec<usize>, mut total: usize) -> usize {
-    counts.sort_unstable();
+    counts.sort_cold();
     for (index, count) in counts.iter().enumerate() {
         let equal_share = total / (counts.len() - index);
         if *count > equal_share {

@@ -34,7 +34,7 @@ pub const ENTRY_BYTES: usize = 100;
 const ENTRIES_PER_LOAN: usize = 256;
 
 /// Counts the transactions of one transactional id. A later transaction has a higher number.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct TransactionNumber(pub u64);
 

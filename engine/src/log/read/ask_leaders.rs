@@ -4,11 +4,12 @@
 //! arrives on the same stream as the records, so on a slow link it is just as late. The follower therefore uses another
 //! connection to ask the leader for the report from which the ISR is derived.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use walrus_common::collections::SmallMap;
 use walrus_common::types::{NodeId, SegmentUid};
 
 use crate::log::Log;
@@ -33,7 +34,7 @@ pub async fn run(log: Arc<Log>) {
 }
 
 async fn ask_leaders(log: &Arc<Log>) {
-    let mut by_leader: BTreeMap<NodeId, BTreeSet<SegmentUid>> = BTreeMap::new();
+    let mut by_leader: SmallMap<NodeId, BTreeSet<SegmentUid>> = SmallMap::new();
     for partition_id in log.follower_standing.partitions() {
         let last = log.context.metadata.view(|state| {
             let last = state.partition_by_id(partition_id)?.last();

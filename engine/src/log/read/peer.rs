@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use walrus_common::collections::SortCold;
 use walrus_common::records::RecordFormat;
 use walrus_common::types::{NodeId, SegmentUid};
 use walrus_metadata::state::State;
@@ -75,7 +76,7 @@ async fn read_sealed(
     let fetch = ReplicaRequest::Records { partition_id: partition.id, limits, index, swaps };
     let mut to_ask = replicas.to_vec();
     // This node comes last. It can help only if the replica has just moved here.
-    to_ask.sort_by_cached_key(|node_id| {
+    to_ask.sort_cold_by_key(|node_id| {
         let is_distant = log.distance_to_node(*node_id) != Distance::SameRack;
         (*node_id == log.context.config.node_id, log.is_unresponsive(*node_id), is_distant)
     });

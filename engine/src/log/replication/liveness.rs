@@ -7,11 +7,11 @@
 //! Conversely, a ping that is merely slow must not be recorded here as a failure. [`Liveness::long_unreachable`] allows
 //! a recovery to proceed without a node's records, so a false entry could lose data.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use walrus_common::collections::SmallMap;
 use walrus_common::types::NodeId;
 
 use super::local_replicas::LOST_AFTER;
@@ -28,7 +28,7 @@ struct Span {
 
 /// The nodes whose latest request failed.
 #[derive(Debug, Default)]
-pub struct Liveness(Mutex<BTreeMap<NodeId, Span>>);
+pub struct Liveness(Mutex<SmallMap<NodeId, Span>>);
 
 impl Liveness {
     /// Records the outcome of a request that has just ended.

@@ -10,6 +10,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use walrus_common::collections::SortCold;
 use walrus_common::platform::exec;
 use walrus_common::types::SegmentUid;
 use walrus_metadata::state::{Replica, SegmentAt};
@@ -182,7 +183,7 @@ impl LocalReplicas {
     /// Returns the sorted ids of the replicas that failed to open.
     pub fn unreadable(&self) -> Vec<SegmentUid> {
         let mut unreadable: Vec<SegmentUid> = self.unreadable.lock().keys().copied().collect();
-        unreadable.sort_unstable();
+        unreadable.sort_cold();
         unreadable
     }
 

@@ -10,7 +10,7 @@
 //!
 //! **Invariant:** the task has no work for a sleeping partition. The simulation checks that in every round.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -143,13 +143,13 @@ impl Schedule {
 pub struct Retries {
     round: Duration,
     /// The length of the current delay in rounds, and its end.
-    delays: BTreeMap<PartitionId, (u32, Instant)>,
+    delays: HashMap<PartitionId, (u32, Instant)>,
 }
 
 impl Retries {
     /// `round` is the first delay. Each further failure doubles it.
     pub fn new(round: Duration) -> Self {
-        Retries { round, delays: BTreeMap::new() }
+        Retries { round, delays: HashMap::new() }
     }
 
     pub fn allows(&self, id: PartitionId) -> bool {

@@ -12,6 +12,7 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use serde::Serialize;
+use walrus_common::collections::SortCold;
 use walrus_common::level::Levels;
 use walrus_common::types::{NodeId, SegmentUid};
 use walrus_metadata::MetadataError;
@@ -129,7 +130,7 @@ pub(super) fn run(out: &mut impl Write, dir: &Path, options: Options<'_>) -> Res
         stops_transactions: metadata.state.topics.contains_key(TRANSACTIONS.name),
         left_in_bucket,
     };
-    report.partitions.sort_by(|a, b| a.partition.cmp(&b.partition));
+    report.partitions.sort_cold_by(|a, b| a.partition.cmp(&b.partition));
     if !options.json {
         report.print(out)?;
         out.flush()?;

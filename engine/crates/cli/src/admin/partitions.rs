@@ -1,10 +1,11 @@
 //! The offsets, health and disk use of all partitions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use kafka_protocol::messages::DescribeLogDirsRequest;
 use kafka_protocol::messages::describe_log_dirs_response::DescribeLogDirsResult;
 use walrus_client::protocol::status::{Condition, PartitionRow};
+use walrus_common::collections::SmallMap;
 use walrus_common::types::split_partition;
 
 use super::{count, parse_reply};
@@ -72,7 +73,7 @@ impl Partitions {
 
 /// The data directories of the nodes that responded, by node id.
 #[derive(Debug)]
-pub(super) struct Disks(BTreeMap<i32, Vec<DescribeLogDirsResult>>);
+pub(super) struct Disks(SmallMap<i32, Vec<DescribeLogDirsResult>>);
 
 impl Disks {
     pub(super) fn load(cluster: &mut Cluster, nodes: impl IntoIterator<Item = i32>, output: &Output) -> Self {
@@ -87,9 +88,9 @@ impl Disks {
 
     /// Returns the bytes of all replicas, by topic and partition. Returns `None` if no node listed a directory, which
     /// is the answer to a user who may not describe the cluster.
-    pub(super) fn bytes_by_partition(&self) -> Option<BTreeMap<(&str, i32), u64>> {
+    pub(super) fn bytes_by_partition(&self) -> Option<HashMap<(&str, i32), u64>> {
         self.0.values().flatten().next()?;
-        let mut sizes = BTreeMap::new();
+        let mut sizes = HashMap::new();
         for topic in self.0.values().flatten().flat_map(|directory| &directory.topics) {
             for replica in &topic.partitions {
                 *sizes.entry((topic.name.as_str(), replica.partition_index)).or_default() +=

@@ -1,7 +1,7 @@
 //! Routes requests to the nodes of a cluster, and retries them.
 
 use std::any::Any;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
@@ -15,6 +15,7 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::Request;
 use walrus_client::ClientConfig;
 use walrus_common::address::host_port;
+use walrus_common::collections::{SmallMap, SortCold};
 use walrus_security::Scram;
 
 use super::connection::{Connection, Mechanism};
@@ -40,9 +41,9 @@ pub(crate) enum To<'a> {
 pub(crate) struct Cluster {
     config: ClientConfig,
     /// The advertised address of each node in the latest metadata.
-    nodes: BTreeMap<i32, String>,
+    nodes: SmallMap<i32, String>,
     /// Open connections by address.
-    connections: BTreeMap<String, Connection>,
+    connections: SmallMap<String, Connection>,
     /// The addresses whose latest request got no response. [`To::Any`] tries them last.
     failed: BTreeSet<String>,
     /// The order in which a login tries the mechanisms.
@@ -59,8 +60,8 @@ impl Cluster {
     pub(crate) fn connect_with(config: &ClientConfig, mechanism: Option<Mechanism>) -> Result<Self, KafkaError> {
         let mut cluster = Cluster {
             config: config.clone(),
-            nodes: BTreeMap::new(),
-            connections: BTreeMap::new(),
+            nodes: SmallMap::new(),
+            connections: SmallMap::new(),
             failed: BTreeSet::new(),
             mechanisms: mechanism.map_or_else(|| Scram::ALL.map(Mechanism::Scram).into(), |only| vec![only]),
         };
@@ -180,7 +181,7 @@ impl Cluster {
         let ask = |index| ListOffsetsPartition::default().with_partition_index(index).with_timestamp(timestamp);
         let mut found = BTreeMap::new();
         self.retry(|cluster| {
-            let mut requests = BTreeMap::<i32, Vec<ListOffsetsTopic>>::new();
+            let mut requests = SmallMap::<i32, Vec<ListOffsetsTopic>>::new();
             for (name, topic) in cluster.try_topics(&names)? {
                 let missing = wanted[name].iter().copied().filter(|index| !found.contains_key(&(name, *index)));
                 for (leader, led) in by_leader(&topic, missing)? {
@@ -228,7 +229,7 @@ impl Cluster {
         self.nodes =
             response.brokers.iter().map(|node| (node.node_id.0, host_port(&node.host, node.port as u16))).collect();
         for topic in &mut response.topics {
-            topic.partitions.sort_by_key(|partition| partition.partition_index);
+            topic.partitions.sort_cold_by_key(|partition| partition.partition_index);
         }
         Ok(response)
     }
@@ -244,7 +245,7 @@ impl Cluster {
         topics: &[&'a str],
     ) -> Result<BTreeMap<&'a str, MetadataResponseTopic>, KafkaError> {
         let described = self.try_metadata(Some(topics))?.topics.into_iter();
-        let mut described: BTreeMap<_, _> = described.map(|found| (name_of(&found).to_owned(), found)).collect();
+        let mut described: HashMap<_, _> = described.map(|found| (name_of(&found).to_owned(), found)).collect();
         let take = |&topic: &&'a str| {
             let found = described.remove(topic);
             let found = found.filter(|found| found.error_code != ResponseError::UnknownTopicOrPartition.code());
@@ -263,7 +264,7 @@ impl Cluster {
         let mut seen = BTreeSet::new();
         let mut addrs: Vec<String> =
             configured.chain(self.nodes.values().cloned()).filter(|addr| seen.insert(addr.clone())).collect();
-        addrs.sort_by_key(|addr| self.failed.contains(addr));
+        addrs.sort_cold_by_key(|addr| self.failed.contains(addr));
         let last = addrs.pop().expect("splitting yields at least one address");
         for addr in &addrs {
             match self.call_addr(addr, request) {
@@ -316,9 +317,9 @@ impl Cluster {
 pub(crate) fn by_leader(
     topic: &MetadataResponseTopic,
     partitions: impl IntoIterator<Item = i32>,
-) -> Result<BTreeMap<i32, Vec<i32>>, KafkaError> {
+) -> Result<SmallMap<i32, Vec<i32>>, KafkaError> {
     let name = || name_of(topic).to_owned();
-    let mut led = BTreeMap::<i32, Vec<i32>>::new();
+    let mut led = SmallMap::<i32, Vec<i32>>::new();
     for partition in partitions {
         match usize::try_from(partition).ok().and_then(|index| topic.partitions.get(index)) {
             None => return Err(KafkaError::NoPartition { topic: name(), partition, count: topic.partitions.len() }),

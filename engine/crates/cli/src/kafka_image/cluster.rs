@@ -4,6 +4,7 @@ use std::io::{self, Write};
 
 use kafka_protocol::messages::api_versions_response::ApiVersion;
 use kafka_protocol::messages::{ApiKey, ApiVersionsRequest};
+use walrus_common::collections::SortCold;
 
 use super::bootstrap::Bootstrap;
 use crate::failure::Failure;
@@ -32,7 +33,7 @@ pub(super) fn print_api_versions(bootstrap: &Bootstrap) -> Result<(), Failure> {
         let to = if brokers.len() == 1 { To::Any } else { To::Node(id) };
         let mut response = cluster.call(to, &ApiVersionsRequest::default())?;
         check(response.error_code, None)?;
-        response.api_keys.sort_by_key(|api| api.api_key);
+        response.api_keys.sort_cold_by_key(|api| api.api_key);
         let apis = response.api_keys.iter().map(describe).collect::<Vec<_>>().join(",\n");
         let address = format!("{}:{}", broker.host, broker.port);
         let rack = broker.rack.as_deref().unwrap_or("null");

@@ -9,6 +9,7 @@ use kafka_protocol::ResponseError;
 use kafka_protocol::messages::create_topics_request::{CreatableTopic, CreatableTopicConfig};
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use kafka_protocol::messages::{BrokerId, CreateTopicsRequest, DeleteTopicsRequest};
+use walrus_common::collections::SortCold;
 
 use super::bootstrap::Bootstrap;
 use crate::failure::Failure;
@@ -78,7 +79,7 @@ impl TopicsArgs {
         let mut topics = cluster.metadata(None)?.topics;
         topics.retain(|topic| wanted.is_none_or(|name| name == name_of(topic)));
         topics.retain(|topic| !(self.exclude_internal && topic.is_internal));
-        topics.sort_by(|a, b| name_of(a).cmp(name_of(b)));
+        topics.sort_cold_by(|a, b| name_of(a).cmp(name_of(b)));
         if self.list {
             // Without topics, Kafka prints an empty line too.
             return Ok(writeln!(io::stdout(), "{}", topics.iter().map(name_of).collect::<Vec<_>>().join("\n"))?);

@@ -13,6 +13,7 @@ use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::fetch_response::{AbortedTransaction, PartitionData};
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use walrus_client::ClientConfig;
+use walrus_common::collections::SmallMap;
 use walrus_common::records::kafka::{Decoder, DecoderLimits, Header, RecordView, batches, has_checksum, views};
 
 use super::remote::RemoteTopic;
@@ -250,7 +251,7 @@ impl Fetcher<'_> {
     }
 
     fn fetch_all(&mut self, wait: Duration, round: &mut Round) -> Result<(), Failure> {
-        let mut by_leader = BTreeMap::<i32, Vec<FetchPartition>>::new();
+        let mut by_leader = SmallMap::<i32, Vec<FetchPartition>>::new();
         for (&partition, range) in &self.ranges {
             let leader = self.topic.partitions[partition as usize].leader_id.0;
             if leader < 0 {

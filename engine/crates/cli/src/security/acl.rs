@@ -7,6 +7,7 @@ use kafka_protocol::messages::create_acls_request::AclCreation;
 use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
 use kafka_protocol::messages::{CreateAclsRequest, DeleteAclsRequest, DescribeAclsRequest, DescribeAclsResponse};
 use serde_json::{Value, json};
+use walrus_common::collections::SortCold;
 use walrus_security::SecurityError;
 use walrus_security::acl::{Acl, AclFilter, Operation, PatternType, Permission, Resource, ResourceType, WILDCARD};
 
@@ -207,7 +208,7 @@ pub(crate) fn describe_foreign(cluster: &mut Cluster) -> Result<Vec<String>, Kaf
             ));
         }
     }
-    lines.sort();
+    lines.sort_cold();
     Ok(lines)
 }
 

@@ -10,6 +10,7 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 use walrus_client::protocol::{SeekTo, TopicSettings};
+use walrus_common::collections::SortCold;
 
 pub(crate) use self::args::VerbCommand;
 pub(crate) use self::bulk::BulkError;
@@ -190,7 +191,7 @@ fn table(objects: &[Value], output: &Output) -> io::Result<()> {
         }
     }
     // Put the identifying columns first.
-    columns.sort_by_key(|column| match column.as_str() {
+    columns.sort_cold_by_key(|column| match column.as_str() {
         "topic" | "group" | "node" | "node_id" => 0,
         "partition" | "rack" | "min_level" => 1,
         "incoming_bytes" | "incoming_segments" => 3,

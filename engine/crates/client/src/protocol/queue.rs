@@ -4,6 +4,7 @@ use std::fmt;
 use std::ops::RangeInclusive;
 
 use bytes::BufMut;
+use walrus_common::collections::SortCold;
 use walrus_common::records::{PREFIX_BYTES, Records, put_prefix};
 use walrus_common::topic_settings::digits;
 
@@ -68,7 +69,7 @@ impl<'a> OffsetList<'a> {
     /// Returns the text of the shortest list with these offsets, which may be in any order.
     pub fn format(offsets: impl IntoIterator<Item = u64>) -> String {
         let mut offsets: Vec<u64> = offsets.into_iter().collect();
-        offsets.sort_unstable();
+        offsets.sort_cold();
         offsets.dedup();
         let items = offsets.chunk_by(|a, b| b - a == 1).map(|run| match run {
             [first, .., last] => format!("{first}-{last}"),

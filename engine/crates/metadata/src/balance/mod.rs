@@ -9,6 +9,7 @@ mod leaders;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use walrus_common::collections::SmallMap;
 use walrus_common::types::{NodeId, PartitionId, Rotation, SegmentUid};
 
 use self::leaders::Led;
@@ -68,7 +69,7 @@ pub struct Handover {
 #[derive(Debug, Default)]
 pub struct Plan {
     /// The handovers, by current leader.
-    pub handovers: BTreeMap<NodeId, Vec<Handover>>,
+    pub handovers: SmallMap<NodeId, Vec<Handover>>,
     /// The plan was cut off at its size limit, so another one should follow.
     pub is_partial: bool,
 }
@@ -121,7 +122,7 @@ pub fn plan_handovers(state: &State, leases: &Leases, load: impl Fn(PartitionId)
 /// Adds the partitions whose next segment would have other followers, because a node or a rack has been added or has
 /// returned.
 fn replace_followers(state: &State, leases: &Leases, partitions: Vec<&PartitionInfo>, plan: &mut Plan) {
-    let mut next_sets: BTreeMap<(NodeId, u32), Vec<Replica>> = BTreeMap::new();
+    let mut next_sets: SmallMap<(NodeId, u32), Vec<Replica>> = SmallMap::new();
     let is_misplaced = |partition: &&PartitionInfo| {
         let (last, config) = (partition.last(), &state.topic_of(partition).config);
         let next = next_sets

@@ -1,7 +1,7 @@
 //! Enforces the limit on the number of partitions for requests that race through different nodes. Only the Raft leader
 //! sees all of them.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::OnceLock;
 
 use parking_lot::Mutex;
@@ -18,7 +18,7 @@ pub(super) struct PartitionLimit {
     /// The limit, and the topics whose creation is exempt from it.
     limit: OnceLock<(usize, &'static [&'static str])>,
     /// The partitions of the proposals that are not applied yet, by owner.
-    reserved: Mutex<BTreeMap<Option<String>, usize>>,
+    reserved: Mutex<HashMap<Option<String>, usize>>,
     owners: Mutex<OwnerIndex>,
 }
 

@@ -4,8 +4,9 @@
 //! algorithm is run once from each node, which finds the best cover if it has at most two nodes besides the dead ones.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
+use walrus_common::collections::SmallMap;
 use walrus_common::types::NodeId;
 
 /// A failing link: the first node's probes of the second one fail.
@@ -37,7 +38,7 @@ pub(super) fn choose(
 /// Keeps adding to `cover` the node with the most links that still fail.
 fn cover(links: &BTreeSet<Link>, mut cover: BTreeSet<NodeId>, leader: Option<NodeId>) -> BTreeSet<NodeId> {
     loop {
-        let mut peers: BTreeMap<NodeId, BTreeSet<NodeId>> = BTreeMap::new();
+        let mut peers: SmallMap<NodeId, BTreeSet<NodeId>> = SmallMap::new();
         for (from, to) in links.iter().filter(|(from, to)| !cover.contains(from) && !cover.contains(to)) {
             peers.entry(*from).or_default().insert(*to);
             peers.entry(*to).or_default().insert(*from);

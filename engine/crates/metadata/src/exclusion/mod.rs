@@ -20,12 +20,13 @@
 mod choice;
 pub(crate) mod probes;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
+use walrus_common::collections::SmallMap;
 use walrus_common::types::NodeId;
 
 use crate::raft::RaftNode;
@@ -47,11 +48,11 @@ pub(crate) struct Links {
 #[derive(Default)]
 struct Inner {
     /// For each node in the last round of probes: how many have failed in a row.
-    failures: BTreeMap<Incarnation, u32>,
+    failures: SmallMap<Incarnation, u32>,
     /// The last report of each node: the nodes that it cannot use, and when the report arrived.
-    reports: BTreeMap<Incarnation, (Vec<Incarnation>, Instant)>,
+    reports: SmallMap<Incarnation, (Vec<Incarnation>, Instant)>,
     /// The nodes that this voter excludes.
-    excluded: BTreeMap<NodeId, Excluded>,
+    excluded: SmallMap<NodeId, Excluded>,
     /// When a voter last replied that it excludes this node.
     told_at: Option<Instant>,
 }

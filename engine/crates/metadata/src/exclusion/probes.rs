@@ -3,12 +3,13 @@
 //! A probe does what replication and forwarding need: it opens a connection, and sends more than a packet each way. A
 //! report is small and takes the control connection, so it arrives if a lease request would.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
+use walrus_common::collections::SmallMap;
 use walrus_common::types::NodeId;
 use walrus_peer::control;
 use walrus_peer::handshake::Purpose;
@@ -131,7 +132,7 @@ impl Links {
         let mut inner = self.inner.lock();
         let count =
             |(node, has_passed)| (node, if has_passed { 0 } else { inner.failures.get(&node).unwrap_or(&0) + 1 });
-        let failures: BTreeMap<Incarnation, u32> = round.into_iter().map(count).collect();
+        let failures: SmallMap<Incarnation, u32> = round.into_iter().map(count).collect();
         inner.failures = failures;
         (inner.failing().collect(), inner.failures.values().any(|failures| (1..FAILED_PROBES).contains(failures)))
     }

@@ -8,6 +8,7 @@ use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::sync::Notify;
+use walrus_common::collections::SmallMap;
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::platform::clock::Instant;
 use walrus_common::types::NodeId;
@@ -49,7 +50,7 @@ struct Leading {
     limit: Option<Duration>,
     /// By requested or inherited length: when the last lease of that length expires.
     lengths: BTreeMap<Duration, Instant>,
-    nodes: BTreeMap<NodeId, Grantee>,
+    nodes: SmallMap<NodeId, Grantee>,
     /// Nodes whose renewals are rejected, so that their leases expire.
     withheld: BTreeSet<NodeId>,
 }

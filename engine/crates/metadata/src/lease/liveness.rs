@@ -5,10 +5,11 @@
 //!
 //! The list is a hint for routing and reporting. It proves neither that a lease has expired nor that a node has data.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use walrus_common::collections::SmallMap;
 use walrus_common::platform::clock::Instant;
 use walrus_common::types::NodeId;
 
@@ -25,7 +26,7 @@ struct Inner {
     unreachable: Vec<Incarnation>,
     excluded: Vec<NodeId>,
     /// On the Raft leader: when each incarnation becomes unreachable unless it asks again.
-    deadlines: BTreeMap<Incarnation, Instant>,
+    deadlines: SmallMap<Incarnation, Instant>,
     /// The term and the time of the last list that this node made.
     listed: Option<(u64, Instant)>,
 }

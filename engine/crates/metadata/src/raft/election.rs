@@ -8,6 +8,7 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::time::timeout;
+use walrus_common::collections::SortCold;
 use walrus_peer::backoff::Backoff;
 
 use super::RaftNode;
@@ -164,7 +165,7 @@ impl RaftNode {
             .filter(|id| *id != self.raft_id() && live.contains_key(&node_of(*id)))
             .collect();
         let full = self.granter.full();
-        voters.sort_by_key(|id| (full.contains(&node_of(*id)), std::cmp::Reverse(replicated(id))));
+        voters.sort_cold_by_key(|id| (full.contains(&node_of(*id)), std::cmp::Reverse(replicated(id))));
         voters
     }
 }

@@ -11,6 +11,7 @@ use std::ops::Deref;
 use std::sync::OnceLock;
 
 use serde::{Deserialize, Serialize};
+use walrus_common::collections::SortCold;
 use walrus_common::level::Level;
 
 use crate::acl::{Acl, Index, Rules};
@@ -148,7 +149,7 @@ impl Access {
             user.credentials.retain(|old| old.scram() != credential.scram());
             user.credentials.push(credential.clone());
         }
-        user.credentials.sort_by_key(Credential::scram);
+        user.credentials.sort_cold_by_key(Credential::scram);
         if level >= Level::NEWEST_PASSWORD {
             user.superseded = user.credentials.iter().find(|old| !credentials.contains(old)).map(Credential::scram);
         }

@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
+use walrus_common::collections::SortCold;
 
 use super::QuotaKind;
 use crate::acl::is_name;
@@ -33,7 +34,7 @@ impl Entity {
     pub fn from_parts<'a>(parts: impl IntoIterator<Item = (&'a str, Option<&'a str>)>) -> Option<Self> {
         let owned = |name: Option<&str>| name.map(str::to_owned);
         let mut parts: Vec<_> = parts.into_iter().take(3).collect();
-        parts.sort_unstable();
+        parts.sort_cold();
         match parts[..] {
             [(Self::USER, user)] => Some(Entity::User(owned(user))),
             [(Self::CLIENT_ID, id), (Self::USER, user)] => Some(Entity::UserAndClientId(owned(user), owned(id))),

@@ -17,6 +17,7 @@ use hyper::StatusCode;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
+use walrus_common::collections::SortCold;
 use walrus_common::records::kafka::ClipLimits;
 use walrus_common::types::Offset;
 use walrus_metadata::state::{Loss, Phase};
@@ -157,7 +158,7 @@ impl Api {
                 ranked.extend(found.map(|info| (snapshot.high_watermark(info) <= info.first_offset(), info.index)));
             });
         }
-        ranked.sort_unstable();
+        ranked.sort_cold();
         ranked.into_iter().take(BROWSED_PARTITIONS_MAX).map(|(_, index)| (index, from)).collect()
     }
 
@@ -210,7 +211,7 @@ impl Api {
 
     /// Returns the newest records after the sources' positions, and how many were left out before them.
     async fn tail(&self, session: &Session, sources: &mut Vec<Source>) -> Value {
-        sources.sort_by_key(|source| Reverse(source.stored.end.since(source.from)));
+        sources.sort_cold_by_key(|source| Reverse(source.stored.end.since(source.from)));
         let active = sources.iter().take(TAIL_PARTITIONS_MAX).filter(|source| source.from < source.stored.end).count();
         let waiting = sources.split_off(active);
         for source in sources.iter_mut() {
@@ -249,7 +250,7 @@ impl Api {
             });
         }
         *sources = reads.join_all().await;
-        sources.sort_by_key(|source| source.index);
+        sources.sort_cold_by_key(|source| source.index);
     }
 }
 

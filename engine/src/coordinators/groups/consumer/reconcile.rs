@@ -1,10 +1,11 @@
 //! The second half of a heartbeat: computing the targets, moving the member towards its own, and responding.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use walrus_common::collections::SortCold;
 use walrus_common::platform::clock::now_ms;
 
 use super::assignors::{self, Subscriber};
@@ -58,12 +59,12 @@ impl ConsumerGroup {
         }
         let mut members: Vec<_> = self.members.iter().map(|(id, member)| (id, &member.stored)).collect();
         // A static member keeps its position, and thus its range, when it restarts with another member id.
-        members.sort_by_key(|&(_, member)| &member.instance_id);
+        members.sort_cold_by_key(|&(_, member)| &member.instance_id);
         let topic_ids = self.subscriptions.iter().map(|subscription| {
             let ids = subscription.topics().filter_map(|topic| Some(existing.get(topic)?.id));
             (Arc::as_ptr(subscription), ids.collect())
         });
-        let topic_ids: BTreeMap<_, BTreeSet<_>> = topic_ids.collect();
+        let topic_ids: HashMap<_, BTreeSet<_>> = topic_ids.collect();
         let subscribers = members.iter().map(|(_, member)| Subscriber {
             topics: &topic_ids[&Arc::as_ptr(&member.subscription)],
             previous: &member.target,

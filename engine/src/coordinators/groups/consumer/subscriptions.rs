@@ -1,6 +1,6 @@
 //! The distinct subscriptions of a group. The members of an application usually have the same one, and share its copy.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use super::decrement;
@@ -56,7 +56,7 @@ impl Subscriptions {
     /// Panics unless exactly these members are counted, and each keeps the shared copy. Returns the sum of their
     /// [`record_bytes`].
     pub(super) fn check<'a>(&self, of_members: impl Iterator<Item = &'a Arc<Subscription>>) -> usize {
-        let mut members = BTreeMap::new();
+        let mut members = HashMap::new();
         of_members.for_each(|copy| *members.entry(Arc::as_ptr(copy)).or_default() += 1);
         assert_eq!(members, self.copies.iter().map(|(copy, usage)| (Arc::as_ptr(copy), usage.members)).collect());
         let mut topics = BTreeMap::new();

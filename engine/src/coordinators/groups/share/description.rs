@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
+use walrus_common::collections::SortCold;
 use walrus_common::types::{Offset, PartitionId};
 use walrus_metadata::state::{PartitionInfo, State as Metadata};
 
@@ -175,7 +176,7 @@ impl ShareGroup {
             Some(SharePartitionDescription::of(partition, metadata.partition_by_id(*id)?, holders.as_ref(), now))
         });
         let mut partitions: Vec<_> = partitions.collect();
-        partitions.sort_by(|a, b| (&a.topic, a.index).cmp(&(&b.topic, b.index)));
+        partitions.sort_cold_by(|a, b| (&a.topic, a.index).cmp(&(&b.topic, b.index)));
         ShareDescription {
             group: name.to_owned(),
             epoch: self.epoch,

@@ -23,6 +23,7 @@ use std::sync::Arc;
 
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use walrus_common::collections::SortCold;
 use walrus_common::types::{Offset, PartitionId};
 use walrus_metadata::state::State as Metadata;
 
@@ -199,7 +200,7 @@ impl ShareGroup {
     fn excess_subscriptions(&self, metadata: &Metadata) -> impl Iterator<Item = &str> {
         let is_idle = |topic: &str| !metadata.topics.contains_key(topic) && !self.has_subscriber(topic);
         let mut idle: Vec<_> = self.topics.iter().filter(|(topic, _)| is_idle(topic)).collect();
-        idle.sort_by_key(|(_, newest)| Reverse(**newest));
+        idle.sort_cold_by_key(|(_, newest)| Reverse(**newest));
         idle.into_iter().skip(IDLE_SUBSCRIPTIONS_MAX).map(|(topic, _)| topic.as_str())
     }
 

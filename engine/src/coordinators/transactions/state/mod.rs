@@ -7,13 +7,14 @@
 
 mod events;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
+use walrus_common::collections::SortCold;
 use walrus_common::types::Offset;
 use walrus_common::wall_clock::WallClock;
 
@@ -238,8 +239,8 @@ impl State {
         // were gone by then, Flink could not tell that the commit had succeeded.
         let is_old = |record: &Record| idle_ms(record) > retention_ms(record).max(2 * u64::from(record.timeout_ms));
         let mut old: Vec<_> = records.filter(|(_, record)| record.is_idle() && is_old(record)).collect();
-        old.sort_by_key(|(_, record)| record.used_ms);
-        let mut excess_by_owner = BTreeMap::new();
+        old.sort_cold_by_key(|(_, record)| record.used_ms);
+        let mut excess_by_owner = HashMap::new();
         let expired = old.into_iter().filter(|&(id, record)| {
             let own_excess = excess_by_owner.entry(record.owner.as_deref()).or_insert_with(|| excess_of(record));
             let is_expired = excess > 0 || *own_excess > 0 || idle_ms(record) > RETENTION_MS;

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
+use walrus_common::collections::SmallMap;
 use walrus_common::types::NodeId;
 use walrus_metadata::balance::{Handover, Leases, plan_handovers};
 
@@ -78,14 +79,14 @@ fn warn_of_critical_rack(log: &Log, known: &mut Option<String>) {
 }
 
 /// Sends a [`ReplicaRequest::BriefReport`] to the nodes.
-pub async fn brief_reports(log: &Arc<Log>, nodes: BTreeSet<NodeId>, load: bool) -> BTreeMap<NodeId, ReplicaReport> {
+pub async fn brief_reports(log: &Arc<Log>, nodes: BTreeSet<NodeId>, load: bool) -> SmallMap<NodeId, ReplicaReport> {
     in_sync::reports(log, nodes, &ReplicaRequest::BriefReport { load }, REPORT_TIMEOUT).await
 }
 
 /// Returns `nodes` if the same processes have reported and none of them is stopping.
 pub fn all_running(
     nodes: BTreeMap<NodeId, u64>,
-    reports: &BTreeMap<NodeId, ReplicaReport>,
+    reports: &SmallMap<NodeId, ReplicaReport>,
 ) -> Option<BTreeMap<NodeId, u64>> {
     let is_running = |(node_id, incarnation_id): (&NodeId, &u64)| {
         reports.get(node_id).is_some_and(|report| report.incarnation_id == *incarnation_id && !report.is_stopping)
@@ -143,7 +144,7 @@ impl Balancer {
 }
 
 /// Sends the handovers to their leaders, one request at a time. Returns true if all have been carried out.
-pub async fn request(log: &Arc<Log>, by_leader: BTreeMap<NodeId, Vec<Handover>>) -> bool {
+pub async fn request(log: &Arc<Log>, by_leader: SmallMap<NodeId, Vec<Handover>>) -> bool {
     let mut is_done = true;
     for (node_id, handovers) in by_leader {
         for some in handovers.chunks(HANDOVERS_MAX) {

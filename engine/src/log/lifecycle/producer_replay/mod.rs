@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use walrus_common::collections::SortCold;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::clock::now_ms;
@@ -97,7 +98,7 @@ pub async fn committed_batches(
         let Some(open) = open else { return Ok(None) };
         (open, chain.last().base_offset, producers.batches(idle_max).collect::<Vec<_>>())
     };
-    listed.sort_unstable_by_key(|(offset, _)| *offset);
+    listed.sort_cold_by_key(|(offset, _)| *offset);
     if let Some((newest, _)) = listed.last().filter(|(newest, _)| *newest >= base_offset) {
         let committed =
             tokio::time::timeout(log.context.scaled(COMMIT_TIMEOUT), open.wait_committed(*newest - base_offset + 1));

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use walrus_common::collections::SortCold;
 use walrus_common::types::NodeId;
 use walrus_metadata::state::{Closing, Replica};
 
@@ -62,7 +63,7 @@ fn targets(log: &Log, recovery: &Recovery, answers: &[Option<FenceResult>], end:
         let mut others: Vec<NodeId> = state.nodes.keys().copied().filter(|node_id| !in_set(node_id)).collect();
         // Try departing nodes after the others, and unreachable ones last. An operator may shut a departing node down
         // before the seal shows that it has a new replica, which would then be lost.
-        others.sort_by_key(|node_id| (unreachable.contains(node_id), state.leaving.contains(node_id)));
+        others.sort_cold_by_key(|node_id| (unreachable.contains(node_id), state.leaving.contains(node_id)));
         others
     });
     of_set.chain(others.into_iter().map(|node_id| (node_id, 0))).collect()

@@ -27,6 +27,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+use walrus_common::collections::SortCold;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::exec;
@@ -275,7 +276,7 @@ fn turn(log: &Log, state: &State, surviving: &[Replica], uid: SegmentUid) -> u32
     let first = (uid.partition_id.0 + uid.position()) as usize % ring.len().max(1);
     ring.rotate_left(first);
     let staying: Vec<Replica> = surviving.iter().filter(|one| !state.leaving.contains(&one.node_id)).cloned().collect();
-    ring.sort_by_key(|node_id| state.replicas_in_rack_of(*node_id, &staying));
+    ring.sort_cold_by_key(|node_id| state.replicas_in_rack_of(*node_id, &staying));
     ring.iter().position(|node_id| *node_id == log.context.config.node_id).unwrap_or(0) as u32
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
+use walrus_common::collections::SortCold;
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::platform::exec;
 use walrus_common::types::{Epoch, SegmentUid};
@@ -152,7 +153,7 @@ async fn fetch(log: &Arc<Log>, partition: &Partition, info: &SegmentInfo, from: 
     let mut sources: Vec<_> =
         info.replicas.iter().filter(|replica| replica.node_id != log.context.config.node_id).collect();
     // Try unresponsive nodes last. Otherwise every fetch could first wait for the timeout of an unreachable node.
-    sources.sort_by_cached_key(|replica| log.is_unresponsive(replica.node_id));
+    sources.sort_cold_by_key(|replica| log.is_unresponsive(replica.node_id));
     for replica in sources {
         let read = ReplicaRequest::Read { spec, from, max_bytes: FETCH_BYTES };
         if let Ok((ReplicaResponse::Batches { end_index, .. }, bytes)) =

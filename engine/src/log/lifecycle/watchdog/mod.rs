@@ -1,12 +1,13 @@
 //! Monitors the segments that this node leads, and rolls over those that are stalled or under-replicated.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::Instant;
+use walrus_common::collections::SortCold;
 use walrus_common::types::{NodeId, PartitionId};
 use walrus_metadata::state::{PartitionIndex, PartitionInfo, Replica, State};
 use walrus_store::Segment;
@@ -187,7 +188,7 @@ fn transfer_time(batch_bytes_max: u64, uncommitted_bytes: u64) -> Duration {
 struct ReplicaSetMonitor {
     /// The partitions that this node leads. Thousands share a replica set, which is assessed once for all of them.
     led: PartitionIndex<ReplicaSet>,
-    under_replicated_since: BTreeMap<ReplicaSet, Instant>,
+    under_replicated_since: HashMap<ReplicaSet, Instant>,
     with_failed_replica: BTreeSet<PartitionId>,
     rolled_at: HashMap<PartitionId, Instant>,
     /// When each partition was last rolled over because a replica had failed.
@@ -202,7 +203,7 @@ impl ReplicaSetMonitor {
     async fn check(&mut self, log: &Arc<Log>) {
         let mut due = self.failed(log);
         due.extend(self.under_replicated(log).await);
-        due.sort_by_key(|partition| partition.id);
+        due.sort_cold_by_key(|partition| partition.id);
         due.dedup_by_key(|partition| partition.id);
         if !due.is_empty() {
             tracing::info!(partitions = due.len(), "rolling over under-replicated segments");
@@ -300,7 +301,7 @@ fn over(time: Option<Duration>, limit: Duration) -> bool {
 }
 
 /// The replicas of an open segment, and the number that its topic requires.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct ReplicaSet {
     replicas: Vec<Replica>,
     target: usize,

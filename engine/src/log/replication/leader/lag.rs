@@ -6,13 +6,14 @@
 //!
 //! Lock order: a segment's progress, then the list.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use walrus_common::collections::SmallMap;
 use walrus_common::types::{NodeId, SegmentUid};
 use walrus_store::Segment;
 
@@ -46,11 +47,13 @@ pub(super) enum Tracking {
 
 /// The queues of all nodes that have followed this one.
 #[derive(Default)]
-pub(super) struct Queues(Mutex<BTreeMap<NodeId, Arc<ReplicaQueue>>>);
+pub(super) struct Queues(Mutex<SmallMap<NodeId, Arc<ReplicaQueue>>>);
 
 impl Queues {
     pub(super) fn track(&self, leading: &LedSegment) {
-        self.0.lock().extend(leading.queues.iter().map(|queue| (queue.node_id(), Arc::clone(queue))));
+        for queue in &leading.queues {
+            self.0.lock().insert(queue.node_id(), Arc::clone(queue));
+        }
         for (follower, queue) in leading.progress.lock().followers.iter_mut().zip(&leading.queues) {
             follower.tracking = Tracking::Listed;
             queue.may_lag.lock().insert(leading.at.uid);

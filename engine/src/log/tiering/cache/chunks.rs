@@ -9,7 +9,7 @@
 //! - Unread records are dropped only in exchange for [`READ_PER_DROPPED`] times as many that were read, or if the cache
 //!   has stalled, because its chunks are abandoned.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -120,7 +120,7 @@ struct Contents {
     /// By the chunk's first offset.
     ready: BTreeMap<Key, Cached>,
     /// By the offset that was asked for. A load that has failed stays until a reader has seen its error.
-    loads: BTreeMap<Key, Option<(BrokerError, Instant)>>,
+    loads: HashMap<Key, Option<(BrokerError, Instant)>>,
     /// Number of unread bytes that may be dropped. It grows by one for every `READ_PER_DROPPED` bytes that are read.
     credit_bytes: u64,
     /// When unread records were last read, or dropped because of a stall.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use walrus_bucket::{BucketError, Folder, Manifest, ObjectName, SegmentObject, tile};
+use walrus_common::collections::SortCold;
 use walrus_common::types::{Offset, PartitionId, SegmentUid};
 use walrus_metadata::state::{Attempt, Offloaded};
 
@@ -45,7 +46,7 @@ impl Listing {
         // Sort the candidates by preference. Objects that exist and are intact come first. Among those, prefer the ones
         // that the lost manifest could have named, which excludes later attempts. Then prefer the newest attempt,
         // because its object replaced those of earlier ones.
-        candidates.sort_by_key(|object| {
+        candidates.sort_cold_by_key(|object| {
             let is_missing = names.binary_search(&object.name()).is_err();
             let is_later = object.attempt.version > lost.attempt.version;
             (is_missing, damaged.contains(&object.name()), is_later, Reverse(object.attempt))

@@ -7,6 +7,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use walrus_bucket::{BucketError, SegmentObject, Upload, pool};
+use walrus_common::collections::SortCold;
 use walrus_common::platform::exec;
 use walrus_common::token_bucket::TokenBucket;
 use walrus_common::types::PartitionId;
@@ -93,7 +94,7 @@ impl<'a> Transfers<'a> {
     ) -> Result<Bytes, BrokerError> {
         let log = self.log;
         let mut sources: Vec<_> = replicas.iter().map(|replica| replica.node_id).collect();
-        sources.sort_by_cached_key(|node_id| (*node_id != log.context.config.node_id, log.is_unresponsive(*node_id)));
+        sources.sort_cold_by_key(|node_id| (*node_id != log.context.config.node_id, log.is_unresponsive(*node_id)));
         for node_id in sources {
             let read = ReplicaRequest::Read { spec: spec.into(), from, max_bytes: READ_BYTES };
             if let Ok((ReplicaResponse::Batches { .. }, batches)) = call(log, node_id, read, &Bytes::new()).await

@@ -1,6 +1,6 @@
 //! `DescribeClientQuotas` and `AlterClientQuotas` (KIP-546).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 
 use walrus_security::access::Change;
 use walrus_security::quota::{Entity, Quota, QuotaKind, Quotas};
@@ -43,7 +43,7 @@ pub async fn alter_quotas<'a>(
     request: AlterClientQuotasRequest<'a>,
 ) -> Result<AlterClientQuotasResponse<'a>, Close> {
     let AlterClientQuotasRequest { entries: sent, validate_only } = request;
-    let mut seen = BTreeSet::new();
+    let mut seen = HashSet::new();
     let entries = sent.iter().map(|alteration| parse(alteration, &mut seen));
     let entries = entries.map(|entry| if validate_only { entry.map(|_| Vec::new()) } else { entry }).collect();
     let results = apply(context, entries).await?;
@@ -116,7 +116,7 @@ fn describe<'a>(parts: &[(&'a str, Option<&'a str>)], quota: &Quota) -> Describe
 }
 
 /// Validates one entry. `seen` holds the limits that the request has named so far.
-fn parse(alteration: &QuotaAlteration<'_>, seen: &mut BTreeSet<(Entity, QuotaKind)>) -> Entry {
+fn parse(alteration: &QuotaAlteration<'_>, seen: &mut HashSet<(Entity, QuotaKind)>) -> Entry {
     let entity = Entity::from_parts(alteration.entity.iter().map(|part| (part.entity_type, part.entity_name)))
         .ok_or_else(|| invalid("the entity is not supported; name a user, a client-id, both, or an ip"))?;
     let mut changes = Vec::new();

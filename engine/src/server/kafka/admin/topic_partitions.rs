@@ -2,6 +2,8 @@
 
 use std::ops::{Bound, Range};
 
+use walrus_common::collections::SortCold;
+
 use crate::access::{Operation, Resource};
 use crate::server::kafka::errors::Code;
 use crate::server::kafka::handler::RequestContext;
@@ -92,7 +94,7 @@ async fn select<'a>(context: &RequestContext<'_>, request: DescribeTopicPartitio
         allowed.all(|(name, count)| page.add(name, *count));
     }
     topics.retain(|topic| topic.name.echo() >= from.0);
-    topics.sort_unstable_by_key(|topic| topic.name.echo());
+    topics.sort_cold_by_key(|topic| topic.name.echo());
     topics.dedup_by_key(|topic| topic.name.echo());
     let mut lookup = Lookup::default();
     for topic in topics {

@@ -1,6 +1,5 @@
 //! Finds the nodes of a cluster, and reads their metrics.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kafka_protocol::messages::DescribeClusterRequest;
@@ -9,6 +8,7 @@ use walrus_client::protocol::metrics::BrokerMetrics;
 use walrus_client::protocol::status::{Contact, Member};
 use walrus_client::{Client, ClientConfig};
 use walrus_common::address::host_port;
+use walrus_common::collections::SmallMap;
 use walrus_common::types::NodeId;
 use walrus_metadata::{RaftMetrics, node_of};
 
@@ -35,7 +35,7 @@ pub(super) struct Endpoint {
 }
 
 /// Returns the endpoint of each node, including those that are down.
-pub(super) fn endpoints(cluster: &mut Cluster) -> Result<BTreeMap<NodeId, Endpoint>, Failure> {
+pub(super) fn endpoints(cluster: &mut Cluster) -> Result<SmallMap<NodeId, Endpoint>, Failure> {
     let response = cluster.call(To::Any, &DescribeClusterRequest::default().with_include_fenced_brokers(true))?;
     check(response.error_code, response.error_message.as_deref())?;
     let endpoints = response.brokers.iter().map(|node| {
@@ -56,7 +56,7 @@ pub(super) fn metrics(client: &mut Client) -> Result<NodeStatus, Failure> {
 }
 
 /// Asks all nodes for their metrics at the same time, and returns those that arrive.
-pub(super) fn all_metrics(config: &ClientConfig, nodes: &BTreeMap<NodeId, Endpoint>) -> BTreeMap<NodeId, NodeStatus> {
+pub(super) fn all_metrics(config: &ClientConfig, nodes: &SmallMap<NodeId, Endpoint>) -> SmallMap<NodeId, NodeStatus> {
     let ask = |node_id: NodeId, endpoint: &Endpoint| {
         let mut config = config.clone();
         config.addr.clone_from(&endpoint.address);

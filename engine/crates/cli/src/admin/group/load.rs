@@ -1,6 +1,6 @@
 //! Reads Kafka groups from their coordinators and cursors from `TOPICS`, and computes their lag.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use bytes::Buf;
 use kafka_protocol::ResponseError;
@@ -11,6 +11,7 @@ use serde::Serialize;
 use walrus_client::protocol::share_group::{Lock, Member, ShareGroup, Unfinished};
 use walrus_client::protocol::status::{GroupKind, GroupRow};
 use walrus_client::{Client, ErrorCode};
+use walrus_common::collections::SortCold;
 use walrus_common::types::Offset;
 
 use super::share::{self, is_share_group};
@@ -157,7 +158,7 @@ impl Group {
     fn add_ages(&mut self, rows: &[GroupRow]) {
         let own = rows[rows.partition_point(|row| row.group < self.name)..].iter();
         let own = own.take_while(|row| row.group == self.name).filter(|row| row.kind == self.kind);
-        let by_topic: BTreeMap<_, _> = own.map(|row| (&row.topic, &row.partition_lag_ms)).collect();
+        let by_topic: HashMap<_, _> = own.map(|row| (&row.topic, &row.partition_lag_ms)).collect();
         for it in &mut self.partitions {
             let reported = || by_topic.get(&it.topic)?.get(&(it.partition as u32)).copied();
             it.lag_ms = it.lag.and_then(|lag| if lag == 0 { Some(0) } else { reported() });
@@ -224,7 +225,7 @@ impl Groups {
             .chain(described.iter().map(|group| Group::kafka(group, &partitions)))
             .chain(share_groups.into_iter().map(|(name, group)| Group::share(name, group, &partitions)))
             .collect();
-        loaded.sort_by(|a, b| (&a.name, a.kind).cmp(&(&b.name, b.kind)));
+        loaded.sort_cold_by(|a, b| (&a.name, a.kind).cmp(&(&b.name, b.kind)));
         Ok(Groups { cluster, names, loaded, partitions })
     }
 
@@ -270,7 +271,7 @@ fn kafka_groups(
         check(listed.error_code, Some(COORDINATOR_MOVING))?;
         names.extend(listed.groups.iter().map(|group| group.group_id.to_string()));
         let is_consumer_type = |group: &&ListedGroup| group.group_type.eq_ignore_ascii_case("consumer");
-        let consumer_type: BTreeSet<_> = listed.groups.iter().filter(is_consumer_type).map(|it| &it.group_id).collect();
+        let consumer_type: HashSet<_> = listed.groups.iter().filter(is_consumer_type).map(|it| &it.group_id).collect();
         let wanted = listed.groups.iter().filter(|group| is_wanted(&group.group_id));
         share_names.extend(wanted.clone().filter(|group| is_share_group(group)).map(|it| it.group_id.to_string()));
         let wanted = wanted.filter(|group| !is_share_group(group)).map(|group| group.group_id.clone());

@@ -1,6 +1,6 @@
 //! `topic list` and `topic describe`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io::{self, Write};
 use std::time::Duration;
 
@@ -147,7 +147,7 @@ impl Summary {
 fn rows(
     topic: &MetadataResponseTopic,
     all: &Partitions,
-    sizes: Option<&BTreeMap<(&str, i32), u64>>,
+    sizes: Option<&HashMap<(&str, i32), u64>>,
 ) -> Vec<PartitionDetails> {
     let ids = |nodes: &[BrokerId]| nodes.iter().map(|node| node.0).collect();
     let rows = topic.partitions.iter().map(|partition| {

@@ -7,6 +7,7 @@ use kafka_protocol::messages::describe_producers_request::TopicRequest;
 use kafka_protocol::messages::describe_transactions_response::TransactionState;
 use kafka_protocol::messages::{DescribeProducersRequest, DescribeTransactionsRequest, ListTransactionsRequest};
 use serde::Serialize;
+use walrus_common::collections::SortCold;
 use walrus_metadata::state::INTERNAL_TOPICS;
 
 use crate::admin::partitions::Partitions;
@@ -115,7 +116,7 @@ pub(crate) fn transactions(cluster: &mut Cluster, all: bool) -> Result<Vec<Trans
             }
         }
         found.retain(|transaction| all || OPEN_STATES.contains(&transaction.state.as_str()));
-        found.sort_by(|a, b| a.transactional_id.cmp(&b.transactional_id));
+        found.sort_cold_by(|a, b| a.transactional_id.cmp(&b.transactional_id));
         Ok(found)
     })
 }
@@ -154,7 +155,7 @@ pub(crate) fn open_in(cluster: &mut Cluster, topic: &str, partitions: &[i32]) ->
             }));
         }
     }
-    found.sort();
+    found.sort_cold();
     Ok(found)
 }
 

@@ -13,6 +13,7 @@ use serde::Deserialize;
 use serde_json::json;
 use walrus_client::Client;
 use walrus_client::protocol::TopicSettings;
+use walrus_common::collections::SortCold;
 use walrus_common::platform::atomic_file::sync_dir;
 use walrus_metadata::state::TopicConfig;
 
@@ -98,7 +99,7 @@ impl BackupArgs {
             return Err(taken("already holds a complete backup"));
         }
         let mut selection = self.topics.clone();
-        selection.sort();
+        selection.sort_cold();
         selection.dedup();
         let cluster_id = cluster.metadata(Some(&[]))?.cluster_id.unwrap_or_default().to_string();
         if let Some(manifest) = Manifest::load(dir, INCOMPLETE)? {
@@ -121,7 +122,7 @@ impl BackupArgs {
         if names.is_empty() {
             let topics = cluster.metadata(None)?.topics.into_iter().filter(|topic| !topic.is_internal);
             names.extend(topics.filter_map(|topic| Some(topic.name?.to_string())));
-            names.sort();
+            names.sort_cold();
         }
         let topics = names.iter().map(|name| describe(session, cluster, name, groups.remove(name).unwrap_or_default()));
         let manifest = Manifest { cluster_id, started_ms, selection, topics: topics.collect::<Result<_, _>>()? };

@@ -14,6 +14,7 @@ use kafka_protocol::messages::CreatePartitionsRequest;
 use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
 use kafka_protocol::protocol::Request;
 use walrus_client::ClientConfig;
+use walrus_common::collections::SmallMap;
 use walrus_common::records::kafka::copy::Copier;
 
 use self::send::{Leader, Pending};
@@ -90,14 +91,14 @@ pub(super) struct Destination {
     config: ClientConfig,
     cluster: Cluster,
     /// A client for each leader, so that they can be written to in parallel.
-    clients: BTreeMap<Leader, Cluster>,
+    clients: SmallMap<Leader, Cluster>,
     copier: Copier,
 }
 
 impl Destination {
     pub(super) fn connect(config: &ClientConfig) -> Result<Self, Failure> {
         let cluster = Cluster::connect(config)?;
-        Ok(Destination { config: config.clone(), cluster, clients: BTreeMap::new(), copier: Copier::default() })
+        Ok(Destination { config: config.clone(), cluster, clients: SmallMap::new(), copier: Copier::default() })
     }
 
     /// Returns the client for all other requests.

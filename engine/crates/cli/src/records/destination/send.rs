@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::{Buf, Bytes};
 use walrus_client::ClientConfig;
+use walrus_common::collections::SmallMap;
 use walrus_common::records::kafka::{Header, batches};
 
 use super::{Destination, MirrorTopic};
@@ -78,7 +79,7 @@ impl Destination {
     fn exchange(
         &mut self,
         topic: &MirrorTopic,
-        requests: BTreeMap<Leader, Vec<PartitionCopies>>,
+        requests: SmallMap<Leader, Vec<PartitionCopies>>,
         errors: &mut Vec<KafkaError>,
     ) -> Vec<PartitionEnd> {
         let Destination { config, clients, .. } = self;
@@ -151,8 +152,8 @@ impl Destination {
 fn plan(
     topic: &MirrorTopic,
     pending: &BTreeMap<i32, Pending>,
-) -> Result<BTreeMap<Leader, Vec<PartitionCopies>>, Failure> {
-    let mut requests = BTreeMap::<&Leader, (Vec<PartitionCopies>, usize)>::new();
+) -> Result<SmallMap<Leader, Vec<PartitionCopies>>, Failure> {
+    let mut requests = SmallMap::<&Leader, (Vec<PartitionCopies>, usize)>::new();
     for (&index, rest) in pending {
         let Some(Some(leader)) = topic.leaders.get(index as usize) else { continue };
         let (partitions, bytes) = requests.entry(leader).or_default();

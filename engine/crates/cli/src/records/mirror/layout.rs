@@ -1,6 +1,6 @@
 //! Reads the partitions and offsets of many topics at once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use super::pool::Pool;
 use super::replicas;
@@ -75,7 +75,7 @@ impl Layouts {
                 share.iter().filter(|it| it.stage() != Stage::Missing).map(|it| it.name()).collect();
             // The copies are read first. Otherwise a running mirror could make them seem ahead of the source.
             let copies = Layout::read(destination.cluster(), &copied)?;
-            let mut copies: BTreeMap<&str, Layout> = copied.into_iter().zip(copies).collect();
+            let mut copies: HashMap<&str, Layout> = copied.into_iter().zip(copies).collect();
             let sources = source.query(|cluster| Layout::read(cluster, &names))?;
             let both = |(name, source): (&str, Layout)| {
                 (name.to_owned(), Layouts { source, copy: copies.remove(name).unwrap_or_default() })

@@ -2,6 +2,8 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use walrus_common::collections::SortCold;
+
 use super::source::Source;
 use crate::failure::Failure;
 use crate::records::destination::Destination;
@@ -68,7 +70,7 @@ impl<'a> Pool<'a> {
             let running: Vec<_> = self.clients[..threads].iter_mut().map(|it| scope.spawn(|| run(it))).collect();
             running.into_iter().flat_map(|thread| thread.join().expect("the work does not panic")).collect()
         });
-        results.sort_by_key(|(index, _)| *index);
+        results.sort_cold_by_key(|(index, _)| *index);
         results.into_iter().map(|(_, result)| result).collect()
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::describe_configs_response::DescribeConfigsResourceResult;
+use walrus_common::collections::SortCold;
 
 use super::pool::Pool;
 use super::replicas::Replication;
@@ -145,7 +146,7 @@ impl Settings {
         for (name, unlimited) in NO_LIMITS {
             values.entry(name).or_default().get_or_insert_with(|| unlimited.to_owned());
         }
-        omitted.sort();
+        omitted.sort_cold();
         Settings { values, omitted }
     }
 

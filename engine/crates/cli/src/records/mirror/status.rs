@@ -1,6 +1,7 @@
 //! `mirror status`: compares the ends and the last records of the copies with the source's, and changes nothing.
 
 use serde::Serialize;
+use walrus_common::collections::SortCold;
 
 use super::compare::Depth;
 use super::finding::{Finding, Outcome};
@@ -62,7 +63,7 @@ impl StatusArgs {
             problem: Some(conflict.clone()),
             ..TopicStatus::default()
         }));
-        rows.sort_by(|one, other| one.topic.cmp(&other.topic));
+        rows.sort_cold_by(|one, other| one.topic.cmp(&other.topic));
         // A closed pipe counts as success elsewhere. Here it must not replace the result.
         let printed = if session.output.is_json() {
             session.output.json(&rows)

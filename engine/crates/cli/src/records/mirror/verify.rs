@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
+use walrus_common::collections::SortCold;
 
 use super::compare::Depth;
 use super::finding::{Finding, Outcome};
@@ -157,7 +158,7 @@ impl Report {
     /// Derives the results from the findings.
     fn conclude(&mut self) {
         self.result = Outcome::of(&self.findings);
-        self.topics.sort_by(|one, other| one.topic.cmp(&other.topic));
+        self.topics.sort_cold_by(|one, other| one.topic.cmp(&other.topic));
         for finding in &self.findings {
             let concerned = match finding.topic() {
                 Some(name) => match self.topics.binary_search_by(|row| row.topic.as_str().cmp(name)) {

@@ -1,7 +1,7 @@
 //! Finds the letters whose keys have changed since. In a compacted topic, their copies would replace the newer values.
 
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::Ordering;
 
@@ -42,13 +42,13 @@ struct Keys {
 pub(super) struct NewerValues<'a> {
     session: &'a Session,
     hasher: RandomState,
-    policies: BTreeMap<&'a str, Policy>,
-    partitions: BTreeMap<(&'a str, i32), Keys>,
+    policies: HashMap<&'a str, Policy>,
+    partitions: HashMap<(&'a str, i32), Keys>,
 }
 
 impl<'a> NewerValues<'a> {
     pub(super) fn new(session: &'a Session) -> Self {
-        NewerValues { session, hasher: RandomState::new(), policies: BTreeMap::new(), partitions: BTreeMap::new() }
+        NewerValues { session, hasher: RandomState::new(), policies: HashMap::new(), partitions: HashMap::new() }
     }
 
     /// Makes the next question about each partition read what was written to it meanwhile.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use walrus_bucket::{Bucket, BucketError, CONFLICT, Folder};
+use walrus_common::collections::SortCold;
 
 use super::choice::{Choice, Found, choose};
 use super::{ReadOptions, RemoteTopic, Requests, ahead, unusable};
@@ -46,7 +47,7 @@ impl Catalog {
             let bucket = Bucket::open(url)?;
             let mut ids = requests.run(bucket.clusters())?;
             ids.retain(|name| is_cluster_id(name));
-            ids.sort();
+            ids.sort_cold();
             match url.rsplit_once('/') {
                 Some((parent, id)) if ids.is_empty() && is_cluster_id(id) => {
                     Ok(vec![Catalog::load(&requests, &Bucket::open(parent)?, id, options)?])

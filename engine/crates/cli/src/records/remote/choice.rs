@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use walrus_bucket::{BucketError, Folder, Labels, Manifest, ObjectName, SegmentObject, tile};
+use walrus_common::collections::SortCold;
 use walrus_common::counts::outside_gaps;
 use walrus_common::types::{Offset, PartitionId};
 
@@ -177,7 +178,7 @@ fn merge(manifest: &mut Manifest, label: &Manifest) {
         (manifest.config, manifest.configured) = (label.config.clone(), label.configured);
     }
     manifest.gaps.extend(&label.gaps);
-    manifest.gaps.sort_by_key(|gap| (gap.from, Reverse(gap.next)));
+    manifest.gaps.sort_cold_by_key(|gap| (gap.from, Reverse(gap.next)));
     manifest.gaps.dedup_by_key(|gap| gap.from);
 }
 

@@ -9,6 +9,7 @@
 
 use std::cmp::Reverse;
 
+use walrus_common::collections::SortCold;
 use walrus_common::types::{DiskUsage, NodeId, SegmentUid};
 
 use crate::state::{PartitionInfo, Phase, SegmentInfo, State};
@@ -106,7 +107,7 @@ impl Layout {
         let mut segments = std::mem::take(&mut self.segments);
         segments.retain(|segment| self.best_move(segment).is_some());
         // A node that received only the oldest or only the newest segments would be uneven again after retention.
-        segments.sort_by_key(|segment| scatter(segment.uid));
+        segments.sort_cold_by_key(|segment| scatter(segment.uid));
         for segment in segments {
             let Some((from, to)) = self.best_move(&segment) else { continue };
             let Sealed { uid, bytes, holders } = segment;

@@ -11,6 +11,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use walrus_common::collections::SortCold;
 use walrus_common::types::PartitionId;
 
 /// A step by load must leave the receiving node below the giving node's former load by this fraction of that load.
@@ -120,7 +121,7 @@ impl Planner<'_> {
         let (nodes, of) = (0..self.totals.len(), |node: usize| measure(self.totals[node]));
         let all = nodes.clone().flat_map(|from| nodes.clone().map(move |to| (from, to)));
         let mut pairs: Vec<(usize, usize)> = all.filter(|(from, to)| of(*from) > of(*to)).collect();
-        pairs.sort_by_key(|(from, to)| (Reverse(of(*from)), of(*to)));
+        pairs.sort_cold_by_key(|(from, to)| (Reverse(of(*from)), of(*to)));
         pairs
     }
 

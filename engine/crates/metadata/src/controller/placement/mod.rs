@@ -6,6 +6,7 @@ mod ring;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 
+use walrus_common::collections::{SmallMap, SortCold};
 use walrus_common::types::{NodeId, Rotation};
 
 use self::ring::Ring;
@@ -17,7 +18,7 @@ use crate::state::{Command, Incarnation, PartitionInfo, Phase, Placement, Replic
 pub(crate) type LiveNodes = BTreeMap<NodeId, u64>;
 
 /// Number of partitions that each node leads.
-pub(crate) type LeaderCounts = BTreeMap<NodeId, usize>;
+pub(crate) type LeaderCounts = SmallMap<NodeId, usize>;
 
 /// Fills in the placements and recoverers of a command.
 ///
@@ -60,7 +61,7 @@ pub(crate) fn fill_in(
         }
         Command::SealAndOpen { closings, .. } => {
             let is_alone = closings.len() == 1;
-            let mut placers = BTreeMap::new();
+            let mut placers = SmallMap::new();
             for closing in closings {
                 let Some(partition) = partition_of(state, closing.segment)? else { continue };
                 let config = &state.topic_of(partition).config;
@@ -110,7 +111,7 @@ fn assign_round_robin(
 ) -> impl Iterator<Item = NodeId> + use<> {
     let first = turn as usize % leaders.len().max(1);
     let mut order: Vec<NodeId> = leaders.iter().copied().cycle().skip(first).take(leaders.len()).collect();
-    order.sort_by_key(|node_id| led.get(node_id).copied().unwrap_or_default());
+    order.sort_cold_by_key(|node_id| led.get(node_id).copied().unwrap_or_default());
     order.iter().cycle().take(partitions).for_each(|node_id| *led.entry(*node_id).or_default() += 1);
     order.into_iter().take(partitions)
 }

@@ -3,8 +3,7 @@
 //! Racks alternate in the ring, so that every node follows equally many leaders. In id order, the walk would enter each
 //! rack at the same node, which would get most of that rack's replicas.
 
-use std::collections::BTreeMap;
-
+use walrus_common::collections::{SmallMap, SortCold};
 use walrus_common::types::NodeId;
 
 use super::LiveNodes;
@@ -16,7 +15,7 @@ pub(super) struct Ring(Vec<(NodeId, usize)>);
 impl Ring {
     pub(super) fn new(state: &State, live: &LiveNodes) -> Self {
         // The number and the size so far of each rack. A node without a rack is a rack of its own.
-        let mut racks = BTreeMap::new();
+        let mut racks = SmallMap::new();
         let mut ring = Vec::with_capacity(live.len());
         for node_id in live.keys().copied().filter(|node_id| state.nodes.contains_key(node_id)) {
             let next_rack = racks.len();
@@ -24,7 +23,7 @@ impl Ring {
             ring.push((*size, *rack, node_id));
             *size += 1;
         }
-        ring.sort_unstable();
+        ring.sort_cold();
         Ring(ring.into_iter().map(|(_, rack, node_id)| (node_id, rack)).collect())
     }
 

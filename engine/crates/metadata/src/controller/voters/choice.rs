@@ -7,7 +7,9 @@
 //! - The leader never demotes itself. openraft would let it go on leading as a learner until it is removed, and the
 //!   others would then have to wait for their election timeout.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+
+use walrus_common::collections::SmallMap;
 
 use crate::raft::types::{RaftId, node_of};
 
@@ -91,7 +93,7 @@ fn rank<'a>(members: &'a [Member<'a>], seats: usize, leader: RaftId, has_surplus
         if it.is_voter { it.standing < Standing::Removable } else { it.is_live && it.standing < Standing::Leaving }
     };
     let mut remaining: Vec<&Member<'_>> = members.iter().filter(may_vote).collect();
-    let mut per_rack: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut per_rack: SmallMap<&str, usize> = SmallMap::new();
     let mut best = Vec::new();
     while best.len() < seats {
         let key = |it: &&Member<'_>| {

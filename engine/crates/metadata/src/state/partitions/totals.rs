@@ -1,7 +1,6 @@
 //! Sums over all partitions, which are updated as commands are applied.
 
-use std::collections::BTreeMap;
-
+use walrus_common::collections::SmallMap;
 use walrus_common::types::NodeId;
 
 use crate::state::PartitionInfo;
@@ -9,15 +8,15 @@ use crate::state::PartitionInfo;
 /// Sums over partitions. The maps have no entry for a node whose sum is 0.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Totals {
-    leaders: BTreeMap<NodeId, usize>,
-    replicas: BTreeMap<NodeId, usize>,
+    leaders: SmallMap<NodeId, usize>,
+    replicas: SmallMap<NodeId, usize>,
     segments: usize,
     cursors: usize,
 }
 
 impl Totals {
     /// Returns the number of partitions whose last segment has each node as its leader.
-    pub fn leaders(&self) -> &BTreeMap<NodeId, usize> {
+    pub fn leaders(&self) -> &SmallMap<NodeId, usize> {
         &self.leaders
     }
 
@@ -49,7 +48,7 @@ impl Totals {
     }
 
     fn count(&mut self, partition: &PartitionInfo, change: impl Fn(&mut usize, usize)) {
-        let change_node = |totals: &mut BTreeMap<NodeId, usize>, node_id, share| {
+        let change_node = |totals: &mut SmallMap<NodeId, usize>, node_id, share| {
             let total = totals.entry(node_id).or_default();
             change(total, share);
             if *total == 0 {

@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::{Deserialize, Serialize, Serializer};
+use walrus_common::collections::SortCold;
 use walrus_common::types::{NodeId, SegmentUid};
 
 use super::segment_spec::record_bytes;
@@ -136,7 +137,7 @@ impl Segments {
         let edited = self.edited.iter().rev().take(missed).filter_map(|number| self.index_of(*number));
         let appended = self.partition_point(|segment| segment.number < seen.last)..self.len();
         let mut indices: Vec<usize> = edited.chain([0]).chain(appended).collect();
-        indices.sort_unstable();
+        indices.sort_cold();
         indices.dedup();
         (Segments::of(indices.into_iter().map(|index| Arc::clone(&self.list[index]))), seen.last)
     }

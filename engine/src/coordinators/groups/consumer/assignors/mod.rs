@@ -9,6 +9,7 @@ mod tests;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
+use walrus_common::collections::SortCold;
 use walrus_common::types::PartitionId;
 
 use crate::coordinators::groups::records::{Assignor, PartitionRef};
@@ -79,7 +80,7 @@ fn uniform(
         targets.push(member.previous.iter().copied().filter(|it| is_valid(it) && kept.insert(*it)).collect());
     }
     // Assign the topics with the fewest subscribers first, so that the other topics can even out the load afterwards.
-    topics.sort_by_key(|topic| topic.subscribers.len());
+    topics.sort_cold_by_key(|topic| topic.subscribers.len());
     for Topic { id, count, subscribers } in topics {
         let mut by_load: BinaryHeap<_> = subscribers.into_iter().map(|it| Reverse((targets[it].len(), it))).collect();
         for partition in (0..count).map(|index| (id, index)).filter(|partition| !kept.contains(partition)) {
@@ -97,7 +98,7 @@ fn balance(members: &[Subscriber<'_>], targets: &mut [Vec<PartitionRef>]) {
     // A donor gives away partitions from the end of its list. Sorting by index first makes it give some partitions of
     // each topic rather than all of one.
     for target in targets.iter_mut() {
-        target.sort_unstable_by_key(|(topic, index)| (*index, *topic));
+        target.sort_cold_by_key(|(topic, index)| (*index, *topic));
     }
     let mut by_load: BTreeSet<(usize, usize)> = targets.iter().map(Vec::len).zip(0..).collect();
     let (mut steps, mut has_moved) = (0, true);

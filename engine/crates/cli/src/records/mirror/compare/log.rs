@@ -1,6 +1,6 @@
 //! Fetches the committed batches of many partitions from one of the two clusters.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::ops::Range;
 
@@ -9,6 +9,7 @@ use kafka_protocol::ResponseError;
 use kafka_protocol::messages::FetchRequest;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::fetch_response::PartitionData;
+use walrus_common::collections::SmallMap;
 use walrus_common::records::kafka::{batches, has_checksum};
 
 use crate::kafka::{Cluster, EARLIEST, KafkaError, READ_COMMITTED, To, check, topic_name};
@@ -139,7 +140,7 @@ impl Log for Remote<'_> {
             return requests.iter().map(|_| Err(self.doubt(&error))).collect();
         }
         let mut results: Vec<_> = requests.iter().map(|_| Ok(None)).collect();
-        let mut by_leader = BTreeMap::<i32, Vec<usize>>::new();
+        let mut by_leader = SmallMap::<i32, Vec<usize>>::new();
         for (index, &Request { topic, partition, .. }) in requests.iter().enumerate() {
             match self.leaders[topic].get(partition as usize) {
                 Some(&leader) if leader >= 0 => by_leader.entry(leader).or_default().push(index),
@@ -193,11 +194,7 @@ impl<'a> Remote<'a> {
         Ok(())
     }
 
-    fn call(
-        &mut self,
-        leader: i32,
-        led: &[&Request<'_>],
-    ) -> Result<BTreeMap<(String, i32), PartitionData>, KafkaError> {
+    fn call(&mut self, leader: i32, led: &[&Request<'_>]) -> Result<HashMap<(String, i32), PartitionData>, KafkaError> {
         let partition = |request: &&Request<'_>| {
             let bytes = (request.offsets.end - request.offsets.start).saturating_mul(BYTES_PER_OFFSET);
             FetchPartition::default()
@@ -218,7 +215,7 @@ impl<'a> Remote<'a> {
             .with_topics(topics.collect());
         let response = self.cluster.call(To::Node(leader), &request)?;
         check(response.error_code, None)?;
-        let mut fetched = BTreeMap::new();
+        let mut fetched = HashMap::new();
         for topic in response.responses {
             fetched.extend(topic.partitions.into_iter().map(|it| ((topic.topic.to_string(), it.partition_index), it)));
         }

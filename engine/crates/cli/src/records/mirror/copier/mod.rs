@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use kafka_protocol::messages::FetchRequest;
 use kafka_protocol::messages::fetch_request::FetchTopic;
+use walrus_common::collections::SmallMap;
 
 use self::topic::TopicCopy;
 use super::is_temporary;
@@ -151,9 +152,9 @@ impl<'a> Copier<'a> {
     }
 
     /// Returns what to fetch, by leader.
-    fn requests(&mut self) -> Result<BTreeMap<i32, Vec<FetchTopic>>, Failure> {
+    fn requests(&mut self) -> Result<SmallMap<i32, Vec<FetchTopic>>, Failure> {
         let with_epoch = self.source.query(|cluster| Ok(cluster.supports::<FetchRequest>(FETCH_WITH_EPOCH)))?;
-        let mut requests = BTreeMap::<i32, Vec<FetchTopic>>::new();
+        let mut requests = SmallMap::<i32, Vec<FetchTopic>>::new();
         for (name, copy) in &self.topics {
             for (leader, partitions) in copy.requests(with_epoch, self.shared.is_single_pass) {
                 if leader < 0 {
@@ -167,7 +168,7 @@ impl<'a> Copier<'a> {
         }
         // The first partition can fill the response, so each one gets its turn at the front.
         self.rounds += 1;
-        for topics in requests.values_mut() {
+        for (_, topics) in &mut requests {
             let count = topics.len();
             topics.rotate_left(self.rounds % count);
             for topic in topics {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::fetch_request::FetchPartition;
 use kafka_protocol::messages::fetch_response::PartitionData;
+use walrus_common::collections::SmallMap;
 use walrus_common::records::kafka::{batches, has_checksum};
 
 use super::FETCH_BYTES;
@@ -95,8 +96,8 @@ impl TopicCopy {
     }
 
     /// Returns what to fetch, by leader.
-    pub(super) fn requests(&self, with_epoch: bool, is_single_pass: bool) -> BTreeMap<i32, Vec<FetchPartition>> {
-        let mut requests = BTreeMap::<i32, Vec<_>>::new();
+    pub(super) fn requests(&self, with_epoch: bool, is_single_pass: bool) -> SmallMap<i32, Vec<FetchPartition>> {
+        let mut requests = SmallMap::<i32, Vec<_>>::new();
         for (&index, partition) in
             self.partitions.iter().filter(|(index, _)| !(is_single_pass && self.has_caught_up(**index)))
         {

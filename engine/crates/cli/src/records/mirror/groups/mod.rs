@@ -6,7 +6,7 @@
 mod members;
 mod transfer;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use kafka_protocol::messages::DescribeShareGroupOffsetsRequest;
 use kafka_protocol::messages::describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestGroup;
@@ -160,7 +160,7 @@ impl Groups {
     /// Reads what Walrus has under the names of these groups of the source. A group that it lacks is empty.
     pub(super) fn in_walrus(&self, pool: &mut Pool<'_>) -> Result<Self, Failure> {
         let listed = offsets::list_groups(pool.destination().cluster())?;
-        let listed: BTreeMap<&str, &ListedGroup> = listed.iter().map(|it| (it.group_id.as_str(), it)).collect();
+        let listed: HashMap<&str, &ListedGroup> = listed.iter().map(|it| (it.group_id.as_str(), it)).collect();
         let read = |cluster: &mut Cluster, name: &str, original: &Group| {
             let mut group = Group::new(original.kind);
             if let Some(listed) = listed.get(name) {

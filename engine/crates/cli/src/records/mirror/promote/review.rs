@@ -1,6 +1,6 @@
 //! Finds all that would keep the applications from going on as before a promotion. Nothing here changes a cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::Snapshot;
 use crate::failure::Failure;
@@ -65,7 +65,7 @@ impl<'a> Review<'a> {
     /// Checks that the source still has the topics of `survey`, and no others that are selected.
     pub(super) fn check_topics(&mut self, survey: &Survey, current: &Topics) {
         let pairs = survey.at(&[Stage::Missing, Stage::Mirror, Stage::Promoted]);
-        let known: BTreeMap<&str, &Pair> = pairs.into_iter().map(|pair| (pair.name(), pair)).collect();
+        let known: HashMap<&str, &Pair> = pairs.into_iter().map(|pair| (pair.name(), pair)).collect();
         for (name, topic) in current.iter().filter(|(name, _)| !survey.conflicts().contains_key(*name)) {
             match known.get(name.as_str()).map(|pair| topic.require_identity(&pair.topic().identity)) {
                 None => self.add_missing(name),
@@ -187,7 +187,7 @@ impl<'a> Review<'a> {
                 result => result.map(Ok),
             }
         })?;
-        let mut expired_ends = BTreeMap::new();
+        let mut expired_ends = HashMap::new();
         for (pair, result) in pairs.iter().zip(results) {
             match result {
                 Ok(ends) => drop(expired_ends.insert(pair.name(), ends)),

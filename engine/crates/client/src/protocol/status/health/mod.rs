@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use serde::Serialize;
+use walrus_common::collections::SortCold;
 use walrus_common::types::{NodeId, split_partition};
 
 use super::{
@@ -86,7 +87,7 @@ pub fn problems(cluster: &ClusterReport) -> Vec<Problem> {
     if cluster.half_open {
         all.push(of_cluster(ProblemKind::SecurityHalfOpen, format!("the cluster {HALF_OPEN_NOTICE}")));
     }
-    all.sort_by_key(|problem| Reverse(problem.severity));
+    all.sort_cold_by_key(|problem| Reverse(problem.severity));
     all
 }
 
